@@ -307,12 +307,21 @@ impl Broker {
         lost.into_iter().filter_map(|lost| owner(lost.log)).collect()
     }
 
-    /// Returns the stream or queue that owns each log, by the id that the log has in the engine that
-    /// all tenants share.
-    pub fn log_owners(&self) -> Vec<(LogId, LogOwner)> {
+    /// Like [`Self::damaged_logs`], for [`Engine::lost_offsets`]. The reserved logs and those of
+    /// deleted streams count as the stream `_internal`, so that an operator can name them.
+    pub fn lost_logs(&self) -> Vec<(LogId, LogOwner)> {
         let engine = &self.shared.engine;
-        let owners = log_owners(engine.scan(table::CATALOG, b"", usize::MAX));
-        owners.into_iter().map(|(log, owner)| (engine.shared_log(log), owner)).collect()
+        let mut logs: Vec<_> = engine.lost_offsets().into_iter().map(|(log, _)| log).collect();
+        // The engine of the default tenant also has the logs of the others.
+        logs.retain(|log| storage::tenant_of_log(*log) == 0);
+        logs.dedup();
+        if logs.is_empty() {
+            return Vec::new();
+        }
+        let mut owners = log_owners(engine.scan(table::CATALOG, b"", usize::MAX));
+        let internal = || LogOwner::Stream("_internal".into(), 0);
+        let owner = |log| (engine.shared_log(log), owners.remove(&log).unwrap_or_else(internal));
+        logs.into_iter().map(owner).collect()
     }
 
     /// Returns the reason why publishing is blocked, or `None` if it is not.

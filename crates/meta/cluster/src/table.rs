@@ -10,7 +10,8 @@ use wire::Wire;
 
 use crate::message::ClusterId;
 
-const TABLE: Table = "cluster";
+/// The table of the list. It has no secrets.
+pub const TABLE: Table = "cluster";
 const KEY: &[u8] = b"shards";
 /// The first byte of a stored table.
 const FORMAT: u8 = 1;

@@ -50,7 +50,7 @@ enum Command {
     /// Found a cluster on a running node, and create its first user; it can be repeated.
     #[cfg(feature = "standard")]
     InitCluster(init_cluster::InitClusterArgs),
-    /// Restore a backup from backup.url into an empty data directory.
+    /// Restore a backup from backup.url, or the data in tier.url, into an empty data directory.
     #[cfg(feature = "standard")]
     Restore(restore::RestoreArgs),
     /// Check or show the configuration.

@@ -16,6 +16,8 @@ pub struct Backup {
     pub object_bytes: Option<u64>,
     /// Bytes that no earlier backup contained.
     pub uploaded_bytes: Option<u64>,
+    /// Number of objects of the object tier that the backup lacks, because they were lost.
+    pub lost_objects: Option<u64>,
     /// The reason why the backup cannot be read. The time and the sizes are then `null`.
     pub error: Option<String>,
 }
@@ -53,6 +55,8 @@ pub struct BackupOperation {
     pub state: BackupOperationState,
     /// The bytes that have been processed.
     pub bytes: u64,
+    /// Number of lost objects of the object tier that a new backup lacks.
+    pub lost_objects: u64,
     /// The reason of a failure.
     pub error: Option<String>,
 }

@@ -181,6 +181,8 @@ pub struct StreamPurge {
     pub filter: Option<String>,
     /// Number of the newest matching records to keep in each partition. Requires `filter`.
     pub keep: u64,
+    /// Purge only the records in lost objects of the object tier.
+    pub lost: bool,
 }
 
 /// The result of a purge.

@@ -408,6 +408,14 @@ impl Engine for JournalEngine {
         self.read_state.quarantine.clear(self.vfs.as_ref()).map_err(|error| error.to_string())
     }
 
+    fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
+        self.read_state.tier().map(|tier| tier.lost_offsets()).unwrap_or_default()
+    }
+
+    fn purge_lost(&self, log: LogId, below: Offset) -> Result<u64, SubmitError> {
+        crate::uploader::purge_lost(&self.read_state, self, log, below)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.read_state.state().retention(log)
     }

@@ -74,6 +74,6 @@ pub use offline_repair::repair;
 pub use open::{LoadError, OpenError};
 pub use options::{OnDamage, Options};
 pub use raft_log::fuzz_entry;
-pub use repair::RepairError;
+pub use repair::{RepairError, restore_catalog};
 pub use replica::{JournalReplica, detach};
-pub use uploader::{Uploader, UploaderHandle};
+pub use uploader::{CatalogSnapshot, CatalogStore, Uploader, UploaderHandle, copy_objects};

@@ -49,7 +49,7 @@ use crate::manifest::checkpoint::Checkpoint;
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
 use crate::options::{MaintenanceOptions, OnDamage};
 use crate::quarantine;
-use crate::read_state::{Counters, ReadState};
+use crate::read_state::{Counters, ReadState, SavedCheckpoint};
 use crate::status::WriterStatus;
 use crate::wal::Segments;
 use crate::wal::pool::SegmentPool;
@@ -324,6 +324,7 @@ impl Maintenance {
         }
         if !self.dead.is_empty()
             || self.checkpoint.is_damaged()
+            || !self.read_state.checkpoint_requests().is_empty()
             || self.read_state.state().changed_rows() > self.options.changed_rows
         {
             self.save(None, sync_barrier)?;
@@ -579,6 +580,7 @@ impl Maintenance {
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
         let now_ms = self.now_ms();
+        let requests = std::mem::take(&mut *self.read_state.checkpoint_requests());
         let (rows, lsn) = {
             let mut state = self.read_state.state_mut();
             self.deadlines.store(&mut state, now_ms);
@@ -592,6 +594,11 @@ impl Maintenance {
         if done.is_err() {
             let keys = rows.into_iter().map(|(key, _)| key);
             self.read_state.state_mut().mark_dirty(keys);
+        }
+        let number = self.read_state.counters.checkpoints.load(Ordering::Relaxed);
+        for request in requests.iter().filter(|_| done.is_ok()) {
+            // The uploader can have ended.
+            let _ = request.send(SavedCheckpoint { number, tables: self.checkpoint.tables() });
         }
         done
     }

@@ -44,6 +44,11 @@ pub enum ObjectError {
 }
 
 impl ObjectError {
+    /// Returns `true` if the object is missing or corrupt, so that no setting can make it readable.
+    pub fn is_loss(&self) -> bool {
+        matches!(self, Self::NotFound(_) | Self::Corrupt { .. })
+    }
+
     /// Returns `true` if the error concerns the object, so that repeating the request cannot help.
     pub fn is_permanent(&self) -> bool {
         match self {

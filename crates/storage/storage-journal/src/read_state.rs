@@ -6,7 +6,8 @@ mod log_reader;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{
-    Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+    Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard,
+    RwLockWriteGuard, mpsc,
 };
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ pub(crate) use self::evicted::{object_extents, stored_bytes};
 pub(crate) use self::log_reader::LogReader;
 use crate::clock::Clock;
 use crate::files::cache::{CacheStats, DataFileCache};
+use crate::files::state_table::Table;
 use crate::io_budget::IoBudget;
 use crate::quarantine::Quarantine;
 use crate::tier::ObjectTier;
@@ -42,6 +44,8 @@ pub(crate) struct ReadState {
     throttle: WriteThrottle,
     /// Wakes the maintenance thread.
     pub(crate) maintenance_signal: Signal,
+    /// The receivers of the next checkpoint.
+    checkpoint_requests: Mutex<Vec<mpsc::Sender<SavedCheckpoint>>>,
     pub(crate) clock: Clock,
     pub(crate) quarantine: Quarantine,
     /// The newest segment in which a read has found damage, or 0. It is flushed early.
@@ -56,6 +60,15 @@ pub(crate) struct ReadState {
     fatal_damage: OnceLock<String>,
     /// The object tier. It is set when the directory is opened for writing.
     pub(crate) tier: OnceLock<Option<&'static ObjectTier>>,
+}
+
+/// A checkpoint whose files stay readable after their removal.
+#[derive(Debug)]
+pub(crate) struct SavedCheckpoint {
+    /// The number of checkpoints since the start.
+    pub(crate) number: u64,
+    /// The state tables, base first.
+    pub(crate) tables: Vec<Arc<Table>>,
 }
 
 /// Wakes or stops a background thread.
@@ -184,6 +197,7 @@ impl ReadState {
             needed_from: AtomicU64::new(0),
             throttle,
             maintenance_signal: Signal::default(),
+            checkpoint_requests: Mutex::default(),
             clock,
             quarantine,
             damaged_segment: AtomicU64::new(0),
@@ -198,6 +212,18 @@ impl ReadState {
     /// Makes all damage fatal from now on.
     pub(crate) fn set_replica(&self) {
         self.is_replica.store(true, Ordering::Relaxed);
+    }
+
+    /// Asks maintenance for a checkpoint with all applied writes. A failure closes the channel.
+    pub(crate) fn request_checkpoint(&self) -> mpsc::Receiver<SavedCheckpoint> {
+        let (sender, receiver) = mpsc::channel();
+        self.checkpoint_requests().push(sender);
+        self.maintenance_signal.notify();
+        receiver
+    }
+
+    pub(crate) fn checkpoint_requests(&self) -> MutexGuard<'_, Vec<mpsc::Sender<SavedCheckpoint>>> {
+        self.checkpoint_requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn is_replica(&self) -> bool {

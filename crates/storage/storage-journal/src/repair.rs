@@ -11,6 +11,7 @@
 //! was interrupted can be repeated. The result is an ordinary directory, which ordinary recovery
 //! opens. Damage in data files needs no rebuild, because maintenance rewrites those files.
 
+mod catalog;
 mod checkpoint;
 mod losses;
 mod wal;
@@ -19,6 +20,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use storage::state::State;
 use storage::{LogId, LostOffsets, Offset};
 
@@ -35,7 +37,7 @@ use crate::quarantine::{self, Quarantine};
 use crate::random::Random;
 use crate::read_state::ReadState;
 use crate::wal::segment::{self, SegmentHeader};
-use crate::wal::{BatchLocation, reserve};
+use crate::wal::{BatchLocation, Clocks, Segments, reserve};
 use crate::write_throttle::WriteThrottle;
 
 /// The reason why a data directory cannot be repaired. No existing data has been changed.
@@ -159,7 +161,39 @@ pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), Repai
     }
     let loaded = checkpoint::load(vfs, &layout, &data_files, &mut findings)?;
     let (state, wal) = wal::replay(vfs.as_ref(), options, &layout, loaded, &mut findings)?;
+    write_directory(vfs, options, state, wal, data_files, layout.content, &findings)
+}
 
+/// Fills an empty data directory from the parts of a [catalog](crate::CatalogSnapshot) and its
+/// clocks. The list of damage then has the records that were not in the object tier.
+///
+/// # Errors
+///
+/// Returns [`RepairError`] if a newer version wrote the catalog, or a file cannot be written.
+pub fn restore_catalog(
+    vfs: &Arc<dyn Vfs>,
+    options: &Options,
+    parts: Vec<Bytes>,
+    clocks: Clocks,
+) -> Result<(), RepairError> {
+    let mut findings = Findings::default();
+    let content = Layout::read(vfs.as_ref(), options, &mut findings)?.content;
+    let state = catalog::load(parts, &mut findings)?;
+    let wal = wal::Replayed { segments: Segments::default(), sequences: 1..2, last_lsn: 1, clocks };
+    let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
+    write_directory(vfs, options, state, wal, data_files, content, &findings)
+}
+
+/// Stores a state with an empty WAL, and commits it with a new manifest.
+fn write_directory(
+    vfs: &Arc<dyn Vfs>,
+    options: &Options,
+    state: State<BatchLocation>,
+    wal: wal::Replayed,
+    data_files: DataFileCache,
+    content: ManifestState,
+    findings: &Findings,
+) -> Result<(), RepairError> {
     let wall_ms = (options.wall_clock)();
     let quarantine = Quarantine::load(vfs.as_ref(), wall_ms)?;
     for (file, reason, lost) in &findings.0 {
@@ -171,7 +205,7 @@ pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), Repai
         ReadState::new(state, segments, data_files, quarantine, 0, WriteThrottle::UNLIMITED, clock);
     // The reserve exists for a checkpoint on a full disk, and maintenance creates it again.
     vfs::remove_if_there(vfs.as_ref(), reserve::NAME)?;
-    let mut content = write_files(vfs, options, &read_state, layout.content)?;
+    let mut content = write_files(vfs, options, &read_state, content)?;
     read_state.quarantine.save(vfs.as_ref())?;
 
     // The new segment does not link to the old ones, so it is invalid without the new manifest.
@@ -190,7 +224,7 @@ pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), Repai
     segment::create(vfs.as_ref(), header, &[])?;
     (content.lsn, content.wal_oldest) = (wal.last_lsn, header.sequence);
     let written = manifest::rewrite(vfs.as_ref(), &content)?;
-    set_aside(vfs.as_ref(), &findings, &content, &written);
+    set_aside(vfs.as_ref(), findings, &content, &written);
     Ok(vfs.fsync_dir("")?)
 }
 

@@ -20,7 +20,6 @@ use storage::{LogId, Metric, Offset, StoredBatch};
 
 use self::cache::ChunkCache;
 pub(crate) use self::cache::Prefetch;
-pub use self::lost::LostObject;
 use self::lost::LostObjects;
 use self::read_ahead::ReadAhead;
 use crate::objects::{ObjectError, ObjectInfo, ObjectStore};
@@ -94,6 +93,9 @@ pub struct ObjectTier {
     pub(crate) evicted_bytes: AtomicU64,
     deletion_holds: AtomicUsize,
     upload_fault: Mutex<Option<String>>,
+    /// A problem that does not make the steps of the uploader fail.
+    warning: Mutex<Option<String>>,
+    pub(crate) purged_records: AtomicU64,
 }
 
 /// Prevents the deletion of objects until it is dropped.
@@ -120,6 +122,8 @@ impl ObjectTier {
             evicted_bytes: AtomicU64::new(0),
             deletion_holds: AtomicUsize::new(0),
             upload_fault: Mutex::default(),
+            warning: Mutex::default(),
+            purged_records: AtomicU64::new(0),
         }
     }
 
@@ -145,12 +149,12 @@ impl ObjectTier {
         });
         let read = self.cache.last_failure().filter(recent);
         let read = read.map(|(error, _)| format!("failed to read records: {error}"));
-        lock(&self.upload_fault).clone().or(read).or(lost)
+        lock(&self.upload_fault).clone().or(read).or(lost).or_else(|| lock(&self.warning).clone())
     }
 
-    /// Returns the oldest object that is known to be missing or unreadable.
-    pub fn first_lost(&self) -> Option<LostObject> {
-        self.lost().first().map(|(_, lost)| lost)
+    /// See [`storage::Engine::lost_offsets`].
+    pub fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
+        self.lost().offsets()
     }
 
     /// Records a failed request for the object with an id. A lost object raises the fault, keeps
@@ -211,6 +215,10 @@ impl ObjectTier {
         std::mem::replace(&mut *lock(&self.upload_fault), fault).is_some()
     }
 
+    pub(crate) fn set_warning(&self, warning: Option<String>) {
+        *lock(&self.warning) = warning;
+    }
+
     /// Replaces the work for the uploader.
     pub(crate) fn set_backlog(&self, ranges: Vec<PendingRange>, bytes: u64) {
         self.backlog_bytes.store(bytes, Ordering::Relaxed);
@@ -231,7 +239,7 @@ impl ObjectTier {
         drop(self.has_backlog.wait_timeout_while(backlog, timeout, |ranges| ranges.is_empty()));
     }
 
-    pub(crate) fn metrics(&self) -> [Metric; 4] {
+    pub(crate) fn metrics(&self) -> [Metric; 5] {
         let metric = |name, help, value: u64| Metric { name, help, value: value as f64 };
         [
             metric(
@@ -243,6 +251,11 @@ impl ObjectTier {
                 "tier_evicted_bytes_total",
                 "Bytes that were removed from the disk because they are in the object tier.",
                 self.evicted_bytes.load(Ordering::Relaxed),
+            ),
+            metric(
+                "tier_lost_records_total",
+                "Records in lost objects that a purge has given up.",
+                self.purged_records.load(Ordering::Relaxed),
             ),
             metric("tier_cache_bytes", "Size of the cache for objects.", self.cached_bytes()),
             metric(

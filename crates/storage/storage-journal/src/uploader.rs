@@ -4,37 +4,49 @@
 //! uploader that has lost its leadership changes nothing but objects that no row refers to.
 //!
 //! ```text
-//!  start   list the objects -> commit a new epoch -> delete the orphans of older epochs
+//!  start   list the objects -> commit a new epoch -> claim them -> release the orphans of older epochs
 //!  upload  build packs in memory -> commit their ids -> put them under new names -> commit their rows
 //!  rewrite copy extents from objects into a new pack -> put it -> commit the exchange of their rows
-//!  delete  commit the removal of an object's extents -> wait -> delete it -> remove its row
+//!  delete  commit the removal of an object's extents -> wait -> upload the catalog -> delete it -> remove its row
 //! ```
 //!
 //! After any failure the next step starts a new epoch, which cleans up what the failure has left.
 
+mod catalog;
 mod garbage;
 mod merge;
 mod object;
+mod ownership;
+mod purge;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use storage::{Engine, Op, SubmitError, WriteBatch, WriteMode};
 
+use self::catalog::CatalogUploads;
+pub use self::catalog::{CatalogSnapshot, CatalogStore};
 use self::garbage::{GarbageScan, Verdict};
 use self::merge::MergeScan;
 use self::object::{BuiltObject, ObjectBuilder};
-use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierEpoch, TierRowError};
+use self::ownership::Claims;
+pub use self::ownership::copy_objects;
+pub(crate) use self::purge::purge_lost;
+use crate::format::tier_rows::{self, Claim, ObjectExtent, ObjectRow, TierEpoch, TierRowError};
 use crate::objects::{ObjectError, ObjectInfo, PendingRequest};
 use crate::read_state::ReadState;
 use crate::tier::{ObjectTier, PendingRange};
 
 /// The longest time between two steps.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two steps while the catalog waits for its upload.
+const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest time between two checks of the claim.
+const CLAIM_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest pause after repeated failures, in retry intervals.
 const RETRY_INTERVALS_MAX: u32 = 5;
 /// The duration of an epoch. Its end removes the uploads of a former leader that arrived late.
@@ -57,12 +69,8 @@ enum UploadError {
     Copy(#[from] io::Error),
     #[error(transparent)]
     Row(#[from] TierRowError),
-    #[error(
-        "object {0} is newer than this data directory, so another server uses a copy of the \
-         directory, or it was replaced by an old copy; use `robust-server restore` for copies, or, \
-         if the original is gone, delete this object and those with higher names"
-    )]
-    Foreign(String),
+    #[error("another copy of the data directory has claimed the objects")]
+    Superseded,
     #[error(
         "directory {0} of the store is empty, but it should have {1} objects; check tier.url and \
          its mount, or, if the objects are lost, create any file in that directory"
@@ -97,6 +105,12 @@ pub struct Uploader {
     pending: VecDeque<PendingRange>,
     garbage: GarbageScan,
     merges: MergeScan,
+    catalog: Option<CatalogUploads>,
+    /// See [`Claim::directory_id`].
+    directory_id: u64,
+    claim_checked_at: Instant,
+    /// The name of a hold that suspends deletions.
+    hold: Option<String>,
 }
 
 /// The thread of an uploader. Dropping the handle ends it after its current step, without waiting.
@@ -113,7 +127,35 @@ impl Uploader {
     /// Returns `None` without an object tier.
     pub(crate) fn new(read_state: Arc<ReadState>, engine: Arc<dyn Engine>) -> Option<Self> {
         let (tier, (pending, garbage, merges)) = (read_state.tier()?, Default::default());
-        Some(Self { tier, read_state, engine, epoch: None, number: 0, pending, garbage, merges })
+        Some(Self {
+            tier,
+            read_state,
+            engine,
+            epoch: None,
+            number: 0,
+            pending,
+            garbage,
+            merges,
+            catalog: None,
+            directory_id: 0,
+            claim_checked_at: Instant::now(),
+            hold: None,
+        })
+    }
+
+    /// Uploads the catalog after each change of the objects, and `interval` after other changes.
+    pub fn upload_catalog(&mut self, store: Box<dyn CatalogStore>, interval: Duration) {
+        self.catalog = Some(CatalogUploads::new(store, interval));
+    }
+
+    /// Sets a value that a copy of the data directory does not share. A copy then leaves the objects
+    /// to the original, even if that is not running.
+    pub fn set_directory_id(&mut self, id: u64) {
+        self.directory_id = id;
+    }
+
+    fn is_catalog_pending(&self) -> bool {
+        self.catalog.as_ref().is_some_and(|catalog| catalog.is_pending(&self.read_state))
     }
 
     /// Runs the uploader on a thread.
@@ -131,11 +173,15 @@ impl Uploader {
                 failures = if result.is_ok() { 0 } else { RETRY_INTERVALS_MAX.min(failures + 1) };
                 match result {
                     Ok(true) => {}
+                    Ok(false) if self.is_catalog_pending() => {
+                        self.tier.wait_for_backlog(CATALOG_POLL_INTERVAL)
+                    }
                     Ok(false) => self.tier.wait_for_backlog(IDLE_INTERVAL),
                     Err(_) => thread::sleep(self.tier.options.retry_interval * failures),
                 }
             }
             self.tier.set_upload_fault(None);
+            self.tier.set_warning(None);
         })?;
         Ok(handle)
     }
@@ -158,6 +204,13 @@ impl Uploader {
             (true, None) => tracing::info!("the object tier accepts uploads again"),
             (false, None) | (true, Some(_)) => {}
         }
+        let held = self.hold.as_ref().map(|name| {
+            format!(
+                "no objects are deleted while a copy of this server copies them; if that server is \
+                 gone, delete object {name}"
+            )
+        });
+        self.tier.set_warning(self.catalog.as_ref().and_then(|it| it.fault.clone()).or(held));
         if result.is_err() {
             (self.epoch, self.pending) = (None, pending);
         }
@@ -169,15 +222,66 @@ impl Uploader {
         let epoch = match self.epoch.filter(|epoch| now_ms - epoch.began_ms < EPOCH_MS) {
             Some(epoch) => epoch.row,
             None => match TierEpoch::of(&*self.engine)? {
-                None if self.pending.is_empty() => return Ok(false),
+                None if self.pending.is_empty() && !self.is_catalog_pending() => return Ok(false),
                 previous => self.begin_epoch(previous, now_ms)?,
             },
         };
+        // A hold must be stored before the other server's deletion delay has passed.
+        if self.claim_checked_at.elapsed() >= CLAIM_INTERVAL.min(self.tier.options.delete_delay / 4)
+        {
+            self.check_claim(epoch)?;
+        }
+        // This comes first, so that it also runs while a later part keeps failing.
+        if let Some(catalog) = &mut self.catalog {
+            catalog.step(&self.read_state, &*self.engine, epoch);
+        }
         let has_uploaded = self.upload(epoch)? | self.replace_lost(epoch, now_ms)?;
         if has_uploaded {
             self.merges.invalidate();
         }
-        Ok(self.collect_garbage(epoch, now_ms)? | self.merge(epoch)? | has_uploaded)
+        let has_changed = self.collect_garbage(epoch, now_ms)? | self.merge(epoch)? | has_uploaded;
+        self.catalog
+            .iter_mut()
+            .filter(|_| has_changed)
+            .for_each(CatalogUploads::on_objects_changed);
+        Ok(has_changed)
+    }
+
+    /// Fails if this server no longer owns the objects, and looks for a hold.
+    fn check_claim(&mut self, epoch: TierEpoch) -> Result<Claims, UploadError> {
+        let claims = Claims::list(&*self.tier.store, Claim::of(&*self.engine, epoch.namespace)?)?;
+        (self.claim_checked_at, self.hold) = (Instant::now(), claims.hold().cloned());
+        if claims.is_superseded() { Err(UploadError::Superseded) } else { Ok(claims) }
+    }
+
+    /// Copies the objects to a new namespace, and leaves the old one to another server.
+    fn leave_namespace(&self, old: TierEpoch, hold: String) -> Result<TierEpoch, UploadError> {
+        let namespace = old.namespace.wrapping_add(self.tier.options.new_namespace | 1);
+        let (store, new) = (&*self.tier.store, TierEpoch { namespace, ..old });
+        // A deposed leader also finds a later claim, but it cannot commit.
+        self.commit(vec![old.put()])?;
+        let text = format!(
+            "this data directory was copied, moved or rolled back, so its objects are copied from \
+             directory {:032x} of the store to {namespace:032x} before uploads continue",
+            old.namespace
+        );
+        tracing::warn!("{text}");
+        self.tier.set_warning(Some(text));
+        // Two copies can share a hold, which the faster one deletes.
+        let renew_hold = || -> Result<(), UploadError> {
+            self.commit(vec![old.put()])?;
+            Ok(ownership::put_marker(store, &hold)?)
+        };
+        for error in copy_objects(store, &ObjectRow::all(&*self.engine)?, old, new, renew_hold)? {
+            tracing::error!("{error}; the other objects were copied without it");
+        }
+        self.delete(&[hold])?;
+        self.commit(vec![new.put()])?;
+        tracing::warn!(
+            "if no other server uses directory {:032x} of the store, delete it",
+            old.namespace
+        );
+        Ok(new)
     }
 
     fn begin_epoch(
@@ -190,25 +294,42 @@ impl Uploader {
         let (store, directory) = (&self.tier.store, previous.directory());
         let listed = PendingRequest::start(|done| store.list(&directory, done)).wait()?;
         let reserved = tier_rows::reserved(&*self.engine, previous)?;
-        let is_empty = listed.is_empty();
+        let mut claim = Claim::of(&*self.engine, previous.namespace)?;
+        let claims = Claims::list(&**store, claim)?;
+        let is_empty = listed.is_empty() && claims.is_empty();
         let with_id = |object: ObjectInfo| Some((previous.parse_name(&object.name)?, object.name));
         let mut objects: BTreeMap<_, _> = listed.into_iter().filter_map(with_id).collect();
-        if let Some((_, name)) = objects.iter().find(|(id, _)| **id > reserved) {
-            return Err(UploadError::Foreign(name.clone()));
-        }
         self.compare_with_rows(previous, &objects, is_empty)?;
+        let (token, directory_id) = (self.tier.options.new_namespace, self.directory_id);
+        let is_copy =
+            claim.directory_id != directory_id && claim.directory_id.min(directory_id) > 0;
+        if is_copy || claims.is_superseded() || objects.keys().any(|id| *id > reserved) {
+            let moved = self.leave_namespace(previous, claims.own_hold())?;
+            return self.begin_epoch(Some(moved), now_ms);
+        }
+        if claim.number == 0 || claim.token != token {
+            claim = Claim { number: claim.number + 1, token, directory_id, ..claim };
+        }
         let row = TierEpoch { epoch: previous.epoch + 1, ..previous };
-        self.commit(vec![row.put(), tier_rows::reserve(row.object_id(0))])?;
+        self.commit(vec![row.put(), tier_rows::reserve(row.object_id(0)), claim.put()])?;
+        // Of two servers that claim the objects at the same time, at least one sees the other.
+        ownership::put_claim(&**store, &claim)?;
+        let earlier = self.check_claim(row)?.earlier();
+        self.delete(&earlier)?;
+        self.catalog.iter_mut().for_each(CatalogUploads::on_objects_changed);
         (self.epoch, self.number) = (Some(CurrentEpoch { row, began_ms: now_ms }), 0);
         // No older uploader can commit any more. Damage can have removed rows, though.
         if self.engine.damage().is_empty() {
             objects
                 .retain(|id, _| self.engine.get(tier_rows::OBJECTS, &id.to_be_bytes()).is_none());
-            let orphans: Vec<_> = objects.into_values().collect();
-            for name in &orphans {
-                tracing::info!("deleting object {name}, whose upload was interrupted");
+            // The delay protects an upload that the original of a copied directory has completed.
+            let delay_ms =
+                u64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(u64::MAX);
+            let delete_at_ms = now_ms.saturating_add_unsigned(delay_ms).min(i64::MAX - 1);
+            for (id, name) in objects {
+                tracing::info!("releasing object {name}, whose upload was interrupted");
+                self.commit(vec![ObjectRow::orphan(id, delete_at_ms).put()])?;
             }
-            self.delete(&orphans)?;
         }
         Ok(row)
     }
@@ -267,6 +388,7 @@ impl Uploader {
                 lost.set_records(id, evicted);
                 continue;
             }
+            let has_records = !local.is_empty();
             let mut builder = self.builder(epoch);
             for mut range in local {
                 builder.copy_range(&mut range, u64::MAX)?;
@@ -276,7 +398,9 @@ impl Uploader {
                 builder,
                 self.release(&row, now_ms)?,
             )?)?;
-            tracing::warn!("{error}; its records were uploaded again from the disk");
+            if has_records {
+                tracing::warn!("{error}; its records were uploaded again from the disk");
+            }
             lost.note(id, None);
             has_replaced = true;
         }
@@ -404,7 +528,7 @@ impl Uploader {
                 Verdict::MarkStale => {
                     ops.push(ObjectRow { stale_since_ms: Some(now_ms), ..row }.put())
                 }
-                Verdict::Delete if self.tier.is_deletion_held() => continue,
+                Verdict::Delete if !self.can_delete(&row) => continue,
                 Verdict::Delete => due.push(row),
                 Verdict::Release => ops.extend(self.release(&row, delete_at_ms)?),
                 Verdict::Rewrite(_) if self.tier.lost().contains(row.id) => continue,
@@ -420,10 +544,20 @@ impl Uploader {
             }
         }
         self.commit(ops)?;
+        if !due.is_empty() && self.check_claim(epoch)?.hold().is_some() {
+            due.clear();
+        }
         self.delete(&due.iter().map(|row| epoch.object(row.id, 0).name).collect::<Vec<_>>())?;
         let remove = |row: &ObjectRow| Op::Remove { table: tier_rows::OBJECTS, key: row.key() };
         self.commit(due.iter().map(remove).collect())?;
         Ok(has_changed)
+    }
+
+    /// Returns `false` if a backup, another server or a recovery can still need a released object.
+    fn can_delete(&self, row: &ObjectRow) -> bool {
+        !self.tier.is_deletion_held()
+            && self.hold.is_none()
+            && self.catalog.as_ref().is_none_or(|catalog| catalog.can_delete(row.id))
     }
 
     fn delete(&self, names: &[String]) -> Result<(), ObjectError> {
@@ -438,12 +572,13 @@ impl Uploader {
 
     /// Commits operations durably, unless there are none.
     fn commit(&self, ops: Vec<Op>) -> Result<(), SubmitError> {
-        if ops.is_empty() {
-            return Ok(());
-        }
-        let (sender, receiver) = mpsc::channel();
-        let write = WriteBatch { ops, mode: WriteMode::Durable };
-        self.engine.submit(write, Box::new(move |result| drop(sender.send(result))));
-        receiver.recv().unwrap_or(Err(SubmitError::InDoubt)).map(drop)
+        if ops.is_empty() { Ok(()) } else { commit(&*self.engine, ops) }
     }
+}
+
+fn commit(engine: &dyn Engine, ops: Vec<Op>) -> Result<(), SubmitError> {
+    let (sender, receiver) = mpsc::channel();
+    let write = WriteBatch { ops, mode: WriteMode::Durable };
+    engine.submit(write, Box::new(move |result| drop(sender.send(result))));
+    receiver.recv().unwrap_or(Err(SubmitError::InDoubt)).map(drop)
 }

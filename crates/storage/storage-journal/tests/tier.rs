@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -18,7 +18,10 @@ use storage_journal::objects::SimStore;
 use storage_journal::random::Random;
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::tier::{ObjectTier, TierOptions};
-use storage_journal::{JournalEngine, Options, Uploader};
+use storage_journal::wal::Clocks;
+use storage_journal::{
+    CatalogSnapshot, CatalogStore, JournalEngine, Options, Uploader, restore_catalog,
+};
 
 const LOGS: [LogId; 3] = [LogId(1), LogId(2), LogId(3)];
 const LOG: LogId = LOGS[0];
@@ -125,7 +128,7 @@ impl Node {
         let epoch = TierEpoch::of(&*self.journal).unwrap();
         let rows = ObjectRow::all(&*self.journal).unwrap();
         let listed = rows.iter().map(|row| epoch.unwrap().object(row.id, 0).name);
-        assert_eq!(store.objects().into_keys().collect::<Vec<_>>(), listed.collect::<Vec<_>>());
+        assert_eq!(packs(store).into_keys().collect::<Vec<_>>(), listed.collect::<Vec<_>>());
     }
 }
 
@@ -152,8 +155,13 @@ fn record(log: LogId, offset: u64) -> Op {
     Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None })
 }
 
+/// Returns the objects that have records.
+fn packs(store: &SimStore) -> BTreeMap<String, Bytes> {
+    store.objects().into_iter().filter(|(name, _)| name.ends_with(".pack")).collect()
+}
+
 fn stored_bytes(store: &SimStore) -> usize {
-    store.objects().values().map(Bytes::len).sum()
+    packs(store).values().map(Bytes::len).sum()
 }
 
 /// Compares all queries with the expected offsets of a log.
@@ -240,7 +248,7 @@ fn tier_keeps_every_record_through_crashes_and_outages() {
         model.iter().for_each(|(log, offsets)| check_queries(&node, *log, offsets, &mut random));
         node.assert_no_orphans(&store);
         assert_eq!(node.journal.damage(), [], "seed {seed}");
-        uploaded += store.objects().len() as u64;
+        uploaded += packs(&store).len() as u64;
         node.commit(LOGS.map(Op::DropLog).into()).unwrap();
         node.settle();
         assert_eq!(stored_bytes(&store), 0, "seed {seed}");
@@ -257,7 +265,7 @@ fn evicted_records_are_not_resident_and_never_skipped() {
     let scope = NonBlocking::enter();
     assert_eq!(node.offsets(LOG), Err(ReadError::NotResident));
     drop(scope);
-    let (name, content) = store.objects().pop_first().unwrap();
+    let (name, content) = packs(&store).pop_first().unwrap();
     store.set(&name, None);
     assert!(matches!(node.offsets(LOG), Err(ReadError::Unreadable(text)) if text.contains(&name)));
     store.set(&name, Some(content));
@@ -327,7 +335,7 @@ fn full_disk_is_emptied_after_an_outage() {
         drop(node.uploader.step());
     }
     let end = node.journal.bounds(LOG).unwrap().end;
-    assert!(end > 3_000 && store.objects().is_empty(), "{end} records");
+    assert!(end > 3_000 && packs(&store).is_empty(), "{end} records");
     store.recover();
     node.settle();
     node.journal.idle();
@@ -336,27 +344,97 @@ fn full_disk_is_emptied_after_an_outage() {
 }
 
 #[test]
-fn outdated_copy_of_a_directory_deletes_no_newer_object() {
-    let (disk, store) = (SimFs::new(1), SimStore::default());
-    drop(Node::create(&disk, &store).fill());
-    let copy = disk.fork(2).crash(CrashModel::Kill);
-    let node = Node::open(&disk.crash(CrashModel::Kill), &store, 2).fill();
-    let objects = store.objects();
-    let error = Node::open(&copy, &store, 3).uploader.step().unwrap_err();
-    assert!(error.contains("newer than this data directory"), "{error}");
-    assert_eq!(store.objects(), objects);
-    assert_eq!(node.offsets(LOG).unwrap().len(), 2_000);
+fn copy_of_a_directory_and_its_original_keep_their_own_records() {
+    for (is_outdated, copy_deletes) in [(true, true), (true, false), (false, true), (false, false)]
+    {
+        let (disk, store) = (SimFs::new(1), SimStore::default());
+        let original = Node::create(&disk, &store).fill();
+        let snapshot = disk.fork(2).crash(CrashModel::Kill);
+        let original = if is_outdated { original.fill() } else { original };
+        let mut nodes = [original, Node::open(&snapshot, &store, 3)];
+        nodes[1].uploader.step().unwrap();
+        // A current copy takes the objects over, which the original notices.
+        assert_eq!(nodes[0].uploader.step().is_ok(), is_outdated);
+        nodes.iter_mut().for_each(Node::settle);
+        nodes.rotate_left(copy_deletes.into());
+        let [mut deleting, other] = nodes.map(Node::fill);
+        deleting.commit(vec![Op::DropLog(LOG)]).unwrap();
+        deleting.settle();
+        let end = other.journal.bounds(LOG).unwrap().end;
+        assert!(other.offsets(LOG).unwrap().into_iter().eq(0..end));
+        other.assert_no_orphans(&store);
+    }
 }
 
 #[test]
-fn snapshot_of_a_running_server_deletes_no_newer_object() {
+fn original_deletes_nothing_while_a_copy_needs_its_objects() {
     let (disk, store) = (SimFs::new(1), SimStore::default());
-    let node = Node::create(&disk, &store).fill();
+    let original = Node::create(&disk, &store).fill();
     let snapshot = disk.fork(2).crash(CrashModel::Kill);
-    let (_node, objects) = (node.fill(), store.objects());
-    let error = Node::open(&snapshot, &store, 3).uploader.step().unwrap_err();
-    assert!(error.contains("newer than this data directory"), "{error}");
-    assert_eq!(store.objects(), objects);
+    let (mut original, mut copy) = (original.fill(), Node::open(&snapshot, &store, 3));
+    store.fail_after(10, false);
+    copy.uploader.step().unwrap_err();
+    store.recover();
+    original.commit(vec![Op::DropLog(LOG)]).unwrap();
+    original.settle();
+    copy.settle();
+    original.settle();
+    assert!(copy.offsets(LOG).unwrap().into_iter().eq(0..1_000));
+    copy.assert_no_orphans(&store);
+}
+
+/// Keeps the parts and the clocks of the last catalog.
+#[derive(Clone, Debug, Default)]
+struct LastCatalog(Arc<Mutex<Option<(Vec<Bytes>, Clocks)>>>);
+
+impl CatalogStore for LastCatalog {
+    fn replace(&mut self, _: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String> {
+        let mut parts = Vec::new();
+        let take = |part| {
+            parts.push(part);
+            Ok(())
+        };
+        catalog.encode::<std::io::Error>(|_, _, value| Some(value), take).unwrap();
+        *self.0.lock().unwrap() = Some((parts, catalog.clocks));
+        Ok(())
+    }
+}
+
+#[test]
+fn catalog_recovers_every_record_that_it_does_not_report() {
+    let mut recovered = 0;
+    for seed in 0..SEEDS {
+        let (disk, store, last) = (SimFs::new(seed), SimStore::default(), LastCatalog::default());
+        drop(Node::create(&disk, &store));
+        let age_ms = (seed % 2 == 0).then_some(0);
+        let mut node = Node::with_local_age(&disk.crash(CrashModel::Kill), &store, 2, age_ms);
+        node.uploader.upload_catalog(Box::new(last.clone()), Duration::ZERO);
+        let (mut model, mut random) = (BTreeMap::new(), Random::new(seed.into()));
+        for _ in 0..150 {
+            write(&node, &mut model, &mut random);
+            node.journal.maintain();
+        }
+        // The disk is lost during the uploads.
+        for _ in 0..3 + random.below(40) {
+            while node.journal.maintain() {}
+            node.uploader.step().unwrap();
+        }
+        let (parts, clocks) = last.0.lock().unwrap().take().unwrap();
+        let disk = SimFs::new(seed);
+        restore_catalog(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks)
+            .unwrap();
+        let copy = Node::open(&disk, &store, 3);
+        for lost in copy.journal.damage().into_iter().map(|damage| damage.lost.unwrap()) {
+            model.entry(lost.log).or_default().retain(|offset| !lost.offsets.contains(offset));
+        }
+        for (log, offsets) in &model {
+            check_queries(&copy, *log, offsets, &mut random);
+            recovered += offsets.len() as u64;
+        }
+        let copy = copy.fill();
+        assert_eq!(copy.offsets(LOG).unwrap().len(), model[&LOG].len() + 1_000, "seed {seed}");
+    }
+    assert!(recovered > 100 * SEEDS, "only {recovered} records were recovered");
 }
 
 #[test]
@@ -365,7 +443,7 @@ fn lost_object_is_uploaded_again_before_its_records_are_evicted() {
     drop(Node::create(&disk, &store));
     let disk = disk.crash(CrashModel::Kill);
     drop(Node::with_local_age(&disk, &store, 2, None).fill());
-    store.set(store.objects().keys().nth(3).unwrap(), None);
+    store.set(packs(&store).keys().nth(3).unwrap(), None);
     let mut node = Node::open(&disk.crash(CrashModel::Kill), &store, 3);
     while node.journal.maintain() {}
     assert_eq!(node.offsets(LOG).unwrap().len(), 1_000);

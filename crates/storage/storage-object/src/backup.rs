@@ -8,6 +8,7 @@
 //! Backups share the data that they have in common, so each uploads only what is new and each is
 //! complete by itself. No backup refers to the store of the object tier.
 
+mod catalog;
 mod manifest;
 mod operations;
 mod repository;
@@ -19,10 +20,11 @@ use storage::SubmitError;
 use storage_journal::format::tier_rows::TierRowError;
 use storage_journal::objects::ObjectError;
 
+pub use self::catalog::{CatalogWriter, RedactRow, StoredCatalog};
 pub use self::manifest::BackupSummary;
 pub use self::operations::{BackupRequest, Backups, OperationState, OperationStatus};
 pub use self::repository::Repository;
-pub use self::restore::{RESTORE_MARKER, restore};
+pub use self::restore::{RESTORE_MARKER, Restored, restore};
 
 /// The reason why an operation on backups has failed.
 #[derive(Debug, thiserror::Error)]

@@ -40,6 +40,10 @@ use crate::streams::views;
 
 /// Bytes read per step.
 pub(crate) const STEP_BYTES: usize = 256 << 10;
+/// The pause of a log after a failed read.
+const FAILED_PAUSE_MS: i64 = 5_000;
+/// The pause of a log after a run that has skipped a lost object.
+const SKIPPED_PAUSE_MS: i64 = 60_000;
 /// Pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum size of the offset map, in bytes and as a percentage of the memory budget.
@@ -115,6 +119,9 @@ type IdleState = (u64, Compaction);
 pub(crate) struct Compactor {
     /// The checkpoint of each log, and its state when it last needed no run.
     checkpoints: BTreeMap<LogId, (CleanerCheckpoint, Option<IdleState>)>,
+    /// The engine time before which a log with unreadable records gets no run. It would otherwise
+    /// be chosen again and again, before all later logs.
+    paused_until_ms: BTreeMap<LogId, i64>,
     /// The last stream that was checked in this round.
     last_stream: Option<Bytes>,
     /// A run is active. Its state is in `run`, except while a step executes.
@@ -190,6 +197,9 @@ impl Compactor {
         let now_ms = engine.clock_ms();
         for log in stream.logs.iter().map(|log| LogId(*log)).filter(|log| cx.is_local(*log)) {
             let Some(bounds) = engine.bounds(log) else { continue };
+            if self.paused_until_ms.get(&log).is_some_and(|until| now_ms < *until) {
+                continue;
+            }
             let (checkpoint, idle_at) = self.checkpoints.entry(log).or_insert_with(|| {
                 let row = engine.get(table::COMPACTION, &log.0.to_be_bytes());
                 (row.and_then(CleanerCheckpoint::read).unwrap_or_default(), None)
@@ -242,6 +252,8 @@ impl Compactor {
     /// Schedules the next step of the active run, or finishes the run.
     fn resume(&mut self, cx: &impl Context, timers: &mut Timers<impl From<StreamTimer>>) {
         match &self.run {
+            // The run must be repeated if the skipped records come back.
+            Some(run) if run.done && run.has_skipped => self.pause(cx, run.log, SKIPPED_PAUSE_MS),
             Some(run) if run.done => {
                 let (log, checkpoint) = (run.log, run.final_checkpoint(cx.engine().clock_ms()));
                 // If this write is lost, the log is only cleaned again after the next restart.
@@ -271,6 +283,14 @@ impl Compactor {
         }
     }
 
+    /// Ends a run without a checkpoint, and delays the next one on its log.
+    fn pause(&mut self, cx: &impl Context, log: LogId, pause_ms: i64) {
+        let now_ms = cx.engine().clock_ms();
+        self.paused_until_ms.retain(|_, until| now_ms < *until);
+        self.paused_until_ms.insert(log, now_ms + pause_ms);
+        self.end_run(log, None);
+    }
+
     /// Forgets a deleted log.
     pub(crate) fn forget_log(&mut self, log: LogId) {
         self.checkpoints.remove(&log);
@@ -293,7 +313,7 @@ impl Compactor {
     ) {
         let log = run.log;
         let Some(StepResult { log: from, deleted, done }) = result else {
-            return self.end_run(log, None);
+            return self.pause(cx, log, FAILED_PAUSE_MS);
         };
         run.done = done;
         self.run = Some(run);
@@ -419,7 +439,6 @@ impl CompactionRun {
             if log == self.log && offsets.contains(&self.at) {
                 self.at = offsets.end;
                 self.has_skipped = true;
-                self.has_tombstones = true;
             }
         }
     }

@@ -379,6 +379,11 @@ impl ApiContext {
         self.admin_client().has_permission(Action::Describe, area)
     }
 
+    /// Returns `true` if the caller can change this admin area.
+    pub(super) fn can_alter(&self, area: &str) -> bool {
+        self.admin_client().has_permission(Action::Alter, area)
+    }
+
     /// Fails unless the caller can read this admin area.
     pub(super) fn require_describe(&self, area: &str) -> Result<&Services, HttpError> {
         self.require(Action::Describe, area)

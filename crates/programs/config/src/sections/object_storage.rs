@@ -23,6 +23,9 @@ section! {
         /// Usage of the disk above which the oldest uploaded records leave it, regardless of their
         /// local retention. The rest of the disk holds new records during an outage of the store.
         pub max_disk_percent: u32 = 70,
+        /// Time after which changes of streams, queues, offsets and users are uploaded, for a
+        /// recovery from the store. The list of objects follows each upload at once.
+        pub catalog_interval: ConfigDuration = ConfigDuration(60_000),
         /// Size at which an object is complete. Objects are built in memory.
         pub object_bytes: ByteSize = ByteSize(16 << 20),
         /// Number of objects that are uploaded at the same time.
@@ -106,6 +109,7 @@ impl LoadedConfig {
             ("tier.max_disk_percent", tier.max_disk_percent.into(), 1..=95, "1 to 95"),
             ("tier.upload_concurrency", tier.upload_concurrency.into(), 1..=64, "1 to 64"),
             ("tier.object_bytes", tier.object_bytes.0, 64 << 10..=256 << 20, "64KiB to 256MiB"),
+            ("tier.catalog_interval", tier.catalog_interval.0, 1_000..=3_600_000, "1s to 1h"),
             ("tier.cache_bytes", tier.cache_bytes.0, 4 << 20..=4 << 30, "4MiB to 4GiB"),
             (
                 "object_store.request_timeout",

@@ -9,6 +9,9 @@ use super::{AlarmKind, AlarmSample};
 
 /// The number of entries that the message of the alarm names.
 const NAMED_MAX: usize = 5;
+/// The number of lost ranges of the object tier that its alarm names.
+#[cfg(feature = "standard")]
+const LOST_NAMED_MAX: usize = 50;
 
 /// Returns a description of the stream partition or queue of each damaged log.
 pub fn damage_owners(tenants: &Tenants) -> BTreeMap<LogId, String> {
@@ -35,7 +38,7 @@ fn describe_owners(
 pub(super) struct DamageSampler {
     described: Vec<Damage>,
     message: String,
-    /// The records of the first lost object of the object tier, and their description.
+    /// The records of the lost objects of the object tier, and their description.
     #[cfg(feature = "standard")]
     lost: (Vec<(LogId, std::ops::Range<u64>)>, String),
 }
@@ -48,20 +51,23 @@ impl DamageSampler {
         tier: &storage_journal::tier::ObjectTier,
         tenants: Option<&Tenants>,
     ) -> Option<String> {
-        let (fault, lost) = (tier.fault()?, tier.first_lost());
-        let records = lost.map(|lost| lost.records).filter(|records| !records.is_empty());
-        let Some((records, tenants)) = records.zip(tenants) else { return Some(fault) };
+        let (fault, records) = (tier.fault()?, tier.lost_offsets());
+        let Some(tenants) = tenants.filter(|_| !records.is_empty()) else { return Some(fault) };
         if records != self.lost.0 {
-            let owners = describe_owners(tenants, Broker::log_owners);
-            let named = records.iter().take(NAMED_MAX).map(|(log, offsets)| {
+            let owners = describe_owners(tenants, Broker::lost_logs);
+            let named = records.iter().take(LOST_NAMED_MAX).map(|(log, offsets)| {
                 let owner = owners.get(log).map_or("a deleted stream", String::as_str);
                 format!("offsets {} to {} of {owner}", offsets.start, offsets.end - 1)
             });
-            let more = if records.len() > NAMED_MAX { ", and more" } else { "" };
+            let more = if records.len() > LOST_NAMED_MAX { ", and more" } else { "" };
             let text = named.collect::<Vec<_>>().join(", ") + more;
             self.lost = (records, text);
         }
-        Some(format!("{fault}; the first lost object has {}", self.lost.1))
+        Some(format!(
+            "{fault}; readers wait for {}; put the objects back, or give the records up with \
+             `robust-ctl stream purge NAME --lost`",
+            self.lost.1
+        ))
     }
 
     pub(super) fn sample(&mut self, damage: Vec<Damage>, tenants: &Tenants) -> AlarmSample {

@@ -2,17 +2,18 @@
 //! opened.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use bytes::Bytes;
 use service::ServiceContext;
 use storage::Engine;
 use storage_journal::JournalEngine;
 use storage_journal::format::tier_rows::ObjectRow;
 use storage_journal::objects::ObjectError;
 use storage_journal::tier::{ObjectTier, TierOptions};
-use storage_object::backup::{Backups, RESTORE_MARKER, Repository};
+use storage_object::backup::{Backups, CatalogWriter, RESTORE_MARKER, Repository};
 use storage_object::{Keys, RemoteStore, StoreOptions};
 
 use config::{Config, ObjectStoreConfig, Secret, TierConfig};
@@ -156,9 +157,11 @@ pub fn journal(engine: &Arc<dyn Engine>) -> Option<Arc<JournalEngine>> {
 /// the thread cannot be started.
 pub fn start_uploader(
     engine: &Arc<dyn Engine>,
+    shard: u16,
+    config: &Config,
     context: &ServiceContext,
 ) -> Result<(), ObjectStorageError> {
-    let Some(uploader) = journal(engine).and_then(|journal| journal.uploader(engine.clone()))
+    let Some(mut uploader) = journal(engine).and_then(|journal| journal.uploader(engine.clone()))
     else {
         let rows =
             ObjectRow::all(&**engine).map_err(|error| ObjectStorageError(error.to_string()))?;
@@ -169,6 +172,18 @@ pub fn start_uploader(
         }
         return Ok(());
     };
+    if let Some((_, store)) = configured().and_then(|stores| stores.tier.as_ref()) {
+        let writer = CatalogWriter::new(store.clone(), shard, redact_row);
+        let interval = Duration::from_millis(config.tier.catalog_interval.0);
+        uploader.upload_catalog(Box::new(writer), interval);
+    }
+    // The replicas of a cluster are different directories with one history.
+    if !config.cluster.is_enabled()
+        && let Ok(created) = config.data_dir.metadata().and_then(|it| it.created())
+    {
+        let created = created.duration_since(UNIX_EPOCH).unwrap_or_default();
+        uploader.set_directory_id(u64::try_from(created.as_nanos()).unwrap_or_default());
+    }
     let handle = uploader
         .spawn()
         .map_err(|error| ObjectStorageError(format!("failed to start the uploader: {error}")))?;
@@ -177,6 +192,18 @@ pub fn start_uploader(
         std::future::pending::<()>().await;
     });
     Ok(())
+}
+
+fn redact_row(
+    table: &str,
+    key: &[u8],
+    value: Bytes,
+    omitted: &mut BTreeSet<String>,
+) -> Option<Bytes> {
+    match table {
+        cluster::SHARD_TABLE => Some(value),
+        _ => broker::redact_row(table, key, value, omitted),
+    }
 }
 
 fn store_options(config: &ObjectStoreConfig) -> Result<StoreOptions, String> {

@@ -27,6 +27,11 @@ use node::reload::KernelTargets;
 /// A recovered kernel.
 pub(super) struct Kernel {
     engine: Arc<dyn Engine>,
+    #[cfg_attr(
+        not(feature = "standard"),
+        expect(dead_code, reason = "only the uploader needs it")
+    )]
+    shard: ShardId,
     pub(super) auth: Arc<AuthService>,
     pub(super) tenants: Arc<Tenants>,
     registry: Arc<ServiceRegistry>,
@@ -59,7 +64,7 @@ impl Kernel {
             streams,
         );
         let tenants = host.open(engine.clone(), config.security.port_tenants.0.clone(), factory)?;
-        Ok(Self { engine, auth, tenants, registry })
+        Ok(Self { engine, shard, auth, tenants, registry })
     }
 
     /// Starts the services on a runtime. The local clients must have their dispatcher.
@@ -112,7 +117,12 @@ impl Kernel {
         running: RunningServices,
     ) -> Result<(), StartError> {
         #[cfg(feature = "standard")]
-        node::registry::object_storage::start_uploader(&self.engine, &running.context)?;
+        node::registry::object_storage::start_uploader(
+            &self.engine,
+            self.shard.0,
+            &node.config.current().config,
+            &running.context,
+        )?;
         let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
         status.set_services(Services {
             node: node.clone(),

@@ -4,6 +4,7 @@
 //! table         key                    value, after [version: u8 = 1]
 //! tier          "epoch"                [namespace: u128][epoch: u32]
 //! tier          "reserved"             [object: u64], the highest id whose upload has begun
+//! tier          "claim"                [namespace: u128][number: u32][token: u128][directory: u64]
 //! tier.objects  [object: u64]          [length: u64][delete at: i64][rewritten: u8]
 //!                                      [n: u32]([log: u64][last: u64])*[stale since: i64, optional]
 //! tier.extents  [log: u64][last: u64]  [base: u64][object: u64][object length: u64]
@@ -24,6 +25,7 @@ use crate::objects::{ObjectInfo, SMALL_BLOCKS_SUFFIX};
 
 pub(crate) const EPOCH: Table = "tier";
 pub(crate) const EPOCH_KEY: &[u8] = b"epoch";
+const CLAIM_KEY: &[u8] = b"claim";
 const RESERVED_KEY: &[u8] = b"reserved";
 pub(crate) const OBJECTS: Table = "tier.objects";
 pub(crate) const EXTENTS: Table = "tier.extents";
@@ -128,6 +130,41 @@ pub(crate) fn reserved(engine: &dyn Engine, epoch: TierEpoch) -> Result<u64, Tie
     Ok(fields(value)?.u64()?)
 }
 
+/// The right of one process to change the objects of a namespace (ADR 113).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Claim {
+    pub(crate) namespace: u128,
+    /// The number of claims so far.
+    pub(crate) number: u32,
+    /// The random id of the process.
+    pub(crate) token: u128,
+    /// A value that a copy of the data directory does not share, or 0 if there is none.
+    pub(crate) directory_id: u64,
+}
+
+impl Claim {
+    /// Reads the last claim of a namespace. Its number is 0 if there is none.
+    pub(crate) fn of(engine: &dyn Engine, namespace: u128) -> Result<Self, TierRowError> {
+        let none = Self { namespace, ..Self::default() };
+        let Some(value) = engine.get(EPOCH, CLAIM_KEY) else { return Ok(none) };
+        let mut fields = fields(value)?;
+        if fields.u128()? != namespace {
+            return Ok(none);
+        }
+        let (number, token) = (fields.u32()?, fields.u128()?);
+        Ok(Self { namespace, number, token, directory_id: fields.u64()? })
+    }
+
+    pub(crate) fn put(&self) -> Op {
+        let mut value = vec![VERSION];
+        value.put_u128_le(self.namespace);
+        value.put_u32_le(self.number);
+        value.put_u128_le(self.token);
+        value.put_u64_le(self.directory_id);
+        Op::Put { table: EPOCH, key: Bytes::from_static(CLAIM_KEY), value: value.into() }
+    }
+}
+
 /// Returns the epoch in which an object was uploaded.
 pub(crate) fn epoch_of(object: u64) -> u32 {
     ((object & !OBJECT_BIT) >> 32) as u32
@@ -175,6 +212,18 @@ impl ObjectRow {
     /// Returns [`TierRowError`] if a row cannot be decoded.
     pub fn page(engine: &dyn Engine, from: u64, limit: usize) -> Result<Vec<Self>, TierRowError> {
         engine.scan(OBJECTS, &from.to_be_bytes(), limit).into_iter().map(Self::decode).collect()
+    }
+
+    /// Returns the row that schedules the deletion of an object whose upload was not committed.
+    pub(crate) fn orphan(id: u64, delete_at_ms: i64) -> Self {
+        Self {
+            id,
+            length: 0,
+            stale_since_ms: None,
+            delete_at_ms: Some(delete_at_ms),
+            is_rewritten: false,
+            extents: Vec::new(),
+        }
     }
 
     /// Decodes the row of an object, unless it is absent or the object has been released.

@@ -73,6 +73,11 @@ impl Checkpoint {
         !self.damage.is_empty()
     }
 
+    /// Returns the tables, base first.
+    pub(crate) fn tables(&self) -> Vec<Arc<Table>> {
+        self.tables.clone()
+    }
+
     /// Returns the manifest entries of the tables, base first.
     pub(crate) fn files(&self) -> Vec<StateFile> {
         let file = |table: &Arc<Table>| StateFile { id: table.id(), bytes: table.bytes() };

@@ -405,7 +405,9 @@ impl<'a> EvictedQueries<'a> {
             if found.extent.appended_ms < clock_ms {
                 return Ok(None);
             }
-            if found.oldest_appended_ms >= clock_ms {
+            // Retention continues up to a lost object, and passes it when all its records are old.
+            let is_lost = |tier: &ObjectTier| tier.lost().contains(found.extent.file);
+            if found.oldest_appended_ms >= clock_ms || self.read_state.tier().is_some_and(is_lost) {
                 return Ok(Some(part.start));
             }
             let first = self.open(found)?.appended_since(&found.extent, clock_ms)?;

@@ -19,11 +19,11 @@ const TESTS_MAX: usize = 32;
 
 /// An object that the store does not return, although a row refers to it.
 #[derive(Clone, Debug)]
-pub struct LostObject {
+pub(crate) struct LostObject {
     /// The error of the last request for it.
-    pub error: ObjectError,
+    pub(crate) error: ObjectError,
     /// The offsets with live records that only this object has. Only an uploader determines them.
-    pub records: Vec<(LogId, Range<Offset>)>,
+    records: Vec<(LogId, Range<Offset>)>,
     /// The time of the last attempt to read or to replace it.
     examined: Option<Instant>,
 }
@@ -94,6 +94,39 @@ impl LostObjects {
     pub(crate) fn set_records(&self, id: u64, records: Vec<(LogId, Range<Offset>)>) {
         if let Some(lost) = lock(&self.0).lost.get_mut(&id) {
             lost.records = records;
+        }
+    }
+
+    /// Returns the offsets that only lost objects have, sorted and joined.
+    pub(crate) fn offsets(&self) -> Vec<(LogId, Range<Offset>)> {
+        let mut all: Vec<_> =
+            lock(&self.0).lost.values().flat_map(|it| it.records.clone()).collect();
+        all.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
+        all.dedup_by(|(log, next), (previous_log, previous)| {
+            let is_adjacent = log == previous_log && previous.end == next.start;
+            if is_adjacent {
+                previous.end = next.end;
+            }
+            is_adjacent
+        });
+        all
+    }
+
+    /// Returns the object and the offsets of each lost extent of a log.
+    pub(crate) fn records_of(&self, log: LogId) -> Vec<(u64, Range<Offset>)> {
+        let objects = lock(&self.0);
+        let all = objects.lost.iter().flat_map(|(id, lost)| {
+            let of_log = lost.records.iter().filter(|(other, _)| *other == log);
+            of_log.map(|(_, offsets)| (*id, offsets.clone()))
+        });
+        all.collect()
+    }
+
+    /// Forgets purged records. Without any, the object is due for its replacement.
+    pub(crate) fn remove_records(&self, id: u64, purged: &(LogId, Range<Offset>)) {
+        if let Some(lost) = lock(&self.0).lost.get_mut(&id) {
+            lost.records.retain(|records| records != purged);
+            lost.examined.take_if(|_| lost.records.is_empty());
         }
     }
 

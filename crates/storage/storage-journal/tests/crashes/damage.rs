@@ -172,9 +172,8 @@ fn startup_quarantines_damage_to_every_kind_of_file() {
         let journal = open(&sim, OnDamage::Quarantine).unwrap_or_else(|e| panic!("{case}: {e}"));
         let lost = check_losses(&journal, &all, &case);
         lossy += usize::from(lost > 0);
-        if !name.ends_with(".state") || matches!(harm, Harm::Flip(_)) {
-            assert!(journal.get("one", b"k").is_some(), "{case}");
-        }
+        assert!(journal.get("one", b"k").is_some(), "{case}");
+        assert!(lost == 0 || !name.contains(".state"), "{case}");
         while journal.maintain() {}
         for log in LOGS {
             let committed = commit(&journal, durable([record(log, 0, 1, &[])])).expect("space");
@@ -284,6 +283,26 @@ fn damage_while_running_is_skipped_by_queries_and_removed_by_maintenance() {
         assert_eq!(report.expect("listed").corruptions, [], "{name}");
         assert_eq!(check_losses(&open(&sim, OnDamage::Fail).expect("intact"), &all, &name), lost);
     }
+}
+
+#[test]
+fn either_copy_of_a_state_table_restores_the_other() {
+    let (mut sim, all) = populated();
+    let names = sim.list("").expect("alive");
+    let table = names.iter().find(|name| name.ends_with(".state")).expect("exists");
+    let copy = format!("{table}.copy");
+    for name in [&copy, table] {
+        Harm::ZeroSector(0).apply(&sim, name);
+        let options = Options { flush_threshold_segments: 99, ..options(&sim, OnDamage::Fail) };
+        let journal = JournalEngine::open_inline(Arc::new(sim.clone()), options).expect("a copy");
+        journal.maintain();
+        assert_eq!(journal.damage().last().map(|damage| &damage.file), Some(name));
+        assert_eq!(check_losses(&journal, &all, name), 0);
+        sim = sim.crash(CrashModel::Power);
+    }
+    [&copy, table].into_iter().for_each(|name| Harm::ZeroSector(0).apply(&sim, name));
+    assert!(open(&sim, OnDamage::Fail).is_err_and(|error| error.is_corruption()));
+    check_losses(&open(&sim, OnDamage::Quarantine).expect("repaired"), &all, "both copies");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The description of one backup.
 
+use std::collections::BTreeSet;
+
 use aws_lc_rs::digest;
 use serde::{Deserialize, Serialize};
 use storage_journal::objects::{ObjectError, ObjectInfo};
@@ -22,6 +24,9 @@ pub struct BackupSummary {
     pub object_bytes: u64,
     /// The bytes that no earlier backup had.
     pub uploaded_bytes: u64,
+    /// The number of objects of the object tier that were missing or corrupt.
+    #[serde(default)]
+    pub lost_objects: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -30,12 +35,27 @@ pub(super) struct Manifest {
     pub(super) summary: BackupSummary,
     pub(super) files: Vec<FileEntry>,
     pub(super) objects: Vec<ObjectEntry>,
+    /// The catalog, which the manifests in the object tier have instead of files and objects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) catalog: Option<CatalogEntry>,
+}
+
+/// The state of an engine whose records are in the object tier.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CatalogEntry {
+    pub(super) shard: u16,
+    pub(super) engine_ms: i64,
+    pub(super) wall_ms: i64,
+    /// The descriptions of the secrets that were left out.
+    pub(super) omitted: BTreeSet<String>,
+    pub(super) parts: Vec<Part>,
 }
 
 impl Manifest {
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {
         let of_files = self.files.iter().flat_map(|file| &file.parts);
-        of_files.chain(self.objects.iter().map(|object| &object.part))
+        let of_catalog = self.catalog.iter().flat_map(|catalog| &catalog.parts);
+        of_files.chain(of_catalog).chain(self.objects.iter().map(|object| &object.part))
     }
 }
 
@@ -54,7 +74,7 @@ pub(super) struct ObjectEntry {
 }
 
 /// An object in the store of the backups.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) name: String,
     pub(super) length: u64,

@@ -47,6 +47,8 @@ pub struct OperationStatus {
     pub started_ms: i64,
     /// The bytes that have been processed.
     pub bytes: u64,
+    /// The number of lost objects that a new backup lacks.
+    pub lost_objects: u64,
     /// The state.
     pub state: OperationState,
 }
@@ -128,7 +130,8 @@ impl Backups {
             BackupRequest::Delete(id) => ("delete", id.clone()),
         };
         let state = OperationState::Running;
-        let status = OperationStatus { kind, backup, started_ms: now_ms, bytes: 0, state };
+        let status =
+            OperationStatus { kind, backup, started_ms: now_ms, bytes: 0, lost_objects: 0, state };
         let (backups, started) = (self.clone(), status.clone());
         self.progress.store(0, Ordering::Relaxed);
         let thread = std::thread::Builder::new().name("backup".to_owned());
@@ -139,7 +142,7 @@ impl Backups {
 
     fn run(&self, request: BackupRequest, mut status: OperationStatus) {
         let (repository, progress) = (&self.repository, &self.progress);
-        let OperationStatus { kind, backup, started_ms, .. } = &status;
+        let OperationStatus { kind, backup, started_ms, .. } = &status.clone();
         let result = match request {
             BackupRequest::Create { journal, is_full } => {
                 let summary = BackupSummary {
@@ -148,7 +151,8 @@ impl Backups {
                     ..Default::default()
                 };
                 let created = repository.create(&journal, self.tier, summary, is_full, progress);
-                created.inspect(|()| {
+                created.map(|lost_objects| {
+                    status.lost_objects = lost_objects;
                     self.last_success_ms.store(started_ms.unsigned_abs(), Ordering::Relaxed);
                 })
             }
@@ -176,7 +180,7 @@ impl Backups {
 }
 
 /// Returns an id such as `20260102T030405678Z`.
-fn backup_id(now_ms: i64) -> String {
+pub(super) fn backup_id(now_ms: i64) -> String {
     let time = UNIX_EPOCH + Duration::from_millis(now_ms.unsigned_abs());
     humantime::format_rfc3339_millis(time).to_string().replace(['-', ':', '.'], "")
 }

@@ -18,8 +18,6 @@ use crate::RemoteStore;
 /// The id of a backup, and its summary or the reason why that cannot be read.
 type ListedBackup = (String, Result<BackupSummary, BackupError>);
 
-const MANIFESTS: &str = "backups/manifests";
-const DATA: &str = "backups/data";
 /// The size of the parts of a file.
 const PART_BYTES: usize = 16 << 20;
 /// The number of requests that are in progress at the same time.
@@ -29,6 +27,10 @@ const REQUESTS_MAX: usize = 3;
 #[derive(Debug)]
 pub struct Repository {
     store: Arc<RemoteStore>,
+    /// The directory of the manifests.
+    manifests: String,
+    /// The directory of the parts.
+    data: String,
     /// The summaries of the manifests that have been read. Manifests never change.
     summaries: Mutex<BTreeMap<String, BackupSummary>>,
     /// The names of the parts that have failed a check since their last upload.
@@ -40,7 +42,7 @@ pub(super) fn get(store: &dyn ObjectStore, object: &ObjectInfo) -> PendingReques
 }
 
 /// Returns `true` for a name such as `20260102T030405678Z`.
-fn is_backup_id(name: &str) -> bool {
+pub(super) fn is_backup_id(name: &str) -> bool {
     let times = name.strip_suffix('Z').and_then(|rest| rest.split_once('T'));
     times.is_some_and(|(date, time)| date.parse::<u32>().is_ok() && time.parse::<u32>().is_ok())
 }
@@ -48,7 +50,12 @@ fn is_backup_id(name: &str) -> bool {
 impl Repository {
     /// Creates the repository. It sends no request.
     pub fn new(store: Arc<RemoteStore>) -> Self {
-        Self { store, summaries: Mutex::default(), damaged: Mutex::default() }
+        Self::in_directory(store, "backups")
+    }
+
+    pub(super) fn in_directory(store: Arc<RemoteStore>, root: &str) -> Self {
+        let (manifests, data) = (format!("{root}/manifests"), format!("{root}/data"));
+        Self { store, manifests, data, summaries: Mutex::default(), damaged: Mutex::default() }
     }
 
     /// Returns the store.
@@ -77,7 +84,8 @@ impl Repository {
 
     /// Returns the manifests by the id of their backup.
     pub(super) fn manifests(&self) -> Result<BTreeMap<String, ObjectInfo>, ObjectError> {
-        let objects = PendingRequest::start(|done| self.store.list(MANIFESTS, done)).wait()?;
+        let objects =
+            PendingRequest::start(|done| self.store.list(&self.manifests, done)).wait()?;
         let id =
             |object: &ObjectInfo| object.name.rsplit('/').next().unwrap_or_default().to_owned();
         let all = objects.into_iter().map(|object| (id(&object), object));
@@ -124,7 +132,7 @@ impl Repository {
     }
 
     fn stored_parts(&self) -> Result<HashSet<(String, u64)>, ObjectError> {
-        let objects = PendingRequest::start(|done| self.store.list(DATA, done)).wait()?;
+        let objects = PendingRequest::start(|done| self.store.list(&self.data, done)).wait()?;
         Ok(objects.into_iter().map(|object| (object.name, object.length)).collect())
     }
 
@@ -150,7 +158,8 @@ impl Repository {
     }
 
     /// Backs up everything that the journal has acknowledged, and reads the new data back. With
-    /// `is_full`, it also uploads the data that the store has already.
+    /// `is_full`, it also uploads the data that the store has already. Returns the number of lost
+    /// objects that the backup lacks.
     pub(super) fn create(
         &self,
         journal: &JournalEngine,
@@ -158,10 +167,9 @@ impl Repository {
         summary: BackupSummary,
         is_full: bool,
         progress: &AtomicU64,
-    ) -> Result<(), BackupError> {
+    ) -> Result<u64, BackupError> {
         let stored = if is_full { HashSet::new() } else { self.reusable_parts()? };
-        let mut upload =
-            Upload { store: &self.store, stored, requests: VecDeque::new(), new: Vec::new() };
+        let mut upload = Upload::new(self, stored);
         // Only a current leader can commit, so the copy cannot be outdated.
         commit(journal, Op::Remove { table: "backup", key: Bytes::new() })?;
         let _hold = tier.map(ObjectTier::hold_deletions);
@@ -177,26 +185,33 @@ impl Repository {
             (_, _) if rows.is_empty() => Vec::new(),
             (_, _) => return Err(BackupError::Refused("the object tier is not configured".into())),
         };
-        upload.wait_until(0)?;
-        self.read_parts(&upload.new, |_| Ok(()))?;
+        let lost_objects = (rows.len() - objects.len()) as u64;
         let summary = BackupSummary {
             local_bytes: files.iter().flat_map(|file| &file.parts).map(|part| part.length).sum(),
-            object_bytes: rows.iter().map(|row| row.length).sum(),
-            uploaded_bytes: upload.new.iter().map(|part| part.length).sum(),
+            object_bytes: objects.iter().map(|object| object.part.length).sum(),
+            uploaded_bytes: upload.finish()?,
+            lost_objects,
             ..summary
         };
-        self.finish(&Manifest { version: manifest::VERSION, summary, files, objects })
+        self.finish(&Manifest {
+            version: manifest::VERSION,
+            summary,
+            files,
+            objects,
+            catalog: None,
+        })?;
+        Ok(lost_objects)
     }
 
     /// Writes the manifest, unless a deletion on another node has removed a part meanwhile.
-    fn finish(&self, manifest: &Manifest) -> Result<(), BackupError> {
+    pub(super) fn finish(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let stored = self.stored_parts()?;
         if let Some(part) = manifest.parts().find(|p| !stored.contains(&(p.name.clone(), p.length)))
         {
             return Err(ObjectError::NotFound(part.name.clone()).into());
         }
         let content = serde_json::to_vec(manifest).map_err(std::io::Error::other)?;
-        let name = format!("{MANIFESTS}/{}", manifest.summary.id);
+        let name = format!("{}/{}", self.manifests, manifest.summary.id);
         Ok(PendingRequest::start(|done| self.store.put(&name, content.into(), done)).wait()?)
     }
 
@@ -238,15 +253,33 @@ impl Repository {
 }
 
 /// The uploads of one backup.
-struct Upload<'a> {
-    store: &'a RemoteStore,
+pub(super) struct Upload<'a> {
+    repository: &'a Repository,
     /// The name and the length of each part that needs no upload.
     stored: HashSet<(String, u64)>,
     requests: VecDeque<PendingRequest<()>>,
     new: Vec<Part>,
 }
 
-impl Upload<'_> {
+impl<'a> Upload<'a> {
+    pub(super) fn new(repository: &'a Repository, stored: HashSet<(String, u64)>) -> Self {
+        Self { repository, stored, requests: VecDeque::new(), new: Vec::new() }
+    }
+
+    /// Starts the upload of a part that is named by its content.
+    pub(super) fn part(&mut self, content: Bytes) -> Result<Part, ObjectError> {
+        let (length, sha256) = (content.len() as u64, manifest::sha256(&content));
+        let part = Part { name: self.name(&sha256), length, sha256: Some(sha256) };
+        self.put(&part, content).map(|()| part)
+    }
+
+    /// Waits for the uploads and reads them back. Returns their size.
+    pub(super) fn finish(mut self) -> Result<u64, BackupError> {
+        self.wait_until(0)?;
+        self.repository.read_parts(&self.new, |_| Ok(()))?;
+        Ok(self.new.iter().map(|part| part.length).sum())
+    }
+
     fn files(
         &mut self,
         journal: &JournalEngine,
@@ -260,10 +293,8 @@ impl Upload<'_> {
                 if content.is_empty() {
                     return Err(BackupError::Refused(format!("file {} is truncated", file.name)));
                 }
-                let (length, sha256) = (content.len() as u64, manifest::sha256(&content));
-                let part = Part { name: self.name(&sha256), length, sha256: Some(sha256) };
-                self.put(&part, || Ok(content))?;
-                parts.push(part);
+                let length = content.len() as u64;
+                parts.push(self.part(content)?);
                 position += length;
                 progress.fetch_add(length, Ordering::Relaxed);
             }
@@ -283,8 +314,16 @@ impl Upload<'_> {
         for ObjectRow { id, length, .. } in rows {
             let name = self.name(&format!("{:032x}-{id:016x}", epoch.namespace));
             let part = Part { name, length: *length, sha256: None };
-            let read = || get(&**tier.store(), &epoch.object(*id, *length)).wait();
-            self.put(&part, || read().inspect_err(|error| tier.report_failure(*id, error)))?;
+            if !self.stored.contains(&(part.name.clone(), part.length)) {
+                let read = get(&**tier.store(), &epoch.object(*id, *length)).wait();
+                match read.inspect_err(|error| tier.report_failure(*id, error)) {
+                    Err(error) if error.is_loss() => {
+                        tracing::error!("{error}; the backup continues without it");
+                        continue;
+                    }
+                    read => self.put(&part, read?)?,
+                }
+            }
             objects.push(ObjectEntry { id: *id, part });
             progress.fetch_add(*length, Ordering::Relaxed);
         }
@@ -292,21 +331,17 @@ impl Upload<'_> {
     }
 
     fn name(&self, identity: &str) -> String {
-        format!("{DATA}/{}", self.store.keys().content_name(identity))
+        format!("{}/{}", self.repository.data, self.repository.store.keys().content_name(identity))
     }
 
     /// Starts the upload of a part, unless the store has it.
-    fn put(
-        &mut self,
-        part: &Part,
-        content: impl FnOnce() -> Result<Bytes, ObjectError>,
-    ) -> Result<(), ObjectError> {
+    fn put(&mut self, part: &Part, content: Bytes) -> Result<(), ObjectError> {
         if !self.stored.insert((part.name.clone(), part.length)) {
             return Ok(());
         }
-        let content = content()?;
         self.wait_until(REQUESTS_MAX - 1)?;
-        let request = PendingRequest::start(|done| self.store.put(&part.name, content, done));
+        let request =
+            PendingRequest::start(|done| self.repository.store.put(&part.name, content, done));
         self.requests.push_back(request);
         self.new.push(part.clone());
         Ok(())

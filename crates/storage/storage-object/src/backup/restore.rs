@@ -1,15 +1,16 @@
-//! Restores a backup into an empty data directory, as a single node.
+//! Restores a backup, or a catalog of the object tier, into an empty data directory, as a single node.
 //!
 //! The objects of the object tier are copied to a new directory of its store, so the restored node
 //! can run beside the original, and neither deletes the objects of the other.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use storage::Engine;
 use storage_journal::format::tier_rows::{ObjectRow, TierEpoch};
-use storage_journal::objects::{ObjectStore, PendingRequest};
+use storage_journal::objects::{ObjectError, ObjectStore, PendingRequest};
 use storage_journal::vfs::{self, Vfs};
+use storage_journal::wal::Clocks;
 use storage_journal::{JournalEngine, OpenError, Options};
 
 use super::manifest::Manifest;
@@ -20,8 +21,22 @@ pub const RESTORE_MARKER: &str = "restore.incomplete";
 /// The lock file of a data directory.
 const LOCK_FILE: &str = "lock";
 
+/// The result of a restore.
+#[derive(Debug)]
+pub struct Restored {
+    /// The backup or catalog.
+    pub summary: BackupSummary,
+    /// The shard of a catalog, or else 0.
+    pub shard: u16,
+    /// The descriptions of the secrets that an unencrypted catalog lacks.
+    pub omitted: BTreeSet<String>,
+    /// The objects of the object tier that could not be restored.
+    pub lost: Vec<ObjectError>,
+}
+
 /// Restores the backup with an id, or else the newest one. `tier` is the store of the object tier
 /// and a random name for the new directory in it. An interrupted restore can be repeated.
+/// `finish` can change the data before the directory becomes usable.
 ///
 /// # Errors
 ///
@@ -33,7 +48,8 @@ pub fn restore(
     vfs: Arc<dyn Vfs>,
     options: Options,
     tier: Option<(&dyn ObjectStore, u128)>,
-) -> Result<BackupSummary, BackupError> {
+    finish: impl FnOnce(&JournalEngine, &Restored) -> Result<(), String>,
+) -> Result<Restored, BackupError> {
     let manifest = match id {
         Some(id) => repository.manifest(id)?,
         None => {
@@ -45,30 +61,37 @@ pub fn restore(
         let text = "the backup contains records of the object tier; set tier.url";
         return Err(BackupError::Refused(text.to_owned()));
     }
-    write_files(repository, &manifest, &*vfs)?;
+    write_files(repository, &manifest, &vfs, &options)?;
     let unusable = |error: OpenError| BackupError::Refused(format!("failed to open it: {error}"));
     let options = Options { tier: None, ..options };
     storage_journal::detach(vfs.clone(), options).map_err(unusable)?;
     let options = Options { seed: options.seed.wrapping_add(1), ..options };
     let journal = JournalEngine::open(vfs.clone(), options).map_err(unusable)?;
-    if let Some(epoch) = TierEpoch::of(&journal)? {
+    let mut lost = Vec::new();
+    if let Some(old) = TierEpoch::of(&journal)? {
         let namespace = tier.map_or(options.seed, |(_, namespace)| namespace);
-        let epoch = TierEpoch { namespace, ..epoch };
+        let (new, rows) = (TierEpoch { namespace, ..old }, ObjectRow::all(&journal)?);
         if let Some((store, _)) = tier {
-            copy_objects(repository, &manifest, &journal, store, epoch)?;
+            restore_objects(repository, &manifest, &rows, store, new)?;
+            // An object that a backup lacks can have come back.
+            lost = storage_journal::copy_objects::<ObjectError>(store, &rows, old, new, || Ok(()))?;
         }
-        commit(&journal, epoch.put())?;
+        commit(&journal, new.put())?;
     }
+    let (shard, omitted) = manifest.catalog.map(|it| (it.shard, it.omitted)).unwrap_or_default();
+    let restored = Restored { summary: manifest.summary, shard, omitted, lost };
+    finish(&journal, &restored).map_err(BackupError::Refused)?;
     journal.close();
     vfs.remove(RESTORE_MARKER)?;
     vfs.fsync_dir("")?;
-    Ok(manifest.summary)
+    Ok(restored)
 }
 
 fn write_files(
     repository: &Repository,
     manifest: &Manifest,
-    vfs: &dyn Vfs,
+    vfs: &Arc<dyn Vfs>,
+    options: &Options,
 ) -> Result<(), BackupError> {
     let not_empty = || {
         BackupError::Refused("the data directory is not empty; restore into a new one".to_owned())
@@ -98,25 +121,32 @@ fn write_files(
         })?;
         file.fdatasync()?;
     }
+    if let Some(catalog) = &manifest.catalog {
+        let mut parts = Vec::new();
+        repository.read_parts(&catalog.parts, |content| {
+            parts.push(content);
+            Ok(())
+        })?;
+        let clocks = Clocks { engine_ms: catalog.engine_ms, wall_ms: catalog.wall_ms };
+        storage_journal::restore_catalog(vfs, options, parts, clocks)
+            .map_err(|error| BackupError::Refused(error.to_string()))?;
+    }
     Ok(vfs.fsync_dir("")?)
 }
 
-/// Copies the objects that the restored state refers to.
-fn copy_objects(
+/// Copies the objects of a backup that the restored state refers to.
+fn restore_objects(
     repository: &Repository,
     manifest: &Manifest,
-    journal: &JournalEngine,
+    rows: &[ObjectRow],
     store: &dyn ObjectStore,
     epoch: TierEpoch,
 ) -> Result<(), BackupError> {
     let copies: HashMap<_, _> = manifest.objects.iter().map(|one| (one.id, &one.part)).collect();
-    let mut rows = ObjectRow::all(journal)?;
-    rows.retain(|row| row.delete_at_ms.is_none());
-    let mut names = rows.iter().map(|row| epoch.object(row.id, row.length).name);
-    let missing = || BackupError::Refused("the backup lacks an object".to_owned());
-    let parts = rows.iter().map(|row| copies.get(&row.id).copied().ok_or_else(missing));
-    repository.read_parts(parts.collect::<Result<Vec<_>, _>>()?, |content| {
-        let name = names.next().ok_or_else(missing)?;
+    let rows = rows.iter().filter(|row| row.delete_at_ms.is_none() && copies.contains_key(&row.id));
+    let mut names = rows.clone().map(|row| epoch.object(row.id, row.length).name);
+    repository.read_parts(rows.map(|row| copies[&row.id]), |content| {
+        let name = names.next().expect("each part has a name");
         Ok(PendingRequest::start(|done| store.put(&name, content, done)).wait()?)
     })
 }

@@ -52,6 +52,7 @@ async fn all() -> ApiResult<Vec<Backup>> {
             local_bytes: known.map(|summary| summary.local_bytes),
             object_bytes: known.map(|summary| summary.object_bytes),
             uploaded_bytes: known.map(|summary| summary.uploaded_bytes),
+            lost_objects: known.map(|summary| summary.lost_objects),
             error: summary.err().map(|error| error.to_string()),
         }
     });
@@ -152,11 +153,11 @@ async fn start(cx: &ApiContext, request: BackupRequest) -> Started {
 }
 
 fn view(status: OperationStatus) -> BackupOperation {
-    let OperationStatus { kind, backup, started_ms, bytes, state } = status;
+    let OperationStatus { kind, backup, started_ms, bytes, lost_objects, state } = status;
     let (state, error) = match state {
         OperationState::Running => (BackupOperationState::Running, None),
         OperationState::Succeeded => (BackupOperationState::Succeeded, None),
         OperationState::Failed(error) => (BackupOperationState::Failed, Some(error)),
     };
-    BackupOperation { kind: kind.to_owned(), backup, started_ms, state, bytes, error }
+    BackupOperation { kind: kind.to_owned(), backup, started_ms, state, bytes, lost_objects, error }
 }

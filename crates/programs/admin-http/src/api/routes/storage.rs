@@ -41,7 +41,7 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
 
 /// Returns the status of the object tier, if one is configured.
 #[cfg(feature = "standard")]
-fn tier() -> Option<admin_api::ObjectTier> {
+pub(super) fn tier() -> Option<admin_api::ObjectTier> {
     let (tier, store) = node::registry::object_storage::configured()?.tier.as_ref()?;
     Some(admin_api::ObjectTier {
         url: store.url().to_owned(),
@@ -53,7 +53,7 @@ fn tier() -> Option<admin_api::ObjectTier> {
 }
 
 #[cfg(not(feature = "standard"))]
-fn tier() -> Option<admin_api::ObjectTier> {
+pub(super) fn tier() -> Option<admin_api::ObjectTier> {
     None
 }
 

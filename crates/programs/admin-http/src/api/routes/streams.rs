@@ -9,7 +9,7 @@ use admin_api::{
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{Page as BrokerPage, StreamSummary};
+use broker::{LogOwner, Page as BrokerPage, StreamSummary};
 use broker_api::{
     Alter, Compaction, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, RecordRules, Reply, Request,
     StreamDeclaration, StreamRef, StreamRequest, ViewDeclaration, WriteRequest,
@@ -233,7 +233,8 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Permanently deletes records of a stream.
+/// Permanently deletes records of a stream. Without `filter`, queues and sessions also give up the
+/// records in lost objects, if the caller has the grant `allow alter admin storage`.
 #[utoipa::path(
     post,
     path = "/streams/{name}/purge",
@@ -257,27 +258,74 @@ async fn purge(
             HttpError::invalid("keep requires filter").hint("the filter # matches all subjects")
         );
     }
-    let filter = selector.filter.as_deref().map(filter).transpose()?;
-    let count = u32::try_from(find(&cx, &name)?.partitions.len()).unwrap_or(u32::MAX);
+    if selector.lost && selector.filter.is_some() {
+        return Err(HttpError::invalid("lost excludes filter, because lost subjects are unknown"));
+    }
+    // Lost records are also taken from the queues and sessions of other users.
+    if selector.lost {
+        cx.require_alter("storage")?;
+    }
+    let (below, found) = (selector.below, find(&cx, &name));
+    let includes_lost = selector.filter.is_none() && has_tier() && cx.can_alter("storage");
+    if includes_lost
+        && found.as_ref().map_or(true, |stream| stream.internal && selector.lost)
+        && let Some(removed) = purge_lost_internal(&cx, &name, &selector).await?
+    {
+        return Ok(Json(Purged { removed }));
+    }
+    let mut selectors = Vec::from_iter(includes_lost.then_some(PurgeSelector::Lost(below)));
+    match selector.filter.as_deref().map(filter).transpose()? {
+        Some(filter) => {
+            selectors.push(PurgeSelector::Matching { filter, below, keep: selector.keep })
+        }
+        None if selector.lost => {}
+        None => selectors.push(PurgeSelector::Below(below)),
+    }
+    let count = u32::try_from(found?.partitions.len()).unwrap_or(u32::MAX);
     let mut removed = 0;
     for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
-        let below = selector.below;
-        let selector = match &filter {
-            None => PurgeSelector::Below(below),
-            Some(filter) => {
-                PurgeSelector::Matching { filter: filter.clone(), below, keep: selector.keep }
-            }
-        };
-        let purge = PurgeStream { stream: named(&name), partition, selector };
-        let answer = cx.request(Request::Write(WriteRequest::Purge(purge))).await;
-        let Reply::StreamPurged(purged) =
-            answer.map_err(|error| partition_error(&cx, &name, partition, error))?
-        else {
-            return Err(HttpError::unexpected_reply());
-        };
-        removed += purged.records;
+        for selector in selectors.iter().cloned() {
+            let purge = PurgeStream { stream: named(&name), partition, selector };
+            let answer = cx.request(Request::Write(WriteRequest::Purge(purge))).await;
+            let Reply::StreamPurged(purged) =
+                answer.map_err(|error| partition_error(&cx, &name, partition, error))?
+            else {
+                return Err(HttpError::unexpected_reply());
+            };
+            removed += purged.records;
+        }
     }
     Ok(Json(Purged { removed }))
+}
+
+fn has_tier() -> bool {
+    super::storage::tier().is_some()
+}
+
+/// Purges the lost records of the server's own logs, which no request to the broker can name.
+/// Returns `None` if the name has no such log.
+async fn purge_lost_internal(
+    cx: &ApiContext,
+    name: &str,
+    selector: &StreamPurge,
+) -> ApiResult<Option<u64>> {
+    let engine = cx.services()?.engine.clone();
+    let mut logs = cx.broker().lost_logs();
+    logs.retain(|(_, owner)| {
+        matches!(owner, LogOwner::Stream(stream, partition) if stream == name
+            && selector.partition.is_none_or(|wanted| wanted as usize == *partition))
+    });
+    if logs.is_empty() {
+        return Ok(None);
+    }
+    cx.audit(format!("purge the lost records of stream {name}")).await?;
+    let below = selector.below.unwrap_or(u64::MAX);
+    let purge = move || logs.iter().map(|(log, _)| engine.purge_lost(*log, below)).sum();
+    let purged: Result<u64, storage::SubmitError> =
+        tokio::task::spawn_blocking(purge).await.map_err(|_| HttpError::unexpected_reply())?;
+    purged.map(Some).map_err(|error| {
+        HttpError::new(Code::Unavailable, format!("failed to purge stream {name:?}: {error}"))
+    })
 }
 
 fn view(stream: &StreamSummary, with_logs: bool) -> Stream {

@@ -20,6 +20,7 @@ const BACKUPS: &[Column] = &[
     bytes("local_bytes"),
     bytes("object_bytes"),
     bytes("uploaded_bytes"),
+    text("lost_objects"),
     text("error"),
 ];
 

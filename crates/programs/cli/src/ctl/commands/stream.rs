@@ -80,6 +80,9 @@ pub(crate) enum StreamCommand {
         /// Keep this many of the newest matching records in each partition.
         #[arg(long, value_name = "N", requires = "filter", default_value_t = 0)]
         keep: u64,
+        /// Purge only the records in lost objects of the object tier.
+        #[arg(long, conflicts_with = "filter")]
+        lost: bool,
     },
 }
 
@@ -208,9 +211,9 @@ impl StreamCommand {
                 )
             }
             Self::Delete { name } => cx.delete(&at(name), &format!("stream {name}")),
-            Self::Purge { name, partition, below, filter, keep } => {
+            Self::Purge { name, partition, below, filter, keep, lost } => {
                 cx.confirm(&format!("permanently delete records of stream {name}"))?;
-                let body = json!({ "partition": partition, "below": below, "filter": filter, "keep": keep });
+                let body = json!({ "partition": partition, "below": below, "filter": filter, "keep": keep, "lost": lost });
                 cx.purge(&Resource::new(["streams", name, "purge"]), &body, "record")
             }
         }

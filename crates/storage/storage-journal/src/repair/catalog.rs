@@ -1,0 +1,108 @@
+//! Loads the catalog that was uploaded to the object tier, as a state without local records.
+
+use bytes::Bytes;
+use storage::state::{Extent, RowKey, RowValue, State};
+use storage::{LogId, Offset};
+
+use super::{Findings, RepairError};
+use crate::format::codec::FieldReader;
+use crate::format::rows;
+use crate::read_state::object_extents;
+use crate::wal::BatchLocation;
+
+/// The name under which the list of damage has the records that were not uploaded.
+const SOURCE: &str = "the lost data directory";
+
+fn too_new(error: impl ToString) -> RepairError {
+    RepairError::TooNew(error.to_string())
+}
+
+/// Loads the parts of a catalog. The records that are in no object are removed and reported.
+pub(super) fn load(
+    parts: Vec<Bytes>,
+    findings: &mut Findings,
+) -> Result<State<BatchLocation>, RepairError> {
+    let (mut state, mut logs) = (State::new(), Vec::new());
+    for rest in parts {
+        let mut fields = FieldReader { rest, field: "catalog" };
+        while !fields.rest.is_empty() {
+            let (key, value) = (fields.bytes().map_err(too_new)?, fields.bytes().map_err(too_new)?);
+            match rows::row(&key, value).map_err(too_new)? {
+                // A lost message must not count as a duplicate when it is published again.
+                (RowKey::DedupId(log, _), RowValue::DedupId(offset, _))
+                    if object_extents(&state, log, offset).next().is_none() => {}
+                (key, value) => {
+                    if let RowKey::Log(log) = key {
+                        logs.push(log);
+                    }
+                    state.load(key, value);
+                }
+            }
+        }
+    }
+    state.loaded(0);
+    for log in logs {
+        keep_uploaded(&mut state, log, findings)?;
+    }
+    state.reconcile();
+    state.finish_replay();
+    Ok(state)
+}
+
+/// Evicts the records of a log that are in objects, and removes the later ones.
+fn keep_uploaded(
+    state: &mut State<BatchLocation>,
+    log: LogId,
+    findings: &mut Findings,
+) -> Result<(), RepairError> {
+    let evicted = |extent| Extent { file: Extent::EVICTED, section: (0, 0), ..extent };
+    let uploaded = object_extents(state, log, 0).map(|found| found.map(|found| found.extent));
+    let uploaded = uploaded.collect::<Result<Vec<_>, _>>().map_err(too_new)?;
+    let end = uploaded.last().map_or(0, |extent| extent.last + 1);
+    let (unflushed, mut local) = (state.unflushed_offsets(log), state.extents(log));
+    local.retain(|extent| !extent.is_evicted());
+    let in_files = local.iter().find(|extent| extent.last >= end).map(|extent| extent.base);
+    // A queue can pin records below the start of the log.
+    let flushed = state.extents(log).last().map_or(0, |extent| extent.last + 1);
+    let in_wal = state.has_missing_batches(log).then_some(flushed);
+    // A new leader can have uploaded records in its WAL.
+    for extent in uploaded.into_iter().filter(|extent| extent.last >= flushed) {
+        state.add_extent(log, Extent { base: extent.base.max(flushed), ..evicted(extent) });
+    }
+    for extent in local {
+        state.remove_extent(log, &extent);
+        if extent.base < end {
+            state.add_extent(log, Extent { last: extent.last.min(end - 1), ..evicted(extent) });
+        }
+    }
+    let first = in_files.or(in_wal).map_or(Offset::MAX, |first| first.max(end));
+    let lost = first_needed(state, log, first, unflushed.end)..unflushed.end;
+    if !lost.is_empty() {
+        // Only offsets in the index can be deleted, which also updates their subjects.
+        let placeholder = Extent {
+            base: lost.start,
+            last: lost.end - 1,
+            file: Extent::EVICTED,
+            section: (0, 0),
+            bytes: 0,
+            max_timestamp_ms: 0,
+            appended_ms: 0,
+        };
+        state.add_extent(log, placeholder);
+        state.discard(log, &lost);
+        state.remove_extent(log, &placeholder);
+        findings.lose(SOURCE, log, lost, true);
+    }
+    Ok(())
+}
+
+/// Returns the first visible or pinned offset in `from..end`, or an offset from `end` on.
+fn first_needed(state: &State<BatchLocation>, log: LogId, mut from: Offset, end: Offset) -> Offset {
+    let mut found = state.unflushed_offsets(log).start.min(end);
+    // Only references pin records below that offset.
+    while from < found {
+        let middle = from + (found - from) / 2;
+        if state.live_in(log, from, middle) > 0 { found = middle } else { from = middle + 1 }
+    }
+    from
+}

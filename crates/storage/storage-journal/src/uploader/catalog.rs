@@ -1,0 +1,193 @@
+//! Uploads the rows of a checkpoint, from which a lost data directory is recovered (ADR 113).
+//!
+//! The rows are read from the state tables, so the upload holds no lock of the state.
+//!
+//! ```text
+//! part  ([key: bytes][value: bytes])*     in the encoding and the order of format::rows
+//! ```
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use storage::Engine;
+use storage::state::RowKey;
+
+use crate::files::state_table::{self, Table};
+use crate::format::codec::put_bytes;
+use crate::format::rows;
+use crate::format::tier_rows::{ObjectRow, TierEpoch, is_tier_table};
+use crate::read_state::{ReadState, SavedCheckpoint};
+use crate::wal::Clocks;
+
+/// The average size of a part. The keys determine where parts end, so unchanged parts stay equal.
+const PART_BYTES: usize = 1 << 20;
+const PART_BYTES_MAX: usize = 8 << 20;
+/// An upload is followed by a pause of this multiple of its duration.
+const PAUSE_FACTOR: u32 = 5;
+/// The pause after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The destination of the catalog.
+pub trait CatalogStore: Debug + Send {
+    /// Stores a catalog, and then deletes the earlier ones of its namespace. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason for the operator. The previous catalog then stays valid.
+    fn replace(&mut self, epoch: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String>;
+}
+
+/// The state of an engine at one point in time, with the list of its objects but without records.
+#[derive(Debug)]
+pub struct CatalogSnapshot {
+    /// The state tables, base first.
+    tables: Vec<Arc<Table>>,
+    /// The clocks of the engine.
+    pub clocks: Clocks,
+}
+
+impl CatalogSnapshot {
+    /// Encodes the state and passes its parts to `take`. `redact` receives the table, the key and the
+    /// value of each row that a user of the engine has stored, and returns the value to keep.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a state table is unreadable, or if `take` fails.
+    pub fn encode<E: From<io::Error>>(
+        &self,
+        mut redact: impl FnMut(&str, &[u8], Bytes) -> Option<Bytes>,
+        mut take: impl FnMut(Bytes) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let newest_first: Vec<_> = self.tables.iter().rev().map(Arc::as_ref).collect();
+        let mut part = Vec::new();
+        for entry in state_table::merged(&newest_first, true) {
+            let (key, Some(mut value)) = entry.map_err(io::Error::other)? else { continue };
+            let (row, _) = rows::row(&key, value.clone()).map_err(io::Error::other)?;
+            if let RowKey::Row(table, key) = row
+                && !is_tier_table(&table)
+            {
+                // The tables whose names start with a dot describe the files of this node.
+                let kept = (!table.starts_with('.')).then(|| redact(&table, &key, value));
+                let Some(kept) = kept.flatten() else { continue };
+                value = kept;
+            }
+            put_bytes(&mut part, &key);
+            put_bytes(&mut part, &value);
+            let is_end = crc32c::crc32c(&key) as usize % PART_BYTES < key.len() + value.len();
+            if is_end || part.len() >= PART_BYTES_MAX {
+                take(std::mem::take(&mut part).into())?;
+            }
+        }
+        if part.is_empty() { Ok(()) } else { take(part.into()) }
+    }
+}
+
+/// A checkpoint that maintenance has been asked for.
+#[derive(Debug)]
+struct Request {
+    reply: mpsc::Receiver<SavedCheckpoint>,
+    /// The objects that were released before the request.
+    released: BTreeSet<u64>,
+}
+
+/// Decides when the catalog is uploaded.
+#[derive(Debug)]
+pub(super) struct CatalogUploads {
+    store: Box<dyn CatalogStore>,
+    interval: Duration,
+    request: Option<Request>,
+    requested_at: Instant,
+    not_before: Instant,
+    /// The objects have changed since the last request, or its upload has failed.
+    is_urgent: bool,
+    /// The number of the checkpoint in the store.
+    uploaded: Option<u64>,
+    /// The released objects that the catalog in the store does not refer to.
+    released: BTreeSet<u64>,
+    /// The reason why the last upload has failed.
+    pub(super) fault: Option<String>,
+}
+
+impl CatalogUploads {
+    pub(super) fn new(store: Box<dyn CatalogStore>, interval: Duration) -> Self {
+        Self {
+            store,
+            interval,
+            request: None,
+            requested_at: Instant::now(),
+            not_before: Instant::now(),
+            is_urgent: false,
+            uploaded: None,
+            released: BTreeSet::new(),
+            fault: None,
+        }
+    }
+
+    /// Makes the next upload due without waiting for the interval.
+    pub(super) fn on_objects_changed(&mut self) {
+        self.is_urgent = true;
+    }
+
+    /// Returns `true` if a recovery does not need a released object.
+    pub(super) fn can_delete(&self, id: u64) -> bool {
+        self.released.contains(&id)
+    }
+
+    /// Returns `true` if an upload is due or in progress.
+    pub(super) fn is_pending(&self, read_state: &ReadState) -> bool {
+        let has_changed = || {
+            self.uploaded != Some(read_state.counters.checkpoints.load(Ordering::Relaxed))
+                || read_state.state().changed_rows() > 0
+        };
+        self.is_urgent
+            || self.request.is_some()
+            || (self.requested_at.elapsed() >= self.interval && has_changed())
+    }
+
+    /// Requests a checkpoint if one is due, or uploads the one that is ready. A failure does not
+    /// stop the uploads of records.
+    pub(super) fn step(&mut self, read_state: &ReadState, engine: &dyn Engine, epoch: TierEpoch) {
+        if Instant::now() >= self.not_before
+            && self.is_pending(read_state)
+            && let Err(reason) = self.try_step(read_state, engine, epoch)
+        {
+            let fault = format!("failed to upload the catalog: {reason}");
+            if self.fault.is_none() {
+                tracing::warn!("{fault}; a recovery from the store would lack the latest changes");
+            }
+            (self.fault, self.request, self.is_urgent) = (Some(fault), None, true);
+            self.not_before = Instant::now() + RETRY_INTERVAL;
+        }
+    }
+
+    fn try_step(
+        &mut self,
+        read_state: &ReadState,
+        engine: &dyn Engine,
+        epoch: TierEpoch,
+    ) -> Result<(), String> {
+        let Some(request) = &mut self.request else {
+            let rows = ObjectRow::all(engine).map_err(|error| error.to_string())?;
+            let released = rows.iter().filter(|row| row.delete_at_ms.is_some());
+            let released = released.map(|row| row.id).collect();
+            self.request = Some(Request { released, reply: read_state.request_checkpoint() });
+            (self.is_urgent, self.requested_at) = (false, Instant::now());
+            return Ok(());
+        };
+        let SavedCheckpoint { number, tables } = match request.reply.try_recv() {
+            Err(mpsc::TryRecvError::Empty) => return Ok(()),
+            reply => reply.map_err(|_| "no checkpoint can be written; check the disk")?,
+        };
+        let began = Instant::now();
+        self.store.replace(epoch, &CatalogSnapshot { tables, clocks: read_state.clocks() })?;
+        self.released = std::mem::take(&mut request.released);
+        (self.uploaded, self.request, self.fault) = (Some(number), None, None);
+        self.not_before = Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(self.interval);
+        Ok(())
+    }
+}

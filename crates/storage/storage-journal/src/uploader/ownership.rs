@@ -1,0 +1,124 @@
+//! Decides which copy of a data directory may change the objects that they share (ADR 113).
+//!
+//! ```text
+//!  claims/<namespace>/<number>-<token>   the claim of the process that uploads
+//!  claims/<namespace>/hold-<token>       a copy is still copying the objects
+//! ```
+//!
+//! Each process commits a claim with the next number, and then stores it. A server that finds a later
+//! claim than its own is one of two copies. It copies the objects to a new namespace, and its hold
+//! suspends the deletions of the other server meanwhile.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::format::tier_rows::{Claim, ObjectRow, TierEpoch};
+use crate::objects::{ObjectError, ObjectStore, PendingRequest};
+
+/// The number of objects that are copied at the same time.
+const COPIES_MAX: usize = 3;
+
+/// The claims and holds of a namespace, as one server sees them.
+#[derive(Debug)]
+pub(super) struct Claims {
+    /// The last claim that the data directory has committed.
+    own: Claim,
+    names: Vec<String>,
+}
+
+fn directory(claim: &Claim) -> String {
+    format!("claims/{:032x}", claim.namespace)
+}
+
+fn name(claim: &Claim) -> String {
+    format!("{}/{:010}-{:032x}", directory(claim), claim.number, claim.token)
+}
+
+fn number(name: &str) -> Option<u32> {
+    name.rsplit_once('/')?.1.split_once('-')?.0.parse().ok()
+}
+
+/// Stores an object of which only the name matters.
+pub(super) fn put_marker(store: &dyn ObjectStore, name: &str) -> Result<(), ObjectError> {
+    PendingRequest::start(|done| store.put(name, Bytes::from_static(b"-"), done)).wait()
+}
+
+/// Stores a claim that has been committed.
+pub(super) fn put_claim(store: &dyn ObjectStore, claim: &Claim) -> Result<(), ObjectError> {
+    put_marker(store, &name(claim))
+}
+
+impl Claims {
+    pub(super) fn list(store: &dyn ObjectStore, own: Claim) -> Result<Self, ObjectError> {
+        let listed = PendingRequest::start(|done| store.list(&directory(&own), done)).wait()?;
+        Ok(Self { own, names: listed.into_iter().map(|object| object.name).collect() })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
+
+    /// Returns `true` if another copy of the data directory has claimed the objects.
+    pub(super) fn is_superseded(&self) -> bool {
+        let own = name(&self.own);
+        self.names.iter().any(|name| number(name) >= Some(self.own.number) && *name != own)
+    }
+
+    /// Returns the names of the claims of earlier processes.
+    pub(super) fn earlier(&self) -> Vec<String> {
+        let is_earlier = |name: &&String| number(name).is_some_and(|it| it < self.own.number);
+        self.names.iter().filter(is_earlier).cloned().collect()
+    }
+
+    /// Returns the name of a hold, if there is one.
+    pub(super) fn hold(&self) -> Option<&String> {
+        self.names.iter().find(|name| name.contains("/hold-"))
+    }
+
+    /// Returns the name of this server's hold, which is the same after a restart.
+    pub(super) fn own_hold(&self) -> String {
+        format!("{}/hold-{:032x}", directory(&self.own), self.own.token)
+    }
+}
+
+/// Copies the objects in use to another namespace, unless it has them. Returns the errors of those
+/// that are missing or corrupt. `on_progress` runs before each group of requests. Blocks.
+///
+/// # Errors
+///
+/// Fails if the store is unavailable, if the keys do not fit, or if `on_progress` fails.
+pub fn copy_objects<E: From<ObjectError>>(
+    store: &dyn ObjectStore,
+    rows: &[ObjectRow],
+    from: TierEpoch,
+    to: TierEpoch,
+    mut on_progress: impl FnMut() -> Result<(), E>,
+) -> Result<Vec<ObjectError>, E> {
+    let copied = PendingRequest::start(|done| store.list(&to.directory(), done)).wait()?;
+    let copied: BTreeSet<_> = copied.into_iter().map(|object| object.name).collect();
+    let target = |row: &ObjectRow| to.object(row.id, row.length).name;
+    let is_due = |row: &&ObjectRow| row.delete_at_ms.is_none() && !copied.contains(&target(row));
+    let mut lost = Vec::new();
+    for rows in rows.iter().filter(is_due).collect::<Vec<_>>().chunks(COPIES_MAX) {
+        on_progress()?;
+        let read = |row: &&ObjectRow| {
+            let object = from.object(row.id, row.length);
+            (target(row), PendingRequest::start(|done| store.get(&object, 0..row.length, done)))
+        };
+        let mut puts = Vec::new();
+        for (name, request) in rows.iter().map(read).collect::<Vec<_>>() {
+            match request.wait() {
+                Ok(bytes) => puts.push(PendingRequest::start(|done| store.put(&name, bytes, done))),
+                Err(error) if error.is_loss() => lost.push(error),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        puts.into_iter().try_for_each(PendingRequest::wait)?;
+    }
+    if !lost.is_empty() {
+        // Without any object, the new namespace would look like a store that is not mounted.
+        put_claim(store, &Claim { namespace: to.namespace, ..Claim::default() })?;
+    }
+    Ok(lost)
+}

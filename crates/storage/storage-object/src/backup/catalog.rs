@@ -1,0 +1,141 @@
+//! The catalogs in the store of the object tier (ADR 113).
+//!
+//! A catalog is a backup that has the state of the engine instead of files, and that refers to the
+//! objects of the tier instead of copying them. Each epoch of the uploader has its own repository,
+//! `catalogs/<namespace>/<epoch>`, so a deposed leader cannot delete the parts of its successor.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use storage_journal::format::tier_rows::TierEpoch;
+use storage_journal::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest};
+use storage_journal::wal::Clocks;
+use storage_journal::{CatalogSnapshot, CatalogStore};
+
+use super::manifest::{self, CatalogEntry, Manifest, Part};
+use super::operations::backup_id;
+use super::repository::{Upload, is_backup_id};
+use super::{BackupError, BackupSummary, Repository};
+use crate::RemoteStore;
+
+const ROOT: &str = "catalogs";
+
+/// Takes the table, the key and the value of a row, and returns the value without secrets, or `None`
+/// to leave the row out. It describes what it has removed in the set.
+pub type RedactRow = fn(&str, &[u8], Bytes, &mut BTreeSet<String>) -> Option<Bytes>;
+
+/// Keeps the newest catalog of one engine in the store.
+#[derive(Debug)]
+pub struct CatalogWriter {
+    store: Arc<RemoteStore>,
+    shard: u16,
+    redact: RedactRow,
+    /// The parts of the last catalog that was completed.
+    parts: Vec<Part>,
+    /// The time in the id of the last manifest. Ids increase even if the clock steps back.
+    created_ms: i64,
+}
+
+impl CatalogWriter {
+    /// Creates the writer. It applies `redact` unless the store has an encryption key.
+    pub fn new(store: Arc<RemoteStore>, shard: u16, redact: RedactRow) -> Self {
+        let is_encrypted = store.keys().current_id().is_some();
+        let redact: RedactRow = if is_encrypted { |_, _, value, _| Some(value) } else { redact };
+        Self { store, shard, redact, parts: Vec::new(), created_ms: 0 }
+    }
+
+    fn write(&mut self, epoch: TierEpoch, snapshot: &CatalogSnapshot) -> Result<(), BackupError> {
+        let namespace = format!("{ROOT}/{:032x}", epoch.namespace);
+        let directory = |epoch: u32| format!("{namespace}/{epoch:010}");
+        let repository = Repository::in_directory(self.store.clone(), &directory(epoch.epoch));
+        // After a failure, all parts are uploaded again.
+        let previous = std::mem::take(&mut self.parts);
+        let stored = previous.iter().map(|part| (part.name.clone(), part.length));
+        let mut upload = Upload::new(&repository, stored.collect());
+        let (mut parts, mut omitted) = (Vec::new(), BTreeSet::new());
+        snapshot.encode::<BackupError>(
+            |table, key, value| (self.redact)(table, key, value, &mut omitted),
+            |content| Ok(upload.part(content).map(|part| parts.push(part))?),
+        )?;
+        let uploaded_bytes = upload.finish()?;
+        if parts != previous {
+            let Clocks { engine_ms, wall_ms } = snapshot.clocks;
+            let (shard, created_ms) = (self.shard, wall_ms.max(self.created_ms + 1));
+            self.created_ms = created_ms;
+            let id = backup_id(created_ms);
+            let older = PendingRequest::start(|done| self.store.list(&namespace, done)).wait()?;
+            repository.finish(&Manifest {
+                version: manifest::VERSION,
+                summary: BackupSummary { id, created_ms, uploaded_bytes, ..Default::default() },
+                files: Vec::new(),
+                objects: Vec::new(),
+                catalog: Some(CatalogEntry {
+                    shard,
+                    engine_ms,
+                    wall_ms,
+                    omitted,
+                    parts: parts.clone(),
+                }),
+            })?;
+            // Rows can have payloads, such as retained messages, so no older catalog is kept.
+            let needed: HashSet<_> = parts.iter().map(|part| &part.name).collect();
+            let later = directory(epoch.epoch + 1);
+            for object in older.iter().filter(|it| it.name < later && !needed.contains(&it.name)) {
+                PendingRequest::start(|done| self.store.delete(&object.name, done)).wait()?;
+            }
+        }
+        self.parts = parts;
+        Ok(())
+    }
+}
+
+impl CatalogStore for CatalogWriter {
+    fn replace(&mut self, epoch: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String> {
+        self.write(epoch, catalog).map_err(|error| error.to_string())
+    }
+}
+
+/// The newest catalog of one server or shard.
+#[derive(Debug)]
+pub struct StoredCatalog {
+    /// The name of the directory of its objects.
+    pub namespace: String,
+    /// The repository from which [`restore`](super::restore) recovers it.
+    pub repository: Repository,
+}
+
+impl StoredCatalog {
+    /// Finds the catalogs in the store of an object tier. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the listing.
+    pub fn list(store: &Arc<RemoteStore>) -> Result<Vec<Self>, ObjectError> {
+        fn parse(object: &ObjectInfo) -> Option<(&str, &str)> {
+            let (root, id) = object.name.split_once("/manifests/")?;
+            is_backup_id(id).then_some((root.split('/').nth(1)?, root))
+        }
+        let mut objects = PendingRequest::start(|done| store.list(ROOT, done)).wait()?;
+        objects.sort_unstable();
+        let mut newest = BTreeMap::new();
+        newest.extend(objects.iter().filter_map(parse));
+        let catalogs = newest.into_iter().map(|(namespace, root)| Self {
+            namespace: namespace.to_owned(),
+            repository: Repository::in_directory(store.clone(), root),
+        });
+        Ok(catalogs.collect())
+    }
+
+    /// Returns the shard and the time of the upload as text. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the manifest cannot be read.
+    pub fn describe(&self) -> Result<String, BackupError> {
+        let manifest = self.repository.newest()?;
+        let found = manifest.and_then(|manifest| Some((manifest.catalog?, manifest.summary.id)));
+        let (catalog, id) = found.ok_or_else(|| BackupError::NotFound(self.namespace.clone()))?;
+        Ok(format!("shard {}, uploaded at {id}", catalog.shard))
+    }
+}
