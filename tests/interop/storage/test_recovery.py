@@ -1,0 +1,302 @@
+"""Damaged files, lost objects, copies of a data directory, and the recovery from the object tier (ADR 113)."""
+
+import contextlib
+import os
+import random
+import re
+import shutil
+
+import pika
+import pytest
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from harness import kafka
+from harness.amqp import Consumer, connect
+from harness.api import Api
+from harness.ctl import Ctl
+from harness.mqtt import Client
+from harness.populated import uses_other_engine
+from harness.s3 import to_toml
+from harness.server import Server, run_cli
+from harness.tier import MARKER, SMALL, metric, value
+from harness.waiting import let_time_pass, wait_until
+
+pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has an object tier")
+
+SEEDS = int(os.environ.get("DAMAGE_SEEDS", "3"))
+COUNT = 24
+PASSWORD = "admin-password"
+SESSION = {"client_id": "uplink", "clean": False, "expiry": 86_400}
+# The streams of two topics, of the queue and of the session. Each record's number is its offset.
+STREAMS = ("cold", "hot", "_spool", "_default")
+STORAGE_ERROR, OUT_OF_RANGE = 56, 1
+
+
+class Site(Server):
+    """A server with an administrator, and a directory as its object tier."""
+
+    def __init__(self, directory, more=None):
+        self.store = directory / "store"
+        self.settings = SMALL | {"tier.url": f"file://{self.store}", "backup.url": f"file://{directory}/safe"}
+        self.settings |= {"tier.object_bytes": "128KiB", "tier.catalog_interval": "1s"} | (more or {})
+        super().__init__(directory, more=to_toml(self.settings))
+        self.ctl, self.api = Ctl(directory, self), Api(self, "admin", PASSWORD)
+        self.ctl.run("setup", "--password-stdin", text=PASSWORD + "\n")
+
+    def fill(self):
+        for name, age_ms in (("cold", 0), ("hot", 86_400_000)):
+            assert self.api.request("PUT", f"streams/{name}", {"retention": {"local_max_age_ms": age_ms}})[0] == 201
+        with Client(self.address("mqtt"), **SESSION) as device:
+            device.subscribe("plant/#", 1)
+        self.write(range(COUNT))
+        self.await_uploads()
+
+    def write(self, numbers):
+        with Client(self.address("mqtt")) as publisher, connect(self.address("amqp")) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            channel.queue_declare("jobs", durable=True)
+            for number in numbers:
+                channel.basic_publish("", "jobs", value(number), pika.BasicProperties(delivery_mode=2))
+                for topic in ("plant/temp", "cold", "hot"):
+                    publisher.publish(topic, value(number), 1)
+
+    def await_uploads(self):
+        def is_done():
+            usage = self.api.all("usage")[0]
+            return usage["object_bytes"] and not metric(self, "storage_tier_backlog_bytes")
+
+        wait_until(is_done, "all records are uploaded", 30)
+
+    def await_catalog(self):
+        """Waits for a catalog that has all earlier changes, and kills the server."""
+        for _ in range(2):
+            before = set(self.store.glob("catalogs/*/*/manifests/*Z"))
+            assert self.api.request("PUT", f"streams/s{os.urandom(4).hex()}", {})[0] == 201
+            wait_until(lambda old=before: set(self.store.glob("catalogs/*/*/manifests/*Z")) - old, "an upload")
+        self.kill()
+
+    def command(self, *arguments):
+        done = run_cli(*arguments, "--config", self.config, timeout=60)
+        assert done.returncode == 0, done
+        return done.stdout
+
+    def objects_with(self, text):
+        return [path for path in self.store.rglob("*") if path.is_file() and text in path.read_bytes()]
+
+    def alarm(self):
+        return " ".join(one["message"] for one in self.api.all("alarms?raised=true") if one["kind"] == "object_tier")
+
+    def lost(self):
+        """Returns the stream, the partition and the offsets of each range that the alarm of the tier names."""
+        found = re.findall(r"offsets (\d+) to (\d+) of stream (\S+) partition (\d+)", self.alarm())
+        return [(stream, partition, range(int(first), int(last) + 1)) for first, last, stream, partition in found]
+
+
+def read_topic(server, topic):
+    """Returns the numbers of a topic's records, up to its end or to the first lost object."""
+    numbers, offset = [], 0
+    with kafka.RawClient(server.address("kafka")) as wire:
+        while offset < 2 * COUNT:
+            answer = kafka.fetch(wire, topic, offset, wait_ms=50)
+            found = [int(digits) for digits in re.findall(rb"(\d{12})" + MARKER, answer.records or b"")]
+            assert all(value(number) in answer.records for number in found)
+            numbers += [number for number in found if number >= offset]
+            if answer.error_code == OUT_OF_RANGE:
+                offset += 1
+            elif found:
+                offset = found[-1] + 1
+            elif answer.error_code or answer.records or offset >= answer.high_watermark:
+                assert answer.error_code in (0, STORAGE_ERROR)
+                break
+    return numbers
+
+
+def read_all(site):
+    """Returns the numbers that each reader gets before a new record."""
+    end = 999
+
+    def until_end(receive):
+        bodies = list(iter(receive, value(end)))
+        assert all(body == value(int(body[:12])) for body in bodies)
+        return [int(body[:12]) for body in bodies]
+
+    site.write([end])
+    found = {topic: read_topic(site, topic) for topic in ("cold", "hot")}
+    assert all(numbers.pop() == end for numbers in found.values())
+    with connect(site.address("amqp")) as connection, Client(site.address("mqtt"), **SESSION) as device:
+        consumer = Consumer(connection.channel(), "jobs", auto_ack=True)
+        found["_spool"] = until_end(lambda: consumer.next(20)[2])
+        found["_default"] = until_end(lambda: device.next(20).payload)
+    return found
+
+
+def all_but(lost, count=COUNT):
+    """Returns the result of `read_all` without the lost ranges."""
+    return {
+        name: [number for number in range(count) if not any(name == one[0] and number in one[2] for one in lost)]
+        for name in STREAMS
+    }
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory):
+    """A stopped server with records in objects and in data files, and with three more of each stream in the WAL."""
+    with contextlib.closing(Site(tmp_path_factory.mktemp("recovery"))) as site:
+        site.fill()
+        wait_until(lambda: site.api.all("usage")[0]["local_bytes"] < 1 << 20, "three streams are evicted", 30)
+        site.await_catalog()
+        site.start()
+        site.write(range(COUNT, COUNT + 3))
+        site.stop()
+        unused = shutil.ignore_patterns("*.free", "*.reserve")
+        for name in ("data", "store"):
+            shutil.copytree(site.directory / name, site.directory / "saved" / name, ignore=unused)
+        yield site
+
+
+@pytest.fixture
+def site(template):
+    """Resets the files. The data directory itself stays, because a new one would count as a copy."""
+    for path in [*template.data.iterdir(), template.log_path]:
+        path.unlink(missing_ok=True)
+    for name in ("store", "safe"):
+        shutil.rmtree(template.directory / name, ignore_errors=True)
+    shutil.copytree(template.directory / "saved", template.directory, dirs_exist_ok=True)
+    yield template
+    template.kill()
+    print(template.log())
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_zeroed_sector_loses_only_the_records_that_an_alarm_names(site, seed):
+    rng, kinds = random.Random(seed), {}
+    for root in (site.data, site.store):
+        for path in sorted(root.rglob("*")):
+            if path.is_file() and any(path.read_bytes()):
+                kinds.setdefault((root.name, path.suffix), []).append(path)
+    path = rng.choice(kinds[rng.choice(sorted(kinds))])
+    content = path.read_bytes()
+    at = rng.choice([at for at in range(0, len(content), 512) if any(content[at : at + 512])])
+    path.write_bytes((content[:at] + bytes(512) + content[at + 512 :])[: len(content)])
+    print(f"zeroed byte {at} of {path}", site.command("storage", "repair"))
+    site.start()
+    lost = []
+    # A backup reads all objects.
+    if site.store in path.parents and site.ctl.json("backup", "create")["lost_objects"]:
+        wait_until(lambda: site.lost() or not site.api.get("storage")["tier"]["fault"], "the object is examined")
+        lost = site.lost()
+        for stream in {stream for stream, _, _ in lost}:
+            site.ctl.run("stream", "purge", stream, "--lost", "-y")
+    found, possible = read_all(site), []
+    for damage in site.api.all("storage/damage"):
+        if damage["owner"]:
+            named = damage["owner"].split()[1], None, range(damage["first_offset"], damage["last_offset"] + 1)
+            (lost if damage["certain"] else possible).append(named)
+    least, most = all_but(lost + possible, COUNT + 3), all_but(lost, COUNT + 3)
+    for name, numbers in found.items():
+        assert set(least[name]) <= set(numbers) <= set(most[name]) and numbers == sorted(set(numbers)), name
+    assert not lost + possible or path.suffix in (".seg", ".pack", ".log", ".wal", ".idx")
+
+
+@pytest.mark.parametrize("option", ["--lost", "--below"])
+def test_purge_gives_up_lost_objects_for_all_readers(site, option):
+    for path in site.objects_with(value(12 if option == "--lost" else 0)[:24]):
+        path.unlink()
+    site.start()
+    wait_until(lambda: {one[0] for one in site.lost()} == {"cold", "_spool", "_default"}, "the alarm names them")
+    assert site.ctl.json("backup", "create")["lost_objects"] >= 3
+    lost = site.lost()
+    assert read_topic(site, "cold") == list(range(min(one[2].start for one in lost if one[0] == "cold")))
+    assert Api(site).request("POST", "streams/_spool/purge", {"lost": True})[0] == 401
+    for stream, partition, offsets in lost:
+        limit = [str(offsets.stop)] if option == "--below" else []
+        site.ctl.run("stream", "purge", stream, "--partition", partition, option, *limit, "-y")
+    wait_until(lambda: not site.api.get("storage")["tier"]["fault"], "the fault ends")
+    site.kill_and_restart()
+    found, expected = read_all(site), all_but(lost, COUNT + 3)
+    # With --below, a topic also loses the intact records between two lost objects.
+    assert found | {"cold": expected["cold"]} == expected and found["cold"]
+    assert option == "--below" or found == expected
+    assert "is missing" in site.command("restore", "--data-dir", site.directory / f"restored{option}")
+
+
+def test_copy_of_a_stopped_server_deletes_none_of_its_objects(site, tmp_path):
+    before = set(site.store.rglob("*.pack"))
+    shutil.copytree(site.data, tmp_path / "data")
+    with contextlib.closing(Server(tmp_path, more=site.more)) as copy:
+        wait_until(lambda: "if no other server uses" in copy.log(), "the objects are copied")
+        assert read_topic(copy, "cold") == list(range(COUNT + 3))
+        own = set(site.store.rglob("*.pack")) - before
+        assert Api(copy, "admin", PASSWORD).request("DELETE", "streams/cold")[0] == 204
+        wait_until(lambda: sum(not path.exists() for path in own) > 3, "the copy deletes objects", 20)
+    assert all(path.exists() for path in before)
+    assert "several catalogs" in run_cli("restore", "--from-tier", "--config", site.config).stderr
+    site.start()
+    assert read_all(site) == all_but([], COUNT + 3)
+
+
+@pytest.mark.parametrize("key", ["", "k" * 32], ids=["plain", "encrypted"])
+def test_one_command_recovers_a_wiped_disk(tmp_path, key):
+    with contextlib.closing(Site(tmp_path, {"object_store.encryption_key": key})) as site:
+        assert site.api.request("PUT", "tenants/acme")[0] == 200
+        assert site.api.request("PUT", "streams/orders", {}, {"Tenant": "acme"})[0] == 201
+        site.fill()
+        site.await_catalog()
+        for secret in (b"$argon2", b"stored_key", b"nodesecret"):
+            assert any(secret in path.read_bytes() for path in site.data.glob("*.state"))
+            assert not site.objects_with(secret)
+        shutil.rmtree(site.data)
+        before = {path: path.read_bytes() for path in site.objects_with(b"")}
+        report = site.command("restore", "--from-tier")
+        site.start()
+        assert ("user admin: password" in report) == (not key)
+        if not key:
+            assert site.api.request("GET", "users")[0] == 401
+            password = re.search(r"^password +(\S+)", report, re.MULTILINE)[1]
+            site.api = Api(site, "recovery-admin", password)
+        assert "admin" in site.api.get("users/admin")["roles"]
+        assert site.api.request("GET", "streams/orders", None, {"Tenant": "acme"})[0] == 200
+        assert read_all(site) == all_but([]) and not site.api.all("storage/damage")
+        assert all(path.read_bytes() == content for path, content in before.items())
+
+
+@pytest.mark.performance
+def test_deleted_retained_message_leaves_the_catalog_and_an_idle_server_uploads_none(site):
+    def is_stored():
+        with contextlib.suppress(FileNotFoundError):
+            return any(b"private" in path.read_bytes() for path in site.store.glob("catalogs/*/*/data/*"))
+
+    site.start()
+    with Client(site.address("mqtt")) as client:
+        client.publish("state", b"private", 1, retain=True)
+        wait_until(is_stored, "the catalog has the message")
+        client.publish("state", b"", 1, retain=True)
+        wait_until(lambda: is_stored() is False, "no catalog has the message")
+    let_time_pass(15, "the uploads and merges end")
+    before = sorted(site.store.rglob("*")), metric(site, "storage_checkpoints_total")
+    let_time_pass(15, "the server is idle")
+    assert (sorted(site.store.rglob("*")), metric(site, "storage_checkpoints_total")) == before
+
+
+@pytest.mark.performance
+def test_compaction_continues_past_a_lost_object(site):
+    site.start()
+    options = {"bootstrap.servers": "{}:{}".format(*site.address("kafka")), "log_level": 0}
+    admin, producer = AdminClient(options), Producer(options)
+    config = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
+    admin.create_topics([NewTopic("table", 1, config=config)])["table"].result()
+    producer.produce("table", b"first value", b"first")
+    producer.flush()
+    let_time_pass(6, "the record is uploaded and evicted")
+    site.stop()
+    for path in site.objects_with(b"first value"):
+        path.unlink()
+    site.start()
+    wait_until(lambda: "table" in site.alarm(), "the alarm names the record")
+    producer = Producer(options | {"batch.num.messages": 1})
+    for _ in range(30):
+        producer.produce("table", b"value", b"key")
+    producer.flush()
+    wait_until(lambda: site.api.get("streams/table")["records"] <= 3, "the later records are compacted", 90)
