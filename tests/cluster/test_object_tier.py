@@ -59,7 +59,7 @@ def test_tier_and_backup_survive_failovers_and_restore_as_a_new_cluster(s3, tmp_
         old, leader = cluster.fail_over()
         writer.write(COUNT)
         await_eviction(cluster)
-        assert len({key.rsplit("/", 1)[1].split("-")[0] for key in s3.keys(f"{prefix}/tier")}) > 1
+        assert len({key.rsplit("/", 1)[1].split("-")[0] for key in s3.packs(f"{prefix}/tier")}) > 1
 
         # A new replica copies only the hot data, and serves all records as the leader.
         old.wipe()
@@ -76,7 +76,7 @@ def test_tier_and_backup_survive_failovers_and_restore_as_a_new_cluster(s3, tmp_
         ctl.run("setup", "--password-stdin", text="admin-password\n")
         ctl.run("backup", "create")
         assert Api(follower, "admin", "admin-password").request("DELETE", "streams/events")[0] == 204
-        wait_until(lambda: not s3.keys(f"{prefix}/tier"), "the leader has deleted all objects", 40)
+        wait_until(lambda: not s3.packs(f"{prefix}/tier"), "the leader has deleted all objects", 40)
 
     with cluster_in(tmp_path / "restored", settings) as cluster:
         nodes = [cluster.add() for _ in range(3)]

@@ -317,7 +317,7 @@ def test_moved_replica_copies_only_hot_data_and_backups_are_refused(tmp_path):
                 return evicted > 0 and node.metric("robust_storage_data_file_bytes") == 0
 
             wait_until(lambda: all(map(is_evicted, cluster.nodes)), "every replica has evicted its data files", 40)
-            assert len({key.rsplit("/", 1)[0] for key in s3.keys(f"{prefix}/tier")}) == 2, "one directory per shard"
+            assert len({key.rsplit("/", 1)[0] for key in s3.packs(f"{prefix}/tier")}) == 2, "one directory per shard"
             old, new = cluster.others(first)[0], cluster.add()
             new.start()
             cluster.settle()

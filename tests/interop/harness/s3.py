@@ -90,6 +90,10 @@ class S3:
         assert status == 200, body
         return sorted(key.text for key in ElementTree.fromstring(body).findall(".//{*}Key"))
 
+    def packs(self, prefix):
+        """Returns the keys of the objects that have records."""
+        return [key for key in self.keys(prefix) if key.endswith(".pack")]
+
     def get(self, key):
         status, body = self.request("GET", key)
         assert status == 200, body

@@ -64,7 +64,7 @@ def filled(server):
 
 
 def objects(s3, server):
-    return s3.keys(f"{server.prefix}/tier")
+    return s3.packs(f"{server.prefix}/tier")
 
 
 def restart_with(server, changes):
