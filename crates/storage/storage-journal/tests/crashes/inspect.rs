@@ -91,7 +91,7 @@ fn verify_reports_every_flipped_bit_with_its_file() {
         }
         assert_eq!(verify(sim).corruptions, [], "seed {seed}: all bits were restored");
     }
-    let all = ["CURRENT", "idx", "log", "manifest", "pack", "seg", "state"];
+    let all = ["CURRENT", "copy", "idx", "log", "manifest", "pack", "seg", "state"];
     assert_eq!(kinds.iter().map(String::as_str).collect::<Vec<_>>(), all);
 }
 
@@ -134,6 +134,10 @@ fn verify_reports_missing_file_by_name() {
     let newest = Chain::read(&history.sim).newest.expect("segments").sequence;
     let mut reported = 0;
     for (name, _) in verified_ranges(&history.sim) {
+        // A restored directory has no copies until maintenance writes them.
+        if name.ends_with(".copy") {
+            continue;
+        }
         // No file references the newest segment, so its loss cannot be detected.
         if name.ends_with(".seg") && name.contains(&newest.to_string()) {
             continue;
