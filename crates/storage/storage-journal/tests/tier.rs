@@ -383,9 +383,11 @@ fn original_deletes_nothing_while_a_copy_needs_its_objects() {
     copy.assert_no_orphans(&store);
 }
 
+type EncodedCatalog = (Vec<Bytes>, Clocks);
+
 /// Keeps the parts and the clocks of the last catalog.
 #[derive(Clone, Debug, Default)]
-struct LastCatalog(Arc<Mutex<Option<(Vec<Bytes>, Clocks)>>>);
+struct LastCatalog(Arc<Mutex<Option<EncodedCatalog>>>);
 
 impl CatalogStore for LastCatalog {
     fn replace(&mut self, _: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String> {
