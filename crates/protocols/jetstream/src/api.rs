@@ -20,7 +20,7 @@ use crate::error::{ApiError, ErrorCode};
 use crate::ingest::{self, IncomingMessage, Ingest};
 use crate::task::{ApiResult, ApiTask, TaskContext};
 use crate::transfers::{self, Transfers};
-use crate::{API_LEVEL, account, domain, messages, streams};
+use crate::{API_LEVEL, EPOCHS_HEADER, account, domain, messages, streams};
 
 /// The bit that distinguishes the ids of this crate's broker requests from those of the session.
 const ID_BIT: u64 = 1 << 63;
@@ -352,7 +352,8 @@ impl JetStream {
                 let (subject, body, number) =
                     (tokens.join("."), request.payload.to_vec(), self.next_id);
                 let bytes = subject.len() + body.len();
-                let handler = |cx| handle(cx, subject, body, number);
+                let with_epochs = asks_for_epochs(request.message.headers.as_ref());
+                let handler = |cx| handle(cx, subject, body, number, with_epochs);
                 Ok(ApiTask::start(cx.connection, bytes, handler)?.map(Step::Task))
             }
         }
@@ -399,13 +400,19 @@ impl JetStream {
 
 /// Executes a request with a JSON response. `subject` follows `$JS`, and `number` is unique within
 /// the connection.
-async fn handle(mut cx: TaskContext, subject: String, body: Vec<u8>, number: u64) -> ApiResult {
+async fn handle(
+    mut cx: TaskContext,
+    subject: String,
+    body: Vec<u8>,
+    number: u64,
+    with_epochs: bool,
+) -> ApiResult {
     let (cx, tokens) = (&mut cx, subject.split('.').collect::<Vec<_>>());
     match tokens[..] {
         ["API", "INFO"] => account::info(cx).await,
         ["API", "STREAM", "CREATE", stream] => streams::create(cx, stream, &body).await,
         ["API", "STREAM", "UPDATE", stream] => streams::update(cx, stream, &body).await,
-        ["API", "STREAM", "INFO", stream] => streams::info(cx, stream, &body).await,
+        ["API", "STREAM", "INFO", stream] => streams::info(cx, stream, &body, with_epochs).await,
         ["API", "STREAM", verb @ ("NAMES" | "LIST")] => {
             streams::list(cx, verb == "NAMES", &body).await
         }
@@ -437,6 +444,11 @@ fn add_domain(schema: &str, body: &mut Value, domain: &str) {
 
 fn is_read(subject: &[u8]) -> bool {
     READS.iter().any(|prefix| subject.starts_with(prefix))
+}
+
+fn asks_for_epochs(headers: Option<&Bytes>) -> bool {
+    let headers = headers.and_then(|block| Headers::parse_first(block, HEADERS_MAX).ok());
+    headers.is_some_and(|headers| headers.get(EPOCHS_HEADER).is_some())
 }
 
 /// Checks the header with which a client demands an API level (NATS ADR-44).

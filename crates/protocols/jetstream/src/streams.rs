@@ -37,6 +37,9 @@ struct InfoRequest {
     offset: u64,
     deleted_details: bool,
     subjects_filter: String,
+    /// See [`crate::EPOCHS_HEADER`].
+    #[serde(skip)]
+    with_epochs: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -204,8 +207,13 @@ async fn check_consumers(
     }
 }
 
-pub(crate) async fn info(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
-    info_with(cx, &StreamName::parse(token), parse(body)?).await
+pub(crate) async fn info(
+    cx: &mut TaskContext,
+    token: &str,
+    body: &[u8],
+    with_epochs: bool,
+) -> ApiResult {
+    info_with(cx, &StreamName::parse(token), InfoRequest { with_epochs, ..parse(body)? }).await
 }
 
 async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest) -> ApiResult {
@@ -215,6 +223,9 @@ async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest
     let detail = StreamDetail::Contents { subjects, deleted: options.deleted_details };
     let (_, details) = described(name, cx.call(inspect(name, detail)).await)?;
     let mut info = stream_info(&details, cx.unix_ms());
+    if options.with_epochs {
+        info["epochs"] = json!(details.contents.epochs);
+    }
     info["total"] = details.contents.matching_subjects.into();
     info["offset"] = subjects_offset.unwrap_or(0).into();
     info["limit"] = subjects_offset.map_or(0, |_| LISTED_MAX).into();

@@ -407,6 +407,9 @@ pub struct PartitionContents {
     pub bytes: u64,
     /// The number of shared consumers.
     pub consumers: u64,
+    /// The id and the first offset of the recent epochs, oldest first (ADR 111). They are listed only
+    /// for [`StreamSelector::One`].
+    pub epochs: Vec<(u64, u64)>,
     /// The timestamp of the first record.
     pub first_timestamp_ms: Option<i64>,
     /// The timestamp of the last record.

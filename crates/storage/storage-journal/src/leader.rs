@@ -57,6 +57,8 @@ pub(crate) struct Leader {
     read_state: Arc<ReadState>,
     status: Arc<WriterStatus>,
     queue: WriteQueue,
+    /// See [`Options::epoch_seed`].
+    log_epoch_seed: Option<u64>,
     planner: Mutex<PlannerState>,
     /// The sequence number after the last applied group. It changes only under the state's lock.
     applied: AtomicU64,
@@ -109,6 +111,7 @@ impl Leader {
         status: Arc<WriterStatus>,
     ) -> Self {
         Self {
+            log_epoch_seed: options.epoch_seed,
             queue: WriteQueue::new(options, status.clone(), read_state.clone()),
             planner: Mutex::new(PlannerState { sequence: start.sequence, pending: None }),
             applied: AtomicU64::new(start.sequence),
@@ -253,7 +256,8 @@ impl Leader {
             Metrics::count(&self.status.metrics.overlapped);
         }
         let before = previous.pending.as_ref().filter(|_| is_overlapped);
-        let mut planner = Planner::after(&state, 0, clock_ms, before);
+        let mut planner =
+            Planner::after(&state, 0, clock_ms, before).with_epochs(self.log_epoch_seed);
         planner.expect(writes.iter().map(|(write, _)| write));
         let plan = |(write, done)| (planner.submit(as_durable(write)), done);
         let results = writes.into_iter().map(plan).collect();

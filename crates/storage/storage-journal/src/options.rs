@@ -60,6 +60,9 @@ pub struct Options {
     pub erase_within: Duration,
     /// The seed for segment UUIDs. It must be random and differ between startups.
     pub seed: u128,
+    /// The seed for the [epochs](storage::Engine::epochs) of logs, or `None` to record none. It must
+    /// be random and differ between startups.
+    pub epoch_seed: Option<u64>,
     /// Returns the Unix time in milliseconds. The clock may be stepped while the journal is open.
     pub wall_clock: fn() -> i64,
     /// The object tier, which lives as long as the process and serves one data directory.
@@ -91,6 +94,7 @@ impl Default for Options {
             clock_grace_period: Duration::from_secs(3600),
             erase_within: Duration::from_secs(3600),
             seed: 0,
+            epoch_seed: None,
             wall_clock: || 0,
             tier: None,
         }

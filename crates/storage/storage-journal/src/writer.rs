@@ -285,7 +285,8 @@ impl WalWriter {
         }
         let clock_ms = self.clocks().engine_ms;
         let state = self.read_state.state();
-        let mut planner = Planner::after(&state, LEASE, clock_ms, before);
+        let mut planner =
+            Planner::after(&state, LEASE, clock_ms, before).with_epochs(self.options.epoch_seed);
         planner.expect(batch.writes.iter().map(|(write, _)| write));
         let mut control_steps = 0;
         let mut rejected = false;

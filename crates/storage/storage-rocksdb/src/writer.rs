@@ -198,7 +198,8 @@ impl Writer {
             return Ok(());
         }
         let state = self.shared.state();
-        let mut planner = Planner::new(&state, LEASE_OFFSETS, self.shared.clock.now().engine_ms);
+        let mut planner = Planner::new(&state, LEASE_OFFSETS, self.shared.clock.now().engine_ms)
+            .with_epochs(self.options.epoch_seed);
         planner.expect(group.iter().map(|(write, _)| write));
         let (mut results, mut reveals_state) = (Vec::with_capacity(group.len()), false);
         for (write, done) in group {

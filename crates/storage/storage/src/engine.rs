@@ -21,6 +21,7 @@ use model::filter::Filter;
 use model::subject::Subject;
 
 use crate::conditions::{AppendRules, FailedCondition};
+use crate::epochs;
 use crate::ranges;
 use crate::removals::{RemovalCounts, RemovalReason};
 use crate::sizes::SizeRun;
@@ -932,6 +933,12 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// Returns the error of the write.
     fn purge_lost(&self, _log: LogId, _below: Offset) -> Result<u64, SubmitError> {
         Ok(0)
+    }
+
+    /// Returns the random id and the first offset of the recent epochs of `log`, oldest first
+    /// (ADR 111). A log of an earlier version, or of an engine without a disk, has none.
+    fn epochs(&self, log: LogId) -> Vec<(u64, Offset)> {
+        epochs::decode(&self.get(epochs::TABLE, &log.0.to_be_bytes()).unwrap_or_default())
     }
 
     /// Returns the retention policy of `log`, or `None` if it does not exist.

@@ -6,6 +6,7 @@
 //! ```text
 //! engine   the Engine trait: atomic writes, reads and searches
 //! blocking whether the current thread may wait for the disk
+//! epochs   the starts of the engine in which the records of a log were written
 //! ranges   sets of offsets as lists of ranges
 //! sizes    the sizes that byte limits count; measure reads those of existing records
 //! format   record batch v2 (batch), its codecs (compression) and the encoding of records (record)
@@ -22,6 +23,7 @@ mod blocking;
 mod conditions;
 mod downloads;
 pub mod engine;
+mod epochs;
 mod format;
 mod measure;
 pub mod memory;

@@ -57,7 +57,7 @@ use crate::engine::{
     Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
     WriteMode,
 };
-use crate::ranges;
+use crate::{epochs, ranges};
 
 mod batch_index;
 mod capacity;
@@ -629,6 +629,12 @@ impl<P: Location> State<P> {
     }
 
     fn apply_row(&mut self, table: &str, key: &[u8], value: Option<&Bytes>) {
+        if table == epochs::TABLE
+            && let Ok(id) = key.try_into()
+            && let Some(log) = self.logs.get_mut(LogId(u64::from_be_bytes(id)))
+        {
+            log.row.epoch_tag = value.map_or(0, |row| epochs::last_tag(row));
+        }
         let rows = self.table_mut(table);
         let old = match value {
             Some(value) => rows.put(key, value, true),

@@ -273,6 +273,10 @@ impl Engine for TenantEngine {
         self.log(log)
     }
 
+    fn epochs(&self, log: LogId) -> Vec<(u64, Offset)> {
+        self.engine.epochs(self.log(log))
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.engine.retention(self.log(log))
     }

@@ -181,6 +181,7 @@ pub fn journal_options(config: &StorageConfig) -> Result<Options, String> {
     getrandom::fill(&mut seed).map_err(|error| format!("failed to get random bytes: {error}"))?;
     Ok(Options {
         seed: u128::from_be_bytes(seed),
+        epoch_seed: seed.first_chunk().copied().map(u64::from_be_bytes),
         wall_clock: wall_ms,
         #[cfg(feature = "standard")]
         tier: super::object_storage::tier(),

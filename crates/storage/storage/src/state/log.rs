@@ -170,6 +170,8 @@ pub(super) struct Row {
     pub(super) status: RowStatus,
     /// `true` if the row has changed since the last checkpoint.
     pub(super) dirty: bool,
+    /// The [`crate::epochs::tag`] of the last epoch, or 0 if it began before the loaded checkpoint.
+    pub(super) epoch_tag: u32,
 }
 
 /// The completeness of a log's row.
@@ -187,7 +189,7 @@ pub(super) enum RowStatus {
 impl Row {
     fn of(row: &LogRow, status: RowStatus) -> Self {
         let LogRow { log, mode, first, next, lease, dropped } = *row;
-        Self { log, first, next, lease, mode, dropped, status, dirty: false }
+        Self { log, first, next, lease, mode, dropped, status, dirty: false, epoch_tag: 0 }
     }
 }
 
@@ -336,7 +338,8 @@ impl<P: Location> Log<P> {
 
     /// Sets the metadata and marks the row as complete.
     pub(super) fn set_row(&mut self, row: &LogRow) {
-        self.row = Row { dirty: self.row.dirty, ..Row::of(row, RowStatus::Complete) };
+        let Row { dirty, epoch_tag, .. } = self.row;
+        self.row = Row { dirty, epoch_tag, ..Row::of(row, RowStatus::Complete) };
     }
 
     /// Iterates over the extents in order.

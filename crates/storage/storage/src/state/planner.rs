@@ -32,6 +32,7 @@ use crate::format::batch::{self, BatchHeader};
 use crate::removals::{RemovalCounts, RemovalReason};
 use crate::sizes::{self, SizeRun};
 
+mod epochs;
 mod op_limits;
 
 /// Maximum size of one write in bytes. It must fit a large message and a second copy as the
@@ -87,6 +88,8 @@ pub struct Planner<'a, P> {
     /// The number of offsets that a lease reserves, or 0 for an engine without persistence.
     lease: u64,
     clock_ms: i64,
+    /// See [`Planner::with_epochs`].
+    epoch_seed: Option<u64>,
     pub(super) pending: PendingState,
     open_batches: HashMap<LogId, OpenBatch>,
     /// The expected number of single records for each log that has no open batch yet.
@@ -114,6 +117,8 @@ pub struct PendingState {
 #[derive(Debug)]
 pub(super) struct PendingLog {
     pub(super) row: LogRow,
+    /// `true` if the last epoch of the log is known to be that of this engine.
+    is_in_epoch: bool,
     windows: HashMap<i64, ProducerState>,
     /// The first offset of each transaction that was continued, or `None` if it was ended.
     pub(super) transactions: HashMap<i64, Option<Offset>>,
@@ -130,7 +135,8 @@ impl PendingLog {
     fn new(row: LogRow, limits: Option<Box<RetentionState>>) -> Self {
         let (windows, cursors) = (HashMap::new(), HashMap::new());
         let (transactions, changes) = (HashMap::new(), Changes::default());
-        Self { row, windows, transactions, changes, batches: Vec::new(), limits, cursors }
+        let batches = Vec::new();
+        Self { row, is_in_epoch: false, windows, transactions, changes, batches, limits, cursors }
     }
 }
 
@@ -185,6 +191,7 @@ impl<'a, P: Location> Planner<'a, P> {
             before: None,
             lease,
             clock_ms,
+            epoch_seed: None,
             pending: PendingState::default(),
             open_batches: HashMap::new(),
             expected: HashMap::new(),
@@ -251,6 +258,7 @@ impl<'a, P: Location> Planner<'a, P> {
                     self.close_batch(log);
                     self.close_batches_referencing(log);
                     self.change(log, |row| row.dropped = true);
+                    self.remove_epochs(log);
                 }
                 Op::Advance { log, end, .. } => self.advance(log, end),
                 Op::Trim { log, first } => self.trim(log, first, reason),
@@ -513,7 +521,8 @@ impl<'a, P: Location> Planner<'a, P> {
         self.pending.logs.entry(log).or_insert_with(|| {
             if let Some(pending) = before.and_then(|before| before.logs.get(&log)) {
                 let limits = pending.limits.as_ref().map(|limits| limits.for_next_group());
-                return PendingLog::new(pending.row, limits);
+                let is_in_epoch = pending.is_in_epoch;
+                return PendingLog { is_in_epoch, ..PendingLog::new(pending.row, limits) };
             }
             let row = state.row(log).unwrap_or(LogRow::none(log));
             if state.has_offset_gap(log) {
@@ -559,6 +568,7 @@ impl<'a, P: Location> Planner<'a, P> {
     fn advance(&mut self, log: LogId, end: Offset) {
         let (.., before) = self.offset_bounds(log);
         if end > before {
+            self.enter_epoch(log);
             self.close_batch(log);
             self.change(log, |row| row.next = end);
             let gap = before.max(end.saturating_sub(MARKED_GAP_MAX))..end;
@@ -652,7 +662,10 @@ impl<'a, P: Location> Planner<'a, P> {
 
     fn append(&mut self, append: Append, durable: bool) -> Appended {
         let Append { log, body, targets, dedup_id: dedup, .. } = append;
-        let row = self.pending_log_mut(log).row;
+        let PendingLog { row, is_in_epoch, .. } = *self.pending_log_mut(log);
+        if !is_in_epoch {
+            self.enter_epoch(log);
+        }
         let volatile = row.mode == WriteMode::Memory;
         let durable = durable && !volatile;
         match body {

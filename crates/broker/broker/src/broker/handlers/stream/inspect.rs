@@ -111,8 +111,8 @@ impl ReadHandler<'_> {
             Ok(selection) => selection,
             Err(error) => return cx.reject(reply_to, error),
         };
+        let is_one = matches!(selector, StreamSelector::One(..));
         if detail == StreamDetail::Producers {
-            let is_one = matches!(selector, StreamSelector::One(..));
             let logs = selection.logs.iter().flatten().filter(|_| is_one);
             let producers = logs.flat_map(|log| cx.engine().producers(*log));
             let reply = Reply::Producers(
@@ -124,6 +124,10 @@ impl ReadHandler<'_> {
             for (details, log) in selection.page.partitions.iter_mut().zip(selection.logs) {
                 if let Some(log) = log {
                     fill_bounds(cx.engine(), log, &mut details.contents);
+                    if is_one {
+                        // The epochs are read after the bounds, so that they cover all offsets below the end.
+                        details.contents.epochs = cx.engine().epochs(log);
+                    }
                 }
             }
             return cx.reply(reply_to, Reply::StreamDetails(selection.page));
@@ -133,7 +137,11 @@ impl ReadHandler<'_> {
             let filled = storage::limit_remote_wait(OPTIONAL_READ_WAIT, || {
                 page.partitions.iter_mut().zip(logs).try_for_each(|(details, log)| {
                     let Some(log) = log else { return Ok(()) };
-                    fill_contents(engine, cache, log, &detail, &mut details.contents).or_else(
+                    let filled = fill_contents(engine, cache, log, &detail, &mut details.contents);
+                    if is_one {
+                        details.contents.epochs = engine.epochs(log);
+                    }
+                    filled.or_else(
                         |error| if error == ReadError::NoLog { Ok(()) } else { Err(error) },
                     )
                 })
