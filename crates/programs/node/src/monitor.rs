@@ -36,6 +36,8 @@ const DISK: f64 = 0.1;
 const BACKLOG: f64 = 0.25;
 /// Number of sessions and queues that the backlog alarm names.
 const BACKLOGS_NAMED: usize = 3;
+/// Number of sites that an alarm names.
+const SITES_NAMED: usize = 10;
 
 /// The components of the open kernel that the monitor samples.
 #[derive(Clone, Debug)]
@@ -196,6 +198,32 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
     Ok(())
 }
 
+fn sync_samples() -> [AlarmSample; 2] {
+    let sample = |kind, sites: Vec<String>, problem: &str, remedy: &str| {
+        let names = sites[..sites.len().min(SITES_NAMED)].join(", ");
+        let (load, message) = match sites.len() {
+            0 => (0.0, format!("no sites {problem}")),
+            count => (2.0, format!("{count} of the sites {problem} ({names}); {remedy}")),
+        };
+        AlarmSample { kind, load, message }
+    };
+    let alarms = crate::registry::replication::sync_alarms();
+    [
+        sample(
+            AlarmKind::SyncDrops,
+            alarms.dropping,
+            "dropped records recently",
+            "see `robust-ctl site list`, and restore the link or raise sync.buffer_bytes",
+        ),
+        sample(
+            AlarmKind::DuplicateSite,
+            alarms.duplicated,
+            "connected from several servers in turn",
+            "give each server its own sync.site",
+        ),
+    ]
+}
+
 fn poll(
     sources: &MonitorSources,
     progress: &mut WriterProgress,
@@ -249,6 +277,7 @@ fn poll(
                 .or_else(crate::registry::object_storage::shard_tier_fault),
         ));
     }
+    samples.extend(sync_samples());
     samples.push(open_files_sample(process::open_files(), process::open_files_max()));
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expiries = sources.certificates.iter().flat_map(|store| store.expiries());

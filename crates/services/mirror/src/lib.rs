@@ -17,4 +17,6 @@ mod sync;
 
 pub use error::CopyError;
 pub use sources::{SourceService, SourceTotals};
-pub use sync::{Hub, RemoveError, Schedule, Site, SiteSettings, fuzz_frame, is_site_name};
+pub use sync::{
+    Hub, RemoveError, Schedule, Site, SiteSettings, SyncAlarms, fuzz_frame, is_site_name,
+};

@@ -3,17 +3,16 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use broker_api::{
-    Checkpoint, CopyOrigin, InspectStreams, NewRecord, PartitionRef, ReadCheckpoint, ReadRequest,
-    Reply, Request, RequestError, SendRetained, SessionRequest, StreamDetail, StreamDetails,
-    StreamPage, StreamRef, StreamRequest, StreamSelector, Subscribe, WriteRecords, WriteRequest,
-    WriteTarget,
+    CopyOrigin, NewRecord, PartitionRef, Request, RequestError, SendRetained, SessionRequest,
+    StreamDeclaration, StreamDetails, StreamPage, StreamRef, StreamSelector, Subscribe,
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
 use model::record::{Exchange, Header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use service::LocalClient;
+use service::task::CheckpointSlot;
+use service::{LocalClient, calls};
 
 use crate::error::CopyError;
 
@@ -32,13 +31,7 @@ pub(crate) async fn inspect(
     client: &LocalClient,
     selector: StreamSelector,
 ) -> Result<StreamPage, CopyError> {
-    let request = Request::Read(ReadRequest::Inspect(InspectStreams {
-        selector,
-        detail: StreamDetail::Bounds,
-    }));
-    let reply = client.send(request).await.map_err(CopyError::of("describe the stream"))?;
-    let Reply::StreamDetails(page) = reply else { return Err(CopyError::unexpected_reply()) };
-    Ok(page)
+    calls::inspect(client, selector).await.map_err(CopyError::of("describe the stream"))
 }
 
 /// Returns a partition, or `None` if it does not exist.
@@ -55,15 +48,8 @@ pub(crate) async fn find_partition(
 
 /// Returns the id of an existing stream.
 pub(crate) async fn stream_id(client: &LocalClient, name: &Bytes) -> Result<[u8; 16], CopyError> {
-    let failed = CopyError::of("describe the stream");
-    let streams = Some(vec![StreamRef::Name(name.clone())]);
-    let reply =
-        client.send(Request::Stream(StreamRequest::Describe { streams, create: false })).await;
-    let Reply::Streams(mut streams) = reply.map_err(&failed)? else {
-        return Err(CopyError::unexpected_reply());
-    };
-    let status = streams.pop().ok_or_else(CopyError::unexpected_reply)?;
-    status.error.map_or(Ok(status.id), |error| Err(failed(error)))
+    let found = calls::describe_stream(client, name.clone()).await;
+    Ok(found.map_err(CopyError::of("describe the stream"))?.id)
 }
 
 /// Returns the first partition of a stream that captures some of the subjects of a filter. Streams
@@ -90,6 +76,13 @@ pub(crate) async fn capturing_stream(
          stream captures completely",
         String::from_utf8_lossy(&found.declaration.name)
     )))
+}
+
+/// Returns `true` if some filters select every record of a stream. An empty list selects all.
+pub(crate) fn selects_all(filters: &[Filter], stream: &StreamDeclaration) -> bool {
+    let is_covered = |captured| filters.iter().any(|filter| covers(filter, captured));
+    let only_captures = !stream.filters.is_empty() && stream.options.sources.is_none();
+    filters.is_empty() || (only_captures && stream.filters.iter().all(is_covered))
 }
 
 /// Returns `true` if `outer` matches every subject that `inner` matches. The NATS filter `a.>`
@@ -134,10 +127,7 @@ pub(crate) async fn subscribe(
 /// writer has changed the checkpoint since it was read.
 #[derive(Debug)]
 pub(crate) struct Stored<T> {
-    pub(crate) partition: PartitionRef,
-    key: Bytes,
-    /// The version of the checkpoint, or 0 if it does not exist.
-    version: u64,
+    pub(crate) slot: CheckpointSlot,
     /// The value of the checkpoint, or the default if it does not exist.
     pub(crate) value: T,
 }
@@ -149,25 +139,20 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
         partition: PartitionRef,
         key: Bytes,
     ) -> Result<Self, CopyError> {
-        let read = ReadCheckpoint { partition: partition.clone(), key: key.clone() };
-        let found = match client.send(Request::Write(WriteRequest::ReadCheckpoint(read))).await {
-            Ok(Reply::Checkpoint(found)) => found,
-            Ok(_) => return Err(CopyError::unexpected_reply()),
+        let (slot, found) = match CheckpointSlot::read(client, partition, key).await {
             Err(RequestError::NotFound) => return Err(CopyError::TargetDeleted),
-            Err(error) => return Err(CopyError::of("read the position")(error)),
+            read => read.map_err(CopyError::of("read the position"))?,
         };
-        let Some(found) = found else {
-            return Ok(Self { partition, key, version: 0, value: T::default() });
-        };
-        let value = serde_json::from_slice(&found.value).map_err(|error| {
+        let Some(found) = found else { return Ok(Self { slot, value: T::default() }) };
+        let value = serde_json::from_slice(&found).map_err(|error| {
             CopyError::other(format_args!("the stored position cannot be decoded: {error}"))
         })?;
-        Ok(Self { partition, key, version: found.version, value })
+        Ok(Self { slot, value })
     }
 
     /// Returns `true` if the checkpoint exists.
     pub(crate) fn exists(&self) -> bool {
-        self.version > 0
+        self.slot.exists()
     }
 
     /// Stores records without routing them, together with a new value.
@@ -178,8 +163,7 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
         records: Vec<NewRecord>,
         value: T,
     ) -> Result<(), CopyError> {
-        let target = WriteTarget::Copy { partition: self.partition.clone(), end: None, origin };
-        self.write(client, target, records, Some(value)).await
+        self.write(client, Some(origin), records, Some(value)).await
     }
 
     /// Publishes records that the partition captures, together with a new value.
@@ -189,38 +173,25 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
         records: Vec<NewRecord>,
         value: T,
     ) -> Result<(), CopyError> {
-        let target = WriteTarget::Publish(Some(self.partition.clone()));
-        self.write(client, target, records, Some(value)).await
+        self.write(client, None, records, Some(value)).await
     }
 
     /// Deletes the checkpoint.
     pub(crate) async fn delete(mut self, client: &LocalClient) -> Result<(), CopyError> {
-        let target = WriteTarget::Publish(Some(self.partition.clone()));
-        self.write(client, target, Vec::new(), None).await
+        self.write(client, None, Vec::new(), None).await
     }
 
     async fn write(
         &mut self,
         client: &LocalClient,
-        target: WriteTarget,
+        origin: Option<CopyOrigin>,
         records: Vec<NewRecord>,
         value: Option<T>,
     ) -> Result<(), CopyError> {
         let json = value.as_ref().map(serde_json::to_vec).transpose().map_err(CopyError::other)?;
-        let checkpoint = Some(Checkpoint {
-            key: self.key.clone(),
-            value: json.map(Bytes::from),
-            expected_version: Some(self.version),
-            is_on_disk: false,
-        });
-        let request = Request::Write(WriteRequest::Records(Box::new(WriteRecords {
-            target,
-            records,
-            checkpoint,
-        })));
-        let reply = client.send(request).await.map_err(CopyError::of("store the records"))?;
-        let Reply::Written(written) = reply else { return Err(CopyError::unexpected_reply()) };
-        (self.version, self.value) = (written.checkpoint_version, value.unwrap_or_default());
+        let written = self.slot.write(client, origin, records, json.map(Bytes::from)).await;
+        written.map_err(CopyError::of("store the records"))?;
+        self.value = value.unwrap_or_default();
         Ok(())
     }
 }

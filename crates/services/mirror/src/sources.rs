@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 use service::{Caller, LocalClient, Service, ServiceContext};
 use tokio::task::JoinHandle;
 
+pub(crate) use self::copier::dropped_by;
 use self::copier::{Copier, Counters, Plan};
 use crate::error::CopyError;
 use crate::requests::{find_partition, inspect, lock, stream_id};
@@ -67,6 +68,8 @@ pub struct SourceTotals {
     pub copied: u64,
     /// The number of records that were skipped since the start, because they were too large.
     pub skipped: u64,
+    /// The number of records since the start that their origins removed before they were copied.
+    pub missed: u64,
 }
 
 /// Runs the mirrors and sources of all tenants.
@@ -107,6 +110,7 @@ impl SourceService {
         let mut totals = SourceTotals {
             copied: self.counters.copied.load(Ordering::Relaxed),
             skipped: self.counters.skipped.load(Ordering::Relaxed),
+            missed: self.counters.missed.load(Ordering::Relaxed),
             ..SourceTotals::default()
         };
         for source in lock(&self.streams).values().flatten() {
@@ -224,6 +228,7 @@ impl SourceService {
             });
             json!({
                 "lag": progress.lag,
+                "dropped": source.copier.dropped.load(Ordering::Relaxed),
                 "idle_ms": idle_ms.and_then(|ms| u64::try_from(ms).ok()),
                 "error": error,
             })

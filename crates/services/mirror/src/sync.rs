@@ -7,22 +7,31 @@
 //! upload    sends the buffer in batches
 //! download  receives the subjects that come down
 //! uplink    the requests of a site, and their responses
-//! hub       stores the uploads, serves the downloads and lists the sites
+//! hub       stores the uploads and lists the sites
+//! received  the records of a buffer and its clones that the hub has
+//! parts     stores the parts of an upload that other streams capture
+//! feed      serves the downloads
+//! alarms    the conditions that need an operator
 //! schedule  the times at which a site uploads
 //! position  the part of a buffer that the hub has not received
 //! frame     the encoding of requests and responses
 //! ```
 
+mod alarms;
 mod download;
+mod feed;
 mod frame;
 mod hub;
+mod parts;
 mod position;
+mod received;
 mod retained;
 mod schedule;
 mod site;
 mod uplink;
 mod upload;
 
+pub use alarms::SyncAlarms;
 pub use frame::{fuzz_frame, is_site_name};
 pub use hub::{Hub, RemoveError};
 pub use schedule::Schedule;

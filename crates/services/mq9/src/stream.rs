@@ -4,16 +4,15 @@
 //! publishes or subscribes to. Clients therefore reach its records only by the stream's name.
 
 use broker_api::{
-    AckLevel, Durability, FoundRecord, GetRecords, InspectStreams, OFFSETS_MAX, Publish,
-    PurgeSelector, PurgeStream, ReadRequest, RecordBound, RecordSelector, Reply, Request,
-    RequestError, Retention, StreamDeclaration, StreamDetail, StreamDetails, StreamOptions,
-    StreamRef, StreamRequest, StreamSelector, WriteRequest,
+    AckLevel, Durability, FoundRecord, GetRecords, OFFSETS_MAX, Publish, PurgeSelector,
+    PurgeStream, RecordBound, RecordSelector, Reply, Request, RequestError, Retention,
+    StreamDeclaration, StreamDetails, StreamOptions, StreamRef, StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
-use service::LocalClient;
+use service::{LocalClient, calls};
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -56,11 +55,8 @@ impl InternalStream {
     }
 
     async fn inspect(&self, client: &LocalClient) -> Result<Option<StreamDetails>> {
-        let selector = StreamSelector::One(self.reference(), 0);
-        let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
-        match client.send(Request::Read(ReadRequest::Inspect(inspect))).await {
-            Ok(Reply::StreamDetails(page)) => Ok(page.partitions.into_iter().next()),
-            Ok(_) => Err(Error::unexpected_reply()),
+        match calls::inspect_partition(client, self.reference(), 0).await {
+            Ok(details) => Ok(Some(details)),
             Err(RequestError::NotFound) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -140,11 +136,7 @@ impl InternalStream {
     ) -> Result<Vec<FoundRecord>> {
         let (stream, max_bytes) = (self.reference(), PAGE_BYTES);
         let get = GetRecords { stream, partition: 0, selector, batch, max_bytes, direct: false };
-        let Reply::Records(found) = client.send(Request::Read(ReadRequest::Records(get))).await?
-        else {
-            return Err(Error::unexpected_reply());
-        };
-        Ok(found.records)
+        Ok(calls::get_records(client, get).await?.records)
     }
 
     /// Reads the record at an offset.

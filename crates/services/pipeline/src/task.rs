@@ -7,10 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::{StreamTaskState, StreamTaskStatus};
-use broker_api::{
-    FindPartition, NewRecord, Reply, Request, RequestError, StreamViolation, TargetPartition,
-    WriteRequest,
-};
+use broker_api::{NewRecord, RequestError, StreamViolation, TargetPartition};
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
@@ -321,9 +318,6 @@ impl Attempt {
 }
 
 async fn find_partition(client: &LocalClient, to: &Subject) -> Result<TargetPartition, TaskError> {
-    let find = FindPartition { to: Address::shared(to.clone()), key: None };
-    let reply = client.send(Request::Write(WriteRequest::FindPartition(find))).await;
-    let reply = reply.map_err(|error| TaskError::failed("find the output stream", error))?;
-    let Reply::Partition(partition) = reply else { return Err(TaskError::unexpected_reply()) };
-    Ok(partition)
+    let found = service::calls::target_partition(client, to.clone()).await;
+    found.map_err(|error| TaskError::failed("find the output stream", error))
 }

@@ -7,6 +7,7 @@
 
 mod backoff;
 mod caller;
+pub mod calls;
 mod context;
 mod memory;
 mod registry;

@@ -1,7 +1,8 @@
-//! The parts that pipelines and connectors share (ADR 62). Both are tasks: configured loops that move
-//! records and keep their position in a checkpoint.
+//! The parts of the copy loop (ADRs 62 and 111). Mirrors, sources, edge sync, pipelines and connectors
+//! are tasks: loops that move records and keep their position in a checkpoint.
 //!
 //! ```text
+//! position     the rules for an origin that was restored, cloned or has lost records
 //! reader       reads the records of a stream that match a filter
 //! checkpoint   stores a position, optionally together with records
 //! dead_letter  publishes the records that a task cannot process
@@ -13,12 +14,14 @@ mod checkpoint;
 mod dead_letter;
 mod error;
 mod monitor;
+mod position;
 mod reader;
 mod template;
 
-pub use checkpoint::{CheckpointStore, default_partition};
+pub use checkpoint::{CheckpointSlot, CheckpointStore, default_partition};
 pub use dead_letter::{DeadLetters, Rejected, is_record_error, publish};
 pub use error::TaskError;
 pub use monitor::TaskMonitor;
+pub use position::{CopyPosition, History, Span};
 pub use reader::{Input, InputRecord, ReadPosition, Start, StreamReader, origin_id};
 pub use template::SubjectTemplate;

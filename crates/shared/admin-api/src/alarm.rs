@@ -11,7 +11,7 @@ pub struct Alarm {
     /// The alarm type: `disk_space`, `backlog`, `memory`, `slow_syncs`, `storage_poisoned`,
     /// `storage_damage`, `object_tier`, `clock`, `certificate` or `open_files`, and in a cluster
     /// `quorum_lost`, `node_offline`, `replica_lag`, `replica_fault`, `shard_leader` or
-    /// `relay_backlog`.
+    /// `relay_backlog`. Edge sync adds `sync_drops` and `duplicate_site`.
     pub kind: String,
     /// The condition at the time when the alarm was raised.
     pub message: String,

@@ -16,10 +16,11 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, replication: &Replication) ->
     family.sample(&[("state", "failing")], totals.failing)?;
     let help = "Records that the origins of all mirrors and sources have reported as not copied.";
     out.gauge("stream_sources_lag_records", help, totals.lag)?;
-    let help = "Records of mirrors and sources: copied, or skipped because they were too large.";
+    let help = "Records of mirrors and sources: copied, skipped as too large, or missed.";
     let mut family = out.counters("stream_sources_records_total", help)?;
     family.sample(&[("result", "copied")], totals.copied)?;
     family.sample(&[("result", "skipped")], totals.skipped)?;
+    family.sample(&[("result", "missed")], totals.missed)?;
     let mut all = replication.hub.loaded_sites();
     all.extend(replication.site.iter().map(|own| ("".into(), own.status())));
     sites(out, all.iter().map(|(tenant, site)| (&**tenant, site)).collect())

@@ -50,11 +50,15 @@ pub enum AlarmKind {
     ShardLeader,
     /// Records wait in a shard that this node leads, because another shard does not take them.
     RelayBacklog,
+    /// This site, or a site of this hub, has dropped records.
+    SyncDrops,
+    /// Several servers use the name of one site.
+    DuplicateSite,
 }
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 16] = [
+    pub const ALL: [(Self, &'static str); 18] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -71,6 +75,8 @@ impl AlarmKind {
         (Self::ReplicaFault, "replica_fault"),
         (Self::ShardLeader, "shard_leader"),
         (Self::RelayBacklog, "relay_backlog"),
+        (Self::SyncDrops, "sync_drops"),
+        (Self::DuplicateSite, "duplicate_site"),
     ];
 
     /// Returns `true` if the alarm reports a state and not a measurement. Such an alarm needs no
@@ -87,6 +93,8 @@ impl AlarmKind {
                 | Self::ReplicaFault
                 | Self::ShardLeader
                 | Self::RelayBacklog
+                | Self::SyncDrops
+                | Self::DuplicateSite
         )
     }
 

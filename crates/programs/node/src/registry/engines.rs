@@ -84,7 +84,8 @@ fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::E
     RealFs::open(data_dir).map_err(|error| {
         format!("failed to create or open it: {error}; set data_dir to a writable directory")
     })?;
-    let options = Options { wall_clock: wall_ms, ..supported };
+    let epoch_seed = journal_options(config)?.epoch_seed;
+    let options = Options { wall_clock: wall_ms, epoch_seed, ..supported };
     let engine = storage_rocksdb::RocksDbEngine::open(&data_dir.join(ROCKSDB_DIR), options);
     Ok(Arc::new(engine.map_err(|error| error.to_string())?))
 }

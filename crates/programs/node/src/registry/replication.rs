@@ -1,13 +1,29 @@
 //! Starts mirrors, sources and edge synchronization (ADR 56).
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use leafnode::LeafLinkEvent;
-use mirror::{Hub, Site, SourceService};
+use mirror::{Hub, Site, SourceService, SyncAlarms};
 use service::ServiceContext;
 
 use super::leaf_links::links;
 use config::Config;
+
+/// The hub and the site of each kernel. A node that leads several shards has several kernels.
+static RUNNING: Mutex<Vec<(Weak<Hub>, Weak<Site>)>> = Mutex::new(Vec::new());
+
+/// Returns the alarms of the hubs and the site that run on this node.
+pub(crate) fn sync_alarms() -> SyncAlarms {
+    let mut all = SyncAlarms::default();
+    RUNNING.lock().unwrap_or_else(PoisonError::into_inner).retain(|(hub, site)| {
+        let Some(alarms) = hub.upgrade().map(|hub| hub.alarms()) else { return false };
+        all.dropping.extend(site.upgrade().and_then(|site| site.dropping()));
+        all.dropping.extend(alarms.dropping);
+        all.duplicated.extend(alarms.duplicated);
+        true
+    });
+    all
+}
 
 /// The services that copy records between streams and servers.
 #[derive(Clone, Debug)]
@@ -43,6 +59,8 @@ impl Replication {
             }));
         }
         let hub = Hub::new(context.clone(), message_bytes);
+        let running = (Arc::downgrade(&hub), site.as_ref().map(Arc::downgrade).unwrap_or_default());
+        RUNNING.lock().unwrap_or_else(PoisonError::into_inner).push(running);
         Ok(Self { sources: SourceService::start(context.clone()), hub, site })
     }
 

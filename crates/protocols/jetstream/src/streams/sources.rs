@@ -338,6 +338,9 @@ fn source_info(
             info[field] = value.clone();
         }
     }
+    if let Some(dropped @ 1..) = progress["dropped"].as_u64() {
+        info["dropped"] = dropped.into();
+    }
     let code = match progress["error"]["not_found"] == true {
         true => ErrorCode::STREAM_NOT_FOUND,
         false => errors.failed,

@@ -15,16 +15,18 @@ use broker_api::{
     StreamOptions, StreamRef, StreamSource, StreamViolation, StreamWrite,
 };
 use bytes::Bytes;
+use model::log_throttle::LogThrottle;
 use model::record::{Address, Exchange};
 use model::subject::Subject;
 use model::transform::SubjectTransform;
 use serde::{Deserialize, Serialize};
-use service::{Backoff, LocalClient, LocalEvent, MemoryCharge, ServiceContext};
+use service::task::CopyPosition;
+use service::{Backoff, LocalClient, LocalEvent, MemoryCharge, ServiceContext, now_ms};
 use tokio::time::{Instant, timeout};
 
 use super::headers::{origin_text, rollup_of, set_origin};
 use super::local::LocalReader;
-use super::reader::{Connection, ConsumerState, NewConsumer, OriginRecord, Output, Reader};
+use super::reader::{Connection, ConsumerState, NewConsumer, Origin, OriginRecord, Output, Reader};
 use super::remote::RemoteReader;
 use crate::error::{CopyError, TOO_MANY_HEADERS};
 use crate::requests::{Stored, find_partition, lock, stable_hash};
@@ -44,6 +46,8 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration:
 const TIMEOUT_FACTOR_MAX: u32 = 32;
 /// The minimum interval at which a local origin is described again.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(1);
+
+static WARNINGS: LogThrottle = LogThrottle::new(10);
 
 /// Everything that determines how a source is copied. A change restarts the copier.
 #[derive(Debug, PartialEq, Eq)]
@@ -138,17 +142,75 @@ impl std::fmt::Display for Plan {
 }
 
 /// The stored position of a source.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 struct Position {
-    /// The identity of the origin to which `next` refers.
+    /// The identity of the origin to which `copied` refers.
     origin: String,
-    /// The offset after the last copied record, or 0 if none was copied from this origin.
-    next: u64,
+    /// The offset is 0 if nothing of this origin has been passed.
+    #[serde(flatten)]
+    copied: CopyPosition,
+    /// The number of records that were too large, or were removed before they were copied.
+    #[serde(default)]
+    dropped: u64,
     /// The difference between the offsets of a mirror and those of its origin. It is 0 until the
     /// mirror is ahead of its origin, for example because that was created again.
     shift: u64,
     /// `true` if the origin has replaced another one, to which the configured start offset referred.
     is_replacement: bool,
+}
+
+impl Position {
+    async fn read(
+        client: &LocalClient,
+        target: &PartitionRef,
+        source: &StreamSource,
+    ) -> Result<Stored<Self>, CopyError> {
+        let key = format!("sources/{:032x}", stable_hash(&source.key()));
+        Stored::read(client, target.clone(), key.into()).await
+    }
+
+    /// Returns the first record that the source is configured to copy.
+    fn start(&self, source: &StreamSource) -> ConsumerStart {
+        match source.start {
+            ConsumerStart::Offset(_) if self.is_replacement => ConsumerStart::First,
+            start @ (ConsumerStart::First | ConsumerStart::Offset(_) | ConsumerStart::Time(_)) => {
+                start
+            }
+            ConsumerStart::New | ConsumerStart::Last | ConsumerStart::LastPerSubject => {
+                ConsumerStart::First
+            }
+        }
+    }
+
+    /// Advances to `next` over some records. Returns the number of missed ones, if they count.
+    fn pass(
+        &mut self,
+        origin: &Origin,
+        next: u64,
+        records: &[OriginRecord],
+        counts_gaps: bool,
+    ) -> u64 {
+        let received = records.iter().map(|record| record.offset);
+        let missed =
+            if counts_gaps { origin.history.missed(self.copied.next..next, received) } else { 0 };
+        self.dropped = self.dropped.saturating_add(missed);
+        self.copied.advance(&origin.history, next, 1);
+        missed
+    }
+
+    /// Returns `true` if the source wants the records from the position on.
+    fn has_started(&self, source: &StreamSource) -> bool {
+        self.copied.next > 0 || self.start(source) == ConsumerStart::First
+    }
+}
+
+/// Returns the number of records that one source of a stream has dropped so far.
+pub(crate) async fn dropped_by(
+    client: &LocalClient,
+    target: &PartitionRef,
+    source: &StreamSource,
+) -> Result<u64, CopyError> {
+    Ok(Position::read(client, target, source).await?.value.dropped)
 }
 
 /// The state of a source that stream info shows.
@@ -166,6 +228,7 @@ pub(super) struct Progress {
 pub(super) struct Counters {
     pub(super) copied: AtomicU64,
     pub(super) skipped: AtomicU64,
+    pub(super) missed: AtomicU64,
 }
 
 /// Copies the records of one source.
@@ -174,6 +237,8 @@ pub(super) struct Copier {
     context: ServiceContext,
     pub(super) plan: Plan,
     pub(super) progress: Mutex<Progress>,
+    /// The stored [`Position::dropped`].
+    pub(super) dropped: AtomicU64,
     counters: Arc<Counters>,
 }
 
@@ -193,7 +258,7 @@ impl Default for Retries {
 
 impl Copier {
     pub(super) fn new(context: ServiceContext, plan: Plan, counters: Arc<Counters>) -> Self {
-        Self { context, plan, progress: Mutex::default(), counters }
+        Self { context, plan, progress: Mutex::default(), dropped: AtomicU64::new(0), counters }
     }
 
     /// Copies records until the receiving stream is deleted.
@@ -249,13 +314,13 @@ impl Copier {
         let client = client.ok_or(CopyError::TargetDeleted)?;
         let mut memory = context.memory(&plan.tenant).ok_or(CopyError::TargetDeleted)?;
 
-        let key = format!("sources/{:032x}", stable_hash(&plan.source.key()));
-        let mut stored = Stored::<Position>::read(&client, plan.target.clone(), key.into()).await?;
+        let mut stored = Position::read(&client, &plan.target, &plan.source).await?;
+        self.dropped.store(stored.value.dropped, Ordering::Relaxed);
         if plan.is_mirror && !stored.exists() {
             // A mirror that was restored from a snapshot has records but no position.
             let target = find_partition(&client, plan.target.stream.clone(), 0).await?;
             let contents = target.ok_or(CopyError::TargetDeleted)?.contents;
-            stored.value.next = if contents.records > 0 { contents.end } else { 0 };
+            stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
         }
         memory.try_add(IDLE_BYTES).map_err(CopyError::other)?;
         let writer = Writer { copier: self, client, stored, memory };
@@ -273,13 +338,19 @@ async fn copy<R: Reader>(
     retries: &mut Retries,
 ) -> Result<std::convert::Infallible, CopyError> {
     let copier = writer.copier;
-    let mut consumer = Consumer::open(reader, &copier.plan, &mut writer.stored.value).await?;
+    let mut origin = reader.describe().await?;
+    writer.resume(&origin).await?;
+    let mut consumer =
+        Consumer::open(reader, &copier.plan, &writer.stored.value, &mut origin).await?;
+    let (opened_end, mut idle_end) = (origin.history.end, origin.history.end);
+    let mut describer = None;
     lock(&copier.progress).lag = consumer.state.backlog;
     if consumer.state.backlog == 0 {
         *lock(&copier.progress) = Progress { active: Some(Instant::now()), ..Progress::default() };
     }
     let mut described_at = Instant::now();
     loop {
+        let was_behind = consumer.state.backlog > 0;
         let batch = consumer.receive(R::SILENCE_MAX * retries.timeout_factor).await;
         let batch = batch.inspect_err(|error| {
             let is_slow = *error == CopyError::Timeout && consumer.state.backlog > 0;
@@ -289,7 +360,38 @@ async fn copy<R: Reader>(
         if batch.has_expired {
             writer.check_target().await?;
         }
-        writer.store(&reader.connection().client, &batch.records).await?;
+        let is_temporary = consumer.kind == ConsumerKind::Temporary;
+        let is_behind = was_behind || consumer.state.backlog > 0;
+        let is_idle = batch.has_expired && batch.records.is_empty() && is_temporary;
+        // A consumer that keeps up skips only the records that its filters do not select.
+        let counts_gaps = writer.can_count_gaps(&origin) && (origin.is_selected_whole || is_behind);
+        let from = writer.stored.value.copied.next;
+        let end = batch.records.last().map_or(from, |last| last.offset.saturating_add(1));
+        let has_gap = end.saturating_sub(from) > batch.records.len() as u64;
+        // A temporary consumer ends with its server, so at most one epoch begins while it exists.
+        let knows_epochs = !origin.has_epochs
+            || end <= origin.history.end
+            || (is_temporary && origin.history.end > opened_end);
+        if !knows_epochs || is_idle || (counts_gaps && has_gap) {
+            let current = match &mut describer {
+                _ if copier.plan.source.is_local() => reader.describe().await?,
+                // The client of the consumer would mistake a delivery for the response.
+                Some(describer) => RemoteReader::describe(describer).await?,
+                unopened @ None => {
+                    unopened.insert(RemoteReader(copier.connect()?)).describe().await?
+                }
+            };
+            origin.update(current)?;
+        }
+        // The origin sends the next batch while this one is being stored.
+        consumer.pull().await?;
+        writer.store(&reader.connection().client, &batch.records, &origin, counts_gaps).await?;
+        if is_idle {
+            // The expired request has passed all records from before it. If the position stayed
+            // behind them, their later removal would look like a loss.
+            let end = std::mem::replace(&mut idle_end, origin.history.end);
+            writer.skip_to(writer.stored.value.clone(), &origin, end, counts_gaps).await?;
+        }
         *retries = Retries::default();
         let (lag, active) = (consumer.state.backlog, Some(Instant::now()));
         *lock(&copier.progress) = Progress { lag, active, error: None };
@@ -344,19 +446,14 @@ impl<R: Reader> Drop for Consumer<'_, R> {
 }
 
 impl<'a, R: Reader> Consumer<'a, R> {
-    /// Opens a consumer at a position, which starts again if the origin is another stream.
-    async fn open(reader: &'a R, plan: &Plan, position: &mut Position) -> Result<Self, CopyError> {
-        let (connection, origin) = (reader.connection(), reader.describe().await?);
-        if position.origin.is_empty() {
-            position.origin.clone_from(&origin.identity);
-        }
-        if position.origin != origin.identity || position.next > origin.end {
-            if position.next > 0 {
-                tracing::warn!("{plan} starts again, because its origin was replaced");
-                position.is_replacement = true;
-            }
-            (position.origin, position.next) = (origin.identity.clone(), 0);
-        }
+    /// Opens a consumer at a position, and brings the state of its origin up to date.
+    async fn open(
+        reader: &'a R,
+        plan: &Plan,
+        position: &Position,
+        origin: &mut Origin,
+    ) -> Result<Self, CopyError> {
+        let connection = reader.connection();
         let (kind, name, inbox) = match &plan.source.consumer {
             Some((name, to)) => {
                 (ConsumerKind::Push, String::from_utf8_lossy(name).into(), to.clone())
@@ -370,17 +467,9 @@ impl<'a, R: Reader> Consumer<'a, R> {
                 (ConsumerKind::Temporary, name, connection.inbox("records")?)
             }
         };
-        let start = match plan.source.start {
-            _ if kind == ConsumerKind::Temporary && position.next > 0 => {
-                ConsumerStart::Offset(position.next)
-            }
-            ConsumerStart::Offset(_) if position.is_replacement => ConsumerStart::First,
-            start @ (ConsumerStart::First | ConsumerStart::Offset(_) | ConsumerStart::Time(_)) => {
-                start
-            }
-            ConsumerStart::New | ConsumerStart::Last | ConsumerStart::LastPerSubject => {
-                ConsumerStart::First
-            }
+        let start = match position.copied.next {
+            next @ 1.. if kind == ConsumerKind::Temporary => ConsumerStart::Offset(next),
+            _ => position.start(&plan.source),
         };
         let state = ConsumerState { sequence: 0, backlog: 0 };
         let mut own = Self { reader, name, kind, inbox, state, credit: 0, window: 1 };
@@ -392,9 +481,7 @@ impl<'a, R: Reader> Consumer<'a, R> {
         if kind == ConsumerKind::Push || own.state.sequence > 0 {
             own.state = reader.reset(&own.name).await?;
         }
-        if reader.describe().await?.identity != origin.identity {
-            return Err(CopyError::Interrupted);
-        }
+        origin.update(reader.describe().await?)?;
         connection.subscribe(0, &own.inbox).await?;
         Ok(own)
     }
@@ -413,8 +500,7 @@ impl<'a, R: Reader> Consumer<'a, R> {
             let Some(next) = (!is_full).then(|| client.try_next()).flatten() else { break };
             event = next;
         }
-        // The origin sends the next batch while this one is being stored.
-        self.pull().await?;
+
         Ok(batch)
     }
 
@@ -473,8 +559,69 @@ struct Writer<'a> {
 impl Writer<'_> {
     /// Fails if the receiving stream no longer exists.
     async fn check_target(&self) -> Result<(), CopyError> {
-        let stream = self.stored.partition.stream.clone();
+        let stream = self.stored.slot.partition().stream.clone();
         find_partition(&self.client, stream, 0).await?.map(drop).ok_or(CopyError::TargetDeleted)
+    }
+
+    /// Returns `false` if the origin can remove records that the source never wanted, because other
+    /// consumers have acknowledged them or because a user has chosen the filters of the consumer.
+    fn can_count_gaps(&self, origin: &Origin) -> bool {
+        self.copier.plan.source.consumer.is_none()
+            && (origin.is_selected_whole || !origin.needs_acks)
+    }
+
+    /// Moves the position to the first record of the origin that is not copied yet.
+    async fn resume(&mut self, origin: &Origin) -> Result<(), CopyError> {
+        let (plan, history) = (&self.copier.plan, &origin.history);
+        let mut position = self.stored.value.clone();
+        let is_known = position.origin == origin.identity;
+        let is_replaced = !is_known && !position.origin.is_empty();
+        // Without epochs, a restore shows only while the origin is shorter than the position.
+        let is_shorter = !(is_known && origin.has_epochs) && position.copied.next > history.end;
+        if is_replaced || is_shorter {
+            if position.copied.next > 0 {
+                tracing::warn!("{plan} starts again, because its origin was replaced");
+                position.is_replacement = true;
+            }
+            position.copied = CopyPosition::default();
+        }
+        position.origin.clone_from(&origin.identity);
+        position.copied.rewind(history, plan);
+        let counts_gaps = is_known && !is_shorter && self.can_count_gaps(origin);
+        self.skip_to(position, origin, history.first, counts_gaps).await
+    }
+
+    /// Advances a position to at least `end` without records, and stores it if it has changed.
+    async fn skip_to(
+        &mut self,
+        mut position: Position,
+        origin: &Origin,
+        end: u64,
+        counts_gaps: bool,
+    ) -> Result<(), CopyError> {
+        let mut missed = 0;
+        if position.has_started(&self.copier.plan.source) {
+            let end = end.max(position.copied.next);
+            missed = position.pass(origin, end, &[], counts_gaps);
+        }
+        if position != self.stored.value {
+            self.stored.copy(&self.client, CopyOrigin::LocalSource, Vec::new(), position).await?;
+            self.report_drops(missed);
+        }
+        Ok(())
+    }
+
+    /// Reports the drops of a stored position, which has passed `missed` removed records.
+    fn report_drops(&self, missed: u64) {
+        let Copier { plan, dropped, counters, .. } = self.copier;
+        dropped.store(self.stored.value.dropped, Ordering::Relaxed);
+        counters.missed.fetch_add(missed, Ordering::Relaxed);
+        if missed > 0 && WARNINGS.admit(now_ms()).is_some() {
+            tracing::warn!(
+                "{plan} missed up to {missed} records that were removed before it read them; \
+                 raise the retention of its origin"
+            );
+        }
     }
 
     /// Stores the records that follow the position, with the permissions of the source's creator.
@@ -482,6 +629,8 @@ impl Writer<'_> {
         &mut self,
         creator: &LocalClient,
         records: &[OriginRecord],
+        state: &Origin,
+        counts_gaps: bool,
     ) -> Result<(), CopyError> {
         let copier = self.copier;
         let plan = &copier.plan;
@@ -491,8 +640,10 @@ impl Writer<'_> {
             CopyOrigin::ExternalSource
         };
         // A record is delivered again if its acknowledgement was lost.
-        let copied =
-            records.iter().take_while(|origin| origin.offset < self.stored.value.next).count();
+        let copied = records
+            .iter()
+            .take_while(|origin| origin.offset < self.stored.value.copied.next)
+            .count();
         let mut rest = &records[copied..];
         // The charge includes the next batch, which can already be waiting in the client.
         let bytes: usize = rest.iter().map(|origin| origin.record.memory()).sum();
@@ -505,12 +656,15 @@ impl Writer<'_> {
             let count = limit.min(1 + rest[1..].iter().take_while(is_plain).count());
             let (chunk, after) = rest.split_at(count);
             let next = chunk[count - 1].offset.saturating_add(1);
-            let position = Position { next, ..self.stored.value.clone() };
+            let mut position = self.stored.value.clone();
+            let counts_gaps = counts_gaps && position.has_started(&plan.source);
+            let missed = position.pass(state, next, chunk, counts_gaps);
             let selected = chunk.iter().filter(|origin| plan.selects(&origin.subject));
             let copies = selected.map(|origin| plan.copy_of(origin, position.shift)).collect();
             let Err(failure) = self.stored.copy(creator, origin, copies, position.clone()).await
             else {
                 copier.counters.copied.fetch_add(count as u64, Ordering::Relaxed);
+                self.report_drops(missed);
                 (rest, limit) = (after, limit.saturating_mul(2));
                 continue;
             };
@@ -523,7 +677,9 @@ impl Writer<'_> {
             } else if count > 1 && is_about_size(error) {
                 limit = count / 2;
             } else if matches!(error, RequestError::TooLarge(_)) || *error == TOO_MANY_HEADERS {
+                position.dropped = position.dropped.saturating_add(1);
                 self.stored.copy(creator, origin, Vec::new(), position).await?;
+                self.report_drops(missed);
                 copier.counters.skipped.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!("{plan} skips the message with sequence {next}: {error}");
                 rest = after;

@@ -17,7 +17,7 @@ use super::reader::{
     Reader,
 };
 use crate::error::CopyError;
-use crate::requests::{find_partition, stream_id};
+use crate::requests::{find_partition, selects_all, stream_id};
 
 /// The reader of an origin on this server.
 #[derive(Debug)]
@@ -78,7 +78,9 @@ impl Reader for LocalReader<'_> {
         let id = u128::from_be_bytes(stream_id(client, &source.stream).await?);
         Ok(Origin {
             identity: format!("{id:032x}"),
-            end: details.contents.end,
+            history: details.contents.into(),
+            has_epochs: true,
+            is_selected_whole: selects_all(&source.filters, &details.declaration),
             needs_acks: details.declaration.options.consumption != Consumption::Limits,
         })
     }

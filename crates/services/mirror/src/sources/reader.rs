@@ -12,6 +12,7 @@ use model::record::{Exchange, Record};
 use model::subject::Subject;
 use serde_json::{Value, json};
 use service::LocalClient;
+use service::task::History;
 
 use crate::error::CopyError;
 
@@ -61,10 +62,24 @@ impl Connection<'_> {
 pub(super) struct Origin {
     /// A text that changes when the stream is deleted and created again.
     pub(super) identity: String,
-    /// The offset of the next record.
-    pub(super) end: u64,
+    pub(super) history: History,
+    /// `false` for nats-server and for earlier versions, which do not report epochs.
+    pub(super) has_epochs: bool,
+    /// `true` if the filters of the source select every record.
+    pub(super) is_selected_whole: bool,
     /// `true` for interest and work-queue retention, where acknowledgements remove the records.
     pub(super) needs_acks: bool,
+}
+
+impl Origin {
+    /// Replaces the state with a later one. Fails if the origin was replaced or restored in between.
+    pub(super) fn update(&mut self, later: Self) -> Result<(), CopyError> {
+        if later.identity != self.identity || !later.history.continues(&self.history) {
+            return Err(CopyError::Interrupted);
+        }
+        *self = later;
+        Ok(())
+    }
 }
 
 /// The settings of a pull consumer.

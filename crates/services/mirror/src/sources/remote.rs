@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use broker_api::{Message, Publish, Reply, Request};
 use bytes::Bytes;
-use jetstream::{StreamName, offset};
+use jetstream::{EPOCHS_HEADER, StreamName, offset};
 use model::fields::SourceProtocol;
 use model::record::{Address, Header, Record};
 use model::render;
 use model::subject::Subject;
+use serde::Deserialize;
 use serde_json::{Value, json};
+use service::task::History;
 use service::{LocalEvent, PendingReply};
 use tokio::time::timeout;
 
@@ -21,11 +23,14 @@ use super::reader::{
     Connection, ConsumerState, NewConsumer, Origin, OriginRecord, Output, PULL_WAIT, Reader,
 };
 use crate::error::CopyError;
+use crate::requests::header;
 
 /// The interval of the heartbeats of an idle consumer.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Maximum time to wait for the response to a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The operation that describes a stream.
+const STREAM_INFO: &str = "STREAM.INFO";
 /// The JetStream error code for a stream that does not exist.
 const STREAM_NOT_FOUND: u64 = 10_059;
 
@@ -65,6 +70,7 @@ impl RemoteReader<'_> {
         let mut record = Record { value: Some(payload), ..Record::default() };
         record.properties_mut().reply_to =
             Some(Address::Subject(self.0.exchange_of(reply), reply.clone()));
+        record.headers.extend((operation == STREAM_INFO).then(|| header(EPOCHS_HEADER, "true")));
         Ok(self.publish(to, record))
     }
 
@@ -174,12 +180,20 @@ impl Reader for RemoteReader<'_> {
     }
 
     async fn describe(&self) -> Result<Origin, CopyError> {
-        let info = self.request("STREAM.INFO", None, &Value::Null).await?;
+        let info = self.request(STREAM_INFO, None, &Value::Null).await?;
         let state = info["created"].as_str().zip(info["state"]["last_seq"].as_u64());
         let (created, end) = state
             .ok_or_else(|| CopyError::other("the other server did not describe the stream"))?;
         let needs_acks = info["config"]["retention"] != "limits";
-        Ok(Origin { identity: format!("{created:.64}"), end, needs_acks })
+        let first = info["state"]["first_seq"].as_u64().and_then(offset).unwrap_or(0).min(end);
+        let epochs = Vec::deserialize(&info["epochs"]).ok();
+        Ok(Origin {
+            identity: format!("{created:.64}"),
+            has_epochs: epochs.is_some(),
+            history: History { first, end, epochs: epochs.unwrap_or_default() },
+            is_selected_whole: self.0.source.filters.is_empty(),
+            needs_acks,
+        })
     }
 
     async fn create(&self, consumer: &NewConsumer<'_>) -> Result<ConsumerState, CopyError> {

@@ -1,12 +1,15 @@
 //! Receives the records of one filter from the hub, and publishes them at the site.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use broker_api::{NewRecord, PartitionRef, RequestError, StreamRef};
 use model::filter::Filter;
 use model::record::Address;
+use serde::{Deserialize, Serialize};
 use service::LocalClient;
+use service::task::CopyPosition;
 
 use super::frame::{DownloadPosition, Entry, Operation, ResponseHead};
 use super::retained::set_retained;
@@ -17,8 +20,38 @@ use crate::requests::{Stored, capturing_stream, stable_hash};
 /// The time after which the hub answers a download without records.
 pub(super) const DOWNLOAD_WAIT: Duration = Duration::from_secs(300);
 
+/// The stored position of a download.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+struct DownloadCheckpoint {
+    #[serde(flatten)]
+    position: DownloadPosition,
+    /// The epochs of each partition.
+    #[serde(default)]
+    copied: Vec<(u32, CopyPosition)>,
+}
+
+impl DownloadCheckpoint {
+    /// Returns the checkpoint for the position of a response.
+    fn after(&self, mut position: DownloadPosition) -> Self {
+        let known = self.copied.iter().filter(|_| position.stream == self.position.stream);
+        let mut known: BTreeMap<_, _> = known.cloned().collect();
+        let mut histories: BTreeMap<_, _> = position.histories.drain(..).collect();
+        let advance = |&(partition, next): &(u32, u64)| {
+            let mut copied = known.remove(&partition).unwrap_or_default();
+            copied.advance(
+                &histories.remove(&partition).unwrap_or_default(),
+                next,
+                position.offsets.len(),
+            );
+            (!copied.epochs.is_empty()).then_some((partition, copied))
+        };
+        let copied = position.offsets.iter().filter_map(advance).collect();
+        Self { position, copied }
+    }
+}
+
 /// Downloads records until an error occurs. `on_progress` gets the number of records that were
-/// too large, after each response.
+/// too large or had been removed, after each response.
 pub(super) async fn download(
     uplink: &Uplink,
     filter: &Filter,
@@ -31,12 +64,14 @@ pub(super) async fn download(
     let captured = target.declaration.filters;
     let partition = PartitionRef { stream: StreamRef::Name(target.declaration.name), partition: 0 };
     let key = format!("sync/down/{:032x}", stable_hash(&filter.to_bytes()));
-    let mut stored = Stored::<DownloadPosition>::read(client, partition, key.into()).await?;
+    let mut stored = Stored::<DownloadCheckpoint>::read(client, partition, key.into()).await?;
+    let mut copied = Some(stored.value.copied.clone());
     loop {
-        let from = stored.value.clone();
+        let from = stored.value.position.clone();
         let request = Operation::Download {
             filter: filter.to_bytes().to_vec(),
             from,
+            copied: copied.take(),
             frame_bytes: uplink.frame_bytes,
         };
         let response = uplink.request(uplink.encode(request, []), 2 * DOWNLOAD_WAIT).await?;
@@ -52,6 +87,7 @@ pub(super) async fn download(
         let received = entries.len();
         entries.retain(|(subject, _)| captured.iter().any(|filter| filter.matches(subject)));
         skipped += (received - entries.len()) as u64;
+        let position = stored.value.after(position);
         if position != stored.value {
             skipped += publish_fitting(client, &mut stored, &entries, |_| position.clone()).await?;
         }
@@ -68,7 +104,7 @@ pub(super) async fn publish_fitting<T>(
     position: impl Fn(u64) -> T,
 ) -> Result<u64, CopyError>
 where
-    T: serde::Serialize + serde::de::DeserializeOwned + Default,
+    T: Serialize + serde::de::DeserializeOwned + Default,
 {
     set_retained(client, entries).await?;
     let (mut limit, mut headers_max) = (usize::MAX, usize::MAX);

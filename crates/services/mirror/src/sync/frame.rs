@@ -18,14 +18,21 @@ use model::record::{DeliveryGuarantee, Header, Properties, Record};
 use model::subject::Subject;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use service::task::{CopyPosition, History};
 
-use super::position::{Drops, Position};
+use super::position::{BACKLOG_RANGES_MAX, Drops, Position};
 
 const VERSION: u8 = 1;
 /// Maximum size of a head in bytes.
-const HEAD_BYTES_MAX: usize = 64 << 10;
+const HEAD_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of records per frame.
 pub(super) const RECORDS_MAX: usize = 4_096;
+/// Maximum number of [`Lineage::offsets`].
+pub(super) const RUNS_MAX: usize = 16;
+/// Maximum number of epochs per partition in a request.
+pub(super) const EPOCHS_MAX: usize = 256;
+/// Maximum size of an epoch in a head, in bytes.
+pub(super) const EPOCH_BYTES: usize = 44;
 /// Maximum number of headers per frame.
 pub(super) const HEADERS_MAX: usize = 65_536;
 /// Maximum length of the name of a site in bytes.
@@ -47,6 +54,8 @@ pub fn is_site_name(name: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct RequestHead {
     pub(super) site: String,
+    /// A random number that identifies the running server.
+    pub(super) process: Option<u32>,
     #[serde(flatten)]
     pub(super) operation: Operation,
 }
@@ -62,6 +71,8 @@ pub(super) enum Operation {
         /// The id of the site's buffer, which changes when the site is installed again.
         installation: String,
         report: Report,
+        /// The history of the buffer. Earlier versions send none.
+        history: Option<History>,
     },
     /// Stores the records of the frame. Response: `Progress`, also if nothing was stored.
     Upload(Upload),
@@ -70,9 +81,35 @@ pub(super) enum Operation {
         /// The filter in the form of [`model::filter::Filter::to_bytes`].
         filter: Vec<u8>,
         from: DownloadPosition,
+        /// The known epochs by partition, in the first request on a link. The hub then answers at
+        /// once with the position in its own history.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        copied: Option<Vec<(u32, CopyPosition)>>,
         /// The size of the largest frame that the site accepts.
         frame_bytes: usize,
     },
+}
+
+impl Operation {
+    /// Checks the lists that determine the work and the stored state of the hub.
+    pub(super) fn check_limits(&self) -> Result<(), Malformed> {
+        let is_short = |history: &History| history.epochs.len() <= EPOCHS_MAX;
+        let is_valid = match self {
+            Self::Attach {} => true,
+            Self::Status { history, .. } => history.iter().all(is_short),
+            Self::Upload(Upload { installation, position, lineage, .. }) => {
+                installation.len() <= 64
+                    && position.backlog.len() <= BACKLOG_RANGES_MAX
+                    && lineage
+                        .iter()
+                        .all(|own| is_short(&own.history) && own.offsets.len() <= RUNS_MAX)
+            }
+            Self::Download { copied, .. } => {
+                copied.iter().flatten().all(|(_, position)| position.epochs.len() <= EPOCHS_MAX)
+            }
+        };
+        if is_valid { Ok(()) } else { Err(Malformed) }
+    }
 }
 
 /// The description of an uploaded batch.
@@ -80,8 +117,10 @@ pub(super) enum Operation {
 pub(super) struct Upload {
     pub(super) installation: String,
     /// The [`Progress::uploads`] that this batch follows. If the hub has another value, it stores
-    /// nothing.
+    /// nothing. It applies only to a batch without `lineage`.
     pub(super) after: u64,
+    /// Earlier versions send none.
+    pub(super) lineage: Option<Lineage>,
     /// The position after this batch.
     pub(super) position: Position,
     /// The number of records at the end of the frame that come from the backlog.
@@ -89,6 +128,19 @@ pub(super) struct Upload {
     #[serde(default, skip_serializing_if = "Drops::is_empty")]
     pub(super) dropped: Drops,
     pub(super) report: Report,
+}
+
+/// The place of an uploaded batch in the history of its buffer.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct Lineage {
+    /// The position before the batch. If the hub has another one, it stores nothing.
+    pub(super) from: Position,
+    /// The epochs of the offsets from that position to the end of the batch.
+    pub(super) history: History,
+    /// The offsets of the records, in the order of the frame.
+    pub(super) offsets: Vec<Range<u64>>,
+    /// The number of records that the sources of the buffer have dropped so far.
+    pub(super) source_drops: u64,
 }
 
 /// The state of a site's buffer.
@@ -113,6 +165,8 @@ pub(super) struct Progress {
     /// The number of stored records. A site cannot count them, because a response can be lost.
     pub(super) records: u64,
     pub(super) position: Position,
+    /// The highest [`Lineage::source_drops`].
+    pub(super) source_drops: Option<u64>,
 }
 
 /// The position of a site in a stream of the hub.
@@ -122,6 +176,9 @@ pub(super) struct DownloadPosition {
     pub(super) stream: String,
     /// The partitions, each with its next offset.
     pub(super) offsets: Vec<(u32, u64)>,
+    /// In a response, the epochs that each partition has advanced over.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) histories: Vec<(u32, History)>,
 }
 
 /// The head of a response.
@@ -130,7 +187,8 @@ pub(super) struct DownloadPosition {
 pub(super) enum ResponseHead {
     /// The state after a report or an upload, and the size of the largest frame that the hub accepts.
     Progress(Progress, usize),
-    /// The position after the records of the frame, and the number of records that were too large.
+    /// The position after the records of the frame, and the number of records that were too large
+    /// or had been removed.
     Records(DownloadPosition, u64),
     /// The reason why the request has failed.
     Error(String),
@@ -146,7 +204,7 @@ pub(super) type Entry = (Subject, Record);
 
 /// Returns the bytes that remain for the records of a frame with at most `frame_bytes` bytes.
 pub(super) fn room(frame_bytes: usize) -> usize {
-    /// More than the size of the head of an upload, or of a download from 100 partitions.
+    /// More than the size of the head of an upload with one epoch.
     const HEAD_BYTES: usize = 4 << 10;
     frame_bytes.saturating_sub(HEAD_BYTES)
 }
@@ -346,7 +404,8 @@ mod tests {
         properties.correlation = Some(Bytes::new());
         let subject = Subject::from_canonical("a/b".into()).unwrap();
         let entries = vec![(subject.clone(), full), (subject, Record::default())];
-        let head = RequestHead { site: "s".to_owned(), operation: Operation::Attach {} };
+        let head =
+            RequestHead { site: "s".to_owned(), process: None, operation: Operation::Attach {} };
         let frame = encode(&head, entries.iter().map(|(subject, record)| (subject, record)));
         (head, entries, frame)
     }

@@ -9,33 +9,44 @@ use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
-    Durability, FindPartition, PartitionOffset, PartitionRef, ReadRequest, Reply, Request,
-    Retention, SYNC_SERVICE, ServiceCall, StartPosition, StreamDeclaration, StreamOptions,
-    StreamRef, StreamRequest, Tail, TailBatch, TargetPartition, WriteRequest,
+    Durability, Request, RequestError, Retention, SYNC_SERVICE, ServiceCall, StreamDeclaration,
+    StreamOptions, StreamRef, StreamRequest, StreamViolation, TargetPartition,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
-use model::record::{Address, Record};
+use model::record::Record;
 use model::subject::Subject;
 use security::{Action, ResourceKind};
 use serde::{Deserialize, Serialize};
-use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, now_ms};
+use service::task::{History, default_partition};
+use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, calls, now_ms};
+use tokio::time::Instant;
 
-use super::download::{DOWNLOAD_WAIT, publish_fitting};
+use super::alarms::{SyncAlarms, is_recent};
+use super::download::publish_fitting;
+use super::feed::Feed;
 use super::frame::{
-    self, DownloadPosition, Entry, Operation, Progress, Records, Report, RequestHead, ResponseHead,
-    Upload, is_site_name,
+    self, Entry, Operation, Progress, Records, Report, RequestHead, ResponseHead, Upload,
+    is_site_name,
 };
-use super::position::{BACKLOG_RANGES_MAX, Drops};
+use super::parts::{self, PartWriter};
+use super::position::Drops;
+use super::received::Received;
 use crate::error::CopyError;
-use crate::requests::{Stored, capturing_stream, header, lock, stream_id};
+use crate::requests::{Stored, header, lock, stream_id};
 
 /// The first token of the subjects of all sites, and the name of their default stream.
 const PREFIX: &str = "sites";
 /// The header that marks a record from the backlog.
 const BACKLOG_HEADER: &str = "Sync-Backlog";
+/// The header with the site's timestamp of a record that has got the time of the hub instead.
+const TIMESTAMP_HEADER: &str = "Sync-Timestamp";
+/// The time by which a record can be ahead of the hub's clock and keep its timestamp.
+const CLOCK_TOLERANCE_MS: i64 = 1_000;
+/// The number of server processes that are remembered per site.
+const PROCESSES_MAX: usize = 16;
 /// The approximate memory of a listed site in bytes.
 const SITE_BYTES: usize = 1 << 10;
 /// The number of installations of a site whose positions are kept. If two servers use one name by
@@ -44,13 +55,15 @@ const INSTALLATIONS_MAX: usize = 4;
 /// The time for which changes of the list of names are collected before it is stored.
 const INDEX_DELAY: Duration = Duration::from_secs(1);
 
+const WRONG_STREAM: RequestError = RequestError::Stream(StreamViolation::WrongStream);
+
 static WARNINGS: LogThrottle = LogThrottle::new(10);
 
 /// The checkpoint of a site.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 struct SiteCheckpoint {
     /// The id and the progress of the recent installations. The last has uploaded most recently.
-    recent: Vec<(String, Progress)>,
+    recent: Vec<(String, Received)>,
     installations: u64,
     uploaded: u64,
     dropped: Drops,
@@ -60,23 +73,19 @@ struct SiteCheckpoint {
 }
 
 impl SiteCheckpoint {
-    fn progress_of(&self, installation: &str) -> Progress {
+    fn received(&self, installation: &str) -> Received {
         let found = self.recent.iter().find(|(id, _)| id == installation);
-        found.map(|(_, progress)| progress.clone()).unwrap_or_default()
+        found.map(|(_, received)| received.clone()).unwrap_or_default()
     }
 
     /// Returns the checkpoint after an upload, of whose records `skipped` were too large.
     fn after(&self, upload: &Upload, records: u64, skipped: u64) -> Self {
         let mut next = Self { report: upload.report, seen_ms: Some(now_ms()), ..self.clone() };
-        next.installations += u64::from(upload.after == 0);
+        let before = self.received(&upload.installation);
+        next.installations += u64::from(before.progress.uploads == 0);
         next.recent.retain(|(id, _)| *id != upload.installation);
         next.recent.drain(..(next.recent.len() + 1).saturating_sub(INSTALLATIONS_MAX));
-        let progress = Progress {
-            uploads: upload.after + 1,
-            records: self.progress_of(&upload.installation).records + records - skipped,
-            position: upload.position.clone(),
-        };
-        next.recent.push((upload.installation.clone(), progress));
+        next.recent.push((upload.installation.clone(), before.after(upload, records - skipped)));
         next.uploaded += records - skipped;
         next.dropped.merge(&upload.dropped);
         next.dropped.records = next.dropped.records.saturating_add(skipped);
@@ -92,7 +101,30 @@ struct ListedSite {
     /// The number of open links on which the site has attached.
     links: usize,
     error: Option<String>,
+    /// The recent server processes that have used the name. The last has used it most recently.
+    processes: Vec<u32>,
+    /// The last time at which a process has returned after another one.
+    duplicated_at: Option<Instant>,
+    /// The last time at which records were reported as dropped.
+    dropped_at: Option<Instant>,
+    /// Held during a request that uses the checkpoint, because an upload can take several writes.
+    busy: Arc<tokio::sync::Mutex<()>>,
     _memory: MemoryCharge,
+}
+
+impl ListedSite {
+    /// Records the sender of a request. A restarted server never returns as its former process.
+    fn note_process(&mut self, process: u32) {
+        if self.processes.last() == Some(&process) {
+            return;
+        }
+        if self.processes.contains(&process) {
+            self.duplicated_at = Some(Instant::now());
+        }
+        self.processes.retain(|known| *known != process);
+        self.processes.push(process);
+        self.processes.drain(..self.processes.len().saturating_sub(PROCESSES_MAX));
+    }
 }
 
 /// The sites of one tenant.
@@ -173,6 +205,20 @@ impl Hub {
         all
     }
 
+    /// Returns the sites of all tenants that need an operator.
+    pub fn alarms(&self) -> SyncAlarms {
+        let mut alarms = SyncAlarms::default();
+        for (tenant, (_, directory)) in lock(&self.directories).iter() {
+            for (site, listed) in lock(&directory.sites).iter() {
+                let name =
+                    || if tenant.is_empty() { site.clone() } else { format!("{tenant}/{site}") };
+                alarms.dropping.extend(is_recent(listed.dropped_at).then(name));
+                alarms.duplicated.extend(is_recent(listed.duplicated_at).then(name));
+            }
+        }
+        alarms
+    }
+
     /// Forgets a site and its position. Its records stay.
     ///
     /// # Errors
@@ -233,7 +279,16 @@ impl Hub {
         let summary = SiteCheckpoint::default();
         sites.insert(
             site.to_owned(),
-            ListedSite { summary, links: 0, error: None, _memory: memory },
+            ListedSite {
+                summary,
+                links: 0,
+                error: None,
+                processes: Vec::new(),
+                duplicated_at: None,
+                dropped_at: None,
+                busy: Arc::default(),
+                _memory: memory,
+            },
         );
         if is_new && !std::mem::replace(&mut *lock(&tenant.directory.is_index_due), true) {
             let (name, directory) = (tenant.name.clone(), tenant.directory.clone());
@@ -244,26 +299,41 @@ impl Hub {
 
     /// Executes a request, and returns the frame of its response.
     async fn serve(&self, caller: &Caller, request: Bytes) -> Result<Bytes, CopyError> {
-        let (RequestHead { site, operation }, records) =
+        let (RequestHead { site, process, operation }, records) =
             frame::decode(request).map_err(CopyError::other)?;
         self.authorize(caller, &probe_subject(&site)?)?;
-        if let Operation::Download { filter, from, frame_bytes } = operation {
+        operation.check_limits().map_err(CopyError::other)?;
+        if let Operation::Download { filter, from, copied, frame_bytes } = operation {
             let filter = Filter::from_bytes(&filter.into()).map_err(CopyError::other)?;
-            return self.download(caller, filter, from, frame_bytes.min(self.frame_bytes)).await;
+            let lookup = self.context.connect_privileged(&caller.tenant, SYNC_SERVICE);
+            let lookup = lookup.ok_or(CopyError::TargetDeleted)?;
+            let feed = Feed::open(self.connect(caller)?, lookup, filter).await?;
+            return tokio::select! {
+                frame = feed.serve(&site, from, copied, frame_bytes.min(self.frame_bytes)) => frame,
+                () = caller.disconnected() => Ok(Bytes::new()),
+            };
         }
         let tenant = self.open(&caller.tenant).await?;
         self.list(&tenant, &site, true)?;
+        let mut busy = Arc::default();
+        tenant.update(&site, |listed| {
+            process.into_iter().for_each(|process| listed.note_process(process));
+            busy = listed.busy.clone();
+        });
+        let guard = busy.lock().await;
         let progress = match operation {
             Operation::Attach {} | Operation::Download { .. } => {
                 let Tenant { directory, client, .. } = tenant;
-                drop(client);
+                drop((client, guard));
                 attach(&directory, &site, caller).await;
                 return Ok(Bytes::new());
             }
-            Operation::Status { installation, report } => {
-                tenant.status(&site, &installation, report).await
+            Operation::Status { installation, report, history } => {
+                tenant.status(&site, &installation, report, history).await
             }
-            Operation::Upload(upload) => self.upload(caller, &tenant, &site, upload, records).await,
+            Operation::Upload(upload) => {
+                Box::pin(self.upload(caller, &tenant, &site, upload, records)).await
+            }
         };
         tenant.update(&site, |listed| {
             listed.summary.seen_ms = Some(now_ms());
@@ -294,20 +364,19 @@ impl Hub {
         upload: Upload,
         records: Records,
     ) -> Result<Progress, CopyError> {
-        if upload.installation.len() > 64 || upload.position.backlog.len() > BACKLOG_RANGES_MAX {
-            return Err(CopyError::other(frame::Malformed));
-        }
         let mut stored = tenant.checkpoint_of(site).await?;
         let before = stored.value.clone();
-        if before.progress_of(&upload.installation).uploads != upload.after {
-            return Ok(before.progress_of(&upload.installation));
+        let received = before.received(&upload.installation);
+        if let Some(progress) = received.conflict(&upload) {
+            return Ok(progress);
         }
         let mut entries = records.decode().map_err(CopyError::other)?;
         let mut memory = MemoryCharge::new(caller.memory.clone());
         let bytes: usize =
             entries.iter().map(|(_, entry)| size_of::<Entry>() + entry.memory()).sum();
         memory.try_add(2 * bytes).map_err(CopyError::other)?;
-        let unnamed = self.prefix_entries(caller, site, &mut entries, upload.from_backlog)?;
+        let total = entries.len() as u64;
+        let offsets = self.prefix_entries(caller, site, &mut entries, &upload)?;
         // Only the broker knows the queues and exchanges that a subject is routed to.
         let has_route_denies = [ResourceKind::Queue, ResourceKind::Exchange]
             .into_iter()
@@ -318,99 +387,79 @@ impl Hub {
             .any(|(_, record)| has_route_denies || record.retain)
             .then(|| self.connect(caller))
             .transpose()?;
-        let (client, count) = (own.as_ref().unwrap_or(&tenant.client), entries.len() as u64);
-        let after = |skipped| before.after(&upload, count + unnamed, skipped + unnamed);
-        let skipped = unnamed + publish_fitting(client, &mut stored, &entries, after).await?;
-        if upload.after == 0 && before.installations > 0 {
+        let client = own.as_ref().unwrap_or(&tenant.client);
+        let mut skipped = total - entries.len() as u64;
+        let after = |more| before.after(&upload, total, skipped + more);
+        let mut written = publish_fitting(client, &mut stored, &entries, after).await;
+        if written.as_ref().is_err_and(|error| error.is(&WRONG_STREAM)) {
+            let mut parts = parts::split(&tenant.client, offsets.into_iter().zip(entries)).await?;
+            let last = parts.remove(stored.slot.partition()).unwrap_or_default();
+            let last: Vec<Entry> = last.into_iter().map(|(_, entry)| entry).collect();
+            let (reader, upload, received) = (&tenant.client, &upload, &received);
+            let writer = PartWriter { reader, publisher: client, site, upload, received };
+            for (partition, part) in parts {
+                skipped += writer.write(partition, part).await?;
+            }
+            let after = |more| before.after(upload, total, skipped + more);
+            let client = if last.is_empty() { reader } else { client };
+            written = publish_fitting(client, &mut stored, &last, after).await;
+        }
+        skipped += written?;
+        let has_drops = skipped > 0 || !upload.dropped.is_empty();
+        if has_drops {
+            tenant.update(site, |listed| listed.dropped_at = Some(Instant::now()));
+        }
+        if received.progress.uploads == 0 && before.installations > 0 {
             tracing::info!("site {site} was installed again, and uploads a new buffer");
         }
-        if (skipped > 0 || !upload.dropped.is_empty()) && WARNINGS.admit(now_ms()).is_some() {
+        if has_drops && WARNINGS.admit(now_ms()).is_some() {
             let Drops { records, ranges } = &upload.dropped;
             tracing::warn!(
-                "site {site} lost {records} records from its buffer, at offsets {:?}, and \
+                "site {site} lost {records} records before their upload, at offsets {:?}, and \
                  {skipped} records that exceed the limits of the hub",
                 &ranges[..ranges.len().min(8)]
             );
         }
         tenant.update(site, |listed| listed.summary = summary_of(&stored.value));
-        Ok(stored.value.progress_of(&upload.installation))
+        Ok(stored.value.received(&upload.installation).progress)
     }
 
-    /// Moves records below the prefix of their site, authorizes them, and marks the last
-    /// `from_backlog`. Returns the number of records that were removed, because their subjects
-    /// became too long.
+    /// Moves records below the prefix of their site, authorizes them, and marks those of the backlog.
+    /// A record whose subject becomes too long is removed. Returns the offsets of the others.
     fn prefix_entries(
         &self,
         caller: &Caller,
         site: &str,
         entries: &mut Vec<Entry>,
-        from_backlog: usize,
-    ) -> Result<u64, CopyError> {
+        upload: &Upload,
+    ) -> Result<Vec<Option<u64>>, CopyError> {
+        let mut sent = upload.lineage.iter().flat_map(|lineage| lineage.offsets.clone()).flatten();
+        let (mut offsets, now_ms) = (Vec::with_capacity(entries.len()), now_ms());
         let (count, mut prefixed) = (entries.len(), Vec::with_capacity(entries.len()));
         for (index, (subject, mut record)) in entries.drain(..).enumerate() {
+            let offset = sent.next();
             let name = [PREFIX.as_bytes(), site.as_bytes(), subject.as_bytes()].join(&b'/');
             let Ok(subject) = Subject::from_canonical(name.into()) else { continue };
             self.authorize(caller, &subject)?;
-            if count - index <= from_backlog {
+            if count - index <= upload.from_backlog {
                 record.headers.push(header(BACKLOG_HEADER, "true"));
             }
+            // A read by time starts at the first record that is late enough. A record from the
+            // future would be that one for all later reads, whichever site they are about.
+            if record.timestamp_ms > now_ms + CLOCK_TOLERANCE_MS {
+                let own_ms = std::mem::replace(&mut record.timestamp_ms, now_ms);
+                record.headers.push(header(TIMESTAMP_HEADER, own_ms.to_string()));
+            }
+            offsets.push(offset);
             prefixed.push((subject, record));
         }
         *entries = prefixed;
-        Ok((count - entries.len()) as u64)
+        Ok(offsets)
     }
 
     fn connect(&self, caller: &Caller) -> Result<LocalClient, CopyError> {
         let client = self.context.connect(&caller.tenant, (*caller.identity).clone());
         client.ok_or_else(|| CopyError::other("the site's user cannot open another connection"))
-    }
-
-    /// Waits for the records of a filter after a position, with the permissions of the caller.
-    async fn download(
-        &self,
-        caller: &Caller,
-        filter: Filter,
-        from: DownloadPosition,
-        frame_bytes: usize,
-    ) -> Result<Bytes, CopyError> {
-        let client = self.connect(caller)?;
-        let id = {
-            let lookup = self.context.connect_privileged(&caller.tenant, SYNC_SERVICE);
-            let lookup = lookup.ok_or(CopyError::TargetDeleted)?;
-            let found = capturing_stream(&lookup, &filter, &[]).await.ok().flatten();
-            let found = found.ok_or_else(|| {
-                CopyError::other(format_args!(
-                    "no stream captures all subjects of {filter}; create one at the hub"
-                ))
-            })?;
-            stream_id(&lookup, &found.declaration.name).await?
-        };
-        let stream = format!("{:032x}", u128::from_be_bytes(id));
-        let offset = |&(partition, offset): &(u32, u64)| PartitionOffset { partition, offset };
-        let start = match from.stream == stream {
-            true => StartPosition::Offsets(from.offsets.iter().map(offset).collect()),
-            false => StartPosition::First,
-        };
-        let tail = Tail {
-            number: 0,
-            stream: StreamRef::Id(id),
-            filter,
-            known_partitions: start.partitions(),
-            from: start,
-        };
-        let reply = tokio::select! {
-            reply = client.send(Request::Read(ReadRequest::Tail(tail))) => reply,
-            () = caller.disconnected() => return Ok(Bytes::new()),
-            () = tokio::time::sleep(DOWNLOAD_WAIT) => {
-                return Ok(frame::encode(&ResponseHead::Records(from, 0), []));
-            }
-        };
-        let Reply::TailBatch(batch) =
-            reply.map_err(CopyError::of("read the subjects that come down"))?
-        else {
-            return Err(CopyError::unexpected_reply());
-        };
-        Ok(download_frame(stream, &batch, frame::room(frame_bytes)))
     }
 }
 
@@ -427,12 +476,23 @@ impl Tenant {
         site: &str,
         installation: &str,
         report: Report,
+        history: Option<History>,
     ) -> Result<Progress, CopyError> {
         let stored = self.checkpoint_of(site).await?.value;
         self.update(site, |status| {
             status.summary = SiteCheckpoint { report, ..summary_of(&stored) }
         });
-        Ok(stored.progress_of(installation))
+        let received = stored.received(installation);
+        let Some(history) = history else { return Ok(received.progress) };
+        let progress = received.progress_in(&history, 0);
+        let (before, live) = (received.progress.position.live, progress.position.live);
+        if live != before && WARNINGS.admit(now_ms()).is_some() {
+            tracing::warn!(
+                "site {site} continues at offset {live} instead of {before}, because it was \
+                 restored or cloned"
+            );
+        }
+        Ok(progress)
     }
 
     /// Reads the checkpoint of a site. If no stream captures its subjects, one is created.
@@ -452,44 +512,20 @@ impl Tenant {
             let created =
                 self.client.send(Request::Stream(StreamRequest::Declare(declaration))).await;
             target = target_of(&self.client, site).await?;
-            if let Some(error) = created.err().filter(|_| target.is_default) {
+            // Streams for some kinds of records leave the others to the default stream.
+            if let Err(error) = created
+                && target.is_default
+                && !matches!(error, RequestError::Overlap(_) | RequestError::Exists)
+            {
                 return Err(CopyError::other(format_args!(
                     "failed to create the stream {PREFIX}: {error}; create a stream that captures \
                      {PREFIX}/{site}/#"
                 )));
             }
         }
-        if target.partitions > 1 {
-            return Err(CopyError::other(format_args!(
-                "the stream that captures {PREFIX}/{site}/# must have one partition"
-            )));
-        }
+        parts::check_target(&target)?;
         read_checkpoint(&self.client, &target, site).await
     }
-}
-
-/// Encodes the records that fit in `room` bytes, and the position after them.
-fn download_frame(stream: String, batch: &TailBatch, room: usize) -> Bytes {
-    let (mut records, mut skipped, mut bytes, mut headers) = (Vec::new(), 0, 0, 0);
-    let mut offsets: Vec<_> =
-        batch.next_offsets.iter().map(|position| (position.partition, position.offset)).collect();
-    let mut is_full = false;
-    for (at, message) in &batch.messages {
-        let (Some(subject), record) = (message.subject(), &message.record) else { continue };
-        let (size, count) = (frame::size_bound(subject, record), record.headers.len());
-        if !is_full && (size > room || count > frame::HEADERS_MAX) {
-            skipped += 1;
-            continue;
-        }
-        (bytes, headers) = (bytes + size, headers + count);
-        is_full |= bytes > room || headers > frame::HEADERS_MAX;
-        if !is_full {
-            records.push((subject, record));
-        } else if let Some((_, next)) = offsets.iter_mut().find(|entry| entry.0 == at.partition) {
-            *next = at.offset.min(*next);
-        }
-    }
-    frame::encode(&ResponseHead::Records(DownloadPosition { stream, offsets }, skipped), records)
 }
 
 /// Shows a site as online until the link of the caller closes.
@@ -513,14 +549,29 @@ fn probe_subject(site: &str) -> Result<Subject, CopyError> {
     Subject::from_tokens([PREFIX, site, "_sync"]).map_err(CopyError::other)
 }
 
-/// Returns the partition that stores the records of a site.
+/// Returns the partition that stores the checkpoint of a site.
 async fn target_of(client: &LocalClient, site: &str) -> Result<TargetPartition, CopyError> {
-    let find = FindPartition { to: Address::shared(probe_subject(site)?), key: None };
-    let reply = client.send(Request::Write(WriteRequest::FindPartition(find))).await;
-    let Reply::Partition(target) = reply.map_err(CopyError::of("find the site's stream"))? else {
-        return Err(CopyError::unexpected_reply());
-    };
-    Ok(target)
+    let failed = CopyError::of("find the site's stream");
+    let target = calls::target_partition(client, probe_subject(site)?).await.map_err(&failed)?;
+    if !target.is_default {
+        return Ok(target);
+    }
+    // The checkpoints stay in the stream of the sites when its filters are narrowed.
+    match calls::inspect_partition(client, StreamRef::Name(PREFIX.into()), 0).await {
+        Ok(_) => {
+            let (name, id) = (PREFIX.into(), stream_id(client, &PREFIX.into()).await?);
+            Ok(TargetPartition {
+                name,
+                id,
+                partition: 0,
+                partitions: 1,
+                is_default: false,
+                options: None,
+            })
+        }
+        Err(RequestError::NotFound) => Ok(target),
+        Err(error) => Err(failed(error)),
+    }
 }
 
 async fn read_checkpoint(
@@ -532,8 +583,7 @@ async fn read_checkpoint(
 }
 
 async fn read_index(client: &LocalClient) -> Result<Stored<Vec<String>>, CopyError> {
-    let partition = PartitionRef { stream: StreamRef::Name("_default".into()), partition: 0 };
-    Stored::read(client, partition, "sync/sites".into()).await
+    Stored::read(client, default_partition(), "sync/sites".into()).await
 }
 
 async fn store_index(client: &LocalClient, directory: &Directory) -> Result<(), CopyError> {
@@ -574,7 +624,10 @@ fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
         dropped: dropped.to_api(),
         installations: *installations,
         last_seen_ms: *seen_ms,
-        error: listed.error.clone(),
+        error: listed.error.clone().or_else(|| {
+            let text = "several servers use this name; give each its own sync.site";
+            is_recent(listed.duplicated_at).then(|| text.to_owned())
+        }),
     }
 }
 

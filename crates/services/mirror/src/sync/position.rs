@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use service::task::History;
 
 /// Maximum number of backlog ranges. Each outage or overload adds one.
 pub(super) const BACKLOG_RANGES_MAX: usize = 32;
@@ -21,8 +22,7 @@ pub(super) struct Position {
     /// The ascending ranges below `live` that were skipped in favor of newer records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) backlog: Vec<Range<u64>>,
-    /// The highest offset that was uploaded. If the buffer has a record with another timestamp
-    /// there, it was restored from a backup.
+    /// The highest uploaded offset. Only sites without epochs set it, and expect it back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) last: Option<u64>,
     /// The timestamp of that record.
@@ -40,6 +40,12 @@ impl Position {
         let live = self.live..bounds.end;
         let within = |range: &Range<u64>| range.end.saturating_sub(range.start.max(bounds.start));
         self.backlog.iter().chain([&live]).map(within).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the number of pending offsets that the buffer has removed.
+    pub(super) fn missed(&self, history: &History) -> u64 {
+        let ranges = self.backlog.iter().cloned().chain(std::iter::once(self.live..history.end));
+        ranges.map(|range| history.missed(range, [])).fold(0, u64::saturating_add)
     }
 
     /// Returns `true` if another range can be deferred.

@@ -16,7 +16,9 @@ use model::filter::Filter;
 use model::record::Record;
 use service::{Backoff, LocalClient, ServiceContext};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+use super::alarms::is_recent;
 use super::download::download;
 use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
@@ -67,8 +69,10 @@ pub struct Site {
     uploads: Arc<Mutex<UploadStatus>>,
     /// The errors of the downloads, by filter.
     download_errors: Mutex<BTreeMap<String, CopyError>>,
-    /// The number of downloaded records that were too large for the site.
+    /// The number of records that were too large for the site, or that the hub removed too early.
     downloads_skipped: AtomicU64,
+    /// The last time at which that number has grown.
+    downloads_skipped_at: Mutex<Option<Instant>>,
 }
 
 impl Site {
@@ -90,10 +94,20 @@ impl Site {
             uploads: Arc::default(),
             download_errors: Mutex::default(),
             downloads_skipped: AtomicU64::new(0),
+            downloads_skipped_at: Mutex::default(),
         });
         let ids = Arc::<AtomicU64>::default();
-        let connect =
-            || Uplink::new(context, &site.name, message_bytes, site.link.subscribe(), ids.clone());
+        let process = getrandom::u32().map_err(CopyError::other)?;
+        let connect = || {
+            Uplink::new(
+                context,
+                &site.name,
+                process,
+                message_bytes,
+                site.link.subscribe(),
+                ids.clone(),
+            )
+        };
         let uplink = connect()?;
         let prepared =
             context.block_on(PREPARE_TIMEOUT, prepare_streams(&uplink.client, &settings));
@@ -119,9 +133,17 @@ impl Site {
         });
     }
 
+    /// Returns the name of the site if it has dropped records recently, or if the hub does not know all
+    /// its drops yet.
+    pub fn dropping(&self) -> Option<String> {
+        let uploads = lock(&self.uploads);
+        let last = uploads.dropped_at.max(*lock(&self.downloads_skipped_at));
+        (uploads.unreported > 0 || is_recent(last)).then(|| self.name.clone())
+    }
+
     /// Returns the state of the site.
     pub fn status(&self) -> admin_api::Site {
-        let UploadStatus { is_online, report, totals, last_seen_ms, error } =
+        let UploadStatus { is_online, report, totals, last_seen_ms, error, unreported, .. } =
             lock(&self.uploads).clone();
         let errors = lock(&self.download_errors);
         let of_download =
@@ -138,7 +160,11 @@ impl Site {
             backlog_records: report.pending,
             oldest_unsent_ms: report.oldest_ms,
             uploaded_records: totals.uploaded,
-            dropped_records: totals.dropped.records.saturating_add(skipped),
+            dropped_records: totals
+                .dropped
+                .records
+                .saturating_add(skipped)
+                .saturating_add(unreported),
             dropped: totals.dropped.to_api(),
             installations: 1,
             last_seen_ms,
@@ -160,8 +186,10 @@ impl Site {
                 lock(&self.download_errors).remove(&name);
                 if skipped > 0 {
                     self.downloads_skipped.fetch_add(skipped, Ordering::Relaxed);
+                    *lock(&self.downloads_skipped_at) = Some(Instant::now());
                     tracing::warn!(
-                        "{skipped} records of {name} from the hub do not fit the stream of the site"
+                        "up to {skipped} records of {name} were removed from the hub before their \
+                         download, or do not fit the stream of the site"
                     );
                 }
             };

@@ -32,6 +32,8 @@ pub(super) struct Uplink {
     /// A client with all permissions on the site.
     pub(super) client: LocalClient,
     site: String,
+    /// See [`RequestHead::process`].
+    process: u32,
     /// The size of the largest frame that this server can send or receive.
     pub(super) frame_bytes: usize,
     link: watch::Receiver<LeafLinkState>,
@@ -43,13 +45,14 @@ impl Uplink {
     pub(super) fn new(
         context: &ServiceContext,
         site: &str,
+        process: u32,
         frame_bytes: usize,
         link: watch::Receiver<LeafLinkState>,
         ids: Arc<AtomicU64>,
     ) -> Result<Self, CopyError> {
         let client =
             context.connect_privileged("", SYNC_SERVICE).ok_or(CopyError::TargetDeleted)?;
-        Ok(Self { client, site: site.to_owned(), frame_bytes, link, ids })
+        Ok(Self { client, site: site.to_owned(), process, frame_bytes, link, ids })
     }
 
     /// Returns the state of the link. [`Self::changed`] waits for a later state.
@@ -70,7 +73,10 @@ impl Uplink {
         operation: Operation,
         records: impl IntoIterator<Item = (&'a Subject, &'a Record)>,
     ) -> Bytes {
-        frame::encode(&RequestHead { site: self.site.clone(), operation }, records)
+        frame::encode(
+            &RequestHead { site: self.site.clone(), process: Some(self.process), operation },
+            records,
+        )
     }
 
     /// Sends a request, and returns the subject of its response.
@@ -105,8 +111,10 @@ impl Uplink {
             }
         };
         let response = tokio::select! {
-            response = response => response,
+            // The response on a new link could come from a hub that was restored.
+            biased;
             () = self.changed() => return Err(CopyError::Unreachable),
+            response = response => response,
             () = tokio::time::sleep(limit) => return Err(CopyError::Timeout),
         };
         if response.is_empty() {

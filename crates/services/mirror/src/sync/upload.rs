@@ -13,16 +13,18 @@ use std::time::Duration;
 
 use broker_api::{
     FoundRecord, FoundRecords, GetRecords, PartitionOffset, PartitionRef, PurgeSelector,
-    PurgeStream, ReadRequest, RecordBound, RecordSelector, Reply, Request, SOURCE_HEADER,
-    StartPosition, StreamDetails, StreamRef, Tail, WriteRequest,
+    PurgeStream, ReadRequest, RecordBound, RecordSelector, Request, SOURCE_HEADER, StartPosition,
+    StreamDetails, StreamRef, Tail, WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
 use serde::{Deserialize, Serialize};
-use service::{Backoff, MemoryCharge, now_ms};
+use service::task::{CopyPosition, History};
+use service::{Backoff, MemoryCharge, calls, now_ms};
 use tokio::time::{Instant, sleep};
 
 use super::frame::{
-    self, HEADERS_MAX, Operation, Progress, RECORDS_MAX, Report, ResponseHead, Upload, size_bound,
+    self, EPOCH_BYTES, HEADERS_MAX, Lineage, Operation, Progress, RECORDS_MAX, RUNS_MAX, Report,
+    ResponseHead, Upload, size_bound,
 };
 use super::position::{Drops, Position};
 use super::retained::unmark_superseded;
@@ -30,6 +32,7 @@ use super::schedule::Schedule;
 use super::uplink::Uplink;
 use crate::error::CopyError;
 use crate::requests::{Stored, find_partition, lock, stream_id};
+use crate::sources::dropped_by;
 
 /// The name of the stream that buffers the uploads.
 pub(super) const BUFFER_STREAM: &str = broker_api::SYNC_UP_STREAM;
@@ -60,6 +63,9 @@ pub(super) struct Totals {
     position: Position,
     pub(super) uploaded: u64,
     pub(super) dropped: Drops,
+    /// The [`Lineage::source_drops`] that the hub has counted.
+    #[serde(default)]
+    source_drops: u64,
 }
 
 /// The state of the uploads that the admin API shows.
@@ -68,6 +74,10 @@ pub(super) struct UploadStatus {
     pub(super) is_online: bool,
     pub(super) report: Report,
     pub(super) totals: Totals,
+    /// The number of dropped records that the hub has not counted yet.
+    pub(super) unreported: u64,
+    /// The last time at which drops were reported.
+    pub(super) dropped_at: Option<Instant>,
     pub(super) last_seen_ms: Option<i64>,
     pub(super) error: Option<CopyError>,
 }
@@ -107,6 +117,8 @@ impl BatchSizer {
 #[derive(Debug, Default)]
 struct Batch {
     records: Vec<FoundRecord>,
+    /// See [`Lineage::offsets`].
+    offsets: Vec<Range<u64>>,
     from_backlog: usize,
     bytes: usize,
     headers: usize,
@@ -139,6 +151,7 @@ impl Batch {
             let is_full = self.bytes + bytes > bytes_max
                 || self.bound + bound > self.room
                 || self.records.len() == RECORDS_MAX
+                || self.offsets.len() == RUNS_MAX
                 || headers > HEADERS_MAX;
             if is_full && !self.records.is_empty() {
                 return next;
@@ -146,6 +159,10 @@ impl Batch {
             self.dropped.add(next..found.offset);
             (next, self.bytes, self.headers) = (found.offset + 1, self.bytes + bytes, headers);
             self.bound += bound;
+            match self.offsets.last_mut() {
+                Some(run) if run.end == found.offset => run.end = next,
+                Some(_) | None => self.offsets.push(found.offset..next),
+            }
             self.records.push(found);
         }
         if has_more && records.peek().is_none() {
@@ -162,6 +179,8 @@ struct Session {
     installation: String,
     /// The [`Progress::uploads`] of the hub.
     uploads: u64,
+    /// `true` once the hub has stored a batch with all epochs of the buffer.
+    has_sent_history: bool,
     sizer: BatchSizer,
     /// The bytes for records in the largest frame that both servers accept.
     room: usize,
@@ -183,6 +202,8 @@ pub(super) struct Uploader {
     saved: Option<(Stored<Totals>, Instant)>,
     /// The generation of the link on which the site has attached.
     attached: Option<u64>,
+    /// The [`Lineage::source_drops`] of the last upload, whose response can be lost.
+    sent_source_drops: Option<u64>,
     backoff: Backoff,
 }
 
@@ -195,7 +216,17 @@ impl Uploader {
     ) -> Self {
         let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         let totals = Totals::default();
-        Self { uplink, settings, status, memory, totals, saved: None, attached: None, backoff }
+        Self {
+            uplink,
+            settings,
+            status,
+            memory,
+            totals,
+            saved: None,
+            attached: None,
+            sent_source_drops: None,
+            backoff,
+        }
     }
 
     /// Uploads whenever the link is up. Never returns.
@@ -264,7 +295,7 @@ impl Uploader {
         let (client, first) = (&self.uplink.client, self.buffer().await?.contents.first);
         let id = stream_id(client, &BUFFER_STREAM.into()).await?;
         let partition = PartitionRef { stream: StreamRef::Id(id), partition: 0 };
-        if self.saved.as_ref().is_none_or(|(stored, _)| stored.partition != partition) {
+        if self.saved.as_ref().is_none_or(|(stored, _)| *stored.slot.partition() != partition) {
             let mut stored = Stored::<Totals>::read(client, partition, "sync/up".into()).await?;
             if !stored.exists() {
                 let position = Position { live: first, ..Position::default() };
@@ -283,7 +314,9 @@ impl Uploader {
         let installation = format!("{:032x}", u128::from_be_bytes(id));
         let (report, started) = (lock(&self.status).report, Instant::now());
         let (progress, frame_bytes) = self.send_status(&installation, report).await?;
-        let room = frame::room(frame_bytes.min(self.uplink.frame_bytes));
+        let history = History::from(self.buffer().await?.contents);
+        let room = frame::room(frame_bytes.min(self.uplink.frame_bytes))
+            .saturating_sub(history.epochs.len() * EPOCH_BYTES);
         let first = self.settings.bandwidth.and_then(|bytes| usize::try_from(bytes / 2).ok());
         let bytes = first.unwrap_or(usize::MAX).clamp(BATCH_BYTES_MIN, BATCH_BYTES_FIRST);
         let sizer = BatchSizer { bytes, round_trip: started.elapsed() };
@@ -292,6 +325,7 @@ impl Uploader {
             installation,
             uploads: progress.uploads,
             sizer,
+            has_sent_history: false,
             room,
             caught_up: None,
             reported,
@@ -299,7 +333,19 @@ impl Uploader {
         if progress.uploads > 0 {
             (self.totals.position, self.totals.uploaded) = (progress.position, progress.records);
         }
-        self.rewind_if_restored().await?;
+        if let Some(counted) = progress.source_drops {
+            // A higher count of the hub includes the drops of a clone, unless this site has sent it.
+            if counted < self.totals.source_drops || self.sent_source_drops == Some(counted) {
+                self.totals.source_drops = counted;
+            }
+        }
+        // A hub of an earlier version answers with a position that it has not checked.
+        let Position { live, mut backlog, .. } = std::mem::take(&mut self.totals.position);
+        let mut checked = CopyPosition::at(live);
+        checked.rewind(&history, "the upload");
+        backlog.iter_mut().for_each(|range| range.end = range.end.min(checked.next));
+        backlog.retain(|range| !range.is_empty());
+        self.totals.position = Position { live: checked.next, backlog, ..Position::default() };
         let current = self.report(&self.totals.position).await?;
         if current.pending < report.pending {
             self.send_status(&session.installation, current).await?;
@@ -307,30 +353,18 @@ impl Uploader {
         Ok(session)
     }
 
-    /// Corrects the position in a buffer that was restored from a backup, and therefore uses offsets
-    /// again. The upload continues with the records that are newer than the last uploaded one.
-    async fn rewind_if_restored(&mut self) -> Result<(), CopyError> {
-        let end = self.buffer().await?.contents.end;
-        let Position { live, last, last_ms, .. } = self.totals.position;
-        let mut replaced = None;
-        if let Some(last) = last.filter(|last| *last < end) {
-            let found = self.read(RecordBound::Offset(last), 1).await?;
-            let differs =
-                |found: &FoundRecord| found.offset == last && found.record.timestamp_ms != last_ms;
-            replaced = found.records.first().is_some_and(differs).then_some(last);
+    /// Returns the number of records that the sources of the buffer have dropped, and that the hub has not
+    /// counted. These records never had an offset in the buffer.
+    async fn unreported_source_drops(&mut self, buffer: &StreamDetails) -> Result<u64, CopyError> {
+        let (target, mut sum) = (PartitionRef { stream: self.buffer_ref(), partition: 0 }, 0_u64);
+        if let Some(all) = &buffer.declaration.options.sources {
+            for source in &all.sources {
+                sum = sum.saturating_add(dropped_by(&self.uplink.client, &target, source).await?);
+            }
         }
-        if live <= end && replaced.is_none() {
-            return Ok(());
-        }
-        tracing::warn!("the hub is ahead of the sync buffer, which was restored or damaged");
-        let after = RecordBound::Time(last_ms.saturating_add(1));
-        let newer = self.read(after, 1).await?.records.first().map_or(end, |found| found.offset);
-        let position = &mut self.totals.position;
-        let live = newer.min(replaced.unwrap_or(end));
-        (position.live, position.last) = (live, None);
-        position.backlog.iter_mut().for_each(|range| range.end = range.end.min(live));
-        position.backlog.retain(|range| !range.is_empty());
-        Ok(())
+        // The sum shrinks when a source is removed.
+        self.totals.source_drops = self.totals.source_drops.min(sum);
+        Ok(sum - self.totals.source_drops)
     }
 
     async fn send_status(
@@ -338,7 +372,8 @@ impl Uploader {
         installation: &str,
         report: Report,
     ) -> Result<(Progress, usize), CopyError> {
-        let status = Operation::Status { installation: installation.to_owned(), report };
+        let history = Some(self.buffer().await?.contents.into());
+        let status = Operation::Status { installation: installation.to_owned(), report, history };
         self.exchange(self.uplink.encode(status, [])).await
     }
 
@@ -358,15 +393,24 @@ impl Uploader {
     /// Uploads the next batch. Returns `false` if nothing is pending.
     async fn upload_batch(&mut self, session: &mut Session) -> Result<bool, CopyError> {
         let batch = self.next_batch(session).await?;
-        if batch.position == self.totals.position {
+        let buffer = self.buffer().await?;
+        let unreported = self.unreported_source_drops(&buffer).await?;
+        if batch.position == self.totals.position && unreported == 0 {
             lock(&self.status).error = None;
             return Ok(false);
         }
-        let Batch { records, from_backlog, position, dropped, bytes, .. } = batch;
+        let Batch { records, offsets, from_backlog, position, mut dropped, bytes, .. } = batch;
+        dropped.records = dropped.records.saturating_add(unreported);
+        let (from, source_drops) =
+            (self.totals.position.clone(), self.totals.source_drops + unreported);
+        let lowest = if session.has_sent_history { from.lowest() } else { 0 };
+        let history = History::from(buffer.contents).excerpt(lowest..position.live);
+        self.sent_source_drops = Some(source_drops);
         let report = self.report(&position).await?;
         let upload = Upload {
             installation: session.installation.clone(),
             after: session.uploads,
+            lineage: Some(Lineage { from, history, offsets, source_drops }),
             position: position.clone(),
             from_backlog,
             dropped: dropped.clone(),
@@ -379,17 +423,20 @@ impl Uploader {
         let started = Instant::now();
         let (progress, _) = self.exchange(frame).await?;
         self.memory.set(0);
-        if progress.uploads != session.uploads.wrapping_add(1) || progress.position != position {
-            // An upload of an earlier link has arrived in the meantime.
+        if progress.position != position {
+            // An upload of an earlier link or of a clone has arrived in the meantime.
             return Err(CopyError::Interrupted);
         }
+        session.has_sent_history = true;
         session.sizer.observe(bytes, started.elapsed());
         (session.uploads, session.reported) = (progress.uploads, (report, Instant::now()));
         if !dropped.is_empty() {
             let Drops { records, ranges } = &dropped;
-            tracing::warn!("the sync buffer lost {records} unsent records, at offsets {ranges:?}");
+            tracing::warn!("the site lost {records} unsent records, at buffer offsets {ranges:?}");
+            lock(&self.status).dropped_at = Some(Instant::now());
         }
         self.totals.position = position;
+        self.totals.source_drops = source_drops;
         self.totals.uploaded = progress.records;
         self.totals.dropped.merge(&dropped);
         lock(&self.status).error = None;
@@ -429,11 +476,6 @@ impl Uploader {
         unmark_superseded(&self.uplink.client, &self.buffer_ref(), &mut batch.records[live..])
             .await?;
         batch.from_backlog = batch.records.len() - live;
-        let highest = batch.records.iter().max_by_key(|found| found.offset);
-        if let Some(found) = highest.filter(|found| Some(found.offset) > before.last) {
-            batch.position.last = Some(found.offset);
-            batch.position.last_ms = found.record.timestamp_ms;
-        }
         Ok(batch)
     }
 
@@ -448,16 +490,14 @@ impl Uploader {
             max_bytes: bytes as u64,
             direct: false,
         };
-        let reply = self.uplink.client.send(Request::Read(ReadRequest::Records(get))).await;
-        let Reply::Records(found) = reply.map_err(CopyError::of("read the sync buffer"))? else {
-            return Err(CopyError::unexpected_reply());
-        };
-        Ok(found)
+        calls::get_records(&self.uplink.client, get)
+            .await
+            .map_err(CopyError::of("read the sync buffer"))
     }
 
     /// Returns the buffer to which the position refers, which a new stream of its name is not.
     fn buffer_ref(&self) -> StreamRef {
-        let known = self.saved.as_ref().map(|(stored, _)| stored.partition.stream.clone());
+        let known = self.saved.as_ref().map(|(stored, _)| stored.slot.partition().stream.clone());
         known.unwrap_or_else(|| StreamRef::Name(BUFFER_STREAM.into()))
     }
 
@@ -485,14 +525,25 @@ impl Uploader {
     /// `is_stopped` is `true` while the site cannot upload.
     async fn maintain(&mut self, is_stopped: bool) -> Result<Report, CopyError> {
         let report = self.report(&self.totals.position).await?;
+        let buffer = self.buffer().await?;
+        let unreported = self.unreported_source_drops(&buffer).await?;
+        let (retention, lowest) = (buffer.declaration.retention, self.totals.position.lowest());
+        let is_half_full = retention.max_bytes.is_some_and(|max| buffer.contents.bytes > max / 2);
+        let history = History::from(buffer.contents);
+        // A buffer that rejects new records when it is full must not be full of uploaded ones.
+        let needs_room = retention.discard_new && is_half_full && history.first < lowest;
         {
             let mut status = lock(&self.status);
+            status.unreported = unreported.saturating_add(self.totals.position.missed(&history));
             (status.report, status.totals) = (report, self.totals.clone());
         }
         // A failure here must not stop the uploads, which are the way to free a full disk.
         if let Some((stored, at)) = &mut self.saved
             && stored.value != self.totals
-            && (is_stopped || at.elapsed() >= SAVE_INTERVAL)
+            && (is_stopped
+                || needs_room
+                || stored.value.source_drops != self.totals.source_drops
+                || at.elapsed() >= SAVE_INTERVAL)
         {
             *at = Instant::now();
             let saved = stored.publish(&self.uplink.client, Vec::new(), self.totals.clone()).await;
@@ -500,12 +551,8 @@ impl Uploader {
                 tracing::debug!("the site's copy of the sync position is out of date: {error}");
             }
         }
-        // A buffer that rejects new records when it is full must not be full of uploaded ones.
-        let StreamDetails { declaration, contents, .. } = self.buffer().await?;
-        let (retention, lowest) = (declaration.retention, self.totals.position.lowest());
-        let is_half_full = retention.max_bytes.is_some_and(|max| contents.bytes > max / 2);
-        if retention.discard_new && is_half_full && contents.first < lowest {
-            let selector = PurgeSelector::Below(Some(lowest.min(contents.end)));
+        if needs_room {
+            let selector = PurgeSelector::Below(Some(lowest.min(history.end)));
             let purge = PurgeStream { stream: self.buffer_ref(), partition: 0, selector };
             if let Err(error) =
                 self.uplink.client.send(Request::Write(WriteRequest::Purge(purge))).await
@@ -533,7 +580,9 @@ impl Uploader {
             self.uplink.client.send(Request::Read(ReadRequest::Tail(tail))).await
         };
         let is_saved = self.saved.as_ref().is_none_or(|(stored, _)| stored.value == self.totals);
-        let is_idle = is_saved && self.settings.schedule == Schedule::default();
+        // A source can drop a record without adding one to the buffer.
+        let has_sources = self.buffer().await?.declaration.options.sources.is_some();
+        let is_idle = is_saved && !has_sources && self.settings.schedule == Schedule::default();
         let delay = closed_for.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL);
         tokio::select! {
             reply = next_record => reply.map(drop).map_err(CopyError::of("read the sync buffer")),

@@ -1,15 +1,13 @@
 //! Reads the records of a stream that match a filter, from a position that the task stores.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{LocalClient, PendingReply};
+use crate::{LocalClient, PendingReply, calls};
 use broker_api::{
-    Consumption, GetRecords, InspectStreams, PartitionOffset, ReadRequest, RecordBound,
-    RecordSelector, Reply, Request, RequestError, StartPosition, StreamDetail, StreamDetails,
-    StreamRef, StreamRequest, StreamSelector, StreamStatus, Tail,
+    Consumption, PartitionOffset, ReadRequest, Reply, Request, RequestError, StartPosition,
+    StreamDetails, StreamRef, StreamSelector, StreamStatus, Tail,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -20,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::task::checkpoint::DEFAULT_STREAM;
 use crate::task::monitor::Cursor;
-use crate::task::{Rejected, TaskError, TaskMonitor};
+use crate::task::{CopyPosition, History, Rejected, TaskError, TaskMonitor};
 
 /// Interval at which a waiting reader checks whether another stream now captures its subjects.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -53,6 +51,16 @@ pub struct Input {
 pub struct ReadPosition {
     stream_id: [u8; 16],
     offsets: Vec<u64>,
+    /// The [`CopyPosition::epochs`] of each partition.
+    #[serde(default)]
+    epochs: Vec<Vec<(u64, u64)>>,
+}
+
+impl ReadPosition {
+    fn of_partition(&self, partition: usize) -> Option<CopyPosition> {
+        let epochs = self.epochs.get(partition).cloned().unwrap_or_default();
+        Some(CopyPosition { next: *self.offsets.get(partition)?, epochs })
+    }
 }
 
 /// A record with its subject and position.
@@ -81,6 +89,10 @@ struct Partition {
     /// The offset after the buffered records.
     next: u64,
     buffer: VecDeque<InputRecord>,
+    /// The position before the last read.
+    passed: CopyPosition,
+    /// The epochs between `passed` and `next`.
+    history: History,
 }
 
 /// A reader of all partitions of one stream. [`Self::fill`] buffers records, and [`Self::pop`]
@@ -128,7 +140,7 @@ impl StreamReader {
             );
         }
         let start = if stored.is_some() { Start::First } else { input.start };
-        let offsets = stored.filter(|stored| stored.stream_id == stream.id).map(|one| one.offsets);
+        let stored = stored.filter(|stored| stored.stream_id == stream.id);
         let mut reader = Self {
             client,
             monitor,
@@ -151,13 +163,16 @@ impl StreamReader {
                     reader.name
                 )));
             }
-            let next = match (offsets.as_ref().and_then(|all| all.get(partition)), start) {
-                // After a power failure, a stream with `async` durability can end earlier.
-                (Some(offset), _) => contents.end.min(*offset),
-                (None, Start::First) => contents.first,
-                (None, Start::New) => contents.end,
-            };
-            reader.add_partition(next)?;
+            let history = History::from(contents);
+            let mut passed =
+                match (stored.as_ref().and_then(|all| all.of_partition(partition)), start) {
+                    (Some(position), _) => position,
+                    (None, Start::First) => CopyPosition::at(history.first),
+                    (None, Start::New) => CopyPosition::at(history.end),
+                };
+            passed.rewind(&history, reader.monitor.label());
+            passed.advance(&history, passed.next, stream.partitions as usize);
+            reader.add_partition(passed)?;
         }
         reader.report_position();
         Ok(reader)
@@ -165,8 +180,17 @@ impl StreamReader {
 
     /// Returns the position of the first record that was not popped.
     pub fn position(&self) -> ReadPosition {
-        let first = |one: &Partition| one.buffer.front().map_or(one.next, |first| first.offset);
-        ReadPosition { stream_id: self.id, offsets: self.partitions.iter().map(first).collect() }
+        let (offsets, epochs) = self
+            .partitions
+            .iter()
+            .map(|one| {
+                let next = one.buffer.front().map_or(one.next, |first| first.offset);
+                let mut position = one.passed.clone();
+                position.advance(&one.history, next, self.partitions.len());
+                (next, position.epochs)
+            })
+            .unzip();
+        ReadPosition { stream_id: self.id, offsets, epochs }
     }
 
     /// Makes the current position the start of the backlog that the monitor reports.
@@ -246,7 +270,7 @@ impl StreamReader {
         self.by_time && self.partitions.len() > 1
     }
 
-    fn add_partition(&mut self, next: u64) -> Result<(), TaskError> {
+    fn add_partition(&mut self, passed: CopyPosition) -> Result<(), TaskError> {
         if self.by_time && self.partitions.len() >= MERGED_PARTITIONS_MAX {
             return Err(TaskError(format!(
                 "stream {} has more than {MERGED_PARTITIONS_MAX} partitions, which is the limit \
@@ -254,7 +278,8 @@ impl StreamReader {
                 self.name
             )));
         }
-        self.partitions.push(Partition { next, buffer: VecDeque::new() });
+        let (buffer, history) = (VecDeque::new(), History::default());
+        self.partitions.push(Partition { next: passed.next, buffer, passed, history });
         Ok(())
     }
 
@@ -315,76 +340,54 @@ impl StreamReader {
         for PartitionOffset { partition, offset } in batch.next_offsets {
             let partition = partition as usize;
             while self.partitions.len() <= partition {
-                self.add_partition(0)?;
+                self.add_partition(CopyPosition::default())?;
             }
-            let one = &self.partitions[partition];
-            let skipped = one.next..one.buffer.front().map_or(offset, |first| first.offset);
-            if !skipped.is_empty() {
-                let first = self.inspect(partition).await?.contents.first;
-                self.count_expired(skipped, first);
+            if offset > self.partitions[partition].next {
+                let history = self.inspect(partition).await?.contents.into();
+                self.pass(partition, &history, offset);
             }
-            let next = &mut self.partitions[partition].next;
-            *next = offset.max(*next);
         }
         Ok(())
     }
 
-    /// Counts the part of a range of unread offsets that lies before the first record of its log.
-    fn count_expired(&self, unread: Range<u64>, first: u64) {
-        self.monitor.count_expired(first.min(unread.end).saturating_sub(unread.start));
+    /// Moves a partition to the offset after a read, and counts the records that the read has missed.
+    fn pass(&mut self, partition: usize, history: &History, next: u64) {
+        let count = self.partitions.len();
+        let one = &mut self.partitions[partition];
+        let unread = one.next..one.buffer.front().map_or(next, |first| first.offset);
+        self.monitor.count_expired(history.missed(unread, []));
+        one.passed.advance(&one.history, one.next, count);
+        (one.history, one.next) = (history.excerpt(one.next..next), next);
     }
 
     /// Returns `true` if a partition has a matching record after its buffer. Otherwise the
     /// partition's position moves to its end.
     async fn has_more(&mut self, partition: usize) -> Result<bool, TaskError> {
         let next = self.partitions[partition].next;
-        let contents = self.inspect(partition).await?.contents;
-        if contents.end <= next {
+        let history = History::from(self.inspect(partition).await?.contents);
+        if history.end <= next {
             return Ok(false);
         }
-        let get = GetRecords {
-            stream: StreamRef::Id(self.id),
-            partition: partition as u32,
-            selector: RecordSelector::From(self.input.filter.clone(), RecordBound::Offset(next)),
-            batch: None,
-            max_bytes: 1,
-            direct: false,
-        };
-        let reply = self.client.send(Request::Read(ReadRequest::Records(get))).await;
-        let Reply::Records(found) = reply.map_err(|error| self.failed(error))? else {
-            return Err(TaskError::unexpected_reply());
-        };
-        if found.records.is_empty() {
-            self.count_expired(next..contents.end, contents.first);
-            self.partitions[partition].next = contents.end;
+        let (stream, filter) = (StreamRef::Id(self.id), &self.input.filter);
+        let found = calls::has_record(&self.client, stream, partition as u32, filter, next).await;
+        let has_more = found.map_err(|error| self.failed(error))?;
+        if !has_more {
+            self.pass(partition, &history, history.end);
             // A pending reply could hold records that were removed after it was sent.
             self.pending = None;
         }
-        Ok(!found.records.is_empty())
+        Ok(has_more)
     }
 
     async fn inspect(&self, partition: usize) -> Result<StreamDetails, TaskError> {
-        let selector = StreamSelector::One(StreamRef::Id(self.id), partition as u32);
-        let found = inspect(&self.client, selector).await.map_err(|error| self.failed(error))?;
-        found.into_iter().next().ok_or_else(TaskError::unexpected_reply)
+        let found =
+            calls::inspect_partition(&self.client, StreamRef::Id(self.id), partition as u32);
+        found.await.map_err(|error| self.failed(error))
     }
 
     fn failed(&self, error: RequestError) -> TaskError {
         TaskError::failed(format!("read stream {}", self.name), error)
     }
-}
-
-async fn inspect(
-    client: &LocalClient,
-    selector: StreamSelector,
-) -> Result<Vec<StreamDetails>, RequestError> {
-    let request = InspectStreams { selector, detail: StreamDetail::Bounds };
-    let Reply::StreamDetails(page) =
-        client.send(Request::Read(ReadRequest::Inspect(request))).await?
-    else {
-        return Err(RequestError::UnknownOutcome);
-    };
-    Ok(page.partitions)
 }
 
 /// Returns the stream that an input selects.
@@ -406,25 +409,15 @@ pub async fn origin_id(client: &LocalClient) -> Result<[u8; 16], TaskError> {
 }
 
 async fn describe_stream(client: &LocalClient, name: &str) -> Result<StreamStatus, TaskError> {
-    let failed = |error| TaskError::failed(format!("open stream {name}"), error);
-    let streams = Some(vec![StreamRef::Name(Bytes::from(name.to_owned()))]);
-    let reply =
-        client.send(Request::Stream(StreamRequest::Describe { streams, create: false })).await;
-    let Reply::Streams(mut found) = reply.map_err(failed)? else {
-        return Err(TaskError::unexpected_reply());
-    };
-    let stream = found.pop().ok_or_else(TaskError::unexpected_reply)?;
-    match stream.error {
-        Some(error) => Err(failed(error)),
-        None => Ok(stream),
-    }
+    let found = calls::describe_stream(client, Bytes::from(name.to_owned())).await;
+    found.map_err(|error| TaskError::failed(format!("open stream {name}"), error))
 }
 
 async fn capturing_stream(client: &LocalClient, filter: &Filter) -> Result<String, TaskError> {
     let page = StreamSelector::Page { overlapping: Some(filter.clone()), skip: 0, limit: 1_024 };
-    let found = inspect(client, page).await;
+    let found = calls::inspect(client, page).await;
     let found = found.map_err(|error| TaskError::failed("list the streams", error))?;
-    let names = found.iter().filter(|one| one.partition == 0);
+    let names = found.partitions.iter().filter(|one| one.partition == 0);
     let names = names.map(|one| String::from_utf8_lossy(&one.declaration.name));
     let names: Vec<_> = names.filter(|name| name != DEFAULT_STREAM).collect();
     match &names[..] {

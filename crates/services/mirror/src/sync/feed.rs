@@ -1,0 +1,197 @@
+//! Serves the downloads of sites at the hub.
+
+use std::collections::BTreeMap;
+
+use broker_api::{
+    PartitionOffset, ReadRequest, Reply, Request, StartPosition, StreamRef, Tail, TailBatch,
+};
+use bytes::Bytes;
+use model::filter::Filter;
+use model::record::Record;
+use model::subject::Subject;
+use service::task::{CopyPosition, History};
+use service::{LocalClient, calls};
+
+use super::download::DOWNLOAD_WAIT;
+use super::frame::{self, DownloadPosition, ResponseHead};
+use crate::error::CopyError;
+use crate::requests::{capturing_stream, selects_all, stream_id};
+
+const READ: &str = "read the subjects that come down";
+
+/// The stream from which one request downloads.
+pub(super) struct Feed {
+    /// A client with the permissions of the site, which reads the records.
+    client: LocalClient,
+    /// A client with all permissions, which describes the stream.
+    lookup: LocalClient,
+    id: [u8; 16],
+    partitions: u32,
+    filter: Filter,
+    /// `true` if the filter selects every record of the stream.
+    is_selected_whole: bool,
+}
+
+impl Feed {
+    /// Finds the stream that captures a filter.
+    pub(super) async fn open(
+        client: LocalClient,
+        lookup: LocalClient,
+        filter: Filter,
+    ) -> Result<Self, CopyError> {
+        let found = capturing_stream(&lookup, &filter, &[]).await.ok().flatten();
+        let stream = found.map(|found| found.declaration).ok_or_else(|| {
+            CopyError::other(format_args!(
+                "no stream captures all subjects of {filter}; create one at the hub"
+            ))
+        })?;
+        let id = stream_id(&lookup, &stream.name).await?;
+        let is_selected_whole = selects_all(std::slice::from_ref(&filter), &stream);
+        Ok(Self { client, lookup, id, partitions: stream.partitions, filter, is_selected_whole })
+    }
+
+    /// Returns the response to [`frame::Operation::Download`].
+    pub(super) async fn serve(
+        &self,
+        site: &str,
+        mut from: DownloadPosition,
+        copied: Option<Vec<(u32, CopyPosition)>>,
+        frame_bytes: usize,
+    ) -> Result<Bytes, CopyError> {
+        let stream = format!("{:032x}", u128::from_be_bytes(self.id));
+        // A restored stream can have fewer partitions.
+        from.offsets.retain(|(partition, _)| from.stream == stream && *partition < self.partitions);
+        from.offsets.truncate(self.partitions as usize);
+        let from = DownloadPosition { stream, offsets: from.offsets, histories: Vec::new() };
+        if from.offsets.is_empty() || copied.is_some() {
+            self.resume(site, from, copied.into_iter().flatten().collect()).await
+        } else {
+            self.read(from, frame_bytes).await
+        }
+    }
+
+    /// Answers with the position of the site in the history of the stream.
+    async fn resume(
+        &self,
+        site: &str,
+        mut position: DownloadPosition,
+        mut copied: BTreeMap<u32, CopyPosition>,
+    ) -> Result<Bytes, CopyError> {
+        // This request also checks the permissions of the site.
+        let first = offsets_of(&self.tail(StartPosition::First).await?);
+        if position.offsets.is_empty() {
+            (position.offsets, copied) = (first, BTreeMap::new());
+        }
+        for (partition, next) in &mut position.offsets {
+            let history = self.history(*partition).await?;
+            let mut own =
+                CopyPosition { next: *next, ..copied.remove(partition).unwrap_or_default() };
+            own.rewind(&history, format_args!("the download of {} by site {site}", self.filter));
+            *next = own.next;
+            let mut passed = history.excerpt(0..own.next);
+            passed.shorten(self.partitions as usize);
+            position.histories.push((*partition, passed));
+        }
+        Ok(frame::encode(&ResponseHead::Records(position, 0), []))
+    }
+
+    /// Waits for the records after a position.
+    async fn read(
+        &self,
+        mut position: DownloadPosition,
+        frame_bytes: usize,
+    ) -> Result<Bytes, CopyError> {
+        let from: BTreeMap<u32, u64> = position.offsets.iter().copied().collect();
+        // While the request waits, it skips only the records that its filter does not select.
+        let mut before = BTreeMap::new();
+        if !self.is_selected_whole {
+            for partition in from.keys() {
+                before.insert(*partition, self.history(*partition).await?.first);
+            }
+        }
+        let offset = |&(partition, offset): &(u32, u64)| PartitionOffset { partition, offset };
+        let offsets: Vec<_> = position.offsets.iter().map(offset).collect();
+        let tail = self.tail(StartPosition::Offsets(offsets.clone()));
+        let batch = match tokio::time::timeout(DOWNLOAD_WAIT, tail).await {
+            Ok(batch) => batch?,
+            Err(_) => self.skip_unselected(offsets).await?,
+        };
+        position.offsets = offsets_of(&batch);
+        let mut missed = 0;
+        for &(partition, next) in &position.offsets {
+            let Some(&start) = from.get(&partition).filter(|start| **start < next) else {
+                continue;
+            };
+            let mut history = self.history(partition).await?.excerpt(start..next);
+            history.first = before.get(&partition).copied().unwrap_or(history.first);
+            let first = batch.messages.iter().find(|(at, _)| at.partition == partition);
+            missed += history.missed(start..first.map_or(next, |(at, _)| at.offset), []);
+            position.histories.push((partition, history));
+        }
+        let head = frame::encode(&ResponseHead::Records(position.clone(), u64::MAX), []);
+        let room = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));
+        let (records, skipped) = fitting_records(&batch, &mut position.offsets, room);
+        Ok(frame::encode(&ResponseHead::Records(position, missed + skipped), records))
+    }
+
+    /// Moves offsets past the records of other subjects, whose later removal would look like a loss.
+    async fn skip_unselected(
+        &self,
+        mut next_offsets: Vec<PartitionOffset>,
+    ) -> Result<TailBatch, CopyError> {
+        for PartitionOffset { partition, offset } in &mut next_offsets {
+            let (stream, end) = (StreamRef::Id(self.id), self.history(*partition).await?.end);
+            let found = calls::has_record(&self.lookup, stream, *partition, &self.filter, *offset);
+            if end > *offset && !found.await.map_err(CopyError::of(READ))? {
+                *offset = end;
+            }
+        }
+        Ok(TailBatch { number: 0, messages: Vec::new(), next_offsets })
+    }
+
+    async fn tail(&self, from: StartPosition) -> Result<TailBatch, CopyError> {
+        let (stream, filter) = (StreamRef::Id(self.id), self.filter.clone());
+        let tail = Tail { number: 0, stream, filter, known_partitions: from.partitions(), from };
+        let reply = self.client.send(Request::Read(ReadRequest::Tail(tail))).await;
+        let Reply::TailBatch(batch) = reply.map_err(CopyError::of(READ))? else {
+            return Err(CopyError::unexpected_reply());
+        };
+        Ok(batch)
+    }
+
+    async fn history(&self, partition: u32) -> Result<History, CopyError> {
+        let found = calls::inspect_partition(&self.lookup, StreamRef::Id(self.id), partition).await;
+        Ok(found.map_err(CopyError::of(READ))?.contents.into())
+    }
+}
+
+fn offsets_of(batch: &TailBatch) -> Vec<(u32, u64)> {
+    batch.next_offsets.iter().map(|position| (position.partition, position.offset)).collect()
+}
+
+/// Returns the records that fit in `room` bytes, and the number of those that no frame can hold. The
+/// offsets move back to the first records that are left out.
+fn fitting_records<'a>(
+    batch: &'a TailBatch,
+    offsets: &mut [(u32, u64)],
+    room: usize,
+) -> (Vec<(&'a Subject, &'a Record)>, u64) {
+    let (mut records, mut skipped, mut bytes, mut headers) = (Vec::new(), 0, 0, 0);
+    let mut is_full = false;
+    for (at, message) in &batch.messages {
+        let (Some(subject), record) = (message.subject(), &message.record) else { continue };
+        let (size, count) = (frame::size_bound(subject, record), record.headers.len());
+        if !is_full && (size > room || count > frame::HEADERS_MAX) {
+            skipped += 1;
+            continue;
+        }
+        (bytes, headers) = (bytes + size, headers + count);
+        is_full |= bytes > room || headers > frame::HEADERS_MAX;
+        if !is_full {
+            records.push((subject, record));
+        } else if let Some((_, next)) = offsets.iter_mut().find(|entry| entry.0 == at.partition) {
+            *next = at.offset.min(*next);
+        }
+    }
+    (records, skipped)
+}

@@ -1,0 +1,165 @@
+//! The records of a buffer that the hub has received.
+//!
+//! The clones and restored copies of a site have the same buffer id, and share the epochs from before
+//! the copy. The hub therefore keeps one state by epoch, and derives the position of each from it.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use service::task::{CopyPosition, History, Span};
+
+use super::frame::{Lineage, Progress, Upload};
+use super::position::Position;
+
+/// Maximum number of deferred spans. One history has at most 160: 32 ranges, split by 128 epochs.
+const DEFERRED_MAX: usize = 512;
+
+/// The stored state of one installation.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Received {
+    /// The progress after the last upload.
+    #[serde(flatten)]
+    pub(super) progress: Progress,
+    /// `None` if the last upload came from an earlier version, or was stored by one.
+    by_epoch: Option<EpochState>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+struct EpochState {
+    passed: CopyPosition,
+    /// The passed records that are still in a backlog.
+    deferred: Vec<Span>,
+}
+
+impl Received {
+    fn state(&self) -> EpochState {
+        self.by_epoch.clone().unwrap_or_else(|| {
+            let Position { live, backlog, .. } = self.progress.position.clone();
+            let deferred =
+                backlog.into_iter().map(|offsets| Span { epoch: None, offsets }).collect();
+            EpochState { passed: CopyPosition::at(live), deferred }
+        })
+    }
+
+    /// Returns the progress of the buffer with this history, ignoring a backlog below `floor`.
+    pub(super) fn progress_in(&self, history: &History, floor: u64) -> Progress {
+        let EpochState { passed, deferred } = self.state();
+        let live = passed.common_end(history);
+        let own = deferred.iter().map(|span| own_part(history, span, floor..live));
+        let mut backlog: Vec<_> = own.filter(|range| !range.is_empty()).collect();
+        backlog.sort_by_key(|range| range.start);
+        backlog.dedup_by(|next, last| {
+            let is_joined = next.start <= last.end;
+            if is_joined {
+                last.end = last.end.max(next.end);
+            }
+            is_joined
+        });
+        Progress { position: Position { live, backlog, ..Position::default() }, ..self.progress }
+    }
+
+    /// Returns the progress at which the site must continue, if an upload does not follow it.
+    pub(super) fn conflict(&self, upload: &Upload) -> Option<Progress> {
+        let Some(Lineage { from, history, .. }) = &upload.lineage else {
+            return (self.progress.uploads != upload.after).then(|| self.progress.clone());
+        };
+        let progress = self.progress_in(history, from.lowest());
+        (progress.uploads > 0 && progress.position != *from).then_some(progress)
+    }
+
+    /// Returns a test for the spans whose records are all received, so that no site sends them again.
+    pub(super) fn completeness(&self) -> impl Fn(&Span) -> bool + use<> {
+        let EpochState { passed, deferred } = self.state();
+        move |Span { epoch, offsets }| {
+            let end = epoch.map_or(Some(passed.next), |epoch| passed.end_of(epoch));
+            let overlaps = |other: &Span| {
+                other.offsets.start < offsets.end && offsets.start < other.offsets.end
+            };
+            end >= Some(offsets.end) && !deferred.iter().any(overlaps)
+        }
+    }
+
+    /// Returns the state after an upload that has stored `records` records.
+    pub(super) fn after(&self, upload: &Upload, records: u64) -> Self {
+        let (position, lineage) = (&upload.position, upload.lineage.as_ref());
+        let by_epoch = lineage.map(|Lineage { from, history, .. }| {
+            let EpochState { mut passed, deferred: before } = self.state();
+            passed.advance(history, position.live, 1);
+            // The upload replaces the backlog of its own history, and leaves that of the clones.
+            let mut deferred = Vec::new();
+            for span in before {
+                let own = own_part(history, &span, from.lowest()..from.live);
+                let Span { epoch, offsets } = span;
+                let rest = match own.is_empty() {
+                    true => [offsets, own],
+                    false => [offsets.start..own.start, own.end..offsets.end],
+                };
+                deferred.extend(rest.map(|offsets| Span { epoch, offsets }));
+            }
+            deferred.retain(|span| !span.offsets.is_empty());
+            deferred.extend(position.backlog.iter().flat_map(|range| history.spans(range.clone())));
+            deferred.drain(..deferred.len().saturating_sub(DEFERRED_MAX));
+            EpochState { passed, deferred }
+        });
+        let progress = Progress {
+            uploads: self.progress.uploads + 1,
+            records: self.progress.records + records,
+            position: position.clone(),
+            source_drops: self
+                .progress
+                .source_drops
+                .max(lineage.map(|lineage| lineage.source_drops)),
+        };
+        Self { progress, by_epoch }
+    }
+}
+
+fn own_part(history: &History, span: &Span, within: Range<u64>) -> Range<u64> {
+    let own = history.own_part(span);
+    own.start.max(within.start)..own.end.min(within.end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn upload(history: &History, from: Position, position: Position) -> Upload {
+        let lineage =
+            Lineage { from, history: history.clone(), offsets: Vec::new(), source_drops: 0 };
+        Upload {
+            installation: String::new(),
+            after: 0,
+            lineage: Some(lineage),
+            position,
+            from_backlog: 0,
+            dropped: <_>::default(),
+            report: <_>::default(),
+        }
+    }
+
+    fn position(backlog: Range<u64>) -> Position {
+        let mut position = Position { live: backlog.start, ..Position::default() };
+        position.defer(backlog.end);
+        position
+    }
+
+    #[test]
+    fn clones_share_the_backlog_from_before_the_copy() {
+        let original = History { first: 0, end: 30, epochs: vec![(1, 0), (2, 20)] };
+        let clone = History { first: 0, end: 50, epochs: vec![(1, 0), (3, 10)] };
+        let hub = Received::default().after(&upload(&original, position(0..0), position(4..30)), 4);
+        assert_eq!(hub.progress_in(&clone, 0).position, position(4..10));
+        let hub = hub.after(&upload(&clone, position(4..10), position(50..50)), 46);
+        let stale = upload(&original, position(4..30), position(30..30));
+        assert_eq!(hub.conflict(&stale).unwrap().position, position(10..30));
+    }
+
+    #[test]
+    fn checkpoint_of_an_earlier_version_keeps_its_backlog() {
+        let json = r#"{"uploads":1,"records":4,"position":
+            {"live":9,"backlog":[{"start":4,"end":9}],"last":3,"last_ms":5}}"#;
+        let hub: Received = serde_json::from_str(json).unwrap();
+        let history = History { first: 0, end: 30, epochs: vec![(1, 20)] };
+        assert_eq!(hub.progress_in(&history, 0).position, position(4..9));
+    }
+}

@@ -1,0 +1,84 @@
+//! Broker requests with typed replies.
+//!
+//! Each function fails with the broker's error. A reply of another type counts as
+//! [`RequestError::UnknownOutcome`].
+
+#![expect(clippy::missing_errors_doc, reason = "all functions fail alike, as described above")]
+
+use broker_api::{
+    FindPartition, FoundRecords, GetRecords, InspectStreams, ReadRequest, RecordBound,
+    RecordSelector, Reply, Request, RequestError, StreamDetail, StreamDetails, StreamPage,
+    StreamRef, StreamRequest, StreamSelector, StreamStatus, TargetPartition, WriteRequest,
+};
+use bytes::Bytes;
+use driver::LocalClient;
+use model::filter::Filter;
+use model::record::Address;
+use model::subject::Subject;
+
+const UNEXPECTED: RequestError = RequestError::UnknownOutcome;
+
+/// Returns the settings and the bounds of partitions.
+pub async fn inspect(
+    client: &LocalClient,
+    selector: StreamSelector,
+) -> Result<StreamPage, RequestError> {
+    let request = InspectStreams { selector, detail: StreamDetail::Bounds };
+    let reply = client.send(Request::Read(ReadRequest::Inspect(request))).await?;
+    if let Reply::StreamDetails(page) = reply { Ok(page) } else { Err(UNEXPECTED) }
+}
+
+/// Returns the settings, the bounds and the epochs of one partition.
+pub async fn inspect_partition(
+    client: &LocalClient,
+    stream: StreamRef,
+    partition: u32,
+) -> Result<StreamDetails, RequestError> {
+    let mut page = inspect(client, StreamSelector::One(stream, partition)).await?;
+    page.partitions.pop().ok_or(RequestError::NotFound)
+}
+
+/// Returns the id and the number of partitions of an existing stream.
+pub async fn describe_stream(
+    client: &LocalClient,
+    name: Bytes,
+) -> Result<StreamStatus, RequestError> {
+    let request =
+        StreamRequest::Describe { streams: Some(vec![StreamRef::Name(name)]), create: false };
+    let reply = client.send(Request::Stream(request)).await?;
+    let Reply::Streams(mut streams) = reply else { return Err(UNEXPECTED) };
+    let mut stream = streams.pop().ok_or(UNEXPECTED)?;
+    stream.error.take().map_or(Ok(stream), Err)
+}
+
+/// Returns the partition that stores the records of a subject.
+pub async fn target_partition(
+    client: &LocalClient,
+    subject: Subject,
+) -> Result<TargetPartition, RequestError> {
+    let find = FindPartition { to: Address::shared(subject), key: None };
+    let reply = client.send(Request::Write(WriteRequest::FindPartition(find))).await?;
+    if let Reply::Partition(partition) = reply { Ok(partition) } else { Err(UNEXPECTED) }
+}
+
+/// Reads records without waiting for new ones.
+pub async fn get_records(
+    client: &LocalClient,
+    get: GetRecords,
+) -> Result<FoundRecords, RequestError> {
+    let reply = client.send(Request::Read(ReadRequest::Records(get))).await?;
+    if let Reply::Records(found) = reply { Ok(found) } else { Err(UNEXPECTED) }
+}
+
+/// Returns `true` if a record at or after an offset matches a filter.
+pub async fn has_record(
+    client: &LocalClient,
+    stream: StreamRef,
+    partition: u32,
+    filter: &Filter,
+    from: u64,
+) -> Result<bool, RequestError> {
+    let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(from));
+    let get = GetRecords { stream, partition, selector, batch: None, max_bytes: 1, direct: false };
+    Ok(!get_records(client, get).await?.records.is_empty())
+}

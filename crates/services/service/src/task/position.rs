@@ -1,0 +1,221 @@
+//! The position of a copier, and the rules for forks and gaps that all copiers follow (ADR 111).
+//!
+//! A restored or cloned origin uses offsets again, so only an epoch and an offset identify a record:
+//!
+//! ```text
+//! copied   | epoch a: 0..10 | epoch b: 10..40               |
+//! origin   | epoch a: 0..10 | epoch b: 10..15 | epoch c: 15..60 ...    the copy continues at 15
+//! ```
+//!
+//! A copier calls [`CopyPosition::rewind`] before it reads. After each read, it counts
+//! [`History::missed`], calls [`CopyPosition::advance`], and stores the position with the records.
+
+use std::fmt::Display;
+use std::ops::Range;
+
+use broker_api::PartitionContents;
+use serde::{Deserialize, Serialize};
+
+/// The number of epochs that a copier remembers, which the partitions of its origin share.
+const EPOCHS_MAX: usize = 128;
+/// The lowest share of a partition.
+const EPOCHS_PER_PARTITION_MIN: usize = 4;
+
+fn epochs_max(partitions: usize) -> usize {
+    (4 * EPOCHS_MAX / partitions.max(1)).clamp(EPOCHS_PER_PARTITION_MIN, EPOCHS_MAX)
+}
+
+/// A range of offsets within one epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Span {
+    /// The id of the epoch, or `None` for offsets before the oldest known one.
+    pub epoch: Option<u64>,
+    /// The offsets.
+    pub offsets: Range<u64>,
+}
+
+/// The bounds and the epochs of one partition of an origin.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct History {
+    /// The offset below which all records were removed.
+    pub first: u64,
+    /// The offset of the next record.
+    pub end: u64,
+    /// The id and the first offset of each known epoch, oldest first.
+    pub epochs: Vec<(u64, u64)>,
+}
+
+impl From<PartitionContents> for History {
+    fn from(PartitionContents { first, end, epochs, .. }: PartitionContents) -> Self {
+        Self { first, end, epochs }
+    }
+}
+
+impl History {
+    /// Splits a range of offsets at the starts of the epochs. The last epoch has no end.
+    pub fn spans(&self, range: Range<u64>) -> impl DoubleEndedIterator<Item = Span> {
+        (0..=self.epochs.len()).filter_map(move |index| {
+            let epoch = index.checked_sub(1).map(|index| self.epochs[index]);
+            let start = epoch.map_or(0, |(_, first)| first).max(range.start);
+            let end = self.epochs.get(index).map_or(u64::MAX, |(_, first)| *first).min(range.end);
+            (start < end).then(|| Span { epoch: epoch.map(|(id, _)| id), offsets: start..end })
+        })
+    }
+
+    /// Returns the offsets of a span that belong to this history. The range can be empty.
+    pub fn own_part(&self, span: &Span) -> Range<u64> {
+        let offsets = span.offsets.start..span.offsets.end.min(self.end);
+        let Some(id) = span.epoch else { return offsets };
+        // An epoch that is not listed can be one that the origin has forgotten.
+        let epoch = self.epochs.iter().any(|(own, _)| *own == id).then_some(id);
+        self.spans(offsets).find(|own| own.epoch == epoch).map_or(0..0, |own| own.offsets)
+    }
+
+    /// Returns the part that a copier needs to advance over a range, which is usually one epoch.
+    pub fn excerpt(&self, range: Range<u64>) -> Self {
+        let below = |offset| self.epochs.iter().take_while(|(_, first)| *first < offset).count();
+        let epochs = self.epochs.get(below(range.start).saturating_sub(1)..below(range.end));
+        Self { first: self.first, end: range.end, epochs: epochs.unwrap_or_default().to_vec() }
+    }
+
+    /// Removes the epochs that a copier of a stream with this many partitions would not remember.
+    pub fn shorten(&mut self, partitions: usize) {
+        self.epochs.drain(..self.epochs.len().saturating_sub(epochs_max(partitions) / 2));
+    }
+
+    /// Returns the number of offsets of a range that were removed before a copier could read them.
+    /// `received` has the offsets in the range that it did read. For a copier with a filter this is an
+    /// upper bound, because the subjects of removed records are unknown.
+    pub fn missed(&self, passed: Range<u64>, received: impl IntoIterator<Item = u64>) -> u64 {
+        let removed = passed.end.min(self.first).saturating_sub(passed.start);
+        let received = received.into_iter().take_while(|offset| *offset < self.first).count();
+        removed.saturating_sub(received as u64)
+    }
+
+    /// Returns `true` if this history has all offsets of an earlier one, in the same epochs.
+    pub fn continues(&self, earlier: &Self) -> bool {
+        let mut position = CopyPosition::default();
+        position.advance(earlier, earlier.end, 1);
+        position.common_end(self) == earlier.end
+    }
+}
+
+/// The records that a copier has passed in one partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct CopyPosition {
+    /// The offset at which the copier continues, unless the origin has forked.
+    pub next: u64,
+    /// The id of each epoch with the offset after its last passed record, least recently used first.
+    /// Abandoned epochs stay, because a clone or a later restore can return to them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub epochs: Vec<(u64, u64)>,
+}
+
+impl CopyPosition {
+    /// Creates a position without epochs, as earlier versions have stored it.
+    pub fn at(next: u64) -> Self {
+        Self { next, epochs: Vec::new() }
+    }
+
+    /// Returns the offset after the last passed record of an epoch, if it is remembered.
+    pub fn end_of(&self, epoch: u64) -> Option<u64> {
+        self.epochs.iter().rfind(|(id, _)| *id == epoch).map(|(_, end)| *end)
+    }
+
+    /// Returns the offset of the first record of a history that the copier has not passed.
+    pub fn common_end(&self, history: &History) -> u64 {
+        if self.epochs.is_empty() && self.next <= history.end {
+            return self.next;
+        }
+        // Records are copied in order, so a known epoch implies all epochs before it.
+        let passed = |span: Span| {
+            let end = span.epoch.map_or(Some(self.next), |epoch| self.end_of(epoch))?;
+            Some(end.min(span.offsets.end))
+        };
+        history.spans(0..history.end).rev().find_map(passed).unwrap_or(0)
+    }
+
+    /// Moves to [`Self::common_end`]. `task` names the copier in the log.
+    pub fn rewind(&mut self, history: &History, task: impl Display) {
+        let (before, next) = (self.next, self.common_end(history));
+        if next != before {
+            tracing::warn!(
+                "{task} continues at offset {next} instead of {before}, because its origin was \
+                 restored or cloned"
+            );
+        }
+        self.next = next;
+    }
+
+    /// Records that all offsets below `next` are passed. The history must include their epochs.
+    /// `partitions` is the number of positions that share a checkpoint.
+    pub fn advance(&mut self, history: &History, next: u64, partitions: usize) {
+        if history.epochs.is_empty() && next > self.next {
+            // The origin does not report epochs, so the remembered ones would fall behind.
+            self.epochs.clear();
+        }
+        // Half of the limit is left to the epochs of other histories.
+        let limit = epochs_max(partitions);
+        let recent: Vec<Span> = history.spans(0..next).rev().take(limit / 2).collect();
+        for Span { epoch, offsets } in recent.into_iter().rev() {
+            let Some(epoch) = epoch else { continue };
+            let end = self.end_of(epoch).unwrap_or(0).max(offsets.end);
+            self.epochs.retain(|(id, _)| *id != epoch);
+            self.epochs.push((epoch, end));
+        }
+        self.epochs.drain(..self.epochs.len().saturating_sub(limit));
+        self.next = next;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn history(epochs: &[(u64, u64)], end: u64) -> History {
+        History { first: 0, end, epochs: epochs.to_vec() }
+    }
+
+    fn after(histories: &[&History]) -> CopyPosition {
+        let mut position = CopyPosition::default();
+        histories.iter().for_each(|history| position.advance(history, history.end, 1));
+        position
+    }
+
+    #[test]
+    fn copy_continues_where_the_histories_diverge() {
+        let position = after(&[&history(&[(1, 0), (2, 10)], 40)]);
+        assert_eq!(position.common_end(&history(&[(1, 0), (2, 10), (3, 45)], 60)), 40);
+        assert_eq!(position.common_end(&history(&[(1, 0), (2, 10), (3, 15)], 60)), 15);
+        assert_eq!(position.common_end(&history(&[(1, 0)], 7)), 7);
+        assert_eq!(position.common_end(&history(&[(9, 0)], 60)), 0);
+    }
+
+    #[test]
+    fn abandoned_history_is_remembered() {
+        let position = after(&[&history(&[(1, 0)], 40), &history(&[(1, 0), (2, 5)], 9)]);
+        assert_eq!(position.common_end(&history(&[(1, 0), (3, 50)], 60)), 40);
+    }
+
+    #[test]
+    fn offsets_without_epochs_are_trusted_up_to_the_oldest_epoch() {
+        assert_eq!(CopyPosition::at(30).common_end(&history(&[(1, 20)], 50)), 30);
+        assert_eq!(CopyPosition::at(70).common_end(&history(&[(1, 20)], 50)), 20);
+        let position = after(&[&history(&[(1, 20)], 50)]);
+        assert_eq!(position.common_end(&history(&[(2, 15)], 90)), 15);
+        assert_eq!(position.common_end(&history(&[(200, 80)], 90)), 50);
+    }
+
+    #[test]
+    fn position_is_bounded() {
+        let mut position = CopyPosition::default();
+        (0..500).for_each(|id| position.advance(&history(&[(id, id)], id + 1), id + 1, 1));
+        assert_eq!(position.epochs.len(), EPOCHS_MAX);
+    }
+
+    #[test]
+    fn only_removed_and_unread_offsets_are_missed() {
+        let history = History { first: 10, ..History::default() };
+        assert_eq!((history.missed(2..20, [3, 9, 15]), history.missed(10..20, [])), (6, 0));
+    }
+}
