@@ -144,7 +144,7 @@ screenshots: test-build clients ## save every page of the console, with sample d
 	$(WITH_TEST_BUILD) scripts/console.sh browser screenshots -- $(PLAYWRIGHT_ARGS)
 
 crash-smoke: test-build clients
-	$(WITH_TEST_BUILD) $(PYTEST) tests/crash --rounds 5
+	$(WITH_TEST_BUILD) $(PYTEST) tests/crash --rounds 5 --fork-steps 2
 
 crash-test: build clients ## kill -9 under load, KILL_ROUNDS (20) times per workload
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/crash

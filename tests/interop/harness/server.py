@@ -97,6 +97,8 @@ class Server:
     # In seconds.
     start_timeout = 30
     host = HOST
+    # Further arguments of the command `start`.
+    arguments = ()
 
     def __init__(self, directory, workers=WORKERS, more="", tls=False, sections=None):
         self.directory = Path(directory)
@@ -129,7 +131,7 @@ class Server:
         self.config.write_text(render(self.data, reserved | self.ports, self.workers, more, *options))
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                [*prefix, binary(), "start", "--config", self.config],
+                [*prefix, binary(), "start", "--config", self.config, *self.arguments],
                 cwd=self.directory,
                 env=plain_environment() | (env or {}),
                 stdin=subprocess.DEVNULL,
