@@ -201,7 +201,8 @@ fn redact_row(
     omitted: &mut BTreeSet<String>,
 ) -> Option<Bytes> {
     match table {
-        cluster::SHARD_TABLE => Some(value),
+        // Copiers need the epochs of the logs to continue after a recovery (ADR 111).
+        cluster::SHARD_TABLE | "log_epochs" => Some(value),
         _ => broker::redact_row(table, key, value, omitted),
     }
 }
