@@ -142,6 +142,8 @@ pub fn run(
     protocols::configure(&loaded.config);
     node::leaf_links::configure(&loaded.config);
     let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(&loaded.config)));
+    let purge_delay_ms =
+        if budget.limit() <= allocator::SMALL_BUDGET_BYTES { 0 } else { purge_delay_ms };
     let status = ServerStatus::new(VERSION, &budget, loaded.config.http.max_connections as usize);
     let certificates = open_certificates(&loaded.config.tls)?;
     let http_sockets = bind_http(loaded, certificates.as_ref())?;

@@ -94,6 +94,16 @@ impl BatchCache {
         step
     }
 
+    /// Removes a batch that its reader has finished.
+    pub(crate) fn release(&self, stored: &Bytes) {
+        let mut entries = self.lock();
+        if find(&mut entries, stored).is_some()
+            && let Some(entry) = entries.pop_back()
+        {
+            self.budget.adjust(MemoryClass::Cursors, entry.memory as u64, 0);
+        }
+    }
+
     /// Removes the batches that were not read since the previous call.
     pub(crate) fn sweep(&self) {
         self.lock().retain_mut(|entry| {

@@ -194,6 +194,10 @@ impl<'a> RecordReader<'a> {
     /// Returns the record at an offset, or `None` if there is none.
     pub(crate) fn record(&mut self, offset: u64) -> Result<Option<FoundRecord>, ReadError> {
         if self.batch.as_ref().is_none_or(|batch| batch.last < offset) {
+            // A scan, such as the upload of a backlog, must not fill the cache.
+            if let Some(finished) = self.batch.take().filter(|batch| batch.last + 1 == offset) {
+                self.cache.release(&finished.bytes);
+            }
             let limits = ReadLimits { max_bytes: 1, include_pinned: false };
             self.batch = match self.engine.read(self.log, offset, limits) {
                 Err(ReadError::OutOfRange { .. }) => None,

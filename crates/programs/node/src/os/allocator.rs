@@ -29,6 +29,10 @@ const NATURAL_ALIGN: usize = 16;
 /// buffers of ordinary messages and commit groups are smaller.
 const DISCARD_BYTES: usize = 4 << 20;
 
+/// With a memory budget up to this size, freed memory is always returned at once. What a busy server
+/// frees in a second would take a quarter of such a budget.
+pub const SMALL_BUDGET_BYTES: u64 = 64 << 20;
+
 /// A multiple of the page size of all supported targets.
 const PAGE_BYTES_MAX: usize = 64 << 10;
 
