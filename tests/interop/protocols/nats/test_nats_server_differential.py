@@ -227,6 +227,9 @@ class Scenario:
             self.published += 1
             size = self.random.randint(*self.random.choice(sizes))
             messages.append(Message(self.any_subject(), f"{self.published:06}", size, header))
+        return self.send_all(messages)
+
+    def send_all(self, messages):
         # RobustMQ applies `max_bytes` once per commit, after all replacements.
         can_shrink = min(self.config["max_bytes"], self.config["max_msgs_per_subject"]) > 0
         bursts = [[one] for one in messages] if can_shrink and self.config["discard"] == "old" else [messages]
@@ -238,8 +241,7 @@ class Scenario:
         if self.is_large and len(self.stored) < 2_000:
             subject = self.any_subject()
             for _ in range(6):
-                results = self.both(Client.publish, [Message(subject, "filler", 200, None)] * 200)
-                self.subjects |= dict.fromkeys(results, subject)
+                self.send_all([Message(subject, "filler", 200, None)] * 200)
             self.compare_after_consumption()
 
     def publish(self):
