@@ -10,6 +10,7 @@ import pytest
 from harness import kafka
 from harness.api import Api
 from harness.cluster import SETTLE_TIMEOUT
+from harness.nats import RawClient
 from harness.waiting import wait_until
 from operations import nats_request
 
@@ -94,6 +95,11 @@ def test_mirror_continues_at_once_when_its_origin_changes_the_leader(sharded):
         nats_request(node, "a", "x")
         # A pull that is lost without notice is sent again after 35 seconds.
         wait_until(lambda count=count: Api(node).get("streams/copy")["records"] == count, "the mirror is current", 20)
+    with RawClient(node.address("nats")) as client:
+        inbox, block = "_INBOX.epochs-of-the-origin-stream", "NATS/1.0\r\nRobust-Epochs: true\r\n\r\n"
+        client.send(f"SUB {inbox} 1\r\nHPUB $JS.API.STREAM.INFO.a {inbox} {len(block)} {len(block)}\r\n{block}\r\n")
+        epochs = json.loads(client.message()[-1])["epochs"]
+    assert [first for _, first in epochs] == [0, 1], "each leader begins an epoch"
 
 
 def test_mirror_starts_when_the_shard_of_its_stream_is_back(sharded):

@@ -10,6 +10,7 @@ import itertools
 import json
 import random
 import re
+import secrets
 import shutil
 from collections import defaultdict
 
@@ -19,7 +20,6 @@ from harness.server import shifted_clock
 from harness.sync import Network
 from harness.waiting import wait_until
 
-INBOX = "_INBOX.test-of-forked-histories"
 STORAGE = '[storage]\nsegment_bytes = "8MiB"\npreallocated_segments = 1\n'
 PRICES = '[[stream]]\nname = "prices"\nfilters = ["prices/#"]\nmax_bytes = "32KiB"\n'
 RECORD_BYTES, OVERFLOW_RECORDS, BACKUPS_MAX = 2_000, 24, 4
@@ -44,8 +44,9 @@ class Machine:
         self.known, self.backups, self.clock = Knowledge(), [], {}
 
     def request(self, subject, body=""):
+        inbox = f"_INBOX.{secrets.token_hex(11)}"
         with RawClient(self.server.address("nats")) as client:
-            client.send(f"SUB {INBOX} 1\r\nPUB {subject} {INBOX} {len(body)}\r\n{body}\r\n")
+            client.send(f"SUB {inbox} 1\r\nPUB {subject} {inbox} {len(body)}\r\n{body}\r\n")
             return json.loads(client.message()[-1])
 
     def publish(self, count):
