@@ -91,6 +91,22 @@ groups:
         annotations:
           summary: "The system clock of {{ $labels.instance }} is implausible"
           runbook_url: docs/operations/runbook.md#robustclock
+      - alert: RobustSyncDrops
+        expr: robust_alarm{alarm="sync_drops"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A site has dropped records"
+          runbook_url: docs/operations/runbook.md#robustsyncdrops
+      - alert: RobustDuplicateSite
+        expr: robust_alarm{alarm="duplicate_site"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Several servers use the name of one site"
+          runbook_url: docs/operations/runbook.md#robustduplicatesite
       - alert: RobustCertificate
         expr: robust_alarm{alarm="certificate"} == 1
         for: 1h
@@ -211,22 +227,6 @@ groups:
         annotations:
           summary: "A data shard has no leader, so its partitions are unavailable"
           runbook_url: docs/operations/runbook.md#robustshardleader
-      - alert: RobustSyncDrops
-        expr: robust_alarm{alarm="sync_drops"} == 1
-        for: 0m
-        labels:
-          severity: warning
-        annotations:
-          summary: "A site has dropped records"
-          runbook_url: docs/operations/runbook.md#robustsyncdrops
-      - alert: RobustDuplicateSite
-        expr: robust_alarm{alarm="duplicate_site"} == 1
-        for: 0m
-        labels:
-          severity: warning
-        annotations:
-          summary: "Several servers use the name of one site"
-          runbook_url: docs/operations/runbook.md#robustduplicatesite
       - alert: RobustRelayBacklog
         expr: robust_alarm{alarm="relay_backlog"} == 1
         for: 1m
