@@ -239,6 +239,7 @@ impl Uploader {
         if has_uploaded {
             self.merges.invalidate();
         }
+        self.merges.advance(self.tier, now_ms);
         let has_changed = self.collect_garbage(epoch, now_ms)? | self.merge(epoch)? | has_uploaded;
         self.catalog
             .iter_mut()

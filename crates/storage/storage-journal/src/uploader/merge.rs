@@ -4,6 +4,8 @@
 //! requests when it is read. Size-tiered merges keep the number of small extents of a log
 //! logarithmic, and copy each record only a few times.
 
+use std::time::Duration;
+
 use crate::format::tier_rows::{self, ObjectExtent, TierRowError, extent_key};
 use crate::read_state::ReadState;
 use crate::tier::ObjectTier;
@@ -14,6 +16,9 @@ const TAIL_EXTENTS_MIN: usize = 8;
 const GROWTH_MIN: u64 = 5;
 /// The number of small extents from which they are merged if no further one can join them.
 const CLOSED_EXTENTS_MIN: usize = 3;
+/// The age from which such extents are merged, unless the deletion delay is shorter. Newer records
+/// are often consumed soon, and their copy would be wasted.
+const CLOSED_AGE: Duration = Duration::from_secs(60);
 /// The maximum number of extents that are merged into one.
 const RUN_EXTENTS_MAX: usize = 1_024;
 /// The approximate number of rows that one search examines.
@@ -28,12 +33,25 @@ pub(super) struct MergeScan {
     from: Option<[u8; 16]>,
     /// No extent has been added since the last pass began.
     is_current: bool,
+    /// Records that were appended up to this engine time have reached [`CLOSED_AGE`].
+    aged_ms: i64,
+    /// The append time of the first extents that a pass has found too new.
+    deferred_ms: Option<i64>,
 }
 
 impl MergeScan {
     /// Requests another pass, because extents have been added.
     pub(super) fn invalidate(&mut self) {
         self.is_current = false;
+    }
+
+    /// Sets the engine time, and requests a pass if deferred extents have become old enough.
+    pub(super) fn advance(&mut self, tier: &ObjectTier, now_ms: i64) {
+        let age = CLOSED_AGE.min(tier.options.delete_delay);
+        self.aged_ms = now_ms - i64::try_from(age.as_millis()).unwrap_or_default();
+        if self.deferred_ms.take_if(|at_ms| *at_ms <= self.aged_ms).is_some() {
+            self.invalidate();
+        }
     }
 
     /// Begins a pass if one is due. Returns `true` if a pass is in progress.
@@ -89,8 +107,12 @@ impl MergeScan {
                 }
             }
             let due = match is_closed {
-                true if run.len() >= CLOSED_EXTENTS_MIN => &run[..],
-                true => &[],
+                true if run.len() < CLOSED_EXTENTS_MIN => &run[..0],
+                true if last.extent.appended_ms > self.aged_ms => {
+                    self.deferred_ms.get_or_insert(last.extent.appended_ms);
+                    &[]
+                }
+                true => &run[..],
                 false => due_tail(&run, object_bytes / 4),
             };
             selected_bytes += due.iter().map(size).sum::<u64>();
