@@ -2,9 +2,11 @@
 
 import pytest
 
+from harness.api import Api
 from harness.erasure import KEPT, payloads_in, write_and_delete, write_topic
 from harness.populated import uses_other_engine
 from harness.s3 import to_toml
+from harness.tier import Writer, check_kafka, create_stream
 from harness.waiting import let_time_pass, wait_until
 
 pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has these limits")
@@ -46,3 +48,31 @@ def test_limit_of_a_topic_holds_across_restarts(configured):
         server.kill_and_restart()
         let_time_pass(5, "the server restarts more often than the limit")
     assert payloads_in(server.directory / "data") == set()
+
+
+@pytest.mark.performance
+def test_erasures_under_load_keep_the_other_records(configured):
+    server = configured(to_toml({"storage.erase_within": "1s", "storage.segment_bytes": "1MiB"}))
+    create_stream(server, "events")
+    writer = Writer(server, "events")
+    for number in range(12):
+        writer.send(128)
+        admin = write_topic(server, f"brief-{number}", {}, ["dropped"])
+        writer.write(128)
+        admin.delete_topics([f"brief-{number}"])[f"brief-{number}"].result()
+        if number % 5 == 4:
+            server.kill_and_restart()
+    wait_until(lambda: payloads_in(server.directory / "data") == set(), "the topics are erased", 30, 0.5)
+    check_kafka(server, "events", writer.sent)
+
+
+def test_deleted_tenant_leaves_the_disk(configured):
+    server = configured(to_toml({"storage.erase_within": "1s"}))
+    assert Api(server).request("POST", "setup", {"user": "admin", "password": "admin-password"})[0] < 300
+    api, acme = Api(server, "admin", "admin-password"), {"Tenant": "acme"}
+    assert api.request("PUT", "tenants/acme")[0] == 200
+    assert api.request("PUT", "streams/orders", {}, acme)[0] == 201
+    assert api.request("POST", "messages", {"subject": "orders", "value": {"text": "<payload order>"}}, acme)[0] < 300
+    wait_until(lambda: payloads_in(server.directory / "data") == {"order"}, "the message is stored")
+    assert api.request("DELETE", "tenants/acme")[0] < 300
+    wait_until(lambda: payloads_in(server.directory / "data") == set(), "the message is erased", 30)
