@@ -179,10 +179,12 @@ def test_kills_during_uploads_lose_nothing_and_leave_no_orphan(s3, tiered):
         # The paused store keeps the upload in flight, and completes it after the kill.
         Writer(server, "other").write(100)
         await_eviction(server)
-        s3.pause()
         before = tier.requests(server, "put")
-        writer.write(130)
+        writer.send(130)
         wait_until(lambda before=before: tier.requests(server, "put") > before, "an upload has started")
+        # An earlier pause would stop the uploader at the check of its claim.
+        s3.pause()
+        writer.write(0)
         server.kill()
         s3.resume()
         server.start()
@@ -323,13 +325,15 @@ def test_cold_reads_download_what_they_return(tiered, uploads):
 @pytest.mark.parametrize("damage", ["missing", "corrupt"])
 def test_damaged_object_stops_readers_until_it_is_back(s3, tiered, damage):
     server = filled(tiered())
-    # The second object, so that readers get the first records and then wait.
-    key = objects(s3, server)[1]
+    # Readers get the first records and then wait. The times of the uploads decide which object has this one.
+    start = value(36)[:24]
+    key = [key for key in objects(s3, server) if start in s3.get(key)][-1]
     content = s3.get(key)
+    at = content.index(start)
     if damage == "missing":
         s3.delete(key)
     else:
-        s3.put(key, content[:200_000] + bytes([content[200_000] ^ 1]) + content[200_001:])
+        s3.put(key, content[:at] + b"?" + content[at + 1 :])
     with kafka.RawClient(server.address("kafka")) as wire:
         failed = kafka.fetch(wire, "events", 36, wait_ms=30_000)
         assert failed.error_code == 56 and not failed.records
