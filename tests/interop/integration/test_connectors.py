@@ -254,6 +254,22 @@ def test_webhook_that_fails_for_all_records_loses_none(configured):
         wait_for_status(server, "connectors/sink", sent=3, backlog=0)
 
 
+def test_single_success_during_an_outage_of_a_webhook_creates_no_dead_letters(configured):
+    bodies = []
+
+    def answer(body):
+        bodies.append(body)
+        return 204 if body == b"last" and bodies.count(body) == 1 else 500
+
+    with Receiver() as receiver:
+        receiver.answer = answer
+        server = configured(stream("out") + sink(url("http", receiver.server_address), format="raw"))
+        send(server, [("out/a", text) for text in ("a", "b", "c", "last")])
+        wait_until(lambda: bodies.count(b"last") > 1 and bodies[-1] == b"a", "the batch is repeated")
+        receiver.answer = lambda _: 204
+        wait_for_status(server, "connectors/sink", sent=4, dead_lettered=0, backlog=0)
+
+
 def test_webhook_sends_raw_payloads_with_a_client_certificate(configured, authority):
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.ca)
     context.load_cert_chain(*authority.sign("server", "localhost", "IP:127.0.0.1"))
@@ -265,6 +281,7 @@ def test_webhook_sends_raw_payloads_with_a_client_certificate(configured, author
         send(server, [("out/a", "hello")])
         sent, body = receiver.requests.get(timeout=TIMEOUT)
     assert (body, sent["Robust-Subject"], sent["Robust-Offset"]) == (b"hello", "out/a", "0")
+    assert int(sent["Robust-Epoch"], 16) != 0
     assert sent["Authorization"] == "Basic " + base64.b64encode(b"u:p").decode()
 
 

@@ -19,6 +19,9 @@ const UNAVAILABLE_STATUSES: [u16; 8] = [401, 407, 408, 425, 429, 502, 503, 504];
 const ORDERED_ATTEMPTS: u32 = 3;
 /// The number of times that a record must fail after a later one was accepted, to count as rejected.
 const CONFIRMING_ATTEMPTS: u32 = 8;
+/// The number of rejections that one accepted record justifies. For more, that record is sent again,
+/// because it can have been a single success during an outage.
+const TRUSTED_REJECTIONS_MAX: usize = 2;
 /// The part of a response body that is read, so that the connection can be reused.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
@@ -75,6 +78,7 @@ impl<'a> WebhookSink<'a> {
                 .header("content-type", content_type.unwrap_or(binary))
                 .header("robust-subject", input.subject.to_string().escape_default().to_string())
                 .header("robust-partition", input.partition)
+                .header("robust-epoch", format!("{:016x}", input.epoch))
                 .header("robust-offset", input.offset);
             input.record.payload()
         } else {
@@ -149,9 +153,15 @@ impl Sink for WebhookSink<'_> {
             }
             match self.post(&batch[index..=index]).await? {
                 Answer::Accepted => {
+                    let before = rejections.len();
                     for (failed, record) in (first..).zip(&batch[first..index]) {
                         rejections
                             .extend(self.confirm(record).await?.map(|reason| (failed, reason)));
+                    }
+                    if rejections.len() - before > TRUSTED_REJECTIONS_MAX
+                        && !matches!(self.post(&batch[index..=index]).await?, Answer::Accepted)
+                    {
+                        return Err(self.error("it fails for a record that it has accepted before"));
                     }
                     (first, error) = (index + 1, None);
                 }
@@ -174,7 +184,7 @@ impl Sink for WebhookSink<'_> {
     }
 }
 
-fn to_json(InputRecord { partition, offset, subject, record }: &InputRecord) -> Json {
+fn to_json(InputRecord { partition, epoch, offset, subject, record }: &InputRecord) -> Json {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let headers = record.headers.iter();
     let headers: Map<String, Json> =
@@ -182,6 +192,7 @@ fn to_json(InputRecord { partition, offset, subject, record }: &InputRecord) -> 
     let mut json = json!({
         "subject": subject.to_string(),
         "partition": partition,
+        "epoch": format!("{epoch:016x}"),
         "offset": offset,
         "timestamp_ms": record.timestamp_ms,
         "headers": headers,

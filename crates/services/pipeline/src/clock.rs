@@ -1,5 +1,7 @@
 //! Recognizes a clock that has stepped back, on this server or on a site (ADR 112).
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use service::task::InputRecord;
 
@@ -8,6 +10,8 @@ use service::task::InputRecord;
 const CLOCK_SKEW_MS_MAX: i64 = 60_000;
 /// The difference between two readings of a clock up to which they do not count as a step.
 const JITTER_MS: i64 = 100;
+/// Maximum length of the name of a site whose clock is observed, in bytes.
+const SITE_NAME_BYTES_MAX: usize = 64;
 
 /// The steps of the server's clock.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -42,37 +46,57 @@ pub(crate) struct GroupClock {
     /// The [`ClockSteps::last_from_ms`] for which the windows have started again.
     #[serde(rename = "r", default, skip_serializing_if = "Option::is_none")]
     restarted_for: Option<i64>,
-    /// The site and the timestamp of the last record that a site has uploaded.
-    #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
-    site: Option<(String, i64)>,
+    /// For each site, the timestamp of its last record, and whether its clock has stepped back.
+    #[serde(rename = "s", default, skip_serializing_if = "BTreeMap::is_empty")]
+    sites: BTreeMap<String, (i64, bool)>,
+}
+
+/// The treatment of a record that is late because a clock has stepped back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StepRemedy {
+    /// The windows of the group start again.
+    Restart,
+    /// The record counts in the current window, because other sites keep the time of the group.
+    UseCurrentWindow,
 }
 
 impl GroupClock {
-    /// Registers a record. Returns `true` if it is late because a clock has stepped back.
+    /// Registers a record. Returns a remedy if it is late because a clock has stepped back.
     pub(crate) fn observe(
         clock: &mut Option<Box<Self>>,
         steps: ClockSteps,
         input: &InputRecord,
         is_late: bool,
-    ) -> bool {
+    ) -> Option<StepRemedy> {
         let timestamp_ms = input.record.timestamp_ms;
         if let Some(site) = site_of(input) {
-            let previous =
-                clock.get_or_insert_default().site.replace((site.to_owned(), timestamp_ms));
-            if previous.is_some_and(|(name, ms)| {
-                name == site && ms.saturating_sub(timestamp_ms) > JITTER_MS
-            }) {
-                return is_late;
+            let sites = &mut clock.get_or_insert_default().sites;
+            let is_behind = is_late
+                && sites.get(site).is_some_and(|(last_ms, was_behind)| {
+                    *was_behind || last_ms.saturating_sub(timestamp_ms) > JITTER_MS
+                });
+            let is_shared = sites.len() > 1;
+            sites.insert(site.to_owned(), (timestamp_ms, is_behind && is_shared));
+            if is_behind {
+                return Some(if is_shared {
+                    StepRemedy::UseCurrentWindow
+                } else {
+                    StepRemedy::Restart
+                });
             }
         }
         let step =
-            steps.last_from_ms.filter(|ms| is_late && timestamp_ms <= ms + CLOCK_SKEW_MS_MAX);
-        step.is_some_and(|ms| clock.get_or_insert_default().restarted_for.replace(ms) != Some(ms))
+            steps.last_from_ms.filter(|ms| is_late && timestamp_ms <= ms + CLOCK_SKEW_MS_MAX)?;
+        let is_new = clock.get_or_insert_default().restarted_for.replace(step) != Some(step);
+        is_new.then_some(StepRemedy::Restart)
     }
 
-    /// Returns the memory in bytes.
+    /// Returns the estimated memory in bytes.
     pub(crate) fn memory(&self) -> usize {
-        size_of::<Self>() + self.site.as_ref().map_or(0, |(name, _)| name.len())
+        /// The first node of the map, and an entry with its name.
+        const MAP_BYTES: usize = 320;
+        const SITE_BYTES: usize = 80 + SITE_NAME_BYTES_MAX;
+        size_of::<Self>() + self.sites.len().min(1) * MAP_BYTES + self.sites.len() * SITE_BYTES
     }
 }
 
@@ -81,5 +105,30 @@ fn site_of(input: &InputRecord) -> Option<&str> {
     let mut tokens = input.subject.tokens();
     let is_backlog = || input.record.headers.iter().any(|header| header.name == "Sync-Backlog");
     tokens.next().filter(|first| *first == b"sites" && !is_backlog())?;
-    std::str::from_utf8(tokens.next()?).ok()
+    std::str::from_utf8(tokens.next().filter(|name| name.len() <= SITE_NAME_BYTES_MAX)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use model::record::Record;
+    use model::subject::Subject;
+
+    use super::*;
+
+    #[test]
+    fn site_that_steps_back_follows_the_other_sites_of_its_group() {
+        let mut clock = None;
+        let mut observe = |site: &str, timestamp_ms, is_late| {
+            let subject = Subject::from_canonical(format!("sites/{site}/t").into()).unwrap();
+            let record = Record { timestamp_ms, ..Record::default() };
+            let input = InputRecord { partition: 0, epoch: 0, offset: 0, subject, record };
+            GroupClock::observe(&mut clock, ClockSteps::default(), &input, is_late)
+        };
+        assert_eq!(observe("a", 9_000, false), None);
+        for timestamp_ms in [1_000, 2_000] {
+            assert_eq!(observe("b", 9_000 + timestamp_ms, false), None);
+            assert_eq!(observe("a", timestamp_ms, true), Some(StepRemedy::UseCurrentWindow));
+        }
+        assert_eq!(observe("b", 12_000, true), None, "its clock has not stepped back");
+    }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use service::task::{InputRecord, Rejected};
 
-use crate::clock::{ClockSteps, GroupClock};
+use crate::clock::{ClockSteps, GroupClock, StepRemedy};
 use crate::expression::{Scope, parse_payload};
 use crate::plan::{Plan, WINDOW_FIELDS, WindowPlan};
 use crate::window::{Accumulator, ClosedWindow, Function, Windows};
@@ -350,10 +350,16 @@ impl Processor {
         let group = self.group(name)?;
         let windows = group.windows.get_or_insert_default();
         let (is_late, mut closed) = (windows.is_late(plan.geometry, time), Vec::new());
-        if GroupClock::observe(&mut group.clock, steps, input, is_late) {
+        let remedy = GroupClock::observe(&mut group.clock, steps, input, is_late);
+        let time = if remedy == Some(StepRemedy::UseCurrentWindow) {
+            windows.current_time()
+        } else {
+            time
+        };
+        if remedy == Some(StepRemedy::Restart) {
             let mut old = std::mem::take(windows);
             closed.extend(std::iter::from_fn(|| old.close_next(plan.geometry, &plan.functions)));
-        } else if is_late {
+        } else if is_late && remedy.is_none() {
             self.on_group_changed(name);
             let reason = || format!("the record is late: the window of time {time} is closed");
             return if plan.drop_late { Ok(Outcome::Dropped) } else { Err(reason()) };

@@ -66,7 +66,13 @@ fn windowed(size_ms: u64, slide_ms: u64, lateness_ms: u64) -> Definition {
 fn record(name: &str, arrival_ms: i64, payload: &impl ToString) -> InputRecord {
     let value = Some(payload.to_string().into());
     let record = Record { value, timestamp_ms: arrival_ms, ..Record::default() };
-    InputRecord { partition: 0, offset: 0, subject: subject(&format!("in/{name}")), record }
+    InputRecord {
+        partition: 0,
+        epoch: 0,
+        offset: 0,
+        subject: subject(&format!("in/{name}")),
+        record,
+    }
 }
 
 fn reading(name: &str, arrival_ms: i64, time_ms: i64, value: f64) -> InputRecord {

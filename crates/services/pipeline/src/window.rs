@@ -127,6 +127,11 @@ impl Windows {
         time - time % geometry.slide + geometry.size <= self.closed_until
     }
 
+    /// Returns a time that is not late, and that closes no window.
+    pub(crate) fn current_time(&self) -> i64 {
+        self.max_time.max(self.closed_until)
+    }
+
     /// Adds a record that is not late, and returns the windows that its time closes.
     pub(crate) fn add(
         &mut self,

@@ -68,6 +68,8 @@ impl ReadPosition {
 pub struct InputRecord {
     /// The partition.
     pub partition: u32,
+    /// The id of the epoch of the offset, or 0 if it is unknown. A restored stream repeats offsets.
+    pub epoch: u64,
     /// The offset.
     pub offset: u64,
     /// The subject.
@@ -333,7 +335,7 @@ impl StreamReader {
                 (self.partitions.get_mut(partition as usize), message.subject())
             {
                 let (subject, record) = (subject.clone(), message.record.clone());
-                one.buffer.push_back(InputRecord { partition, offset, subject, record });
+                one.buffer.push_back(InputRecord { partition, epoch: 0, offset, subject, record });
             }
         }
         self.first = batch.next_offsets.first().map_or(0, |first| first.partition as usize);
@@ -358,6 +360,10 @@ impl StreamReader {
         self.monitor.count_expired(history.missed(unread, []));
         one.passed.advance(&one.history, one.next, count);
         (one.history, one.next) = (history.excerpt(one.next..next), next);
+        for input in &mut one.buffer {
+            let epoch = history.epochs.iter().rfind(|(_, first)| *first <= input.offset);
+            input.epoch = epoch.map_or(0, |(id, _)| *id);
+        }
     }
 
     /// Returns `true` if a partition has a matching record after its buffer. Otherwise the

@@ -140,5 +140,5 @@ fn to_record(offset: u64, sample: PipelineSample, now_ms: i64) -> Result<InputRe
         ..Record::default()
     };
     let subject = spelling::subject(&sample.subject)?;
-    Ok(InputRecord { partition: 0, offset, subject, record })
+    Ok(InputRecord { partition: 0, epoch: 0, offset, subject, record })
 }
