@@ -210,8 +210,8 @@ def test_purge_gives_up_lost_objects_for_all_readers(site, option):
     lost = site.lost()
     assert read_topic(site, "cold") == list(range(min(one[2].start for one in lost if one[0] == "cold")))
     assert Api(site).request("POST", "streams/_spool/purge", {"lost": True})[0] == 401
-    for stream, partition, offsets in lost:
-        limit = [str(offsets.stop)] if option == "--below" else []
+    for (stream, partition), end in {one[:2]: one[2].stop for one in lost}.items():
+        limit = [str(end)] if option == "--below" else []
         site.ctl.run("stream", "purge", stream, "--partition", partition, option, *limit, "-y")
     wait_until(lambda: not site.api.get("storage")["tier"]["fault"], "the fault ends")
     site.kill_and_restart()
