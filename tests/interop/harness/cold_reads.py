@@ -47,6 +47,9 @@ class Topic:
         """Restarts the server to empty its caches, checks all records, and returns the costs."""
         server, offsets = self.server, [0] * self.partitions
         server.kill_and_restart()
+        # The uploader compares the store with its rows at the start.
+        await_merges(server)
+        received, requests = tier.metric(server, RECEIVED), tier.requests(server, "get")
         address = "{}:{}".format(*server.address("kafka"))
         options = {"bootstrap.servers": address, "group.id": "unused", "enable.auto.commit": False, "log_level": 0}
         began = time.monotonic()
@@ -59,12 +62,12 @@ class Topic:
                     assert message.value() == value(message.partition(), offsets[message.partition()], self.size)
                     offsets[message.partition()] += 1
             took = time.monotonic() - began
-        downloaded = tier.metric(server, RECEIVED)
+        downloaded = tier.metric(server, RECEIVED) - received
         return {
             "stored_mb": round(self.stored_bytes / 1e6, 1),
             "downloaded_per_stored_byte": round(downloaded / self.stored_bytes, 2),
             "downloaded_per_payload_byte": round(downloaded / (sum(offsets) * self.size), 2),
-            "requests": int(tier.requests(server, "get")),
+            "requests": int(tier.requests(server, "get") - requests),
             "seconds": round(took, 1),
         }
 
