@@ -46,8 +46,9 @@ def reads(server, options):
     return figures | {"ok": all(one["downloaded_per_stored_byte"] <= DOWNLOAD_RATIO_MAX for one in figures.values())}
 
 
-def index(server, _options):
-    topics = [Topic(server, f"quiet-{number}", 1000, 20) for number in range(PARTITIONS // 1000)]
+def index(server, options):
+    topics = [Topic(server, f"quiet-{number}", 1000, 20) for number in range(options.topics)]
+    partitions = 1000 * len(topics)
 
     def memory():
         return tier.metric(server, "storage_state_memory_bytes")
@@ -61,9 +62,9 @@ def index(server, _options):
 
     # The eighth upload causes the first merge.
     first, seventh = upload(1), upload(6)
-    per_extent = (seventh - first) / 6 / PARTITIONS
+    per_extent = (seventh - first) / 6 / partitions
     upload(1)
-    wait_until(lambda: memory() < first + per_extent * PARTITIONS / 2, "each partition has one extent again", 300)
+    wait_until(lambda: memory() < first + per_extent * partitions / 2, "each partition has one extent again", 300, 1)
     per_tb = (per_extent * EXTENTS_PER_PARTITION * PARTITIONS + OTHER_BYTES_PER_TB) / 1e6
     return {"bytes_per_extent": round(per_extent), "mb_per_tb": round(per_tb, 1), "ok": per_tb <= INDEX_MB_PER_TB_MAX}
 
@@ -73,6 +74,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--server", help="the server binary; the default is the release build")
     parser.add_argument("--uploads", type=int, default=40)
+    parser.add_argument("--topics", type=int, default=10, help="the topics of 1,000 partitions for `index`")
     parser.add_argument("parts", nargs="*", default=list(parts))
     options = parser.parse_args()
     if options.server:

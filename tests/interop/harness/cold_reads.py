@@ -75,8 +75,8 @@ class Topic:
 def await_upload(server):
     """Waits until all records have left the disk."""
     local = ("storage_tier_backlog_bytes", "storage_data_files")
-    wait_until(lambda: tier.stored(server, "local") == 0, "all records are evicted", 120)
-    wait_until(lambda: not any(tier.metric(server, name) for name in local), "the data files are deleted", 120)
+    wait_until(lambda: tier.stored(server, "local") == 0, "all records are evicted", 120, 0.25)
+    wait_until(lambda: not any(tier.metric(server, name) for name in local), "the data files are deleted", 120, 0.25)
 
 
 def await_merges(server, seconds=1):
