@@ -162,6 +162,7 @@ impl Broker {
 
             default_stream,
             default_discards_new: default_row.retention.discard_new.into(),
+            sync_rejections: 0.into(),
             protocols: options.protocols,
             shared_subscriptions: options.shared_subscriptions,
             peers,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 
 use broker_api::{ConnId, CurrentNode, Login, Protocol, ShardNotice};
 use model::record::Exchange;
@@ -71,6 +71,8 @@ pub(crate) struct SharedState {
     pub(crate) default_stream: Arc<TargetStream>,
     /// The default stream rejects new records at its limits. This can change at run time.
     pub(crate) default_discards_new: AtomicBool,
+    /// See [`crate::Broker::take_sync_rejections`].
+    pub(crate) sync_rejections: AtomicU64,
     pub(crate) protocols: Protocols,
     pub(crate) shared_subscriptions: SharedSubscriptionConfig,
     /// The connections of all tenants.

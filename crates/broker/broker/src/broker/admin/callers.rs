@@ -1,6 +1,7 @@
 //! The operations with which services authorize their callers (ADR 53).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use model::budget::MemoryAccount;
@@ -33,6 +34,12 @@ impl Broker {
         let user = caller.identity.user.to_string();
         let client = String::from_utf8_lossy(&caller.client).into_owned();
         self.shared.audit.deny(AuditEvent::denied(user, caller.address, client, unix_ms, action));
+    }
+
+    /// Returns the number of messages since the last call that the full buffer of a site has rejected,
+    /// and whose publishers expect no acknowledgement.
+    pub fn take_sync_rejections(&self) -> u64 {
+        self.shared.sync_rejections.swap(0, Ordering::Relaxed)
     }
 
     /// Returns the tenant's memory account.

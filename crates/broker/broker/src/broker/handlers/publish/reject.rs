@@ -2,8 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_api::{ConnId, Message, Publish, Published, Reply, RequestError};
-use storage::{Committed, WriteMode};
+use broker_api::{ConnId, Message, Publish, Published, Reply, RequestError, SYNC_UP_STREAM};
+use model::record::DeliveryGuarantee;
+use storage::{Committed, SubmitError, WriteMode};
 
 use super::persist::target_log;
 use super::reply::reject_publish;
@@ -30,6 +31,14 @@ pub(crate) fn drop_blocked(blocked: &mut BlockedPublishes, cx: &RequestContext<'
         add(&cx.shared.counters.publishes_rejected, dropped);
         set(&cx.shared.counters.publishes_blocked, blocked.len());
     }
+}
+
+/// Returns `true` for a message to the buffer of a site whose publisher would not notice its loss.
+fn is_unconfirmed_upload(pending: &PendingPublish) -> bool {
+    let stream = &shared_route(&pending.route, &pending.chained_routes).stream;
+    stream.as_ref().is_some_and(|stream| stream.name == SYNC_UP_STREAM)
+        && !pending.reports_position
+        && pending.message.record.guarantee == DeliveryGuarantee::AtMostOnce
 }
 
 impl BrokerHandle {
@@ -195,6 +204,9 @@ impl BrokerHandle {
         if pending.dead_letter.is_some() {
             self.on_dead_letter_written(cx, &mut pending, Err(&error));
         } else {
+            if matches!(error, SubmitError::Limit(_)) && is_unconfirmed_upload(&pending) {
+                cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
+            }
             let options = pending.options.take().unwrap_or_default();
             if super::conditional::is_delivered_anyway(&options, &rejection) {
                 self.deliver_unstored(
