@@ -6,6 +6,8 @@ use broker_api::RequestError;
 
 /// The broker's error for a record with more than `limits.max_headers` headers.
 pub(crate) const TOO_MANY_HEADERS: RequestError = RequestError::Limit("headers per message");
+/// The broker's error for a full stream that rejects new records.
+pub(crate) const STREAM_FULL: RequestError = RequestError::Limit("records per stream");
 
 /// The reason why copying has stopped. The copy is tried again later.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

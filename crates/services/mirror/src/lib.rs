@@ -11,6 +11,7 @@
 //! ```
 
 mod error;
+mod ledger;
 mod requests;
 mod sources;
 mod sync;

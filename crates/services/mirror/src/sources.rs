@@ -33,7 +33,7 @@ use tokio::task::JoinHandle;
 
 pub(crate) use self::copier::dropped_by;
 use self::copier::{Copier, Counters, Plan};
-use crate::error::CopyError;
+use crate::error::{CopyError, STREAM_FULL};
 use crate::requests::{find_partition, inspect, lock, stream_id};
 
 /// The time after which a stream whose shard was unavailable is looked up again.
@@ -231,6 +231,7 @@ impl SourceService {
                 "dropped": source.copier.dropped.load(Ordering::Relaxed),
                 "idle_ms": idle_ms.and_then(|ms| u64::try_from(ms).ok()),
                 "error": error,
+                "is_full": progress.error.as_ref().is_some_and(|error| error.is(&STREAM_FULL)),
             })
         };
         lock(&self.streams).get(key).into_iter().flatten().map(describe).collect()

@@ -8,6 +8,7 @@
 //! download  receives the subjects that come down
 //! uplink    the requests of a site, and their responses
 //! hub       stores the uploads and lists the sites
+//! location  finds and moves the checkpoint of a site
 //! received  the records of a buffer and its clones that the hub has
 //! parts     stores the parts of an upload that other streams capture
 //! feed      serves the downloads
@@ -22,6 +23,7 @@ mod download;
 mod feed;
 mod frame;
 mod hub;
+mod location;
 mod parts;
 mod position;
 mod received;

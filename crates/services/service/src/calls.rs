@@ -78,7 +78,18 @@ pub async fn has_record(
     filter: &Filter,
     from: u64,
 ) -> Result<bool, RequestError> {
+    Ok(find_record(client, stream, partition, filter, from).await?.is_some())
+}
+
+/// Returns the offset of the first record at or after an offset that matches a filter.
+pub async fn find_record(
+    client: &LocalClient,
+    stream: StreamRef,
+    partition: u32,
+    filter: &Filter,
+    from: u64,
+) -> Result<Option<u64>, RequestError> {
     let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(from));
     let get = GetRecords { stream, partition, selector, batch: None, max_bytes: 1, direct: false };
-    Ok(!get_records(client, get).await?.records.is_empty())
+    Ok(get_records(client, get).await?.records.first().map(|found| found.offset))
 }

@@ -114,6 +114,11 @@ impl ServiceContext {
         }
     }
 
+    /// See [`broker::Broker::take_sync_rejections`]. A site belongs to the default tenant.
+    pub fn take_sync_rejections(&self) -> u64 {
+        self.tenants.broker("").map_or(0, |broker| broker.take_sync_rejections())
+    }
+
     /// Returns an empty charge on a tenant's memory account, or `None` if the tenant does not exist.
     pub fn memory(&self, tenant: &str) -> Option<MemoryCharge> {
         Some(MemoryCharge::new(self.tenants.broker(tenant)?.memory_account().clone()))

@@ -72,15 +72,21 @@ def test_mirror_counts_what_nats_server_has_removed(network):
     assert leaf.info("S")["mirror"]["dropped"] == 5
 
 
-def test_removed_records_of_other_subjects_are_no_drops(network):
+@pytest.mark.parametrize("limit", [{"max_msgs": 100}, {"max_msgs_per_subject": 1}], ids=["size", "subject"])
+def test_removed_records_of_other_subjects_are_no_drops(network, limit):
     js = Streams(network.hub())
-    js.stream("S", messages=1, max_msgs=2)
+    js.stream("S", messages=1, **limit)
     js.add("copy", mirror={"name": "S", "filter_subject": "S.a"})
-    js.await_payloads("copy", ["0"])
-    js.publish("S.other", *numbers(9))
+    site = network.site(down=["S/a"])
+    copies = [(js, "copy"), (Streams(site), "sync-down")]
+    for server, name in copies:
+        server.await_payloads(name, ["0"])
+    js.publish("S.other", *numbers(300))
     js.publish("S.a", "1")
-    js.await_payloads("copy", ["0", "1"])
+    for server, name in copies:
+        server.await_payloads(name, ["0", "1"])
     assert "dropped" not in js.info("copy")["mirror"]
+    await_site(Api(site), dropped_records=0)
 
 
 def test_hub_keeps_kinds_of_records_in_different_streams(network):

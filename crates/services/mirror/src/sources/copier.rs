@@ -20,7 +20,7 @@ use model::record::{Address, Exchange};
 use model::subject::Subject;
 use model::transform::SubjectTransform;
 use serde::{Deserialize, Serialize};
-use service::task::CopyPosition;
+use service::task::{CopyPosition, Gaps, Span};
 use service::{Backoff, LocalClient, LocalEvent, MemoryCharge, ServiceContext, now_ms};
 use tokio::time::{Instant, timeout};
 
@@ -29,6 +29,7 @@ use super::local::LocalReader;
 use super::reader::{Connection, ConsumerState, NewConsumer, Origin, OriginRecord, Output, Reader};
 use super::remote::RemoteReader;
 use crate::error::{CopyError, TOO_MANY_HEADERS};
+use crate::ledger::{DropCounts, OriginRange};
 use crate::requests::{Stored, find_partition, lock, stable_hash};
 
 /// The limits of a pull request and of a write. A pull request limits only the number of records,
@@ -102,8 +103,23 @@ impl Plan {
         filters.is_empty() || filters.iter().any(|filter| filter.matches(subject))
     }
 
-    /// Builds the copy of a record. `shift` is that of the [`Position`].
-    fn copy_of(&self, original: &OriginRecord, shift: u64) -> NewRecord {
+    /// Returns `true` if the receiving stream is the buffer of a site.
+    fn is_upload(&self) -> bool {
+        self.target_name == broker_api::SYNC_UP_STREAM
+    }
+
+    /// Returns the [key](crate::ledger) of an epoch of the origin.
+    fn key_of(&self, epoch: Option<u64>) -> u64 {
+        (self.id >> 64) as u64 ^ self.id as u64 ^ epoch.unwrap_or(0)
+    }
+
+    /// Builds the copy of the next record.
+    fn copy_of(
+        &self,
+        original: &OriginRecord,
+        origin: &Origin,
+        position: &mut Position,
+    ) -> NewRecord {
         let OriginRecord { offset, mut subject, mut record } = original.clone();
         let renamed = self.source.transforms.iter().find_map(|transform| transform.apply(&subject));
         subject = renamed.unwrap_or(subject);
@@ -117,7 +133,15 @@ impl Plan {
             write.rollup = rollup_of(&record);
         }
         if !self.is_mirror {
-            set_origin(&mut record, origin_text(&self.source, original));
+            let mut text = origin_text(&self.source, original);
+            if self.is_upload()
+                && let epoch @ Some(_) = origin.epoch_of(offset)
+            {
+                let end = offset.saturating_add(1);
+                let start = std::mem::replace(&mut position.record_end, end).min(offset);
+                text += &OriginRange(self.key_of(epoch), start..end).to_suffix();
+            }
+            set_origin(&mut record, text);
         }
         // A site uploads every record that its streams have accepted, and two streams can use one id.
         if !self.is_mirror && !broker_api::is_site_stream(&self.target_name) {
@@ -126,7 +150,7 @@ impl Plan {
         }
         let exchange = if subject.is_private() { self.private.clone() } else { Exchange::SHARED };
         NewRecord {
-            offset: self.is_mirror.then(|| offset.saturating_add(shift)),
+            offset: self.is_mirror.then(|| offset.saturating_add(position.shift)),
             write: (write != StreamWrite::default()).then(|| Box::new(write)),
             ..NewRecord::new(Address::Subject(exchange, subject), record)
         }
@@ -152,6 +176,14 @@ struct Position {
     /// The number of records that were too large, or were removed before they were copied.
     #[serde(default)]
     dropped: u64,
+    /// For the buffer of a site, the same drops by epoch.
+    #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
+    drops: DropCounts,
+    /// For the buffer of a site, the offset after the last copied record.
+    #[serde(default)]
+    record_end: u64,
+    /// The end of the origin when the source first saw it.
+    initial_end: Option<u64>,
     /// The difference between the offsets of a mirror and those of its origin. It is 0 until the
     /// mirror is ahead of its origin, for example because that was created again.
     shift: u64,
@@ -182,20 +214,32 @@ impl Position {
         }
     }
 
-    /// Advances to `next` over some records. Returns the number of missed ones, if they count.
+    /// Advances to `next` over some records. Returns the number of missed ones, which is 0 without
+    /// `gaps`.
     fn pass(
         &mut self,
+        plan: &Plan,
         origin: &Origin,
         next: u64,
         records: &[OriginRecord],
-        counts_gaps: bool,
+        gaps: Option<&Gaps>,
     ) -> u64 {
-        let received = records.iter().map(|record| record.offset);
-        let missed =
-            if counts_gaps { origin.history.missed(self.copied.next..next, received) } else { 0 };
-        self.dropped = self.dropped.saturating_add(missed);
+        let before = self.dropped;
+        if let Some(gaps) = gaps {
+            for Span { epoch, offsets } in origin.history.spans(self.copied.next..next) {
+                let received = records.iter().map(|record| record.offset);
+                self.count_drops(plan, epoch, gaps.missed(&origin.history, offsets, received));
+            }
+        }
         self.copied.advance(&origin.history, next, 1);
-        missed
+        self.dropped - before
+    }
+
+    fn count_drops(&mut self, plan: &Plan, epoch: Option<u64>, records: u64) {
+        self.dropped = self.dropped.saturating_add(records);
+        if plan.is_upload() {
+            self.drops.add(plan.key_of(epoch), records);
+        }
     }
 
     /// Returns `true` if the source wants the records from the position on.
@@ -204,13 +248,13 @@ impl Position {
     }
 }
 
-/// Returns the number of records that one source of a stream has dropped so far.
+/// Returns the records that one source of a site's buffer has dropped so far.
 pub(crate) async fn dropped_by(
     client: &LocalClient,
     target: &PartitionRef,
     source: &StreamSource,
-) -> Result<u64, CopyError> {
-    Ok(Position::read(client, target, source).await?.value.dropped)
+) -> Result<DropCounts, CopyError> {
+    Ok(Position::read(client, target, source).await?.value.drops)
 }
 
 /// The state of a source that stream info shows.
@@ -323,7 +367,7 @@ impl Copier {
             stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
         }
         memory.try_add(IDLE_BYTES).map_err(CopyError::other)?;
-        let writer = Writer { copier: self, client, stored, memory };
+        let writer = Writer { copier: self, client, stored, memory, gaps: Gaps::default() };
         match plan.source.is_local() {
             true => copy(&LocalReader(self.connect()?), writer, retries).await,
             false => copy(&RemoteReader(self.connect()?), writer, retries).await,
@@ -339,9 +383,20 @@ async fn copy<R: Reader>(
 ) -> Result<std::convert::Infallible, CopyError> {
     let copier = writer.copier;
     let mut origin = reader.describe().await?;
+    let is_new = writer.stored.value.origin.is_empty();
     writer.resume(&origin).await?;
     let mut consumer =
         Consumer::open(reader, &copier.plan, &writer.stored.value, &mut origin).await?;
+    let initial_end = writer.stored.value.initial_end.unwrap_or(0);
+    if is_new && consumer.state.backlog == 0 {
+        writer.gaps.exclude(0..initial_end);
+    }
+    if origin.is_selected_whole {
+        // A mirror of a key-value store needs only the last values, but a site uploads every record.
+        let wants_replaced = origin.has_subject_limit && copier.plan.is_upload();
+        writer.gaps.expected =
+            initial_end..if wants_replaced { u64::MAX } else { consumer.acknowledged };
+    }
     let (opened_end, mut idle_end) = (origin.history.end, origin.history.end);
     let mut describer = None;
     lock(&copier.progress).lag = consumer.state.backlog;
@@ -351,7 +406,13 @@ async fn copy<R: Reader>(
     let mut described_at = Instant::now();
     loop {
         let was_behind = consumer.state.backlog > 0;
-        let batch = consumer.receive(R::SILENCE_MAX * retries.timeout_factor).await;
+        let is_filtered = !origin.is_selected_whole && writer.can_count_gaps(&origin);
+        let pause = origin.watch_pause.filter(|_| is_filtered && copier.plan.source.is_local());
+        let batch = tokio::select! {
+            biased;
+            batch = consumer.receive(R::SILENCE_MAX * retries.timeout_factor) => batch,
+            Err(error) = Box::pin(writer.watch(pause)) => Err(error),
+        };
         let batch = batch.inspect_err(|error| {
             let is_slow = *error == CopyError::Timeout && consumer.state.backlog > 0;
             retries.timeout_factor =
@@ -363,8 +424,10 @@ async fn copy<R: Reader>(
         let is_temporary = consumer.kind == ConsumerKind::Temporary;
         let is_behind = was_behind || consumer.state.backlog > 0;
         let is_idle = batch.has_expired && batch.records.is_empty() && is_temporary;
-        // A consumer that keeps up skips only the records that its filters do not select.
-        let counts_gaps = writer.can_count_gaps(&origin) && (origin.is_selected_whole || is_behind);
+        // Without a watch, a consumer that keeps up is taken to skip only unselected records.
+        let mut counts_gaps = writer.can_count_gaps(&origin)
+            && (origin.is_selected_whole || is_behind || pause.is_some());
+        let is_burst = is_filtered && origin.watch_pause.is_some() && batch.records.len() > 1;
         let from = writer.stored.value.copied.next;
         let end = batch.records.last().map_or(from, |last| last.offset.saturating_add(1));
         let has_gap = end.saturating_sub(from) > batch.records.len() as u64;
@@ -372,7 +435,7 @@ async fn copy<R: Reader>(
         let knows_epochs = !origin.has_epochs
             || end <= origin.history.end
             || (is_temporary && origin.history.end > opened_end);
-        if !knows_epochs || is_idle || (counts_gaps && has_gap) {
+        if !knows_epochs || is_idle || ((counts_gaps || is_burst) && has_gap) {
             let current = match &mut describer {
                 _ if copier.plan.source.is_local() => reader.describe().await?,
                 // The client of the consumer would mistake a delivery for the response.
@@ -383,6 +446,8 @@ async fn copy<R: Reader>(
             };
             origin.update(current)?;
         }
+        // A burst that begins with the oldest record of the origin has overtaken the consumer.
+        counts_gaps |= is_burst && batch.records[0].offset <= origin.history.first;
         // The origin sends the next batch while this one is being stored.
         consumer.pull().await?;
         writer.store(&reader.connection().client, &batch.records, &origin, counts_gaps).await?;
@@ -435,6 +500,8 @@ struct Consumer<'a, R: Reader> {
     credit: u64,
     /// The number of records of the next pull request.
     window: u64,
+    /// The offset below which a stored consumer had acknowledged all records when it was opened.
+    acknowledged: u64,
 }
 
 impl<R: Reader> Drop for Consumer<'_, R> {
@@ -471,15 +538,28 @@ impl<'a, R: Reader> Consumer<'a, R> {
             next @ 1.. if kind == ConsumerKind::Temporary => ConsumerStart::Offset(next),
             _ => position.start(&plan.source),
         };
-        let state = ConsumerState { sequence: 0, backlog: 0 };
-        let mut own = Self { reader, name, kind, inbox, state, credit: 0, window: 1 };
+        let state = ConsumerState { sequence: 0, backlog: 0, next: 0 };
+        let mut own =
+            Self { reader, name, kind, inbox, state, credit: 0, window: 1, acknowledged: 0 };
         if kind != ConsumerKind::Push {
             let is_stored = kind == ConsumerKind::Stored;
             own.state = reader.create(&NewConsumer { name: &own.name, start, is_stored }).await?;
         }
         // Records that an earlier attempt received but did not store must be delivered first.
-        if kind == ConsumerKind::Push || own.state.sequence > 0 {
-            own.state = reader.reset(&own.name).await?;
+        let is_used = own.state.sequence > 0;
+        if kind == ConsumerKind::Push || is_used {
+            own.state = reader.reset(&own.name, None).await?;
+        }
+        // A restored copy has lost records that it had acknowledged. An earlier nats-server cannot
+        // reset a consumer, so it is not asked to reset an unused one.
+        if kind == ConsumerKind::Stored && (is_used || origin.has_epochs) {
+            own.acknowledged = own.state.next;
+            let lowest = if let ConsumerStart::Offset(offset) = start { offset } else { 0 };
+            let next = position.copied.next.max(lowest);
+            // A consumer that has started at a time cannot move back.
+            if next < own.state.next && !matches!(start, ConsumerStart::Time(_)) {
+                own.state = reader.reset(&own.name, Some(next)).await?;
+            }
         }
         origin.update(reader.describe().await?)?;
         connection.subscribe(0, &own.inbox).await?;
@@ -554,6 +634,7 @@ struct Writer<'a> {
     client: LocalClient,
     stored: Stored<Position>,
     memory: MemoryCharge,
+    gaps: Gaps,
 }
 
 impl Writer<'_> {
@@ -570,6 +651,16 @@ impl Writer<'_> {
             && (origin.is_selected_whole || !origin.needs_acks)
     }
 
+    /// Runs [`Gaps::watch`] on a local origin, if there is a pause for it.
+    async fn watch(&mut self, pause: Option<Duration>) -> Result<(), CopyError> {
+        let Some(pause) = pause else { return Ok(()) };
+        let (source, from) = (&self.copier.plan.source, self.stored.value.copied.next);
+        let stream = StreamRef::Name(source.stream.clone());
+        let origin = PartitionRef { stream, partition: source.partition.unwrap_or(0) };
+        let watch = self.gaps.watch(&self.client, origin, &source.filters, from, pause);
+        watch.await.map_err(CopyError::of("read the origin"))
+    }
+
     /// Moves the position to the first record of the origin that is not copied yet.
     async fn resume(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let (plan, history) = (&self.copier.plan, &origin.history);
@@ -583,10 +674,11 @@ impl Writer<'_> {
                 tracing::warn!("{plan} starts again, because its origin was replaced");
                 position.is_replacement = true;
             }
-            position.copied = CopyPosition::default();
+            (position.copied, position.initial_end) = (CopyPosition::default(), None);
         }
         position.origin.clone_from(&origin.identity);
         position.copied.rewind(history, plan);
+        position.initial_end.get_or_insert(history.end);
         let counts_gaps = is_known && !is_shorter && self.can_count_gaps(origin);
         self.skip_to(position, origin, history.first, counts_gaps).await
     }
@@ -602,7 +694,13 @@ impl Writer<'_> {
         let mut missed = 0;
         if position.has_started(&self.copier.plan.source) {
             let end = end.max(position.copied.next);
-            missed = position.pass(origin, end, &[], counts_gaps);
+            missed = position.pass(
+                &self.copier.plan,
+                origin,
+                end,
+                &[],
+                counts_gaps.then_some(&self.gaps),
+            );
         }
         if position != self.stored.value {
             self.stored.copy(&self.client, CopyOrigin::LocalSource, Vec::new(), position).await?;
@@ -658,9 +756,10 @@ impl Writer<'_> {
             let next = chunk[count - 1].offset.saturating_add(1);
             let mut position = self.stored.value.clone();
             let counts_gaps = counts_gaps && position.has_started(&plan.source);
-            let missed = position.pass(state, next, chunk, counts_gaps);
+            let missed = position.pass(plan, state, next, chunk, counts_gaps.then_some(&self.gaps));
             let selected = chunk.iter().filter(|origin| plan.selects(&origin.subject));
-            let copies = selected.map(|origin| plan.copy_of(origin, position.shift)).collect();
+            let copies =
+                selected.map(|origin| plan.copy_of(origin, state, &mut position)).collect();
             let Err(failure) = self.stored.copy(creator, origin, copies, position.clone()).await
             else {
                 copier.counters.copied.fetch_add(count as u64, Ordering::Relaxed);
@@ -677,7 +776,7 @@ impl Writer<'_> {
             } else if count > 1 && is_about_size(error) {
                 limit = count / 2;
             } else if matches!(error, RequestError::TooLarge(_)) || *error == TOO_MANY_HEADERS {
-                position.dropped = position.dropped.saturating_add(1);
+                position.count_drops(plan, state.epoch_of(first.offset), 1);
                 self.stored.copy(creator, origin, Vec::new(), position).await?;
                 self.report_drops(missed);
                 copier.counters.skipped.fetch_add(1, Ordering::Relaxed);

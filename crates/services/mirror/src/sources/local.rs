@@ -11,6 +11,7 @@ use bytes::Bytes;
 use model::record::Record;
 use model::subject::Subject;
 use service::PendingReply;
+use service::task::Gaps;
 
 use super::reader::{
     Connection, ConsumerState, INACTIVE_TIME, NewConsumer, Origin, OriginRecord, Output, PULL_WAIT,
@@ -52,7 +53,11 @@ impl LocalReader<'_> {
         let reply = self.send(name, operation).await.map_err(CopyError::of("open the consumer"))?;
         let Reply::Consumers(page) = reply else { return Err(CopyError::unexpected_reply()) };
         let status = page.consumers.first().ok_or(CopyError::Interrupted)?;
-        Ok(ConsumerState { sequence: status.delivered.sequence, backlog: status.backlog })
+        Ok(ConsumerState {
+            sequence: status.delivered.sequence,
+            backlog: status.backlog,
+            next: status.delivered.offset,
+        })
     }
 }
 
@@ -82,6 +87,8 @@ impl Reader for LocalReader<'_> {
             has_epochs: true,
             is_selected_whole: selects_all(&source.filters, &details.declaration),
             needs_acks: details.declaration.options.consumption != Consumption::Limits,
+            watch_pause: Gaps::pause_for(&details.declaration.retention),
+            has_subject_limit: details.declaration.retention.max_per_subject.is_some(),
         })
     }
 
@@ -99,8 +106,8 @@ impl Reader for LocalReader<'_> {
         self.state(name, ConsumerOperation::Put(Box::new(config), PutMode::CreateOrUpdate)).await
     }
 
-    async fn reset(&self, name: &str) -> Result<ConsumerState, CopyError> {
-        let reply = self.send(name, ConsumerOperation::Reset(None)).await;
+    async fn reset(&self, name: &str, to: Option<u64>) -> Result<ConsumerState, CopyError> {
+        let reply = self.send(name, ConsumerOperation::Reset(to)).await;
         reply.map_err(CopyError::of("reset the consumer"))?;
         self.state(name, ConsumerOperation::Describe).await
     }
@@ -129,7 +136,11 @@ impl Reader for LocalReader<'_> {
                     subject: delivery.subject.clone(),
                     record: Record { retain: delivery.retain, ..message.record.clone() },
                 },
-                ConsumerState { sequence: delivery.sequence, backlog: delivery.backlog },
+                ConsumerState {
+                    sequence: delivery.sequence,
+                    backlog: delivery.backlog,
+                    next: delivery.offset + 1,
+                },
                 Receipt::Record(delivery.offset),
             ),
             ConsumerOutput::Heartbeat { sequence, flow_control, .. } => {

@@ -69,9 +69,18 @@ pub(super) struct Origin {
     pub(super) is_selected_whole: bool,
     /// `true` for interest and work-queue retention, where acknowledgements remove the records.
     pub(super) needs_acks: bool,
+    /// See [`service::task::Gaps::pause_for`].
+    pub(super) watch_pause: Option<Duration>,
+    /// `true` if a record can replace an earlier one of its subject.
+    pub(super) has_subject_limit: bool,
 }
 
 impl Origin {
+    /// Returns the id of the epoch of an offset, if it is known.
+    pub(super) fn epoch_of(&self, offset: u64) -> Option<u64> {
+        self.history.spans(offset..offset.saturating_add(1)).next_back()?.epoch
+    }
+
     /// Replaces the state with a later one. Fails if the origin was replaced or restored in between.
     pub(super) fn update(&mut self, later: Self) -> Result<(), CopyError> {
         if later.identity != self.identity || !later.history.continues(&self.history) {
@@ -135,6 +144,8 @@ pub(super) struct ConsumerState {
     pub(super) sequence: u64,
     /// The number of records that it has not delivered.
     pub(super) backlog: u64,
+    /// The offset at which it continues.
+    pub(super) next: u64,
 }
 
 /// A record of the origin.
@@ -179,8 +190,12 @@ pub(super) trait Reader: Send + Sync {
         consumer: &NewConsumer<'_>,
     ) -> impl Future<Output = Result<ConsumerState, CopyError>> + Send;
 
-    /// Makes a consumer start again at its first unacknowledged record.
-    fn reset(&self, name: &str) -> impl Future<Output = Result<ConsumerState, CopyError>> + Send;
+    /// Makes a consumer start again at an offset, or at its first unacknowledged record.
+    fn reset(
+        &self,
+        name: &str,
+        to: Option<u64>,
+    ) -> impl Future<Output = Result<ConsumerState, CopyError>> + Send;
 
     /// Requests at most `records` records for the subject `to`.
     fn pull(

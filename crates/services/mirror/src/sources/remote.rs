@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use broker_api::{Message, Publish, Reply, Request};
+use broker_api::{Message, Publish, Reply, Request, Retention};
 use bytes::Bytes;
 use jetstream::{EPOCHS_HEADER, StreamName, offset};
 use model::fields::SourceProtocol;
@@ -14,7 +14,7 @@ use model::render;
 use model::subject::Subject;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use service::task::History;
+use service::task::{Gaps, History};
 use service::{LocalEvent, PendingReply};
 use tokio::time::timeout;
 
@@ -128,7 +128,8 @@ fn state_of(info: &Value) -> Result<ConsumerState, CopyError> {
     let state = info["delivered"]["consumer_seq"].as_u64().zip(info["num_pending"].as_u64());
     let (sequence, backlog) =
         state.ok_or_else(|| CopyError::other("the other server did not describe the consumer"))?;
-    Ok(ConsumerState { sequence, backlog })
+    let next = info["delivered"]["stream_seq"].as_u64().unwrap_or(0);
+    Ok(ConsumerState { sequence, backlog, next })
 }
 
 /// Decodes a delivered record, whose reply subject has one of these forms:
@@ -153,7 +154,7 @@ fn decode_record(reply: &str, record: &Record) -> Option<Output<Receipt>> {
     let subject = render::nats::parse(subject.as_bytes()).ok()?;
     Some(Output::Record(
         OriginRecord { offset: offset(stream_sequence)?, subject, record },
-        ConsumerState { sequence, backlog },
+        ConsumerState { sequence, backlog, next: stream_sequence },
         Receipt { to: render::nats::parse(ack.as_bytes()).ok()?, headers: Vec::new() },
     ))
 }
@@ -187,12 +188,21 @@ impl Reader for RemoteReader<'_> {
         let needs_acks = info["config"]["retention"] != "limits";
         let first = info["state"]["first_seq"].as_u64().and_then(offset).unwrap_or(0).min(end);
         let epochs = Vec::deserialize(&info["epochs"]).ok();
+        let limit = |name: &str| info["config"][name].as_u64().filter(|max| *max > 0);
+        let retention = Retention {
+            max_records: limit("max_msgs"),
+            max_bytes: limit("max_bytes"),
+            discard_new: info["config"]["discard"] == "new",
+            ..Retention::default()
+        };
         Ok(Origin {
             identity: format!("{created:.64}"),
             has_epochs: epochs.is_some(),
             history: History { first, end, epochs: epochs.unwrap_or_default() },
             is_selected_whole: self.0.source.filters.is_empty(),
             needs_acks,
+            watch_pause: Gaps::pause_for(&retention),
+            has_subject_limit: limit("max_msgs_per_subject").is_some(),
         })
     }
 
@@ -203,8 +213,9 @@ impl Reader for RemoteReader<'_> {
         state_of(&self.request("CONSUMER.CREATE", Some(consumer.name), &body).await?)
     }
 
-    async fn reset(&self, name: &str) -> Result<ConsumerState, CopyError> {
-        state_of(&self.request("CONSUMER.RESET", Some(name), &Value::Null).await?)
+    async fn reset(&self, name: &str, to: Option<u64>) -> Result<ConsumerState, CopyError> {
+        let body = to.map_or(Value::Null, |to| json!({ "seq": jetstream::sequence(to) }));
+        state_of(&self.request("CONSUMER.RESET", Some(name), &body).await?)
     }
 
     async fn pull(&self, name: &str, to: &Subject, records: u64) -> Result<(), CopyError> {

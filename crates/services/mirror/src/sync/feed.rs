@@ -1,15 +1,18 @@
 //! Serves the downloads of sites at the hub.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use broker_api::{
-    PartitionOffset, ReadRequest, Reply, Request, StartPosition, StreamRef, Tail, TailBatch,
+    PartitionOffset, PartitionRef, ReadRequest, Reply, Request, StartPosition, StreamRef, Tail,
+    TailBatch,
 };
 use bytes::Bytes;
+use futures_util::future::join_all;
 use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
-use service::task::{CopyPosition, History};
+use service::task::{CopyPosition, Gaps, History};
 use service::{LocalClient, calls};
 
 use super::download::DOWNLOAD_WAIT;
@@ -30,6 +33,8 @@ pub(super) struct Feed {
     filter: Filter,
     /// `true` if the filter selects every record of the stream.
     is_selected_whole: bool,
+    /// See [`Gaps::pause_for`].
+    watch_pause: Option<Duration>,
 }
 
 impl Feed {
@@ -47,7 +52,8 @@ impl Feed {
         })?;
         let id = stream_id(&lookup, &stream.name).await?;
         let is_selected_whole = selects_all(std::slice::from_ref(&filter), &stream);
-        Ok(Self { client, lookup, id, partitions: stream.partitions, filter, is_selected_whole })
+        let (partitions, watch_pause) = (stream.partitions, Gaps::pause_for(&stream.retention));
+        Ok(Self { client, lookup, id, partitions, filter, is_selected_whole, watch_pause })
     }
 
     /// Returns the response to [`frame::Operation::Download`].
@@ -101,37 +107,58 @@ impl Feed {
         mut position: DownloadPosition,
         frame_bytes: usize,
     ) -> Result<Bytes, CopyError> {
-        let from: BTreeMap<u32, u64> = position.offsets.iter().copied().collect();
-        // While the request waits, it skips only the records that its filter does not select.
-        let mut before = BTreeMap::new();
-        if !self.is_selected_whole {
-            for partition in from.keys() {
-                before.insert(*partition, self.history(*partition).await?.first);
+        let mut from = BTreeMap::new();
+        for &(partition, start) in &position.offsets {
+            let mut gaps = Gaps::default();
+            if !self.is_selected_whole && self.watch_pause.is_none() {
+                // No burst can overtake the request, so it skips only unselected records from now on.
+                gaps.exclude(self.history(partition).await?.first..u64::MAX);
             }
+            from.insert(partition, (start, gaps));
         }
         let offset = |&(partition, offset): &(u32, u64)| PartitionOffset { partition, offset };
         let offsets: Vec<_> = position.offsets.iter().map(offset).collect();
         let tail = self.tail(StartPosition::Offsets(offsets.clone()));
-        let batch = match tokio::time::timeout(DOWNLOAD_WAIT, tail).await {
+        let waited = tokio::select! {
+            biased;
+            waited = tokio::time::timeout(DOWNLOAD_WAIT, tail) => waited,
+            never = self.watch(&mut from) => match never {},
+        };
+        let batch = match waited {
             Ok(batch) => batch?,
             Err(_) => self.skip_unselected(offsets).await?,
         };
         position.offsets = offsets_of(&batch);
         let mut missed = 0;
         for &(partition, next) in &position.offsets {
-            let Some(&start) = from.get(&partition).filter(|start| **start < next) else {
+            let Some((start, gaps)) = from.get(&partition).filter(|(start, _)| *start < next)
+            else {
                 continue;
             };
-            let mut history = self.history(partition).await?.excerpt(start..next);
-            history.first = before.get(&partition).copied().unwrap_or(history.first);
+            let history = self.history(partition).await?.excerpt(*start..next);
             let first = batch.messages.iter().find(|(at, _)| at.partition == partition);
-            missed += history.missed(start..first.map_or(next, |(at, _)| at.offset), []);
+            missed += gaps.missed(&history, *start..first.map_or(next, |(at, _)| at.offset), []);
             position.histories.push((partition, history));
         }
         let head = frame::encode(&ResponseHead::Records(position.clone(), u64::MAX), []);
         let room = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));
         let (records, skipped) = fitting_records(&batch, &mut position.offsets, room);
         Ok(frame::encode(&ResponseHead::Records(position, missed + skipped), records))
+    }
+
+    /// Runs [`Gaps::watch`] from an offset of each partition, if the stream needs that.
+    async fn watch(&self, from: &mut BTreeMap<u32, (u64, Gaps)>) -> std::convert::Infallible {
+        if let Some(pause) = self.watch_pause.filter(|_| !self.is_selected_whole) {
+            let (filters, mut watches) = (std::slice::from_ref(&self.filter), Vec::new());
+            for (&partition, (start, gaps)) in from {
+                let origin = PartitionRef { stream: StreamRef::Id(self.id), partition };
+                watches.push(gaps.watch(&self.lookup, origin, filters, *start, pause));
+            }
+            if let Some(error) = join_all(watches).await.into_iter().find_map(Result::err) {
+                tracing::debug!("a download of {} can report too many drops: {error}", self.filter);
+            }
+        }
+        std::future::pending().await
     }
 
     /// Moves offsets past the records of other subjects, whose later removal would look like a loss.

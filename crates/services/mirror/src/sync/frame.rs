@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use service::task::{CopyPosition, History};
 
 use super::position::{BACKLOG_RANGES_MAX, Drops, Position};
+use crate::ledger::{DropCounts, OriginRanges, RANGES_MAX};
 
 const VERSION: u8 = 1;
 /// Maximum size of a head in bytes.
@@ -29,6 +30,8 @@ const HEAD_BYTES_MAX: usize = 256 << 10;
 pub(super) const RECORDS_MAX: usize = 4_096;
 /// Maximum number of [`Lineage::offsets`].
 pub(super) const RUNS_MAX: usize = 16;
+/// Maximum number of [`Lineage::drops`].
+pub(super) const DROP_COUNTS_MAX: usize = 8;
 /// Maximum number of epochs per partition in a request.
 pub(super) const EPOCHS_MAX: usize = 256;
 /// Maximum size of an epoch in a head, in bytes.
@@ -100,9 +103,12 @@ impl Operation {
             Self::Upload(Upload { installation, position, lineage, .. }) => {
                 installation.len() <= 64
                     && position.backlog.len() <= BACKLOG_RANGES_MAX
-                    && lineage
-                        .iter()
-                        .all(|own| is_short(&own.history) && own.offsets.len() <= RUNS_MAX)
+                    && lineage.iter().all(|own| {
+                        is_short(&own.history)
+                            && own.offsets.len() <= RUNS_MAX
+                            && own.drops.0.len() <= DROP_COUNTS_MAX
+                            && own.origins.0.len() <= RANGES_MAX
+                    })
             }
             Self::Download { copied, .. } => {
                 copied.iter().flatten().all(|(_, position)| position.epochs.len() <= EPOCHS_MAX)
@@ -139,8 +145,12 @@ pub(super) struct Lineage {
     pub(super) history: History,
     /// The offsets of the records, in the order of the frame.
     pub(super) offsets: Vec<Range<u64>>,
-    /// The number of records that the sources of the buffer have dropped so far.
-    pub(super) source_drops: u64,
+    /// The counts of the drops before the buffer that have grown.
+    #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
+    pub(super) drops: DropCounts,
+    /// The places of the records in the streams from which the buffer has copied them.
+    #[serde(default, skip_serializing_if = "OriginRanges::is_empty")]
+    pub(super) origins: OriginRanges,
 }
 
 /// The state of a site's buffer.
@@ -155,6 +165,9 @@ pub(super) struct Report {
     /// `true` if the schedule allows no uploads now.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_paused: bool,
+    /// `true` if the buffer cannot copy from another stream of the site.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_stopped_source: bool,
 }
 
 /// The stored progress of an installation.
@@ -165,8 +178,17 @@ pub(super) struct Progress {
     /// The number of stored records. A site cannot count them, because a response can be lost.
     pub(super) records: u64,
     pub(super) position: Position,
-    /// The highest [`Lineage::source_drops`].
-    pub(super) source_drops: Option<u64>,
+    /// It is set only in the response to a status, and not if an operator has deleted the position.
+    /// Earlier versions send none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ledger: Option<Ledger>,
+}
+
+/// The [`Lineage::drops`] and the [`Lineage::origins`] of all stored batches.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct Ledger {
+    pub(super) drops: DropCounts,
+    pub(super) origins: OriginRanges,
 }
 
 /// The position of a site in a stream of the hub.

@@ -31,6 +31,7 @@ use super::frame::{
     self, Entry, Operation, Progress, Records, Report, RequestHead, ResponseHead, Upload,
     is_site_name,
 };
+use super::location::Location;
 use super::parts::{self, PartWriter};
 use super::position::Drops;
 use super::received::Received;
@@ -232,10 +233,7 @@ impl Hub {
             Some(_) => return Err(RemoveError::Online),
         }
         let client = &tenant.client;
-        let stored = read_checkpoint(client, &target_of(client, site).await?, site).await?;
-        if stored.exists() {
-            stored.delete(client).await?;
-        }
+        Location::read(client, site).await?.delete(&target_of(client, site).await?).await?;
         lock(&tenant.directory.sites).remove(site);
         Ok(store_index(client, &tenant.directory).await?)
     }
@@ -255,9 +253,10 @@ impl Hub {
         if !is_loaded {
             for site in read_index(&tenant.client).await?.value {
                 let target = target_of(&tenant.client, &site).await?;
-                let stored = read_checkpoint(&tenant.client, &target, &site).await?;
+                let stored = Location::read(&tenant.client, &site).await?.find(&target).await?;
+                let summary = stored.map(|stored| summary_of(&stored.value)).unwrap_or_default();
                 self.list(&tenant, &site, false)?;
-                tenant.update(&site, |listed| listed.summary = summary_of(&stored.value));
+                tenant.update(&site, |listed| listed.summary = summary);
                 tokio::task::consume_budget().await;
             }
             lock(&self.directories).insert(name.clone(), (id, tenant.directory.clone()));
@@ -329,7 +328,7 @@ impl Hub {
                 return Ok(Bytes::new());
             }
             Operation::Status { installation, report, history } => {
-                tenant.status(&site, &installation, report, history).await
+                Box::pin(tenant.status(&site, &installation, report, history)).await
             }
             Operation::Upload(upload) => {
                 Box::pin(self.upload(caller, &tenant, &site, upload, records)).await
@@ -364,7 +363,7 @@ impl Hub {
         upload: Upload,
         records: Records,
     ) -> Result<Progress, CopyError> {
-        let mut stored = tenant.checkpoint_of(site).await?;
+        let (mut stored, _) = tenant.checkpoint_of(site).await?;
         let before = stored.value.clone();
         let received = before.received(&upload.installation);
         if let Some(progress) = received.conflict(&upload) {
@@ -478,7 +477,12 @@ impl Tenant {
         report: Report,
         history: Option<History>,
     ) -> Result<Progress, CopyError> {
-        let stored = self.checkpoint_of(site).await?.value;
+        let (mut slot, was_deleted) = self.checkpoint_of(site).await?;
+        let mut stored = slot.value.clone();
+        let own = stored.recent.iter_mut().find(|(id, _)| id == installation);
+        if own.zip(history.as_ref()).is_some_and(|((_, own), history)| own.adopt(history)) {
+            slot.publish(&self.client, Vec::new(), stored.clone()).await?;
+        }
         self.update(site, |status| {
             status.summary = SiteCheckpoint { report, ..summary_of(&stored) }
         });
@@ -492,11 +496,13 @@ impl Tenant {
                  restored or cloned"
             );
         }
-        Ok(progress)
+        let is_forgotten = was_deleted && stored.recent.is_empty();
+        Ok(Progress { ledger: (!is_forgotten).then_some(received.sourced), ..progress })
     }
 
-    /// Reads the checkpoint of a site. If no stream captures its subjects, one is created.
-    async fn checkpoint_of(&self, site: &str) -> Result<Stored<SiteCheckpoint>, CopyError> {
+    /// Returns the checkpoint of a site, and [`Location::was_deleted`]. If no stream captures its
+    /// subjects, one is created.
+    async fn checkpoint_of(&self, site: &str) -> Result<(Stored<SiteCheckpoint>, bool), CopyError> {
         let mut target = target_of(&self.client, site).await?;
         if target.is_default {
             let filter = Filter::mqtt(&format!("{PREFIX}/#").into()).map_err(CopyError::other)?;
@@ -524,7 +530,14 @@ impl Tenant {
             }
         }
         parts::check_target(&target)?;
-        read_checkpoint(&self.client, &target, site).await
+        let counters = || {
+            let mut kept = SiteCheckpoint::default();
+            self.update(site, |listed| kept = listed.summary.clone());
+            // The next upload counts its installation again.
+            SiteCheckpoint { installations: kept.installations.saturating_sub(1), ..kept }
+        };
+        let mut location = Location::read(&self.client, site).await?;
+        Ok((location.move_to(&target, counters).await?, location.was_deleted()))
     }
 }
 
@@ -549,7 +562,7 @@ fn probe_subject(site: &str) -> Result<Subject, CopyError> {
     Subject::from_tokens([PREFIX, site, "_sync"]).map_err(CopyError::other)
 }
 
-/// Returns the partition that stores the checkpoint of a site.
+/// Returns the partition in which the checkpoint of a site belongs.
 async fn target_of(client: &LocalClient, site: &str) -> Result<TargetPartition, CopyError> {
     let failed = CopyError::of("find the site's stream");
     let target = calls::target_partition(client, probe_subject(site)?).await.map_err(&failed)?;
@@ -572,14 +585,6 @@ async fn target_of(client: &LocalClient, site: &str) -> Result<TargetPartition, 
         Err(RequestError::NotFound) => Ok(target),
         Err(error) => Err(failed(error)),
     }
-}
-
-async fn read_checkpoint(
-    client: &LocalClient,
-    target: &TargetPartition,
-    site: &str,
-) -> Result<Stored<SiteCheckpoint>, CopyError> {
-    Stored::read(client, target.reference(), format!("sync/site/{site}").into()).await
 }
 
 async fn read_index(client: &LocalClient) -> Result<Stored<Vec<String>>, CopyError> {
@@ -624,10 +629,17 @@ fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
         dropped: dropped.to_api(),
         installations: *installations,
         last_seen_ms: *seen_ms,
-        error: listed.error.clone().or_else(|| {
-            let text = "several servers use this name; give each its own sync.site";
-            is_recent(listed.duplicated_at).then(|| text.to_owned())
-        }),
+        error: listed
+            .error
+            .clone()
+            .or_else(|| {
+                let text = "several servers use this name; give each its own sync.site";
+                is_recent(listed.duplicated_at).then(|| text.to_owned())
+            })
+            .or_else(|| {
+                let text = "the buffer cannot read a stream; see `robust-ctl site list` there";
+                report.has_stopped_source.then(|| text.to_owned())
+            }),
     }
 }
 

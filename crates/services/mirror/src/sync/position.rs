@@ -45,7 +45,7 @@ impl Position {
     /// Returns the number of pending offsets that the buffer has removed.
     pub(super) fn missed(&self, history: &History) -> u64 {
         let ranges = self.backlog.iter().cloned().chain(std::iter::once(self.live..history.end));
-        ranges.map(|range| history.missed(range, [])).fold(0, u64::saturating_add)
+        ranges.map(|range| history.missed(range)).fold(0, u64::saturating_add)
     }
 
     /// Returns `true` if another range can be deferred.

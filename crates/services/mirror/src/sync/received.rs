@@ -8,7 +8,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use service::task::{CopyPosition, History, Span};
 
-use super::frame::{Lineage, Progress, Upload};
+use super::frame::{Ledger, Lineage, Progress, Upload};
 use super::position::Position;
 
 /// Maximum number of deferred spans. One history has at most 160: 32 ranges, split by 128 epochs.
@@ -22,6 +22,8 @@ pub(super) struct Received {
     pub(super) progress: Progress,
     /// `None` if the last upload came from an earlier version, or was stored by one.
     by_epoch: Option<EpochState>,
+    #[serde(default)]
+    pub(super) sourced: Ledger,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -41,6 +43,18 @@ impl Received {
         })
     }
 
+    /// Adds the epochs to the state of an earlier version, so that a restore before the next upload is
+    /// recognized. Returns `false` if the state has them already.
+    pub(super) fn adopt(&mut self, history: &History) -> bool {
+        if self.by_epoch.is_some() {
+            return false;
+        }
+        let mut state = self.state();
+        state.passed.advance(history, state.passed.common_end(history), 1);
+        self.by_epoch = Some(state);
+        true
+    }
+
     /// Returns the progress of the buffer with this history, ignoring a backlog below `floor`.
     pub(super) fn progress_in(&self, history: &History, floor: u64) -> Progress {
         let EpochState { passed, deferred } = self.state();
@@ -55,7 +69,11 @@ impl Received {
             }
             is_joined
         });
-        Progress { position: Position { live, backlog, ..Position::default() }, ..self.progress }
+        Progress {
+            position: Position { live, backlog, ..Position::default() },
+            ledger: None,
+            ..self.progress
+        }
     }
 
     /// Returns the progress at which the site must continue, if an upload does not follow it.
@@ -105,12 +123,15 @@ impl Received {
             uploads: self.progress.uploads + 1,
             records: self.progress.records + records,
             position: position.clone(),
-            source_drops: self
-                .progress
-                .source_drops
-                .max(lineage.map(|lineage| lineage.source_drops)),
+            ledger: None,
         };
-        Self { progress, by_epoch }
+        let mut sourced = self.sourced.clone();
+        if let Some(Lineage { drops, origins, .. }) = lineage {
+            sourced.drops.merge(drops);
+            sourced.drops.shorten();
+            origins.0.iter().for_each(|range| sourced.origins.add(range.clone()));
+        }
+        Self { progress, by_epoch, sourced }
     }
 }
 
@@ -124,8 +145,13 @@ mod tests {
     use super::*;
 
     fn upload(history: &History, from: Position, position: Position) -> Upload {
-        let lineage =
-            Lineage { from, history: history.clone(), offsets: Vec::new(), source_drops: 0 };
+        let lineage = Lineage {
+            from,
+            history: history.clone(),
+            offsets: Vec::new(),
+            drops: <_>::default(),
+            origins: <_>::default(),
+        };
         Upload {
             installation: String::new(),
             after: 0,

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
-    Alter, Durability, REFRESH_SOURCES, Request, Retention, SOURCES_SERVICE, ServiceCall,
-    ServiceRequest, StreamDeclaration, StreamOptions, StreamRef, StreamRequest, StreamSource,
-    StreamSources,
+    Alter, Durability, GetRecords, REFRESH_SOURCES, RecordBound, RecordSelector, Reply, Request,
+    Retention, SOURCES_SERVICE, ServiceCall, ServiceRequest, StreamDeclaration, StreamOptions,
+    StreamRef, StreamRequest, StreamSource, StreamSources,
 };
 use futures_util::FutureExt;
 use model::filter::Filter;
 use model::record::Record;
-use service::{Backoff, LocalClient, ServiceContext};
+use serde_json::Value;
+use service::task::default_partition;
+use service::{Backoff, LocalClient, ServiceContext, calls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -24,7 +26,7 @@ use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
 use super::upload::{BUFFER_STREAM, UploadSettings, UploadStatus, Uploader};
 use crate::error::CopyError;
-use crate::requests::{capturing_stream, find_partition, lock};
+use crate::requests::{capturing_stream, find_partition, lock, stream_id};
 
 /// The name of the stream that stores the downloads that no other stream captures.
 const DOWNLOAD_STREAM: &str = broker_api::SYNC_DOWN_STREAM;
@@ -58,8 +60,8 @@ pub struct SiteSettings {
 
 /// The time within which the streams must be set up. In a cluster, each reply waits for a quorum.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval at which a site looks for added partitions in the streams that it uploads.
-const PARTITIONS_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which a site examines the streams from which its buffer copies.
+const SOURCES_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The synchronization of this server with its hub.
 #[derive(Debug)]
@@ -113,13 +115,27 @@ impl Site {
             context.block_on(PREPARE_TIMEOUT, prepare_streams(&uplink.client, &settings));
         let sources = prepared
             .unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))?;
-        if sources > 0 {
-            context.spawn(follow_partitions(connect()?, settings.clone(), sources));
+        let drops_before_buffer = !sources.is_empty() || settings.discard_new;
+        if !sources.is_empty() {
+            let (settings, status) = (settings.clone(), site.uploads.clone());
+            let watcher = SourceWatcher {
+                uplink: connect()?,
+                settings,
+                status,
+                sources,
+                default_ends: Vec::new(),
+                ids: Vec::new(),
+                was_missing: false,
+            };
+            context.spawn(watcher.run());
         }
         let SiteSettings { schedule, live_first, bandwidth, down, .. } = settings;
         let memory = context.memory("").ok_or(CopyError::TargetDeleted)?;
-        let settings = UploadSettings { schedule, live_first, bandwidth };
-        context.spawn(Uploader::new(uplink, settings, site.uploads.clone(), memory).run());
+        let settings =
+            UploadSettings { schedule, live_first, bandwidth, process, drops_before_buffer };
+        context.spawn(
+            Uploader::new(context.clone(), uplink, settings, site.uploads.clone(), memory).run(),
+        );
         for filter in down {
             context.spawn(site.clone().run_download(connect()?, filter));
         }
@@ -133,18 +149,28 @@ impl Site {
         });
     }
 
-    /// Returns the name of the site if it has dropped records recently, or if the hub does not know all
-    /// its drops yet.
+    /// Returns the name of the site if it has dropped records recently, if the hub does not know all
+    /// its drops yet, or if a source has stopped, whose losses cannot be counted.
     pub fn dropping(&self) -> Option<String> {
         let uploads = lock(&self.uploads);
         let last = uploads.dropped_at.max(*lock(&self.downloads_skipped_at));
-        (uploads.unreported > 0 || is_recent(last)).then(|| self.name.clone())
+        (uploads.unreported > 0 || uploads.source_error.is_some() || is_recent(last))
+            .then(|| self.name.clone())
     }
 
     /// Returns the state of the site.
     pub fn status(&self) -> admin_api::Site {
-        let UploadStatus { is_online, report, totals, last_seen_ms, error, unreported, .. } =
-            lock(&self.uploads).clone();
+        let UploadStatus {
+            is_online,
+            report,
+            totals,
+            last_seen_ms,
+            error,
+            unreported,
+            source_lag,
+            source_error,
+            ..
+        } = lock(&self.uploads).clone();
         let errors = lock(&self.download_errors);
         let of_download =
             errors.iter().next().map(|(stream, error)| format!("download {stream}: {error}"));
@@ -157,7 +183,7 @@ impl Site {
                 (true, true) => SiteState::Paused,
                 (true, false) => SiteState::Online,
             },
-            backlog_records: report.pending,
+            backlog_records: report.pending.saturating_add(source_lag),
             oldest_unsent_ms: report.oldest_ms,
             uploaded_records: totals.uploaded,
             dropped_records: totals
@@ -168,7 +194,7 @@ impl Site {
             dropped: totals.dropped.to_api(),
             installations: 1,
             last_seen_ms,
-            error: error.map(|error| error.to_string()).or(of_download),
+            error: error.map(|error| error.to_string()).or(source_error).or(of_download),
         }
     }
 
@@ -209,32 +235,136 @@ impl Site {
     }
 }
 
-/// Gives the buffer a source for each partition that is added to a stream whose subjects go up.
-async fn follow_partitions(uplink: Uplink, settings: SiteSettings, mut sources: usize) {
-    let client = &uplink.client;
-    loop {
-        tokio::time::sleep(PARTITIONS_INTERVAL).await;
-        let update = async {
-            let count = find_uploads(client, &settings).await?.1.len();
-            if count > sources {
-                prepare_streams(client, &settings).await?;
-                let value = Some(serde_json::json!([BUFFER_STREAM]).to_string().into());
-                let refresh = ServiceCall {
-                    service: SOURCES_SERVICE.into(),
-                    operation: REFRESH_SOURCES.into(),
-                    record: Record { value, ..Record::default() },
-                };
-                let reply =
-                    client.send(Request::Service(ServiceRequest::Call(Box::new(refresh)))).await;
-                reply.map_err(CopyError::of("start the sources"))?;
+/// The task that adapts the sources of the buffer to the streams of the site, and reports their state.
+struct SourceWatcher {
+    uplink: Uplink,
+    settings: SiteSettings,
+    status: Arc<Mutex<UploadStatus>>,
+    sources: Vec<StreamSource>,
+    /// The ids of the streams of the sources at the previous check.
+    ids: Vec<[u8; 16]>,
+    /// The ends of the partitions of the default stream at that time.
+    default_ends: Vec<u64>,
+    /// `true` if a stream was missing at the previous check.
+    was_missing: bool,
+}
+
+impl SourceWatcher {
+    async fn run(mut self) {
+        // The service that runs the sources starts later, so the first check does not ask it.
+        if let Err(error) = Box::pin(self.adapt()).await {
+            tracing::debug!("failed to examine the sources of the sync buffer: {error}");
+        }
+        loop {
+            tokio::time::sleep(SOURCES_INTERVAL).await;
+            let adapted = Box::pin(self.adapt()).await;
+            let state = adapted.and(self.refresh().await);
+            let (lag, error) = state.unwrap_or_else(|error| (0, Some(error.to_string())));
+            let mut status = lock(&self.status);
+            if let Some(text) = error.as_ref().filter(|_| error != status.source_error) {
+                tracing::warn!("records do not reach the sync buffer: {text}");
             }
-            Ok::<_, CopyError>(count)
-        };
-        match Box::pin(update).await {
-            Ok(count) => sources = count,
-            Err(error) => tracing::warn!("failed to look for added partitions to upload: {error}"),
+            (status.source_lag, status.source_error) = (lag, error);
         }
     }
+
+    /// Follows added partitions and replaced streams, and captures the subjects of deleted streams.
+    async fn adapt(&mut self) -> Result<(), CopyError> {
+        let client = &self.uplink.client;
+        let ends = default_ends(client).await?;
+        let (captured, sources) = find_uploads(client, &self.settings).await?;
+        let is_sourced = |filter| self.sources.iter().any(|source| source.filters.contains(filter));
+        let is_missing = captured.iter().any(is_sourced);
+        // A client that deletes its stream in order to create it again gets one interval for that.
+        if is_missing && !std::mem::replace(&mut self.was_missing, true) {
+            return Ok(());
+        }
+        if sources != self.sources {
+            self.sources = prepare_streams(client, &self.settings).await?;
+        }
+        let mut ids = Vec::new();
+        for source in &self.sources {
+            if source.partition.unwrap_or(0) == 0 {
+                ids.push(stream_id(client, &source.stream).await?);
+            }
+        }
+        let since = if ids == self.ids { &[] } else { &self.default_ends[..] };
+        let uncaptured = count_uncaptured(client, &self.settings.up, since).await?;
+        if uncaptured > 0 {
+            lock(&self.status).uncaptured += uncaptured;
+            tracing::warn!(
+                "{uncaptured} messages are not uploaded, because no stream captured them; they are \
+                 in the default stream"
+            );
+        }
+        (self.ids, self.default_ends, self.was_missing) = (ids, ends, false);
+        Ok(())
+    }
+
+    /// Starts and stops the copiers. Returns their lag, and the error of one that has stopped.
+    async fn refresh(&self) -> Result<(u64, Option<String>), CopyError> {
+        let value = Some(serde_json::json!([BUFFER_STREAM]).to_string().into());
+        let refresh = ServiceCall {
+            service: SOURCES_SERVICE.into(),
+            operation: REFRESH_SOURCES.into(),
+            record: Record { value, ..Record::default() },
+        };
+        let reply =
+            self.uplink.client.send(Request::Service(ServiceRequest::Call(Box::new(refresh))));
+        let Reply::Service(record) = reply.await.map_err(CopyError::of("start the sources"))?
+        else {
+            return Err(CopyError::unexpected_reply());
+        };
+        let [states]: [Vec<Value>; 1] =
+            serde_json::from_slice(&record.payload()).map_err(CopyError::other)?;
+        let lag = states.iter().filter_map(|state| state["lag"].as_u64()).sum();
+        let error = states.iter().zip(&self.sources).find_map(|(state, source)| {
+            // A source that waits for room in the buffer has only a lag.
+            let text = state["error"]["text"].as_str().filter(|_| state["is_full"] != true)?;
+            Some(format!("upload from stream {}: {text}", String::from_utf8_lossy(&source.stream)))
+        });
+        Ok((lag, error))
+    }
+}
+
+/// Returns the number of messages that the default stream has stored for some filters since an
+/// offset of each partition.
+async fn count_uncaptured(
+    client: &LocalClient,
+    filters: &[Filter],
+    since: &[u64],
+) -> Result<u64, CopyError> {
+    let mut count = 0;
+    for (partition, &start) in (0..).zip(since) {
+        for filter in filters {
+            let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(start));
+            let stream = default_partition().stream;
+            let get = GetRecords {
+                stream,
+                partition,
+                selector,
+                batch: Some(1),
+                max_bytes: 1,
+                direct: false,
+            };
+            let found = calls::get_records(client, get).await;
+            let found = found.map_err(CopyError::of("read the default stream"))?;
+            count += found.records.len() as u64 + found.remaining;
+        }
+    }
+    Ok(count)
+}
+
+/// Returns the end of each partition of the default stream.
+async fn default_ends(client: &LocalClient) -> Result<Vec<u64>, CopyError> {
+    let (mut ends, mut partitions) = (Vec::new(), 0..1);
+    while let Some(partition) = partitions.next() {
+        let found = find_partition(client, default_partition().stream, partition).await?;
+        let found = found.ok_or(CopyError::TargetDeleted)?;
+        partitions.end = found.declaration.partitions;
+        ends.push(found.contents.end);
+    }
+    Ok(ends)
 }
 
 /// Returns the filters that the buffer captures itself, and its sources for the other subjects that
@@ -261,14 +391,14 @@ async fn find_uploads(
 }
 
 /// Makes the buffer hold the subjects that go up, and a stream capture those that come down. Returns
-/// the number of the buffer's sources. The broker answers every request that this function waits for
+/// the buffer's sources. The broker answers every request that this function waits for
 /// at once.
 async fn prepare_streams(
     client: &LocalClient,
     settings: &SiteSettings,
-) -> Result<usize, CopyError> {
+) -> Result<Vec<StreamSource>, CopyError> {
     let (up, sources) = find_uploads(client, settings).await?;
-    let (count, mut down) = (sources.len(), Vec::new());
+    let mut down = Vec::new();
     for filter in &settings.down {
         match capturing_stream(client, filter, &OWN_STREAMS).await? {
             None => down.push(filter.clone()),
@@ -297,11 +427,11 @@ async fn prepare_streams(
     if is_moving {
         put_stream(client, DOWNLOAD_STREAM, Vec::new(), Vec::new(), first_limits).await?;
     }
-    put_stream(client, BUFFER_STREAM, up, sources, limits).await?;
+    put_stream(client, BUFFER_STREAM, up, sources.clone(), limits).await?;
     if has_download_stream || !down.is_empty() {
         put_stream(client, DOWNLOAD_STREAM, down, Vec::new(), first_limits).await?;
     }
-    Ok(count)
+    Ok(sources)
 }
 
 /// Returns `true` if a stream captures a subject of one of the filters.

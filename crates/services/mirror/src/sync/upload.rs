@@ -17,20 +17,22 @@ use broker_api::{
     StreamDetails, StreamRef, Tail, WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
+use model::log_throttle::LogThrottle;
 use serde::{Deserialize, Serialize};
 use service::task::{CopyPosition, History};
-use service::{Backoff, MemoryCharge, calls, now_ms};
+use service::{Backoff, MemoryCharge, ServiceContext, calls, now_ms};
 use tokio::time::{Instant, sleep};
 
 use super::frame::{
-    self, EPOCH_BYTES, HEADERS_MAX, Lineage, Operation, Progress, RECORDS_MAX, RUNS_MAX, Report,
-    ResponseHead, Upload, size_bound,
+    self, DROP_COUNTS_MAX, EPOCH_BYTES, HEADERS_MAX, Lineage, Operation, Progress, RECORDS_MAX,
+    RUNS_MAX, Report, ResponseHead, Upload, size_bound,
 };
 use super::position::{Drops, Position};
 use super::retained::unmark_superseded;
 use super::schedule::Schedule;
 use super::uplink::Uplink;
 use crate::error::CopyError;
+use crate::ledger::{DropCounts, ENTRY_BYTES, OriginRange, OriginRanges, RANGES_MAX};
 use crate::requests::{Stored, find_partition, lock, stream_id};
 use crate::sources::dropped_by;
 
@@ -56,16 +58,56 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest interval at which the site stores its copy of the position.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
+static WARNINGS: LogThrottle = LogThrottle::new(1);
+
 /// The site's own copy of its position and counts. It serves the status while the site is offline,
-/// and as the start for a hub that does not know the site.
+/// and as the start for a hub whose operator has deleted the position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct Totals {
     position: Position,
     pub(super) uploaded: u64,
     pub(super) dropped: Drops,
-    /// The [`Lineage::source_drops`] that the hub has counted.
+    /// The drops of the buffer's current and former sources.
     #[serde(default)]
-    source_drops: u64,
+    sourced: DropCounts,
+    /// The messages that the buffer has rejected or has not captured, by [`UploadSettings::process`].
+    #[serde(default)]
+    unbuffered: DropCounts,
+    /// The part of both that the hub has counted.
+    #[serde(default)]
+    reported: DropCounts,
+}
+
+impl Totals {
+    /// Returns the number of drops before the buffer that the hub has not counted.
+    fn unreported(&self) -> u64 {
+        self.sourced.beyond(&self.reported).saturating_add(self.unbuffered.beyond(&self.reported))
+    }
+
+    /// Returns the [`Lineage::drops`] of the next upload.
+    fn next_report(&self) -> DropCounts {
+        let all = self.sourced.0.iter().chain(&self.unbuffered.0).copied();
+        let grown = all.filter(|(key, count)| *count > self.reported.get(*key));
+        DropCounts(grown.take(DROP_COUNTS_MAX).collect())
+    }
+
+    /// Continues with the progress of the hub.
+    fn follow(&mut self, progress: &Progress) {
+        if progress.uploads > 0 || progress.ledger.is_some() {
+            (self.position, self.uploaded) = (progress.position.clone(), progress.records);
+        }
+        let Some(ledger) = &progress.ledger else { return };
+        let total = self.dropped.records.saturating_add(self.unreported());
+        if !ledger.drops.is_full() {
+            self.reported = DropCounts::default();
+        }
+        self.reported.merge(&ledger.drops);
+        self.dropped.records = total.saturating_sub(self.unreported());
+        if progress.uploads == 0 {
+            // The hub is new or restored, so the upload begins again and finds all drops again.
+            self.dropped = Drops::default();
+        }
+    }
 }
 
 /// The state of the uploads that the admin API shows.
@@ -80,6 +122,12 @@ pub(super) struct UploadStatus {
     pub(super) dropped_at: Option<Instant>,
     pub(super) last_seen_ms: Option<i64>,
     pub(super) error: Option<CopyError>,
+    /// The number of records that the sources of the buffer have not copied yet.
+    pub(super) source_lag: u64,
+    /// The reason why one of these sources has stopped.
+    pub(super) source_error: Option<String>,
+    /// The number of messages that have bypassed the buffer, until the uploader takes it.
+    pub(super) uncaptured: u64,
 }
 
 /// The settings of the uploads.
@@ -89,6 +137,10 @@ pub(super) struct UploadSettings {
     pub(super) live_first: bool,
     /// The limit of the link in bytes per second.
     pub(super) bandwidth: Option<u64>,
+    /// A random number that identifies the running server.
+    pub(super) process: u32,
+    /// `true` if records can be dropped while the buffer does not grow.
+    pub(super) drops_before_buffer: bool,
 }
 
 /// Chooses the size of the batches from the duration of their uploads.
@@ -113,12 +165,22 @@ impl BatchSizer {
     }
 }
 
+/// The records that the hub has from the sources of the buffer. A restored site copies some again.
+#[derive(Debug, Default)]
+struct Sourced {
+    /// The subjects of the sources. On other subjects, [`SOURCE_HEADER`] comes from a publisher.
+    filters: Vec<Filter>,
+    received: OriginRanges,
+}
+
 /// The records of one upload, and the position after them.
 #[derive(Debug, Default)]
 struct Batch {
     records: Vec<FoundRecord>,
     /// See [`Lineage::offsets`].
     offsets: Vec<Range<u64>>,
+    origins: OriginRanges,
+    sourced: Arc<Sourced>,
     from_backlog: usize,
     bytes: usize,
     headers: usize,
@@ -138,6 +200,14 @@ impl Batch {
         let has_more = found.remaining > 0;
         let mut records = found.records.into_iter().peekable();
         while let Some(mut found) = records.next_if(|found| found.offset < range.end) {
+            let Sourced { filters, received } = &*self.sourced;
+            let origin = OriginRange::of(&found.record)
+                .filter(|_| filters.iter().any(|filter| filter.matches(&found.subject)));
+            if origin.as_ref().is_some_and(|origin| received.has_record(origin)) {
+                self.dropped.add(next..found.offset);
+                next = found.offset + 1;
+                continue;
+            }
             found.record.headers.retain(|header| header.name != SOURCE_HEADER);
             let bytes = found.record.size() + found.subject.as_bytes().len() + RECORD_OVERHEAD;
             let bound = size_bound(&found.subject, &found.record);
@@ -149,7 +219,8 @@ impl Batch {
             }
             let headers = self.headers + found.record.headers.len();
             let is_full = self.bytes + bytes > bytes_max
-                || self.bound + bound > self.room
+                || self.bound + bound + self.origins.0.len() * ENTRY_BYTES > self.room
+                || self.origins.0.len() == RANGES_MAX
                 || self.records.len() == RECORDS_MAX
                 || self.offsets.len() == RUNS_MAX
                 || headers > HEADERS_MAX;
@@ -159,6 +230,7 @@ impl Batch {
             self.dropped.add(next..found.offset);
             (next, self.bytes, self.headers) = (found.offset + 1, self.bytes + bytes, headers);
             self.bound += bound;
+            origin.into_iter().for_each(|origin| self.origins.add(origin));
             match self.offsets.last_mut() {
                 Some(run) if run.end == found.offset => run.end = next,
                 Some(_) | None => self.offsets.push(found.offset..next),
@@ -181,6 +253,7 @@ struct Session {
     uploads: u64,
     /// `true` once the hub has stored a batch with all epochs of the buffer.
     has_sent_history: bool,
+    sourced: Arc<Sourced>,
     sizer: BatchSizer,
     /// The bytes for records in the largest frame that both servers accept.
     room: usize,
@@ -193,6 +266,7 @@ struct Session {
 /// The task that uploads the buffer.
 #[derive(Debug)]
 pub(super) struct Uploader {
+    context: ServiceContext,
     uplink: Uplink,
     settings: UploadSettings,
     status: Arc<Mutex<UploadStatus>>,
@@ -202,13 +276,12 @@ pub(super) struct Uploader {
     saved: Option<(Stored<Totals>, Instant)>,
     /// The generation of the link on which the site has attached.
     attached: Option<u64>,
-    /// The [`Lineage::source_drops`] of the last upload, whose response can be lost.
-    sent_source_drops: Option<u64>,
     backoff: Backoff,
 }
 
 impl Uploader {
     pub(super) fn new(
+        context: ServiceContext,
         uplink: Uplink,
         settings: UploadSettings,
         status: Arc<Mutex<UploadStatus>>,
@@ -217,6 +290,7 @@ impl Uploader {
         let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         let totals = Totals::default();
         Self {
+            context,
             uplink,
             settings,
             status,
@@ -224,7 +298,6 @@ impl Uploader {
             totals,
             saved: None,
             attached: None,
-            sent_source_drops: None,
             backoff,
         }
     }
@@ -280,6 +353,7 @@ impl Uploader {
             let report = self.maintain(closed_for.is_some()).await?;
             let (reported, at) = session.reported;
             if report.is_paused != reported.is_paused
+                || report.has_stopped_source != reported.has_stopped_source
                 || (report.is_paused && report != reported && at.elapsed() >= REPORT_INTERVAL)
             {
                 self.send_status(&session.installation, report).await?;
@@ -314,7 +388,13 @@ impl Uploader {
         let installation = format!("{:032x}", u128::from_be_bytes(id));
         let (report, started) = (lock(&self.status).report, Instant::now());
         let (progress, frame_bytes) = self.send_status(&installation, report).await?;
-        let history = History::from(self.buffer().await?.contents);
+        self.totals.follow(&progress);
+        let StreamDetails { declaration, contents, .. } = self.buffer().await?;
+        let sources = declaration.options.sources.map(|all| all.sources).unwrap_or_default();
+        let mut filters: Vec<_> = sources.into_iter().flat_map(|source| source.filters).collect();
+        filters.dedup();
+        let received = progress.ledger.unwrap_or_default().origins;
+        let history = History::from(contents);
         let room = frame::room(frame_bytes.min(self.uplink.frame_bytes))
             .saturating_sub(history.epochs.len() * EPOCH_BYTES);
         let first = self.settings.bandwidth.and_then(|bytes| usize::try_from(bytes / 2).ok());
@@ -326,19 +406,11 @@ impl Uploader {
             uploads: progress.uploads,
             sizer,
             has_sent_history: false,
+            sourced: Arc::new(Sourced { filters, received }),
             room,
             caught_up: None,
             reported,
         };
-        if progress.uploads > 0 {
-            (self.totals.position, self.totals.uploaded) = (progress.position, progress.records);
-        }
-        if let Some(counted) = progress.source_drops {
-            // A higher count of the hub includes the drops of a clone, unless this site has sent it.
-            if counted < self.totals.source_drops || self.sent_source_drops == Some(counted) {
-                self.totals.source_drops = counted;
-            }
-        }
         // A hub of an earlier version answers with a position that it has not checked.
         let Position { live, mut backlog, .. } = std::mem::take(&mut self.totals.position);
         let mut checked = CopyPosition::at(live);
@@ -353,18 +425,23 @@ impl Uploader {
         Ok(session)
     }
 
-    /// Returns the number of records that the sources of the buffer have dropped, and that the hub has not
-    /// counted. These records never had an offset in the buffer.
-    async fn unreported_source_drops(&mut self, buffer: &StreamDetails) -> Result<u64, CopyError> {
-        let (target, mut sum) = (PartitionRef { stream: self.buffer_ref(), partition: 0 }, 0_u64);
+    /// Updates the counts of the dropped records that never had an offset in the buffer.
+    async fn collect_drops(&mut self, buffer: &StreamDetails) -> Result<(), CopyError> {
+        let target = PartitionRef { stream: self.buffer_ref(), partition: 0 };
         if let Some(all) = &buffer.declaration.options.sources {
             for source in &all.sources {
-                sum = sum.saturating_add(dropped_by(&self.uplink.client, &target, source).await?);
+                self.totals.sourced.merge(&dropped_by(&self.uplink.client, &target, source).await?);
             }
         }
-        // The sum shrinks when a source is removed.
-        self.totals.source_drops = self.totals.source_drops.min(sum);
-        Ok(sum - self.totals.source_drops)
+        let rejected = self.context.take_sync_rejections();
+        if rejected > 0 && WARNINGS.admit(now_ms()).is_some() {
+            tracing::warn!(
+                "the full sync buffer rejected {rejected} messages; raise sync.buffer_bytes"
+            );
+        }
+        let uncaptured = std::mem::take(&mut lock(&self.status).uncaptured);
+        self.totals.unbuffered.add(self.settings.process.into(), rejected + uncaptured);
+        Ok(())
     }
 
     async fn send_status(
@@ -394,23 +471,25 @@ impl Uploader {
     async fn upload_batch(&mut self, session: &mut Session) -> Result<bool, CopyError> {
         let batch = self.next_batch(session).await?;
         let buffer = self.buffer().await?;
-        let unreported = self.unreported_source_drops(&buffer).await?;
-        if batch.position == self.totals.position && unreported == 0 {
+        self.collect_drops(&buffer).await?;
+        let drops = self.totals.next_report();
+        // A hub whose position was deleted gets a new one at once, so that its backups have one.
+        let is_known = session.uploads > 0 || batch.position.live == 0;
+        if batch.position == self.totals.position && drops.is_empty() && is_known {
             lock(&self.status).error = None;
             return Ok(false);
         }
-        let Batch { records, offsets, from_backlog, position, mut dropped, bytes, .. } = batch;
-        dropped.records = dropped.records.saturating_add(unreported);
-        let (from, source_drops) =
-            (self.totals.position.clone(), self.totals.source_drops + unreported);
+        let Batch { records, offsets, origins, from_backlog, position, mut dropped, bytes, .. } =
+            batch;
+        dropped.records = dropped.records.saturating_add(drops.beyond(&self.totals.reported));
+        let from = self.totals.position.clone();
         let lowest = if session.has_sent_history { from.lowest() } else { 0 };
         let history = History::from(buffer.contents).excerpt(lowest..position.live);
-        self.sent_source_drops = Some(source_drops);
         let report = self.report(&position).await?;
         let upload = Upload {
             installation: session.installation.clone(),
             after: session.uploads,
-            lineage: Some(Lineage { from, history, offsets, source_drops }),
+            lineage: Some(Lineage { from, history, offsets, drops: drops.clone(), origins }),
             position: position.clone(),
             from_backlog,
             dropped: dropped.clone(),
@@ -436,7 +515,7 @@ impl Uploader {
             lock(&self.status).dropped_at = Some(Instant::now());
         }
         self.totals.position = position;
-        self.totals.source_drops = source_drops;
+        self.totals.reported.merge(&drops);
         self.totals.uploaded = progress.records;
         self.totals.dropped.merge(&dropped);
         lock(&self.status).error = None;
@@ -446,8 +525,13 @@ impl Uploader {
     /// Fills a batch with live records, and then with the backlog.
     async fn next_batch(&self, session: &mut Session) -> Result<Batch, CopyError> {
         let (before, bytes_max) = (&self.totals.position, session.sizer.bytes);
-        let room = session.room;
-        let empty = || Batch { position: before.clone(), room, ..Batch::default() };
+        let (room, sourced) = (session.room, session.sourced.clone());
+        let empty = || Batch {
+            position: before.clone(),
+            room,
+            sourced: sourced.clone(),
+            ..Batch::default()
+        };
         let mut batch = empty();
         // While no further range can be deferred, the backlog must shrink even under overload.
         let live_max = if before.can_defer() { bytes_max } else { bytes_max / 2 };
@@ -513,7 +597,8 @@ impl Uploader {
         let contents = self.buffer().await?.contents;
         let is_paused = self.settings.schedule.closed_for(now_ms()).is_some();
         let pending = position.pending(&(contents.first..contents.end));
-        let mut report = Report { pending, oldest_ms: None, is_paused };
+        let has_stopped_source = lock(&self.status).source_error.is_some();
+        let mut report = Report { pending, oldest_ms: None, is_paused, has_stopped_source };
         if pending > 0 {
             let found = self.read(RecordBound::Offset(position.lowest()), 1).await?;
             report.oldest_ms = found.records.first().map(|found| found.record.timestamp_ms);
@@ -526,7 +611,8 @@ impl Uploader {
     async fn maintain(&mut self, is_stopped: bool) -> Result<Report, CopyError> {
         let report = self.report(&self.totals.position).await?;
         let buffer = self.buffer().await?;
-        let unreported = self.unreported_source_drops(&buffer).await?;
+        self.collect_drops(&buffer).await?;
+        let unreported = self.totals.unreported();
         let (retention, lowest) = (buffer.declaration.retention, self.totals.position.lowest());
         let is_half_full = retention.max_bytes.is_some_and(|max| buffer.contents.bytes > max / 2);
         let history = History::from(buffer.contents);
@@ -542,7 +628,7 @@ impl Uploader {
             && stored.value != self.totals
             && (is_stopped
                 || needs_room
-                || stored.value.source_drops != self.totals.source_drops
+                || stored.value.reported != self.totals.reported
                 || at.elapsed() >= SAVE_INTERVAL)
         {
             *at = Instant::now();
@@ -580,9 +666,9 @@ impl Uploader {
             self.uplink.client.send(Request::Read(ReadRequest::Tail(tail))).await
         };
         let is_saved = self.saved.as_ref().is_none_or(|(stored, _)| stored.value == self.totals);
-        // A source can drop a record without adding one to the buffer.
-        let has_sources = self.buffer().await?.declaration.options.sources.is_some();
-        let is_idle = is_saved && !has_sources && self.settings.schedule == Schedule::default();
+        let is_idle = is_saved
+            && !self.settings.drops_before_buffer
+            && self.settings.schedule == Schedule::default();
         let delay = closed_for.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL);
         tokio::select! {
             reply = next_record => reply.map(drop).map_err(CopyError::of("read the sync buffer")),

@@ -20,6 +20,9 @@ use serde::{Deserialize, Serialize};
 const EPOCHS_MAX: usize = 128;
 /// The lowest share of a partition.
 const EPOCHS_PER_PARTITION_MIN: usize = 4;
+/// Stands for the offsets that were passed while the origin had no epoch. It distinguishes such a
+/// position from one of an earlier version, which may have passed epochs without knowing them.
+const NO_EPOCH: u64 = 0;
 
 fn epochs_max(partitions: usize) -> usize {
     (4 * EPOCHS_MAX / partitions.max(1)).clamp(EPOCHS_PER_PARTITION_MIN, EPOCHS_MAX)
@@ -83,13 +86,10 @@ impl History {
         self.epochs.drain(..self.epochs.len().saturating_sub(epochs_max(partitions) / 2));
     }
 
-    /// Returns the number of offsets of a range that were removed before a copier could read them.
-    /// `received` has the offsets in the range that it did read. For a copier with a filter this is an
-    /// upper bound, because the subjects of removed records are unknown.
-    pub fn missed(&self, passed: Range<u64>, received: impl IntoIterator<Item = u64>) -> u64 {
-        let removed = passed.end.min(self.first).saturating_sub(passed.start);
-        let received = received.into_iter().take_while(|offset| *offset < self.first).count();
-        removed.saturating_sub(received as u64)
+    /// Returns the number of unread offsets that were removed. For a copier with a filter this is an
+    /// upper bound, which [`super::Gaps`] lowers.
+    pub fn missed(&self, unread: Range<u64>) -> u64 {
+        unread.end.min(self.first).saturating_sub(unread.start)
     }
 
     /// Returns `true` if this history has all offsets of an earlier one, in the same epochs.
@@ -150,9 +150,14 @@ impl CopyPosition {
     /// Records that all offsets below `next` are passed. The history must include their epochs.
     /// `partitions` is the number of positions that share a checkpoint.
     pub fn advance(&mut self, history: &History, next: u64, partitions: usize) {
-        if history.epochs.is_empty() && next > self.next {
-            // The origin does not report epochs, so the remembered ones would fall behind.
-            self.epochs.clear();
+        let is_before_epochs = history.epochs.first().is_none_or(|(_, first)| next <= *first);
+        match self.epochs.last_mut() {
+            None if is_before_epochs && next > 0 => self.epochs.push((NO_EPOCH, next)),
+            // An origin that was downgraded continues its last epoch without reporting it.
+            Some((_, end)) if history.epochs.is_empty() && next > self.next => {
+                *end = next.max(*end)
+            }
+            Some(_) | None => {}
         }
         // Half of the limit is left to the epochs of other histories.
         let limit = epochs_max(partitions);
@@ -214,8 +219,9 @@ mod tests {
     }
 
     #[test]
-    fn only_removed_and_unread_offsets_are_missed() {
-        let history = History { first: 10, ..History::default() };
-        assert_eq!((history.missed(2..20, [3, 9, 15]), history.missed(10..20, [])), (6, 0));
+    fn first_epoch_below_the_position_is_a_fork() {
+        let position = after(&[&history(&[], 30)]);
+        assert_eq!(position.common_end(&history(&[(1, 20)], 50)), 20);
+        assert_eq!(position.common_end(&history(&[(1, 40)], 50)), 30);
     }
 }

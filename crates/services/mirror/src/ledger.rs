@@ -1,0 +1,114 @@
+//! Identifies the records and the drops from before the buffer of a site.
+//!
+//! A restored site repeats the work of its sources, at new offsets of the buffer. Both are therefore
+//! identified by a key, which stands for one source and one epoch of its origin.
+
+use std::ops::Range;
+
+use broker_api::SOURCE_HEADER;
+use model::record::Record;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of counts of one source. Later drops are added to the last one.
+const OWN_COUNTS_MAX: usize = 64;
+/// Maximum number of counts and of ranges that the hub keeps per installation.
+const COUNTS_MAX: usize = 512;
+pub(crate) const RANGES_MAX: usize = 128;
+/// Maximum size of a count or a range in the head of a frame, in bytes.
+pub(crate) const ENTRY_BYTES: usize = 84;
+
+/// The numbers of dropped records by key. They only grow, so a repeated report changes nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct DropCounts(pub(crate) Vec<(u64, u64)>);
+
+impl DropCounts {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns `true` if [`Self::shorten`] may have removed counts.
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.len() >= COUNTS_MAX
+    }
+
+    pub(crate) fn get(&self, key: u64) -> u64 {
+        self.0.iter().find(|(own, _)| *own == key).map_or(0, |(_, count)| *count)
+    }
+
+    pub(crate) fn add(&mut self, key: u64, records: u64) {
+        let last = self.0.get(OWN_COUNTS_MAX - 1).filter(|_| self.get(key) == 0);
+        let key = last.map_or(key, |(last, _)| *last);
+        self.raise(key, self.get(key).saturating_add(records));
+    }
+
+    /// Keeps the higher count of each key.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        other.0.iter().for_each(|(key, count)| self.raise(*key, *count));
+    }
+
+    /// Removes the oldest counts beyond the limit of the hub.
+    pub(crate) fn shorten(&mut self) {
+        self.0.drain(..self.0.len().saturating_sub(COUNTS_MAX));
+    }
+
+    /// Returns the number of drops that `known` does not include.
+    pub(crate) fn beyond(&self, known: &Self) -> u64 {
+        let more = self.0.iter().map(|(key, count)| count.saturating_sub(known.get(*key)));
+        more.fold(0, u64::saturating_add)
+    }
+
+    fn raise(&mut self, key: u64, count: u64) {
+        match self.0.iter_mut().find(|(own, _)| *own == key) {
+            Some((_, own)) => *own = count.max(*own),
+            None if count > 0 => self.0.push((key, count)),
+            None => {}
+        }
+    }
+}
+
+/// A key with offsets of its origin. The range of one record starts after the previous record of its
+/// source, so that the ranges of consecutive records join.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct OriginRange(pub(crate) u64, pub(crate) Range<u64>);
+
+impl OriginRange {
+    /// Returns the text that follows the usual value of [`SOURCE_HEADER`] in the buffer.
+    pub(crate) fn to_suffix(&self) -> String {
+        format!(" @{:x}:{:x}:{:x}", self.0, self.1.start, self.1.end)
+    }
+
+    /// Returns the range of a record of the buffer.
+    pub(crate) fn of(record: &Record) -> Option<Self> {
+        let header = record.headers.iter().find(|header| header.name == SOURCE_HEADER)?;
+        let (_, suffix) = std::str::from_utf8(header.value.as_ref()?).ok()?.rsplit_once(" @")?;
+        let mut numbers = suffix.split(':').map(|text| u64::from_str_radix(text, 16).ok());
+        Some(Self(numbers.next()??, numbers.next()??..numbers.next()??))
+    }
+}
+
+/// A set of ranges, least recently extended first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct OriginRanges(pub(crate) Vec<OriginRange>);
+
+impl OriginRanges {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns `true` if the set has the record at the end of a range.
+    pub(crate) fn has_record(&self, OriginRange(key, range): &OriginRange) -> bool {
+        self.0.iter().any(|own| own.0 == *key && own.1.start < range.end && range.end <= own.1.end)
+    }
+
+    pub(crate) fn add(&mut self, OriginRange(key, mut range): OriginRange) {
+        self.0.retain(|OriginRange(own_key, own)| {
+            let joins = *own_key == key && own.start <= range.end && range.start <= own.end;
+            if joins {
+                range = range.start.min(own.start)..range.end.max(own.end);
+            }
+            !joins
+        });
+        self.0.push(OriginRange(key, range));
+        self.0.drain(..self.0.len().saturating_sub(RANGES_MAX));
+    }
+}

@@ -1,0 +1,141 @@
+//! Decides which of the offsets that a copier has passed without a record are losses (ADR 111).
+//!
+//! A removed record has no subject, so it counts unless the copier has seen in time that its filters
+//! do not select it. A waiting read skips such records without a reply. [`Gaps::watch`] notes them.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use broker_api::{
+    PartitionOffset, PartitionRef, ReadRequest, Request, RequestError, Retention, StartPosition,
+    Tail,
+};
+use model::filter::{Filter, WildcardScope};
+
+use super::History;
+use crate::{LocalClient, calls};
+
+/// The number of unselected ranges that are remembered. A forgotten one can only raise the count.
+const RANGES_MAX: usize = 64;
+/// The longest pause between two checks of a growing partition.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The pause per record and per byte of a size limit, in nanoseconds. The checks keep up with
+/// 200,000 records and 200 MB per second.
+const PAUSE_NANOS: (u64, u64) = (5_000, 5);
+
+/// The knowledge of a copier about the offsets of one partition for which it gets no record.
+#[derive(Debug, Default)]
+pub struct Gaps {
+    /// The ascending offsets that had no selected record.
+    unselected: Vec<Range<u64>>,
+    /// The offsets that all had a selected record, so that a removal in the middle counts too.
+    pub expected: Range<u64>,
+}
+
+impl Gaps {
+    /// Returns the pause for [`Self::watch`], or `None` if a stream has no size limit by which a burst
+    /// could remove records before a waiting read gets them.
+    pub fn pause_for(retention: &Retention) -> Option<Duration> {
+        let limits = [(retention.max_records, PAUSE_NANOS.0), (retention.max_bytes, PAUSE_NANOS.1)];
+        let pauses = limits.iter().filter_map(|(max, nanos)| Some((*max)?.saturating_mul(*nanos)));
+        let by_size = Duration::from_nanos(pauses.min().filter(|_| !retention.discard_new)?);
+        let by_age = retention.max_age_ms.map_or(PAUSE_MAX, |ms| Duration::from_millis(ms / 4));
+        Some(by_size.min(by_age).min(PAUSE_MAX))
+    }
+
+    /// Records that some offsets, which follow the earlier ones, had no selected record.
+    pub fn exclude(&mut self, offsets: Range<u64>) {
+        match self.unselected.last_mut() {
+            _ if offsets.is_empty() => {}
+            Some(last) if offsets.start <= last.end => last.end = last.end.max(offsets.end),
+            Some(_) | None => self.unselected.push(offsets),
+        }
+        self.unselected.drain(..self.unselected.len().saturating_sub(RANGES_MAX));
+    }
+
+    /// Returns the number of lost records in a range. `received` has the ascending offsets that the
+    /// copier did read.
+    pub fn missed(
+        &self,
+        history: &History,
+        passed: Range<u64>,
+        received: impl IntoIterator<Item = u64>,
+    ) -> u64 {
+        let expected = self.expected.start.max(history.first)..self.expected.end;
+        let (mut start, mut missed) = (passed.start, 0);
+        let received = received.into_iter().filter(|offset| passed.contains(offset));
+        for end in received.chain([passed.end]) {
+            if start < end {
+                let part = |range: &Range<u64>| range.start.max(start)..range.end.min(end);
+                let excluded = self.unselected.iter().map(|range| history.missed(part(range)));
+                let holes = part(&expected);
+                missed += history.missed(start..end) - excluded.sum::<u64>();
+                missed += holes.end.saturating_sub(holes.start);
+            }
+            start = start.max(end.saturating_add(1));
+        }
+        missed
+    }
+
+    /// Excludes the offsets from `from` on as they are appended, and returns at the first selected
+    /// record. Run it while a read waits. It uses the number of the partition as a subscription number.
+    ///
+    /// # Errors
+    ///
+    /// Returns the broker's error.
+    pub async fn watch(
+        &mut self,
+        client: &LocalClient,
+        PartitionRef { stream, partition }: PartitionRef,
+        filters: &[Filter],
+        from: u64,
+        pause: Duration,
+    ) -> Result<(), RequestError> {
+        let inspect = || calls::inspect_partition(client, stream.clone(), partition);
+        let mut next = self.unselected.last().map_or(from, |last| last.end.max(from));
+        loop {
+            let end = inspect().await?.contents.end;
+            if end <= next {
+                let tail = Tail {
+                    number: partition,
+                    stream: stream.clone(),
+                    filter: Filter::everything(WildcardScope::All),
+                    from: StartPosition::Offsets(vec![PartitionOffset { partition, offset: next }]),
+                    known_partitions: None,
+                };
+                client.send(Request::Read(ReadRequest::Tail(tail))).await?;
+                continue;
+            }
+            let mut selected = end;
+            for filter in filters {
+                let found = calls::find_record(client, stream.clone(), partition, filter, next);
+                selected = selected.min(found.await?.unwrap_or(end));
+            }
+            // Only the records that still exist after the search were certainly searched.
+            self.exclude(next.max(inspect().await?.contents.first)..selected);
+            if selected < end {
+                return Ok(());
+            }
+            next = end;
+            // A timer would extend a shorter pause.
+            if pause >= Duration::from_millis(1) {
+                tokio::time::sleep(pause).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unread_offsets_count_if_they_are_removed_or_expected() {
+        let (history, mut gaps) = (History { first: 10, ..History::default() }, Gaps::default());
+        assert_eq!(gaps.missed(&history, 2..20, [3, 9, 15]), 6);
+        gaps.exclude(4..8);
+        assert_eq!(gaps.missed(&history, 2..20, [3, 9, 15]), 2);
+        gaps.expected = 14..u64::MAX;
+        assert_eq!(gaps.missed(&history, 2..20, [3, 9, 15]), 7);
+    }
+}

@@ -1,0 +1,205 @@
+"""Each record arrives once or is reported, also when streams overflow, change or are restored."""
+
+import shutil
+
+import pytest
+from test_jetstream_sources import Streams
+from test_sync import await_error, await_site, numbers
+from test_sync_recovery import EXTERNAL, await_alarm
+
+from harness import mqtt
+from harness.api import Api
+from harness.sync import Network
+from harness.tasks import send, stream
+from harness.waiting import wait_until
+
+
+@pytest.fixture
+def network(tmp_path):
+    with Network(tmp_path) as network:
+        yield network
+
+
+def back_up(server):
+    server.stop()
+    shutil.copytree(server.data, server.directory / "backup")
+    server.start()
+
+
+def restore(server):
+    server.stop()
+    shutil.rmtree(server.data)
+    (server.directory / "backup").rename(server.data)
+    server.start()
+
+
+def await_last(server, name, payload):
+    """Waits until a stream has a payload, and returns all its payloads."""
+    js = Streams(server)
+
+    def read():
+        found = [message["data"] for message in js.messages(name)]
+        return found if payload in found else None
+
+    return wait_until(read, f"{name} has {payload}", 30)
+
+
+def site_with_stream(network, consumer=None, subjects=("store.>",), **config):
+    """Returns a site whose buffer sources the stream `own`."""
+    site = network.site(up=["unused/#"])
+    js = Streams(site)
+    js.add("own", subjects=list(subjects), **config)
+    if consumer:
+        js.ok("CONSUMER.CREATE.own.c", {"stream_name": "own", "config": {"durable_name": "c"} | consumer})
+    site.stop()
+    site.more = site.more.replace("unused/#", "store/#")
+    site.start()
+    return site
+
+
+def check_bursts(origin, receiver, name):
+    """Checks that the records of some bursts arrive in a stream or are counted."""
+    Streams(origin).publish("store.first", "first")
+    await_last(receiver, name, "first")
+    for start in (0, 100, 200):
+        send(origin, [("store/a", number) for number in numbers(start, start + 100)])
+        arrived = await_last(receiver, name, str(start + 99))
+    await_site(Api(receiver), dropped_records=301 - len(arrived))
+
+
+@pytest.mark.parametrize(
+    "config",
+    [{"subjects": ["store.>", "local.>"], "max_msgs": 5}, {"max_msgs_per_subject": 5}],
+    ids=["filtered", "per_subject"],
+)
+def test_bursts_in_a_stream_of_the_site_are_counted(network, config):
+    hub = network.hub()
+    check_bursts(site_with_stream(network, **config), hub, "sites")
+
+
+def test_filtered_download_counts_bursts(network):
+    hub = network.hub()
+    Streams(hub).add("S", subjects=["store.>", "local.>"], max_msgs=5)
+    check_bursts(hub, network.site(up=["unused/#"], down=["store/#"]), "sync-down")
+
+
+def test_replaced_values_are_no_drops_of_a_mirror(network):
+    hub = network.hub()
+    js = Streams(hub)
+    js.stream("S", messages=1, max_msgs_per_subject=1)
+    js.add("copy", mirror={"name": "S"})
+    js.await_payloads("copy", ["0"])
+    send(hub, [("S/key", number) for number in numbers(100)])
+    await_last(hub, "copy", "99")
+    assert "dropped" not in js.info("copy")["mirror"]
+
+
+def test_buffer_captures_the_subjects_of_a_deleted_stream(network):
+    hub, site = network.hub(), site_with_stream(network)
+    js = Streams(site)
+    js.publish("store.a", "first")
+    await_last(hub, "sites", "first")
+    js.ok("STREAM.DELETE.own")
+    with mqtt.Client(site.address("mqtt")) as client:
+        for number in numbers(10):
+            client.publish("store/a", number.encode(), 1)
+    await_alarm(site, "sync_drops")
+    wait_until(lambda: not js.info("sync-up").get("sources"), "the buffer has no source")
+    js.publish("store.a", "last")
+    await_site(Api(hub), dropped_records=12 - len(await_last(hub, "sites", "last")), error=None)
+
+
+def test_stopped_source_is_shown_on_both_servers(network):
+    hub, site = network.hub(), site_with_stream(network, {"ack_policy": "explicit"}, retention="workqueue")
+    js = Streams(site)
+    js.publish("store.a", "job")
+    await_alarm(site, "sync_drops")
+    assert "stream own" in await_error(Api(site))
+    assert "cannot read a stream" in await_error(Api(hub))
+    js.ok("CONSUMER.DELETE.own.c")
+    await_site(Api(hub), uploaded_records=1, error=None)
+
+
+def test_full_buffer_counts_the_unacknowledged_messages_that_it_rejects(network):
+    site = network.site(buffer_bytes="16KiB", discard="new")
+    js = Streams(site)
+    for number in range(60):
+        js.raw.publish("store.a", b"%01000d" % number)
+    js.raw.ping()
+    await_alarm(site, "sync_drops")
+    kept = js.count("sync-up")
+    await_site(Api(network.hub()), uploaded_records=kept, dropped_records=60 - kept, seconds=30)
+
+
+@pytest.mark.parametrize("kind", ["hub", "nats_hub"])
+def test_restored_copy_of_an_interest_stream_reads_again(network, kind):
+    js, leaf = Streams(getattr(network, kind)()), network.leaf()
+    js.add("S", subjects=["S.>"], retention="interest")
+    slow = {"durable_name": "slow", "ack_policy": "explicit", "filter_subject": "S.kept"}
+    js.ok("CONSUMER.CREATE.S.slow", {"stream_name": "S", "config": slow})
+    js.publish("S.kept", "0")
+    Streams(leaf).add("copy", sources=[{"name": "S"} | EXTERNAL])
+    await_last(leaf, "copy", "0")
+    back_up(leaf)
+    js.publish("S.other", "gone")
+    js.publish("S.kept", "1", "2")
+    await_last(leaf, "copy", "2")
+    wait_until(lambda: js.count("S") == 3, "the copy has acknowledged")
+    restore(leaf)
+    js.publish("S.kept", "3")
+    assert await_last(leaf, "copy", "3") == numbers(4)
+    assert Streams(leaf).info("copy")["sources"][0]["dropped"] == 1
+
+
+def test_site_sends_its_buffer_again_to_a_restored_hub_but_not_after_its_deletion(network):
+    hub, site = network.hub(), network.site()
+    await_site(Api(hub), state="online")
+    back_up(hub)
+    Streams(site).publish("store.a", *numbers(3))
+    await_site(Api(site), uploaded_records=3, seconds=30)
+    restore(hub)
+    assert await_last(hub, "sites", "2") == numbers(3)
+    await_site(Api(site), uploaded_records=3)
+    network.uplink.interrupt()
+    hub.kill_and_restart()
+    assert Api(hub).request("DELETE", "sites/s1")[0] == 204
+    network.uplink.restore()
+    Streams(site).publish("store.a", "3")
+    assert await_last(hub, "sites", "3") == numbers(4)
+
+
+def test_position_follows_the_streams_of_the_hub(network):
+    hub = network.hub()
+    js = Streams(hub)
+    js.add("sales", subjects=["sites.*.store.sales"])
+    site = network.site()
+
+    def sell(number):
+        Streams(site).publish("store.sales", str(number))
+        await_site(Api(site), backlog_records=0)
+        await_site(Api(hub), uploaded_records=number + 1, installations=1)
+        js.await_payloads("sales", numbers(number + 1))
+
+    sell(0)
+    site.kill()
+    js.add("sites", subjects=["sites.*.store.logs"])
+    site.start()
+    sell(1)
+    sell(2)
+    js.ok("STREAM.DELETE.sites")
+    sell(3)
+
+
+def test_restored_site_repeats_neither_records_nor_drops_of_its_sources(network):
+    site = network.site(buffer_bytes="16KiB", discard="new", more=stream("store", max_bytes="16KiB"))
+    Streams(site).publish("store.a", "first")
+    await_last(site, "sync-up", "first")
+    Streams(site).publish("store.a", *(f"{number:01000}" for number in range(58)), "last")
+    back_up(site)
+    hub = network.hub()
+    arrived = await_last(hub, "sites", "last")
+    restore(site)
+    Streams(site).publish("store.a", "end")
+    assert await_last(hub, "sites", "end") == [*arrived, "end"]
+    for server in (hub, site):
+        await_site(Api(server), dropped_records=60 - len(arrived))
