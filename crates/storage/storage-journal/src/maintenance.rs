@@ -775,31 +775,39 @@ impl Maintenance {
         erased: &HashSet<LogId>,
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
+        let mut damaged = merge::Damaged::default();
+        while !self.try_merge(data_files, erased, &mut damaged, sync_barrier)? {}
+        Ok(())
+    }
+
+    /// Returns `false` and changes nothing if it finds further damage that must be evicted.
+    fn try_merge(
+        &mut self,
+        data_files: &[FileInfo],
+        erased: &HashSet<LogId>,
+        damaged: &mut merge::Damaged,
+        sync_barrier: SyncBarrier<'_>,
+    ) -> Result<bool, MaintenanceError> {
+        damaged.lost.clear();
         let sources = merge::sources(&self.read_state, data_files);
         let replaced: Vec<_> = sources
             .iter()
             .flat_map(|source| source.extents.iter().map(|extent| (source.log, *extent)))
             .collect();
-        let parts = merge::assign_files(sources, erased, self.options.dedicated_min_bytes);
+        let parts = merge::assign_files(sources, erased, damaged, self.options.dedicated_min_bytes);
         if data_files.len() > 1 && parts.len() * 2 > data_files.len() {
             // Visible records between the extents keep them apart, so the merge would gain little.
             self.unmergeable.extend(data_files.iter().map(|data_file| data_file.id));
-            return Ok(());
+            return Ok(true);
         }
-        let (mut written, mut skipped) = (Vec::new(), Vec::new());
+        let (mut written, known) = (Vec::new(), damaged.uploaded.clone());
         let mut limiter = CopyThrottle::new(self.options.bytes_per_second, &self.read_state);
         for (kind, sources) in parts {
             let id = self.next_id()?;
             let read_state = self.read_state.as_ref();
-            match merge::write(
-                &self.vfs,
-                read_state,
-                id,
-                kind,
-                &sources,
-                &mut skipped,
-                &mut |bytes| limiter.take(bytes),
-            ) {
+            match merge::write(&self.vfs, read_state, id, kind, &sources, damaged, &mut |bytes| {
+                limiter.take(bytes)
+            }) {
                 Ok(data_file) => {
                     data_file
                         .iter()
@@ -811,6 +819,10 @@ impl Maintenance {
                     return Err(error.into());
                 }
             }
+        }
+        if damaged.uploaded != known {
+            self.discard(&written);
+            return Ok(false);
         }
         if let Err(error) = self.vfs.fsync_dir("") {
             self.discard(&written);
@@ -824,8 +836,8 @@ impl Maintenance {
                 bytes: data_file.bytes,
             })
             .collect();
-        flush::discard(&self.read_state, &skipped);
-        self.replace(&replaced, written);
+        flush::discard(&self.read_state, &damaged.lost);
+        self.replace(&replaced, damaged, written);
         for data_file in new {
             if let Ok((needed, _)) = merge::needed_records(&self.read_state, &data_file) {
                 self.live_records_after_merge.insert(data_file.id, needed);
@@ -840,11 +852,16 @@ impl Maintenance {
         }
         self.save(None, sync_barrier)?;
         Counters::add(&self.read_state.counters.merges, 1);
-        Ok(())
+        Ok(true)
     }
 
     /// Replaces the source extents in the index with the extents of the merged files.
-    fn replace(&mut self, replaced: &[(LogId, storage::state::Extent)], written: Vec<WrittenFile>) {
+    fn replace(
+        &mut self,
+        replaced: &[(LogId, storage::state::Extent)],
+        damaged: &merge::Damaged,
+        written: Vec<WrittenFile>,
+    ) {
         let mut state = self.read_state.state_mut();
         for data_file in &written {
             self.read_state.data_files.add(data_file.id, data_file.kind);
@@ -852,7 +869,11 @@ impl Maintenance {
             Counters::add(&self.read_state.counters.flushed_bytes, data_file.bytes);
         }
         for (log, extent) in replaced {
+            // An extent without live records could end a deleted log before it has its others.
+            let mut evicted: Vec<_> = damaged.evicted(*log, *extent).collect();
+            evicted.retain(|part| state.live_in(*log, part.base, part.last) > 0);
             state.remove_extent(*log, extent);
+            evicted.into_iter().for_each(|part| state.add_extent(*log, part));
         }
         for data_file in &written {
             for meta in &data_file.extents {

@@ -158,7 +158,7 @@ impl ObjectTier {
     }
 
     /// Records a failed request for the object with an id. A lost object raises the fault, keeps
-    /// its records on the disk, and is uploaded again if they are all there.
+    /// its records on the disk, and its readable records are uploaded again.
     pub fn report_failure(&self, id: u64, error: &ObjectError) {
         self.lost().note(id, Some(error));
     }

@@ -18,6 +18,7 @@ mod merge;
 mod object;
 mod ownership;
 mod purge;
+mod salvage;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -36,6 +37,7 @@ use self::object::{BuiltObject, ObjectBuilder};
 use self::ownership::Claims;
 pub use self::ownership::copy_objects;
 pub(crate) use self::purge::purge_lost;
+use self::salvage::DamagedObject;
 use crate::format::tier_rows::{self, Claim, ObjectExtent, ObjectRow, TierEpoch, TierRowError};
 use crate::objects::{ObjectError, ObjectInfo, PendingRequest};
 use crate::read_state::ReadState;
@@ -365,8 +367,8 @@ impl Uploader {
         PendingRequest::start(|done| self.tier.store.get(&object, 0..bytes, done)).wait().map(drop)
     }
 
-    /// Tests some lost objects again, and replaces those whose records are still on the disk.
-    /// Returns `true` if it has replaced any.
+    /// Tests some lost objects again, and uploads their readable records to new objects.
+    /// Returns `true` if it has changed any.
     fn replace_lost(&mut self, epoch: TierEpoch, now_ms: i64) -> Result<bool, UploadError> {
         let (lost, mut has_replaced) = (self.tier.lost(), false);
         let interval = self.tier.options.retry_interval * RETRY_INTERVALS_MAX;
@@ -381,31 +383,82 @@ impl Uploader {
                 Err(error) if !error.is_permanent() => return Err(error.into()),
                 tested => lost.note(id, tested.err().as_ref()),
             }
-            if !lost.contains(id) {
-                continue;
-            }
-            let (local, evicted) = object::live_ranges(&self.read_state, &row)?;
-            if !evicted.is_empty() {
-                lost.set_records(id, evicted);
-                continue;
-            }
-            let has_records = !local.is_empty();
-            let mut builder = self.builder(epoch);
-            for mut range in local {
-                builder.copy_range(&mut range, u64::MAX)?;
-            }
-            self.finish_replacement(self.start_replacement(
-                epoch,
-                builder,
-                self.release(&row, now_ms)?,
-            )?)?;
-            if has_records {
-                tracing::warn!("{error}; its records were uploaded again from the disk");
-            }
-            lost.note(id, None);
-            has_replaced = true;
+            has_replaced |= lost.contains(id) && self.salvage(epoch, row, now_ms)?;
         }
         Ok(has_replaced)
+    }
+
+    /// Moves the readable records of a lost object to new objects, and reduces its extents to the
+    /// other records, which the alarm then names. Returns `true` if it has changed any row.
+    fn salvage(
+        &mut self,
+        epoch: TierEpoch,
+        mut row: ObjectRow,
+        now_ms: i64,
+    ) -> Result<bool, UploadError> {
+        let (lost, info) = (self.tier.lost(), epoch.object(row.id, row.length));
+        let (object, named) =
+            (DamagedObject::new(self.tier, info.clone()), lost.records_in(row.id));
+        let (mut builders, mut ops, mut records) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut runs, mut is_postponed) = (BTreeMap::<_, usize>::new(), false);
+        for found in row.current_extents(|key| self.engine.get(tier_rows::EXTENTS, key))? {
+            let (log, extent) = (found.log, found.extent);
+            if named.contains(&(log, found.offsets()))
+                && self.read_state.state().live_in(log, extent.base, extent.last) > 0
+            {
+                records.push((log, found.offsets()));
+                continue;
+            }
+            let Some(salvaged) = object.salvage(&self.read_state, &found)? else {
+                is_postponed = true;
+                continue;
+            };
+            records.extend(salvaged.lost.iter().map(|offsets| (log, offsets.clone())));
+            if salvaged.lost == [found.offsets()] {
+                continue;
+            }
+            ops.push(found.remove());
+            for extent in salvaged.lost.iter().filter_map(|it| tier_rows::part_of(&extent, it)) {
+                // `live_records` stays, so the object is rewritten if it comes back.
+                ops.push(ObjectExtent { extent, ..found }.put());
+                row.extents.push((log, extent.last));
+            }
+            // A pack has only one extent of each log.
+            let next = runs.entry(log).or_default();
+            for run in salvaged.runs {
+                if *next == builders.len() {
+                    builders.push(self.builder(epoch));
+                }
+                run.iter().try_for_each(|batch| builders[*next].push(log, batch))?;
+                *next += 1;
+            }
+        }
+        let (is_released, has_records) =
+            (records.is_empty() && !is_postponed, !builders.is_empty());
+        if is_released {
+            ops = self.release(&row, now_ms)?;
+        } else if !ops.is_empty() {
+            row.extents.sort_unstable();
+            row.extents.dedup();
+            ops.push(row.put());
+        }
+        for builder in builders {
+            ops = self.await_upload(self.start_replacement(epoch, builder, ops)?)?;
+        }
+        let has_changed = !ops.is_empty();
+        self.commit(ops)?;
+        if has_records {
+            tracing::warn!(
+                "object {} is lost; its readable records were uploaded again",
+                info.name
+            );
+        }
+        if is_released {
+            lost.note(row.id, None)
+        } else {
+            lost.set_records(row.id, records)
+        }
+        Ok(has_changed)
     }
 
     /// Starts the upload of an object that replaces the extents that `ops` remove.
@@ -424,11 +477,16 @@ impl Uploader {
     }
 
     fn finish_replacement(&self, replacement: Replacement) -> Result<(), UploadError> {
+        Ok(self.commit(self.await_upload(replacement)?)?)
+    }
+
+    /// Waits for the upload of a replacement, and returns the operations that must follow it.
+    fn await_upload(&self, replacement: Replacement) -> Result<Vec<Op>, ObjectError> {
         if let Some((id, request)) = replacement.upload {
             request.wait()?;
             self.tier.lost().note(id, None);
         }
-        Ok(self.commit(replacement.ops)?)
+        Ok(replacement.ops)
     }
 
     /// Copies the live records of sorted extents, which `ops` remove, and starts their upload.
@@ -533,7 +591,13 @@ impl Uploader {
                 Verdict::Delete => due.push(row),
                 Verdict::Release => ops.extend(self.release(&row, delete_at_ms)?),
                 Verdict::Rewrite(_) if self.tier.lost().contains(row.id) => continue,
-                Verdict::Rewrite(extents) => {
+                Verdict::Rewrite(mut extents) => {
+                    // Salvaged records lie between two extents of a log, so those cannot be joined.
+                    while let Some(at) = extents.windows(2).position(|it| it[0].log == it[1].log) {
+                        let found = extents.remove(at);
+                        let replacement = self.rewrite(epoch, &[found], vec![found.remove()])?;
+                        self.finish_replacement(replacement)?;
+                    }
                     let released = self.release(&row, delete_at_ms)?;
                     let replacement = self.rewrite(epoch, &extents, released)?;
                     self.finish_replacement(replacement)?;

@@ -18,6 +18,7 @@ use storage_journal::objects::SimStore;
 use storage_journal::random::Random;
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::tier::{ObjectTier, TierOptions};
+use storage_journal::vfs::Vfs;
 use storage_journal::wal::Clocks;
 use storage_journal::{
     CatalogSnapshot, CatalogStore, JournalEngine, Options, Uploader, restore_catalog,
@@ -465,4 +466,144 @@ fn empty_store_gets_no_upload_while_objects_are_expected() {
     while node.journal.maintain() {}
     assert!(node.uploader.step().unwrap_err().contains("is empty"));
     assert!(unmounted.objects().is_empty());
+}
+
+/// Returns a node that evicts nothing, and whose objects have many blocks.
+fn keeping(disk: &SimFs, store: &SimStore, seed: u64) -> Node {
+    Node::with_object_bytes(disk, store, seed, None, 16 << 20)
+}
+
+/// Writes 1,000 records to each log, and flushes most of them without an upload.
+fn flushed_disk(store: &SimStore) -> SimFs {
+    let disk = SimFs::new(1);
+    let node = Node::create(&disk, store);
+    for log in LOGS.repeat(100) {
+        node.append(log, 10).unwrap();
+        while node.journal.maintain() {}
+    }
+    drop(node);
+    disk.crash(CrashModel::Kill)
+}
+
+/// Like [`flushed_disk`], but the store also has the records, most of them in its first object.
+fn uploaded_disk(store: &SimStore) -> SimFs {
+    let disk = flushed_disk(store);
+    keeping(&disk, store, 2).settle();
+    disk.crash(CrashModel::Kill)
+}
+
+fn position(content: &[u8], offset: u64) -> Option<usize> {
+    let value = value(LOG, offset);
+    content.windows(value.len()).position(|window| window == value)
+}
+
+fn damage_file(disk: &SimFs, offset: u64) {
+    for name in disk.list("").unwrap() {
+        if let Some(at) = disk.contents(&name).and_then(|content| position(&content, offset)) {
+            disk.overwrite(&name, at, &[0; 512]);
+        }
+    }
+}
+
+fn assert_complete(node: &Node) {
+    for log in LOGS {
+        check_queries(node, log, &Vec::from_iter(0..1_000), &mut Random::new(1));
+    }
+}
+
+/// Asserts that exactly the lost ranges with these offsets are named, and that a purge keeps the rest.
+fn assert_purges_only(node: &mut Node, damaged: &[u64]) {
+    let lost = node.journal.lost_offsets();
+    assert_eq!(lost.len(), damaged.len(), "{lost:?}");
+    let mut kept = Vec::from_iter(0..1_000);
+    for ((log, range), offset) in lost.iter().zip(damaged) {
+        assert!(*log == LOG && range.contains(offset) && range.end - range.start < 100, "{lost:?}");
+        kept.retain(|offset| !range.contains(offset));
+    }
+    node.offsets(LOG).unwrap_err();
+    let purged = LOGS.map(|log| node.journal.purge_lost(log, u64::MAX).unwrap());
+    assert_eq!(purged, [1_000 - kept.len() as u64, 0, 0]);
+    node.settle();
+    check_queries(node, LOG, &kept, &mut Random::new(1));
+    assert_eq!(node.offsets(LOGS[2]).unwrap().len(), 1_000);
+}
+
+#[test]
+fn damaged_data_file_loses_no_uploaded_record() {
+    for is_repaired in [false, true] {
+        let store = SimStore::default();
+        let disk = uploaded_disk(&store);
+        [100, 300].into_iter().for_each(|offset| damage_file(&disk, offset));
+        if is_repaired {
+            storage_journal::repair(Arc::new(disk.clone()), Options::default()).unwrap().unwrap();
+        }
+        let mut node = keeping(&disk, &store, 3);
+        assert_complete(&node);
+        node.settle();
+        let node = keeping(&disk.crash(CrashModel::Power), &store, 4);
+        assert_complete(&node);
+        let damage = node.journal.damage();
+        assert!(!damage.is_empty() && damage.iter().all(|it| it.lost.is_none()), "{damage:?}");
+    }
+}
+
+#[test]
+fn damaged_block_loses_only_the_records_that_were_not_uploaded() {
+    let store = SimStore::default();
+    let disk = flushed_disk(&store);
+    let mut node = Node::with_local_age(&disk, &store, 2, None);
+    node.journal.maintain();
+    node.uploader.step().unwrap();
+    let is_uploaded = |at: &u64| packs(&store).values().any(|it| position(it, *at).is_some());
+    let uploaded = (0..1_000).take_while(is_uploaded).count() as u64;
+    damage_file(&disk, 0);
+    node.offsets(LOG).unwrap_err();
+    node.settle();
+    let lost = node.journal.damage().into_iter().find_map(|it| it.lost).unwrap().offsets;
+    assert!(uploaded > 0 && lost.start == uploaded, "{lost:?}");
+    let kept = Vec::from_iter((0..uploaded).chain(lost.end..1_000));
+    check_queries(&node, LOG, &kept, &mut Random::new(1));
+}
+
+#[test]
+fn local_records_of_a_partly_evicted_lost_object_are_uploaded_again() {
+    let store = SimStore::default();
+    let disk = uploaded_disk(&store);
+    damage_file(&disk, 300);
+    storage_journal::repair(Arc::new(disk.clone()), Options::default()).unwrap();
+    store.set(packs(&store).keys().next().unwrap(), None);
+    let mut node = Node::with_object_bytes(&disk, &store, 3, Some(0), 16 << 20);
+    node.settle();
+    assert!(node.journal.stored_bytes()[&0].local < 200_000);
+    assert_purges_only(&mut node, &[300]);
+    node.assert_no_orphans(&store);
+}
+
+#[test]
+fn purge_keeps_intact_blocks_and_objects_that_are_back() {
+    for is_back in [false, true] {
+        let store = SimStore::default();
+        let mut node = Node::with_object_bytes(&flushed_disk(&store), &store, 2, Some(0), 16 << 20);
+        node.settle();
+        let (name, content) = packs(&store).pop_first().unwrap();
+        for offset in [300, 600] {
+            store.corrupt(&name, position(&content, offset).unwrap() as u64);
+        }
+        node.offsets(LOG).unwrap_err();
+        node.settle();
+        store.fail_after(0, false);
+        node.journal.purge_lost(LOG, u64::MAX).unwrap_err();
+        store.recover();
+        if is_back {
+            store.set(&name, Some(content));
+            assert_eq!(node.journal.purge_lost(LOG, u64::MAX).unwrap(), 0);
+            assert_complete(&node);
+            node.settle();
+            assert_complete(&node);
+        } else {
+            assert_purges_only(&mut node, &[300, 600]);
+        }
+        assert!(!packs(&store).contains_key(&name));
+        node.assert_no_orphans(&store);
+    }
 }

@@ -138,9 +138,13 @@ impl DataFileCache {
         ExtentQueries { cache: self, damage, object: None }
     }
 
-    /// Returns the queries on the extents of an object. They fail on damage.
-    pub(crate) fn object_queries(&self, object: DataFile) -> ExtentQueries<'_> {
-        ExtentQueries { cache: self, damage: None, object: Some(Arc::new(object)) }
+    /// Like [`Self::queries`], for the extents of an object.
+    pub(crate) fn object_queries<'a>(
+        &'a self,
+        object: DataFile,
+        damage: Option<&'a dyn DamageSink>,
+    ) -> ExtentQueries<'a> {
+        ExtentQueries { cache: self, damage, object: Some(Arc::new(object)) }
     }
 
     /// Returns the statistics of the index cache.

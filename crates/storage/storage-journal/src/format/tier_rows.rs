@@ -16,6 +16,8 @@
 //! [pack](crate::files::data_file) with the name `<namespace>/<shard>/<epoch>-<number>.4k.pack`, or
 //! without `.4k` from earlier versions. The extents of a log in objects do not overlap.
 
+use std::ops::Range;
+
 use bytes::{Buf, BufMut, Bytes};
 use storage::state::Extent;
 use storage::{Engine, LogId, Offset, Op, Table};
@@ -295,7 +297,20 @@ pub(crate) fn extent_key(log: LogId, last: Offset) -> [u8; 16] {
     (u128::from(log.0) << 64 | u128::from(last)).to_be_bytes()
 }
 
+/// Returns the part of an extent that lies in a range, with an estimate of its size.
+pub(crate) fn part_of(extent: &Extent, range: &Range<Offset>) -> Option<Extent> {
+    let (base, last) = (extent.base.max(range.start), extent.last.min(range.end.checked_sub(1)?));
+    let bytes = u128::from(extent.bytes) * u128::from(last.checked_sub(base)? + 1);
+    let bytes = bytes.div_ceil(u128::from(extent.last - extent.base + 1)) as u32;
+    Some(Extent { base, last, bytes, ..*extent })
+}
+
 impl ObjectExtent {
+    /// Returns the offsets that the object serves. After a salvage, its index has further ones.
+    pub(crate) fn offsets(&self) -> Range<Offset> {
+        self.extent.base..self.extent.last + 1
+    }
+
     pub(crate) fn decode((mut key, value): (Bytes, Bytes)) -> Result<Self, TierRowError> {
         let key = key.try_get_u128().map_err(|_| TierRowError)?;
         let mut fields = fields(value)?;

@@ -19,6 +19,7 @@ use storage::{LogId, Offset, Subjects, batch};
 
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, Entry, ExtentMeta, FlushedBatch, WrittenFile};
+use crate::format::tier_rows;
 use crate::fs::vfs::Vfs;
 use crate::maintenance::{DEDICATED_FILES_MAX, flush};
 use crate::read_state::{LogReader, ReadState};
@@ -123,6 +124,53 @@ pub(crate) struct MergeSource {
     bytes: u64,
 }
 
+/// The damaged records that a merge has found.
+#[derive(Debug, Default)]
+pub(crate) struct Damaged {
+    pub(crate) lost: flush::Skipped,
+    /// The records that objects hold, sorted and joined. They are evicted instead of deleted.
+    pub(crate) uploaded: flush::Skipped,
+}
+
+impl Damaged {
+    fn add(&mut self, log: LogId, reader: LogReader<'_>) {
+        self.uploaded.extend(reader.take_uploaded().into_iter().map(|offsets| (log, offsets)));
+        self.uploaded.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
+        self.uploaded.dedup_by(|(log, next), (previous_log, previous)| {
+            let joins = log == previous_log && next.start <= previous.end;
+            if joins {
+                previous.end = previous.end.max(next.end);
+            }
+            joins
+        });
+        self.lost.extend(reader.into_skipped());
+    }
+
+    fn uploaded_of(&self, log: LogId) -> impl Iterator<Item = &Range<Offset>> {
+        let first = self.uploaded.partition_point(|(other, _)| *other < log);
+        self.uploaded[first..].iter().take_while(move |it| it.0 == log).map(|it| &it.1)
+    }
+
+    /// Returns the evicted extents that replace the damaged parts of an extent.
+    pub(crate) fn evicted(&self, log: LogId, extent: Extent) -> impl Iterator<Item = Extent> {
+        let evicted = Extent { file: Extent::EVICTED, section: (0, 0), ..extent };
+        self.uploaded_of(log).filter_map(move |offsets| tier_rows::part_of(&evicted, offsets))
+    }
+
+    /// Splits a source, so that no new extent overlaps an evicted one.
+    fn split(&self, mut source: MergeSource) -> Vec<MergeSource> {
+        let (log, mut parts) = (source.log, Vec::new());
+        for evicted in source.extents.iter().flat_map(|extent| self.evicted(log, *extent)) {
+            let bases = source.bases.start..source.bases.end.min(evicted.base);
+            parts.push(MergeSource { extents: source.extents.clone(), bases, ..source });
+            source.bases.start = source.bases.start.max(evicted.last + 1);
+        }
+        parts.push(source);
+        parts.retain(|part| !part.bases.is_empty());
+        parts
+    }
+}
+
 /// Returns the log, base offset and size of a source, for [`flush::assign_files`].
 fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
     let base = source.extents.first().map_or(0, |extent| extent.base);
@@ -134,12 +182,16 @@ fn measure(source: &MergeSource) -> (LogId, Offset, u64) {
 pub(crate) fn assign_files(
     sources: Vec<MergeSource>,
     erased: &HashSet<LogId>,
+    damaged: &Damaged,
     dedicated_min_bytes: u64,
 ) -> Vec<(DataFileKind, Vec<MergeSource>)> {
     let (erased, others): (Vec<_>, _) =
         sources.into_iter().partition(|it| erased.contains(&it.log));
     let erased = erased.into_iter().flat_map(|it| split(it, dedicated_min_bytes)).collect();
-    let assign = |all| flush::assign_files(all, dedicated_min_bytes, DEDICATED_FILES_MAX, measure);
+    let assign = |all: Vec<_>| {
+        let all = all.into_iter().flat_map(|source| damaged.split(source)).collect();
+        flush::assign_files(all, dedicated_min_bytes, DEDICATED_FILES_MAX, measure)
+    };
     [erased, others].into_iter().flat_map(assign).collect()
 }
 
@@ -203,14 +255,13 @@ pub(crate) fn sources(read_state: &ReadState, data_files: &[FileInfo]) -> Vec<Me
 }
 
 /// Writes the live records of `sources` to a new data file. Returns `None` if there are none.
-/// `skipped` receives the damaged records.
 pub(crate) fn write(
     vfs: &Arc<dyn Vfs>,
     read_state: &ReadState,
     id: FileId,
     kind: DataFileKind,
     sources: &[MergeSource],
-    skipped: &mut flush::Skipped,
+    damaged: &mut Damaged,
     on_progress: &mut dyn FnMut(usize),
 ) -> io::Result<Option<WrittenFile>> {
     let mut writer = flush::create(vfs, id, kind)?;
@@ -232,7 +283,7 @@ pub(crate) fn write(
                 })
             })
         });
-        skipped.extend(reader.into_skipped());
+        damaged.add(source.log, reader);
         copied
     });
     if result.is_ok() && !pushed {

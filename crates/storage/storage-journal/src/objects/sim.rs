@@ -15,6 +15,8 @@ pub struct SimStore(Arc<Mutex<Bucket>>);
 #[derive(Debug, Default)]
 struct Bucket {
     objects: BTreeMap<String, Bytes>,
+    /// The object and the position of each byte that fails its verification.
+    corrupt: Vec<(String, u64)>,
     /// The number of requests that succeed before an outage, if one is planned.
     until_outage: Option<u64>,
     /// `true` if the writes that fail during the outage take effect nevertheless.
@@ -44,6 +46,11 @@ impl SimStore {
         self.bucket().set(name, content);
     }
 
+    /// Makes the reads of one byte of an object fail, until the object is replaced.
+    pub fn corrupt(&self, name: &str, position: u64) {
+        self.bucket().corrupt.push((name.to_owned(), position));
+    }
+
     fn bucket(&self) -> MutexGuard<'_, Bucket> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -62,8 +69,9 @@ impl SimStore {
         bucket.admit()?;
         let content = bucket.objects.get(name);
         let content = content.ok_or_else(|| ObjectError::NotFound(name.to_owned()))?;
-        if range.end > content.len() as u64 {
-            let reason = "it is truncated".to_owned();
+        let is_corrupt = bucket.corrupt.iter().any(|(own, at)| own == name && range.contains(at));
+        if is_corrupt || range.end > content.len() as u64 {
+            let reason = "it is corrupt or truncated".to_owned();
             return Err(ObjectError::Corrupt { name: name.to_owned(), reason });
         }
         Ok(content.slice(range.start as usize..range.end as usize))
@@ -81,6 +89,7 @@ impl Bucket {
     }
 
     fn set(&mut self, name: &str, content: Option<Bytes>) {
+        self.corrupt.retain(|(own, _)| own != name);
         match content {
             Some(content) => self.objects.insert(name.to_owned(), content),
             None => self.objects.remove(name),

@@ -45,6 +45,23 @@ pub(crate) fn object_extents(
     })
 }
 
+/// Splits offsets into the ranges that objects hold and the others.
+pub(super) fn split_uploaded(
+    state: &State<BatchLocation>,
+    log: LogId,
+    Range { mut start, end }: Range<Offset>,
+) -> [Vec<Range<Offset>>; 2] {
+    let (mut uploaded, mut others) = (Vec::new(), Vec::new());
+    let all = object_extents(state, log, start).flatten().map(|found| found.offsets());
+    for held in all.take_while(|held| held.start < end) {
+        others.extend((start < held.start).then_some(start..held.start));
+        uploaded.push(start.max(held.start)..end.min(held.end));
+        start = held.end;
+    }
+    others.extend((start < end).then_some(start..end));
+    [uploaded, others]
+}
+
 /// See [`storage::Engine::stored_bytes`].
 pub(crate) fn stored_bytes(read_state: &ReadState) -> BTreeMap<u32, StoredBytes> {
     let mut tenants = read_state.state().stored_bytes();
@@ -125,7 +142,7 @@ impl<'a> EvictedQueries<'a> {
     pub(crate) fn open(&self, found: &ObjectExtent) -> Result<ExtentQueries<'a>, FetchError> {
         let file = Arc::new(self.file(found)?);
         let pack = DataFile::from_pack(FileId(file.id), file.object.name.clone(), file);
-        Ok(self.read_state.data_files.object_queries(pack))
+        Ok(self.read_state.data_files.object_queries(pack, None))
     }
 
     fn file(&self, found: &ObjectExtent) -> Result<ObjectFile, FetchError> {

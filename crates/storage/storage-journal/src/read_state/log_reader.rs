@@ -1,7 +1,7 @@
 //! Reads the batches of a log from the tail cache, the WAL and the data files.
 //!
 //! Queries, flushes and merges all read through this type, so all of them quarantine and skip
-//! damage in the same way.
+//! damage in the same way. Damaged records that the object tier has are not lost (ADR 113).
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -16,7 +16,7 @@ use storage::state::{DeletedOffsets, Extent, LocatedBatch};
 use storage::{LogId, LostOffsets, Offset, StoredBatch};
 
 use super::ReadState;
-use super::evicted::EvictedQueries;
+use super::evicted::{EvictedQueries, split_uploaded};
 use crate::files::cache::{ExtentQueries, read_failure};
 use crate::files::data_file::{DamageSink, DataFileError};
 use crate::format::{entry, frame};
@@ -56,6 +56,8 @@ pub(crate) struct LogReader<'a> {
     /// The log whose damaged records are skipped. With `None`, damaged records are an error.
     log: Option<LogId>,
     skipped: RefCell<Vec<Range<Offset>>>,
+    /// The damaged offsets in data files that objects hold. They are not in `skipped`.
+    uploaded: RefCell<Vec<Range<Offset>>>,
     span: RefCell<Option<FrameSpan>>,
     /// A span was unreadable or damaged. The remaining frames are read one by one, which confines
     /// the failure.
@@ -69,6 +71,7 @@ impl<'a> LogReader<'a> {
             evicted: EvictedQueries { read_state, log: evicted_log },
             log,
             skipped: RefCell::default(),
+            uploaded: RefCell::default(),
             span: RefCell::default(),
             has_span_failed: Cell::new(false),
         }
@@ -82,7 +85,34 @@ impl<'a> LogReader<'a> {
         self.read_state.data_files.queries(self.log.map(|_| self as &dyn DamageSink))
     }
 
-    /// Returns the offsets that this reader has skipped.
+    /// Returns the offsets that [`Self::extents`] has skipped although objects hold them.
+    pub(crate) fn take_uploaded(&self) -> Vec<Range<Offset>> {
+        self.uploaded.take()
+    }
+
+    /// Runs a query on the data file of an extent. Returns `None` if the objects must answer it,
+    /// because the extent is evicted or they hold records that are damaged in the file.
+    fn local<T>(
+        &self,
+        extent: &Extent,
+        query: impl FnOnce(ExtentQueries<'_>) -> Result<T, FetchError>,
+    ) -> Result<Option<T>, FetchError> {
+        if extent.is_evicted() {
+            return Ok(None);
+        }
+        let found = query(self.extents());
+        if self.take_uploaded().is_empty() || found.is_err() {
+            return found.map(Some);
+        }
+        let (state, log) = (self.read_state.state(), self.evicted.log);
+        let [_, others] = split_uploaded(&state, log, extent.base..extent.last + 1);
+        if others.iter().any(|range| state.live_in(log, range.start, range.end - 1) > 0) {
+            return Err(read_failure(|| "their damaged data file is being replaced; retry".into()));
+        }
+        Ok(None)
+    }
+
+    /// Returns the lost offsets that this reader has skipped.
     pub(crate) fn into_skipped(self) -> impl Iterator<Item = (LogId, Range<Offset>)> + use<> {
         let log = self.log;
         self.skipped.into_inner().into_iter().filter_map(move |offsets| Some((log?, offsets)))
@@ -166,7 +196,15 @@ impl<'a> LogReader<'a> {
 impl DamageSink for LogReader<'_> {
     fn skip(&self, offsets: Range<Offset>, error: &DataFileError) {
         let (file, reason) = error.describe();
-        self.quarantine(file, &reason, offsets);
+        let Some(log) = self.log.filter(|_| !offsets.is_empty()) else {
+            return self.quarantine(file, &reason, offsets);
+        };
+        let [uploaded, others] = split_uploaded(&self.read_state.state(), log, offsets);
+        if !uploaded.is_empty() {
+            self.read_state.report_damage(file, &reason, None);
+        }
+        self.uploaded.borrow_mut().extend(uploaded);
+        others.into_iter().for_each(|offsets| self.quarantine(file, &reason, offsets));
     }
 
     fn check_fatal(&self) -> Result<(), FetchError> {
@@ -208,10 +246,10 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, FetchError> {
-        if extent.is_evicted() {
-            return self.evicted.read(extent, from, max_bytes);
-        }
-        self.read_state.io_budget.read(max_bytes, |bytes| self.extents().read(extent, from, bytes))
+        let found = self.local(extent, |file| {
+            self.read_state.io_budget.read(max_bytes, |bytes| file.read(extent, from, bytes))
+        })?;
+        found.map_or_else(|| self.evicted.read(extent, from, max_bytes), Ok)
     }
 
     fn exceeds(&self, extent: &Extent, from: Offset, max_bytes: usize) -> bool {
@@ -225,10 +263,8 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         from: Offset,
         hidden: &DeletedOffsets,
     ) -> Result<Option<Offset>, FetchError> {
-        if extent.is_evicted() {
-            return self.evicted.next(extent, filter, from, hidden);
-        }
-        self.extents().next(extent, filter, from, hidden)
+        let found = self.local(extent, |file| file.next(extent, filter, from, hidden))?;
+        found.map_or_else(|| self.evicted.next(extent, filter, from, hidden), Ok)
     }
 
     fn last(
@@ -238,10 +274,8 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         before: Offset,
         hidden: &DeletedOffsets,
     ) -> Result<Option<Offset>, FetchError> {
-        if extent.is_evicted() {
-            return self.evicted.last(extent, filter, before, hidden);
-        }
-        self.extents().last(extent, filter, before, hidden)
+        let found = self.local(extent, |file| file.last(extent, filter, before, hidden))?;
+        found.map_or_else(|| self.evicted.last(extent, filter, before, hidden), Ok)
     }
 
     fn last_per_subject(
@@ -249,7 +283,7 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         extent: &Extent,
         hidden: &DeletedOffsets,
     ) -> Result<Option<Vec<(Subject, Offset)>>, FetchError> {
-        (!extent.is_evicted()).then(|| self.extents().subjects(extent, hidden)).transpose()
+        self.local(extent, |file| file.subjects(extent, hidden))
     }
 
     fn offsets(
@@ -258,10 +292,8 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<Vec<Offset>, FetchError> {
-        if extent.is_evicted() {
-            return self.evicted.offsets(extent, search, hidden);
-        }
-        self.extents().offsets(extent, search, hidden)
+        let found = self.local(extent, |file| file.offsets(extent, search, hidden))?;
+        found.map_or_else(|| self.evicted.offsets(extent, search, hidden), Ok)
     }
 
     fn count(
@@ -270,10 +302,8 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         search: &Search<'_>,
         hidden: &DeletedOffsets,
     ) -> Result<u64, FetchError> {
-        if extent.is_evicted() {
-            return self.evicted.count(extent, search, hidden);
-        }
-        self.extents().count(extent, search, hidden)
+        let found = self.local(extent, |file| file.count(extent, search, hidden))?;
+        found.map_or_else(|| self.evicted.count(extent, search, hidden), Ok)
     }
 
     fn at_or_after(
@@ -282,16 +312,12 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         from: Offset,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, FetchError> {
-        if extent.is_evicted() {
-            return self.evicted.at_or_after(extent, from, timestamp_ms);
-        }
-        self.extents().at_or_after(extent, from, timestamp_ms)
+        let found = self.local(extent, |file| file.at_or_after(extent, from, timestamp_ms))?;
+        found.map_or_else(|| self.evicted.at_or_after(extent, from, timestamp_ms), Ok)
     }
 
     fn appended_since(&self, extent: &Extent, clock_ms: i64) -> Result<Offset, FetchError> {
-        if extent.is_evicted() {
-            return self.evicted.appended_since(extent, clock_ms);
-        }
-        self.extents().appended_since(extent, clock_ms)
+        let found = self.local(extent, |file| file.appended_since(extent, clock_ms))?;
+        found.map_or_else(|| self.evicted.appended_since(extent, clock_ms), Ok)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use storage::{LogId, Offset};
 
 use super::lock;
@@ -22,7 +22,7 @@ const TESTS_MAX: usize = 32;
 pub(crate) struct LostObject {
     /// The error of the last request for it.
     pub(crate) error: ObjectError,
-    /// The offsets with live records that only this object has. Only an uploader determines them.
+    /// The offsets with live records that have no readable copy. Only an uploader determines them.
     records: Vec<(LogId, Range<Offset>)>,
     /// The time of the last attempt to read or to replace it.
     examined: Option<Instant>,
@@ -91,6 +91,10 @@ impl LostObjects {
         due.into_iter().take(limit).map(take).collect()
     }
 
+    pub(crate) fn records_in(&self, id: u64) -> HashSet<(LogId, Range<Offset>)> {
+        lock(&self.0).lost.get(&id).into_iter().flat_map(|lost| lost.records.clone()).collect()
+    }
+
     pub(crate) fn set_records(&self, id: u64, records: Vec<(LogId, Range<Offset>)>) {
         if let Some(lost) = lock(&self.0).lost.get_mut(&id) {
             lost.records = records;
@@ -122,7 +126,7 @@ impl LostObjects {
         all.collect()
     }
 
-    /// Forgets purged records. Without any, the object is due for its replacement.
+    /// Forgets purged or readable records. Without any, the object is due for its replacement.
     pub(crate) fn remove_records(&self, id: u64, purged: &(LogId, Range<Offset>)) {
         if let Some(lost) = lock(&self.0).lost.get_mut(&id) {
             lost.records.retain(|records| records != purged);

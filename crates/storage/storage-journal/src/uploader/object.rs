@@ -3,7 +3,6 @@
 //! No local file is written, so uploads also work on a full disk.
 
 use std::io;
-use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -15,18 +14,18 @@ use storage::{LogId, Offset, Op};
 
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, DataFileWriter, Entry, FlushedBatch};
-use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierRowError};
+use crate::format::tier_rows::{ObjectExtent, ObjectRow};
 use crate::fs::vfs::VfsFile;
 use crate::maintenance::{flush, merge};
 use crate::read_state::{ReadState, object_extents};
 use crate::tier::{ObjectTier, PendingRange, Prefetch};
 
 /// The number of bytes per read.
-const READ_BYTES: usize = 1 << 20;
+pub(super) const READ_BYTES: usize = 1 << 20;
 /// The estimated size of the blocks that are downloaded with an extent in addition to its batches.
 const EXTENT_OVERHEAD_BYTES: u64 = 8 << 10;
 /// The maximum number of lookups after merges have moved an extent.
-const MOVES_MAX: u32 = 20;
+pub(super) const MOVES_MAX: u32 = 20;
 
 /// A file in memory that is written from start to end.
 #[derive(Debug, Default)]
@@ -91,43 +90,11 @@ pub(super) struct ObjectBuilder {
     copied: HashMap<LogId, u64>,
 }
 
-fn failed(error: FetchError) -> io::Error {
+pub(super) fn failed(error: FetchError) -> io::Error {
     match error {
         FetchError::Failed(error) => io::Error::other(error),
         FetchError::Moved | FetchError::Lost => io::Error::other("the data file was removed"),
     }
-}
-
-/// Offsets of logs.
-type LogRanges = Vec<(LogId, Range<Offset>)>;
-
-/// Returns the extents of an object that have live records: those that are entirely in data files,
-/// and the others.
-pub(super) fn live_ranges(
-    read_state: &ReadState,
-    row: &ObjectRow,
-) -> Result<(Vec<PendingRange>, LogRanges), TierRowError> {
-    let (mut local, mut evicted) = (Vec::new(), Vec::new());
-    for found in row.current_extents(|key| read_state.state().get(tier_rows::EXTENTS, key))? {
-        let (state, log) = (read_state.state(), found.log);
-        let (base, last) = (found.extent.base, found.extent.last);
-        if state.live_in(log, base, last) == 0 {
-            continue;
-        }
-        // A new leader can still have the newest records in its WAL.
-        let mut is_local = state.unflushed_offsets(log).start > last;
-        let mut from = base;
-        while let Some(extent) = state.extent_from(log, from).filter(|it| it.base <= last) {
-            is_local &= !extent.is_evicted();
-            from = extent.last + 1;
-        }
-        if is_local {
-            local.push(PendingRange { log, offsets: base..last + 1 });
-        } else {
-            evicted.push((log, base..last + 1));
-        }
-    }
-    Ok((local, evicted))
 }
 
 impl ObjectBuilder {
@@ -148,15 +115,7 @@ impl ObjectBuilder {
         for found in object_extents(&self.read_state.state(), range.log, range.offsets.start) {
             range.offsets.start = found.map_err(io::Error::other)?.extent.last + 1;
         }
-        self.copy_range(range, max_bytes)
-    }
-
-    /// Like [`Self::copy_local`], but also copies records that other objects have.
-    pub(super) fn copy_range(
-        &mut self,
-        PendingRange { log, offsets }: &mut PendingRange,
-        max_bytes: u64,
-    ) -> io::Result<bool> {
+        let PendingRange { log, offsets } = range;
         let read_state = self.read_state.clone();
         let mut moves = 0;
         while !offsets.is_empty() {
@@ -260,12 +219,13 @@ impl ObjectBuilder {
             };
             let Some(last) = batches.last() else { break };
             from = last.last + 1;
-            batches.iter().try_for_each(|batch| self.push(found.log, batch))?;
+            let mut own = batches.iter().filter(|batch| batch.base <= found.extent.last);
+            own.try_for_each(|batch| self.push(found.log, batch))?;
         }
         Ok(())
     }
 
-    fn push(&mut self, log: LogId, batch: &FlushedBatch) -> io::Result<()> {
+    pub(super) fn push(&mut self, log: LogId, batch: &FlushedBatch) -> io::Result<()> {
         let Some(bytes) = merge::live_part(&self.read_state, log, batch) else { return Ok(()) };
         let header = BatchHeader::decode(&bytes).map_err(io::Error::other)?;
         *self.copied.entry(log).or_default() += u64::from(header.count);

@@ -8,9 +8,12 @@ use std::sync::atomic::Ordering;
 use storage::{Engine, LogId, Offset, Op, SubmitError};
 
 use super::commit;
+use super::salvage::DamagedObject;
+use crate::format::tier_rows::TierEpoch;
 use crate::read_state::{ReadState, object_extents};
 
-/// See [`Engine::purge_lost`]. An extent is purged only as a whole.
+/// See [`Engine::purge_lost`]. An extent is purged only as a whole, and only if another attempt
+/// to read it finds no record.
 pub(crate) fn purge_lost(
     read_state: &ReadState,
     engine: &dyn Engine,
@@ -18,13 +21,23 @@ pub(crate) fn purge_lost(
     below: Offset,
 ) -> Result<u64, SubmitError> {
     let Some(tier) = read_state.tier() else { return Ok(0) };
+    let Ok(Some(epoch)) = TierEpoch::of(engine) else { return Ok(0) };
     let mut purged = 0;
     for (id, offsets) in tier.lost().records_of(log) {
-        let state = read_state.state();
-        let found = object_extents(&state, log, offsets.start).flatten().next();
+        let found = object_extents(&read_state.state(), log, offsets.start).flatten().next();
         let Some(found) = found.filter(|it| it.extent.file == id && it.extent.last < below) else {
             continue;
         };
+        let object = DamagedObject::new(tier, epoch.object(id, found.object_length));
+        let salvaged = object.salvage(read_state, &found).map_err(|error| {
+            tracing::warn!(log = log.0, "failed to test lost records before their purge: {error}");
+            SubmitError::Busy
+        })?;
+        if salvaged.is_none_or(|salvaged| !salvaged.runs.is_empty()) {
+            tier.lost().remove_records(id, &(log, offsets));
+            continue;
+        }
+        let state = read_state.state();
         let (first, last) = (found.extent.base, found.extent.last);
         let (records, mut ops) = (state.live_in(log, first, last), vec![found.remove()]);
         // Queues can pin the records of a deleted log.

@@ -1,0 +1,165 @@
+//! Finds the records of a lost object that are still readable, on the disk or in its intact blocks.
+//!
+//! The reads bypass the cache, because it remembers failures and joins intact blocks with corrupt
+//! ones in one request.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use storage::Offset;
+use storage::state::Extent;
+use storage::state::query::FetchError;
+
+use super::object::{MOVES_MAX, READ_BYTES, failed};
+use crate::files::FileId;
+use crate::files::cache::ExtentQueries;
+use crate::files::data_file::{DamageSink, DataFile, DataFileError, FlushedBatch};
+use crate::format::tier_rows::ObjectExtent;
+use crate::fs::vfs::VfsFile;
+use crate::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest};
+use crate::read_state::ReadState;
+use crate::tier::ObjectTier;
+
+/// A lost object, presented as a damaged file. An outage does not count as damage.
+#[derive(Debug)]
+pub(super) struct DamagedObject {
+    store: Arc<dyn ObjectStore>,
+    object: ObjectInfo,
+    /// No part is readable, so further requests are useless.
+    is_missing: AtomicBool,
+}
+
+impl VfsFile for DamagedObject {
+    fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        let range = position..self.object.length.min(position + buffer.len() as u64);
+        if range.is_empty() || self.is_missing.load(Ordering::Relaxed) {
+            return Ok(0);
+        }
+        match PendingRequest::start(|done| self.store.get(&self.object, range, done)).wait() {
+            Ok(bytes) => io::Read::read(&mut &bytes[..], buffer),
+            Err(error) if error.is_permanent() => {
+                let is_missing = !matches!(error, ObjectError::Corrupt { .. });
+                self.is_missing.store(is_missing, Ordering::Relaxed);
+                Ok(0)
+            }
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+
+    fn pwrite(&self, _: &[u8], _: u64) -> io::Result<usize> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn fdatasync(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn allocate(&self, _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.object.length)
+    }
+}
+
+/// The offsets that one of the two copies cannot provide.
+#[derive(Debug, Default)]
+struct Unreadable(RefCell<Vec<Range<Offset>>>);
+
+impl Unreadable {
+    fn overlaps(&self, range: &Range<Offset>) -> bool {
+        self.0.borrow().iter().any(|own| own.start.max(range.start) < own.end.min(range.end))
+    }
+}
+
+impl DamageSink for Unreadable {
+    fn skip(&self, offsets: Range<Offset>, _: &DataFileError) {
+        self.0.borrow_mut().push(offsets);
+    }
+}
+
+/// The live records of one extent of a lost object.
+#[derive(Debug, Default)]
+pub(super) struct Salvaged {
+    /// The readable batches. Lost records lie between two runs.
+    pub(super) runs: Vec<Vec<FlushedBatch>>,
+    /// The offsets of which neither the disk nor the object has a readable copy.
+    pub(super) lost: Vec<Range<Offset>>,
+}
+
+impl DamagedObject {
+    pub(super) fn new(tier: &ObjectTier, object: ObjectInfo) -> Arc<Self> {
+        Arc::new(Self { store: tier.store.clone(), object, is_missing: AtomicBool::new(false) })
+    }
+
+    /// Reads both copies of an extent. Returns `None` while the WAL has some of its records, which
+    /// can happen on a new leader.
+    pub(super) fn salvage(
+        self: &Arc<Self>,
+        read_state: &ReadState,
+        found: &ObjectExtent,
+    ) -> io::Result<Option<Salvaged>> {
+        let (log, Range { start, end }) = (found.log, found.offsets());
+        let is_live = |from, end| read_state.state().live_in(log, from, end - 1) > 0;
+        let (on_disk, in_object) = (Unreadable::default(), Unreadable::default());
+        let (mut batches, mut from, mut moves) = (BTreeMap::new(), start, 0);
+        let files = read_state.data_files.queries(Some(&on_disk));
+        while from < end && is_live(from, end) {
+            let Some(extent) = read_state.state().extent_from(log, from) else { return Ok(None) };
+            let part = from.max(extent.base)..end.min(extent.last + 1);
+            if extent.is_evicted() {
+                on_disk.0.borrow_mut().push(part);
+            } else {
+                match read(&files, &extent, part, &mut batches) {
+                    Err(FetchError::Moved) if moves < MOVES_MAX => {
+                        moves += 1;
+                        continue;
+                    }
+                    read => read.map_err(failed)?,
+                }
+            }
+            from = extent.last + 1;
+        }
+        if on_disk.overlaps(&(start..end)) {
+            let (id, name) = (FileId(found.extent.file), self.object.name.clone());
+            let pack = DataFile::from_pack(id, name, self.clone());
+            let object = read_state.data_files.object_queries(pack, Some(&in_object));
+            read(&object, &found.extent, start..end, &mut batches).map_err(failed)?;
+        }
+        let is_lost = |gap: &Range<Offset>| {
+            on_disk.overlaps(gap) && in_object.overlaps(gap) && is_live(gap.start, gap.end)
+        };
+        let (mut salvaged, mut from) = (Salvaged::default(), start);
+        for batch in batches.into_values().filter(|batch| is_live(batch.base, batch.last + 1)) {
+            let lost = Some(from..batch.base).filter(is_lost);
+            from = batch.last + 1;
+            match salvaged.runs.last_mut().filter(|_| lost.is_none()) {
+                Some(run) => run.push(batch),
+                None => salvaged.runs.push(vec![batch]),
+            }
+            salvaged.lost.extend(lost);
+        }
+        salvaged.lost.extend(Some(from..end).filter(is_lost));
+        Ok(Some(salvaged))
+    }
+}
+
+/// Adds the intact batches in a part of an extent to `batches`.
+fn read(
+    queries: &ExtentQueries<'_>,
+    extent: &Extent,
+    mut part: Range<Offset>,
+    batches: &mut BTreeMap<Offset, FlushedBatch>,
+) -> Result<(), FetchError> {
+    while !part.is_empty() {
+        let read = queries.read_batches(extent, part.start, READ_BYTES)?;
+        part.start = read.last().map_or(part.end, |batch| batch.last + 1);
+        batches.extend(read.into_iter().filter(|it| it.base < part.end).map(|it| (it.base, it)));
+    }
+    Ok(())
+}
