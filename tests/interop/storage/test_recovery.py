@@ -14,12 +14,13 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness import kafka
 from harness.amqp import Consumer, connect
 from harness.api import Api
+from harness.cluster import Cluster
 from harness.ctl import Ctl
 from harness.mqtt import Client
 from harness.populated import uses_other_engine
 from harness.s3 import to_toml
 from harness.server import Server, run_cli
-from harness.tier import MARKER, SMALL, metric, value
+from harness.tier import MARKER, SMALL, metric, value, with_jetstream
 from harness.waiting import let_time_pass, wait_until
 
 pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has an object tier")
@@ -300,3 +301,93 @@ def test_compaction_continues_past_a_lost_object(site):
         producer.produce("table", b"value", b"key")
     producer.flush()
     wait_until(lambda: site.api.get("streams/table")["records"] <= 3, "the later records are compacted", 90)
+
+
+@pytest.mark.performance
+def test_recovery_has_a_key_that_changed_after_its_upload(tmp_path):
+    async def put(js, keys, content):
+        bucket = await js.create_key_value(bucket="settings")
+        for key in keys:
+            await bucket.put(key, content)
+
+    async def get(js):
+        bucket = await js.key_value("settings")
+        return [(await bucket.get(key)).value for key in "ab"]
+
+    with contextlib.closing(Site(tmp_path, {"object_store.encryption_key": "k" * 32})) as site:
+        with_jetstream(site, lambda js: put(js, "ab", b"old"))
+        site.await_uploads()
+        site.stop()
+        site.more = to_toml(site.settings | {"tier.local_max_age": "1d"})
+        site.start()
+        with_jetstream(site, lambda js: put(js, "a", b"new"))
+        site.await_catalog()
+        shutil.rmtree(site.data)
+        site.command("restore", "--from-tier")
+        site.start()
+        assert with_jetstream(site, get) == [b"new", b"old"]
+
+
+@pytest.mark.parametrize("kind", ["data", "manifests"])
+def test_recovery_needs_one_intact_copy_of_the_catalog(site, tmp_path, kind):
+    for path in site.store.glob(f"catalogs/*/*/{kind}/*"):
+        path.write_bytes(bytes(path.stat().st_size))
+    site.command("restore", "--from-tier", "--data-dir", tmp_path / "data")
+    with contextlib.closing(Server(tmp_path, more=site.more)) as recovered:
+        assert read_topic(recovered, "cold")[:COUNT] == list(range(COUNT))
+
+
+@pytest.mark.performance
+@pytest.mark.parametrize("kind", ["data", "manifests"])
+def test_idle_server_replaces_a_damaged_catalog(tmp_path, kind):
+    with contextlib.closing(Site(tmp_path)) as site:
+        let_time_pass(8, "the uploads end")
+        before = set(site.store.glob("catalogs/**/manifests/*"))
+        for path in site.store.glob(f"catalogs/**/{kind}/*"):
+            path.write_bytes(bytes(path.stat().st_size))
+        wait_until(lambda: not any(path.exists() for path in before), "the catalog is replaced")
+        assert "the catalog is damaged" in site.log()
+        site.kill()
+        site.command("restore", "--from-tier", "--data-dir", tmp_path / "recovered")
+
+
+@pytest.mark.performance
+def test_object_that_was_missing_during_the_recovery_can_be_put_back(site, tmp_path):
+    saved = {path: path.read_bytes() for path in site.store.rglob("*.pack")}
+    for path in saved:
+        path.unlink()
+    site.command("restore", "--from-tier", "--data-dir", tmp_path / "data")
+    with contextlib.closing(Server(tmp_path, more=site.more)) as recovered:
+        assert not read_topic(recovered, "cold")
+        for path, content in saved.items():
+            path.write_bytes(content)
+        wait_until(lambda: read_topic(recovered, "cold")[:COUNT] == list(range(COUNT)), "they are copied", 40)
+
+
+@pytest.mark.performance
+def test_alarm_names_the_lost_records_of_a_shard_that_another_node_leads(tmp_path):
+    store, timing = tmp_path / "store", {"heartbeat_interval": "500ms", "election_timeout": "3s"}
+    more = to_toml(SMALL | {"tier.url": f"file://{store}"})
+    with contextlib.closing(Cluster(tmp_path, data_shards=1, workers=1, more=more, settings=timing)) as cluster:
+        ctl = Ctl(tmp_path, cluster.found().settle())
+        ctl.run("setup", "--password-stdin", text=PASSWORD + "\n")
+        leader = cluster.others(cluster.shard_leader(1))[0]
+        ctl.run("cluster", "transfer-leader", leader.name)
+        wait_until(lambda: cluster.settle() is leader, "the shards have different leaders")
+        api = Api(leader, "admin", PASSWORD)
+        with kafka.RawClient(leader.address("kafka")) as wire:
+            kafka.create_topic(wire, "events", 4)
+        producer = Producer({"bootstrap.servers": "{}:{}".format(*leader.address("kafka")), "log_level": 0})
+        producer.produce("events", value(0), partition=0)
+        assert producer.flush(30) == 0
+        let_time_pass(8, "the record is uploaded and evicted")
+        for path in store.rglob("*.pack"):
+            if MARKER in path.read_bytes():
+                path.unlink()
+        assert not read_topic(cluster.shard_leader(1), "events")
+        named = "shard 1: .*offsets 0 to 0 of stream events partition 0"
+        wait_until(lambda: re.search(named, str(api.all("alarms?raised=true"))), "the alarm names it", 30)
+        assert re.search(named, api.get("storage")["tier"]["fault"])
+        assert cluster.settle() is not cluster.shard_leader(1)
+        assert api.request("POST", "streams/events/purge", {"lost": True})[0] < 300
+        wait_until(lambda: not api.get("storage")["tier"]["fault"], "the fault ends", 30)

@@ -124,6 +124,12 @@ async fn serve_stream(
             let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
             send(&mut stream, &find_connections(services, keys).await).await
         }
+        AdminRequest::TierFault => {
+            let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
+            let fault =
+                tokio::task::spawn_blocking(move || node::monitor::shard_tier_fault(&tenants));
+            send(&mut stream, &fault.await?).await
+        }
         AdminRequest::Usage => {
             let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
             let usage = tokio::task::spawn_blocking(move || super::usage::of_kernel(&tenants));

@@ -24,6 +24,7 @@ use super::api::cluster_access::{self, Approvals};
 use super::{NodeServices, ServerStatus};
 use node::cluster::messages::{AdminRequest, AdminStream, Announcement, receive, send};
 use node::cluster::shards::Shards;
+use node::registry::object_storage;
 
 /// The time for which a request waits for a leader. A failover takes less.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -33,6 +34,8 @@ pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time without an announcement after which the leader counts as lost.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time between two questions for the faults of the object tier.
+const TIER_FAULT_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The size of the buffers of a connection to a kernel.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -132,6 +135,26 @@ impl ClusterFront {
             None => self.kernels().remove(&shard),
         };
         drop(previous);
+    }
+
+    /// Keeps asking the data shards for the faults of the object tier, if one is configured. A shard
+    /// that does not answer keeps its last fault.
+    pub async fn collect_tier_faults(self: Arc<Self>) {
+        let mut faults = BTreeMap::<u16, String>::new();
+        while object_storage::tier().is_some() {
+            sleep(TIER_FAULT_INTERVAL).await;
+            let view = self.node.view().borrow().clone();
+            let shards: Vec<_> =
+                view.shards.iter().filter(|it| it.is_active).map(|it| it.id).collect();
+            let questions = shards.iter().map(|shard| self.ask(*shard, &AdminRequest::TierFault));
+            let answers = futures_util::future::join_all(questions).await;
+            let mut last = std::mem::take(&mut faults);
+            for (shard, answer) in shards.into_iter().zip(answers) {
+                let fault = answer.unwrap_or_else(|_| last.remove(&shard));
+                faults.extend(fault.map(|fault| (shard, fault)));
+            }
+            object_storage::set_reported_faults(faults.clone());
+        }
     }
 
     /// Returns the status of the kernel of shard 0, if this node is its leader.

@@ -22,6 +22,8 @@ use config::Thresholds;
 pub use alarms::{Alarm, AlarmKind, AlarmSample, Alarms};
 use damage::DamageSampler;
 pub use damage::damage_owners;
+#[cfg(feature = "standard")]
+pub use damage::shard_tier_fault;
 
 /// Interval between samples.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -271,11 +273,8 @@ fn poll(
     #[cfg(feature = "standard")]
     if let Some(tier) = crate::registry::object_storage::tier() {
         let tenants: Option<&Tenants> = kernel.as_ref().map(|kernel| &*kernel.tenants);
-        samples.push(tier_sample(
-            damage
-                .tier_fault(tier, tenants)
-                .or_else(crate::registry::object_storage::shard_tier_fault),
-        ));
+        let fault = damage.tier_fault(tier, tenants);
+        samples.push(tier_sample(crate::registry::object_storage::with_shard_faults(fault)));
     }
     samples.extend(sync_samples());
     samples.push(open_files_sample(process::open_files(), process::open_files_max()));

@@ -51,6 +51,7 @@ use crate::options::{MaintenanceOptions, OnDamage};
 use crate::quarantine;
 use crate::read_state::{Counters, ReadState, SavedCheckpoint};
 use crate::status::WriterStatus;
+use crate::uploader::tail;
 use crate::wal::Segments;
 use crate::wal::pool::SegmentPool;
 use crate::wal::reserve::ReserveDemand;
@@ -581,14 +582,16 @@ impl Maintenance {
     ) -> Result<(), MaintenanceError> {
         let now_ms = self.now_ms();
         let requests = std::mem::take(&mut *self.read_state.checkpoint_requests());
-        let (rows, lsn) = {
+        let selected =
+            if requests.is_empty() { Vec::new() } else { tail::select(&self.read_state) };
+        let (rows, lsn, tails) = {
             let mut state = self.read_state.state_mut();
             self.deadlines.store(&mut state, now_ms);
             self.dead.extend(state.take_dead_files().into_iter().map(FileId));
             if self.checkpoint.is_damaged() {
                 state.mark_all_dirty();
             }
-            (state.take_rows(), state.applied())
+            (state.take_rows(), state.applied(), tail::locate(&state, &selected))
         };
         let done = self.save_rows(&rows, lsn, wal_oldest, sync_barrier);
         if done.is_err() {
@@ -597,8 +600,12 @@ impl Maintenance {
         }
         let number = self.read_state.counters.checkpoints.load(Ordering::Relaxed);
         for request in requests.iter().filter(|_| done.is_ok()) {
-            // The uploader can have ended.
-            let _ = request.send(SavedCheckpoint { number, tables: self.checkpoint.tables() });
+            let tables = self.checkpoint.tables();
+            match tail::pack(&self.read_state, &tails) {
+                // The uploader can have ended.
+                Ok(tails) => drop(request.send(SavedCheckpoint { number, tables, tails })),
+                Err(error) => tracing::warn!(%error, "failed to copy new records for the catalog"),
+            }
         }
         done
     }

@@ -69,6 +69,8 @@ pub(crate) struct SavedCheckpoint {
     pub(crate) number: u64,
     /// The state tables, base first.
     pub(crate) tables: Vec<Arc<Table>>,
+    /// The pack of [`crate::uploader::tail`], which can be empty.
+    pub(crate) tails: Bytes,
 }
 
 /// Wakes or stops a background thread.

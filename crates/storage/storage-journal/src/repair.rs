@@ -177,8 +177,9 @@ pub fn restore_catalog(
     clocks: Clocks,
 ) -> Result<(), RepairError> {
     let mut findings = Findings::default();
-    let content = Layout::read(vfs.as_ref(), options, &mut findings)?.content;
-    let state = catalog::load(parts, &mut findings)?;
+    let mut content = Layout::read(vfs.as_ref(), options, &mut findings)?.content;
+    let tails = catalog::write_tails(vfs, &parts, &mut content)?;
+    let state = catalog::load(parts, &tails, &mut findings)?;
     let wal = wal::Replayed { segments: Segments::default(), sequences: 1..2, last_lsn: 1, clocks };
     let data_files = DataFileCache::new(vfs.clone(), options.index_bytes);
     write_directory(vfs, options, state, wal, data_files, content, &findings)

@@ -19,6 +19,7 @@ mod object;
 mod ownership;
 mod purge;
 mod salvage;
+pub(crate) mod tail;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -30,6 +31,7 @@ use std::time::{Duration, Instant};
 use storage::{Engine, Op, SubmitError, WriteBatch, WriteMode};
 
 use self::catalog::CatalogUploads;
+pub(crate) use self::catalog::TAIL_PREFIX;
 pub use self::catalog::{CatalogSnapshot, CatalogStore};
 use self::garbage::{GarbageScan, Verdict};
 use self::merge::MergeScan;
@@ -279,7 +281,7 @@ impl Uploader {
             tracing::error!("{error}; the other objects were copied without it");
         }
         self.delete(&[hold])?;
-        self.commit(vec![new.put()])?;
+        self.commit(vec![old.put_as_origin(), new.put()])?;
         tracing::warn!(
             "if no other server uses directory {:032x} of the store, delete it",
             old.namespace
@@ -378,6 +380,7 @@ impl Uploader {
                 lost.note(id, None);
                 continue;
             };
+            ownership::copy_from_origin(&*self.tier.store, &*self.engine, &row, epoch)?;
             let bytes = if matches!(error, ObjectError::Corrupt { .. }) { row.length } else { 1 };
             match self.test(epoch, &row, bytes) {
                 Err(error) if !error.is_permanent() => return Err(error.into()),

@@ -401,6 +401,36 @@ impl CatalogStore for LastCatalog {
         *self.0.lock().unwrap() = Some((parts, catalog.clocks));
         Ok(())
     }
+
+    fn find_damage(&mut self) -> Option<String> {
+        None
+    }
+}
+
+#[test]
+fn every_catalog_has_a_value_of_each_key_that_keeps_changing() {
+    let (store, last) = (SimStore::default(), LastCatalog::default());
+    let mut node = Node::create(&SimFs::new(1), &store);
+    let policy = storage::RetentionPolicy { max_per_subject: Some(1), ..Default::default() };
+    node.commit(vec![Op::SetRetention { log: LOG, policy }]).unwrap();
+    node.append(LOG, 30).unwrap();
+    node.uploader.upload_catalog(Box::new(last.clone()), Duration::ZERO);
+    let (mut random, mut catalogs) = (Random::new(1), 0);
+    for seed in 0..120 {
+        // The other log causes flushes and uploads.
+        node.append(LOGS[1], 30).unwrap();
+        node.append(LOG, 1).unwrap();
+        while node.journal.maintain() {}
+        (0..random.below(4)).for_each(|_| node.append(LOG, 1).unwrap());
+        node.uploader.step().unwrap();
+        let Some((parts, clocks)) = last.0.lock().unwrap().take() else { continue };
+        let disk = SimFs::new(seed);
+        restore_catalog(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks)
+            .unwrap();
+        assert_eq!(Node::open(&disk, &store, 3).offsets(LOG).unwrap().len(), SUBJECTS.len());
+        catalogs += 1;
+    }
+    assert!(catalogs >= 50 && !packs(&store).is_empty(), "{catalogs}");
 }
 
 #[test]

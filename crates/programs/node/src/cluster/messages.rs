@@ -11,6 +11,7 @@
 //!  Record           true, then null
 //!  Usage            true, then the usage of each tenant on that shard
 //!  Totals           true, then the statistics of that shard
+//!  TierFault        true, then null or the fault of that shard's object tier
 //!  Connections      true, then the connections that the shard has found
 //!  Watch            true, then an Announcement after each change and every second
 //! ```
@@ -107,6 +108,8 @@ pub enum AdminRequest {
     },
     /// Returns the statistics of one shard.
     Totals,
+    /// Returns the fault of the object tier of one data shard.
+    TierFault,
     /// Describes these connections as one shard knows them.
     Connections(Vec<ConnectionKey>),
     /// Sends announcements.

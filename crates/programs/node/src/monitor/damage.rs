@@ -18,6 +18,13 @@ pub fn damage_owners(tenants: &Tenants) -> BTreeMap<LogId, String> {
     describe_owners(tenants, Broker::damaged_logs)
 }
 
+/// Describes the fault of the object tier of a data shard that this node leads. Blocks.
+#[cfg(feature = "standard")]
+pub fn shard_tier_fault(tenants: &Tenants) -> Option<String> {
+    let tier = crate::registry::object_storage::opened_shard_tier(tenants.shard().0)?;
+    DamageSampler::default().tier_fault(tier, Some(tenants))
+}
+
 fn describe_owners(
     tenants: &Tenants,
     logs_of: impl Fn(&Broker) -> Vec<(LogId, LogOwner)>,

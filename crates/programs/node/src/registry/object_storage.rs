@@ -21,6 +21,8 @@ use config::{Config, ObjectStoreConfig, Secret, TierConfig};
 static CONFIGURED: OnceLock<ObjectStorage> = OnceLock::new();
 /// The tiers of the data shards that have had a replica in this process.
 static SHARD_TIERS: Mutex<BTreeMap<u16, &'static ObjectTier>> = Mutex::new(BTreeMap::new());
+/// The faults that the leaders of the data shards have reported, while this node leads shard 0.
+static REPORTED_FAULTS: Mutex<BTreeMap<u16, String>> = Mutex::new(BTreeMap::new());
 
 /// An object store cannot be used. Contains a message for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -60,10 +62,25 @@ pub(crate) fn shard_tier(
     Ok(Some(*tiers.entry(shard).or_insert_with(create)))
 }
 
-/// Returns the first fault of the tier of a data shard.
-pub(crate) fn shard_tier_fault() -> Option<String> {
+/// Returns the tier of a data shard, if this process has opened it.
+pub(crate) fn opened_shard_tier(shard: u16) -> Option<&'static ObjectTier> {
+    SHARD_TIERS.lock().unwrap_or_else(PoisonError::into_inner).get(&shard).copied()
+}
+
+/// Replaces the faults that the leaders of the data shards have reported.
+pub fn set_reported_faults(faults: BTreeMap<u16, String>) {
+    *REPORTED_FAULTS.lock().unwrap_or_else(PoisonError::into_inner) = faults;
+}
+
+/// Appends the faults of the data shards to that of shard 0. The report of a leader replaces the
+/// fault of the local replica, because it names the records.
+pub fn with_shard_faults(fault: Option<String>) -> Option<String> {
     let tiers = SHARD_TIERS.lock().unwrap_or_else(PoisonError::into_inner);
-    tiers.iter().find_map(|(shard, tier)| Some(format!("shard {shard}: {}", tier.fault()?)))
+    let mut faults: BTreeMap<_, _> =
+        tiers.iter().filter_map(|(shard, tier)| Some((*shard, tier.fault()?))).collect();
+    faults.extend(REPORTED_FAULTS.lock().unwrap_or_else(PoisonError::into_inner).clone());
+    let named = faults.iter().map(|(shard, fault)| format!("shard {shard}: {fault}"));
+    fault.into_iter().chain(named).reduce(|all, next| all + "; " + &next)
 }
 
 /// Opens and tests the configured stores, before the storage engine is opened. A store that does

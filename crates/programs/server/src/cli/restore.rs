@@ -75,7 +75,10 @@ fn recover(
     match &catalogs[..] {
         [] => Err(format!("no catalog was found in {url}; check tier.url and the id")),
         all if list => print(&all.iter().map(line).collect::<String>()),
-        [catalog] => restore(config, &catalog.repository, None, Some(store), "catalog"),
+        [catalog] => {
+            let repository = catalog.intact_repository().map_err(one_line)?;
+            restore(config, repository, None, Some(store), "catalog")
+        }
         _ => Err(format!("{url} has several catalogs; give one of the ids that --list shows")),
     }
 }

@@ -192,6 +192,7 @@ impl<'a> Leader<'a> {
         let (sender, announcements) = watch::channel(None);
         let broker = kernel.tenants.first().clone();
         runtime.handle().spawn(announce(self.front.clone(), broker, engine, sender));
+        runtime.handle().spawn(self.front.clone().collect_tier_faults());
         self.front.set_kernel(0, Some((status.clone(), runtime.serve(status, announcements))));
         if !broker::Authenticator::has_users(&*kernel.auth, &kernel.tenants.first().policy()) {
             tracing::info!(
@@ -214,6 +215,9 @@ impl<'a> Leader<'a> {
         }
         let open = self.lock().take();
         drop(open);
+        if shard == 0 {
+            node::registry::object_storage::set_reported_faults([].into());
+        }
         if shard == 0 {
             node::registry::leaf_links::links().reset();
         }

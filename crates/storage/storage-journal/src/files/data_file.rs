@@ -115,7 +115,7 @@ pub fn names(id: FileId, kind: DataFileKind) -> impl Iterator<Item = String> {
     std::iter::once(data_name(id, kind)).chain(index_name(id, kind))
 }
 
-fn data_name(id: FileId, kind: DataFileKind) -> String {
+pub(crate) fn data_name(id: FileId, kind: DataFileKind) -> String {
     match kind {
         DataFileKind::Pack => format!("{id}.pack"),
         DataFileKind::Adopted => format!("{id}.wal"),

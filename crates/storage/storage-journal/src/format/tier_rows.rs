@@ -3,6 +3,7 @@
 //! ```text
 //! table         key                    value, after [version: u8 = 1]
 //! tier          "epoch"                [namespace: u128][epoch: u32]
+//! tier          "origin"               the epoch from whose namespace the objects were copied
 //! tier          "reserved"             [object: u64], the highest id whose upload has begun
 //! tier          "claim"                [namespace: u128][number: u32][token: u128][directory: u64]
 //! tier.objects  [object: u64]          [length: u64][delete at: i64][rewritten: u8]
@@ -27,6 +28,7 @@ use crate::objects::{ObjectInfo, SMALL_BLOCKS_SUFFIX};
 
 pub(crate) const EPOCH: Table = "tier";
 pub(crate) const EPOCH_KEY: &[u8] = b"epoch";
+pub(crate) const ORIGIN_KEY: &[u8] = b"origin";
 const CLAIM_KEY: &[u8] = b"claim";
 const RESERVED_KEY: &[u8] = b"reserved";
 pub(crate) const OBJECTS: Table = "tier.objects";
@@ -85,10 +87,19 @@ impl TierEpoch {
 
     /// Returns the operation that stores the row.
     pub fn put(&self) -> Op {
+        self.put_at(EPOCH_KEY)
+    }
+
+    /// Returns the operation that records that the objects up to this epoch were copied from here.
+    pub fn put_as_origin(&self) -> Op {
+        self.put_at(ORIGIN_KEY)
+    }
+
+    fn put_at(&self, key: &'static [u8]) -> Op {
         let mut value = vec![VERSION];
         value.put_u128_le(self.namespace);
         value.put_u32_le(self.epoch);
-        Op::Put { table: EPOCH, key: Bytes::from_static(EPOCH_KEY), value: value.into() }
+        Op::Put { table: EPOCH, key: Bytes::from_static(key), value: value.into() }
     }
 
     /// Returns the directory of the objects. There is only shard 0.

@@ -1,13 +1,22 @@
-//! Loads the catalog that was uploaded to the object tier, as a state without local records.
+//! Loads the catalog that was uploaded to the object tier.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use storage::state::{Extent, RowKey, RowValue, State};
 use storage::{LogId, Offset};
 
 use super::{Findings, RepairError};
+use crate::files::data_file::{self, DataFile, DataFileKind};
 use crate::format::codec::FieldReader;
 use crate::format::rows;
+use crate::fs::vfs::{self, Vfs};
+use crate::maintenance::flush;
+use crate::manifest::{DataFileMeta, ManifestState};
 use crate::read_state::object_extents;
+use crate::uploader::{TAIL_PREFIX, tail};
 use crate::wal::BatchLocation;
 
 /// The name under which the list of damage has the records that were not uploaded.
@@ -17,20 +26,43 @@ fn too_new(error: impl ToString) -> RepairError {
     RepairError::TooNew(error.to_string())
 }
 
-/// Loads the parts of a catalog. The records that are in no object are removed and reported.
+/// Writes the records of a catalog to a data file, and returns its extents.
+pub(super) fn write_tails(
+    vfs: &Arc<dyn Vfs>,
+    parts: &[Bytes],
+    content: &mut ManifestState,
+) -> io::Result<BTreeMap<LogId, Extent>> {
+    let pieces: Vec<_> = parts.iter().filter_map(|part| part.strip_prefix(TAIL_PREFIX)).collect();
+    if pieces.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let (pack, kind) = (pieces.concat(), DataFileKind::Pack);
+    let file = vfs.create(&data_file::data_name(tail::FILE, kind))?;
+    vfs::write_all(&*file, &pack, 0)?;
+    file.fdatasync()?;
+    content.data_files.insert(tail::FILE, DataFileMeta { kind, bytes: pack.len() as u64 });
+    let directory = DataFile::open(vfs, tail::FILE, kind)
+        .and_then(|file| file.directory())
+        .map_err(io::Error::other)?;
+    Ok(directory.iter().map(|meta| (meta.log, flush::extent_of(tail::FILE, meta))).collect())
+}
+
+/// Loads the rows of a catalog. The records that are in no object or tail are removed and reported.
 pub(super) fn load(
     parts: Vec<Bytes>,
+    tails: &BTreeMap<LogId, Extent>,
     findings: &mut Findings,
 ) -> Result<State<BatchLocation>, RepairError> {
     let (mut state, mut logs) = (State::new(), Vec::new());
-    for rest in parts {
+    for rest in parts.into_iter().filter(|part| !part.starts_with(TAIL_PREFIX)) {
         let mut fields = FieldReader { rest, field: "catalog" };
         while !fields.rest.is_empty() {
             let (key, value) = (fields.bytes().map_err(too_new)?, fields.bytes().map_err(too_new)?);
             match rows::row(&key, value).map_err(too_new)? {
                 // A lost message must not count as a duplicate when it is published again.
                 (RowKey::DedupId(log, _), RowValue::DedupId(offset, _))
-                    if object_extents(&state, log, offset).next().is_none() => {}
+                    if !tails.contains_key(&log)
+                        && object_extents(&state, log, offset).next().is_none() => {}
                 (key, value) => {
                     if let RowKey::Log(log) = key {
                         logs.push(log);
@@ -42,17 +74,18 @@ pub(super) fn load(
     }
     state.loaded(0);
     for log in logs {
-        keep_uploaded(&mut state, log, findings)?;
+        keep_uploaded(&mut state, log, tails.get(&log), findings)?;
     }
     state.reconcile();
     state.finish_replay();
     Ok(state)
 }
 
-/// Evicts the records of a log that are in objects, and removes the later ones.
+/// Evicts the records of a log that are in objects, and removes the later ones unless it has a tail.
 fn keep_uploaded(
     state: &mut State<BatchLocation>,
     log: LogId,
+    tail: Option<&Extent>,
     findings: &mut Findings,
 ) -> Result<(), RepairError> {
     let evicted = |extent| Extent { file: Extent::EVICTED, section: (0, 0), ..extent };
@@ -74,6 +107,10 @@ fn keep_uploaded(
         if extent.base < end {
             state.add_extent(log, Extent { last: extent.last.min(end - 1), ..evicted(extent) });
         }
+    }
+    if let Some(tail) = tail {
+        state.add_extent(log, *tail);
+        return Ok(());
     }
     let first = in_files.or(in_wal).map_or(Offset::MAX, |first| first.max(end));
     let lost = first_needed(state, log, first, unflushed.end)..unflushed.end;

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! part  ([key: bytes][value: bytes])*     in the encoding and the order of format::rows
+//!       [0: u32][bytes of a pack]         the tails of logs, after all rows
 //! ```
 
 use std::collections::BTreeSet;
@@ -24,6 +25,8 @@ use crate::format::tier_rows::{ObjectRow, TierEpoch, is_tier_table};
 use crate::read_state::{ReadState, SavedCheckpoint};
 use crate::wal::Clocks;
 
+/// The start of a part with records. No row has an empty key.
+pub(crate) const TAIL_PREFIX: &[u8] = &[0; 4];
 /// The average size of a part. The keys determine where parts end, so unchanged parts stay equal.
 const PART_BYTES: usize = 1 << 20;
 const PART_BYTES_MAX: usize = 8 << 20;
@@ -40,13 +43,19 @@ pub trait CatalogStore: Debug + Send {
     ///
     /// Returns the reason for the operator. The previous catalog then stays valid.
     fn replace(&mut self, epoch: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String>;
+
+    /// Reads the next piece of the stored catalog back, and describes its damage, if it has any.
+    /// The next [`Self::replace`] repairs that damage. Blocks.
+    fn find_damage(&mut self) -> Option<String>;
 }
 
-/// The state of an engine at one point in time, with the list of its objects but without records.
+/// The state of an engine at one point in time, with the list of its objects.
 #[derive(Debug)]
 pub struct CatalogSnapshot {
     /// The state tables, base first.
     tables: Vec<Arc<Table>>,
+    /// See [`super::tail`].
+    tails: Bytes,
     /// The clocks of the engine.
     pub clocks: Clocks,
 }
@@ -83,7 +92,10 @@ impl CatalogSnapshot {
                 take(std::mem::take(&mut part).into())?;
             }
         }
-        if part.is_empty() { Ok(()) } else { take(part.into()) }
+        if !part.is_empty() {
+            take(part.into())?;
+        }
+        self.tails.chunks(PART_BYTES).try_for_each(|it| take([TAIL_PREFIX, it].concat().into()))
     }
 }
 
@@ -100,6 +112,9 @@ struct Request {
 pub(super) struct CatalogUploads {
     store: Box<dyn CatalogStore>,
     interval: Duration,
+    /// The interval, or less if the records in the stored catalog must be erased sooner.
+    current_interval: Duration,
+    verified_at: Instant,
     request: Option<Request>,
     requested_at: Instant,
     not_before: Instant,
@@ -118,6 +133,8 @@ impl CatalogUploads {
         Self {
             store,
             interval,
+            current_interval: interval,
+            verified_at: Instant::now(),
             request: None,
             requested_at: Instant::now(),
             not_before: Instant::now(),
@@ -146,12 +163,20 @@ impl CatalogUploads {
         };
         self.is_urgent
             || self.request.is_some()
-            || (self.requested_at.elapsed() >= self.interval && has_changed())
+            || (self.requested_at.elapsed() >= self.current_interval && has_changed())
     }
 
     /// Requests a checkpoint if one is due, or uploads the one that is ready. A failure does not
     /// stop the uploads of records.
     pub(super) fn step(&mut self, read_state: &ReadState, engine: &dyn Engine, epoch: TierEpoch) {
+        if self.verified_at.elapsed() >= self.interval {
+            if let Some(damage) = self.store.find_damage() {
+                let fault = format!("the catalog is damaged and is uploaded again: {damage}");
+                tracing::warn!("{fault}");
+                (self.fault, self.is_urgent) = (Some(fault), true);
+            }
+            self.verified_at = Instant::now();
+        }
         if Instant::now() >= self.not_before
             && self.is_pending(read_state)
             && let Err(reason) = self.try_step(read_state, engine, epoch)
@@ -179,12 +204,19 @@ impl CatalogUploads {
             (self.is_urgent, self.requested_at) = (false, Instant::now());
             return Ok(());
         };
-        let SavedCheckpoint { number, tables } = match request.reply.try_recv() {
+        let SavedCheckpoint { number, tables, tails } = match request.reply.try_recv() {
             Err(mpsc::TryRecvError::Empty) => return Ok(()),
             reply => reply.map_err(|_| "no checkpoint can be written; check the disk")?,
         };
         let began = Instant::now();
-        self.store.replace(epoch, &CatalogSnapshot { tables, clocks: read_state.clocks() })?;
+        let tier = read_state.tier().filter(|_| !tails.is_empty());
+        self.store
+            .replace(epoch, &CatalogSnapshot { tables, tails, clocks: read_state.clocks() })?;
+        let limit = tier.map_or(Duration::MAX, |tier| match tier.options.erase_within_ms {
+            Some(limit_ms) => Duration::from_millis(limit_ms / 4),
+            None => tier.options.delete_delay,
+        });
+        self.current_interval = self.interval.min(limit);
         self.released = std::mem::take(&mut request.released);
         (self.uploaded, self.request, self.fault) = (Some(number), None, None);
         self.not_before = Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(self.interval);

@@ -29,10 +29,10 @@ pub(super) const MOVES_MAX: u32 = 20;
 
 /// A file in memory that is written from start to end.
 #[derive(Debug, Default)]
-struct MemoryFile(Mutex<Vec<u8>>);
+pub(super) struct MemoryFile(Mutex<Vec<u8>>);
 
 impl MemoryFile {
-    fn content(&self) -> MutexGuard<'_, Vec<u8>> {
+    pub(super) fn content(&self) -> MutexGuard<'_, Vec<u8>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

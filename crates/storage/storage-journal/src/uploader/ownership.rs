@@ -12,8 +12,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use storage::Engine;
 
-use crate::format::tier_rows::{Claim, ObjectRow, TierEpoch};
+use crate::format::tier_rows::{self, Claim, ObjectRow, TierEpoch};
 use crate::objects::{ObjectError, ObjectStore, PendingRequest};
 
 /// The number of objects that are copied at the same time.
@@ -121,4 +122,23 @@ pub fn copy_objects<E: From<ObjectError>>(
         put_claim(store, &Claim { namespace: to.namespace, ..Claim::default() })?;
     }
     Ok(lost)
+}
+
+/// Repeats the copy of a lost object, if the namespace from which it came has it now. Blocks.
+pub(super) fn copy_from_origin(
+    store: &dyn ObjectStore,
+    engine: &dyn Engine,
+    row: &ObjectRow,
+    to: TierEpoch,
+) -> Result<(), super::UploadError> {
+    let origin = engine.get(tier_rows::EPOCH, tier_rows::ORIGIN_KEY).map(TierEpoch::decode);
+    // In later epochs, the two namespaces have different objects with the same id.
+    let origin = origin.transpose()?.filter(|it| tier_rows::epoch_of(row.id) <= it.epoch);
+    let Some(origin) = origin else { return Ok(()) };
+    let (source, name) = (origin.object(row.id, row.length), to.object(row.id, row.length).name);
+    match PendingRequest::start(|done| store.get(&source, 0..row.length, done)).wait() {
+        Ok(bytes) => Ok(PendingRequest::start(|done| store.put(&name, bytes, done)).wait()?),
+        Err(error) if error.is_permanent() => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }

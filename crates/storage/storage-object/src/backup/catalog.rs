@@ -3,6 +3,7 @@
 //! A catalog is a backup that has the state of the engine instead of files, and that refers to the
 //! objects of the tier instead of copying them. Each epoch of the uploader has its own repository,
 //! `catalogs/<namespace>/<epoch>`, so a deposed leader cannot delete the parts of its successor.
+//! Its subdirectory `copy` is a second repository with the same content.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -20,6 +21,12 @@ use super::{BackupError, BackupSummary, Repository};
 use crate::RemoteStore;
 
 const ROOT: &str = "catalogs";
+const COPY_SUFFIX: &str = "/copy";
+
+/// Returns the two repositories in the directory of an epoch.
+fn repositories(store: &Arc<RemoteStore>, directory: &str) -> [Repository; 2] {
+    ["", COPY_SUFFIX].map(|it| Repository::in_directory(store.clone(), &format!("{directory}{it}")))
+}
 
 /// Takes the table, the key and the value of a row, and returns the value without secrets, or `None`
 /// to leave the row out. It describes what it has removed in the set.
@@ -31,8 +38,12 @@ pub struct CatalogWriter {
     store: Arc<RemoteStore>,
     shard: u16,
     redact: RedactRow,
-    /// The parts of the last catalog that was completed.
-    parts: Vec<Part>,
+    /// The directory of the last catalog that was completed.
+    directory: String,
+    /// Its parts in each repository, or none after a failure.
+    parts: [Vec<Part>; 2],
+    /// The number of checks so far, which selects the part for the next one.
+    checks: usize,
     /// The time in the id of the last manifest. Ids increase even if the clock steps back.
     created_ms: i64,
 }
@@ -42,50 +53,67 @@ impl CatalogWriter {
     pub fn new(store: Arc<RemoteStore>, shard: u16, redact: RedactRow) -> Self {
         let is_encrypted = store.keys().current_id().is_some();
         let redact: RedactRow = if is_encrypted { |_, _, value, _| Some(value) } else { redact };
-        Self { store, shard, redact, parts: Vec::new(), created_ms: 0 }
+        let (directory, parts) = Default::default();
+        Self { store, shard, redact, directory, parts, checks: 0, created_ms: 0 }
     }
 
     fn write(&mut self, epoch: TierEpoch, snapshot: &CatalogSnapshot) -> Result<(), BackupError> {
         let namespace = format!("{ROOT}/{:032x}", epoch.namespace);
         let directory = |epoch: u32| format!("{namespace}/{epoch:010}");
-        let repository = Repository::in_directory(self.store.clone(), &directory(epoch.epoch));
+        let repositories = repositories(&self.store, &directory(epoch.epoch));
         // After a failure, all parts are uploaded again.
         let previous = std::mem::take(&mut self.parts);
-        let stored = previous.iter().map(|part| (part.name.clone(), part.length));
-        let mut upload = Upload::new(&repository, stored.collect());
-        let (mut parts, mut omitted) = (Vec::new(), BTreeSet::new());
+        let stored = previous.iter().flatten().map(|part| (part.name.clone(), part.length));
+        let mut uploads =
+            repositories.each_ref().map(|it| Upload::new(it, stored.clone().collect()));
+        let (mut parts, mut omitted) = ([Vec::new(), Vec::new()], BTreeSet::new());
         snapshot.encode::<BackupError>(
             |table, key, value| (self.redact)(table, key, value, &mut omitted),
-            |content| Ok(upload.part(content).map(|part| parts.push(part))?),
+            |content| {
+                for (upload, parts) in uploads.iter_mut().zip(&mut parts) {
+                    parts.push(upload.part(content.clone())?);
+                }
+                Ok(())
+            },
         )?;
-        let uploaded_bytes = upload.finish()?;
+        let uploaded_bytes = uploads.into_iter().map(Upload::finish).sum::<Result<u64, _>>()?;
         if parts != previous {
             let Clocks { engine_ms, wall_ms } = snapshot.clocks;
             let (shard, created_ms) = (self.shard, wall_ms.max(self.created_ms + 1));
             self.created_ms = created_ms;
-            let id = backup_id(created_ms);
             let older = PendingRequest::start(|done| self.store.list(&namespace, done)).wait()?;
-            repository.finish(&Manifest {
-                version: manifest::VERSION,
-                summary: BackupSummary { id, created_ms, uploaded_bytes, ..Default::default() },
-                files: Vec::new(),
-                objects: Vec::new(),
-                catalog: Some(CatalogEntry {
-                    shard,
-                    engine_ms,
-                    wall_ms,
-                    omitted,
-                    parts: parts.clone(),
-                }),
-            })?;
+            for (repository, parts) in repositories.iter().zip(parts.clone()) {
+                let (id, omitted) = (backup_id(created_ms), omitted.clone());
+                repository.finish(&Manifest {
+                    version: manifest::VERSION,
+                    summary: BackupSummary { id, created_ms, uploaded_bytes, ..Default::default() },
+                    files: Vec::new(),
+                    objects: Vec::new(),
+                    catalog: Some(CatalogEntry { shard, engine_ms, wall_ms, omitted, parts }),
+                })?;
+            }
             // Rows can have payloads, such as retained messages, so no older catalog is kept.
-            let needed: HashSet<_> = parts.iter().map(|part| &part.name).collect();
+            let needed: HashSet<_> = parts.iter().flatten().map(|part| &part.name).collect();
             let later = directory(epoch.epoch + 1);
             for object in older.iter().filter(|it| it.name < later && !needed.contains(&it.name)) {
                 PendingRequest::start(|done| self.store.delete(&object.name, done)).wait()?;
             }
         }
-        self.parts = parts;
+        (self.directory, self.parts) = (directory(epoch.epoch), parts);
+        Ok(())
+    }
+
+    /// Reads both copies of the manifest and of the next part.
+    fn check(&mut self) -> Result<(), BackupError> {
+        self.checks += 1;
+        for (repository, parts) in
+            repositories(&self.store, &self.directory).iter().zip(&self.parts)
+        {
+            let Some(index) = self.checks.checked_rem(parts.len()) else { continue };
+            let missing = || ObjectError::NotFound(format!("{}/manifests", self.directory));
+            repository.newest()?.ok_or_else(missing)?;
+            repository.read_parts(parts.get(index), |_| Ok(()))?;
+        }
         Ok(())
     }
 }
@@ -94,6 +122,17 @@ impl CatalogStore for CatalogWriter {
     fn replace(&mut self, epoch: TierEpoch, catalog: &CatalogSnapshot) -> Result<(), String> {
         self.write(epoch, catalog).map_err(|error| error.to_string())
     }
+
+    fn find_damage(&mut self) -> Option<String> {
+        match self.check() {
+            Err(BackupError::Store(error)) if error.is_permanent() => {
+                self.parts = Default::default();
+                Some(error.to_string())
+            }
+            // The uploader's own requests report a store that is unavailable.
+            _ => None,
+        }
+    }
 }
 
 /// The newest catalog of one server or shard.
@@ -101,8 +140,7 @@ impl CatalogStore for CatalogWriter {
 pub struct StoredCatalog {
     /// The name of the directory of its objects.
     pub namespace: String,
-    /// The repository from which [`restore`](super::restore) recovers it.
-    pub repository: Repository,
+    repositories: [Repository; 2],
 }
 
 impl StoredCatalog {
@@ -114,7 +152,8 @@ impl StoredCatalog {
     pub fn list(store: &Arc<RemoteStore>) -> Result<Vec<Self>, ObjectError> {
         fn parse(object: &ObjectInfo) -> Option<(&str, &str)> {
             let (root, id) = object.name.split_once("/manifests/")?;
-            is_backup_id(id).then_some((root.split('/').nth(1)?, root))
+            is_backup_id(id)
+                .then_some((root.split('/').nth(1)?, root.trim_end_matches(COPY_SUFFIX)))
         }
         let mut objects = PendingRequest::start(|done| store.list(ROOT, done)).wait()?;
         objects.sort_unstable();
@@ -122,9 +161,31 @@ impl StoredCatalog {
         newest.extend(objects.iter().filter_map(parse));
         let catalogs = newest.into_iter().map(|(namespace, root)| Self {
             namespace: namespace.to_owned(),
-            repository: Repository::in_directory(store.clone(), root),
+            repositories: repositories(store, root),
         });
         Ok(catalogs.collect())
+    }
+
+    /// Calls `read` with the first repository and its manifest, and after a failure with the copy.
+    fn read_any<'a, T>(
+        &'a self,
+        read: impl Fn(&'a Repository, Manifest) -> Result<T, BackupError>,
+    ) -> Result<T, BackupError> {
+        let missing = || BackupError::NotFound(self.namespace.clone());
+        let attempt = |from: &'a Repository| read(from, from.newest()?.ok_or_else(missing)?);
+        let [first, copy] = &self.repositories;
+        attempt(first).or_else(|error| attempt(copy).map_err(|_| error))
+    }
+
+    /// Returns an intact repository, from which [`restore`](super::restore) recovers it. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if neither copy can be read.
+    pub fn intact_repository(&self) -> Result<&Repository, BackupError> {
+        self.read_any(|repository, manifest| {
+            repository.read_parts(manifest.parts(), |_| Ok(())).map(|()| repository)
+        })
     }
 
     /// Returns the shard and the time of the upload as text. Blocks.
@@ -133,8 +194,8 @@ impl StoredCatalog {
     ///
     /// Fails if the manifest cannot be read.
     pub fn describe(&self) -> Result<String, BackupError> {
-        let manifest = self.repository.newest()?;
-        let found = manifest.and_then(|manifest| Some((manifest.catalog?, manifest.summary.id)));
+        let found =
+            self.read_any(|_, manifest| Ok(manifest.catalog.zip(Some(manifest.summary.id))))?;
         let (catalog, id) = found.ok_or_else(|| BackupError::NotFound(self.namespace.clone()))?;
         Ok(format!("shard {}, uploaded at {id}", catalog.shard))
     }

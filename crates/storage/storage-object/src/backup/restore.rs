@@ -76,6 +76,7 @@ pub fn restore(
             // An object that a backup lacks can have come back.
             lost = storage_journal::copy_objects::<ObjectError>(store, &rows, old, new, || Ok(()))?;
         }
+        commit(&journal, old.put_as_origin())?;
         commit(&journal, new.put())?;
     }
     let (shard, omitted) = manifest.catalog.map(|it| (it.shard, it.omitted)).unwrap_or_default();

@@ -48,7 +48,7 @@ pub(super) fn tier() -> Option<admin_api::ObjectTier> {
         key_id: store.keys().current_id().map(|id| format!("{id:08x}")),
         backlog_bytes: tier.backlog_bytes(),
         cache_bytes: tier.cached_bytes(),
-        fault: tier.fault(),
+        fault: node::registry::object_storage::with_shard_faults(tier.fault()),
     })
 }
 

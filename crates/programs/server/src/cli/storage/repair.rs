@@ -88,7 +88,8 @@ pub(super) fn detach(
     }
     writeln!(
         out,
-        "{name}: belongs to no cluster; a single node can open it or found a cluster with it"
+        "{name}: belongs to no cluster; found one with [cluster] in the configuration and \
+         `robust-ctl cluster init`, or, if it has no data shards, open it as a single node"
     )?;
     Ok(true)
 }
