@@ -1,6 +1,7 @@
 """Each record arrives once or is reported, also when streams overflow, change or are restored."""
 
 import shutil
+import time
 
 import pytest
 from test_jetstream_sources import Streams
@@ -9,6 +10,7 @@ from test_sync_recovery import EXTERNAL, await_alarm
 
 from harness import mqtt
 from harness.api import Api
+from harness.probes import init_admin
 from harness.sync import Network
 from harness.tasks import send, stream
 from harness.waiting import wait_until
@@ -94,6 +96,7 @@ def test_replaced_values_are_no_drops_of_a_mirror(network):
     assert "dropped" not in js.info("copy")["mirror"]
 
 
+@pytest.mark.performance
 def test_buffer_captures_the_subjects_of_a_deleted_stream(network):
     hub, site = network.hub(), site_with_stream(network)
     js = Streams(site)
@@ -109,6 +112,7 @@ def test_buffer_captures_the_subjects_of_a_deleted_stream(network):
     await_site(Api(hub), dropped_records=12 - len(await_last(hub, "sites", "last")), error=None)
 
 
+@pytest.mark.performance
 def test_stopped_source_is_shown_on_both_servers(network):
     hub, site = network.hub(), site_with_stream(network, {"ack_policy": "explicit"}, retention="workqueue")
     js = Streams(site)
@@ -148,24 +152,38 @@ def test_restored_copy_of_an_interest_stream_reads_again(network, kind):
     restore(leaf)
     js.publish("S.kept", "3")
     assert await_last(leaf, "copy", "3") == numbers(4)
-    assert Streams(leaf).info("copy")["sources"][0]["dropped"] == 1
+    copy = Streams(leaf)
+    wait_until(lambda: copy.info("copy")["sources"][0].get("dropped") == 1, "the removed record is counted")
 
 
-def test_site_sends_its_buffer_again_to_a_restored_hub_but_not_after_its_deletion(network):
-    hub, site = network.hub(), network.site()
-    await_site(Api(hub), state="online")
+@pytest.mark.performance
+def test_site_sends_its_buffer_again_only_to_a_restored_hub(network):
+    password = init_admin(network.home("hub"))
+    hub, site = network.hub(), network.site(user="admin", password=password)
+    api = Api(hub, "admin", password)
+    await_site(api, state="online")
+    # The hub stores the list of its sites after a second.
+    time.sleep(1.5)
     back_up(hub)
     Streams(site).publish("store.a", *numbers(3))
-    await_site(Api(site), uploaded_records=3, seconds=30)
+    await_site(api, uploaded_records=3, seconds=30)
     restore(hub)
-    assert await_last(hub, "sites", "2") == numbers(3)
-    await_site(Api(site), uploaded_records=3)
+    await_site(api, uploaded_records=3, seconds=30)
+    await_site(Api(site), uploaded_records=3, backlog_records=0)
+    # The site stores its position when its link ends.
+    hub.stop()
+    await_site(Api(site), state="offline")
     network.uplink.interrupt()
-    hub.kill_and_restart()
-    assert Api(hub).request("DELETE", "sites/s1")[0] == 204
+    hub.start()
+    await_site(api, state="offline")
+    assert api.request("DELETE", "sites/s1")[0] == 204
     network.uplink.restore()
+    await_site(api, installations=1, uploaded_records=0, seconds=30)
+    site.stop()
+    site.more = site.more.replace('"s1"', '"s2"')
+    site.start()
     Streams(site).publish("store.a", "3")
-    assert await_last(hub, "sites", "3") == numbers(4)
+    Streams(hub, **{"user": "admin", "pass": password}).await_payloads("sites", numbers(4))
 
 
 def test_position_follows_the_streams_of_the_hub(network):

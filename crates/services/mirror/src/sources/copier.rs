@@ -391,11 +391,12 @@ async fn copy<R: Reader>(
     if is_new && consumer.state.backlog == 0 {
         writer.gaps.exclude(0..initial_end);
     }
-    if origin.is_selected_whole {
-        // A mirror of a key-value store needs only the last values, but a site uploads every record.
-        let wants_replaced = origin.has_subject_limit && copier.plan.is_upload();
-        writer.gaps.expected =
-            initial_end..if wants_replaced { u64::MAX } else { consumer.acknowledged };
+    // A mirror of a key-value store needs only the last values, but a site uploads every record. An
+    // origin that needs acknowledgements removes records in any order.
+    let wants_all =
+        if origin.has_subject_limit { copier.plan.is_upload() } else { origin.needs_acks };
+    if wants_all && origin.is_selected_whole {
+        writer.gaps.expected = initial_end..u64::MAX;
     }
     let (opened_end, mut idle_end) = (origin.history.end, origin.history.end);
     let mut describer = None;
@@ -500,8 +501,6 @@ struct Consumer<'a, R: Reader> {
     credit: u64,
     /// The number of records of the next pull request.
     window: u64,
-    /// The offset below which a stored consumer had acknowledged all records when it was opened.
-    acknowledged: u64,
 }
 
 impl<R: Reader> Drop for Consumer<'_, R> {
@@ -539,8 +538,7 @@ impl<'a, R: Reader> Consumer<'a, R> {
             _ => position.start(&plan.source),
         };
         let state = ConsumerState { sequence: 0, backlog: 0, next: 0 };
-        let mut own =
-            Self { reader, name, kind, inbox, state, credit: 0, window: 1, acknowledged: 0 };
+        let mut own = Self { reader, name, kind, inbox, state, credit: 0, window: 1 };
         if kind != ConsumerKind::Push {
             let is_stored = kind == ConsumerKind::Stored;
             own.state = reader.create(&NewConsumer { name: &own.name, start, is_stored }).await?;
@@ -553,7 +551,6 @@ impl<'a, R: Reader> Consumer<'a, R> {
         // A restored copy has lost records that it had acknowledged. An earlier nats-server cannot
         // reset a consumer, so it is not asked to reset an unused one.
         if kind == ConsumerKind::Stored && (is_used || origin.has_epochs) {
-            own.acknowledged = own.state.next;
             let lowest = if let ConsumerStart::Offset(offset) = start { offset } else { 0 };
             let next = position.copied.next.max(lowest);
             // A consumer that has started at a time cannot move back.

@@ -129,10 +129,10 @@ impl Site {
             };
             context.spawn(watcher.run());
         }
-        let SiteSettings { schedule, live_first, bandwidth, down, .. } = settings;
+        let SiteSettings { name, schedule, live_first, bandwidth, down, .. } = settings;
         let memory = context.memory("").ok_or(CopyError::TargetDeleted)?;
         let settings =
-            UploadSettings { schedule, live_first, bandwidth, process, drops_before_buffer };
+            UploadSettings { name, schedule, live_first, bandwidth, process, drops_before_buffer };
         context.spawn(
             Uploader::new(context.clone(), uplink, settings, site.uploads.clone(), memory).run(),
         );

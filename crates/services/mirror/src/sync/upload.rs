@@ -76,6 +76,17 @@ pub(super) struct Totals {
     /// The part of both that the hub has counted.
     #[serde(default)]
     reported: DropCounts,
+    #[serde(default)]
+    baseline: Baseline,
+}
+
+/// The state in which the site got its name. The hub has the earlier records under another name, so
+/// the site does not send them to a hub that has no position for this one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+struct Baseline {
+    site: String,
+    position: Position,
+    reported: DropCounts,
 }
 
 impl Totals {
@@ -93,18 +104,19 @@ impl Totals {
 
     /// Continues with the progress of the hub.
     fn follow(&mut self, progress: &Progress) {
-        if progress.uploads > 0 || progress.ledger.is_some() {
+        if progress.uploads > 0 {
             (self.position, self.uploaded) = (progress.position.clone(), progress.records);
         }
         let Some(ledger) = &progress.ledger else { return };
         let total = self.dropped.records.saturating_add(self.unreported());
         if !ledger.drops.is_full() {
-            self.reported = DropCounts::default();
+            self.reported = self.baseline.reported.clone();
         }
         self.reported.merge(&ledger.drops);
         self.dropped.records = total.saturating_sub(self.unreported());
         if progress.uploads == 0 {
             // The hub is new or restored, so the upload begins again and finds all drops again.
+            (self.position, self.uploaded) = (self.baseline.position.clone(), 0);
             self.dropped = Drops::default();
         }
     }
@@ -133,6 +145,8 @@ pub(super) struct UploadStatus {
 /// The settings of the uploads.
 #[derive(Clone, Debug)]
 pub(super) struct UploadSettings {
+    /// The name of the site.
+    pub(super) name: String,
     pub(super) schedule: Schedule,
     pub(super) live_first: bool,
     /// The limit of the link in bytes per second.
@@ -378,6 +392,11 @@ impl Uploader {
                     .await?;
             }
             self.totals = stored.value.clone();
+            if self.totals.baseline.site != self.settings.name {
+                let Totals { position, reported, .. } = stored.value.clone();
+                self.totals.baseline =
+                    Baseline { site: self.settings.name.clone(), position, reported };
+            }
             self.saved = Some((stored, Instant::now()));
         }
         Ok(id)
