@@ -48,7 +48,7 @@ impl HeldAck {
 #[derive(Debug, Default)]
 struct State {
     held: VecDeque<HeldAck>,
-    held_bytes: usize,
+    ack_bytes: usize,
     /// The subjects whose subscribers have replied.
     services: VecDeque<Responders>,
     /// The first and the last acknowledged message of each set of subscribers that has not replied in
@@ -68,12 +68,12 @@ impl State {
     fn on_answered(&mut self, responders: Responders) {
         self.take_unanswered(responders);
         self.held.retain(|ack| ack.message.responders != responders);
-        self.held_bytes = self.held.iter().map(HeldAck::heap_bytes).sum();
+        self.ack_bytes = self.held.iter().map(HeldAck::heap_bytes).sum();
         remember(&mut self.services, responders);
     }
 
     fn release_oldest(&mut self) -> Option<HeldAck> {
-        self.held.pop_front().inspect(|ack| self.held_bytes -= ack.heap_bytes())
+        self.held.pop_front().inspect(|ack| self.ack_bytes -= ack.heap_bytes())
     }
 }
 
@@ -111,7 +111,7 @@ impl HeldAcks {
         let held = HeldAck { message, due: now + HOLD_TIME, response: ack };
         let is_full = state.held.len() == HELD_ACKS_MAX;
         let oldest = if is_full { state.release_oldest() } else { None };
-        state.held_bytes += held.heap_bytes();
+        state.ack_bytes += held.heap_bytes();
         state.held.push_back(held);
         oldest.map(|ack| ack.response)
     }
@@ -153,7 +153,7 @@ impl HeldAcks {
     pub fn memory(&self) -> usize {
         self.state.as_ref().map_or(0, |state| {
             size_of::<State>()
-                + state.held_bytes
+                + state.ack_bytes
                 + state.held.capacity() * size_of::<HeldAck>()
                 + state.services.capacity() * size_of::<Responders>()
                 + state.unanswered.capacity() * size_of::<[SentMessage; 2]>()

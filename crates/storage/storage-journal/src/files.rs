@@ -14,6 +14,7 @@
 pub(crate) mod cache;
 pub mod data_file;
 mod file_id;
+pub(crate) mod memory_file;
 pub(crate) mod page_cache;
 pub mod state_table;
 

@@ -23,6 +23,7 @@ pub(crate) mod flush;
 pub(crate) mod merge;
 mod pass;
 mod table_copies;
+pub(crate) mod tail;
 mod throttle;
 
 use std::collections::BTreeMap;
@@ -51,7 +52,6 @@ use crate::options::{MaintenanceOptions, OnDamage};
 use crate::quarantine;
 use crate::read_state::{Counters, ReadState, SavedCheckpoint};
 use crate::status::WriterStatus;
-use crate::uploader::tail;
 use crate::wal::Segments;
 use crate::wal::pool::SegmentPool;
 use crate::wal::reserve::ReserveDemand;

@@ -69,7 +69,7 @@ pub(crate) struct SavedCheckpoint {
     pub(crate) number: u64,
     /// The state tables, base first.
     pub(crate) tables: Vec<Arc<Table>>,
-    /// The pack of [`crate::uploader::tail`], which can be empty.
+    /// The pack of [`crate::maintenance::tail`], which can be empty.
     pub(crate) tails: Bytes,
 }
 

@@ -19,7 +19,6 @@ mod object;
 mod ownership;
 mod purge;
 mod salvage;
-pub(crate) mod tail;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -31,7 +30,6 @@ use std::time::{Duration, Instant};
 use storage::{Engine, Op, SubmitError, WriteBatch, WriteMode};
 
 use self::catalog::CatalogUploads;
-pub(crate) use self::catalog::TAIL_PREFIX;
 pub use self::catalog::{CatalogSnapshot, CatalogStore};
 use self::garbage::{GarbageScan, Verdict};
 use self::merge::MergeScan;

@@ -14,9 +14,9 @@ use crate::format::codec::FieldReader;
 use crate::format::rows;
 use crate::fs::vfs::{self, Vfs};
 use crate::maintenance::flush;
+use crate::maintenance::tail::{self, TAIL_PREFIX};
 use crate::manifest::{DataFileMeta, ManifestState};
 use crate::read_state::object_extents;
-use crate::uploader::{TAIL_PREFIX, tail};
 use crate::wal::BatchLocation;
 
 /// The name under which the list of damage has the records that were not uploaded.

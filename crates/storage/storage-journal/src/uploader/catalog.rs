@@ -22,11 +22,10 @@ use crate::files::state_table::{self, Table};
 use crate::format::codec::put_bytes;
 use crate::format::rows;
 use crate::format::tier_rows::{ObjectRow, TierEpoch, is_tier_table};
+use crate::maintenance::tail::TAIL_PREFIX;
 use crate::read_state::{ReadState, SavedCheckpoint};
 use crate::wal::Clocks;
 
-/// The start of a part with records. No row has an empty key.
-pub(crate) const TAIL_PREFIX: &[u8] = &[0; 4];
 /// The average size of a part. The keys determine where parts end, so unchanged parts stay equal.
 const PART_BYTES: usize = 1 << 20;
 const PART_BYTES_MAX: usize = 8 << 20;
@@ -54,7 +53,7 @@ pub trait CatalogStore: Debug + Send {
 pub struct CatalogSnapshot {
     /// The state tables, base first.
     tables: Vec<Arc<Table>>,
-    /// See [`super::tail`].
+    /// See [`crate::maintenance::tail`].
     tails: Bytes,
     /// The clocks of the engine.
     pub clocks: Clocks,

@@ -3,7 +3,7 @@
 //! No local file is written, so uploads also work on a full disk.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -14,8 +14,8 @@ use storage::{LogId, Offset, Op};
 
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, DataFileWriter, Entry, FlushedBatch};
+use crate::files::memory_file::MemoryFile;
 use crate::format::tier_rows::{ObjectExtent, ObjectRow};
-use crate::fs::vfs::VfsFile;
 use crate::maintenance::{flush, merge};
 use crate::read_state::{ReadState, object_extents};
 use crate::tier::{ObjectTier, PendingRange, Prefetch};
@@ -26,43 +26,6 @@ pub(super) const READ_BYTES: usize = 1 << 20;
 const EXTENT_OVERHEAD_BYTES: u64 = 8 << 10;
 /// The maximum number of lookups after merges have moved an extent.
 pub(super) const MOVES_MAX: u32 = 20;
-
-/// A file in memory that is written from start to end.
-#[derive(Debug, Default)]
-pub(super) struct MemoryFile(Mutex<Vec<u8>>);
-
-impl MemoryFile {
-    pub(super) fn content(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl VfsFile for MemoryFile {
-    fn pread(&self, _: &mut [u8], _: u64) -> io::Result<usize> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
-        let mut content = self.content();
-        if position != content.len() as u64 {
-            return Err(io::ErrorKind::Unsupported.into());
-        }
-        content.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn fdatasync(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn allocate(&self, _: u64) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    fn length(&self) -> io::Result<u64> {
-        Ok(self.content().len() as u64)
-    }
-}
 
 /// An object and the rows that describe it.
 #[derive(Debug)]

@@ -13,12 +13,14 @@ use storage::state::query::FetchError;
 use storage::state::{Extent, FlushCandidate, State};
 use storage::{LogId, Offset};
 
-use super::object::MemoryFile;
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, DataFileWriter, Entry, FlushedBatch};
+use crate::files::memory_file::MemoryFile;
 use crate::read_state::{ReadState, object_extents};
 use crate::wal::BatchLocation;
 
+/// The start of a part of a catalog with records. No row has an empty key.
+pub(crate) const TAIL_PREFIX: &[u8] = &[0; 4];
 /// The id of the pack. It belongs to the first boot, which is the recovery.
 pub(crate) const FILE: FileId = FileId((1 << 32) | 0xffff_ffff);
 /// Maximum size of the records in a catalog.

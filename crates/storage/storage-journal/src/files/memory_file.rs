@@ -1,0 +1,43 @@
+//! The buffer in which a pack is built before its upload.
+
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::fs::vfs::VfsFile;
+
+/// A file in memory that is written from start to end.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryFile(Mutex<Vec<u8>>);
+
+impl MemoryFile {
+    pub(crate) fn content(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl VfsFile for MemoryFile {
+    fn pread(&self, _: &mut [u8], _: u64) -> io::Result<usize> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
+        let mut content = self.content();
+        if position != content.len() as u64 {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        content.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn fdatasync(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn allocate(&self, _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.content().len() as u64)
+    }
+}
