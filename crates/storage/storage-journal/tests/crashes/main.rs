@@ -90,7 +90,7 @@ fn recovery_succeeds_after_crash_at_every_disk_operation() {
 #[test]
 fn histories_exercise_flushes_merges_and_checkpoints() {
     let mut all = history::Background::default();
-    for seed in 0..110 {
+    for seed in 0..220 {
         let mut history = History::new(seed);
         history.run(100).expect("a valid history");
         history.end(CrashModel::Kill);
