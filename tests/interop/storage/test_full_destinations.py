@@ -82,6 +82,15 @@ def test_delayed_message_that_cannot_fit_its_stream_is_rejected_or_dropped(own_s
     wait_for_metric(own_server, "delayed_messages_dropped_total", 1)
 
 
+def test_delayed_mqtt_message_waits_for_its_only_queue(own_server, channel):
+    channel.queue_declare("full", arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
+    channel.queue_bind("full", "amq.topic", "jobs")
+    assert publish(own_server, "jobs") and publish(own_server, "$delayed/1/jobs", 2)
+    wait_until(lambda: metric(own_server, "broker_delayed_messages_retried_total"), "the first attempt")
+    for body in (b"x", b"xx"):
+        assert wait_until(lambda: channel.basic_get("full", auto_ack=True)[2], "a message") == body
+
+
 def test_retries_for_a_queue_end_if_the_message_expires_or_cannot_fit(own_server, channel):
     channel.exchange_declare("later", "x-delayed-message", arguments={"x-delayed-type": "fanout"})
     channel.queue_declare("full", arguments={"x-max-length-bytes": 1, "x-overflow": "reject-publish"})

@@ -9,23 +9,42 @@ use model::transform::SubjectTransform;
 use crate::row::{DecodeError, Reader, Writer};
 
 pub(crate) fn write_sources(sources: &StreamSources) -> Bytes {
-    let row = Writer::default().flags(&[
-        sources.is_mirror,
-        sources.serves_origin,
-        sources.has_private_copies,
+    let StreamSources { is_mirror, serves_origin, has_private_copies, .. } = *sources;
+    let former = &sources.former_origins;
+    let mut row = Writer::default().flags(&[
+        is_mirror,
+        serves_origin,
+        has_private_copies,
+        !former.is_empty(),
     ]);
+    for (number, (name, is_queue)) in (1..).zip(former) {
+        row = row.bytes(name).flags(&[*is_queue, number < former.len()]);
+    }
     let row = write_filters(row, &sources.renamed_filters);
     sources.sources.iter().fold(row, |row, source| row.bytes(&write_source(source))).finish()
 }
 
 pub(crate) fn read_sources(bytes: Bytes) -> Result<StreamSources, DecodeError> {
     let mut row = Reader::new(bytes)?;
-    let [is_mirror, serves_origin, has_private_copies] = row.flags()?;
+    let [is_mirror, serves_origin, has_private_copies, mut has_former] = row.flags()?;
+    let mut former_origins = Vec::new();
+    while has_former {
+        let (name, [is_queue, has_next]) = (row.bytes()?, row.flags()?);
+        former_origins.push((name, is_queue));
+        has_former = has_next;
+    }
     let (renamed_filters, mut sources) = (read_filters(&mut row)?, Vec::new());
     while !row.is_done() {
         sources.push(read_source(row.bytes()?)?);
     }
-    Ok(StreamSources { sources, is_mirror, serves_origin, renamed_filters, has_private_copies })
+    Ok(StreamSources {
+        sources,
+        is_mirror,
+        serves_origin,
+        renamed_filters,
+        has_private_copies,
+        former_origins,
+    })
 }
 
 fn write_source(source: &StreamSource) -> Bytes {
@@ -128,6 +147,7 @@ mod tests {
             is_mirror: false,
             serves_origin: true,
             has_private_copies: true,
+            former_origins: vec![("a".into(), true), ("b".into(), false)],
             renamed_filters: vec![filter],
         };
         assert_eq!(read_sources(write_sources(&sources)), Ok(sources));

@@ -39,6 +39,9 @@ pub struct StreamSources {
     /// `true` if records of a stream queue or a service were copied, which no grant for subjects
     /// covers. The broker sets this field, and never clears it.
     pub has_private_copies: bool,
+    /// The direct and indirect origins that were removed or deleted, each with `true` if it was a
+    /// stream queue. Their denies still cover the stream. The broker sets this field.
+    pub former_origins: Vec<(Bytes, bool)>,
 }
 
 /// One origin of a stream.
@@ -106,6 +109,7 @@ impl StreamSources {
         };
         size_of::<Self>()
             + self.sources.iter().map(of_source).sum::<usize>()
+            + self.former_origins.iter().map(|one| size_of_val(one) + one.0.len()).sum::<usize>()
             + self.renamed_filters.iter().map(of_filter).sum::<usize>()
     }
 }

@@ -217,3 +217,23 @@ def test_deny_covers_a_stream_queue_and_all_its_copies(site):
     for queue, status in (("other", 200), ("jobs", 403)):
         site.grant("allow consume stream **", f"deny consume queue {queue}")
         assert {site.eve.request("GET", f"streams/{name}/records")[0] for name in ("jobs", "one", "two")} == {status}
+    site.channel("admin").queue_delete("jobs")
+    site.jetstream("admin").ok("STREAM.DELETE.one")
+    site.server.kill_and_restart()
+    site.jetstream("admin").ok("STREAM.UPDATE.two", {"name": "two", "subjects": ["two"]})
+    for deny, status in (("queue other", 200), ("queue jobs", 403), ("stream one", 403)):
+        site.grant("allow consume stream **", f"deny consume {deny}")
+        assert site.eve.request("GET", "streams/two/records")[0] == status
+
+
+def test_route_of_a_policy_obeys_the_deny_of_the_user_who_named_the_queue(site):
+    site.grant("allow all queue **", "deny publish subject door/**")
+    definition = {"dead-letter-exchange": "amq.topic", "message-ttl": 0}
+    assert site.admin.request("PUT", "policies/user/p", {"pattern": "", "definition": definition})[0] == 200
+    js, channel = site.jetstream("admin"), site.channel("eve")
+    for name in ("door", "window"):
+        js.create(name)
+        channel.queue_declare(f"{name}.open")
+        channel.basic_publish("", f"{name}.open", b"now")
+    wait_until(lambda: js.span("window")[0] == 1, "the permitted dead letter")
+    assert js.span("door")[0] == 0

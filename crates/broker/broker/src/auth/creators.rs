@@ -42,6 +42,11 @@ impl RouteKey {
         Self::named(b"d", queue)
     }
 
+    /// Identifies a queue without its own route, which a policy can give one.
+    pub(crate) fn queue(name: &[u8]) -> Self {
+        Self::named(b"o", name)
+    }
+
     pub(crate) fn exchange(name: &[u8]) -> Self {
         Self::named(b"e", name)
     }

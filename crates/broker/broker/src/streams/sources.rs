@@ -1,11 +1,13 @@
 //! Validates the mirror or the sources of a stream, and applies denies to its copies (ADR 56).
 
+use std::sync::Arc;
+
 use broker_api::{
     CONSUMER_FILTERS_MAX, RequestError, SOURCES_MAX, StreamOptions, StreamSource, StreamSources,
     StreamViolation,
 };
 use bytes::Bytes;
-use catalog::Catalog;
+use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
 use model::filter::{Filter, WildcardScope};
 
@@ -47,6 +49,12 @@ pub(crate) fn resolve(
     let is_private = |name: &[u8]| super::gate::has_private_records(catalog, name);
     own.has_private_copies = is_private(name)
         || own.sources.iter().any(|source| source.is_local() && is_private(&source.stream));
+    own.former_origins = before.map(|before| before.former_origins.clone()).unwrap_or_default();
+    for source in before.iter().flat_map(|before| &before.sources) {
+        if source.is_local() && !copies_from(&own, &source.stream) {
+            super::gate::remember_origin(catalog, &mut own, &source.stream);
+        }
+    }
     let (creator, mut steps) = (creator(), 0);
     for source in &mut own.sources {
         source.creator =
@@ -72,6 +80,26 @@ pub(crate) fn resolve(
     deduplicate(&mut new.copied_filters);
     new.sources = (own != StreamSources::default()).then(|| Box::new(own));
     catalog::check_options(new)
+}
+
+fn copies_from(own: &StreamSources, origin: &[u8]) -> bool {
+    own.sources.iter().any(|source| source.is_local() && source.stream == origin)
+}
+
+/// Returns the streams that copy from one that is about to be deleted, changed so that its denies
+/// still cover them.
+pub(crate) fn copies_after_deletion(catalog: &Catalog, origin: &[u8]) -> Vec<Stream> {
+    let changed = |stream: &Stream| {
+        stream.options.sources.as_ref().filter(|own| copies_from(own, origin))?;
+        let mut stream = stream.clone();
+        super::gate::remember_origin(
+            catalog,
+            Arc::make_mut(&mut stream.options).sources.as_mut()?,
+            origin,
+        );
+        Some(stream)
+    };
+    catalog.streams().filter_map(changed).collect()
 }
 
 fn deduplicate(filters: &mut Vec<Filter>) {

@@ -208,6 +208,7 @@ impl QueueHandler<'_> {
         ops.extend(catalog_ops(changes));
         self.owners.remove(OwnedKind::Queue, name, &mut ops);
         self.creators.remove(RouteKey::dead_letters(name), &mut ops);
+        self.creators.remove(RouteKey::queue(name), &mut ops);
         if id.is_durable() {
             // Dropping the log deletes its references.
             ops.push(Op::DropLog(id.log()));
@@ -331,11 +332,11 @@ impl TopologyHandler<'_> {
             id.is_durable(),
             &mut ops,
         );
-        if declaration.options().dead_letter.is_some() || is_stream {
-            let key = RouteKey::dead_letters(&declaration.name);
-            let durable = id.is_durable();
-            self.creators.record(&cx.shared.authorizer, conn, key, durable, &mut ops);
-        }
+        let key = match declaration.options().dead_letter.is_some() || is_stream {
+            true => RouteKey::dead_letters(&declaration.name),
+            false => RouteKey::queue(&declaration.name),
+        };
+        self.creators.record(&cx.shared.authorizer, conn, key, id.is_durable(), &mut ops);
         if effective.options().dead_letter.is_some() || is_stream {
             let author =
                 self.policies.author_of(&cx.shared.protocols.0, self.creators, &declaration);

@@ -526,6 +526,12 @@ impl StreamHandler<'_> {
             names.extend(views.map(|view| view.name.clone()));
         }
         let mut changes = Vec::new();
+        // A host gets this change with the catalog of the home.
+        if cx.shared.shards.is_home() {
+            for copy in sources::copies_after_deletion(self.catalog, found.name()) {
+                self.catalog.add_stream(copy, &mut changes);
+            }
+        }
         for name in &names {
             if let Some(view) = self.catalog.view(name).filter(|_| HAS_SHARDS) {
                 cx.shared.shards.reports().forget_view(&view.id);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use model::record::Address;
 use security::{Action, Permissions, ResourceKind};
 
-use crate::auth::creators::Creator;
+use crate::auth::creators::{Creator, RouteKey};
 use crate::auth::denies;
 use crate::auth::permissions::is_inbox;
 use crate::broker::borrow::PermissionHandler;
@@ -14,6 +14,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::route::resolve_header_bindings;
 use crate::broker::handlers::queue::dead_letter::routing_headers_of;
 use crate::context::ids::QueueId;
+use crate::queues::dead_letters::PendingDeadLetter;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::groups::is_shared_queue;
@@ -76,14 +77,49 @@ impl BrokerHandle {
     ) -> bool {
         let Some(creator) = creator else { return true };
         let permissions = creator.permissions(&cx.shared.authorizer);
-        let checked = denies::check_deaths(&permissions, copy).and_then(|()| {
-            if !denies::restricts_routes(&permissions) {
-                return Ok(());
-            }
-            let headers = routing_headers_of(cx, &self.route_with(cx, &copy.address, extra), copy);
-            self.check_routes(cx, &permissions, &copy.address, extra, &headers)
-        });
-        checked
+        denies::check_deaths(&permissions, copy)
+            .map_err(|denied_action| cx.deny_principal(&creator.principal, None, denied_action))
+            .is_ok()
+            && self.authorize_destination(cx, creator, copy, extra)
+    }
+
+    /// Applies the denies of the client that has declared a queue to the route of a policy. Unless
+    /// it has declared a route too, it has chosen only the destination, through names and keys.
+    pub(crate) fn authorize_declarer(
+        &mut self,
+        cx: &RequestContext<'_>,
+        dead: &PendingDeadLetter,
+        copy: &Message,
+        extra: &[Address],
+    ) -> bool {
+        let [of_route, of_queue] = {
+            let creators = &self.broker.lock().creators;
+            [RouteKey::dead_letters, RouteKey::queue]
+                .map(|key| creators.get(&key(&dead.name)).cloned())
+        };
+        let is_checked =
+            |own: &Creator| dead.creator.as_deref().is_some_and(|it| std::ptr::eq(it, own));
+        self.authorize_dead_letter(
+            cx,
+            of_route.as_deref().filter(|own| !is_checked(own)),
+            copy,
+            extra,
+        ) && of_queue.is_none_or(|declarer| self.authorize_destination(cx, &declarer, copy, extra))
+    }
+
+    fn authorize_destination(
+        &mut self,
+        cx: &RequestContext<'_>,
+        creator: &Creator,
+        copy: &Message,
+        extra: &[Address],
+    ) -> bool {
+        let permissions = creator.permissions(&cx.shared.authorizer);
+        if !denies::restricts_routes(&permissions) {
+            return true;
+        }
+        let headers = routing_headers_of(cx, &self.route_with(cx, &copy.address, extra), copy);
+        self.check_routes(cx, &permissions, &copy.address, extra, &headers)
             .map_err(|denied_action| cx.deny_principal(&creator.principal, None, denied_action))
             .is_ok()
     }

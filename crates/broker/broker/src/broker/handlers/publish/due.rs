@@ -279,12 +279,17 @@ fn can_store(cx: &RequestContext<'_>) -> bool {
     cx.shared.resources.disk_or_memory_error().is_none()
 }
 
-/// Returns `true` if a message for a declared exchange reaches no subscriber, queue or stream.
+/// Returns `true` if a message for a declared exchange reaches no subscriber, queue or stream, or
+/// if a message for a full queue would reach only the default stream.
 fn reaches_nothing(routed: &RoutedPublish) -> bool {
     let RoutedPublish { message, route, chained_routes, targets, .. } = routed;
     let queues = targets.accepted.len() + targets.dead_lettered.len();
-    is_for_declared_exchange(&message.address)
-        && !shared_route(route, chained_routes).shared
+    let shared = shared_route(route, chained_routes);
+    let awaits_queue = targets.rejected
+        && targets.can_fit_later
+        && shared.stream.is_none()
+        && !message.record.retain;
+    (awaits_queue || (is_for_declared_exchange(&message.address) && !shared.shared))
         && count_receivers(route, chained_routes, queues) == 0
 }
 

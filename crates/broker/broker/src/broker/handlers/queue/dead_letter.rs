@@ -16,7 +16,6 @@ use model::record::{Address, DEATHS_MAX, DeadLetterReason, Death, Record};
 use model::render;
 use storage::SubmitError;
 
-use crate::auth::creators::RouteKey;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::route::{
     RoutedPublish, resolve_header_bindings, shared_route,
@@ -74,15 +73,10 @@ impl BrokerHandle {
         // A fixed address replaces all of the original ones.
         let keeps_key = copy.as_ref().filter(|_| !matches!(dead.to, DeadLetter::To(_)));
         let extra = keeps_key.map(|copy| extra_addresses_of(cx, copy)).unwrap_or_default();
-        // A route that a policy has changed also obeys the client that declared it.
-        let declarer = dead.creator.as_ref().and_then(|author| {
-            let own = self.broker.lock().creators.get(&RouteKey::dead_letters(&dead.name)).cloned();
-            own.filter(|own| !Arc::ptr_eq(own, author))
-        });
         match copy {
             Some(copy)
                 if !self.authorize_dead_letter(cx, dead.creator.as_deref(), &copy, &extra)
-                    || !self.authorize_dead_letter(cx, declarer.as_deref(), &copy, &extra) =>
+                    || !self.authorize_declarer(cx, &dead, &copy, &extra) =>
             {
                 let state = &mut *self.broker.lock();
                 state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
