@@ -261,6 +261,9 @@ class Scenario:
             share = self.random.choice([0.2, 0.9, 1])
             own = [sequence for sequence in self.stored if self.subjects[sequence].split(".")[1] == name]
             self.both(Client.acknowledge, self.name, name, [n for n in own if self.random.random() < share])
+        if self.is_large and self.config["retention"] == "interest":
+            # The removal of a thousand acknowledged messages can end after the last reply.
+            return self.compare(TIMEOUT)
         self.compare_after_consumption()
 
     def delete(self):
