@@ -510,6 +510,8 @@ def dead_letter_route(run):
     run.amqp(lambda channel: channel.queue_declare(f"{run.prefix}-own", arguments=route))
     run.established()
     run.amqp(lambda channel: channel.basic_publish("", f"{run.prefix}-own", PAYLOAD))
+    # The queue's worker publishes the dead letter, possibly after the confirm.
+    await_deliveries(run.server, run.admin.ping)
 
 
 @path("amqp", "publish", (*DATA, "shared queue"))
