@@ -6,6 +6,7 @@ import http.client
 import json
 import re
 import resource
+import select
 import socket
 import time
 
@@ -119,7 +120,7 @@ def test_body_is_authorized_before_it_is_read_and_charged_before_it_is_parsed(st
     for request in (
         "PUT /api/v1/users/a",
         "POST /api/v1/messages",
-        "POST /api/definitions",
+        "PUT /api/queues/%2F/a",
         "PUT /schema-registry/config",
     ):
         assert status_of(connect(target, stack, head(target, "eve", request, 100_000))) == 403, request
@@ -129,6 +130,31 @@ def test_body_is_authorized_before_it_is_read_and_charged_before_it_is_parsed(st
     status, text = target.request("admin", "POST", "/api/definitions", {"x" * 20_000: [0] * 5_000})
     assert status == 200 and len(text) < 2 * MIB
     assert json.loads(text)["skipped"][-1]["reason"].startswith("4000 more")
+
+
+def test_import_is_refused_when_the_caller_can_change_nothing(start):
+    target = start()
+    for allowed, denied in (([], []), (["describe queue **"], ["all queue a"])):
+        target.grant(allowed, denied)
+        assert target.request("eve", "POST", "/api/definitions?report=true", {"queues": [{"name": "a"}]})[0] == 401
+
+
+def test_import_rejects_a_long_virtual_host_once_for_all_limits(start):
+    limits = {"component": "vhost-limits", "vhost": "v" * 256, "value": {"max-queues": 1, "max-connections": 1}}
+    report = start().admin("POST", "/api/definitions?report=true", {"parameters": [limits]})
+    assert [it["reason"] for it in report["failed"] + report["skipped"]] == ["a name or key is longer than 255 bytes"]
+
+
+@ONE_PROCESS
+@pytest.mark.performance
+def test_imports_of_one_user_do_not_delay_the_requests_of_another(start, stack):
+    target = start("4GiB")
+    target.grant(["create queue own"])
+    body = json.dumps({"queues": [{"name": "a"}] * 10_000}).encode()
+    peers = [connect(target, stack, head(target, "eve", "POST /api/definitions", len(body)) + body) for _ in range(8)]
+    wait_until(lambda: metric(target, 'memory_used_bytes{.*"connections"}') > 240 * MIB, "the bodies are read")
+    target.admin("GET", "/api/overview")
+    assert select.select(peers, [], [], 0)[0] == []
 
 
 @ONE_PROCESS

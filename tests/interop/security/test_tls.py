@@ -1,12 +1,15 @@
 """TLS with unmodified clients: each protocol, server and client certificates, and renewal without a restart."""
 
 import asyncio
+import contextlib
 import os
 import queue
 import re
 import signal
 import socket
+import ssl
 import subprocess
+import time
 import urllib.request
 
 import nats
@@ -160,6 +163,39 @@ def test_https_metrics_report_certificate_expiry(secure, authority):
         page = response.read().decode()
     name = re.escape(str(authority.directory / "server.pem"))
     assert re.search(rf'^robust_certificate_expiry_seconds{{name="{name}"}} \d{{10}}$', page, re.M), page
+
+
+def client_hello(authority):
+    output = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        authority.context().wrap_bio(ssl.MemoryBIO(), output, server_hostname="localhost").do_handshake()
+    return output.read()
+
+
+def test_https_handshake_does_not_wait_for_unfinished_ones(secure, authority):
+    address, hello = secure.tls_address("http"), client_hello(authority)
+    with contextlib.ExitStack() as stack:
+        peers = [stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(3)]
+        for peer, length in zip(peers, (0, 20, len(hello))):
+            peer.sendall(hello[:length])
+        url = f"https://{address[0]}:{address[1]}/health/live"
+        urllib.request.urlopen(url, timeout=TIMEOUT, context=authority.context()).close()
+        peers[1].sendall(hello[20:])
+        assert peers[1].recv(1) == b"\x16", "the interrupted handshake continues"
+
+
+@pytest.mark.performance
+def test_liveness_probe_does_not_wait_for_https_handshakes(authority, tmp_path):
+    command = "openssl req -x509 -newkey rsa:3072 -nodes -subj /CN=localhost -keyout rsa.key -out rsa.pem"
+    subprocess.run(command.split(), cwd=authority.directory, capture_output=True, check=True)
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(contextlib.closing(Server(tmp_path, more=section(authority, "rsa"), tls=True)))
+        address, hello = server.tls_address("http"), client_hello(authority)
+        for peer in [stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(500)]:
+            peer.sendall(hello)
+        began = time.monotonic()
+        assert server.http("/health/live")[0] == 200
+        assert time.monotonic() - began < 0.1
 
 
 @pytest.mark.parametrize(

@@ -3,24 +3,63 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Wake, Waker, ready};
 
 use driver::TlsProvider;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::{Notify, Semaphore};
+use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{Accept, TlsAcceptor};
 
 use node::net::tls::CertificateStore;
 
 /// Completes when the client certificate of a connection is revoked.
 type Revocation = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-/// The byte stream of a connection. The TLS handshake runs on the first read or write, so that it
+type Handshake = Pin<Box<dyn Future<Output = io::Result<Box<TlsStream<TcpStream>>>> + Send + Sync>>;
+
+/// Signals that the socket of a handshake is ready again.
+struct SocketReady(Notify);
+
+impl Wake for SocketReady {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// Runs a handshake, whose cryptography would delay the liveness probe, step by step on another thread.
+///
+/// Between the steps, this future owns the socket. An evicted connection therefore frees its file
+/// descriptor at once, and a silent peer delays nobody.
+async fn handshake(
+    acceptor: TlsAcceptor,
+    socket: TcpStream,
+) -> io::Result<Box<TlsStream<TcpStream>>> {
+    static STEPS: Semaphore = Semaphore::const_new(1);
+    socket.readable().await?;
+    let mut accept = Box::new(acceptor.accept(socket));
+    let ready = Arc::new(SocketReady(Notify::new()));
+    loop {
+        let (permit, waker) = (STEPS.acquire().await, Waker::from(ready.clone()));
+        let step = tokio::task::spawn_blocking(move || {
+            let outcome = Pin::new(accept.as_mut()).poll(&mut Context::from_waker(&waker));
+            drop(permit);
+            (accept, outcome.map_ok(Box::new))
+        });
+        accept = match step.await? {
+            (_, Poll::Ready(outcome)) => return outcome,
+            (accept, Poll::Pending) => accept,
+        };
+        ready.0.notified().await;
+    }
+}
+
+/// The byte stream of a connection. The TLS handshake starts on the first read or write, so that it
 /// does not block the accept loop.
 pub(super) enum HttpStream {
     Plain(TcpStream),
-    Handshake(Box<Accept<TcpStream>>, Arc<CertificateStore>),
+    Handshake(Handshake, Arc<CertificateStore>),
     Tls(Box<TlsStream<TcpStream>>, Option<Revocation>),
     /// A connection that a cluster node has forwarded.
     #[cfg(feature = "standard")]
@@ -34,8 +73,8 @@ impl HttpStream {
         match certificates {
             None => Self::Plain(stream),
             Some(certificates) => {
-                let accept = TlsAcceptor::from(certificates.server()).accept(stream);
-                Self::Handshake(Box::new(accept), certificates.clone())
+                let accept = handshake(TlsAcceptor::from(certificates.server()), stream);
+                Self::Handshake(Box::pin(accept), certificates.clone())
             }
         }
     }
@@ -48,10 +87,10 @@ impl HttpStream {
     /// Drives the TLS handshake, if one is in progress. Fails once the client certificate is revoked.
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Self::Handshake(accept, certificates) = self {
-            let outcome = ready!(Pin::new(accept.as_mut()).poll(context));
+            let outcome = ready!(accept.as_mut().poll(context));
             let certificates = certificates.clone();
             *self = Self::Failed;
-            let stream = Box::new(outcome?);
+            let stream = outcome?;
             let (socket, tls) = stream.get_ref();
             let revocation: Option<Revocation> = match tls.peer_certificates() {
                 Some(chain) if certificates.revocation_version().is_some() => {

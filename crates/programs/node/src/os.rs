@@ -7,6 +7,7 @@ pub mod memory_pool;
 pub mod process;
 pub mod sandbox;
 pub mod systemd;
+pub mod user_semaphore;
 
 /// The version of the server.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

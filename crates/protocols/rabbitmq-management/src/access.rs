@@ -203,12 +203,11 @@ pub(crate) async fn set_limit(
     if owner == Owner::Vhost && name == DEFAULT_TENANT {
         return Err(ApiError::invalid("the virtual host / cannot have limits; limit its users"));
     }
+    if !matches!(limit, "max-connections" | "max-queues") {
+        return Err(ApiError::invalid(format!("the limit {limit} is not supported")));
+    }
     let path = format!("quotas/{}", encode(&format!("{}{name}", owner.names().0)));
     let Quota { mut limits, .. } = admin.get(GLOBAL, path.clone()).await?;
-    match limit {
-        "max-connections" => limits.connections = value,
-        "max-queues" => limits.queues = value,
-        _ => return Err(ApiError::invalid(format!("the limit {limit} is not supported"))),
-    }
+    *if limit == "max-queues" { &mut limits.queues } else { &mut limits.connections } = value;
     admin.put(GLOBAL, path, json!(limits)).await
 }

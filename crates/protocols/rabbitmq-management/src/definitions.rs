@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::access::{self, Owner};
 use crate::admin::{Admin, GLOBAL, required, text};
 use crate::backend::{ApiError, ApiResult};
-use crate::channel::Channel;
+use crate::channel::{Channel, short};
 use crate::listing::{select_columns, yield_now};
 use crate::monitoring::RABBITMQ_VERSION;
 use crate::topology::{self, Ends};
@@ -150,6 +150,8 @@ impl Import<'_> {
 
     /// Imports one object. Returns `false` if it was skipped.
     async fn item(&mut self, section: &str, vhost: &str, item: &Value) -> ApiResult<bool> {
+        // The name of the virtual host is repeated in each request that an object causes.
+        short(vhost)?;
         let (admin, name, user) = (self.admin, text(item, "name"), text(item, "user"));
         match (section, text(item, "component")) {
             ("vhosts", _) => {

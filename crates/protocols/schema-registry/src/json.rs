@@ -2,7 +2,7 @@
 //!
 //! Every `$ref` is rewritten to an absolute pointer into the schema or one of its references, and
 //! `$id` is ignored. The library cannot be interrupted, so the work of a validation is counted
-//! first, by following every keyword that could apply.
+//! first, by following every keyword that could apply. The count follows `validator.rs` of boon 0.6.1.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -27,6 +27,9 @@ const SUBSCHEMA_BYTES: usize = 1_024;
 const PARSED_BYTES_MAX: usize = 32 << 20;
 /// The steps of applying one subschema to one value.
 const VISIT_STEPS: usize = 4;
+/// Below `unevaluatedItems` or `unevaluatedProperties`, the library copies all indexes or names into
+/// a hash set for each subschema, so each of them counts this much.
+const UNEVALUATED_WEIGHT: usize = 3;
 /// The library's errors can be far larger than the payload. A rejection is explained only up to this
 /// number of steps.
 const EXPLAINED_STEPS_MAX: usize = 10_000;
@@ -98,7 +101,12 @@ impl Rewriter<'_> {
             return items.iter_mut().try_for_each(|item| self.rewrite(item, pointer_bytes + 4));
         }
         let Some(object) = schema.as_object_mut() else { return Ok(()) };
-        object.retain(|key, value| !(matches!(key.as_str(), "$id" | "id") && value.is_string()));
+        object.retain(|key, value| match key.as_str() {
+            "$id" | "id" => !value.is_string(),
+            // A metaschema could switch `properties` off, which gives `unevaluatedProperties` more work.
+            "$vocabulary" => !value.is_object(),
+            _ => true,
+        });
         let named = object.get("patternProperties").and_then(Value::as_object).into_iter();
         for name in named.flat_map(|map| map.keys()) {
             // A name cannot be rewritten, so its word boundaries would be those of Unicode.
@@ -225,7 +233,7 @@ impl JsonSchema {
         steps.add_finished(bytes / 32);
         let value =
             serde_json::from_slice(payload).map_err(|error| format!("invalid JSON: {error}"))?;
-        self.count_work(self.root(), &value, steps, 0)?;
+        self.count_work(self.root(), &value, steps, 0, false)?;
         let is_explained = steps.taken() <= EXPLAINED_STEPS_MAX;
         let check = || match schemas.validate(&value, if is_explained { *root } else { *silent }) {
             Ok(()) => Ok(()),
@@ -240,43 +248,44 @@ impl JsonSchema {
     }
 
     /// Takes an upper bound on the steps of validating `value` against a schema or a list of them.
+    /// `is_tracked` is `true` if an enclosing schema needs to know the unevaluated parts of `value`.
     fn count_work(
         &self,
         schema: &Value,
         value: &Value,
         steps: &mut Steps,
         depth: usize,
+        is_tracked: bool,
     ) -> Result<(), String> {
         if let Some(all) = schema.as_array() {
             steps.take(1, depth)?;
             let visit = |one: &Value| {
-                self.count_work(one, value, steps, depth + usize::from(one.is_array()))
+                self.count_work(one, value, steps, depth + usize::from(one.is_array()), is_tracked)
             };
             return all.iter().try_for_each(visit);
         }
-        let Some(keywords) = schema.as_object() else { return steps.take(VISIT_STEPS, depth) };
-        let (items, members) = (value.as_array(), value.as_object());
-        let length = value.as_str().map_or(0, str::len);
-        let size = length / 16
-            + items.map_or(0, Vec::len)
-            + members.into_iter().flatten().map(|(name, _)| 1 + name.len() / 16).sum::<usize>();
-        steps.take(VISIT_STEPS + keywords.len() + size, depth)?;
-        let mut visit =
-            |schema: &Value, value: &Value| self.count_work(schema, value, steps, depth + 1);
-        let (items, members) = (|| items.into_iter().flatten(), || members.into_iter().flatten());
-        let mut extra = 0;
+        let is_tracked = is_tracked
+            || (value.is_array() && schema.get("unevaluatedItems").is_some())
+            || (value.is_object() && schema.get("unevaluatedProperties").is_some());
+        let passes = if is_tracked { UNEVALUATED_WEIGHT } else { usize::from(schema.is_object()) };
+        steps.take(VISIT_STEPS + if passes > 0 { passes * scan_steps(value) } else { 0 }, depth)?;
+        let Some(keywords) = schema.as_object() else { return Ok(()) };
+        let items = || value.as_array().into_iter().flatten();
+        let members = || value.as_object().into_iter().flatten();
         for (keyword, child) in keywords {
+            // Counting is work too, so a keyword is charged before its subschemas are followed.
+            steps.take(keyword_steps(keyword, child, value).saturating_add(1), depth)?;
+            let mut visit = |schema: &Value, part: &Value| {
+                let is_tracked = is_tracked && std::ptr::eq(part, value);
+                self.count_work(schema, part, steps, depth + 1, is_tracked)
+            };
             let children = || child.as_object().into_iter().flat_map(|map| map.values());
             match keyword.as_str() {
-                "$ref" => {
-                    extra += child.as_str().map_or(0, str::len) / 4;
-                    self.target(schema)?.map_or(Ok(()), |target| visit(target, value))?
-                }
+                "$ref" => self.target(schema)?.map_or(Ok(()), |target| visit(target, value))?,
                 "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => {
                     visit(child, value)?
                 }
-                "dependentSchemas" | "dependencies" | "dependentRequired" => {
-                    extra += count_values(child);
+                "dependentSchemas" | "dependencies" if value.is_object() => {
                     children().try_for_each(|child| visit(child, value))?;
                 }
                 "items" | "prefixItems" if child.is_array() => {
@@ -294,45 +303,85 @@ impl JsonSchema {
                     members().try_for_each(|(name, member)| visit(&child[name], member))?
                 }
                 "patternProperties" => {
-                    let names: usize = members().map(|(name, _)| name.len()).sum();
-                    extra += names * children().count() / 8;
                     members().try_for_each(|(_, member)| {
                         children().try_for_each(|child| visit(child, member))
                     })?;
                 }
                 "additionalProperties" | "unevaluatedProperties" => {
-                    let is_named = |name: &str| schema["properties"].get(name).is_some();
+                    let named = &schema["properties"];
                     members()
-                        .filter(|(name, _)| !is_named(name))
+                        .filter(|(name, _)| named.get(name).is_none())
                         .try_for_each(|(_, member)| visit(child, member))?;
                 }
-                // The checks of these formats take quadratic time.
-                "format"
-                    if ["regex", "idn-hostname", "idn-email"]
-                        .iter()
-                        .any(|format| child == format) =>
-                {
-                    let escapes = value.as_str().map_or(0, |text| text.matches('\\').count());
-                    extra += length.saturating_mul(8 + length / 16 + 16 * escapes);
+                "propertyNames" => {
+                    let before = steps.taken();
+                    members().try_for_each(|(name, _)| {
+                        self.count_work(child, &name.as_str().into(), steps, depth + 1, false)
+                    })?;
+                    steps.take(ERROR_WEIGHT * (steps.taken() - before), depth)?;
                 }
-                "pattern" => extra += length / 2,
-                "format" => extra += 4 * length,
-                "uniqueItems" => extra += uniqueness_steps(value),
-                "enum" | "const" | "required" => extra += count_values(child) / 2,
                 "$dynamicRef" | "$recursiveRef" => {
                     return Err(format!("{keyword} is not supported"));
                 }
                 _ => {}
             }
         }
-        if let Some(child) = keywords.get("propertyNames") {
-            let before = steps.taken();
-            members().try_for_each(|(name, _)| {
-                self.count_work(child, &name.as_str().into(), steps, depth + 1)
-            })?;
-            extra += ERROR_WEIGHT * (steps.taken() - before);
+        Ok(())
+    }
+}
+
+/// Returns the steps of one pass over the text, the items or the names of a value.
+fn scan_steps(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len() / 16,
+        Value::Array(items) => items.len(),
+        Value::Object(members) => members.keys().map(|name| 1 + name.len() / 16).sum(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    }
+}
+
+/// Returns the steps of applying a keyword to a value, without those of its subschemas.
+fn keyword_steps(keyword: &str, argument: &Value, value: &Value) -> usize {
+    let argument_text = argument.as_str().unwrap_or_default();
+    match (keyword, value) {
+        ("$ref", _) => {
+            let tokens = argument_text.trim_start_matches(BASE).matches('/').count();
+            (argument_text.len() / 4).max(2 * tokens)
         }
-        steps.take(extra, depth)
+        ("enum" | "const", Value::Array(_) | Value::Object(_)) => 2 * count_values(argument),
+        ("enum" | "const", _) => count_values(argument) / 2,
+        // Each name is searched in a tree.
+        (
+            "required" | "dependencies" | "dependentRequired" | "dependentSchemas",
+            Value::Object(members),
+        ) => count_values(argument) * ((members.len() + 1).ilog2() as usize / 2).max(1),
+        ("patternProperties", Value::Object(members)) => {
+            let names: usize = members.keys().map(String::len).sum();
+            names.saturating_mul(argument.as_object().map_or(0, |patterns| patterns.len())) / 8
+        }
+        ("uniqueItems", Value::Array(_)) => uniqueness_steps(value),
+        ("pattern", Value::String(text)) => text.len() / 2,
+        ("format", Value::String(text)) => format_steps(argument_text, text),
+        _ => 0,
+    }
+}
+
+/// Returns the steps of checking a text against a format.
+fn format_steps(format: &str, text: &str) -> usize {
+    let length = text.len();
+    match format {
+        // The checks of these formats take quadratic time.
+        "regex" | "idn-hostname" | "idn-email" => {
+            16 + length.saturating_mul(8 + length / 16 + 16 * text.matches('\\').count())
+        }
+        // Punycode takes quadratic time in each label of the host, which can be any of these parts.
+        "iri" | "iri-reference" | "uri-template" => {
+            let parts = text.split(['?', '#']).take(1).flat_map(|head| head.split(['/', '.']));
+            let labels = parts.filter(|part| !part.is_ascii() || part.contains(['%', '-']));
+            let steps = labels.map(|label| label.len().saturating_mul(label.len() / 32));
+            steps.fold(16 + 4 * length, usize::saturating_add)
+        }
+        _ => 4 + length / 2,
     }
 }
 
@@ -373,15 +422,23 @@ fn uniqueness_steps(array: &Value) -> usize {
 }
 
 fn count_values(value: &Value) -> usize {
-    let members = value.as_object().into_iter().flat_map(|map| map.values());
-    let children = value.as_array().into_iter().flatten().chain(members);
-    let names: usize = value.as_object().into_iter().flatten().map(|(name, _)| name.len()).sum();
-    1 + value.as_str().map_or(names, str::len) / 16 + children.map(count_values).sum::<usize>()
+    1 + match value {
+        Value::String(text) => text.len() / 16,
+        Value::Array(items) => items.iter().map(count_values).sum(),
+        Value::Object(members) => {
+            members.iter().map(|(name, member)| name.len() / 16 + count_values(member)).sum()
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    const DRAFT_2020: &str = "https://json-schema.org/draft/2020-12/schema";
 
     #[test]
     fn json_schema_resolves_only_registered_references() {
@@ -462,14 +519,87 @@ mod tests {
         Steps::for_payload(0)
     }
 
+    fn check(schema: Value, payload: Value) -> Result<(), String> {
+        let payload = payload.to_string();
+        JsonSchema::build(&schema.to_string(), &[])?
+            .read(payload.as_bytes(), &mut Steps::for_payload(payload.len()))
+            .map(drop)
+    }
+
+    fn object_of(count: usize) -> Value {
+        (0..count).map(|number| (number.to_string(), 0)).collect()
+    }
+
+    #[test]
+    fn json_boolean_subschemas_count_below_unevaluated_keywords() {
+        for (keyword, payload) in [
+            ("unevaluatedItems", vec![0; 2_000].into()),
+            ("unevaluatedProperties", object_of(2_000)),
+        ] {
+            let mut schema =
+                json!({ "$schema": DRAFT_2020, "not": { "not": { "allOf": vec![true; 200] } } });
+            assert_eq!(check(schema.clone(), payload.clone()), Ok(()));
+            schema[keyword] = true.into();
+            assert!(check(schema, payload).unwrap_err().contains("complex"), "{keyword}");
+        }
+    }
+
+    #[test]
+    fn json_long_labels_of_a_url_count_as_quadratic_work() {
+        for format in ["iri", "iri-reference", "uri-template"] {
+            let check = |url: String| check(json!({ "format": format }), url.into());
+            for label in [
+                "\u{4e00}".repeat(900),
+                "%E4%B8%80".repeat(900),
+                format!("xn--{}", "a".repeat(1_900)),
+            ] {
+                assert!(check(format!("http://{label}/")).unwrap_err().contains("complex"));
+                assert_eq!(check(format!("http://example.com/?{label}")), Ok(()));
+            }
+        }
+    }
+
+    #[test]
+    fn json_comparisons_of_objects_and_searches_of_names_count_as_work() {
+        let objects: Value = (0..150).map(|number| json!({ "a": number })).collect();
+        let compared =
+            check(json!({ "items": { "enum": objects } }), vec![json!({ "a": 149 }); 500].into());
+        let names: Value = (0..2_000).map(|number| number.to_string()).collect();
+        let searched =
+            check(json!({ "allOf": vec![json!({ "required": names }); 60] }), object_of(2_000));
+        assert!([compared, searched].into_iter().all(|it| it.unwrap_err().contains("complex")));
+    }
+
+    #[test]
+    fn json_metaschema_cannot_switch_keywords_off() {
+        let core = "https://json-schema.org/draft/2020-12/vocab/core";
+        let meta = json!({ "$schema": DRAFT_2020, "$vocabulary": { core: true } }).to_string();
+        let schema = json!({ "$schema": format!("{BASE}0"), "properties": { "a": false } });
+        let schema = JsonSchema::parse(&schema.to_string(), &[("meta", &meta)]).unwrap();
+        assert!(schema.read(br#"{"a":0}"#, &mut steps()).is_err());
+    }
+
+    #[test]
+    fn json_ordinary_payload_of_one_mebibyte_is_accepted() {
+        let fields = json!({
+            "id": { "type": "integer" }, "state": { "enum": ["new", "paid", "sent"] },
+            "time": { "format": "date-time" }, "link": { "format": "iri" },
+        });
+        let orders = json!({
+            "$schema": DRAFT_2020,
+            "items": { "allOf": [{ "$ref": "#/$defs/order" }], "unevaluatedProperties": false },
+            "$defs": { "order": { "properties": fields, "required": ["id", "state", "time"] } },
+        });
+        let order = json!({ "id": 123_456, "state": "paid", "time": "2026-01-01T00:00:00Z", "link": "https://example.com/1" });
+        assert_eq!(check(orders, vec![order; 12_000].into()), Ok(()));
+        assert_eq!(
+            check(json!({ "format": "uri" }), format!("data:,{}", "a".repeat(1 << 20)).into()),
+            Ok(())
+        );
+    }
+
     #[test]
     fn json_check_is_refused_if_the_library_would_take_quadratic_time() {
-        use serde_json::json;
-        let check = |schema: Value, payload: Value| {
-            let payload = payload.to_string();
-            JsonSchema::build(&schema.to_string(), &[])?
-                .read(payload.as_bytes(), &mut Steps::for_payload(payload.len()))
-        };
         let unique = || json!({ "uniqueItems": true });
         assert!(check(unique(), (0..9_000).collect()).is_ok());
         assert!(

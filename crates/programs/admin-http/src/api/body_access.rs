@@ -4,6 +4,7 @@
 use axum::http::Method;
 use axum::http::request::Parts;
 use security::ResourceKind::{self, Exchange, Group, Queue, Schema, Stream, Subject};
+use security::{Action, Actions, Effect, Grant};
 
 use super::request_limits::BodyLimit;
 use super::{ApiContext, ApiResult, ROOT};
@@ -35,7 +36,16 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
         // A grant in another tenant can be enough, and RabbitMQ's API names tenants in the body.
         ["api" | "policies", ..] => {
             let caller = cx.describe();
-            !caller.grants.is_empty() || !caller.roles.is_empty() || has_grant(&ResourceKind::ALL)
+            let describe = Actions::of([Action::Describe]);
+            let mut grants = caller.grants.iter().filter_map(|text| text.parse::<Grant>().ok());
+            let can_change = has_grant(&ResourceKind::ALL)
+                || !caller.roles.is_empty()
+                || grants.any(|grant| grant.effect == Effect::Allow && grant.actions != describe);
+            // Even a small import has a thousand objects, each of which would be denied separately.
+            if !can_change && path.starts_with(&["api", "definitions"]) {
+                return Err(BodyLimit::denial());
+            }
+            can_change
         }
         // The owner of a mailbox or an agent, and a sender to a public mailbox, need no grant.
         ["a2a" | "agent-pipelines" | "agent-tasks" | "agent-tools" | "agents", ..]

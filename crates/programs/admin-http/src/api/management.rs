@@ -13,6 +13,7 @@ use axum::routing::any;
 use axum::{Json, Router};
 use broker_api::{Node, Now, Protocol, Reply, RequestError, Seed, Session};
 use bytes::Bytes;
+use node::os::user_semaphore::UserSemaphore;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rabbitmq_management::{ApiError, Backend, BoxFuture, BrokerClient, ServerState};
 use security::{Grant, Identity};
@@ -32,6 +33,8 @@ const GUEST: &str = "Basic Z3Vlc3Q6Z3Vlc3Q=";
 const GUEST_AREAS: [&str; 4] = ["connections", "policies.**", "quotas", "tenants"];
 /// Limits the requests that hold whole lists in memory.
 static RUNNING: Semaphore = Semaphore::const_new(4);
+/// Keeps the queued requests of one user from delaying those of the others.
+static RUNNING_PER_USER: UserSemaphore = UserSemaphore::new(2);
 
 pub(super) fn router(admin: Router<Arc<ServerStatus>>) -> Router<Arc<ServerStatus>> {
     let handler = move |State(status): State<Arc<ServerStatus>>, request: Request| async move {
@@ -75,9 +78,12 @@ async fn execute(
         query: parts.uri.query().unwrap_or_default(),
         body: &body,
     };
-    let _permit = match request.path.starts_with("health/") {
-        true => None,
-        false => RUNNING.acquire().await.ok(),
+    let user = format!("{}/{}", identity.tenant, identity.user);
+    let _permits = match (request.method, request.path.split('/').next()) {
+        (_, Some("health")) => (None, None),
+        // An import can take long, and holds no list.
+        ("POST", Some("definitions")) => (RUNNING_PER_USER.acquire(&user).await, None),
+        _ => (RUNNING_PER_USER.acquire(&user).await, RUNNING.acquire().await.ok()),
     };
     // The unread responses of earlier requests can have taken the caller's memory meanwhile.
     limits.reserve(0)?;
@@ -126,6 +132,8 @@ impl Backend for Caller {
         body: Option<Value>,
     ) -> BoxFuture<'a, Result<Bytes, ApiError>> {
         Box::pin(async move {
+            // Most routes never wait, and other requests share this thread.
+            tokio::task::yield_now().await;
             let internal = || convert(HttpError::unexpected_reply());
             let request = Request::builder()
                 .method(method)
@@ -137,8 +145,6 @@ impl Backend for Caller {
                 .body(Body::from(body.map(|body| body.to_string()).unwrap_or_default()));
             let request =
                 request.map_err(|error| convert(HttpError::invalid(error.to_string())))?;
-            // Most routes never wait, and other requests share this thread.
-            tokio::task::yield_now().await;
             let Ok(response) = self.admin.clone().call(request).await;
             let status = response.status().as_u16();
             let body = to_bytes(response.into_body(), usize::MAX).await.map_err(|_| internal())?;

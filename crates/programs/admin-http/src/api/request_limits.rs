@@ -51,6 +51,14 @@ pub(super) enum BodyLimit {
     Large,
 }
 
+impl BodyLimit {
+    /// Returns the error for a caller who has no grant that the route needs.
+    pub(super) fn denial() -> HttpError {
+        let text = "permission denied: the user has no grant for the resources of this request";
+        HttpError::new(Code::PermissionDenied, text)
+    }
+}
+
 #[derive(Debug, Default)]
 struct Progress {
     is_authenticated: bool,
@@ -200,10 +208,7 @@ impl RequestLimits {
         let limit = if body == BodyLimit::Large { BODY_BYTES_MAX } else { SMALL_BODY_BYTES_MAX };
         match body {
             _ if bytes <= limit => Ok(()),
-            BodyLimit::Unauthorized => Err(HttpError::new(
-                Code::PermissionDenied,
-                "permission denied: the user has no grant for the resources of this request",
-            )),
+            BodyLimit::Unauthorized => Err(BodyLimit::denial()),
             BodyLimit::Small | BodyLimit::Large => Err(HttpError::new(
                 Code::TooLarge,
                 format!("the request body exceeds {limit} bytes"),

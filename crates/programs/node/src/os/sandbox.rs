@@ -3,7 +3,6 @@
 //! The child is this program with the argument [`COMMAND`]. It reads one job as JSON, writes the
 //! result and exits. The sandbox limits resources only: the child has the privileges of the server.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read as _, Write as _};
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
@@ -11,7 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use model::budget::MemoryBudget;
@@ -21,9 +20,10 @@ use rustix::process::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::memory_pool::MemoryPool;
+use super::user_semaphore::UserSemaphore;
 
 /// The subcommand that a child process gets. Its argument is the kind of the job.
 pub const COMMAND: &str = "sandbox";
@@ -41,8 +41,8 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Limits the child processes of all kernels of the node.
 static PROCESSES: Semaphore = Semaphore::const_new(2);
-/// A lock for each user with a slot or a waiting request.
-static USERS: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>> = Mutex::new(BTreeMap::new());
+/// Limits the slots of each user.
+static USERS: UserSemaphore = UserSemaphore::new(1);
 static COMPLETED: AtomicU64 = AtomicU64::new(0);
 static CANCELED: AtomicU64 = AtomicU64::new(0);
 static FAILED: AtomicU64 = AtomicU64::new(0);
@@ -89,16 +89,9 @@ impl Sandbox {
 
     /// Waits for a slot. A user has one at most, so one user cannot delay the others.
     pub async fn slot(&self, user: String) -> SandboxSlot {
-        let turn = {
-            let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
-            users.retain(|_, turn| turn.strong_count() > 0);
-            let turn = users.get(&user).and_then(Weak::upgrade).unwrap_or_default();
-            users.insert(user.clone(), Arc::downgrade(&turn));
-            turn
-        };
         let request = Arc::new(());
         let runner = Arc::new(JobRunner {
-            _turn: turn.lock_owned().await,
+            _turn: USERS.acquire(&user).await,
             _process: PROCESSES.acquire().await.ok(),
             request: Arc::downgrade(&request),
             user,
@@ -126,7 +119,7 @@ impl SandboxSlot {
 /// Runs the jobs of a [`SandboxSlot`]. The slot is taken until this is dropped too.
 #[derive(Debug)]
 pub struct JobRunner {
-    _turn: OwnedMutexGuard<()>,
+    _turn: Option<OwnedSemaphorePermit>,
     _process: Option<SemaphorePermit<'static>>,
     request: Weak<()>,
     user: String,
