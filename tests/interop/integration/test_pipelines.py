@@ -141,6 +141,22 @@ def test_records_removed_before_they_are_read_are_counted(configured):
     wait_for_status(server, "pipelines/alerts", expired=3, sent=2)
 
 
+def test_records_that_a_new_input_stream_has_removed_are_counted(configured):
+    pipeline = table("pipeline", name="p", from_="in/#", to="out/all")
+    server = configured(stream("in") + stream("out") + pipeline)
+    send(server, [("in/a", 0)])
+    wait_for_status(server, "pipelines/p", sent=1)
+    server.more = ""
+    server.kill_and_restart()
+    assert Api(server).request("DELETE", "streams/in")[0] == 204
+    server.more = stream("in", max_records=2)
+    server.kill_and_restart()
+    send(server, [("in/a", 1)] * 5)
+    server.more += pipeline
+    server.kill_and_restart()
+    wait_for_status(server, "pipelines/p", expired=3, sent=2)
+
+
 def test_pipeline_continues_when_a_new_stream_captures_its_output(configured):
     server = configured(stream("in") + table("pipeline", name="p", from_="in/#", to="out/all"))
     send(server, [("in/a", 1)])

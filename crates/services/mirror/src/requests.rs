@@ -1,10 +1,12 @@
 //! Typed broker requests.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use broker_api::{
     CopyOrigin, NewRecord, PartitionRef, Request, RequestError, SendRetained, SessionRequest,
-    StreamDeclaration, StreamDetails, StreamPage, StreamRef, StreamSelector, Subscribe,
+    StreamDeclaration, StreamDetails, StreamPage, StreamRef, StreamSelector, StreamViolation,
+    Subscribe,
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
@@ -15,6 +17,9 @@ use service::task::CheckpointSlot;
 use service::{LocalClient, calls};
 
 use crate::error::CopyError;
+
+/// The number of filters that [`former_filters`] remembers per stream.
+const FILTERS_MAX: usize = 256;
 
 /// Locks a mutex whose data stays valid if its holder panics.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -193,6 +198,36 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
         written.map_err(CopyError::of("store the records"))?;
         self.value = value.unwrap_or_default();
         Ok(())
+    }
+}
+
+/// Notes that a site copies the subjects of a filter into a partition, and returns the other filters
+/// that have done so for some of these subjects. They are former ones, because the current filters of a
+/// site do not overlap.
+pub(crate) async fn former_filters(
+    client: &LocalClient,
+    target: &PartitionRef,
+    filter: &Filter,
+) -> Result<Vec<Filter>, CopyError> {
+    const CONFLICT: RequestError = RequestError::Stream(StreamViolation::WrongCheckpoint);
+    let own = filter.to_bytes().to_vec();
+    loop {
+        let mut stored =
+            Stored::<Vec<Vec<u8>>>::read(client, target.clone(), "sync/filters".into()).await?;
+        let mut all = stored.value.clone();
+        if all.contains(&own) {
+            let all = all.into_iter().filter_map(|bytes| Filter::from_bytes(&bytes.into()).ok());
+            return Ok(all.filter(|other| other != filter && other.overlaps(filter)).collect());
+        }
+        all.push(own.clone());
+        all.drain(..all.len().saturating_sub(FILTERS_MAX));
+        match stored.publish(client, Vec::new(), all).await {
+            // The task of another filter is adding its own.
+            Err(error) if error.is(&CONFLICT) => {
+                tokio::time::sleep(Duration::from_millis(10)).await
+            }
+            written => written?,
+        }
     }
 }
 

@@ -10,9 +10,12 @@ from test_sync_recovery import EXTERNAL, await_alarm
 
 from harness import mqtt
 from harness.api import Api
+from harness.librdkafka import abort, add_partitions, commit, transactional_producer, write
 from harness.probes import init_admin
+from harness.s3 import to_toml
 from harness.sync import Network
-from harness.tasks import send, stream
+from harness.tasks import send, stream, table
+from harness.tier import await_eviction, with_jetstream
 from harness.waiting import wait_until
 
 
@@ -46,16 +49,20 @@ def await_last(server, name, payload):
     return wait_until(read, f"{name} has {payload}", 30)
 
 
-def site_with_stream(network, consumer=None, subjects=("store.>",), **config):
+def reconfigure(site, old, new):
+    site.stop()
+    site.more = site.more.replace(old, new)
+    site.start()
+
+
+def site_with_stream(network, consumer=None, subjects=("store.>",), settings=None, **config):
     """Returns a site whose buffer sources the stream `own`."""
-    site = network.site(up=["unused/#"])
+    site = network.site(up=["unused/#"], **settings or {})
     js = Streams(site)
     js.add("own", subjects=list(subjects), **config)
     if consumer:
         js.ok("CONSUMER.CREATE.own.c", {"stream_name": "own", "config": {"durable_name": "c"} | consumer})
-    site.stop()
-    site.more = site.more.replace("unused/#", "store/#")
-    site.start()
+    reconfigure(site, "unused/#", "store/#")
     return site
 
 
@@ -221,3 +228,184 @@ def test_restored_site_repeats_neither_records_nor_drops_of_its_sources(network)
     assert await_last(hub, "sites", "end") == [*arrived, "end"]
     for server in (hub, site):
         await_site(Api(server), dropped_records=60 - len(arrived))
+
+
+@pytest.mark.parametrize("kind", ["hub", "nats_hub"])
+def test_mirror_counts_what_a_new_origin_has_removed(network, kind):
+    js, leaf = Streams(getattr(network, kind)()), network.leaf()
+    copy = Streams(leaf)
+    js.stream("S", messages=1)
+    copy.add("copy", mirror={"name": "S"} | EXTERNAL)
+    copy.await_payloads("copy", ["0"])
+    network.uplink.interrupt()
+    js.ok("STREAM.DELETE.S")
+    js.add("S", subjects=["S.>"], max_msgs=2, first_seq=100)
+    js.publish("S.a", *numbers(1, 8))
+    network.uplink.restore()
+    assert await_last(leaf, "copy", "7") == ["0", "6", "7"]
+    assert copy.info("copy")["mirror"]["dropped"] == 5
+
+
+def test_download_counts_what_a_new_stream_has_removed(network):
+    js = Streams(network.hub())
+    js.stream("S", messages=1)
+    site = network.site(down=["S/#"])
+    await_last(site, "sync-down", "0")
+    site.stop()
+    js.ok("STREAM.DELETE.S")
+    js.add("S", subjects=["S.>"], max_msgs=2, first_seq=100)
+    js.publish("S.a", *numbers(1, 8))
+    site.start()
+    assert await_last(site, "sync-down", "7") == ["0", "6", "7"]
+    await_site(Api(site), dropped_records=5, seconds=30)
+
+
+def test_mirror_counts_what_an_origin_has_removed_that_was_missing(network):
+    js, leaf = Streams(network.hub()), network.leaf()
+    copy = Streams(leaf)
+    copy.add("copy", mirror={"name": "S"} | EXTERNAL)
+    wait_until(lambda: copy.info("copy")["mirror"].get("error", {}).get("code") == 404, "the origin is missing", 30)
+    leaf.stop()
+    js.stream("S", messages=7, max_msgs=2)
+    leaf.start()
+    assert await_last(leaf, "copy", "6") == ["5", "6"]
+    assert Streams(leaf).info("copy")["mirror"]["dropped"] == 5
+
+
+def test_records_that_an_added_partition_has_removed_are_counted(network):
+    topic = table("stream", name="store", filters=["store"], max_records=2)
+    hub, site = network.hub(), network.site(up=["store"], more=topic)
+    write(site, "store", b"first")
+    await_last(hub, "sites", "first")
+    site.more = site.more.replace(topic, "")
+    reconfigure(site, 'up = ["store"]', 'up = ["unused"]')
+    add_partitions(site, "store", 2)
+    for number in numbers(7):
+        write(site, "store", number.encode(), partition=1)
+    reconfigure(site, 'up = ["unused"]', 'up = ["store"]')
+    await_site(Api(hub), uploaded_records=3, dropped_records=5, seconds=30)
+
+
+def blocked_site(network, **config):
+    """Returns a site whose full buffer lacks some of the 30 records of the stream `own`."""
+    site = site_with_stream(network, settings={"buffer_bytes": "16KiB", "discard": "new"}, **config)
+    js = Streams(site)
+    js.publish("store.a", "first")
+    await_last(site, "sync-up", "first")
+    js.publish("store.a", *(f"{number:01000}" for number in range(28)), "last")
+
+    def is_blocked():
+        (source,) = js.info("sync-up")["sources"]
+        return source.get("error") and source["lag"] + js.count("sync-up") == 30
+
+    wait_until(is_blocked, "the buffer is full", 30)
+    return site
+
+
+def test_records_that_expire_in_the_middle_of_a_stream_of_the_site_are_counted(network):
+    site = blocked_site(network, allow_msg_ttl=True)
+    with_jetstream(site, lambda js: js.publish("store.a", b"%01000d" % 0, headers={"Nats-TTL": "1s"}))
+    js = Streams(site)
+    js.publish("store.a", "end")
+    wait_until(lambda: js.count("own") == 31, "the record has expired", 30)
+    await_site(Api(network.hub()), uploaded_records=31, dropped_records=1, seconds=60)
+
+
+def test_transactions_in_a_stream_of_the_site_are_no_drops(network):
+    hub, site = network.hub(), site_with_stream(network, allow_msg_ttl=True)
+    Streams(site).publish("store.a", "first")
+    await_last(hub, "sites", "first")
+    producer = transactional_producer(site, "own")
+    abort(producer, "own", b"aborted")
+    commit(producer, "own", b"committed")
+    Streams(site).publish("store.a", "last")
+    await_last(hub, "sites", "last")
+    assert "dropped" not in Streams(site).info("sync-up")["sources"][0]
+
+
+def test_buffer_copies_the_rest_of_a_stream_that_no_longer_captures_its_subjects(network):
+    site = blocked_site(network)
+    js = Streams(site)
+    assert "error" not in js.update("own", subjects=["other.>"])
+    site.kill_and_restart()
+    await_site(Api(network.hub()), uploaded_records=30, dropped_records=0, seconds=60)
+
+
+@pytest.mark.performance
+def test_backlog_of_a_deleted_stream_is_counted(network):
+    site = blocked_site(network)
+    js = Streams(site)
+    js.ok("STREAM.DELETE.own")
+    wait_until(lambda: not js.info("sync-up").get("sources"), "the buffer has no source", 30)
+    kept = js.count("sync-up")
+    await_site(Api(network.hub()), uploaded_records=kept, dropped_records=30 - kept, seconds=30)
+
+
+def test_hub_that_is_restored_to_a_time_before_a_rename_gets_all_records(network):
+    hub, site = network.hub(), network.site()
+    Streams(site).publish("store.a", "0")
+    await_last(hub, "sites", "0")
+    back_up(hub)
+    Streams(site).publish("store.a", "1", "2")
+    await_site(Api(site), uploaded_records=3, seconds=30)
+    # The site stores its position when its link ends.
+    hub.stop()
+    await_site(Api(site), state="offline", seconds=30)
+    reconfigure(site, '"s1"', '"s2"')
+    restore(hub)
+    Streams(site).publish("store.a", "3")
+    assert await_last(hub, "sites", "3") == numbers(4)
+
+
+def test_five_installations_with_one_name_upload_each_record_once(network):
+    hub, sites = network.hub(), []
+    for number in numbers(5):
+        sites.append(network.site(home=number))
+        Streams(sites[-1]).publish("store.a", number)
+        await_last(hub, "sites", number)
+        sites[-1].kill()
+    sites[0].start()
+    Streams(sites[0]).publish("store.a", "5")
+    assert await_last(hub, "sites", "5") == numbers(6)
+
+
+def test_changed_filters_repeat_no_records(network):
+    hub = network.hub(stream("prices"))
+    site = network.site(up=["store/a/#"], down=["prices/a/#"], more=stream("store"))
+    directions = [(site, "store", hub, "sites"), (hub, "prices", site, "sync-down")]
+
+    def check(kinds, expected):
+        for origin, prefix, receiver, name in directions:
+            for payload in kinds:
+                Streams(origin).publish(f"{prefix}.{payload[0]}.x", payload)
+            assert await_last(receiver, name, expected[-1]) == expected
+
+    check(["b1", "a1"], ["a1"])
+    reconfigure(site, '/a/#"', '/+/x"')
+    check(["a2"], ["a1", "b1", "a2"])
+    reconfigure(site, '/+/x"', '/a/#"')
+    check(["b2", "a3"], ["a1", "b1", "a2", "a3"])
+
+
+@pytest.mark.performance
+def test_copiers_wait_for_unreadable_records(network):
+    tier = {"storage.segment_bytes": "1MiB", "tier.url": f"file://{network.directory}/store"}
+    hub = network.hub(to_toml(tier | {"tier.max_disk_percent": 95, "tier.local_max_age": "0s"}))
+    leaf = network.leaf()
+    Streams(hub).stream("S", messages=20)
+    await_eviction(hub)
+    hub.stop()
+    objects = {path: path.read_bytes() for path in network.directory.glob("store/**/*.pack")}
+    for path in objects:
+        path.unlink()
+    hub.start()
+    Streams(hub).add("copy", mirror={"name": "S"})
+    Streams(leaf).add("copy", sources=[{"name": "S"} | EXTERNAL])
+    # A pull request expires after 30 seconds.
+    time.sleep(38)
+    assert Streams(hub).count("copy") == 0
+    for path, content in objects.items():
+        path.write_bytes(content)
+    Streams(hub).publish("S.a", "20")
+    for server in (hub, leaf):
+        assert await_last(server, "copy", "20") == numbers(21)

@@ -15,6 +15,7 @@ use broker_api::{
     StreamOptions, StreamRef, StreamSource, StreamViolation, StreamWrite,
 };
 use bytes::Bytes;
+use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use model::record::{Address, Exchange};
 use model::subject::Subject;
@@ -30,7 +31,7 @@ use super::reader::{Connection, ConsumerState, NewConsumer, Origin, OriginRecord
 use super::remote::RemoteReader;
 use crate::error::{CopyError, TOO_MANY_HEADERS};
 use crate::ledger::{DropCounts, OriginRange};
-use crate::requests::{Stored, find_partition, lock, stable_hash};
+use crate::requests::{Stored, find_partition, former_filters, lock, stable_hash};
 
 /// The limits of a pull request and of a write. A pull request limits only the number of records,
 /// which follows from the sizes of the previous ones.
@@ -47,6 +48,8 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration:
 const TIMEOUT_FACTOR_MAX: u32 = 32;
 /// The minimum interval at which a local origin is described again.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The [`Position::origin`] of a source that has never found its origin.
+const MISSING_ORIGIN: &str = "missing";
 
 static WARNINGS: LogThrottle = LogThrottle::new(10);
 
@@ -106,6 +109,15 @@ impl Plan {
     /// Returns `true` if the receiving stream is the buffer of a site.
     fn is_upload(&self) -> bool {
         self.target_name == broker_api::SYNC_UP_STREAM
+    }
+
+    /// Returns `true` if a record that is removed in the middle of the origin is a loss. A mirror of a
+    /// key-value store needs only the last values, but a site uploads every record. An origin that needs
+    /// acknowledgements removes records in any order.
+    fn wants_all(&self, origin: &Origin) -> bool {
+        let Origin { has_subject_limit, has_holes, needs_acks, is_selected_whole, .. } = *origin;
+        let for_upload = self.is_upload() && (has_subject_limit || has_holes);
+        is_selected_whole && (for_upload || (needs_acks && !has_subject_limit))
     }
 
     /// Returns the [key](crate::ledger) of an epoch of the origin.
@@ -189,6 +201,9 @@ struct Position {
     shift: u64,
     /// `true` if the origin has replaced another one, to which the configured start offset referred.
     is_replacement: bool,
+    /// For the buffer of a site, the number of partitions of the origin when the source first saw it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    initial_partitions: Option<u32>,
 }
 
 impl Position {
@@ -367,7 +382,8 @@ impl Copier {
             stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
         }
         memory.try_add(IDLE_BYTES).map_err(CopyError::other)?;
-        let writer = Writer { copier: self, client, stored, memory, gaps: Gaps::default() };
+        let (gaps, former) = (Gaps::default(), Vec::new());
+        let writer = Writer { copier: self, client, stored, memory, gaps, former };
         match plan.source.is_local() {
             true => copy(&LocalReader(self.connect()?), writer, retries).await,
             false => copy(&RemoteReader(self.connect()?), writer, retries).await,
@@ -382,21 +398,18 @@ async fn copy<R: Reader>(
     retries: &mut Retries,
 ) -> Result<std::convert::Infallible, CopyError> {
     let copier = writer.copier;
-    let mut origin = reader.describe().await?;
+    let described = reader.describe().await;
+    if described == Err(CopyError::OriginNotFound) {
+        Box::pin(writer.on_missing_origin()).await?;
+    }
+    let mut origin = described?;
     let is_new = writer.stored.value.origin.is_empty();
-    writer.resume(&origin).await?;
+    Box::pin(writer.resume(&origin)).await?;
     let mut consumer =
         Consumer::open(reader, &copier.plan, &writer.stored.value, &mut origin).await?;
     let initial_end = writer.stored.value.initial_end.unwrap_or(0);
     if is_new && consumer.state.backlog == 0 {
         writer.gaps.exclude(0..initial_end);
-    }
-    // A mirror of a key-value store needs only the last values, but a site uploads every record. An
-    // origin that needs acknowledgements removes records in any order.
-    let wants_all =
-        if origin.has_subject_limit { copier.plan.is_upload() } else { origin.needs_acks };
-    if wants_all && origin.is_selected_whole {
-        writer.gaps.expected = initial_end..u64::MAX;
     }
     let (opened_end, mut idle_end) = (origin.history.end, origin.history.end);
     let mut describer = None;
@@ -447,8 +460,17 @@ async fn copy<R: Reader>(
             };
             origin.update(current)?;
         }
+        if copier.plan.wants_all(&origin) {
+            // Transactions leave holes too, so then only those count that the source has found waiting.
+            let has_transactions = origin.has_producers && !origin.needs_acks;
+            writer.gaps.expected =
+                initial_end..if has_transactions { opened_end } else { u64::MAX };
+        }
         // A burst that begins with the oldest record of the origin has overtaken the consumer.
         counts_gaps |= is_burst && batch.records[0].offset <= origin.history.first;
+        // A request also expires while the origin cannot read its records.
+        let is_idle = is_idle && consumer.read_backlog().await? == 0;
+        lock(&copier.progress).lag = consumer.state.backlog + batch.records.len() as u64;
         // The origin sends the next batch while this one is being stored.
         consumer.pull().await?;
         writer.store(&reader.connection().client, &batch.records, &origin, counts_gaps).await?;
@@ -495,6 +517,7 @@ struct Consumer<'a, R: Reader> {
     reader: &'a R,
     name: String,
     kind: ConsumerKind,
+    start: ConsumerStart,
     inbox: Subject,
     state: ConsumerState,
     /// The number of records that the current pull request can still get.
@@ -538,10 +561,9 @@ impl<'a, R: Reader> Consumer<'a, R> {
             _ => position.start(&plan.source),
         };
         let state = ConsumerState { sequence: 0, backlog: 0, next: 0 };
-        let mut own = Self { reader, name, kind, inbox, state, credit: 0, window: 1 };
+        let mut own = Self { reader, name, kind, start, inbox, state, credit: 0, window: 1 };
         if kind != ConsumerKind::Push {
-            let is_stored = kind == ConsumerKind::Stored;
-            own.state = reader.create(&NewConsumer { name: &own.name, start, is_stored }).await?;
+            own.state = own.create().await?;
         }
         // Records that an earlier attempt received but did not store must be delivered first.
         let is_used = own.state.sequence > 0;
@@ -561,6 +583,22 @@ impl<'a, R: Reader> Consumer<'a, R> {
         origin.update(reader.describe().await?)?;
         connection.subscribe(0, &own.inbox).await?;
         Ok(own)
+    }
+
+    /// Creates the pull consumer unless it exists, and returns its state.
+    async fn create(&self) -> Result<ConsumerState, CopyError> {
+        let is_stored = self.kind == ConsumerKind::Stored;
+        self.reader.create(&NewConsumer { name: &self.name, start: self.start, is_stored }).await
+    }
+
+    /// Asks the origin for the number of undelivered records. No pull request may be waiting.
+    async fn read_backlog(&mut self) -> Result<u64, CopyError> {
+        let current = self.create().await?;
+        if current.sequence != self.state.sequence {
+            return Err(CopyError::Interrupted);
+        }
+        self.state.backlog = current.backlog;
+        Ok(current.backlog)
     }
 
     /// Waits for output, and returns all that has arrived, up to the limits of a batch.
@@ -632,6 +670,8 @@ struct Writer<'a> {
     stored: Stored<Position>,
     memory: MemoryCharge,
     gaps: Gaps,
+    /// The former filters of a site, each with the offset below which the buffer has got its records.
+    former: Vec<(Filter, u64)>,
 }
 
 impl Writer<'_> {
@@ -658,12 +698,60 @@ impl Writer<'_> {
         watch.await.map_err(CopyError::of("read the origin"))
     }
 
+    /// Prepares the position for the stream that may take the place of a missing origin.
+    async fn on_missing_origin(&mut self) -> Result<(), CopyError> {
+        let mut position = self.stored.value.clone();
+        if position.origin.is_empty() && position.copied.next == 0 {
+            MISSING_ORIGIN.clone_into(&mut position.origin);
+        }
+        self.save(position, 0).await?;
+        self.drop_backlog().await
+    }
+
+    /// Counts the records that were deleted with the origin before the buffer of a site copied them.
+    async fn drop_backlog(&mut self) -> Result<(), CopyError> {
+        let Copier { plan, progress, .. } = self.copier;
+        if plan.is_upload() {
+            let (mut position, lag) = (self.stored.value.clone(), lock(progress).lag);
+            position.count_drops(plan, None, lag);
+            self.save(position, lag).await?;
+            lock(progress).lag = 0;
+        }
+        Ok(())
+    }
+
+    /// Reads the positions that the buffer of a site has reached with former filters. Returns the
+    /// offset from which it has wanted the records of the origin, if they were wanted before this source.
+    async fn read_predecessors(&mut self, origin: &Origin) -> Result<Option<u64>, CopyError> {
+        let Plan { source, target, .. } = &self.copier.plan;
+        let (true, [filter]) = (self.copier.plan.is_upload(), &source.filters[..]) else {
+            return Ok(None);
+        };
+        for filter in former_filters(&self.client, target, filter).await? {
+            let former = StreamSource { filters: vec![filter.clone()], ..source.clone() };
+            let position = Position::read(&self.client, target, &former).await?.value;
+            if position.origin == origin.identity {
+                self.former.push((filter, position.copied.common_end(&origin.history)));
+            }
+        }
+        let first = StreamSource { partition: None, ..source.clone() };
+        let partitions =
+            Position::read(&self.client, target, &first).await?.value.initial_partitions;
+        let is_added = partitions.is_some_and(|count| source.partition >= Some(count));
+        Ok(self.former.iter().map(|(_, end)| *end).max().or(is_added.then_some(origin.start)))
+    }
+
     /// Moves the position to the first record of the origin that is not copied yet.
     async fn resume(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let (plan, history) = (&self.copier.plan, &origin.history);
+        let mut wanted_from = self.read_predecessors(origin).await?;
+        let is_known = self.stored.value.origin == origin.identity;
+        let is_replaced = !is_known && !self.stored.value.origin.is_empty();
+        if is_replaced {
+            wanted_from = Some(origin.start);
+            self.drop_backlog().await?;
+        }
         let mut position = self.stored.value.clone();
-        let is_known = position.origin == origin.identity;
-        let is_replaced = !is_known && !position.origin.is_empty();
         // Without epochs, a restore shows only while the origin is shorter than the position.
         let is_shorter = !(is_known && origin.has_epochs) && position.copied.next > history.end;
         if is_replaced || is_shorter {
@@ -675,8 +763,15 @@ impl Writer<'_> {
         }
         position.origin.clone_from(&origin.identity);
         position.copied.rewind(history, plan);
-        position.initial_end.get_or_insert(history.end);
-        let counts_gaps = is_known && !is_shorter && self.can_count_gaps(origin);
+        // The records that were removed before the first read are losses if they were wanted already.
+        let wanted_from = wanted_from.filter(|_| !is_known);
+        self.gaps.exclude(0..wanted_from.unwrap_or(0).min(history.first));
+        position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
+        if plan.is_upload() {
+            position.initial_partitions.get_or_insert(origin.partitions);
+        }
+        let was_wanted = wanted_from.is_some() || (is_known && !is_shorter);
+        let counts_gaps = was_wanted && self.can_count_gaps(origin);
         self.skip_to(position, origin, history.first, counts_gaps).await
     }
 
@@ -699,6 +794,11 @@ impl Writer<'_> {
                 counts_gaps.then_some(&self.gaps),
             );
         }
+        self.save(position, missed).await
+    }
+
+    /// Stores a position that has passed `missed` removed records, if it has changed.
+    async fn save(&mut self, position: Position, missed: u64) -> Result<(), CopyError> {
         if position != self.stored.value {
             self.stored.copy(&self.client, CopyOrigin::LocalSource, Vec::new(), position).await?;
             self.report_drops(missed);
@@ -754,7 +854,10 @@ impl Writer<'_> {
             let mut position = self.stored.value.clone();
             let counts_gaps = counts_gaps && position.has_started(&plan.source);
             let missed = position.pass(plan, state, next, chunk, counts_gaps.then_some(&self.gaps));
-            let selected = chunk.iter().filter(|origin| plan.selects(&origin.subject));
+            let selected = chunk.iter().filter(|OriginRecord { offset, subject, .. }| {
+                let has = |(filter, end): &(Filter, u64)| offset < end && filter.matches(subject);
+                plan.selects(subject) && !self.former.iter().any(has)
+            });
             let copies =
                 selected.map(|origin| plan.copy_of(origin, state, &mut position)).collect();
             let Err(failure) = self.stored.copy(creator, origin, copies, position.clone()).await

@@ -63,6 +63,10 @@ pub(super) struct Origin {
     /// A text that changes when the stream is deleted and created again.
     pub(super) identity: String,
     pub(super) history: History,
+    /// See [`History::start`].
+    pub(super) start: u64,
+    /// The number of partitions of a local stream.
+    pub(super) partitions: u32,
     /// `false` for nats-server and for earlier versions, which do not report epochs.
     pub(super) has_epochs: bool,
     /// `true` if the filters of the source select every record.
@@ -73,6 +77,10 @@ pub(super) struct Origin {
     pub(super) watch_pause: Option<Duration>,
     /// `true` if a record can replace an earlier one of its subject.
     pub(super) has_subject_limit: bool,
+    /// `true` if a local stream allows TTLs or rollups, and lacks offsets after its first record.
+    pub(super) has_holes: bool,
+    /// `true` if these offsets can be the aborted records and the markers of Kafka transactions.
+    pub(super) has_producers: bool,
 }
 
 impl Origin {

@@ -195,10 +195,17 @@ impl Reader for RemoteReader<'_> {
             discard_new: info["config"]["discard"] == "new",
             ..Retention::default()
         };
+        let has_epochs = epochs.is_some();
+        let history = History { first, end, epochs: epochs.unwrap_or_default() };
+        let configured = limit("first_seq").and_then(offset).unwrap_or(0);
         Ok(Origin {
             identity: format!("{created:.64}"),
-            has_epochs: epochs.is_some(),
-            history: History { first, end, epochs: epochs.unwrap_or_default() },
+            has_epochs,
+            start: if has_epochs { history.start() } else { configured },
+            partitions: 1,
+            has_holes: false,
+            has_producers: false,
+            history,
             is_selected_whole: self.0.source.filters.is_empty(),
             needs_acks,
             watch_pause: Gaps::pause_for(&retention),

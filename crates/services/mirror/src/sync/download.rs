@@ -11,14 +11,16 @@ use serde::{Deserialize, Serialize};
 use service::LocalClient;
 use service::task::CopyPosition;
 
-use super::frame::{DownloadPosition, Entry, Operation, ResponseHead};
+use super::frame::{DownloadPosition, Entry, FORMER_MAX, FormerFilter, Operation, ResponseHead};
 use super::retained::set_retained;
 use super::uplink::Uplink;
 use crate::error::{CopyError, TOO_MANY_HEADERS};
-use crate::requests::{Stored, capturing_stream, stable_hash};
+use crate::requests::{Stored, capturing_stream, former_filters, stable_hash};
 
 /// The time after which the hub answers a download without records.
 pub(super) const DOWNLOAD_WAIT: Duration = Duration::from_secs(300);
+/// Maximum number of offsets in the former filters of a request, which must fit in its head.
+const FORMER_OFFSETS_MAX: usize = 4_096;
 
 /// The stored position of a download.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -31,6 +33,15 @@ struct DownloadCheckpoint {
 }
 
 impl DownloadCheckpoint {
+    async fn read(
+        client: &LocalClient,
+        partition: &PartitionRef,
+        filter: &Filter,
+    ) -> Result<Stored<Self>, CopyError> {
+        let key = format!("sync/down/{:032x}", stable_hash(&filter.to_bytes()));
+        Stored::read(client, partition.clone(), key.into()).await
+    }
+
     /// Returns the checkpoint for the position of a response.
     fn after(&self, mut position: DownloadPosition) -> Self {
         let known = self.copied.iter().filter(|_| position.stream == self.position.stream);
@@ -63,19 +74,21 @@ pub(super) async fn download(
     })?;
     let captured = target.declaration.filters;
     let partition = PartitionRef { stream: StreamRef::Name(target.declaration.name), partition: 0 };
-    let key = format!("sync/down/{:032x}", stable_hash(&filter.to_bytes()));
-    let mut stored = Stored::<DownloadCheckpoint>::read(client, partition, key.into()).await?;
+    let mut stored = DownloadCheckpoint::read(client, &partition, filter).await?;
+    let mut former = Box::pin(find_former(uplink, &partition, filter)).await?;
     let mut copied = Some(stored.value.copied.clone());
     loop {
         let from = stored.value.position.clone();
+        let is_new = from.stream.is_empty();
         let request = Operation::Download {
             filter: filter.to_bytes().to_vec(),
+            former: former.iter().filter(|former| former.is_ahead_of(&from)).cloned().collect(),
             from,
             copied: copied.take(),
             frame_bytes: uplink.frame_bytes,
         };
         let response = uplink.request(uplink.encode(request, []), 2 * DOWNLOAD_WAIT).await?;
-        let (ResponseHead::Records(position, mut skipped), records) = response else {
+        let (ResponseHead::Records(mut position, mut skipped), records) = response else {
             return Err(CopyError::unexpected_reply());
         };
         let mut entries = records.decode().map_err(CopyError::other)?;
@@ -87,12 +100,51 @@ pub(super) async fn download(
         let received = entries.len();
         entries.retain(|(subject, _)| captured.iter().any(|filter| filter.matches(subject)));
         skipped += (received - entries.len()) as u64;
+        former.retain(|former| former.stream == position.stream);
+        // The records that were removed after the last download of a former filter are losses.
+        for (partition, next) in position.offsets.iter_mut().filter(|_| is_new) {
+            let end = former.iter().filter_map(|former| former.end_of(*partition)).max();
+            *next = end.map_or(*next, |end| end.min(*next));
+        }
         let position = stored.value.after(position);
         if position != stored.value {
             skipped += publish_fitting(client, &mut stored, &entries, |_| position.clone()).await?;
         }
         on_progress(skipped);
     }
+}
+
+/// Returns the positions that the site has reached with filters that overlap this one, newest first.
+/// The hub translates each into its own history.
+async fn find_former(
+    uplink: &Uplink,
+    partition: &PartitionRef,
+    filter: &Filter,
+) -> Result<Vec<FormerFilter>, CopyError> {
+    let (client, mut found, mut total) = (&uplink.client, Vec::new(), 0);
+    for other in former_filters(client, partition, filter).await?.iter().rev().take(FORMER_MAX) {
+        let DownloadCheckpoint { position: from, copied } =
+            DownloadCheckpoint::read(client, partition, other).await?.value;
+        total += from.offsets.len();
+        if from.offsets.is_empty() || total > FORMER_OFFSETS_MAX {
+            continue;
+        }
+        let request = Operation::Download {
+            filter: filter.to_bytes().to_vec(),
+            from,
+            copied: Some(copied),
+            former: Vec::new(),
+            frame_bytes: uplink.frame_bytes,
+        };
+        let response = uplink.request(uplink.encode(request, []), 2 * DOWNLOAD_WAIT).await?;
+        let (ResponseHead::Records(DownloadPosition { stream, mut offsets, .. }, _), _) = response
+        else {
+            return Err(CopyError::unexpected_reply());
+        };
+        offsets.sort_unstable();
+        found.push(FormerFilter { filter: other.to_bytes().to_vec(), stream, offsets });
+    }
+    Ok(found)
 }
 
 /// Publishes records together with a position, and returns the number of records that were left

@@ -16,7 +16,7 @@ use service::task::{CopyPosition, Gaps, History};
 use service::{LocalClient, calls};
 
 use super::download::DOWNLOAD_WAIT;
-use super::frame::{self, DownloadPosition, ResponseHead};
+use super::frame::{self, DownloadPosition, FormerFilter, ResponseHead};
 use crate::error::CopyError;
 use crate::requests::{capturing_stream, selects_all, stream_id};
 
@@ -62,26 +62,30 @@ impl Feed {
         site: &str,
         mut from: DownloadPosition,
         copied: Option<Vec<(u32, CopyPosition)>>,
+        former: &[FormerFilter],
         frame_bytes: usize,
     ) -> Result<Bytes, CopyError> {
         let stream = format!("{:032x}", u128::from_be_bytes(self.id));
+        let is_replaced = !from.stream.is_empty() && from.stream != stream;
         // A restored stream can have fewer partitions.
         from.offsets.retain(|(partition, _)| from.stream == stream && *partition < self.partitions);
         from.offsets.truncate(self.partitions as usize);
         let from = DownloadPosition { stream, offsets: from.offsets, histories: Vec::new() };
         if from.offsets.is_empty() || copied.is_some() {
-            self.resume(site, from, copied.into_iter().flatten().collect()).await
+            self.resume(site, from, copied.into_iter().flatten().collect(), is_replaced).await
         } else {
-            self.read(from, frame_bytes).await
+            self.read(from, former, frame_bytes).await
         }
     }
 
-    /// Answers with the position of the site in the history of the stream.
+    /// Answers with the position of the site in the history of the stream. `is_replaced` is `true`
+    /// if the site has a position in another stream.
     async fn resume(
         &self,
         site: &str,
         mut position: DownloadPosition,
         mut copied: BTreeMap<u32, CopyPosition>,
+        is_replaced: bool,
     ) -> Result<Bytes, CopyError> {
         // This request also checks the permissions of the site.
         let first = offsets_of(&self.tail(StartPosition::First).await?);
@@ -90,6 +94,9 @@ impl Feed {
         }
         for (partition, next) in &mut position.offsets {
             let history = self.history(*partition).await?;
+            if is_replaced {
+                *next = history.start();
+            }
             let mut own =
                 CopyPosition { next: *next, ..copied.remove(partition).unwrap_or_default() };
             own.rewind(&history, format_args!("the download of {} by site {site}", self.filter));
@@ -105,6 +112,7 @@ impl Feed {
     async fn read(
         &self,
         mut position: DownloadPosition,
+        former: &[FormerFilter],
         frame_bytes: usize,
     ) -> Result<Bytes, CopyError> {
         let mut from = BTreeMap::new();
@@ -124,7 +132,7 @@ impl Feed {
             waited = tokio::time::timeout(DOWNLOAD_WAIT, tail) => waited,
             never = self.watch(&mut from) => match never {},
         };
-        let batch = match waited {
+        let mut batch = match waited {
             Ok(batch) => batch?,
             Err(_) => self.skip_unselected(offsets).await?,
         };
@@ -139,6 +147,14 @@ impl Feed {
             let first = batch.messages.iter().find(|(at, _)| at.partition == partition);
             missed += gaps.missed(&history, *start..first.map_or(next, |(at, _)| at.offset), []);
             position.histories.push((partition, history));
+        }
+        for former in former {
+            let filter =
+                Filter::from_bytes(&former.filter.clone().into()).map_err(CopyError::other)?;
+            batch.messages.retain(|(at, message)| {
+                former.end_of(at.partition) <= Some(at.offset)
+                    || !message.subject().is_some_and(|subject| filter.matches(subject))
+            });
         }
         let head = frame::encode(&ResponseHead::Records(position.clone(), u64::MAX), []);
         let room = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));

@@ -34,6 +34,8 @@ pub(super) const RUNS_MAX: usize = 16;
 pub(super) const DROP_COUNTS_MAX: usize = 8;
 /// Maximum number of epochs per partition in a request.
 pub(super) const EPOCHS_MAX: usize = 256;
+/// Maximum number of former names or filters in a request.
+pub(super) const FORMER_MAX: usize = 64;
 /// Maximum size of an epoch in a head, in bytes.
 pub(super) const EPOCH_BYTES: usize = 44;
 /// Maximum number of headers per frame.
@@ -76,6 +78,9 @@ pub(super) enum Operation {
         report: Report,
         /// The history of the buffer. Earlier versions send none.
         history: Option<History>,
+        /// The former names of the site, newest first.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        former: Vec<String>,
     },
     /// Stores the records of the frame. Response: `Progress`, also if nothing was stored.
     Upload(Upload),
@@ -88,6 +93,9 @@ pub(super) enum Operation {
         /// once with the position in its own history.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         copied: Option<Vec<(u32, CopyPosition)>>,
+        /// The records that the site has downloaded with other filters.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        former: Vec<FormerFilter>,
         /// The size of the largest frame that the site accepts.
         frame_bytes: usize,
     },
@@ -99,7 +107,9 @@ impl Operation {
         let is_short = |history: &History| history.epochs.len() <= EPOCHS_MAX;
         let is_valid = match self {
             Self::Attach {} => true,
-            Self::Status { history, .. } => history.iter().all(is_short),
+            Self::Status { history, former, .. } => {
+                history.iter().all(is_short) && former.len() <= FORMER_MAX
+            }
             Self::Upload(Upload { installation, position, lineage, .. }) => {
                 installation.len() <= 64
                     && position.backlog.len() <= BACKLOG_RANGES_MAX
@@ -110,8 +120,12 @@ impl Operation {
                             && own.origins.0.len() <= RANGES_MAX
                     })
             }
-            Self::Download { copied, .. } => {
-                copied.iter().flatten().all(|(_, position)| position.epochs.len() <= EPOCHS_MAX)
+            Self::Download { copied, former, .. } => {
+                former.len() <= FORMER_MAX
+                    && copied
+                        .iter()
+                        .flatten()
+                        .all(|(_, position)| position.epochs.len() <= EPOCHS_MAX)
             }
         };
         if is_valid { Ok(()) } else { Err(Malformed) }
@@ -182,6 +196,10 @@ pub(super) struct Progress {
     /// Earlier versions send none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) ledger: Option<Ledger>,
+    /// If the hub knows no position for a renamed site, the one that the site has reached under its
+    /// former names. `ledger` then belongs to it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) inherited: Option<Position>,
 }
 
 /// The [`Lineage::drops`] and the [`Lineage::origins`] of all stored batches.
@@ -201,6 +219,31 @@ pub(super) struct DownloadPosition {
     /// In a response, the epochs that each partition has advanced over.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) histories: Vec<(u32, History)>,
+}
+
+/// The position that a site has reached with a filter that it no longer has.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct FormerFilter {
+    /// The filter in the form of [`model::filter::Filter::to_bytes`].
+    pub(super) filter: Vec<u8>,
+    /// The id of the stream.
+    pub(super) stream: String,
+    /// The partitions in ascending order, each with its next offset.
+    pub(super) offsets: Vec<(u32, u64)>,
+}
+
+impl FormerFilter {
+    /// Returns the offset below which the site has the records of a partition.
+    pub(super) fn end_of(&self, partition: u32) -> Option<u64> {
+        let index = self.offsets.binary_search_by_key(&partition, |(own, _)| *own).ok()?;
+        Some(self.offsets[index].1)
+    }
+
+    /// Returns `true` if the site has records after a position.
+    pub(super) fn is_ahead_of(&self, position: &DownloadPosition) -> bool {
+        let is_ahead = |&(partition, next): &(u32, u64)| self.end_of(partition) > Some(next);
+        self.stream == position.stream && position.offsets.iter().any(is_ahead)
+    }
 }
 
 /// The head of a response.

@@ -50,9 +50,10 @@ const CLOCK_TOLERANCE_MS: i64 = 1_000;
 const PROCESSES_MAX: usize = 16;
 /// The approximate memory of a listed site in bytes.
 const SITE_BYTES: usize = 1 << 10;
-/// The number of installations of a site whose positions are kept. If two servers use one name by
-/// mistake, both continue to upload each record once.
-const INSTALLATIONS_MAX: usize = 4;
+/// The number of installations of a site whose positions are always kept, and the size in bytes up to
+/// which more are kept. If several servers use one name by mistake, all upload each record once.
+const INSTALLATIONS_MIN: usize = 4;
+const INSTALLATIONS_BYTES_MAX: usize = 8 << 10;
 /// The time for which changes of the list of names are collected before it is stored.
 const INDEX_DELAY: Duration = Duration::from_secs(1);
 
@@ -85,8 +86,13 @@ impl SiteCheckpoint {
         let before = self.received(&upload.installation);
         next.installations += u64::from(before.progress.uploads == 0);
         next.recent.retain(|(id, _)| *id != upload.installation);
-        next.recent.drain(..(next.recent.len() + 1).saturating_sub(INSTALLATIONS_MAX));
         next.recent.push((upload.installation.clone(), before.after(upload, records - skipped)));
+        while next.recent.len() > INSTALLATIONS_MIN
+            && serde_json::to_vec(&next.recent)
+                .is_ok_and(|json| json.len() > INSTALLATIONS_BYTES_MAX)
+        {
+            next.recent.remove(0);
+        }
         next.uploaded += records - skipped;
         next.dropped.merge(&upload.dropped);
         next.dropped.records = next.dropped.records.saturating_add(skipped);
@@ -302,13 +308,14 @@ impl Hub {
             frame::decode(request).map_err(CopyError::other)?;
         self.authorize(caller, &probe_subject(&site)?)?;
         operation.check_limits().map_err(CopyError::other)?;
-        if let Operation::Download { filter, from, copied, frame_bytes } = operation {
+        if let Operation::Download { filter, from, copied, former, frame_bytes } = operation {
             let filter = Filter::from_bytes(&filter.into()).map_err(CopyError::other)?;
             let lookup = self.context.connect_privileged(&caller.tenant, SYNC_SERVICE);
             let lookup = lookup.ok_or(CopyError::TargetDeleted)?;
             let feed = Feed::open(self.connect(caller)?, lookup, filter).await?;
+            let frame_bytes = frame_bytes.min(self.frame_bytes);
             return tokio::select! {
-                frame = feed.serve(&site, from, copied, frame_bytes.min(self.frame_bytes)) => frame,
+                frame = feed.serve(&site, from, copied, &former, frame_bytes) => frame,
                 () = caller.disconnected() => Ok(Bytes::new()),
             };
         }
@@ -327,8 +334,8 @@ impl Hub {
                 attach(&directory, &site, caller).await;
                 return Ok(Bytes::new());
             }
-            Operation::Status { installation, report, history } => {
-                Box::pin(tenant.status(&site, &installation, report, history)).await
+            Operation::Status { installation, report, history, former } => {
+                Box::pin(tenant.status(&site, &installation, report, history, &former)).await
             }
             Operation::Upload(upload) => {
                 Box::pin(self.upload(caller, &tenant, &site, upload, records)).await
@@ -476,6 +483,7 @@ impl Tenant {
         installation: &str,
         report: Report,
         history: Option<History>,
+        former: &[String],
     ) -> Result<Progress, CopyError> {
         let (mut slot, was_deleted) = self.checkpoint_of(site).await?;
         let mut stored = slot.value.clone();
@@ -483,8 +491,10 @@ impl Tenant {
         if own.zip(history.as_ref()).is_some_and(|((_, own), history)| own.adopt(history)) {
             slot.publish(&self.client, Vec::new(), stored.clone()).await?;
         }
+        let mut is_duplicated = false;
         self.update(site, |status| {
-            status.summary = SiteCheckpoint { report, ..summary_of(&stored) }
+            status.summary = SiteCheckpoint { report, ..summary_of(&stored) };
+            is_duplicated = is_recent(status.duplicated_at);
         });
         let received = stored.received(installation);
         let Some(history) = history else { return Ok(received.progress) };
@@ -496,8 +506,47 @@ impl Tenant {
                  restored or cloned"
             );
         }
-        let is_forgotten = was_deleted && stored.recent.is_empty();
-        Ok(Progress { ledger: (!is_forgotten).then_some(received.sourced), ..progress })
+        if progress.uploads == 0 {
+            // Servers that displace each other's positions would send their buffers again and again.
+            let is_displaced = is_duplicated && stored.installations > stored.recent.len() as u64;
+            if is_displaced || (was_deleted && stored.recent.is_empty()) {
+                return Ok(progress);
+            }
+            if !former.is_empty()
+                && let Some(Received { progress, sourced, .. }) =
+                    self.received_as(former, installation, &history).await?
+            {
+                let (inherited, ledger) = (Some(progress.position), Some(sourced));
+                return Ok(Progress { inherited, ledger, ..Progress::default() });
+            }
+        }
+        Ok(Progress { ledger: Some(received.sourced), ..progress })
+    }
+
+    /// Returns the state of an installation under the first of some names that has one, with its position
+    /// in a history. Returns `None` if an operator may have deleted that state.
+    async fn received_as(
+        &self,
+        names: &[String],
+        installation: &str,
+        history: &History,
+    ) -> Result<Option<Received>, CopyError> {
+        for name in names {
+            let target = target_of(&self.client, name).await?;
+            let location = Location::read(&self.client, name).await?;
+            let Some(stored) = location.find::<SiteCheckpoint>(&target).await? else {
+                return Ok(None);
+            };
+            let mut received = stored.value.received(installation);
+            if received.progress.uploads > 0 {
+                received.progress = received.progress_in(history, 0);
+                return Ok(Some(received));
+            }
+            if location.was_deleted() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(Received::default()))
     }
 
     /// Returns the checkpoint of a site, and [`Location::was_deleted`]. If no stream captures its

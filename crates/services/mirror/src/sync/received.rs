@@ -72,6 +72,7 @@ impl Received {
         Progress {
             position: Position { live, backlog, ..Position::default() },
             ledger: None,
+            inherited: None,
             ..self.progress
         }
     }
@@ -124,6 +125,7 @@ impl Received {
             records: self.progress.records + records,
             position: position.clone(),
             ledger: None,
+            inherited: None,
         };
         let mut sourced = self.sourced.clone();
         if let Some(Lineage { drops, origins, .. }) = lineage {

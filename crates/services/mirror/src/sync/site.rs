@@ -1,15 +1,15 @@
 //! The side of edge synchronization that runs at a site: its streams, its tasks and its status.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
-    Alter, Durability, GetRecords, REFRESH_SOURCES, RecordBound, RecordSelector, Reply, Request,
-    Retention, SOURCES_SERVICE, ServiceCall, ServiceRequest, StreamDeclaration, StreamOptions,
-    StreamRef, StreamRequest, StreamSource, StreamSources,
+    Alter, Durability, GetRecords, PartitionRef, REFRESH_SOURCES, RecordBound, RecordSelector,
+    Reply, Request, Retention, SOURCES_SERVICE, ServiceCall, ServiceRequest, StreamDeclaration,
+    StreamOptions, StreamRef, StreamRequest, StreamSource, StreamSources,
 };
 use futures_util::FutureExt;
 use model::filter::Filter;
@@ -27,6 +27,7 @@ use super::uplink::{LeafLinkState, Uplink};
 use super::upload::{BUFFER_STREAM, UploadSettings, UploadStatus, Uploader};
 use crate::error::CopyError;
 use crate::requests::{capturing_stream, find_partition, lock, stream_id};
+use crate::sources::dropped_by;
 
 /// The name of the stream that stores the downloads that no other stream captures.
 const DOWNLOAD_STREAM: &str = broker_api::SYNC_DOWN_STREAM;
@@ -111,8 +112,10 @@ impl Site {
             )
         };
         let uplink = connect()?;
-        let prepared =
-            context.block_on(PREPARE_TIMEOUT, prepare_streams(&uplink.client, &settings));
+        let prepared = context.block_on(PREPARE_TIMEOUT, async {
+            let unfinished = previous_sources(&uplink.client, &settings).await?;
+            prepare_streams(&uplink.client, &settings, &unfinished).await
+        });
         let sources = prepared
             .unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))?;
         let drops_before_buffer = !sources.is_empty() || settings.discard_new;
@@ -122,6 +125,7 @@ impl Site {
                 uplink: connect()?,
                 settings,
                 status,
+                unfinished: sources.clone(),
                 sources,
                 default_ends: Vec::new(),
                 ids: Vec::new(),
@@ -241,6 +245,9 @@ struct SourceWatcher {
     settings: SiteSettings,
     status: Arc<Mutex<UploadStatus>>,
     sources: Vec<StreamSource>,
+    /// The sources that may have a backlog or uncollected drops. They stay even if their streams no
+    /// longer capture the subjects.
+    unfinished: Vec<StreamSource>,
     /// The ids of the streams of the sources at the previous check.
     ids: Vec<[u8; 16]>,
     /// The ends of the partitions of the default stream at that time.
@@ -272,18 +279,20 @@ impl SourceWatcher {
     async fn adapt(&mut self) -> Result<(), CopyError> {
         let client = &self.uplink.client;
         let ends = default_ends(client).await?;
-        let (captured, sources) = find_uploads(client, &self.settings).await?;
+        let (captured, sources) = find_uploads(client, &self.settings, &self.unfinished).await?;
+        let buffer = find_partition(client, StreamRef::Name(BUFFER_STREAM.into()), 0).await?;
+        let before = buffer.map(|buffer| buffer.declaration.filters).unwrap_or_default();
         let is_sourced = |filter| self.sources.iter().any(|source| source.filters.contains(filter));
-        let is_missing = captured.iter().any(is_sourced);
+        let is_missing = captured.iter().any(|own| is_sourced(own) && !before.contains(own));
         // A client that deletes its stream in order to create it again gets one interval for that.
         if is_missing && !std::mem::replace(&mut self.was_missing, true) {
             return Ok(());
         }
-        if sources != self.sources {
-            self.sources = prepare_streams(client, &self.settings).await?;
+        if is_missing || sources != self.sources {
+            self.sources = prepare_streams(client, &self.settings, &self.unfinished).await?;
         }
         let mut ids = Vec::new();
-        for source in &self.sources {
+        for source in &find_uploads(client, &self.settings, &[]).await?.1 {
             if source.partition.unwrap_or(0) == 0 {
                 ids.push(stream_id(client, &source.stream).await?);
             }
@@ -302,7 +311,7 @@ impl SourceWatcher {
     }
 
     /// Starts and stops the copiers. Returns their lag, and the error of one that has stopped.
-    async fn refresh(&self) -> Result<(u64, Option<String>), CopyError> {
+    async fn refresh(&mut self) -> Result<(u64, Option<String>), CopyError> {
         let value = Some(serde_json::json!([BUFFER_STREAM]).to_string().into());
         let refresh = ServiceCall {
             service: SOURCES_SERVICE.into(),
@@ -323,6 +332,19 @@ impl SourceWatcher {
             let text = state["error"]["text"].as_str().filter(|_| state["is_full"] != true)?;
             Some(format!("upload from stream {}: {text}", String::from_utf8_lossy(&source.stream)))
         });
+        let target = PartitionRef { stream: StreamRef::Name(BUFFER_STREAM.into()), partition: 0 };
+        let mut unfinished = Vec::new();
+        for (index, source) in self.sources.iter().enumerate() {
+            let is_drained = states.get(index).is_some_and(|state| {
+                let is_known = !state["idle_ms"].is_null() || state["error"]["not_found"] == true;
+                is_known && state["lag"] == 0
+            });
+            let drops = dropped_by(&self.uplink.client, &target, source).await?;
+            if !is_drained || drops.beyond(&lock(&self.status).totals.sourced) > 0 {
+                unfinished.push(source.clone());
+            }
+        }
+        self.unfinished = unfinished;
         Ok((lag, error))
     }
 }
@@ -367,11 +389,33 @@ async fn default_ends(client: &LocalClient) -> Result<Vec<u64>, CopyError> {
     Ok(ends)
 }
 
+/// Returns the sources that the buffer had before the start, if their streams exist and their subjects
+/// still go up.
+async fn previous_sources(
+    client: &LocalClient,
+    settings: &SiteSettings,
+) -> Result<Vec<StreamSource>, CopyError> {
+    let buffer = find_partition(client, StreamRef::Name(BUFFER_STREAM.into()), 0).await?;
+    let all = buffer.and_then(|buffer| buffer.declaration.options.sources);
+    let mut sources = Vec::new();
+    for StreamSource { stream, partition, filters, .. } in
+        all.into_iter().flat_map(|all| all.sources)
+    {
+        if filters.iter().any(|filter| settings.up.contains(filter))
+            && find_partition(client, StreamRef::Name(stream.clone()), 0).await?.is_some()
+        {
+            sources.push(StreamSource { stream, partition, filters, ..StreamSource::default() });
+        }
+    }
+    Ok(sources)
+}
+
 /// Returns the filters that the buffer captures itself, and its sources for the other subjects that
-/// go up.
+/// go up, followed by the other sources of `unfinished`.
 async fn find_uploads(
     client: &LocalClient,
     settings: &SiteSettings,
+    unfinished: &[StreamSource],
 ) -> Result<(Vec<Filter>, Vec<StreamSource>), CopyError> {
     let (mut up, mut sources) = (Vec::new(), Vec::new());
     for filter in &settings.up {
@@ -387,6 +431,8 @@ async fn find_uploads(
             ..StreamSource::default()
         }));
     }
+    let keys: BTreeSet<_> = sources.iter().map(StreamSource::key).collect();
+    sources.extend(unfinished.iter().filter(|source| !keys.contains(&source.key())).cloned());
     Ok((up, sources))
 }
 
@@ -396,8 +442,9 @@ async fn find_uploads(
 async fn prepare_streams(
     client: &LocalClient,
     settings: &SiteSettings,
+    unfinished: &[StreamSource],
 ) -> Result<Vec<StreamSource>, CopyError> {
-    let (up, sources) = find_uploads(client, settings).await?;
+    let (up, sources) = find_uploads(client, settings, unfinished).await?;
     let mut down = Vec::new();
     for filter in &settings.down {
         match capturing_stream(client, filter, &OWN_STREAMS).await? {

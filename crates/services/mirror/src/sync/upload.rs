@@ -24,8 +24,8 @@ use service::{Backoff, MemoryCharge, ServiceContext, calls, now_ms};
 use tokio::time::{Instant, sleep};
 
 use super::frame::{
-    self, DROP_COUNTS_MAX, EPOCH_BYTES, HEADERS_MAX, Lineage, Operation, Progress, RECORDS_MAX,
-    RUNS_MAX, Report, ResponseHead, Upload, size_bound,
+    self, DROP_COUNTS_MAX, EPOCH_BYTES, FORMER_MAX, HEADERS_MAX, Lineage, Operation, Progress,
+    RECORDS_MAX, RUNS_MAX, Report, ResponseHead, Upload, size_bound,
 };
 use super::position::{Drops, Position};
 use super::retained::unmark_superseded;
@@ -69,7 +69,7 @@ pub(super) struct Totals {
     pub(super) dropped: Drops,
     /// The drops of the buffer's current and former sources.
     #[serde(default)]
-    sourced: DropCounts,
+    pub(super) sourced: DropCounts,
     /// The messages that the buffer has rejected or has not captured, by [`UploadSettings::process`].
     #[serde(default)]
     unbuffered: DropCounts,
@@ -81,15 +81,38 @@ pub(super) struct Totals {
 }
 
 /// The state in which the site got its name. The hub has the earlier records under another name, so
-/// the site does not send them to a hub that has no position for this one.
+/// the site does not send them to a hub that has no position for this one, unless the hub answers with
+/// [`Progress::inherited`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 struct Baseline {
     site: String,
     position: Position,
     reported: DropCounts,
+    /// The former names, newest first.
+    #[serde(default)]
+    former: Vec<String>,
+    /// The lowest pending offset when the site got its first name.
+    #[serde(default)]
+    start: u64,
 }
 
 impl Totals {
+    /// Begins a baseline if the site has got another name.
+    fn rename(&mut self, site: &str) {
+        if self.baseline.site == site {
+            return;
+        }
+        let Baseline { site: old, position, mut former, start, .. } =
+            std::mem::take(&mut self.baseline);
+        let start = if former.is_empty() { position.lowest() } else { start };
+        if !old.is_empty() {
+            former.insert(0, old);
+            former.truncate(FORMER_MAX);
+        }
+        let (position, reported) = (self.position.clone(), self.reported.clone());
+        self.baseline = Baseline { site: site.to_owned(), position, reported, former, start };
+    }
+
     /// Returns the number of drops before the buffer that the hub has not counted.
     fn unreported(&self) -> u64 {
         self.sourced.beyond(&self.reported).saturating_add(self.unbuffered.beyond(&self.reported))
@@ -109,6 +132,11 @@ impl Totals {
         }
         let Some(ledger) = &progress.ledger else { return };
         let total = self.dropped.records.saturating_add(self.unreported());
+        if let Some(inherited) = &progress.inherited {
+            let live = inherited.live.max(self.baseline.start);
+            self.baseline.position = Position { live, ..inherited.clone() };
+            self.baseline.reported = ledger.drops.clone();
+        }
         if !ledger.drops.is_full() {
             self.reported = self.baseline.reported.clone();
         }
@@ -392,11 +420,7 @@ impl Uploader {
                     .await?;
             }
             self.totals = stored.value.clone();
-            if self.totals.baseline.site != self.settings.name {
-                let Totals { position, reported, .. } = stored.value.clone();
-                self.totals.baseline =
-                    Baseline { site: self.settings.name.clone(), position, reported };
-            }
+            self.totals.rename(&self.settings.name);
             self.saved = Some((stored, Instant::now()));
         }
         Ok(id)
@@ -469,7 +493,8 @@ impl Uploader {
         report: Report,
     ) -> Result<(Progress, usize), CopyError> {
         let history = Some(self.buffer().await?.contents.into());
-        let status = Operation::Status { installation: installation.to_owned(), report, history };
+        let (installation, former) = (installation.to_owned(), self.totals.baseline.former.clone());
+        let status = Operation::Status { installation, report, history, former };
         self.exchange(self.uplink.encode(status, [])).await
     }
 

@@ -55,6 +55,16 @@ impl From<PartitionContents> for History {
 }
 
 impl History {
+    /// Returns the offset of the first record that was ever stored, or 0 if its epoch is forgotten.
+    /// A copier starts there in a stream that has replaced its origin, and so counts the removed records.
+    pub fn start(&self) -> u64 {
+        match self.epochs.first() {
+            None => self.first,
+            Some(_) if self.epochs.len() >= EPOCHS_MAX => 0,
+            Some((_, first)) => self.first.min(*first),
+        }
+    }
+
     /// Splits a range of offsets at the starts of the epochs. The last epoch has no end.
     pub fn spans(&self, range: Range<u64>) -> impl DoubleEndedIterator<Item = Span> {
         (0..=self.epochs.len()).filter_map(move |index| {

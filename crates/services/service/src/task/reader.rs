@@ -54,6 +54,9 @@ pub struct ReadPosition {
     /// The [`CopyPosition::epochs`] of each partition.
     #[serde(default)]
     epochs: Vec<Vec<(u64, u64)>>,
+    /// The filter of the input. Earlier versions have not stored it.
+    #[serde(default)]
+    filter: Option<String>,
 }
 
 impl ReadPosition {
@@ -142,6 +145,11 @@ impl StreamReader {
             );
         }
         let start = if stored.is_some() { Start::First } else { input.start };
+        // An added partition or a new stream has only records that the task has wanted.
+        let wants_all = stored.as_ref().is_some_and(|stored| {
+            let is_same = stored.filter.as_ref().is_none_or(|own| *own == input.filter.to_string());
+            stored.stream_id == stream.id || (is_same && name != DEFAULT_STREAM)
+        });
         let stored = stored.filter(|stored| stored.stream_id == stream.id);
         let mut reader = Self {
             client,
@@ -169,6 +177,7 @@ impl StreamReader {
             let mut passed =
                 match (stored.as_ref().and_then(|all| all.of_partition(partition)), start) {
                     (Some(position), _) => position,
+                    (None, Start::First) if wants_all => CopyPosition::at(history.start()),
                     (None, Start::First) => CopyPosition::at(history.first),
                     (None, Start::New) => CopyPosition::at(history.end),
                 };
@@ -192,7 +201,8 @@ impl StreamReader {
                 (next, position.epochs)
             })
             .unzip();
-        ReadPosition { stream_id: self.id, offsets, epochs }
+        let filter = Some(self.input.filter.to_string());
+        ReadPosition { stream_id: self.id, offsets, epochs, filter }
     }
 
     /// Makes the current position the start of the backlog that the monitor reports.
