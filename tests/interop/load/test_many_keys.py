@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from harness import mqtt
 from harness.bucket import RawBucket
 from harness.waiting import wait_until
 
@@ -22,6 +23,18 @@ def test_purged_keys_are_freed_while_an_older_key_stays(own_server, history):
         wait_until(lambda: state_bytes(own_server) < 100_000, "the release of the memory")
         assert bucket.state()["num_subjects"] == 2
         assert bucket.watch("settings") == b"x"
+
+
+def test_purged_keys_are_freed_although_a_session_is_offline(own_server):
+    with RawBucket(own_server, subjects=["$KV.app.>", "config"]) as bucket:
+        with mqtt.Client(own_server.address("mqtt"), client_id="device", clean=False, expiry=600) as device:
+            device.subscribe("config", 1)
+        bucket.send_requests(["config"], "x")
+        bucket.response()
+        bucket.put([f"lock.{number:0200}" for number in range(20_000)])
+        wait_until(lambda: state_bytes(own_server) > 9_000_000, "the memory of the keys")
+        bucket.purge("lock.>")
+        wait_until(lambda: state_bytes(own_server) < 2_000_000, "the release of the memory", 30)
 
 
 @pytest.mark.performance

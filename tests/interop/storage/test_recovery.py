@@ -19,7 +19,7 @@ from harness.ctl import Ctl
 from harness.mqtt import Client
 from harness.populated import uses_other_engine
 from harness.s3 import to_toml
-from harness.server import Server, run_cli
+from harness.server import Server, run_cli, shifted_clock
 from harness.tier import MARKER, SMALL, metric, value, with_jetstream
 from harness.waiting import let_time_pass, wait_until
 
@@ -133,6 +133,12 @@ def read_all(site):
     return found
 
 
+def has_object(site, number):
+    """Returns whether an object of the tier has the record with a number."""
+    with contextlib.suppress(FileNotFoundError):
+        return any(value(number)[:24] in path.read_bytes() for path in site.store.rglob("*.pack"))
+
+
 def all_but(lost, count=COUNT):
     """Returns the result of `read_all` without the lost ranges."""
     return {
@@ -223,6 +229,18 @@ def test_purge_gives_up_lost_objects_for_all_readers(site, option):
     assert "is missing" in site.command("restore", "--data-dir", site.directory / f"restored{option}")
 
 
+@pytest.mark.parametrize("damage", ["first sector", "empty"])
+def test_damaged_objects_stop_neither_the_recovery_nor_uploads(site, tmp_path, damage):
+    for path in site.store.rglob("*.pack"):
+        path.write_bytes(b"" if damage == "empty" else b"\xff" * 512 + path.read_bytes()[512:])
+    assert "is unreadable" in site.command("restore", "--from-tier", "--data-dir", tmp_path / "data")
+    site.start()
+    assert site.ctl.json("backup", "create")["lost_objects"] > 0
+    wait_until(site.lost, "the alarm names records", 30)
+    site.write([COUNT + 3])
+    wait_until(lambda: has_object(site, COUNT + 3), "an upload", 30)
+
+
 def test_copy_of_a_stopped_server_deletes_none_of_its_objects(site, tmp_path):
     before = set(site.store.rglob("*.pack"))
     shutil.copytree(site.data, tmp_path / "data")
@@ -243,6 +261,7 @@ def test_one_command_recovers_a_wiped_disk(tmp_path, key):
     with contextlib.closing(Site(tmp_path, {"object_store.encryption_key": key})) as site:
         assert site.api.request("PUT", "tenants/acme")[0] == 200
         assert site.api.request("PUT", "streams/orders", {}, {"Tenant": "acme"})[0] == 201
+        assert site.api.request("POST", "schemas/orders", {"format": "JSON", "schema": "{}"})[0] == 200
         site.fill()
         site.await_catalog()
         for secret in (b"$argon2", b"stored_key", b"nodesecret"):
@@ -252,13 +271,14 @@ def test_one_command_recovers_a_wiped_disk(tmp_path, key):
         before = {path: path.read_bytes() for path in site.objects_with(b"")}
         report = site.command("restore", "--from-tier")
         site.start()
-        assert ("user admin: password" in report) == (not key)
+        assert ("user admin: password" in report) == (not key) and "rows of table" not in report
         if not key:
             assert site.api.request("GET", "users")[0] == 401
             password = re.search(r"^password +(\S+)", report, re.MULTILINE)[1]
             site.api = Api(site, "recovery-admin", password)
         assert "admin" in site.api.get("users/admin")["roles"]
         assert site.api.request("GET", "streams/orders", None, {"Tenant": "acme"})[0] == 200
+        assert site.api.request("GET", "schemas/orders")[0] == 200
         assert read_all(site) == all_but([]) and not site.api.all("storage/damage")
         assert all(path.read_bytes() == content for path, content in before.items())
 
@@ -301,6 +321,27 @@ def test_compaction_continues_past_a_lost_object(site):
         producer.produce("table", b"value", b"key")
     producer.flush()
     wait_until(lambda: site.api.get("streams/table")["records"] <= 3, "the later records are compacted", 90)
+
+
+@pytest.mark.performance
+def test_lost_delayed_message_does_not_stop_the_others_and_can_come_back(tmp_path):
+    with contextlib.closing(Site(tmp_path)) as site:
+        with Client(site.address("mqtt"), **SESSION) as device:
+            device.subscribe("plant/#", 1)
+            device.publish("$delayed/86400/plant/temp", value(0), 1)
+        wait_until(lambda: has_object(site, 0) and not metric(site, "storage_data_file_bytes"), "its eviction", 30)
+        site.stop()
+        saved = {path: path.read_bytes() for path in site.store.rglob("*.pack")}
+        for path in saved:
+            path.unlink()
+        site.start(shifted_clock("+1d"))
+        with Client(site.address("mqtt"), **SESSION | {"client_id": "new"}) as device:
+            device.subscribe("plant/#", 1)
+            device.publish("$delayed/1/plant/temp", b"later", 1)
+            assert device.next(30).payload == b"later"
+            for path, content in saved.items():
+                path.write_bytes(content)
+            assert device.next(30).payload == value(0)
 
 
 @pytest.mark.performance

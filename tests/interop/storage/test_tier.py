@@ -154,11 +154,12 @@ def test_local_retention_of_a_stream_overrides_the_default(tiered):
     Writer(server, "events").write(COUNT)
     Writer(server, "brief").write(COUNT)
     wait_until(lambda: stored(server, "local") < 12 << 20, "the second stream leaves the disk", 30)
-    before = tier.requests(server, "get")
+    # Each stream has 8 MiB. The uploader also reads a little, for example its catalog.
+    limit = metric(server, cold_reads.RECEIVED) + (1 << 20)
     check_kafka(server, "events", COUNT)
-    assert tier.requests(server, "get") == before
+    assert metric(server, cold_reads.RECEIVED) < limit
     check_kafka(server, "brief", COUNT)
-    assert tier.requests(server, "get") > before
+    assert metric(server, cold_reads.RECEIVED) > limit
 
 
 def test_purge_and_deletion_reach_the_bucket(s3, tiered):
@@ -322,7 +323,7 @@ def test_cold_reads_download_what_they_return(tiered, uploads):
     assert metric(server, cold_reads.RECEIVED) - before < 400_000
 
 
-@pytest.mark.parametrize("damage", ["missing", "corrupt"])
+@pytest.mark.parametrize("damage", ["missing", "truncated", "corrupt"])
 def test_damaged_object_stops_readers_until_it_is_back(s3, tiered, damage):
     server = filled(tiered())
     # Readers get the first records and then wait. The times of the uploads decide which object has this one.
@@ -332,6 +333,8 @@ def test_damaged_object_stops_readers_until_it_is_back(s3, tiered, damage):
     at = content.index(start)
     if damage == "missing":
         s3.delete(key)
+    elif damage == "truncated":
+        s3.put(key, content[:100])
     else:
         s3.put(key, content[:at] + b"?" + content[at + 1 :])
     with kafka.RawClient(server.address("kafka")) as wire:

@@ -54,6 +54,8 @@ pub fn detach_record(record: &mut Record) {
         .iter_mut()
         .flat_map(|forwarded| &mut forwarded.groups)
         .for_each(detach_bytes);
+    properties.schedule_author.iter_mut().for_each(detach_bytes);
+    properties.published_subject.iter_mut().for_each(|subject| *subject = subject.detached());
     let Properties { content_type, reply_to, correlation, message_id, raw, deaths, .. } =
         &mut **properties;
     [content_type, correlation, message_id].into_iter().flatten().for_each(detach_bytes);

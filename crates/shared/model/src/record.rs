@@ -173,6 +173,11 @@ impl Record {
                 + memory_of(&properties.content_type)
                 + memory_of(&properties.correlation)
                 + memory_of(&properties.message_id)
+                + memory_of(&properties.schedule_author)
+                + properties
+                    .published_subject
+                    .as_ref()
+                    .map_or(0, |to| heap_bytes(to.as_bytes().len()))
                 + properties.reply_to.as_ref().map_or(0, Address::memory)
                 + properties.raw.as_ref().map_or(0, |raw| heap_bytes(raw.block.len()))
                 + properties.forwarded.as_deref().map_or(0, Forwarded::memory)
@@ -211,6 +216,12 @@ pub struct Properties {
     pub queue_ttl: Option<QueueTtl>,
     /// The dead-letter history, newest first, with at most [`DEATHS_MAX`] entries.
     pub deaths: Vec<Death>,
+    /// The encoded principal that was authorized to publish this record as a schedule (ADR 110).
+    /// Only the broker sets it.
+    pub schedule_author: Option<Bytes>,
+    /// The subject that the message was published to, if its stream stores it under another one.
+    /// Only the broker sets it.
+    pub published_subject: Option<Subject>,
     /// Set if the message has arrived over a link from another server. It is not stored.
     pub forwarded: Option<Box<Forwarded>>,
 }

@@ -582,8 +582,12 @@ impl Maintenance {
     ) -> Result<(), MaintenanceError> {
         let now_ms = self.now_ms();
         let requests = std::mem::take(&mut *self.read_state.checkpoint_requests());
-        let selected =
-            if requests.is_empty() { Vec::new() } else { tail::select(&self.read_state) };
+        let selection =
+            requests.first().map(|_| tail::select(&self.read_state)).unwrap_or_default();
+        let is_incomplete = selection.is_incomplete;
+        if is_incomplete && self.read_state.state().unflushed_bytes() > 0 {
+            self.deadlines.upload_now(now_ms);
+        }
         let (rows, lsn, tails) = {
             let mut state = self.read_state.state_mut();
             self.deadlines.store(&mut state, now_ms);
@@ -591,7 +595,7 @@ impl Maintenance {
             if self.checkpoint.is_damaged() {
                 state.mark_all_dirty();
             }
-            (state.take_rows(), state.applied(), tail::locate(&state, &selected))
+            (state.take_rows(), state.applied(), tail::locate(&state, &selection))
         };
         let done = self.save_rows(&rows, lsn, wal_oldest, sync_barrier);
         if done.is_err() {
@@ -603,7 +607,9 @@ impl Maintenance {
             let tables = self.checkpoint.tables();
             match tail::pack(&self.read_state, &tails) {
                 // The uploader can have ended.
-                Ok(tails) => drop(request.send(SavedCheckpoint { number, tables, tails })),
+                Ok(tails) => {
+                    drop(request.send(SavedCheckpoint { number, tables, tails, is_incomplete }))
+                }
                 Err(error) => tracing::warn!(%error, "failed to copy new records for the catalog"),
             }
         }

@@ -5,6 +5,7 @@
 
 mod sim;
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::mpsc;
@@ -40,13 +41,15 @@ pub enum ObjectError {
         name: String,
         /// The problem and its remedy.
         reason: String,
+        /// The id of the unknown key if the object has only one block, which may be damaged instead.
+        unconfirmed_id: Option<u32>,
     },
 }
 
 impl ObjectError {
-    /// Returns `true` if the object is missing or corrupt, so that no setting can make it readable.
-    pub fn is_loss(&self) -> bool {
-        matches!(self, Self::NotFound(_) | Self::Corrupt { .. })
+    /// Returns the error for an object that is shorter than it must be.
+    pub fn truncated(name: &str) -> Self {
+        Self::Corrupt { name: name.to_owned(), reason: "it is truncated".to_owned() }
     }
 
     /// Returns `true` if the error concerns the object, so that repeating the request cannot help.
@@ -54,6 +57,24 @@ impl ObjectError {
         match self {
             Self::NotFound(_) | Self::Corrupt { .. } | Self::WrongKey { .. } => true,
             Self::Unavailable(_) | Self::Denied(_) => false,
+        }
+    }
+}
+
+/// Tells damage from a wrong key in the errors of different objects.
+#[derive(Debug, Default)]
+pub struct UnknownKeys(BTreeSet<u32>);
+
+impl UnknownKeys {
+    /// Returns `true` if an object is missing or corrupt, or if its only block names an unknown key
+    /// that no earlier object has named.
+    pub fn is_loss(&mut self, error: &ObjectError) -> bool {
+        match error {
+            ObjectError::NotFound(_) | ObjectError::Corrupt { .. } => true,
+            ObjectError::WrongKey { unconfirmed_id, .. } => {
+                unconfirmed_id.is_some_and(|id| self.0.insert(id))
+            }
+            ObjectError::Unavailable(_) | ObjectError::Denied(_) => false,
         }
     }
 }

@@ -71,6 +71,8 @@ pub(crate) struct SavedCheckpoint {
     pub(crate) tables: Vec<Arc<Table>>,
     /// The pack of [`crate::maintenance::tail`], which can be empty.
     pub(crate) tails: Bytes,
+    /// `true` if a tail did not fit. Its upload has been started.
+    pub(crate) is_incomplete: bool,
 }
 
 /// Wakes or stops a background thread.

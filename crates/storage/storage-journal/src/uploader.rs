@@ -300,9 +300,9 @@ impl Uploader {
         let mut claim = Claim::of(&*self.engine, previous.namespace)?;
         let claims = Claims::list(&**store, claim)?;
         let is_empty = listed.is_empty() && claims.is_empty();
-        let with_id = |object: ObjectInfo| Some((previous.parse_name(&object.name)?, object.name));
+        let with_id = |object: ObjectInfo| Some((previous.parse_name(&object.name)?, object));
         let mut objects: BTreeMap<_, _> = listed.into_iter().filter_map(with_id).collect();
-        self.compare_with_rows(previous, &objects, is_empty)?;
+        self.compare_with_rows(previous, &claim, &objects, is_empty)?;
         let (token, directory_id) = (self.tier.options.new_namespace, self.directory_id);
         let is_copy =
             claim.directory_id != directory_id && claim.directory_id.min(directory_id) > 0;
@@ -329,7 +329,7 @@ impl Uploader {
             let delay_ms =
                 u64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(u64::MAX);
             let delete_at_ms = now_ms.saturating_add_unsigned(delay_ms).min(i64::MAX - 1);
-            for (id, name) in objects {
+            for (id, ObjectInfo { name, .. }) in objects {
                 tracing::info!("releasing object {name}, whose upload was interrupted");
                 self.commit(vec![ObjectRow::orphan(id, delete_at_ms).put()])?;
             }
@@ -337,11 +337,13 @@ impl Uploader {
         Ok(row)
     }
 
-    /// Checks that the store and the keys are those of the rows, and finds the missing objects.
+    /// Checks that the store and the keys are those of the rows, and finds the missing and the
+    /// truncated objects.
     fn compare_with_rows(
         &self,
         epoch: TierEpoch,
-        listed: &BTreeMap<u64, String>,
+        claim: &Claim,
+        listed: &BTreeMap<u64, ObjectInfo>,
         is_empty: bool,
     ) -> Result<(), UploadError> {
         let mut rows = ObjectRow::all(&*self.engine)?;
@@ -350,13 +352,29 @@ impl Uploader {
             return Err(UploadError::Empty(epoch.directory(), rows.len()));
         }
         if let Some(newest) = rows.iter().rfind(|row| listed.contains_key(&row.id))
-            && let Err(error @ (ObjectError::WrongKey { .. } | ObjectError::Unavailable(_))) =
-                self.test(epoch, newest, 1)
+            && let Err(error) = self.test(epoch, newest, 1)
         {
-            return Err(error.into());
+            let is_fatal = match error {
+                ObjectError::WrongKey { unconfirmed_id: Some(id), .. } => {
+                    ownership::has_key(&*self.tier.store, claim, id)?
+                }
+                ObjectError::WrongKey { .. } | ObjectError::Unavailable(_) => true,
+                ObjectError::NotFound(_) | ObjectError::Corrupt { .. } | ObjectError::Denied(_) => {
+                    false
+                }
+            };
+            if is_fatal {
+                return Err(error.into());
+            }
+            self.tier.report_failure(newest.id, &error);
         }
-        for row in rows.iter().filter(|row| !listed.contains_key(&row.id)) {
-            self.tier.report_failure(row.id, &ObjectError::NotFound(epoch.object(row.id, 0).name));
+        for row in rows {
+            let error = match listed.get(&row.id) {
+                None => ObjectError::NotFound(epoch.object(row.id, 0).name),
+                Some(object) if object.length < row.length => ObjectError::truncated(&object.name),
+                Some(_) => continue,
+            };
+            self.tier.report_failure(row.id, &error);
         }
         Ok(())
     }
@@ -378,7 +396,14 @@ impl Uploader {
                 lost.note(id, None);
                 continue;
             };
-            ownership::copy_from_origin(&*self.tier.store, &*self.engine, &row, epoch)?;
+            if let Some(origin) = ownership::origin_of(&*self.engine, id, row.length)? {
+                let name = epoch.object(id, row.length).name;
+                match ownership::copy_object(&*self.tier.store, &origin, &name) {
+                    Err(error @ ObjectError::WrongKey { .. }) => lost.note(id, Some(&error)),
+                    Err(error) if !error.is_permanent() => return Err(error.into()),
+                    _ => {}
+                }
+            }
             let bytes = if matches!(error, ObjectError::Corrupt { .. }) { row.length } else { 1 };
             match self.test(epoch, &row, bytes) {
                 Err(error) if !error.is_permanent() => return Err(error.into()),
@@ -398,8 +423,8 @@ impl Uploader {
         now_ms: i64,
     ) -> Result<bool, UploadError> {
         let (lost, info) = (self.tier.lost(), epoch.object(row.id, row.length));
-        let (object, named) =
-            (DamagedObject::new(self.tier, info.clone()), lost.records_in(row.id));
+        let object = DamagedObject::new(self.tier, &*self.engine, row.id, info.clone())?;
+        let named = lost.records_in(row.id);
         let (mut builders, mut ops, mut records) = (Vec::new(), Vec::new(), Vec::new());
         let (mut runs, mut is_postponed) = (BTreeMap::<_, usize>::new(), false);
         for found in row.current_extents(|key| self.engine.get(tier_rows::EXTENTS, key))? {

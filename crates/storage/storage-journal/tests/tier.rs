@@ -433,6 +433,61 @@ fn every_catalog_has_a_value_of_each_key_that_keeps_changing() {
     assert!(catalogs >= 50 && !packs(&store).is_empty(), "{catalogs}");
 }
 
+/// Runs the node until it has uploaded a catalog, and recovers that.
+fn recover_first_catalog(mut node: Node, store: &SimStore) -> Node {
+    let last = LastCatalog::default();
+    node.uploader.upload_catalog(Box::new(last.clone()), Duration::from_secs(3_600));
+    let attempt = |_| {
+        while node.journal.maintain() {}
+        node.uploader.step().unwrap();
+        last.0.lock().unwrap().take()
+    };
+    let ((parts, clocks), disk) = ((0..100).find_map(attempt).unwrap(), SimFs::new(2));
+    restore_catalog(&(Arc::new(disk.clone()) as _), &Options::default(), parts, clocks).unwrap();
+    Node::open(&disk, store, 3)
+}
+
+fn put_checkpoint(engine: &dyn Engine) {
+    let key = [&LOG.0.to_be_bytes()[..], b"source"].concat().into();
+    let ops = vec![Op::Put { table: storage::CHECKPOINTS_TABLE, key, value: "position".into() }];
+    suite::commit(engine, WriteBatch { ops, mode: WriteMode::Durable }).unwrap();
+}
+
+#[test]
+fn catalog_has_the_records_before_a_checkpoint_and_after_a_trim() {
+    let store = SimStore::default();
+    let node = Node::create(&SimFs::new(1), &store);
+    let tenant = storage::TenantEngine::new(node.journal.clone(), 7);
+    let (own, trimmed) = (tenant.shared_log(LOG), LOGS[2]);
+    node.commit(vec![Op::CreateLog { log: own, mode: WriteMode::Durable, first: 0 }]).unwrap();
+    for log in [LOG, LOGS[1], trimmed, own].repeat(30) {
+        node.append(log, 10).unwrap();
+    }
+    put_checkpoint(&*node.journal);
+    put_checkpoint(&tenant);
+    node.commit(vec![Op::Trim { log: trimmed, first: 100 }]).unwrap();
+    let copy = recover_first_catalog(node, &store);
+    for (log, first) in [(LOG, 0), (own, 0), (trimmed, 100)] {
+        assert_eq!(copy.offsets(log).unwrap(), Vec::from_iter(first..300));
+    }
+    assert!(copy.offsets(LOGS[1]).unwrap().len() < 300);
+}
+
+#[test]
+fn catalog_waits_for_the_upload_of_a_tail_that_does_not_fit() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    drop(Node::create(&disk, &store));
+    let node = Node::with_object_bytes(&disk.crash(CrashModel::Kill), &store, 2, None, 200_000);
+    put_checkpoint(&*node.journal);
+    for _ in 0..440 {
+        node.append(LOG, 50).unwrap();
+        node.journal.maintain();
+    }
+    let copy = recover_first_catalog(node, &store);
+    assert_eq!(copy.journal.damage(), []);
+    assert_eq!(copy.journal.bounds(LOG).unwrap().records, 22_000);
+}
+
 #[test]
 fn catalog_recovers_every_record_that_it_does_not_report() {
     let mut recovered = 0;
@@ -607,6 +662,22 @@ fn local_records_of_a_partly_evicted_lost_object_are_uploaded_again() {
     assert!(node.journal.stored_bytes()[&0].local < 200_000);
     assert_purges_only(&mut node, &[300]);
     node.assert_no_orphans(&store);
+}
+
+#[test]
+fn copy_of_a_directory_keeps_the_intact_blocks_of_a_corrupt_object() {
+    let store = SimStore::default();
+    let disk = flushed_disk(&store);
+    let open = |disk: &SimFs, id| {
+        let mut node = Node::with_object_bytes(disk, &store, id, Some(0), 16 << 20);
+        node.uploader.set_directory_id(id);
+        node.settle();
+        node
+    };
+    drop(open(&disk, 2));
+    let (name, content) = packs(&store).pop_first().unwrap();
+    store.corrupt(&name, position(&content, 300).unwrap() as u64);
+    assert_purges_only(&mut open(&disk.crash(CrashModel::Kill), 3), &[300]);
 }
 
 #[test]

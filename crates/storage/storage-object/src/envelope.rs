@@ -10,12 +10,13 @@
 //! length of the object, so blocks cannot be moved or removed. Without a key, the key id and the
 //! nonce are zero, and the tag starts with the CRC-32C of the name, that data and the content.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
-use storage_journal::objects::{ObjectInfo, block_bytes};
+use storage_journal::objects::{ObjectError, ObjectInfo, block_bytes};
 
 const HEADER_BYTES: usize = 4 + NONCE_LEN;
 const TAG_BYTES: usize = 16;
@@ -132,37 +133,37 @@ impl Keys {
         object: &ObjectInfo,
         range: &Range<u64>,
         stored: &[u8],
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, ObjectError> {
         let expected = stored_range(object, range);
         if stored.len() as u64 != expected.end - expected.start {
-            return Err("it is truncated".to_owned());
+            return Err(ObjectError::truncated(&object.name));
         }
         let mut out = Vec::with_capacity(stored.len());
         let mut object_key = None;
         let block_bytes = block_bytes(&object.name);
-        let first = range.start / block_bytes;
-        for (number, block) in (first..).zip(stored.chunks((block_bytes + OVERHEAD) as usize)) {
-            let corrupt = || format!("block {number} is corrupt");
-            let (id, rest) = block.split_first_chunk().ok_or_else(corrupt)?;
-            let (nonce, rest) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(corrupt)?;
-            let (content, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or_else(corrupt)?;
-            let (id, context) = (u32::from_be_bytes(*id), context(number, object.length));
-            let start = out.len();
+        for (number, block) in (range.start / block_bytes..).zip(blocks(&object.name, stored)) {
+            let damaged = || corrupt(&object.name, format!("block {number} is corrupt"));
+            let Block { id, nonce, content, tag } = block.ok_or_else(damaged)?;
+            let (start, context) = (out.len(), context(number, object.length));
             out.extend_from_slice(content);
             if id == PLAIN {
-                self.check_unencrypted()?;
+                // A zeroed sector has this id too.
                 if *tag != checksum(&object.name, &context, content) {
-                    return Err(corrupt());
+                    return Err(damaged());
                 }
+                self.check_unencrypted(object)?;
                 continue;
             }
             let key = match object_key.take() {
                 Some((known, key)) if known == id => key,
-                Some(_) | None => self.find(id)?.for_object(&object.name)?,
+                Some(_) | None => {
+                    let key = self.find(id).ok_or_else(damaged)?.for_object(&object.name);
+                    key.map_err(|reason| corrupt(&object.name, reason))?
+                }
             };
-            let nonce = Nonce::assume_unique_for_key(*nonce);
+            let nonce = Nonce::assume_unique_for_key(nonce);
             key.open_in_place_separate_tag(nonce, Aad::from(context), tag, &mut out[start..])
-                .map_err(|_| corrupt())?;
+                .map_err(|_| damaged())?;
             object_key = Some((id, key));
         }
         out.drain(..out.len().min((range.start % block_bytes) as usize));
@@ -170,31 +171,62 @@ impl Keys {
         Ok(out)
     }
 
-    /// Checks that the keys fit the first block of the bytes of [`stored_range`].
-    pub(crate) fn check(&self, stored: &[u8]) -> Result<(), String> {
-        match stored.first_chunk().map(|id| u32::from_be_bytes(*id)) {
-            Some(PLAIN) => self.check_unencrypted(),
-            Some(id) => self.find(id).map(drop),
-            None => Ok(()),
+    /// Returns an error if stored blocks name an unknown key. Damage can have that effect on one
+    /// block, so the key counts as wrong only if a second block names it, or if the object has none.
+    pub(crate) fn find_unknown(&self, object: &ObjectInfo, stored: &[u8]) -> Option<ObjectError> {
+        // A nonce is random, unlike a sector that is filled with a pattern.
+        let encrypted = blocks(&object.name, stored).flatten();
+        let encrypted = encrypted.filter(|it| it.id != PLAIN && it.nonce[4..] != it.nonce[..8]);
+        let mut unknown = encrypted.map(|block| block.id).filter(|id| self.find(*id).is_none());
+        let mut seen = BTreeSet::new();
+        let repeated = unknown.find(|id| !seen.insert(*id));
+        let id = repeated.or(seen.pop_first())?;
+        let reason = format!(
+            "it is corrupt, or encrypted with the unknown key {id:08x}; add that key to \
+             object_store.previous_encryption_keys"
+        );
+        if repeated.is_none() && object.length > block_bytes(&object.name) {
+            return Some(corrupt(&object.name, reason));
         }
+        let unconfirmed_id = repeated.is_none().then_some(id);
+        Some(ObjectError::WrongKey { name: object.name.clone(), reason, unconfirmed_id })
     }
 
-    fn check_unencrypted(&self) -> Result<(), String> {
+    fn check_unencrypted(&self, object: &ObjectInfo) -> Result<(), ObjectError> {
         if self.current.is_none() || self.allows_unencrypted {
             return Ok(());
         }
-        Err("it is not encrypted; set object_store.allow_unencrypted if it is older than the key"
-            .to_owned())
+        let reason =
+            "it is not encrypted; set object_store.allow_unencrypted if it is older than the key";
+        let (name, reason) = (object.name.clone(), reason.to_owned());
+        Err(ObjectError::WrongKey { name, reason, unconfirmed_id: None })
     }
 
-    fn find(&self, id: u32) -> Result<&MasterKey, String> {
-        self.current.iter().chain(&self.previous).find(|key| key.id == id).ok_or_else(|| {
-            format!(
-                "it is corrupt, or encrypted with the unknown key {id:08x}; add that key to \
-                 object_store.previous_encryption_keys"
-            )
-        })
+    fn find(&self, id: u32) -> Option<&MasterKey> {
+        self.current.iter().chain(&self.previous).find(|key| key.id == id)
     }
+}
+
+/// The fields of a stored block.
+struct Block<'a> {
+    id: u32,
+    nonce: [u8; NONCE_LEN],
+    content: &'a [u8],
+    tag: &'a [u8; TAG_BYTES],
+}
+
+/// Splits stored bytes into blocks. The last one is `None` if it is too short.
+fn blocks<'a>(name: &str, stored: &'a [u8]) -> impl Iterator<Item = Option<Block<'a>>> {
+    stored.chunks((block_bytes(name) + OVERHEAD) as usize).map(|block| {
+        let (id, rest) = block.split_first_chunk()?;
+        let (nonce, rest) = rest.split_first_chunk()?;
+        let (content, tag) = rest.split_last_chunk()?;
+        Some(Block { id: u32::from_be_bytes(*id), nonce: *nonce, content, tag })
+    })
+}
+
+pub(crate) fn corrupt(name: &str, reason: String) -> ObjectError {
+    ObjectError::Corrupt { name: name.to_owned(), reason }
 }
 
 fn context(number: u64, length: u64) -> [u8; 16] {
@@ -247,7 +279,8 @@ mod tests {
         let object = ObjectInfo { name: name.to_owned(), length };
         let part = stored_range(&object, &range);
         let stored = &stored[part.start as usize..part.end as usize];
-        keys.open(&object, &range, stored)
+        let opened = keys.open(&object, &range, stored);
+        opened.map_err(|error| keys.find_unknown(&object, stored).unwrap_or(error).to_string())
     }
 
     fn both() -> [Keys; 2] {

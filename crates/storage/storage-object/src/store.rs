@@ -11,18 +11,19 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::client::HttpError;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStoreExt, RetryConfig};
 use storage_journal::objects::{
-    ObjectCallback, ObjectError, ObjectInfo, ObjectStore, PendingRequest,
+    ObjectCallback, ObjectError, ObjectInfo, ObjectStore, PendingRequest, block_bytes,
 };
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-use crate::envelope::{self, Keys};
+use crate::envelope::{self, Keys, corrupt};
 
 /// The time for which the client repeats a failed request. Callers retry too.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -192,14 +193,22 @@ impl ObjectStore for RemoteStore {
         let (backend, counters) = (self.backend.clone(), self.counters.clone());
         let (keys, object) = (self.keys.clone(), object.clone());
         let request = async move {
-            let path = Path::from(object.name.as_str());
-            let stored = backend.get_range(&path, envelope::stored_range(&object, &range)).await;
-            let stored = stored.map_err(|error| convert(&object.name, &error))?;
+            let stored = download(&backend, &object, &range).await?;
             add(&counters.received_bytes, stored.len());
-            let wrong_key = |reason| ObjectError::WrongKey { name: object.name.clone(), reason };
-            keys.check(&stored).map_err(wrong_key)?;
-            let content = keys.open(&object, &range, &stored);
-            content.map(Bytes::from).map_err(|reason| corrupt(&object.name, reason))
+            let error = match keys.open(&object, &range, &stored) {
+                Ok(content) => return Ok(Bytes::from(content)),
+                Err(error) => error,
+            };
+            let error = match keys.find_unknown(&object, &stored) {
+                Some(error @ ObjectError::Corrupt { .. }) => error,
+                found => return Err(found.unwrap_or(error)),
+            };
+            // The adjacent blocks can confirm the unknown key.
+            let margin = 2 * block_bytes(&object.name);
+            let wider = range.start.saturating_sub(margin)..range.end + margin;
+            let stored = download(&backend, &object, &wider).await?;
+            add(&counters.received_bytes, stored.len());
+            Err(keys.find_unknown(&object, &stored).unwrap_or(error))
         };
         self.spawn(request, done);
     }
@@ -304,8 +313,27 @@ fn given<K, const N: usize>(
     settings.into_iter().filter_map(|(key, value)| Some((key, value.clone()?)))
 }
 
-fn corrupt(name: &str, reason: String) -> ObjectError {
-    ObjectError::Corrupt { name: name.to_owned(), reason }
+/// Reads the stored blocks that contain a range of an object.
+async fn download(
+    backend: &Backend,
+    object: &ObjectInfo,
+    range: &Range<u64>,
+) -> Result<Bytes, ObjectError> {
+    let (path, range) = (Path::from(object.name.as_str()), envelope::stored_range(object, range));
+    let error = match backend.get_range(&path, range.clone()).await {
+        Ok(stored) => return Ok(stored),
+        Err(error) => error,
+    };
+    // A range beyond the end has no error type of its own, so only the size tells it from an outage.
+    let converted = convert(&object.name, &error);
+    let has_answered = !causes(&error).any(|cause| cause.is::<HttpError>());
+    if has_answered
+        && matches!(converted, ObjectError::Unavailable(_))
+        && backend.head(&path).await.is_ok_and(|meta| meta.size < range.end)
+    {
+        return Err(ObjectError::truncated(&object.name));
+    }
+    Err(converted)
 }
 
 fn convert(name: &str, error: &object_store::Error) -> ObjectError {
@@ -319,10 +347,15 @@ fn convert(name: &str, error: &object_store::Error) -> ObjectError {
     }
 }
 
+/// Iterates over an error and its sources.
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |error| (*error).source())
+}
+
 /// Returns an error and its root cause on one line.
 fn describe(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
-    let root = std::iter::successors(Some(error), |error| (*error).source()).last();
+    let root = causes(error).last();
     if let Some(root) = root.map(ToString::to_string).filter(|root| !text.contains(root)) {
         text = format!("{text}: {root}");
     }
@@ -331,7 +364,83 @@ fn describe(error: &(dyn Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
+    use object_store::memory::InMemory;
+    use storage_journal::objects::UnknownKeys;
+
     use super::*;
+
+    const NAME: &str = "a.4k.pack";
+    const BLOCK: usize = 4 << 10;
+    const STORED_BLOCK: usize = BLOCK + 32;
+
+    fn keys(secret: Option<u8>) -> Keys {
+        Keys::new(secret.map(|byte| [byte; 32]).as_ref().map(|key| &key[..]), &[], false).unwrap()
+    }
+
+    /// Writes an object with the first key, changes its stored bytes, and reads a range with the second.
+    fn read(
+        [writer, reader]: [Option<u8>; 2],
+        blocks: usize,
+        change: impl FnOnce(&mut Vec<u8>),
+        range: Range<usize>,
+    ) -> Result<Bytes, ObjectError> {
+        let mut stored = keys(writer).seal(NAME, &vec![7; blocks * BLOCK]).unwrap();
+        change(&mut stored);
+        let options = StoreOptions { keys: keys(reader), ..StoreOptions::default() };
+        let backend = Arc::new(InMemory::new());
+        let store = RemoteStore { backend, ..RemoteStore::open("gs://bucket", &options).unwrap() };
+        store.runtime.block_on(store.backend.put(&Path::from(NAME), stored.into())).unwrap();
+        let object = ObjectInfo { name: NAME.to_owned(), length: (blocks * BLOCK) as u64 };
+        let range = range.start as u64..range.end as u64;
+        PendingRequest::start(|done| store.get(&object, range, done)).wait()
+    }
+
+    fn is_corrupt(result: &Result<Bytes, ObjectError>) -> bool {
+        matches!(result, Err(ObjectError::Corrupt { .. }))
+    }
+
+    fn write_noise(stored: &mut [u8]) {
+        stored.iter_mut().zip(1..=255).for_each(|(byte, noise)| *byte = noise);
+    }
+
+    #[test]
+    fn damaged_header_is_not_a_wrong_key() {
+        for key in [None, Some(1)] {
+            for (blocks, byte) in [(1, 0), (1, 0xff), (3, 0), (3, 0xff)] {
+                assert!(is_corrupt(&read([key; 2], blocks, |it| it[..512].fill(byte), 0..1)));
+                assert!(is_corrupt(&read([key; 2], blocks, |it| it.fill(byte), 0..1)));
+            }
+            assert!(is_corrupt(&read([key; 2], 3, |it| write_noise(it), 0..1)));
+            read([key; 2], 3, |it| write_noise(it), BLOCK..3 * BLOCK).unwrap();
+        }
+    }
+
+    #[test]
+    fn wrong_key_is_found_beside_a_damaged_block() {
+        for keys in [[Some(1), Some(2)], [Some(1), None], [None, Some(1)]] {
+            for at in [0, 2 * BLOCK] {
+                let found = read(keys, 3, |it| it[STORED_BLOCK..][..512].fill(0), at..at + 1);
+                assert!(matches!(found, Err(ObjectError::WrongKey { unconfirmed_id: None, .. })));
+            }
+        }
+    }
+
+    #[test]
+    fn unknown_key_of_a_single_block_needs_a_second_object() {
+        let noise = read([Some(1); 2], 1, |it| write_noise(it), 0..1).unwrap_err();
+        let wrong = read([Some(1), Some(2)], 1, |_| {}, 0..1).unwrap_err();
+        let mut unknown = UnknownKeys::default();
+        assert_eq!([&noise, &wrong, &wrong].map(|it| unknown.is_loss(it)), [true, true, false]);
+    }
+
+    #[test]
+    fn truncated_object_is_corrupt() {
+        for length in [0, STORED_BLOCK, 2 * STORED_BLOCK + 1] {
+            let last = 3 * BLOCK - 1..3 * BLOCK;
+            let found = read([None; 2], 3, |it| it.truncate(length), last);
+            assert_eq!(found, Err(ObjectError::truncated(NAME)));
+        }
+    }
 
     #[test]
     fn store_accepts_the_urls_of_all_providers() {

@@ -30,6 +30,8 @@ pub struct AppendRules {
     pub reject_at_subject_limit: bool,
     /// The older records that expire in the same commit.
     pub supersedes: Option<Superseded>,
+    /// The offset of a visible record that the same write deletes, so that its room is free.
+    pub replaces: Option<u64>,
     /// `true` if a duplicate must fail the write instead of being skipped.
     pub reject_duplicate: bool,
     /// `true` to report the last record of the subject, if finding it needs no read.

@@ -1,7 +1,12 @@
 //! The position of a tenant's number in the log ids and row keys of a shared engine (ADR 28).
 
+use bytes::{BufMut, Bytes, BytesMut};
+
 use crate::engine::{LogId, Table};
 
+/// The table of the positions that writers commit together with records. Each key starts with the
+/// big-endian id under which the tenant knows the log.
+pub const CHECKPOINTS_TABLE: Table = "checkpoints";
 /// The table that stores the rows of all tenants.
 pub(crate) const ROWS: Table = "parts";
 /// The number of bits of a log id that are local to the tenant.
@@ -10,6 +15,26 @@ pub(crate) const LOG_BITS: u32 = 40;
 /// Returns the tenant that owns a log of the shared engine.
 pub fn tenant_of_log(LogId(log): LogId) -> u32 {
     (log >> LOG_BITS) as u32
+}
+
+/// Returns the key of a tenant's row in [`ROWS`].
+pub(crate) fn shared_key(tenant: u32, table: Table, key: &[u8]) -> Bytes {
+    let mut row = BytesMut::with_capacity(5 + table.len() + key.len());
+    row.put_u32(tenant);
+    row.put_slice(table.as_bytes());
+    row.put_u8(0);
+    row.put_slice(key);
+    row.freeze()
+}
+
+/// Returns the table and the key prefix of a log's [checkpoints](CHECKPOINTS_TABLE) in the shared
+/// engine.
+pub fn checkpoints_of_log(log: LogId) -> (Table, Bytes) {
+    let prefix = (log.0 & ((1 << LOG_BITS) - 1)).to_be_bytes();
+    match tenant_of_log(log) {
+        0 => (CHECKPOINTS_TABLE, Bytes::copy_from_slice(&prefix)),
+        tenant => (ROWS, shared_key(tenant, CHECKPOINTS_TABLE, &prefix)),
+    }
 }
 
 /// Returns the tenant that owns a row of the shared engine.

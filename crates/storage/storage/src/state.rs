@@ -131,6 +131,8 @@ pub struct State<P> {
     touched_files: HashSet<u64>,
     /// See [`State::take_unresolved_log`].
     unresolved_logs: BTreeSet<LogId>,
+    /// The logs in which cursors keep many removed subjects in memory, with their size in bytes.
+    held_subjects: HashMap<LogId, u64>,
     dirty: Dirty,
     usage: MemoryUsage,
     /// The batches of memory logs.
@@ -163,6 +165,7 @@ impl<P: Location> State<P> {
             dead_files: Vec::new(),
             touched_files: HashSet::new(),
             unresolved_logs: BTreeSet::new(),
+            held_subjects: HashMap::new(),
             dirty: Dirty::default(),
             usage: MemoryUsage::default(),
             volatile: <_>::default(),
@@ -302,6 +305,7 @@ impl<P: Location> State<P> {
             log.release_deleted_subjects(&(meta.base..meta.last + 1));
             log.subjects.sweep();
             self.usage.adjust(meta.log, EntryKind::Subject, before, log.subjects.heap_subjects());
+            self.note_held_subjects(meta.log);
         }
     }
 

@@ -21,7 +21,7 @@ use crate::engine::{
     LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
     SubjectSpan, SubmitError, Table, WriteBatch,
 };
-use crate::namespace::{LOG_BITS, ROWS, tenant_of_log};
+use crate::namespace::{LOG_BITS, ROWS, shared_key, tenant_of_log};
 use crate::transaction::{Isolation, ProducerStatus};
 
 /// The first byte of a tenant's cursor names.
@@ -86,12 +86,7 @@ impl TenantEngine {
     }
 
     fn key(&self, table: Table, key: &[u8]) -> Bytes {
-        let mut row = BytesMut::with_capacity(5 + table.len() + key.len());
-        row.put_u32(self.number);
-        row.put_slice(table.as_bytes());
-        row.put_u8(0);
-        row.put_slice(key);
-        row.freeze()
+        shared_key(self.number, table, key)
     }
 
     fn cursor(&self, name: &[u8]) -> Bytes {

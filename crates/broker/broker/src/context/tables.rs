@@ -30,7 +30,7 @@ pub(crate) enum Secrets {
 
 /// Declares the tables, each with its name and its [`Secrets`].
 macro_rules! tables {
-    ($($(#[$doc:meta])* $table:ident = $name:literal, $secrets:ident;)*) => {
+    ($($(#[$doc:meta])* $table:ident = $name:expr, $secrets:ident;)*) => {
         /// The names of the engine's tables. They are part of the stored format.
         pub(crate) mod table {
             $($(#[$doc])* pub(crate) const $table: storage::Table = $name;)*
@@ -39,7 +39,7 @@ macro_rules! tables {
         /// Returns the secrets in a table, or `None` if it is not declared.
         pub(crate) fn secrets_of(name: &str) -> Option<Secrets> {
             match name {
-                $($name => Some(Secrets::$secrets),)*
+                $(table::$table => Some(Secrets::$secrets),)*
                 _ => None,
             }
         }
@@ -68,7 +68,7 @@ tables! {
     /// Their positions and unsettled records: key = log id, consumer id, optional page.
     CONSUMER_STATE = "consumer_state", None;
     /// The checkpoints of writers: key = log id, a key chosen by the writer.
-    CHECKPOINTS = "checkpoints", None;
+    CHECKPOINTS = storage::CHECKPOINTS_TABLE, None;
     /// The offset after each checkpoint value that is on disk: key = that of the checkpoint.
     CHECKPOINT_ENDS = "checkpoint_ends", None;
     /// Compaction checkpoints: key = log id.

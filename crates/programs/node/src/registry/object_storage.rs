@@ -211,6 +211,10 @@ pub fn start_uploader(
     Ok(())
 }
 
+/// The tables of the coordinators, none of which stores a secret. They are listed here because their
+/// rows remain if a protocol is disabled.
+const PUBLIC_COORDINATORS: [&str; 4] = ["kafka-groups", "kafka-settings", "rocketmq", "schemas"];
+
 fn redact_row(
     table: &str,
     key: &[u8],
@@ -220,6 +224,7 @@ fn redact_row(
     match table {
         // Copiers need the epochs of the logs to continue after a recovery (ADR 111).
         cluster::SHARD_TABLE | "log_epochs" => Some(value),
+        _ if PUBLIC_COORDINATORS.contains(&storage::row_in_tenant(table, key).0) => Some(value),
         _ => broker::redact_row(table, key, value, omitted),
     }
 }
@@ -276,5 +281,16 @@ mod tests {
     fn tier_defaults_match_journal_defaults() {
         let (configured, own) = (tier_options(&TierConfig::default(), 0), TierOptions::default());
         assert_eq!(format!("{configured:?}"), format!("{own:?}"));
+    }
+
+    #[test]
+    fn catalog_without_a_key_has_the_rows_of_every_coordinator() {
+        let (protocols, mut omitted) = (crate::registry::protocols::all(), BTreeSet::new());
+        let hosted = protocols.iter().flat_map(|it| it.coordinators(broker_api::Seed([0; 32])));
+        for table in hosted.chain(crate::registry::coordinators()).map(|it| it.name()) {
+            let of_tenant = [b"\0\0\0\x01", table.as_bytes(), b"\0key"].concat();
+            assert!(redact_row(table, b"key", Bytes::new(), &mut omitted).is_some(), "{table}");
+            assert!(redact_row("parts", &of_tenant, Bytes::new(), &mut omitted).is_some());
+        }
     }
 }

@@ -107,7 +107,11 @@ fn finish(engine: &JournalEngine, restored: &Restored) -> Result<(), String> {
         print(&format!("{error}; the alarm object_tier will name its records\n"))?;
     }
     if !engine.damage().is_empty() {
-        print("some records had not been uploaded; `robust-ctl damage list` will name them\n")?;
+        print(
+            "some records had not been uploaded; `robust-ctl damage list` will name them\n\
+             a mirror, source, site or pipeline that had written any of them does not write them \
+             again, and does not count them as dropped\n",
+        )?;
     }
     // A data shard gets its users from shard 0.
     if restored.omitted.is_empty() || restored.shard != 0 {

@@ -122,12 +122,21 @@ impl Deadlines {
         for limit_ms in work.erasures.millis() {
             self.add_erasure(limit_ms.unwrap_or(u64::MAX), since_ms);
         }
+        if state.take_flush_request() {
+            self.upload_now(now_ms);
+        }
         let Some(tier) = self.tier else { return };
         for age_ms in work.uploads.millis() {
             let age_ms = [age_ms, tier.local_max_age_ms].into_iter().flatten();
             let limit_ms = age_ms.fold(tier.upload_within_ms, u64::min).max(TimeLimit::MIN_MS);
             self.add(Task { limit_ms, is_erasure: false }, since_ms);
         }
+    }
+
+    /// Makes an upload due. Without an object tier, it only flushes the WAL.
+    pub(super) fn upload_now(&mut self, now_ms: i64) {
+        let task = Task { limit_ms: TimeLimit::MIN_MS, is_erasure: false };
+        self.add(task, now_ms.saturating_sub_unsigned(task.limit_ms));
     }
 
     /// The server's limit applies in addition, because the log can lose its own before the pass.

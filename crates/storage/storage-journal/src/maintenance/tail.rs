@@ -1,7 +1,8 @@
 //! Copies the *tails* of logs, which are their records that no object has, for a catalog (ADR 113).
 //!
 //! A checkpoint has the deletion of a key's old value, so its catalog needs the new value. It cannot
-//! wait for the upload, which leaves that value out if the key has changed again.
+//! wait for the upload, which leaves that value out if the key has changed again. Likewise, it has
+//! the positions of copiers, which would never write the records before them again.
 //!
 //! Maintenance runs all steps around one checkpoint, so no file is removed between them.
 
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use storage::state::query::FetchError;
 use storage::state::{Extent, FlushCandidate, State};
-use storage::{LogId, Offset};
+use storage::{LogId, Offset, WriteMode};
 
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, DataFileWriter, Entry, FlushedBatch};
@@ -25,8 +26,29 @@ pub(crate) const TAIL_PREFIX: &[u8] = &[0; 4];
 pub(crate) const FILE: FileId = FileId((1 << 32) | 0xffff_ffff);
 /// Maximum size of the records in a catalog.
 const TOTAL_BYTES_MAX: u64 = 16 << 20;
-/// Maximum size of the records in a catalog for a log that has only deleted its oldest records.
-const TRIMMED_BYTES_MAX: u64 = 64 << 10;
+/// If a log has only deleted its oldest records and is this many times larger than its tail, it is
+/// assumed that retention has deleted them, so the catalog does not wait for the upload.
+const RETAINED_TAILS_MIN: u64 = 100;
+
+/// The reason why a catalog needs a tail, the most important first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Need {
+    /// New records replace others with the same key.
+    Keys,
+    /// A writer commits its position together with the records.
+    Checkpoints,
+    /// The oldest records are deleted, possibly because new ones have replaced them.
+    Trimmed,
+}
+
+/// The tails for one catalog.
+#[derive(Debug, Default)]
+pub(crate) struct Selection {
+    /// The logs with the starts of their tails, sorted.
+    logs: Vec<(LogId, Offset)>,
+    /// `true` if a tail does not fit, so that the catalog should wait for its upload.
+    pub(crate) is_incomplete: bool,
+}
 
 /// The locations of one tail at the time of a checkpoint.
 #[derive(Debug)]
@@ -41,15 +63,26 @@ fn uploaded_end(state: &State<BatchLocation>, log: LogId, from: Offset) -> Offse
     object_extents(state, log, from).flatten().last().map_or(from, |found| found.extent.last + 1)
 }
 
-/// Returns the logs in which new records can have replaced others, with the starts of their tails.
-/// Logs with keys have priority, and then short tails.
-pub(crate) fn select(read_state: &ReadState) -> Vec<(LogId, Offset)> {
+fn need_of(state: &State<BatchLocation>, log: LogId) -> Option<Need> {
+    let row = state.row(log).filter(|row| !row.dropped && row.mode != WriteMode::Memory)?;
+    if state.retention(log).is_some_and(|it| it.max_per_subject.is_some())
+        || row.first + state.visible_in(log, row.first..row.next) < row.next
+    {
+        return Some(Need::Keys);
+    }
+    let (table, prefix) = storage::checkpoints_of_log(log);
+    if state.scan(table, &prefix, 1).iter().any(|(key, _)| key.starts_with(&prefix)) {
+        return Some(Need::Checkpoints);
+    }
+    (row.first > 0).then_some(Need::Trimmed)
+}
+
+/// Selects the tails that fit, in the order of their need and then of their size.
+pub(crate) fn select(read_state: &ReadState) -> Selection {
     let measure = |log| {
         let state = read_state.state();
-        let row = state.row(log).filter(|row| !row.dropped)?;
-        let has_keys = state.retention(log).is_some_and(|it| it.max_per_subject.is_some())
-            || row.first + state.visible_in(log, row.first..row.next) < row.next;
-        let extents = (has_keys || row.first > 0).then(|| state.extents(log))?;
+        let (need, end, extents) =
+            (need_of(&state, log)?, state.row(log)?.next, state.extents(log));
         let evicted = extents.iter().rfind(|extent| extent.is_evicted());
         let from = uploaded_end(&state, log, evicted.map_or(0, |extent| extent.last + 1));
         let uploaded = extents.iter().map(|extent| {
@@ -57,24 +90,30 @@ pub(crate) fn select(read_state: &ReadState) -> Vec<(LogId, Offset)> {
             from.saturating_sub(extent.base).min(count).saturating_mul(extent.bytes.into()) / count
         });
         let bytes = state.log_bytes(log).saturating_sub(uploaded.sum());
-        (has_keys || bytes <= TRIMMED_BYTES_MAX).then_some((!has_keys, bytes, log, from))
+        let is_awaited = (need != Need::Trimmed
+            || bytes > state.log_bytes(log) / RETAINED_TAILS_MIN)
+            && from < end
+            && state.live_in(log, from, end - 1) > 0;
+        Some((need, bytes, log, from, is_awaited))
     };
     let logs = read_state.state().logs();
     let mut measured: Vec<_> = logs.into_iter().filter_map(measure).collect();
     measured.sort_unstable();
-    let (mut selected, mut left) = (Vec::new(), TOTAL_BYTES_MAX);
-    for (_, bytes, log, from) in measured {
+    let (mut selection, mut left) = (Selection::default(), TOTAL_BYTES_MAX);
+    for (_, bytes, log, from, is_awaited) in measured {
         if bytes <= left {
             left -= bytes;
-            selected.push((log, from));
+            selection.logs.push((log, from));
+        } else {
+            selection.is_incomplete |= is_awaited;
         }
     }
-    selected.sort_unstable();
-    selected
+    selection.logs.sort_unstable();
+    selection
 }
 
 /// Locates the selected tails. The caller takes the rows of the checkpoint under the same lock.
-pub(crate) fn locate(state: &State<BatchLocation>, selected: &[(LogId, Offset)]) -> Vec<Tail> {
+pub(crate) fn locate(state: &State<BatchLocation>, selection: &Selection) -> Vec<Tail> {
     let locate = |&(log, from): &(LogId, Offset)| {
         let from = uploaded_end(state, log, from);
         let next = |extent: &Extent| state.extent_from(log, extent.last + 1);
@@ -83,7 +122,7 @@ pub(crate) fn locate(state: &State<BatchLocation>, selected: &[(LogId, Offset)])
         Tail { log, from, extents, unflushed }
     };
     let has_records = |tail: &Tail| !tail.extents.is_empty() || !tail.unflushed.is_empty();
-    selected.iter().map(locate).filter(has_records).collect()
+    selection.logs.iter().map(locate).filter(has_records).collect()
 }
 
 /// Copies the tails, including the records that were deleted after the checkpoint. A tail that is

@@ -20,12 +20,18 @@ const TESTS_MAX: usize = 32;
 /// An object that the store does not return, although a row refers to it.
 #[derive(Clone, Debug)]
 pub(crate) struct LostObject {
-    /// The error of the last request for it.
+    /// The error of the last request for it, unless an earlier one has found a wrong key.
     pub(crate) error: ObjectError,
     /// The offsets with live records that have no readable copy. Only an uploader determines them.
     records: Vec<(LogId, Range<Offset>)>,
     /// The time of the last attempt to read or to replace it.
     examined: Option<Instant>,
+}
+
+impl LostObject {
+    fn has_wrong_key(&self) -> bool {
+        matches!(self.error, ObjectError::WrongKey { .. })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +56,10 @@ impl LostObjects {
                     tracing::error!("the object tier is damaged: {error}");
                 }
                 let new = LostObject { error: error.clone(), records: Vec::new(), examined: None };
-                objects.lost.entry(id).or_insert(new).error = error.clone();
+                let lost = objects.lost.entry(id).or_insert(new);
+                if !lost.has_wrong_key() {
+                    lost.error = error.clone();
+                }
             }
             Some(_) => {}
             None => drop(objects.lost.remove(&id)),
@@ -62,10 +71,12 @@ impl LostObjects {
         lock(&self.0).lost.contains_key(&id)
     }
 
-    /// Returns the number of lost objects and the oldest one.
+    /// Returns the number of lost objects and the oldest one. A wrong key has priority, because the
+    /// operator must not give up records that a setting makes readable.
     pub(crate) fn first(&self) -> Option<(usize, LostObject)> {
         let objects = lock(&self.0);
-        Some((objects.lost.len(), objects.lost.first_key_value()?.1.clone()))
+        let first = objects.lost.values().min_by_key(|lost| !lost.has_wrong_key())?;
+        Some((objects.lost.len(), first.clone()))
     }
 
     /// Forgets the outdated tests, and the oldest lost objects that are no longer needed.

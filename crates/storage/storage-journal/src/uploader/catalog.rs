@@ -31,6 +31,8 @@ const PART_BYTES: usize = 1 << 20;
 const PART_BYTES_MAX: usize = 8 << 20;
 /// An upload is followed by a pause of this multiple of its duration.
 const PAUSE_FACTOR: u32 = 5;
+/// The interval is this multiple of the longest time for which a catalog waits for uploads.
+const WAITS_PER_INTERVAL: u32 = 4;
 /// The pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -117,6 +119,8 @@ pub(super) struct CatalogUploads {
     request: Option<Request>,
     requested_at: Instant,
     not_before: Instant,
+    /// The time since which the catalog has waited for the upload of tails that do not fit.
+    waiting_since: Option<Instant>,
     /// The objects have changed since the last request, or its upload has failed.
     is_urgent: bool,
     /// The number of the checkpoint in the store.
@@ -137,6 +141,7 @@ impl CatalogUploads {
             request: None,
             requested_at: Instant::now(),
             not_before: Instant::now(),
+            waiting_since: None,
             is_urgent: false,
             uploaded: None,
             released: BTreeSet::new(),
@@ -203,11 +208,20 @@ impl CatalogUploads {
             (self.is_urgent, self.requested_at) = (false, Instant::now());
             return Ok(());
         };
-        let SavedCheckpoint { number, tables, tails } = match request.reply.try_recv() {
-            Err(mpsc::TryRecvError::Empty) => return Ok(()),
-            reply => reply.map_err(|_| "no checkpoint can be written; check the disk")?,
-        };
+        let SavedCheckpoint { number, tables, tails, is_incomplete } =
+            match request.reply.try_recv() {
+                Err(mpsc::TryRecvError::Empty) => return Ok(()),
+                reply => reply.map_err(|_| "no checkpoint can be written; check the disk")?,
+            };
         let began = Instant::now();
+        // Meanwhile the stored catalog has the replaced values and the earlier positions.
+        if let Some(tier) = read_state.tier().filter(|_| is_incomplete)
+            && began - *self.waiting_since.get_or_insert(began) < self.interval / WAITS_PER_INTERVAL
+        {
+            (self.request, self.is_urgent) = (None, true);
+            self.not_before = began + tier.options.retry_interval;
+            return Ok(());
+        }
         let tier = read_state.tier().filter(|_| !tails.is_empty());
         self.store
             .replace(epoch, &CatalogSnapshot { tables, tails, clocks: read_state.clocks() })?;
@@ -218,6 +232,7 @@ impl CatalogUploads {
         self.current_interval = self.interval.min(limit);
         self.released = std::mem::take(&mut request.released);
         (self.uploaded, self.request, self.fault) = (Some(number), None, None);
+        self.waiting_since = None;
         self.not_before = Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(self.interval);
         Ok(())
     }

@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use storage::Engine;
 
-use crate::format::tier_rows::{self, Claim, ObjectRow, TierEpoch};
-use crate::objects::{ObjectError, ObjectStore, PendingRequest};
+use crate::format::tier_rows::{self, Claim, ObjectRow, TierEpoch, TierRowError};
+use crate::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest, UnknownKeys};
 
 /// The number of objects that are copied at the same time.
 const COPIES_MAX: usize = 3;
@@ -43,6 +43,20 @@ fn number(name: &str) -> Option<u32> {
 /// Stores an object of which only the name matters.
 pub(super) fn put_marker(store: &dyn ObjectStore, name: &str) -> Result<(), ObjectError> {
     PendingRequest::start(|done| store.put(name, Bytes::from_static(b"-"), done)).wait()
+}
+
+/// Returns `true` if a stored claim is encrypted with the unknown key that has an id.
+pub(super) fn has_key(
+    store: &dyn ObjectStore,
+    claim: &Claim,
+    id: u32,
+) -> Result<bool, ObjectError> {
+    let object = ObjectInfo { name: name(claim), length: 1 };
+    match PendingRequest::start(|done| store.get(&object, 0..1, done)).wait() {
+        Err(ObjectError::WrongKey { unconfirmed_id, .. }) => Ok(unconfirmed_id == Some(id)),
+        Err(error) if !error.is_permanent() => Err(error),
+        _ => Ok(false),
+    }
 }
 
 /// Stores a claim that has been committed.
@@ -100,7 +114,7 @@ pub fn copy_objects<E: From<ObjectError>>(
     let copied: BTreeSet<_> = copied.into_iter().map(|object| object.name).collect();
     let target = |row: &ObjectRow| to.object(row.id, row.length).name;
     let is_due = |row: &&ObjectRow| row.delete_at_ms.is_none() && !copied.contains(&target(row));
-    let mut lost = Vec::new();
+    let (mut lost, mut unknown_keys) = (Vec::new(), UnknownKeys::default());
     for rows in rows.iter().filter(is_due).collect::<Vec<_>>().chunks(COPIES_MAX) {
         on_progress()?;
         let read = |row: &&ObjectRow| {
@@ -111,7 +125,7 @@ pub fn copy_objects<E: From<ObjectError>>(
         for (name, request) in rows.iter().map(read).collect::<Vec<_>>() {
             match request.wait() {
                 Ok(bytes) => puts.push(PendingRequest::start(|done| store.put(&name, bytes, done))),
-                Err(error) if error.is_loss() => lost.push(error),
+                Err(error) if unknown_keys.is_loss(&error) => lost.push(error),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -124,21 +138,24 @@ pub fn copy_objects<E: From<ObjectError>>(
     Ok(lost)
 }
 
-/// Repeats the copy of a lost object, if the namespace from which it came has it now. Blocks.
-pub(super) fn copy_from_origin(
-    store: &dyn ObjectStore,
+/// Returns the object in the namespace from which the one with an id was to be copied.
+pub(super) fn origin_of(
     engine: &dyn Engine,
-    row: &ObjectRow,
-    to: TierEpoch,
-) -> Result<(), super::UploadError> {
+    id: u64,
+    length: u64,
+) -> Result<Option<ObjectInfo>, TierRowError> {
     let origin = engine.get(tier_rows::EPOCH, tier_rows::ORIGIN_KEY).map(TierEpoch::decode);
     // In later epochs, the two namespaces have different objects with the same id.
-    let origin = origin.transpose()?.filter(|it| tier_rows::epoch_of(row.id) <= it.epoch);
-    let Some(origin) = origin else { return Ok(()) };
-    let (source, name) = (origin.object(row.id, row.length), to.object(row.id, row.length).name);
-    match PendingRequest::start(|done| store.get(&source, 0..row.length, done)).wait() {
-        Ok(bytes) => Ok(PendingRequest::start(|done| store.put(&name, bytes, done)).wait()?),
-        Err(error) if error.is_permanent() => Ok(()),
-        Err(error) => Err(error.into()),
-    }
+    let origin = origin.transpose()?.filter(|it| tier_rows::epoch_of(id) <= it.epoch);
+    Ok(origin.map(|origin| origin.object(id, length)))
+}
+
+/// Copies one object. Blocks.
+pub(super) fn copy_object(
+    store: &dyn ObjectStore,
+    from: &ObjectInfo,
+    to: &str,
+) -> Result<(), ObjectError> {
+    let bytes = PendingRequest::start(|done| store.get(from, 0..from.length, done)).wait()?;
+    PendingRequest::start(|done| store.put(to, bytes, done)).wait()
 }

@@ -28,8 +28,8 @@ pub(crate) fn purge_lost(
         let Some(found) = found.filter(|it| it.extent.file == id && it.extent.last < below) else {
             continue;
         };
-        let object = DamagedObject::new(tier, epoch.object(id, found.object_length));
-        let salvaged = object.salvage(read_state, &found).map_err(|error| {
+        let object = DamagedObject::new(tier, engine, id, epoch.object(id, found.object_length));
+        let salvaged = object.and_then(|it| it.salvage(read_state, &found)).map_err(|error| {
             tracing::warn!(log = log.0, "failed to test lost records before their purge: {error}");
             SubmitError::Busy
         })?;

@@ -10,11 +10,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use storage::Offset;
 use storage::state::Extent;
 use storage::state::query::FetchError;
+use storage::{Engine, Offset};
 
 use super::object::{MOVES_MAX, READ_BYTES, failed};
+use super::ownership::origin_of;
 use crate::files::FileId;
 use crate::files::cache::ExtentQueries;
 use crate::files::data_file::{DamageSink, DataFile, DataFileError, FlushedBatch};
@@ -29,25 +30,26 @@ use crate::tier::ObjectTier;
 pub(super) struct DamagedObject {
     store: Arc<dyn ObjectStore>,
     object: ObjectInfo,
-    /// No part is readable, so further requests are useless.
-    is_missing: AtomicBool,
+    /// The object, and the one from which it was to be copied. The flag is set if no part is
+    /// readable, so that further requests are useless.
+    copies: Vec<(ObjectInfo, AtomicBool)>,
 }
 
 impl VfsFile for DamagedObject {
     fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         let range = position..self.object.length.min(position + buffer.len() as u64);
-        if range.is_empty() || self.is_missing.load(Ordering::Relaxed) {
-            return Ok(0);
-        }
-        match PendingRequest::start(|done| self.store.get(&self.object, range, done)).wait() {
-            Ok(bytes) => io::Read::read(&mut &bytes[..], buffer),
-            Err(error) if error.is_permanent() => {
-                let is_missing = !matches!(error, ObjectError::Corrupt { .. });
-                self.is_missing.store(is_missing, Ordering::Relaxed);
-                Ok(0)
+        for (copy, is_missing) in &self.copies {
+            if range.is_empty() || is_missing.load(Ordering::Relaxed) {
+                continue;
             }
-            Err(error) => Err(io::Error::other(error)),
+            match PendingRequest::start(|done| self.store.get(copy, range.clone(), done)).wait() {
+                Ok(bytes) => return io::Read::read(&mut &bytes[..], buffer),
+                Err(ObjectError::Corrupt { .. }) => {}
+                Err(error) if error.is_permanent() => is_missing.store(true, Ordering::Relaxed),
+                Err(error) => return Err(io::Error::other(error)),
+            }
         }
+        Ok(0)
     }
 
     fn pwrite(&self, _: &[u8], _: u64) -> io::Result<usize> {
@@ -93,8 +95,16 @@ pub(super) struct Salvaged {
 }
 
 impl DamagedObject {
-    pub(super) fn new(tier: &ObjectTier, object: ObjectInfo) -> Arc<Self> {
-        Arc::new(Self { store: tier.store.clone(), object, is_missing: AtomicBool::new(false) })
+    pub(super) fn new(
+        tier: &ObjectTier,
+        engine: &dyn Engine,
+        id: u64,
+        object: ObjectInfo,
+    ) -> io::Result<Arc<Self>> {
+        let origin = origin_of(engine, id, object.length).map_err(io::Error::other)?;
+        let copies = [Some(object.clone()), origin].into_iter().flatten();
+        let copies = copies.map(|copy| (copy, AtomicBool::new(false))).collect();
+        Ok(Arc::new(Self { store: tier.store.clone(), object, copies }))
     }
 
     /// Reads both copies of an extent. Returns `None` while the WAL has some of its records, which

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use storage::Op;
 use storage_journal::JournalEngine;
 use storage_journal::format::tier_rows::{ObjectRow, TierEpoch};
-use storage_journal::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest};
+use storage_journal::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest, UnknownKeys};
 use storage_journal::tier::ObjectTier;
 
 use super::manifest::{self, BackupSummary, FileEntry, Manifest, ObjectEntry, Part};
@@ -310,14 +310,14 @@ impl<'a> Upload<'a> {
         rows: &[ObjectRow],
         progress: &AtomicU64,
     ) -> Result<Vec<ObjectEntry>, BackupError> {
-        let mut objects = Vec::new();
+        let (mut objects, mut unknown_keys) = (Vec::new(), UnknownKeys::default());
         for ObjectRow { id, length, .. } in rows {
             let name = self.name(&format!("{:032x}-{id:016x}", epoch.namespace));
             let part = Part { name, length: *length, sha256: None };
             if !self.stored.contains(&(part.name.clone(), part.length)) {
                 let read = get(&**tier.store(), &epoch.object(*id, *length)).wait();
                 match read.inspect_err(|error| tier.report_failure(*id, error)) {
-                    Err(error) if error.is_loss() => {
+                    Err(error) if unknown_keys.is_loss(&error) => {
                         tracing::error!("{error}; the backup continues without it");
                         continue;
                     }

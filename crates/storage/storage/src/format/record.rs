@@ -39,6 +39,8 @@ mod name {
     pub(super) const QUEUE_TTL: &[u8] = b"robust.lifetime-ms";
     /// One entry of the dead-letter history. The header is repeated for each entry.
     pub(super) const DEATH: &[u8] = b"robust.death";
+    pub(super) const SCHEDULE_AUTHOR: &[u8] = b"robust.schedule-author";
+    pub(super) const PUBLISHED_SUBJECT: &[u8] = b"robust.published-subject";
     /// Bit flags for the delivery guarantee, the retain flag and the presence of a key.
     pub(super) const FLAGS: &[u8] = b"robust.flags";
     /// The exchange, unless it is the shared one.
@@ -244,6 +246,10 @@ impl ReservedHeaders {
             name::CONTENT_TYPE => self.properties().content_type = Some(value.clone()),
             name::CORRELATION => self.properties().correlation = Some(value.clone()),
             name::MESSAGE_ID => self.properties().message_id = Some(value.clone()),
+            name::SCHEDULE_AUTHOR => self.properties().schedule_author = Some(value.clone()),
+            name::PUBLISHED_SUBJECT => {
+                self.properties().published_subject = Subject::from_canonical(value.clone()).ok();
+            }
             name::EXPIRES => self.properties().expires_at_ms = number(),
             name::PRIORITY => {
                 self.properties().priority = number().and_then(|n| u8::try_from(n).ok());
@@ -303,6 +309,8 @@ fn each_property(properties: &Properties, each: &mut impl FnMut(&[u8], [&[u8]; 2
     if let Some(priority) = properties.priority {
         put(name::PRIORITY, Some(priority.to_string().as_bytes()));
     }
+    put(name::SCHEDULE_AUTHOR, properties.schedule_author.as_deref());
+    put(name::PUBLISHED_SUBJECT, properties.published_subject.as_ref().map(Subject::as_bytes));
     put(name::TEXT, properties.text.then_some(b"1"));
     if let Some(raw) = &properties.raw {
         each(name::RAW_PROPERTIES, [&[raw.protocol as u8], &raw.block]);

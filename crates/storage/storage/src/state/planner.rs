@@ -441,7 +441,7 @@ impl<'a, P: Location> Planner<'a, P> {
             return Ok(());
         }
         let usage = overlay.usage.entry(log).or_insert_with(|| self.usage(log));
-        let replaced = match growth {
+        let mut replaced = match growth {
             Growth::Exempt => return Ok(()),
             Growth::Adds => Usage::default(),
             Growth::Replaces(replaced) => replaced,
@@ -450,6 +450,10 @@ impl<'a, P: Location> Planner<'a, P> {
                 Usage::default()
             }
         };
+        if let Some(offset) = append.rules.as_ref().and_then(|rules| rules.replaces) {
+            replaced.records += 1;
+            replaced.bytes += self.bytes_in(log, offset..offset + 1);
+        }
         self.check_capacity(log, usage, Usage::of_append(append, count), replaced)
     }
 

@@ -9,10 +9,15 @@ use std::ops::Range;
 use model::subject::Subject;
 
 use super::log::Log;
-use super::memory_usage::EntryKind;
+use super::memory_usage::{EntryKind, SUBJECT};
 use super::subjects::{REMOVED_SLOT, Slot};
 use super::{Location, State};
 use crate::engine::{LogId, Offset};
+
+/// The memory of removed subjects from which a log is counted, in bytes.
+const HELD_BYTES_MIN: u64 = 64 << 10;
+/// The memory of the removed subjects of all logs at which the WAL is flushed, in bytes.
+const HELD_BYTES_MAX: u64 = 8 << 20;
 
 impl<P: Location> Log<P> {
     /// Returns `true` if no search can ever find the record again.
@@ -109,6 +114,28 @@ impl<P: Location> State<P> {
         let before = log.subjects.heap_subjects();
         log.subjects.sweep();
         self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
+        self.note_held_subjects(id);
+    }
+
+    /// Records the memory of a log's subjects that have no record, if a cursor can hold them.
+    pub(super) fn note_held_subjects(&mut self, id: LogId) {
+        let log = self.logs.get(id).filter(|log| log.floor().is_some());
+        let bytes = log.map_or(0, |log| log.subjects.removed_weight() as u64 * SUBJECT);
+        if bytes > HELD_BYTES_MIN {
+            self.held_subjects.insert(id, bytes);
+        } else if !self.held_subjects.is_empty() {
+            self.held_subjects.remove(&id);
+        }
+    }
+
+    /// Returns `true` once if the engine should flush its WAL, because cursors pin so many removed
+    /// records there that their subjects take much memory. A data file has its own list of subjects.
+    pub fn take_flush_request(&mut self) -> bool {
+        let is_due = self.held_subjects.values().sum::<u64>() > HELD_BYTES_MAX;
+        if is_due {
+            self.held_subjects.clear();
+        }
+        is_due
     }
 
     /// Corrects a subject's last offset from `from` to `to`, after a query found that record

@@ -138,6 +138,11 @@ impl SubjectTable {
         }
     }
 
+    /// Estimates the part of [`Self::heap_subjects`] that belongs to subjects without a record.
+    pub(super) fn removed_weight(&self) -> usize {
+        self.map().map_or(0, SubjectMap::removed_weight)
+    }
+
     fn map(&self) -> Option<&SubjectMap> {
         match &self.0 {
             Repr::Map(map) => Some(map),

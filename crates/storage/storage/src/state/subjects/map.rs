@@ -53,6 +53,13 @@ impl SubjectMap {
             + self.histories.memory() / SUBJECT as usize
     }
 
+    /// See [`SubjectTable::removed_weight`](super::SubjectTable::removed_weight).
+    pub(super) fn removed_weight(&self) -> usize {
+        let all = self.by_hash.len();
+        let removed = all.saturating_sub(self.len());
+        removed + removed.saturating_mul(self.long_names).checked_div(all).unwrap_or(0)
+    }
+
     /// Returns the number of subjects that have a last offset.
     pub(super) fn len(&self) -> usize {
         self.by_last.len()
