@@ -54,6 +54,9 @@ pub(crate) struct Transaction {
     pub(crate) owner: String,
     /// The Unix time of the next check in milliseconds.
     pub(crate) due_ms: i64,
+    /// The producer has committed, but the message could not be stored. Each check tries again.
+    #[serde(default)]
+    pub(crate) is_committed: bool,
 }
 
 /// A command. The key of the request is the group, if the command has one.
@@ -98,7 +101,7 @@ pub(crate) enum Command {
         owner: String,
         is_active: bool,
     },
-    /// Opens a transaction, unless its owner has too many. The number is a limit in bytes, which only
+    /// Updates a transaction, or opens it unless its owner has too many. The number is a limit in bytes, which only
     /// the coordinator of an earlier version reads during a rolling upgrade.
     Begin(u64, Transaction, usize),
     /// Answer: the [`Transaction`], if it is open.

@@ -218,7 +218,8 @@ impl GroupCoordinator {
             }
             Command::Begin(id, transaction, _) => {
                 // An owner leaves at least as much memory to the others as it uses.
-                let open = self.open_counts.get(&transaction.owner);
+                let is_new = !self.transactions.contains_key(&id);
+                let open = self.open_counts.get(&transaction.owner).filter(|_| is_new);
                 if open.is_some_and(|open| open * TRANSACTION_BYTES > self.available_memory) {
                     return Err(Rejection::OpenTransactions);
                 }
@@ -400,7 +401,11 @@ mod tests {
             [(1, "a", true), (2, "a", true), (3, "a", false), (4, "b", true)]
         {
             let (topic, queue, owner) = ("t".to_owned(), Queue::new(b"t", 0), owner.to_owned());
-            let begin = Command::Begin(id, Transaction { topic, queue, owner, due_ms: 10 }, 0);
+            let begin = Command::Begin(
+                id,
+                Transaction { topic, queue, owner, due_ms: 10, is_committed: false },
+                0,
+            );
             assert_eq!(fixture.send(0, &begin) == [r#"{"Ok":null}"#], is_accepted, "{id}");
         }
     }
@@ -409,7 +414,14 @@ mod tests {
     fn transaction_is_checked_only_by_its_owner() {
         let mut fixture = Fixture::new();
         let (topic, queue, owner) = ("t".to_owned(), Queue::new(b"t", 0), "ada".to_owned());
-        fixture.send(0, &Command::Begin(7, Transaction { topic, queue, owner, due_ms: 10 }, 1));
+        fixture.send(
+            0,
+            &Command::Begin(
+                7,
+                Transaction { topic, queue, owner, due_ms: 10, is_committed: false },
+                1,
+            ),
+        );
         for (slot, owner, checks) in [(1, "eve", 0), (2, "ada", 1)] {
             fixture.send(slot, &Command::Produce { owner: owner.to_owned(), is_active: true });
             assert!(fixture.send(slot, &Command::Poll).is_empty());

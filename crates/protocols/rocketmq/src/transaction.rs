@@ -74,6 +74,7 @@ pub(crate) async fn begin(
         queue: Queue::new(&topic.stream, queue),
         owner,
         due_ms,
+        is_committed: false,
     };
     let begin = Command::Begin(id, open, usize::MAX);
     // The index comes first, so that no half message is stored without being checked.
@@ -157,11 +158,20 @@ pub(crate) async fn end(client: &Client, id: u64, commits: bool) -> Result<()> {
         commands::for_connection(client.broker(), &Command::Find(id)).await?;
     let Some(open) = open else { return Ok(()) };
     let Some(half) = read(client, id, &open).await? else { return Ok(()) };
-    resolve(client, half, if commits { Counter::Committed } else { Counter::RolledBack }).await
+    if !commits && !open.is_committed {
+        return resolve(client, half, Counter::RolledBack).await;
+    }
+    let committed = resolve(client, half, Counter::Committed).await;
+    if committed.is_err() && !open.is_committed {
+        // A classic producer gets no response, so the outcome must not be forgotten.
+        let update = Command::Begin(id, Transaction { is_committed: true, ..open }, usize::MAX);
+        commands::for_connection::<()>(client.broker(), &update).await?;
+    }
+    committed
 }
 
-/// Returns the half message to ask a producer about, unless the transaction has ended or has had its
-/// last check.
+/// Returns the half message to ask a producer about, unless the transaction has ended, has an outcome
+/// or has had its last check.
 pub(crate) async fn check(
     client: &Client,
     id: u64,
@@ -169,6 +179,7 @@ pub(crate) async fn check(
     number: u32,
 ) -> Option<HalfMessage> {
     let result = match read(client, id, open).await {
+        Ok(Some(half)) if open.is_committed => resolve(client, half, Counter::Committed).await,
         Ok(Some(half)) if number <= CHECKS_MAX => {
             client.shared.count(Counter::Checked);
             return Some(half);

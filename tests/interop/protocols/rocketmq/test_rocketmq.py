@@ -180,6 +180,21 @@ def test_transaction_is_committed_once(remoting, token):
     assert [body for body, _ in remoting.pull(token, token)[1]] == [b"once"]
 
 
+def test_commit_that_a_full_topic_rejects_is_repeated_without_a_check(robustmq, remoting, token):
+    def jetstream(call):
+        with_nats(robustmq.address("nats"), lambda client: call(client.jetstream(timeout=TIMEOUT)))
+
+    jetstream(lambda js: js.add_stream(name=token, max_msgs=1, discard="new"))
+    remoting.send(token, b"first")
+    properties = {"TRAN_MSG": "true", "PGROUP": token, "CHECK_IMMUNITY_TIME_IN_SECONDS": "2"}
+    half = remoting.send(token, b"paid", properties)["extFields"]
+    assert remoting.request(37, commitLogOffset=int(half["msgId"][16:], 16), commitOrRollback=8)[0]["code"]
+    jetstream(lambda js: js.purge_stream(token))
+    with RemotingClient(robustmq.address(REMOTING)) as consumer:
+        messages = wait_until(lambda: consumer.pull(token, token, 1)[1], "the repeated commit", 45, 0.1)
+    assert [body for body, _ in messages] == [b"paid"]
+
+
 def test_simple_consumer_receives_from_every_queue_and_filters(robustmq, remoting, token):
     remoting.create_topic(token, queues=8)
     expression = rocketmq.FilterExpression("number >= 4", rocketmq.v5.model.filter_expression.FilterType.SQL)
