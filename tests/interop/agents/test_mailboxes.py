@@ -388,6 +388,25 @@ def test_owner_grants_and_denies(tmp_path):
         assert admin.request("PUT", "users/ada?adopt=true", {})[0] == 200
 
 
+def test_delayed_mail_and_dead_letters_obey_later_denies(tmp_path):
+    password = init_admin(tmp_path)
+    with contextlib.closing(Server(tmp_path)) as server:
+        api = Api(server, "admin", password)
+        assert api.request("PUT", "users/eve", {"grants": ["allow all mailbox **"]})[0] < 300
+        set_password(server, password, "eve", "a-long-secret")
+        with Mq9Client(server, user="admin", password=password) as admin:
+            with Mq9Client(server, user="eve", password="a-long-secret") as eve:
+                eve.create("jobs", dead_letter=eve.create("failed"))
+                eve.send("jobs", b"delayed", delay=5)
+            assert api.request("PUT", "users/eve", {"grants": ["deny all mailbox jobs"]})[0] < 300
+            wait_until(lambda: "dropped a delayed message for a mailbox" in server.log(), "the denial", 30)
+            admin.send("jobs", b"secret")
+            assert payloads(admin.fetch("jobs", "w", lease_ms=60_000)) == [b"secret"]
+            with fails("403"):
+                admin.ack("jobs", "w", 0, action="reject")
+            assert admin.query("failed") == []
+
+
 def test_open_mailboxes_leave_room_for_private_ones(tmp_path):
     limits = '[mq9]\nmax_bytes_per_user = "100KiB"\n'
     with contextlib.closing(Server(tmp_path, more=limits)) as server, Mq9Client(server) as client:

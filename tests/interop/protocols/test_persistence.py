@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 
 import pika
 import pytest
@@ -64,6 +65,67 @@ def test_offline_session_gets_only_the_nats_messages_that_jetstream_acknowledged
     with_nats(robustmq.address("nats"), publish)
     with session() as client:
         assert [(got.payload, got.qos) for got in client.take(2)] == [(b"single", 1), (b"atomic", 1)]
+
+
+def test_offline_session_gets_the_messages_that_a_stream_has_transformed(own_server):
+    def session():
+        return mqtt.Client(own_server.address("mqtt"), client_id="billing", clean=False, expiry=600)
+
+    transform = {"src": "orders.>", "dest": "stored.>"}
+    config = {"name": "orders-eu", "subjects": ["orders.eu"], "subject_transform": transform}
+    with_nats(own_server.address("nats"), lambda nats: nats.jetstream().add_stream(**config))
+    with session() as client:
+        client.subscribe("orders/#", 1)
+    with_nats(own_server.address("nats"), lambda nats: nats.jetstream().publish("orders.eu", b"nats"))
+    produce(own_server, "orders-eu", [b"kafka"])
+    own_server.kill_and_restart()
+    with session() as client:
+        assert [(got.topic, got.payload) for got in client.take(2)] == [("orders/eu", b"nats"), ("orders/eu", b"kafka")]
+
+
+def test_ttl_in_an_atomic_batch_starts_at_the_commit(robustmq, token):
+    async def publish(nats):
+        headers = {"Nats-Batch-Id": token, "Nats-TTL": "1h"}
+        await nats.request(token, b"first", 10, headers=headers | {"Nats-Batch-Sequence": "1"})
+        await asyncio.sleep(0.1)
+        await nats.request(token, b"last", 10, headers=headers | {"Nats-Batch-Sequence": "2", "Nats-Batch-Commit": "1"})
+
+    add_stream(robustmq, token, allow_atomic=True, allow_msg_ttl=True)
+    with_nats(robustmq.address("nats"), publish)
+    first, last = read_expiries(robustmq, token)
+    assert first == last
+
+
+def read_expiries(server, topic):
+    headers = kafka.kcat(server.address("kafka"), "-C", "-t", topic, "-e", "-q", "-f", "%h\n")
+    return [int(at) for at in re.findall(r"robust\.expires-at-ms=(\d+)", headers)]
+
+
+@pytest.mark.parametrize("deletion", ["explicit", "auto-delete"])
+def test_deleted_queue_first_passes_on_its_dead_letters(own_server, deletion):
+    add_stream(own_server, "work")
+    declare(own_server, "dead")
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    with open_channel(own_server) as channel:
+        channel.queue_declare("work", durable=True, auto_delete=deletion == "auto-delete", arguments=route)
+        channel.queue_bind("work", "amq.topic", "work")
+        produce(own_server, "work", [b"x" * 100] * 3_000)
+        amqp.Consumer(channel, "work").take(3_000)
+        channel.basic_nack(0, multiple=True, requeue=False)
+        if deletion == "explicit":
+            channel.queue_delete("work")
+    wait_until(lambda: length(own_server, "dead") == 3_000, "all dead letters have arrived", 30, 0.1)
+
+
+def test_rejected_message_is_stored_until_its_dead_letter_is(own_server):
+    add_stream(own_server, "jobs")
+    declare(own_server, "dead")
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    declare(own_server, "full", "jobs", route | {"x-max-length": 0, "x-overflow": "reject-publish-dlx"})
+    produce(own_server, "jobs", [b"x"] * 5_000)
+    own_server.kill_and_restart()
+    # A message whose dead letter was not written is back in its queue.
+    assert length(own_server, "dead") + length(own_server, "full") == 5_000
 
 
 @pytest.mark.without_shards("a partition in memory on another shard reaches queues through the relay")

@@ -66,13 +66,15 @@ def test_delivered_messages_do_not_count_as_delayed(own_server, channel):
 
 
 def test_stored_message_is_acknowledged_although_a_queue_is_full(own_server, channel):
-    jetstream(own_server, lambda js: js.add_stream(name="jobs"))
+    jetstream(own_server, lambda js: js.add_stream(name="jobs", allow_atomic=True))
     channel.queue_declare("full", arguments={"x-max-length": 0, "x-overflow": "reject-publish"})
     channel.queue_bind("full", "amq.topic", "*")
     jetstream(own_server, lambda js: js.publish("jobs", b"x"))
     assert publish(own_server, "jobs")
+    batch = {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": "1", "Nats-Batch-Commit": "1"}
+    jetstream(own_server, lambda js: js.publish("jobs", b"x", headers=batch))
     assert not publish(own_server, "uncaptured")
-    wait_for_metric(own_server, "queue_length_dropped_total", 2)
+    wait_for_metric(own_server, "queue_length_dropped_total", 3)
 
 
 def test_delayed_message_that_cannot_fit_its_stream_is_rejected_or_dropped(own_server):

@@ -46,7 +46,7 @@ pub(crate) enum CleanupTask {
     ConsumerLeft(QueueId),
     /// A queue that is being deleted.
     RemoveQueue(QueueId),
-    /// A request whose queue or exchange still has bindings.
+    /// A request whose queue or exchange still has bindings or dead letters.
     Delete(ReplyTo, Delete),
 }
 
@@ -59,6 +59,8 @@ pub(crate) struct CleanupEvent;
 #[derive(Debug, Default)]
 pub(crate) struct CleanupQueue {
     tasks: VecDeque<CleanupTask>,
+    /// The deletions that wait for a timer, because their queues have dead letters to write.
+    pub(crate) postponed: Vec<CleanupTask>,
     /// An event is posted or is being handled.
     scheduled: bool,
 }
@@ -69,6 +71,11 @@ impl CleanupQueue {
         if !std::mem::replace(&mut self.scheduled, true) {
             cx.post(cx.worker(), CleanupEvent);
         }
+    }
+
+    /// Continues the postponed tasks.
+    pub(crate) fn resume(&mut self, cx: &impl EventContext<CleanupEvent>) {
+        std::mem::take(&mut self.postponed).into_iter().for_each(|task| self.push(cx, task));
     }
 
     pub(crate) fn pop(&mut self) -> Option<CleanupTask> {

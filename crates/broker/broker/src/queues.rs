@@ -93,6 +93,8 @@ pub(crate) struct Queue {
     uncounted_below: u64,
     /// The engine time before which no further drop at the length limit is logged.
     quiet_until_ms: i64,
+    /// The sequence number of the queue's latest dead letter, or 0.
+    last_dead_letter: u64,
     /// The engine time of the last use.
     used_ms: i64,
     timer: Option<TimerId>,
@@ -129,6 +131,7 @@ impl Queue {
             is_dispatch_scheduled: false,
             uncounted_below: 0,
             quiet_until_ms: i64::MIN,
+            last_dead_letter: 0,
             used_ms: clock_ms,
             timer: None,
         }
@@ -178,6 +181,11 @@ impl Queue {
     pub(crate) fn would_reject(&self, bytes: u64) -> bool {
         self.declaration.options().overflow != Overflow::DropHead
             && self.is_over(self.backlog.ready() as u64 + 1, self.backlog.bytes() + bytes)
+    }
+
+    /// Returns `true` if the queue rejects another message of this size without dead-lettering it.
+    fn would_drop(&self, bytes: u64) -> bool {
+        self.declaration.options().overflow == Overflow::RejectPublish && self.would_reject(bytes)
     }
 
     /// Returns `true` if the queue is over a length limit and must drop messages from its head. A
@@ -509,6 +517,8 @@ pub(crate) enum QueueTimer {
     Queue(QueueId),
     /// Dead letters that storage rejected are tried again.
     RetryDeadLetters,
+    /// The deletions that wait for dead letters are tried again.
+    RetryDeletions,
 }
 
 /// Returns the operation that settles a delivery of a durable queue, for a write that must include

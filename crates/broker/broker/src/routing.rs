@@ -10,6 +10,7 @@ pub(crate) mod exclusive;
 pub(crate) mod groups;
 pub(crate) mod headers;
 pub(crate) mod interest;
+pub(crate) mod inverse_transform;
 pub(crate) mod large;
 pub(crate) mod member_limits;
 pub(crate) mod reply_alias;

@@ -70,9 +70,11 @@ pub(crate) struct DueEntry {
 
 impl DueEntry {
     /// Returns the time of the next attempt. The interval is about an eighth of the time for which
-    /// the message is overdue. Attempts are aligned, so that many messages share a round.
-    pub(crate) fn retry_ms(&self, clock_ms: i64) -> i64 {
-        let wanted = (clock_ms.saturating_sub(self.at_ms) / 8).clamp(RETRY_MIN_MS, RETRY_MAX_MS);
+    /// the message is overdue, or `pause_ms` if that is longer. Attempts are aligned, so that many
+    /// messages share a round.
+    fn retry_ms(&self, clock_ms: i64, pause_ms: i64) -> i64 {
+        let wanted = (clock_ms.saturating_sub(self.at_ms) / 8).max(pause_ms);
+        let wanted = wanted.clamp(RETRY_MIN_MS, RETRY_MAX_MS);
         let interval = 1_i64 << wanted.ilog2();
         (clock_ms / interval + 1) * interval
     }
@@ -107,9 +109,25 @@ pub(crate) struct Scheduler {
     /// The time for which the next round is wanted, on the engine's clock.
     wake_ms: Option<i64>,
     timer: Option<TimerId>,
+    /// The time in microseconds at which the retries so far would end at [`RETRY_BYTES_PER_US`].
+    retried_until_us: i64,
 }
 
+/// The rate at which retries rewrite their messages, in bytes per microsecond.
+const RETRY_BYTES_PER_US: usize = 2;
+
 impl Scheduler {
+    /// Returns the operations that make a rejected message due again. Each retry rewrites its
+    /// message, so the interval grows with the bytes of the recent ones.
+    pub(crate) fn retry_ops(&mut self, due: &DueEntry, clock_ms: i64) -> Vec<Op> {
+        let cost_us = i64::try_from(due.entry.value.len() / RETRY_BYTES_PER_US).unwrap_or(i64::MAX);
+        let clock_us = clock_ms.saturating_mul(1_000);
+        let pause_us =
+            self.retried_until_us.saturating_sub(clock_us).clamp(0, RETRY_MAX_MS * 1_000);
+        self.retried_until_us = clock_us.saturating_add(pause_us).saturating_add(cost_us);
+        due.entry.retry_ops(due.retry_ms(clock_ms, pause_us / 1_000))
+    }
+
     pub(crate) fn set_bytes_max(&mut self, bytes_max: Option<u64>) {
         self.bytes_max = bytes_max;
     }
@@ -245,7 +263,10 @@ impl Scheduler {
         self.is_in_round = false;
         let (clock_ms, wanted) = (cx.engine().clock_ms(), self.wake_ms.take());
         let next = match &self.index {
-            Some(index) => index.first_due_ms().into_iter().chain(wanted).min(),
+            Some(index) => {
+                let retry_ms = index.has_lost_messages().then_some(clock_ms + RETRY_MIN_MS);
+                [index.first_due_ms(), wanted, retry_ms].into_iter().flatten().min()
+            }
             None => Some(clock_ms + RETRY_MIN_MS),
         };
         match next {

@@ -10,6 +10,7 @@ pub(crate) mod filter_views;
 pub(crate) mod gate;
 pub(crate) mod measurement;
 pub(crate) mod offset_lookup;
+pub(crate) mod origins;
 pub(crate) mod producer_ids;
 pub(crate) mod purge;
 pub(crate) mod reader;

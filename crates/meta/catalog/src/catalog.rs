@@ -160,6 +160,8 @@ pub struct Catalog {
     literal_streams: SubjectTree<Bytes>,
     /// The names of the other streams.
     wildcard_streams: PrefixIndex,
+    /// The streams that have a subject transform or can have had one, by log.
+    transforming: BTreeMap<u64, Bytes>,
     /// The subject and the name of each view.
     view_subjects: BTreeSet<(Bytes, Bytes)>,
     options: Interner<StreamOptions>,
@@ -226,6 +228,12 @@ impl Catalog {
         self.memory
     }
 
+    /// Returns the stream of a log if it can store records under other subjects than those that
+    /// they were published to.
+    pub fn transforming_stream(&self, log: u64) -> Option<&Stream> {
+        self.stream(self.transforming.get(&log)?)
+    }
+
     fn insert_stream(&mut self, mut stream: Stream) {
         self.options.share(&mut stream.options);
         self.take_stream(&stream.name);
@@ -238,6 +246,9 @@ impl Catalog {
         } else {
             self.wildcard_streams.insert(&stream.name, &stream.filters);
         }
+        if stream.options.transform.is_some() || !stream.former_filters.is_empty() {
+            self.transforming.extend(stream.logs.iter().map(|log| (*log, stream.name.clone())));
+        }
         self.streams.insert(stream.name.clone(), Box::new(stream));
     }
 
@@ -246,6 +257,9 @@ impl Catalog {
         self.memory -= stream.memory();
         self.by_id.remove(&stream.id);
         self.wildcard_streams.remove(&stream.name, &stream.filters);
+        for log in &stream.logs {
+            self.transforming.remove(log);
+        }
         if stream.filters.iter().all(Filter::is_literal) {
             for subject in stream.filters.iter().filter_map(Filter::as_literal) {
                 self.literal_streams.remove(&subject);

@@ -1,6 +1,6 @@
 //! The row format of a stream's mirror or sources.
 
-use broker_api::{ConsumerStart, StreamSource, StreamSources};
+use broker_api::{ConsumerStart, OriginKind, StreamSource, StreamSources};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
@@ -17,8 +17,9 @@ pub(crate) fn write_sources(sources: &StreamSources) -> Bytes {
         has_private_copies,
         !former.is_empty(),
     ]);
-    for (number, (name, is_queue)) in (1..).zip(former) {
-        row = row.bytes(name).flags(&[*is_queue, number < former.len()]);
+    for (number, (name, kind)) in (1..).zip(former) {
+        let (is_queue, is_exchange) = (*kind == OriginKind::Queue, *kind == OriginKind::Exchange);
+        row = row.bytes(name).flags(&[is_queue, number < former.len(), is_exchange]);
     }
     let row = write_filters(row, &sources.renamed_filters);
     sources.sources.iter().fold(row, |row, source| row.bytes(&write_source(source))).finish()
@@ -29,8 +30,13 @@ pub(crate) fn read_sources(bytes: Bytes) -> Result<StreamSources, DecodeError> {
     let [is_mirror, serves_origin, has_private_copies, mut has_former] = row.flags()?;
     let mut former_origins = Vec::new();
     while has_former {
-        let (name, [is_queue, has_next]) = (row.bytes()?, row.flags()?);
-        former_origins.push((name, is_queue));
+        let (name, [is_queue, has_next, is_exchange]) = (row.bytes()?, row.flags()?);
+        let kind = match (is_queue, is_exchange) {
+            (true, _) => OriginKind::Queue,
+            (false, true) => OriginKind::Exchange,
+            (false, false) => OriginKind::Stream,
+        };
+        former_origins.push((name, kind));
         has_former = has_next;
     }
     let (renamed_filters, mut sources) = (read_filters(&mut row)?, Vec::new());
@@ -147,7 +153,10 @@ mod tests {
             is_mirror: false,
             serves_origin: true,
             has_private_copies: true,
-            former_origins: vec![("a".into(), true), ("b".into(), false)],
+            former_origins: vec![
+                ("a".into(), OriginKind::Queue),
+                ("b".into(), OriginKind::Exchange),
+            ],
             renamed_filters: vec![filter],
         };
         assert_eq!(read_sources(write_sources(&sources)), Ok(sources));

@@ -104,6 +104,7 @@ impl LoadedConfig {
         limits.max_partitions = config.limits.max_partitions as usize;
         limits.max_policies = config.limits.max_policies as usize;
         limits.max_stream_subscriptions = config.limits.max_stream_subscriptions as usize;
+        limits.max_queue_references = config.limits.max_queue_references as usize;
         limits.max_group_members = config.limits.max_group_members as usize;
         limits.max_assigned_group_members = config.limits.max_assigned_group_members as usize;
         limits.max_group_bytes = to_usize(config.limits.max_group_bytes.0);

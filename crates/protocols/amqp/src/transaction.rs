@@ -58,6 +58,7 @@ impl Transaction {
         received_ms: i64,
     ) -> Result<usize, AmqpError> {
         if self.publishes.len() >= WRITE_RECORDS_MAX {
+            model::reached_limits::report("messages per transaction");
             let text = format!("a transaction can have at most {WRITE_RECORDS_MAX} messages");
             return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
         }

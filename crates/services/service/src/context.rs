@@ -107,6 +107,12 @@ impl ServiceContext {
         Some(self.tenants.broker(tenant)?.restore_caller(stored)?.into())
     }
 
+    /// Returns a stored caller whose denies apply to work that was accepted earlier, or `None` if the
+    /// tenant does not exist. See [`broker::Broker::restore_denies`].
+    pub fn restore_denies(&self, tenant: &str, stored: Bytes) -> Option<Caller> {
+        Some(self.tenants.broker(tenant)?.restore_denies(stored).into())
+    }
+
     /// Records a denied action, such as `consume mailbox orders`, in the tenant's audit log.
     pub fn audit_denial(&self, caller: &Caller, action: String) {
         if let Some(broker) = self.tenants.broker(&caller.tenant) {

@@ -121,8 +121,8 @@ pub use shard::{
     partition_hash,
 };
 pub use source::{
-    FIND_MIRROR, REFRESH_SOURCES, SOURCE_HEADER, SOURCES_MAX, SOURCES_SERVICE, StreamSource,
-    StreamSources,
+    FIND_MIRROR, OriginKind, REFRESH_SOURCES, SOURCE_HEADER, SOURCES_MAX, SOURCES_SERVICE,
+    StreamSource, StreamSources,
 };
 pub use stream::{
     Consumption, DeleteMarkers, FoundRecord, FoundRecords, GetRecords, InspectStreams,

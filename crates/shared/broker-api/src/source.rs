@@ -39,9 +39,22 @@ pub struct StreamSources {
     /// `true` if records of a stream queue or a service were copied, which no grant for subjects
     /// covers. The broker sets this field, and never clears it.
     pub has_private_copies: bool,
-    /// The direct and indirect origins that were removed or deleted, each with `true` if it was a
-    /// stream queue. Their denies still cover the stream. The broker sets this field.
-    pub former_origins: Vec<(Bytes, bool)>,
+    /// The direct and indirect origins that were removed or deleted, and the exchanges and queues
+    /// that the messages of a stream queue have passed. Their denies still cover the stream. The broker
+    /// sets this field.
+    pub former_origins: Vec<(Bytes, OriginKind)>,
+}
+
+/// The kind of resource from which records have come into a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub enum OriginKind {
+    /// A stream.
+    Stream,
+    /// A queue.
+    Queue,
+    /// A declared exchange.
+    Exchange,
 }
 
 /// One origin of a stream.

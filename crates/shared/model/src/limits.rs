@@ -46,6 +46,8 @@ pub struct Limits {
     pub max_policies: usize,
     /// Maximum number of `$stream/` subscriptions per connection.
     pub max_stream_subscriptions: usize,
+    /// Maximum number of queue entries that one write of several messages creates.
+    pub max_queue_references: usize,
     /// Maximum number of members of a classic consumer group.
     pub max_group_members: usize,
     /// Maximum number of members of a group whose partitions the server assigns.
@@ -79,6 +81,7 @@ impl Default for Limits {
             max_partitions: 1_024,
             max_policies: 1_024,
             max_stream_subscriptions: 16,
+            max_queue_references: 1_000_000,
             max_group_members: 10_000,
             max_assigned_group_members: 2_000,
             max_group_bytes: 32 << 20,

@@ -42,6 +42,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("messages per queue", "the queue's length limit"),
     ("partitions per stream", "limits.max_partitions"),
     ("policies per tenant", "limits.max_policies"),
+    ("queue references per write", "limits.max_queue_references"),
     ("queues per tenant", "the tenant's quota of queues"),
     ("queues per user", "quota.queues"),
     ("records per stream", "the stream's max_records or max_bytes"),

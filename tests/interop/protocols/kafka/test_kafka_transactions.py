@@ -329,10 +329,11 @@ def test_stream_whose_records_a_marker_would_displace_rejects_transactions(robus
     assert read_all(robustmq, token) == [b"plain"]
 
 
-def test_batch_with_too_many_queue_references_is_released_in_steps(own_server, token):
-    """The queues are bound after the batch was accepted. It needs 205,000 references, and a step has 200,000."""
+def test_batch_with_too_many_queue_references_is_released_in_steps(configured, token):
+    """The queues are bound after the batch was accepted. It needs 20,500 references, and a step has 20,000."""
+    own_server = configured("[limits]\nmax_queue_references = 20000\n")
     new_topic(own_server, token)
-    client, values = RawProducer(own_server, token), [b"%d" % number for number in range(4_100)]
+    client, values = RawProducer(own_server, token), [b"%d" % number for number in range(410)]
     data = batch([(None, value, []) for value in values], "none", client.id, client.epoch, 0, transactional=True)
     with RawClient(own_server.address("kafka")) as wire:
         assert produce(wire, token, data, 12, transactional_id=token).error_code == 0
@@ -351,6 +352,24 @@ def test_batch_with_too_many_queue_references_is_released_in_steps(own_server, t
     with amqp.connect(own_server.address("amqp")) as connection:
         consumer = amqp.Consumer(connection.channel(), queues[-1], auto_ack=True)
         assert [body for *_, body in consumer.take(len(values))] == values
+
+
+@pytest.mark.without_shards("the relay routes the records of another shard at their release")
+def test_queue_gets_the_withheld_records_that_precede_its_unbinding(robustmq, token):
+    new_topic(robustmq, token)
+    older, newer = (transactional_producer(robustmq, token, {"transactional.id": token + id}) for id in "ab")
+    with amqp.connect(robustmq.address("amqp")) as connection:
+        channel = connection.channel()
+        for queue in (token, f"{token}-bound"):
+            channel.queue_declare(queue, durable=True)
+            channel.queue_bind(queue, "amq.topic", token)
+        begin(older, token, b"aborted")
+        commit(newer, token, b"before")
+        channel.queue_unbind(token, "amq.topic", token)
+        commit(newer, token, b"after")
+        older.abort_transaction(TIMEOUT)
+        assert [body for *_, body in amqp.Consumer(channel, f"{token}-bound").take(2)] == [b"before", b"after"]
+        assert list(iter(lambda: channel.basic_get(token, auto_ack=True)[2], None)) == [b"before"]
 
 
 def test_deleting_a_topic_with_withheld_records_is_logged(robustmq, token, tmp_path):

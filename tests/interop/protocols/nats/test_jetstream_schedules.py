@@ -118,3 +118,10 @@ def test_schedule_headers_of_other_protocols_have_no_effect(server, token):
     js.publish(f"{token}.timer", b"", schedule(at(0.2), f"{token}.done"))
     wait_until(lambda: f"{token}.done" in subjects(js, token), "the valid schedule has run")
     assert subjects(js, token) == {f"{token}.http": 1, f"{token}.done": 1}
+
+
+def test_schedule_runs_in_the_stream_that_it_has_filled(server, token):
+    js = JetStream(server)
+    js.create(token, allow_msg_schedules=True, max_msgs=1, discard="new")
+    js.publish(f"{token}.timer", b"", schedule(at(0.2), f"{token}.due"))
+    wait_until(lambda: subjects(js, token) == {f"{token}.due": 1}, "the run has replaced its schedule")

@@ -12,6 +12,7 @@ from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 from test_jetstream import JetStream
 from test_jetstream_data import cli
+from test_jetstream_schedules import schedule, subjects
 
 OWNER = ("allow all stream own*", "allow consume subject door/**")
 
@@ -237,3 +238,63 @@ def test_route_of_a_policy_obeys_the_deny_of_the_user_who_named_the_queue(site):
         channel.basic_publish("", f"{name}.open", b"now")
     wait_until(lambda: js.span("window")[0] == 1, "the permitted dead letter")
     assert js.span("door")[0] == 0
+
+
+def every_second(target, source=None):
+    return schedule("@every 1s", target, **({"Source": source} if source else {}))
+
+
+def test_message_that_the_server_passes_on_is_no_schedule(site):
+    site.grant(*OWNER, "allow all queue own*", "allow all subject own/**")
+    eve, channel = site.jetstream("eve"), site.channel("eve")
+    eve.create("own", subjects=["own.timer.>", "door.>"], allow_msg_schedules=True)
+    route = {"x-message-ttl": 0, "x-dead-letter-exchange": "amq.topic", "x-dead-letter-routing-key": "own.timer.dead"}
+    channel.queue_declare("own-hop", arguments=route)
+    channel.queue_bind("own-hop", "amq.topic", "own.hop")
+    # The schedule is invalid under its own subject, and valid under that of the dead letter.
+    site.jetstream("eve").send("own.hop", b"", every_second("door.open", "own.hop"))
+    wait_until(lambda: subjects(eve, "own"), "the dead letter")
+    eve.publish("own.timer.own", b"", every_second("own.timer.run"))
+    wait_until(lambda: subjects(eve, "own").get("own.timer.run", 0) > 1, "two runs of a later schedule")
+    assert "door.open" not in subjects(eve, "own")
+
+
+@pytest.mark.parametrize("deny", ["deny publish subject plant/copy", "deny consume subject plant/source"])
+def test_schedule_obeys_the_later_denies_of_its_author(site, deny):
+    site.grant("allow all subject plant/**")
+    site.jetstream("admin").create("plant", allow_msg_schedules=True)
+    eve = site.jetstream("eve")
+    eve.publish("plant.denied", b"", every_second("plant.copy", "plant.source"))
+    eve.publish("plant.allowed", b"", every_second("plant.run"))
+    site.grant(deny)
+    site.server.kill_and_restart()
+    js = site.jetstream("admin")
+    before = {"plant.run": 0, "plant.copy": 0} | subjects(js, "plant")
+    wait_until(lambda: subjects(js, "plant").get("plant.run", 0) > before["plant.run"] + 1, "two permitted runs")
+    assert subjects(js, "plant").get("plant.copy", 0) == before["plant.copy"]
+
+
+def test_stream_queue_is_covered_by_the_denies_of_its_inputs(site):
+    channel, js = site.channel("admin"), site.jetstream("admin")
+    channel.queue_declare("log", durable=True, arguments={"x-queue-type": "stream"})
+    js.ok("STREAM.CREATE.copy", {"name": "copy", "mirror": {"name": "log"}})
+    channel.exchange_declare("orders", "fanout")
+    route = {"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "log"}
+    channel.queue_declare("jobs", arguments=route)
+    channel.basic_publish("", "jobs", b"x")
+    for exchange, key in (("amq.topic", "secret.x"), ("orders", "")):
+        channel.queue_bind("log", exchange, key)
+        channel.basic_publish(exchange, key, b"x")
+        channel.queue_unbind("log", exchange, key)
+    wait_until(lambda: js.span("copy")[0] == 3, "the copies")
+    site.server.kill_and_restart()
+
+    def statuses(deny):
+        site.grant("allow consume stream **", f"deny consume {deny}")
+        return [site.eve.request("GET", f"streams/{name}/records")[0] for name in ("log", "copy")]
+
+    for deny in ("subject secret/**", "exchange orders", "queue jobs"):
+        assert statuses(deny) == [403, 403], deny
+    assert statuses("exchange other") == statuses("queue other") == [200, 200]
+    # A mirror without a filter can have any subject.
+    assert statuses("subject other") == [200, 403]

@@ -51,6 +51,7 @@ impl PermissionChecks for Permissions {
         self.allows_all(action, ResourceKind::Stream)
             && !self.has_deny(action, ResourceKind::Subject)
             && !self.has_deny(action, ResourceKind::Queue)
+            && (action != Action::Consume || !self.has_deny(action, ResourceKind::Exchange))
     }
 }
 

@@ -488,6 +488,7 @@ impl BrokerHandle {
                 TimerEvent::Queue(QueueTimer::RetryDeadLetters) => {
                     broker.lock().queues.retry_dead_letters(cx)
                 }
+                TimerEvent::Queue(QueueTimer::RetryDeletions) => broker.lock().cleanup.resume(cx),
                 TimerEvent::Consumer(timer) => broker.lock().consumers.on_timer(cx, timer),
                 TimerEvent::Coordinator(CoordinatorTimer(index)) => {
                     let state = &mut *broker.lock();

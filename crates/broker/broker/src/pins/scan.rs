@@ -34,6 +34,7 @@ use crate::context::message::matched_in;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
+use crate::routing::inverse_transform::InverseTransform;
 use crate::routing::shared_router::SharedRouter;
 use crate::sessions::Sessions;
 use crate::sessions::cursor::SessionCursor;
@@ -191,6 +192,7 @@ pub(crate) struct UnpinScan {
     /// The unacknowledged deliveries of those sessions, as offset and session id.
     open: BTreeSet<(u64, SessionId)>,
     matching: HashMap<(Exchange, Subject), MatchingSessions>,
+    inverse_transform: Option<InverseTransform>,
     /// The number of cached subjects plus their sessions.
     remembered: usize,
     /// The number of sessions that this step has looked up.
@@ -225,7 +227,13 @@ impl UnpinScan {
                 self.at = offset.min(self.at);
                 break;
             }
-            if self.is_needed(router, offset, record_bytes(&batches, offset), &message) {
+            let published = self.inverse_transform.as_ref().and_then(|it| it.apply(&message));
+            let bytes = record_bytes(&batches, offset);
+            if published
+                .iter()
+                .chain([&message])
+                .any(|it| self.is_needed(router, offset, bytes, it))
+            {
                 needed.push(offset);
             }
         }
@@ -443,6 +451,7 @@ impl PinLimiter {
             positions,
             open,
             matching: HashMap::new(),
+            inverse_transform: None,
             remembered: 0,
             looked_at: 0,
             expired: 0,
@@ -530,8 +539,10 @@ impl PinLimiter {
     }
 
     /// Takes the running scan, so that its next step can run without the state lock.
-    pub(crate) fn take_scan(&mut self) -> Option<Box<UnpinScan>> {
-        self.scanner.scan.take()
+    pub(crate) fn take_scan(&mut self, catalog: &catalog::Catalog) -> Option<Box<UnpinScan>> {
+        let mut scan = self.scanner.scan.take()?;
+        scan.inverse_transform = InverseTransform::of(catalog, scan.log);
+        Some(scan)
     }
 
     /// Returns a scan after a step, and unpins the records that the step found to be unneeded.

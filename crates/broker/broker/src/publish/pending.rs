@@ -12,7 +12,7 @@ use model::subject::Subject;
 use storage::{Committed, LogId, Op, SubmitError};
 
 use crate::auth::principal::Principal;
-use crate::context::ids::{QueueId, SessionId};
+use crate::context::ids::SessionId;
 use crate::context::message::{detached, detached_address};
 use crate::context::sink::ReplyTo;
 use crate::publish::order::WriteTicket;
@@ -47,8 +47,6 @@ pub(crate) struct PendingPublish {
     pub(crate) durable: Vec<QueueTarget>,
     /// The queues that keep the message in memory.
     pub(crate) transient: Vec<QueueTarget>,
-    /// The full queues that reject the message and dead-letter it.
-    pub(crate) dead_lettered: Vec<QueueId>,
     /// At least one full queue rejected the message.
     pub(crate) rejected: bool,
     /// See [`Publish::report_queue_drops`].
@@ -105,7 +103,6 @@ impl PendingPublish {
             chained_routes,
             durable: Vec::new(),
             transient: Vec::new(),
-            dead_lettered: Vec::new(),
             rejected: false,
             report_queue_drops: false,
             dead_letter: None,

@@ -14,18 +14,19 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker_api::DeadLetter;
+use broker_api::{DeadLetter, Message};
 use bytes::Bytes;
 use catalog::Catalog;
 use model::log_throttle::LogThrottle;
 use model::record::DeadLetterReason;
 use storage::SubmitError;
 
-use super::entry::{QueueEntry, load_entry};
+use super::entry::QueueEntry;
 use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::auth::creators::Creator;
 use crate::context::ids::QueueId;
+use crate::context::message::detached;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -35,9 +36,6 @@ use crate::streams::single_records::{LOAD_BYTES, LoadedRecords, RecordId};
 
 /// Number of buffered dead letters at which queues pause expiring messages.
 const WAITING_MAX: usize = 4096;
-/// Number of buffered dead letters up to which those of auto-delete queues are loaded into memory.
-/// Deleting such a queue releases its records in storage.
-const RESIDENT_MAX: usize = 64;
 /// Maximum number and total size of dead-letter writes in flight.
 const IN_FLIGHT_MAX: usize = 1024;
 const IN_FLIGHT_BYTES: usize = 4 << 20;
@@ -194,7 +192,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
-        mut entry: QueueEntry,
+        entry: QueueEntry,
         reason: DeadLetterReason,
     ) {
         let counters = cx.counters();
@@ -220,7 +218,6 @@ impl Queues {
         }
         let declaration = self.get(id).map(|queue| &queue.declaration);
         let is_kept = is_for_stream || declaration.is_some_and(|d| d.options().keep_dead_letters);
-        let auto_delete = declaration.is_some_and(|declaration| declaration.auto_delete);
         let destination = declaration.and_then(|d| match is_for_stream {
             true => Some((d.name.clone(), DeadLetter::ByName)),
             false => Some((d.name.clone(), d.options().dead_letter.clone()?)),
@@ -229,17 +226,14 @@ impl Queues {
             self.acknowledge(id, &entry);
             return timers.flush_soon(cx);
         };
-        if auto_delete && self.dead_letters.count < RESIDENT_MAX {
-            entry.supply(load_entry(cx, &entry));
-            if let Some(record) = entry.unloaded() {
-                self.dead_letters.load(cx, vec![record]);
-            }
-        }
         let creator = self.get(id).and_then(|queue| queue.creator.clone());
         let worker = cx.worker_of(id.log());
         let buffer = &mut self.dead_letters;
         buffer.last += 1;
         let number = buffer.last;
+        if let Some(queue) = self.map.get_mut(&id).filter(|_| !is_for_stream) {
+            queue.last_dead_letter = number;
+        }
         let dead = PendingDeadLetter {
             queue: id,
             name,
@@ -259,25 +253,23 @@ impl Queues {
         }
     }
 
+    /// Returns `true` if the deletion of a queue must wait, because it would release the records of
+    /// dead letters that are not yet written. It does not wait for storage that has failed.
+    pub(crate) fn has_waiting_dead_letters(&self, cx: &impl Context, id: QueueId) -> bool {
+        let (buffer, busy_until) = (&self.dead_letters, cx.now().instant + BUSY_RETRY_INTERVAL);
+        let waiting = buffer.waiting.get(usize::from(cx.worker_of(id.log())));
+        let first = waiting.and_then(|waiting| waiting.keys().next());
+        id.is_durable()
+            && buffer.paused_until.is_none_or(|until| until <= busy_until)
+            && first
+                .zip(self.get(id))
+                .is_some_and(|(first, queue)| *first <= queue.last_dead_letter)
+    }
+
     /// Sets the client on whose behalf a queue publishes its dead letters.
     pub(crate) fn set_creator(&mut self, id: QueueId, creator: Option<Arc<Creator>>) {
         if let Some(queue) = self.get_mut(id) {
             queue.creator = creator;
-        }
-    }
-
-    /// Dead-letters a message that a full queue rejected on publish.
-    pub(crate) fn dead_letter_rejected(
-        &mut self,
-        cx: &mut impl EventContext<QueueEvent>,
-        timers: &mut Timers<impl From<QueueTimer>>,
-        id: QueueId,
-        entry: QueueEntry,
-    ) {
-        if self.reserve(id, &entry) {
-            self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
-        } else {
-            add(&cx.counters().dropped, 1);
         }
     }
 
@@ -422,6 +414,24 @@ impl Queues {
         let next = buffer.of_worker(worker).values().take(LOAD_ENTRIES_MAX);
         let wanted = next.filter_map(|dead| dead.entry.unloaded()).collect();
         buffer.load(cx, wanted);
+    }
+
+    /// Caches the messages that were decoded together with a dead letter in the next ones.
+    pub(crate) fn fill_dead_letters(
+        &mut self,
+        cx: &impl Context,
+        read: &PendingDeadLetter,
+        batch: &[(u64, Arc<Message>)],
+    ) {
+        let own_log = read.entry.stored_at().map(|(log, _)| log);
+        for dead in self.dead_letters.of_worker(cx.worker()).values_mut().take(batch.len()) {
+            if let Some((_, offset)) =
+                dead.entry.unloaded().filter(|(log, _)| Some(*log) == own_log)
+                && let Ok(at) = batch.binary_search_by_key(&offset, |(offset, _)| *offset)
+            {
+                dead.entry.cache(detached(&batch[at].1));
+            }
+        }
     }
 
     /// Stores the result of a load in the waiting dead letters, and continues to publish them.

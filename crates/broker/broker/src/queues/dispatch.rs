@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker_api::{ConnId, Matched, Message, Notice, Pull, Pulled, Reply, RequestError};
+use broker_api::{ConnId, Matched, Message, Notice, Overflow, Pull, Pulled, Reply, RequestError};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::PressureLevel;
@@ -46,9 +46,11 @@ pub(crate) struct QueueTarget {
 /// The decisions of all target queues about a message that is being published.
 #[derive(Debug, Default)]
 pub(crate) struct QueueTargets {
+    /// The queues that get the message. A full queue that dead-letters it is one of them, so that
+    /// the message is stored until its dead letter is.
     pub(crate) accepted: Vec<QueueTarget>,
-    /// The full queues that reject the message and dead-letter it.
-    pub(crate) dead_lettered: Vec<QueueId>,
+    /// At least one of these queues is full, and is going to dead-letter the message.
+    pub(crate) overflows: bool,
     /// At least one full queue rejects the message.
     pub(crate) rejected: bool,
     /// One of these queues would accept the message if it were empty.
@@ -125,14 +127,12 @@ impl Queues {
         for id in queues {
             let Some(queue) = self.get(*id) else { continue };
             let options = queue.declaration.options();
-            if queue.would_reject(bytes) {
+            if queue.would_drop(bytes) {
                 targets.rejected = true;
                 targets.can_fit_later |= !queue.is_over(1, bytes);
-                if options.overflow == broker_api::Overflow::RejectPublishDlx {
-                    targets.dead_lettered.push(*id);
-                }
                 continue;
             }
+            targets.overflows |= queue.would_reject(bytes);
             targets.has_ttl |= options.message_ttl_ms.is_some();
             let (priority, store_all) =
                 (queue.priority_level(priority), options.store_all && id.is_durable());
@@ -158,19 +158,24 @@ impl Queues {
         names
     }
 
-    /// Checks that every queue accepts all messages of one write.
+    /// Checks that every queue accepts all messages of one write. With `can_dead_letter`, a queue
+    /// can dead-letter them instead.
     pub(crate) fn check_growth(
         &self,
         growth: &HashMap<QueueId, QueueGrowth>,
+        can_dead_letter: bool,
     ) -> Result<(), RequestError> {
         let total: usize = growth.values().map(|added| added.transient_bytes).sum();
         let free = self.transient_max().saturating_sub(self.transient_bytes + total);
         for (queue, added) in growth.iter().filter_map(|(id, added)| Some((self.get(*id)?, added)))
         {
             let messages = queue.len() as u64 + added.messages;
-            if queue.declaration.options().overflow != broker_api::Overflow::DropHead
-                && queue.is_over(messages, queue.ready_bytes() + added.payload_bytes)
-            {
+            let is_limited = match queue.declaration.options().overflow {
+                Overflow::DropHead => false,
+                Overflow::RejectPublish => true,
+                Overflow::RejectPublishDlx => !can_dead_letter,
+            };
+            if is_limited && queue.is_over(messages, queue.ready_bytes() + added.payload_bytes) {
                 return Err(RequestError::Limit("messages per queue"));
             }
             if added.transient_bytes > 0 && queue.transient_bytes + added.transient_bytes > free {
@@ -194,10 +199,10 @@ impl Queues {
         }
     }
 
-    /// Returns the durable queues that accept a batch. Full queues that reject publishes are left
-    /// out.
+    /// Returns the durable queues that accept a batch. Full queues that would drop its records are
+    /// left out.
     pub(crate) fn durable_targets(&self, queues: &[QueueId]) -> Vec<QueueTarget> {
-        let takes = |id: &QueueId| self.get(*id).is_some_and(|queue| !queue.would_reject(0));
+        let takes = |id: &QueueId| self.get(*id).is_some_and(|queue| !queue.would_drop(0));
         let accepting = queues.iter().copied().filter(|id| id.is_durable() && takes(id));
         accepting.map(|queue| QueueTarget { queue, priority: 0, store_all: false }).collect()
     }
@@ -215,14 +220,13 @@ impl Queues {
         let Some(queue) = self.map.get(&id) else { return PushResult::NoQueue };
         let options = queue.declaration.options();
         let rejected = !entry.is_admitted && queue.would_reject(entry.bytes());
-        let dead_letters = rejected && options.overflow == broker_api::Overflow::RejectPublishDlx;
+        let dead_letters = rejected && options.overflow == Overflow::RejectPublishDlx;
         let ttl = options.message_ttl_ms;
         if !self.reserve(id, &entry) {
             add(&cx.counters().dropped, 1);
             return PushResult::NoMemory;
         }
         if rejected {
-            // The queue became full while the message was being stored.
             if dead_letters {
                 self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
                 return PushResult::DeadLettered;

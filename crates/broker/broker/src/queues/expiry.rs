@@ -17,8 +17,8 @@ use crate::streams::single_records::LoadResult;
 
 /// Maximum number of one queue's messages that expire in one step.
 pub(super) const EXPIRE_MAX: usize = 256;
-/// Delay before expiry resumes when the dead-letter buffer is full.
-const DEAD_LETTER_BACKOFF: Duration = Duration::from_millis(5);
+/// Delay before expiry or a deletion resumes while dead letters wait.
+pub(crate) const DEAD_LETTER_BACKOFF: Duration = Duration::from_millis(5);
 /// Maximum duration of one timer.
 const WAIT_MAX_MS: i64 = 3_600_000;
 
@@ -132,7 +132,7 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) {
-        let full = self.dead_letters.is_full();
+        let is_blocked = self.dead_letters.is_full() || self.has_waiting_dead_letters(cx, id);
         let Some(queue) = self.map.get_mut(&id) else { return };
         let expiry = if queue.timed { queue.backlog.next_expiry() } else { None };
         let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
@@ -140,7 +140,7 @@ impl Queues {
         let Some(due) = expiry.into_iter().chain(unused).min() else { return };
         let wait = due.saturating_sub(cx.engine().clock_ms()).clamp(0, WAIT_MAX_MS);
         let mut wait = Duration::from_millis(u64::try_from(wait).unwrap_or(0));
-        if full {
+        if is_blocked {
             wait = wait.max(DEAD_LETTER_BACKOFF);
         }
         let at = cx.now().instant + wait;
@@ -160,13 +160,18 @@ impl Queues {
     /// Notes that a queue's timer has fired.
     ///
     /// Returns whether the queue has been unused for longer than it allows, or `None` if it is
-    /// gone.
+    /// gone. Messages that have expired are dead-lettered first.
     pub(crate) fn on_timer(&mut self, cx: &impl Context, id: QueueId) -> Option<bool> {
         let queue = self.get_mut(id)?;
         if queue.timer.is_some_and(|(at, _)| at <= cx.now().instant) {
             queue.timer = None;
         }
         let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
-        Some(unused.is_some_and(|after| add_ms(queue.used_ms, after) <= cx.engine().clock_ms()))
+        let clock = cx.engine().clock_ms();
+        let is_expiring = queue.timed
+            && queue.declaration.options().dead_letter.is_some()
+            && queue.backlog.next_expiry().is_some_and(|at| at <= clock);
+        let is_unused = unused.is_some_and(|after| add_ms(queue.used_ms, after) <= clock);
+        Some(is_unused && !is_expiring && !self.has_waiting_dead_letters(cx, id))
     }
 }

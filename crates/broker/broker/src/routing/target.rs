@@ -158,7 +158,7 @@ pub(crate) fn is_queue_stream(stream: &Stream) -> bool {
     let options = &stream.options;
     let is_named = |filter: &Filter| filter.as_literal() == subject_of_stream(&stream.name, None);
     options.no_capture
-        && options.sources.is_none()
+        && options.sources.iter().all(|own| own.sources.is_empty())
         && matches!(&options.copied_filters[..], [filter] if is_named(filter))
 }
 

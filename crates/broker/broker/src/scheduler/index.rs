@@ -9,6 +9,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use catalog::row::Reader;
+use model::filter::{Filter, WildcardScope};
+use storage::batch::RecordView;
 use storage::{Engine, Op, ReadError};
 
 use super::entry::{DueKey, LogEntry, insert_op, run_end, sort_ops};
@@ -58,6 +60,8 @@ pub(crate) struct DueIndex {
     loaded_bytes: usize,
     /// The key at which the search for the messages of earlier versions continues.
     legacy_from: Option<Vec<u8>>,
+    /// The offsets in lost objects, which the index leaves out until they are back (ADR 113).
+    lost: Vec<Range<u64>>,
 }
 
 impl DueIndex {
@@ -74,6 +78,10 @@ impl DueIndex {
         self.slots.first_key_value().map(|(key, _)| key.at_ms)
     }
 
+    pub(super) fn has_lost_messages(&self) -> bool {
+        !self.lost.is_empty()
+    }
+
     /// Reads the next round, and can wait for the disk. `buffer_bytes` limits each of the due
     /// messages, the unsorted ones and those that are read ahead. An error invalidates the index.
     pub(super) fn next_round(
@@ -81,6 +89,11 @@ impl DueIndex {
         engine: &dyn Engine,
         buffer_bytes: usize,
     ) -> Result<Round, ReadError> {
+        let lost = engine.lost_offsets().into_iter().filter(|(log, _)| *log == DELAYED);
+        let lost: Vec<_> = lost.map(|(_, offsets)| offsets).collect();
+        if lost != self.lost {
+            *self = Self { lost, legacy_from: self.legacy_from.take(), ..Self::default() };
+        }
         let mut round = Round { due: Vec::new(), ops: self.move_legacy_rows(engine, buffer_bytes) };
         if round.ops.is_empty() {
             let clock_ms = engine.clock_ms();
@@ -93,11 +106,29 @@ impl DueIndex {
         Ok(round)
     }
 
+    /// Like [`reserved_logs::read`], but passes over the lost offsets.
+    fn read(
+        &self,
+        engine: &dyn Engine,
+        mut offsets: Range<u64>,
+    ) -> Result<Vec<RecordView>, ReadError> {
+        let all = Filter::everything(WildcardScope::All);
+        for lost in &self.lost {
+            if offsets.start < lost.start
+                && engine.count(DELAYED, &all, offsets.start..lost.start)? > 0
+            {
+                break;
+            }
+            offsets.start = offsets.start.max(lost.end);
+        }
+        reserved_logs::read(engine, DELAYED, offsets)
+    }
+
     /// Adds the records that were appended since the last call.
     fn scan(&mut self, engine: &dyn Engine, buffer_bytes: usize) -> Result<(), ReadError> {
         let end = engine.bounds(DELAYED).map_or(0, |bounds| bounds.end);
         while self.end < end {
-            let records = reserved_logs::read(engine, DELAYED, self.end..end)?;
+            let records = self.read(engine, self.end..end)?;
             if records.is_empty() {
                 self.end = end;
             }
@@ -165,7 +196,7 @@ impl DueIndex {
     ) -> Result<(), ReadError> {
         let mut loaded = 0;
         loop {
-            let records = reserved_logs::read(engine, DELAYED, offsets.clone())?;
+            let records = self.read(engine, offsets.clone())?;
             if records.is_empty() {
                 self.runs -= 1;
                 return Ok(());

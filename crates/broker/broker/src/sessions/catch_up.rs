@@ -16,6 +16,7 @@
 use std::sync::Arc;
 
 use broker_api::{ConnId, Matched, Message};
+use catalog::Catalog;
 use model::filter::{Filter, FilterToken};
 use model::record::DeliveryGuarantee;
 use storage::{Engine, LogId, ReadError, ReadLimits, ranges};
@@ -31,6 +32,7 @@ use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
 use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
+use crate::routing::inverse_transform::InverseTransform;
 use crate::routing::router::matched;
 use crate::routing::shared_router::SharedRouter;
 use crate::streams::commits::CommitOffsets;
@@ -55,6 +57,7 @@ pub(crate) struct CatchUpRead {
     max_bytes: usize,
     /// If set, the read starts at the first record that the subject index finds.
     search: Option<RecordSearch>,
+    inverse_transform: Option<InverseTransform>,
 }
 
 impl CatchUpRead {
@@ -141,6 +144,7 @@ impl Sessions {
     pub(crate) fn plan_catch_up(
         &mut self,
         cx: &impl Context,
+        catalog: &Catalog,
         connections: &ConnectionStates,
         commits: &CommitOffsets,
         id: SessionId,
@@ -170,8 +174,11 @@ impl Sessions {
         session.round_robin = u32::try_from(log.0 + 1).unwrap_or(0);
         // A subscription created during the read applies to all records that are not yet delivered.
         let upto = commits.handled(cx.engine(), log).min(begun.unwrap_or(u64::MAX));
+        // The subject index has only the stored subjects.
+        let inverse_transform = InverseTransform::of(catalog, log);
+        let filters = filters.filter(|_| inverse_transform.is_none());
         let search = filters.map(|filters| RecordSearch { filters, upto });
-        Some(CatchUpRead { session: id, owner, log, from, max_bytes, search })
+        Some(CatchUpRead { session: id, owner, log, from, max_bytes, search, inverse_transform })
     }
 
     /// Records that a session has a load. It reads no log until that load has completed.
@@ -267,6 +274,11 @@ fn deliver_batch(
         if offset < cursor.next {
             continue;
         }
+        let published = plan.inverse_transform.as_ref().and_then(|inverse| inverse.apply(&message));
+        let is_wanted = |message: &Arc<Message>| {
+            matching_subscriptions(router, session, &plan, offset, message).is_some()
+        };
+        let message = published.filter(is_wanted).unwrap_or(message);
         // A delivery to an earlier connection must complete even if the message has expired. For
         // exactly-once messages only the protocol session knows whether one has started, also after
         // a restart.

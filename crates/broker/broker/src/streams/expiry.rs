@@ -28,7 +28,7 @@ use storage::{Engine, LogId, Op, ReadError, ReadLimits, RemovalReason, ranges};
 use super::StreamTimer;
 use super::records::RecordReader;
 use super::retention::{has_deadlines, has_markers, timed_age};
-use super::schedules::{ScheduleIndex, ScheduleReader};
+use super::schedules::{ScheduleIndex, ScheduleReader, ScheduleRun};
 use super::source::read_available;
 use crate::context::Context;
 use crate::context::batch_cache::{BatchCache, StepLimits};
@@ -163,8 +163,8 @@ pub(crate) struct ExpiryPass {
     trim: Option<u64>,
     /// The markers to publish before the deletion.
     pub(crate) markers: Vec<Publish>,
-    /// The messages of the schedules that are due.
-    pub(crate) scheduled: Vec<Publish>,
+    /// The runs of the schedules that are due.
+    pub(crate) scheduled: Vec<ScheduleRun>,
     /// `true` if the next pass should start at once.
     pub(crate) has_more: bool,
     /// `true` if a read has failed.
@@ -339,6 +339,13 @@ impl ExpiryPass {
             ops.extend([Op::CountRemovals(RemovalReason::MaxAge), Op::Trim { log, first }]);
         }
         ops
+    }
+
+    /// Adds a record to those that the pass deletes.
+    pub(crate) fn delete(&mut self, offset: u64) {
+        if let Err(index) = self.due.binary_search(&offset) {
+            self.due.insert(index, offset);
+        }
     }
 
     /// Indexes new records, and selects the due ones and their messages. It can wait for the disk.

@@ -4,7 +4,7 @@
 //! module constructs a [`Permit`], and the functions that resolve a name to the log of a partition
 //! take the name from a permit.
 
-use broker_api::{CopyOrigin, Message, RequestError, StreamRef, StreamSource, StreamSources};
+use broker_api::{CopyOrigin, Message, RequestError, StreamRef};
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use model::filter::{Filter, WildcardScope};
@@ -14,16 +14,12 @@ use model::subject::Subject;
 use security::{Action, Decision, Permissions, ResourceKind};
 use storage::LogId;
 
+use super::origins::{belongs_to_queue, denies_inputs, has_ancestor};
 use super::registry::stream_name;
 use crate::auth::denies::{self, overlapping_deny};
 use crate::auth::permissions::{PermissionChecks, STREAM_ACTIONS, describe_permission, symbols};
 use crate::context::tables::{DEFAULT_STREAM, SPOOL};
 use crate::routing::target::{is_queue_stream, subject_of_stream};
-
-/// Maximum number of streams that the search for the origin of copies examines.
-const ORIGINS_MAX: usize = 4_096;
-/// Maximum number of former origins per stream. At the limit, every deny for a stream or queue applies.
-const FORMER_ORIGINS_MAX: usize = 256;
 
 /// The way in which records get into a stream. It decides which grants cover them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,66 +55,6 @@ impl Origin {
             Some(_) | None => Self::Subject,
         }
     }
-}
-
-/// Returns `true` if a stream copies from one that passes a test, directly or through others. Too
-/// many origins to examine also count.
-fn has_ancestor(catalog: &Catalog, name: &[u8], mut test: impl FnMut(&[u8]) -> bool) -> bool {
-    let sources_of = |name: &[u8]| {
-        let own = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref());
-        own.into_iter().flat_map(|own| &own.sources).filter(|source| source.is_local())
-    };
-    let mut next: Vec<&StreamSource> = sources_of(name).collect();
-    let mut visited = hashbrown::HashSet::new();
-    while let Some(StreamSource { stream, .. }) = next.pop() {
-        if test(stream) || visited.len() > ORIGINS_MAX {
-            return true;
-        }
-        if visited.insert(stream) {
-            next.extend(sources_of(stream));
-        }
-    }
-    false
-}
-
-/// Returns `true` for the stream of a stream queue, even if its subjects or sources were changed.
-fn belongs_to_queue(catalog: &Catalog, name: &[u8]) -> bool {
-    catalog.stream(name).is_some_and(is_queue_stream)
-        || catalog.queue(name).is_some_and(|queue| queue.declaration.options().is_stream)
-}
-
-fn former_origins<'a>(catalog: &'a Catalog, name: &[u8]) -> &'a [(Bytes, bool)] {
-    let own = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref());
-    own.map_or(&[], |own| &own.former_origins)
-}
-
-/// Makes the denies of an origin and of its own origins outlast its connection to a copy.
-pub(super) fn remember_origin(catalog: &Catalog, copy: &mut StreamSources, origin: &[u8]) {
-    copy.has_private_copies |= has_private_records(catalog, origin);
-    let known = &mut copy.former_origins;
-    let mut add = |name: &[u8]| {
-        let own = (Bytes::copy_from_slice(name), belongs_to_queue(catalog, name));
-        known.extend(former_origins(catalog, name).iter().cloned().chain([own]));
-        known.sort();
-        known.dedup();
-        known.truncate(FORMER_ORIGINS_MAX);
-        known.len() == FORMER_ORIGINS_MAX
-    };
-    if !add(origin) {
-        has_ancestor(catalog, origin, add);
-    }
-}
-
-fn denies_former_origin(catalog: &Catalog, permissions: &Permissions, name: &[u8]) -> bool {
-    use ResourceKind::{Queue, Stream};
-    let former = former_origins(catalog, name);
-    if former.len() >= FORMER_ORIGINS_MAX {
-        return [Queue, Stream].into_iter().any(|kind| permissions.has_deny(Action::Consume, kind));
-    }
-    former.iter().any(|(origin, is_queue)| {
-        let denies = |kind| permissions.denies(Action::Consume, kind, origin);
-        denies(Stream) || (*is_queue && denies(Queue))
-    })
 }
 
 /// Returns `true` if a stream can have records that no grant for subjects covers.
@@ -350,8 +286,8 @@ pub(crate) fn is_copy(message: &Message) -> bool {
 }
 
 fn has_read_deny(permissions: &Permissions) -> bool {
-    let kinds = [ResourceKind::Subject, ResourceKind::Stream, ResourceKind::Queue];
-    kinds.into_iter().any(|kind| permissions.has_deny(Action::Consume, kind))
+    denies::has_deny(permissions, Action::Consume)
+        || permissions.has_deny(Action::Consume, ResourceKind::Stream)
 }
 
 /// Returns `true` if the named stream is the changelog of a coordinator.
@@ -441,24 +377,16 @@ fn is_denied_as_queue(
     permissions.denies(action, ResourceKind::Queue, name) && belongs_to_queue(catalog, name)
 }
 
-/// Returns `true` if a grant denies consuming an origin of the named stream, or the original
-/// subject of a record that was copied under another one.
+/// Returns `true` if a grant denies consuming a stream, queue or exchange from which records have come
+/// into the named stream, or the original subject of a record that it stores under another one.
 fn is_denied_as_copy(catalog: &Catalog, permissions: &Permissions, name: &[u8]) -> bool {
-    if !has_read_deny(permissions) {
-        return false;
-    }
-    let Some(own) = catalog.stream(name).and_then(|stream| stream.options.sources.as_ref()) else {
-        return false;
-    };
     let is_denied = |origin: &[u8]| {
         permissions.denies(Action::Consume, ResourceKind::Stream, origin)
             || is_denied_as_queue(catalog, permissions, Action::Consume, origin)
-            || denies_former_origin(catalog, permissions, origin)
+            || denies_inputs(catalog, permissions, origin)
     };
-    let overlaps_deny = |filter| overlapping_deny(permissions, Action::Consume, filter).is_some();
-    has_ancestor(catalog, name, is_denied)
-        || denies_former_origin(catalog, permissions, name)
-        || own.renamed_filters.iter().any(overlaps_deny)
+    has_read_deny(permissions)
+        && (denies_inputs(catalog, permissions, name) || has_ancestor(catalog, name, is_denied))
 }
 
 /// Returns `true` if all subjects of a stream can be subscribed to. Without `whole`, denied subjects

@@ -2,10 +2,14 @@
 //!
 //! A schedule is in effect while its record is the last one of its subject. The index is not told of
 //! removals, so each run checks that first, and its write checks it again.
+//!
+//! A schedule is stored with its author, whose denies apply to each run (ADR 110). Only the
+//! schedules of earlier versions have none.
 
 use std::collections::BTreeSet;
 
 use broker_api::{Message, Protocol, Publish, Schedule, ScheduleRecord};
+use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Record};
 use model::subject::Subject;
@@ -22,6 +26,28 @@ const PASS_BYTES: usize = 1 << 20;
 const RETRY_MS: i64 = 1_000;
 /// The number of entries below which those of removed records are not searched.
 const PRUNE_MIN: usize = 1_024;
+
+/// Returns the meaning of a record in a stream with schedules, if it has one.
+pub(crate) fn parse_schedule(
+    protocols: &[Box<dyn Protocol>],
+    address: &Address,
+    record: &Record,
+) -> Option<ScheduleRecord> {
+    let Address::Subject(_, subject) = address else { return None };
+    // A protocol reads a schedule only from its own encoding of the properties.
+    record.properties.as_ref()?.raw.as_ref()?;
+    protocols.iter().find_map(|protocol| protocol.schedule(subject, record))
+}
+
+/// A run of a schedule that is due.
+#[derive(Debug)]
+pub(crate) struct ScheduleRun {
+    pub(crate) message: Publish,
+    /// The encoded principal that has published the schedule.
+    pub(crate) author: Option<Bytes>,
+    /// The subject whose last record is copied.
+    pub(crate) source: Option<Subject>,
+}
 
 /// The access to a log that the index needs. Its reads can wait for the disk.
 pub(crate) struct ScheduleReader<'a> {
@@ -140,14 +166,14 @@ impl ScheduleIndex {
         Ok(())
     }
 
-    /// Adds the messages of the runs that are due, except for those of the `stopped` offsets.
+    /// Adds the runs that are due, except for those of the `stopped` offsets.
     /// Returns `true` if more are due.
     pub(crate) fn run_due(
         &mut self,
         reader: &ScheduleReader<'_>,
         unix_ms: i64,
         stopped: &[u64],
-        messages: &mut Vec<Publish>,
+        runs: &mut Vec<ScheduleRun>,
     ) -> Result<bool, ReadError> {
         let mut bytes = 0;
         for _ in 0..PASS_RUNS {
@@ -156,10 +182,10 @@ impl ScheduleIndex {
             let active = reader.schedule_at(offset)?.filter(|_| !stopped.contains(&offset));
             let run = active.map(|active| run(reader, offset, &active, unix_ms)).transpose()?;
             self.entries.remove(&(at, offset));
-            let Some((message, next_ms)) = run else { continue };
+            let Some((run, next_ms)) = run else { continue };
             self.entries.extend(next_ms.map(|at| (at, offset)));
-            bytes += message.as_ref().map_or(0, |message| message.record.size());
-            messages.extend(message);
+            bytes += run.as_ref().map_or(0, |run| run.message.record.size());
+            runs.extend(run);
             if bytes > PASS_BYTES {
                 break;
             }
@@ -168,14 +194,14 @@ impl ScheduleIndex {
     }
 }
 
-/// Returns the message of a run, unless the stream no longer captures its subject, and the time at
+/// Returns a run, unless the stream no longer captures its subject, and the time at
 /// which the schedule must be examined again.
 fn run(
     reader: &ScheduleReader<'_>,
     offset: u64,
     active: &ActiveSchedule,
     unix_ms: i64,
-) -> Result<(Option<Publish>, Option<i64>), ReadError> {
+) -> Result<(Option<ScheduleRun>, Option<i64>), ReadError> {
     let ActiveSchedule { subject, record, schedule } = active;
     let is_single = schedule.once_at().is_some();
     let next_ms = if is_single { None } else { schedule.next_after(unix_ms) };
@@ -187,5 +213,7 @@ fn run(
     write.replaces = is_single.then_some(offset);
     let is_captured = matches!(&message.to, Address::Subject(_, to) if reader.stream.captures(to));
     let next_ms = if is_single { Some(unix_ms.saturating_add(RETRY_MS)) } else { next_ms };
-    Ok((is_captured.then_some(message), next_ms))
+    let author = record.properties.as_ref().and_then(|all| all.schedule_author.clone());
+    let run = ScheduleRun { message, author, source: schedule.subjects().source };
+    Ok((is_captured.then_some(run), next_ms))
 }

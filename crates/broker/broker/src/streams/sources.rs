@@ -52,7 +52,7 @@ pub(crate) fn resolve(
     own.former_origins = before.map(|before| before.former_origins.clone()).unwrap_or_default();
     for source in before.iter().flat_map(|before| &before.sources) {
         if source.is_local() && !copies_from(&own, &source.stream) {
-            super::gate::remember_origin(catalog, &mut own, &source.stream);
+            remember_origin(catalog, &mut own, &source.stream);
         }
     }
     let (creator, mut steps) = (creator(), 0);
@@ -82,6 +82,12 @@ pub(crate) fn resolve(
     catalog::check_options(new)
 }
 
+/// Keeps the permissions that an origin requires on a stream that no longer copies from it.
+fn remember_origin(catalog: &Catalog, copy: &mut StreamSources, origin: &[u8]) {
+    copy.has_private_copies |= super::gate::has_private_records(catalog, origin);
+    super::origins::remember_origin(catalog, copy, origin);
+}
+
 fn copies_from(own: &StreamSources, origin: &[u8]) -> bool {
     own.sources.iter().any(|source| source.is_local() && source.stream == origin)
 }
@@ -92,11 +98,7 @@ pub(crate) fn copies_after_deletion(catalog: &Catalog, origin: &[u8]) -> Vec<Str
     let changed = |stream: &Stream| {
         stream.options.sources.as_ref().filter(|own| copies_from(own, origin))?;
         let mut stream = stream.clone();
-        super::gate::remember_origin(
-            catalog,
-            Arc::make_mut(&mut stream.options).sources.as_mut()?,
-            origin,
-        );
+        remember_origin(catalog, Arc::make_mut(&mut stream.options).sources.as_mut()?, origin);
         Some(stream)
     };
     catalog.streams().filter_map(changed).collect()

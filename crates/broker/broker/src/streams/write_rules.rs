@@ -61,6 +61,7 @@ impl WriteRules {
         let rules = AppendRules {
             reject_duplicate: write.reject_duplicate,
             expected_end: write.expected_end,
+            replaces: write.replaces,
             expected_subject_end: write
                 .expected_subject_end
                 .as_ref()

@@ -206,6 +206,20 @@ fn dead_letter_cycle_without_rejection_is_dropped() {
 }
 
 #[test]
+fn unused_queue_is_deleted_after_its_expired_messages_are_dead_lettered() {
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("dead", true));
+    let options = QueueOptions { message_ttl_ms: Some(1000), unused_ms: Some(1001), ..to("dead") };
+    create_queue(&mut broker, "q", options);
+    for _ in 0..1000 {
+        send(&mut broker, "q", "x", AtLeastOnce);
+    }
+    broker.advance(ms(2000));
+    (0..100).for_each(|_| broker.advance(ms(10)));
+    assert_eq!((ready(&mut broker, "q"), ready(&mut broker, "dead")), (None, Some(1000)));
+}
+
+#[test]
 fn reject_publish_dlx_dead_letters_rejected_messages() {
     let mut broker = TestBroker::new();
     declare(&mut broker, 1, queue("dead", true));

@@ -49,6 +49,9 @@ section! {
         pub max_policies: u32 = 1_024,
         /// Maximum number of `$stream/` subscriptions per connection.
         pub max_stream_subscriptions: u32 = 16,
+        /// Maximum number of messages in one Kafka batch or transaction, multiplied by the number of
+        /// queues that receive them.
+        pub max_queue_references: u32 = 1_000_000,
         /// Maximum number of members of a classic consumer group.
         pub max_group_members: u32 = 10_000,
         /// Maximum number of members of a group whose partitions the server assigns.

@@ -10,7 +10,7 @@ use broker_api::{
 use bytes::Bytes;
 use model::filter::Filter;
 use model::reached_limits::exceeds;
-use model::record::Address;
+use model::record::{Address, Record};
 use model::subject::Subject;
 use model::transform::SubjectTransform;
 
@@ -137,6 +137,7 @@ impl Batches {
             return Err(TOO_LARGE.with(text));
         }
         if is_last {
+            batch.records.iter_mut().for_each(|new| start_at(&mut new.record, cx.now.unix_ms));
             let target = WriteTarget::Publish(Some(batch.partition));
             let write = WriteRecords { target, records: batch.records, checkpoint: None };
             return Ok(Next::Request(
@@ -147,6 +148,14 @@ impl Batches {
         self.0.insert(id, Batch { deadline, ..batch });
         respond(cx, to, Bytes::new());
         Ok(Next::Done)
+    }
+}
+
+/// Moves the timestamp of a record, and with it the start of its TTL, to the time of the commit.
+fn start_at(record: &mut Record, unix_ms: i64) {
+    let waited_ms = unix_ms.saturating_sub(std::mem::replace(&mut record.timestamp_ms, unix_ms));
+    if let Some(expiry) = record.properties.as_mut().and_then(|all| all.expires_at_ms.as_mut()) {
+        *expiry = expiry.saturating_add(waited_ms);
     }
 }
 

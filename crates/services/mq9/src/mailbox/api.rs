@@ -282,7 +282,8 @@ impl Mailboxes {
         }
         index.admit_memory(&owner, self.store.owner_memory_max())?;
         let NewMailbox { ttl, description, public, max_deliveries, dead_letter, .. } = new;
-        let options = Options { description, max_deliveries, dead_letter };
+        let author = dead_letter.as_ref().map(|_| caller.encode().into());
+        let options = Options { description, max_deliveries, dead_letter, author };
         let (ttl, created_ms) = (ttl.unwrap_or(limits.default_ttl), now_ms());
         Ok(Definition {
             id: target.id,
@@ -402,7 +403,7 @@ impl Mailboxes {
         let now_ms = now_ms();
         let message = records::accept(message, caller.user(), now_ms)?;
         if message.created_ms > now_ms {
-            return self.store.append_delayed(&target, message).await.map(|()| None);
+            return self.store.append_delayed(caller, &target, message).await.map(|()| None);
         }
         self.store.append(&target, message, None).await.map(Some)
     }

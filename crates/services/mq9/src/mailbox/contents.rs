@@ -275,7 +275,8 @@ impl Mailbox {
     pub(super) fn usage(&self) -> Usage {
         let options = self.definition.options.as_deref().map_or(0, |options| {
             let dead_letter = options.dead_letter.as_ref().map_or(0, String::len);
-            size_of::<Options>() + heap_bytes(options.description.len() + dead_letter)
+            let author = options.author.as_ref().map_or(0, Vec::len);
+            size_of::<Options>() + heap_bytes(options.description.len() + dead_letter + author)
         });
         let leases = self.groups().iter().filter(|group| group.state.lease_id.is_some()).count();
         let memory = size_of::<Self>()

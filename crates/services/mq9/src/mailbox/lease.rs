@@ -17,13 +17,14 @@ use broker_api::{
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
+use security::Action;
 use service::{LocalClient, LocalEvent, PendingReply, now_ms};
 use tokio::sync::Semaphore;
 
 use super::contents::{Entry, Group, RESPONSE_BYTES};
 use super::index::{MailboxRef, not_found};
 use super::operations::{Message, Outcome, after, count};
-use super::records::{MessageRecord, message_bytes};
+use super::records::{MessageRecord, Options, message_bytes};
 use super::store::Store;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -321,9 +322,8 @@ impl Leases {
     /// Copies a message to the dead-letter mailbox of its mailbox, if there is one.
     async fn dead_letter(&self, source: &MailboxRef, mut message: Message) -> Result<()> {
         let store = &self.store;
-        let (owner, address) = store.update(source, |mailbox, _| {
-            (mailbox.definition.owner.clone(), mailbox.options().dead_letter)
-        })?;
+        let (owner, Options { dead_letter: address, author, .. }) = store
+            .update(source, |mailbox, _| (mailbox.definition.owner.clone(), mailbox.options()))?;
         let id = message.id;
         let Some(address) = address else {
             count(&store.metrics.abandoned, 1);
@@ -345,9 +345,13 @@ impl Leases {
         (message.key, message.expires_ms) = (None, None);
         message.headers.retain(|(name, _)| name != SOURCE_HEADER);
         message.headers.push((SOURCE_HEADER.to_owned(), format!("{} {id}", source.address)));
-        let copied = match target {
-            Some(target) => store.append(&target, message, None).await,
-            None => Err(not_found(&address)),
+        let check =
+            |action, address| store.check_author(author.clone().map(Into::into), action, address);
+        let checked =
+            check(Action::Consume, &source.address).and_then(|()| check(Action::Publish, &address));
+        let copied = match checked.and_then(|()| target.ok_or_else(|| not_found(&address))) {
+            Ok(target) => store.append(&target, message, None).await,
+            Err(error) => Err(error),
         };
         match &copied {
             Ok(_) => count(&store.metrics.dead_lettered, 1),

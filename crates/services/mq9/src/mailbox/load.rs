@@ -133,7 +133,7 @@ impl Loader<'_> {
     }
 
     fn on_message(&mut self, found: &FoundRecord) {
-        let Some(MessageRecord { mailbox, delay_offset, message }) =
+        let Some(MessageRecord { mailbox, delay_offset, message, .. }) =
             MessageRecord::decode(&found.record)
         else {
             self.unknown += 1;

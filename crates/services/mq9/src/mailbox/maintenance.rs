@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use broker_api::Notice;
 use futures_util::future::join_all;
+use security::Action;
 use service::{LocalEvent, now_ms};
 
 use super::contents::Garbage;
@@ -101,7 +102,9 @@ async fn release_delayed(store: &Arc<Store>, due: Vec<DueMessage>) {
     for (DueMessage { target, key }, record) in due.into_iter().zip(records) {
         moves.push(async move {
             let stored = store.checked(record)?.as_ref().and_then(MessageRecord::decode);
-            if let Some(stored) = stored.filter(|stored| stored.mailbox == target.id) {
+            if let Some(stored) = stored.filter(|stored| stored.mailbox == target.id)
+                && authorize_due(store, &target, &stored)
+            {
                 store.append(&target, stored.message, Some(key.1)).await?;
             }
             store.update(&target, |mailbox, garbage| {
@@ -113,6 +116,17 @@ async fn release_delayed(store: &Arc<Store>, due: Vec<DueMessage>) {
     for error in join_all(moves).await.into_iter().filter_map(Result::err) {
         warn(store, &error);
     }
+}
+
+/// Returns `true` unless a deny of its sender stops a delayed message, which is counted and logged.
+fn authorize_due(store: &Store, target: &MailboxRef, stored: &MessageRecord) -> bool {
+    let checked = store.check_author(stored.author.clone(), Action::Publish, &target.address);
+    let Err(error) = checked else { return true };
+    count(&store.metrics.rejected, 1);
+    if let Some(suppressed) = store.log.admit(now_ms()) {
+        tracing::warn!(suppressed, %error, "dropped a delayed message for a mailbox");
+    }
+    false
 }
 
 /// Deletes all current garbage durably. After a failure, the garbage is kept.

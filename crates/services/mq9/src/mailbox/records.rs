@@ -30,7 +30,9 @@ const TAGS: &str = "mq9-tags";
 const SENDER: &str = "mq9-sender";
 const EXPIRES: &str = "mq9-expires-ms";
 const DELAY_OFFSET: &str = "mq9-delay-offset";
-const RESERVED: [&str; 8] = [MAILBOX_ID, ID, PRIORITY, KEY, TAGS, SENDER, EXPIRES, DELAY_OFFSET];
+const AUTHOR: &str = "mq9-author";
+const RESERVED: [&str; 9] =
+    [MAILBOX_ID, ID, PRIORITY, KEY, TAGS, SENDER, EXPIRES, DELAY_OFFSET, AUTHOR];
 
 /// Maximum total size of the headers, the key and the tags of a message, in bytes.
 const METADATA_BYTES_MAX: usize = 16 << 10;
@@ -58,6 +60,9 @@ pub(super) struct Options {
     pub(super) description: String,
     pub(super) max_deliveries: Option<u32>,
     pub(super) dead_letter: Option<String>,
+    /// The encoded creator of the dead-letter route, whose denies apply to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) author: Option<Vec<u8>>,
 }
 
 /// The durable state of a group.
@@ -157,6 +162,8 @@ pub(super) struct MessageRecord {
     /// The offset at which the message has waited for its delay. It prevents a second delivery after
     /// a crash.
     pub(super) delay_offset: Option<u64>,
+    /// The encoded sender of a delayed message, whose denies apply when it is due.
+    pub(super) author: Option<Bytes>,
     pub(super) message: Message,
 }
 
@@ -177,10 +184,11 @@ impl MessageRecord {
         let header = |name: Bytes, value: String| Header { name, value: Some(value.into()) };
         let own = own.into_iter().filter_map(|(name, value)| Some(header(name.into(), value?)));
         let given = message.headers.into_iter().map(|(name, value)| header(name.into(), value));
+        let author = self.author.map(|value| Header { name: AUTHOR.into(), value: Some(value) });
         Record {
             key: Some(Bytes::copy_from_slice(address.as_bytes())),
             value: Some(message.payload),
-            headers: own.chain(given).collect(),
+            headers: own.chain(author).chain(given).collect(),
             timestamp_ms: message.created_ms,
             ..Record::default()
         }
@@ -189,8 +197,12 @@ impl MessageRecord {
     pub(super) fn decode(record: &Record) -> Option<Self> {
         let (payload, created_ms) = (record.payload(), record.timestamp_ms);
         let mut message = Message { payload, created_ms, ..Message::default() };
-        let (mut mailbox, mut delay_offset) = (None, None);
+        let (mut mailbox, mut delay_offset, mut author) = (None, None, None);
         for header in &record.headers {
+            if header.name == AUTHOR {
+                author.clone_from(&header.value);
+                continue;
+            }
             let value = std::str::from_utf8(header.value.as_deref()?).ok()?;
             match std::str::from_utf8(&header.name).ok()? {
                 MAILBOX_ID => mailbox = value.parse().ok(),
@@ -204,7 +216,7 @@ impl MessageRecord {
                 name => message.headers.push((name.to_owned(), value.to_owned())),
             }
         }
-        Some(Self { mailbox: mailbox?, delay_offset, message })
+        Some(Self { mailbox: mailbox?, delay_offset, author, message })
     }
 }
 
@@ -227,7 +239,8 @@ mod tests {
         };
         let message = accept(new, "ada", 5).expect("the message is valid");
         assert_eq!(message.headers, [pair("trace", "1")]);
-        let stored = MessageRecord { mailbox: 7, delay_offset: Some(3), message };
+        let author = Some(Bytes::from_static(b"\xff"));
+        let stored = MessageRecord { mailbox: 7, delay_offset: Some(3), author, message };
         assert_eq!(MessageRecord::decode(&stored.clone().encode("inbox")), Some(stored));
     }
 }

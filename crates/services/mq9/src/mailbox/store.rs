@@ -5,9 +5,11 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use model::budget::MemoryAccount;
 use model::log_throttle::LogThrottle;
+use security::{Action, ResourceKind};
 use service::{Caller, LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::sync::{Notify, OnceCell, watch};
 
@@ -211,7 +213,8 @@ impl Store {
                 mailbox.insert(Entry::pending(&message));
                 let (id, slot) = (message.id, mailbox.definition.slot.to_string());
                 let tokens = [slot.as_str(), message.priority.as_str()];
-                let record = MessageRecord { mailbox: target.id, delay_offset, message };
+                let record =
+                    MessageRecord { mailbox: target.id, delay_offset, author: None, message };
                 (id, self.mail.append(&self.client, &tokens, record.encode(&target.address)))
             })
         })?;
@@ -230,6 +233,25 @@ impl Store {
             Ok(id)
         };
         self.complete(write, apply).await
+    }
+
+    /// Checks the denies of the client that has stored some work, as the broker does for its delayed
+    /// messages and routes (ADR 102). A denial is audited. Earlier versions stored no author.
+    pub(super) fn check_author(
+        &self,
+        author: Option<Bytes>,
+        action: Action,
+        address: &str,
+    ) -> Result<()> {
+        let author = author.and_then(|it| self.context.restore_denies(&self.system.tenant, it));
+        let is_denied = |author: &Caller| {
+            author.permissions.denies(action, ResourceKind::Mailbox, address.as_bytes())
+        };
+        let Some(author) = author.filter(is_denied) else { return Ok(()) };
+        let denied = format!("{} mailbox {address}", action.as_str());
+        let message = format!("a grant of user {:?} denies `{denied}`", author.user());
+        self.context.audit_denial(&author, denied);
+        Err(Error::new(ErrorKind::Denied, message))
     }
 
     /// Checks that a delayed message can arrive. Delayed messages cannot be deleted, so they can use
@@ -252,6 +274,7 @@ impl Store {
     /// Stores a message that enters its mailbox at its `created_ms`.
     pub(super) async fn append_delayed(
         self: &Arc<Self>,
+        sender: &Caller,
         target: &MailboxRef,
         message: Message,
     ) -> Result<()> {
@@ -265,7 +288,9 @@ impl Store {
             self.admit(index, target, &keyless)?;
             index.update(target, |mailbox, _| {
                 mailbox.add_delayed(reservation, bytes);
-                let record = MessageRecord { mailbox: target.id, delay_offset: None, message };
+                let author = Some(sender.encode());
+                let record =
+                    MessageRecord { mailbox: target.id, delay_offset: None, author, message };
                 self.state.append(&self.client, &[DELAYED], record.encode(&target.address))
             })
         })?;

@@ -29,6 +29,13 @@ impl Broker {
         Some(self.caller_for(identity, client))
     }
 
+    /// Like [`Self::restore_caller`], for work that was authorized when it was accepted. Only the
+    /// denies of the result apply. They outlast the deletion of the user.
+    pub fn restore_denies(&self, stored: Bytes) -> CallerInfo {
+        let principal = Principal::decode(stored).map(Arc::new);
+        self.shared.caller(principal.as_deref(), self.shared.authorizer.denies_of(&principal))
+    }
+
     /// Records in the audit log that a service has denied an action, such as `consume mailbox a`.
     pub fn audit_denial(&self, caller: &CallerInfo, action: String, unix_ms: i64) {
         let user = caller.identity.user.to_string();

@@ -4,5 +4,6 @@ pub(crate) mod admission;
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
 pub(crate) mod authorize_route;
+pub(crate) mod authorize_schedule;
 pub(crate) mod authorize_session;
 pub(crate) mod reauthorize;

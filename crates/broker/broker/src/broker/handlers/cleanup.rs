@@ -9,6 +9,8 @@ use crate::cleanup::CleanupTask;
 use crate::connections::ActiveSubscription;
 use crate::context::Context;
 use crate::context::ids::{QueueId, SessionId};
+use crate::queues::QueueTimer;
+use crate::queues::expiry::DEAD_LETTER_BACKOFF;
 use crate::request_context::RequestContext;
 use crate::routing::router::RouteTarget;
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
@@ -48,6 +50,15 @@ impl QueueHandler<'_> {
         if let Some(name) = self.queues.get(id).map(|queue| queue.declaration.name.clone()) {
             self.remove_queue(cx, &name);
         }
+    }
+
+    /// Tries a deletion again after its queue has had time to write its dead letters.
+    pub(crate) fn postpone_deletion(&mut self, cx: &RequestContext<'_>, task: CleanupTask) {
+        if self.cleanup.postponed.is_empty() {
+            let at = cx.now.instant + DEAD_LETTER_BACKOFF;
+            self.timers.schedule(cx, at, QueueTimer::RetryDeletions);
+        }
+        self.cleanup.postponed.push(task);
     }
 
     /// Removes one page of the bindings of a queue or exchange that is being deleted, if it has too

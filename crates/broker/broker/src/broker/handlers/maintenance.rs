@@ -52,7 +52,11 @@ impl BrokerHandle {
 
     /// Executes one step of the active scan.
     pub(crate) fn unpin_scan_step(&self, cx: &RequestContext<'_>) {
-        let Some(mut scan) = self.broker.lock().pins.take_scan() else { return };
+        let scan = {
+            let state = &mut *self.broker.lock();
+            state.pins.take_scan(&state.catalog)
+        };
+        let Some(mut scan) = scan else { return };
         let step = scan.advance(cx.engine(), cx.batches(), &cx.shared.router);
         if step.needs_load() {
             let shared = cx.shared.clone();

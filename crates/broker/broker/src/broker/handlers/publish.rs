@@ -25,7 +25,7 @@ pub(crate) mod commit;
 pub(crate) mod conditional;
 pub(crate) mod delayed;
 pub(crate) mod deliver;
-mod due;
+pub(crate) mod due;
 pub(crate) mod order;
 pub(crate) mod persist;
 pub(crate) mod produce;
@@ -49,6 +49,7 @@ use model::record::Address;
 use self::reply::{reject_publish, reply_to_publisher};
 use self::route::RouteOutcome;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::access::authorize_schedule::reset_broker_properties;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
@@ -73,6 +74,10 @@ impl BrokerHandle {
         if let Err(rejection) = admit(cx, &mut publish) {
             return reject_publish(cx, reply_to, rejection);
         }
+        let is_schedule =
+            publish.stream_write.as_ref().is_some_and(|write| write.schedule.is_some());
+        let author = reply_to.filter(|_| is_schedule).map(|reply_to| reply_to.conn);
+        reset_broker_properties(cx, &mut publish.record, author);
         if let Some(reply_to) = reply_to.filter(|_| publish.delay_ms > 0) {
             return self.publish_delayed(cx, reply_to, publish);
         }

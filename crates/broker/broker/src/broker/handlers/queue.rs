@@ -169,12 +169,14 @@ impl QueueHandler<'_> {
         id
     }
 
-    /// Deletes a queue with its bindings and messages. A queue with very many bindings exists until
-    /// they are removed in later iterations.
+    /// Deletes a queue with its bindings and messages. A queue exists until its dead letters are
+    /// written, and until very many bindings are removed in later iterations.
     pub(crate) fn remove_queue(&mut self, cx: &mut RequestContext<'_>, name: &Bytes) {
-        if let Some(id) = self.queues.id(name)
-            && self.shed_bindings(cx, &BindTarget::Queue(name.clone()))
-        {
+        let Some(id) = self.queues.id(name) else { return };
+        if self.queues.has_waiting_dead_letters(cx, id) {
+            return self.postpone_deletion(cx, CleanupTask::RemoveQueue(id));
+        }
+        if self.shed_bindings(cx, &BindTarget::Queue(name.clone())) {
             return self.cleanup.push(cx, CleanupTask::RemoveQueue(id));
         }
         let (_, ops) = self.take_queue(cx, name);

@@ -527,7 +527,8 @@ impl ReadHandler<'_> {
         while bytes < ITERATION_BYTES && reads < ITERATION_READS {
             let plan = {
                 let state = &mut *self.broker.lock();
-                state.sessions.plan_catch_up(cx, &state.connections, &state.commits, id, reads)
+                let (catalog, connections) = (&state.catalog, &state.connections);
+                state.sessions.plan_catch_up(cx, catalog, connections, &state.commits, id, reads)
             };
             let Some(plan) = plan else { return more };
             reads += 1;

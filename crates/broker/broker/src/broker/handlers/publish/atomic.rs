@@ -150,7 +150,7 @@ impl BrokerHandle {
         plan.write.publishes().for_each(|publish| publish.atomic = Some(AtomicRole::Member));
         let mut pending = PendingAtomic::new(reply_to);
         let mut state = self.broker.lock();
-        state.queues.check_growth(&plan.growth())?;
+        state.queues.check_growth(&plan.growth(), false)?;
         for publish in delayed {
             let (ops, at_ms) = accept_delayed(
                 &state.connections,

@@ -25,6 +25,7 @@ use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
 use crate::routing::target::LOG_DEFAULT_MODE;
+use crate::streams::schedules::parse_schedule;
 
 /// Maximum number of receivers or queues of a batched publish, which bounds the work of one commit.
 const RECEIVERS_MAX: usize = 32;
@@ -88,7 +89,8 @@ impl BrokerHandle {
             // During a broadcast, a publisher is limited by the number of its writes (ADR 49).
             && cx.shared.broadcast_bytes.load(Ordering::Relaxed) == 0
             && message.record.memory() <= RECORD_BYTES_MAX
-            && !self.order.has_held(reply_to.conn);
+            && !self.order.has_held(reply_to.conn)
+            && parse_schedule(&cx.shared.protocols.0, &message.address, &message.record).is_none();
         if !is_single_record {
             return None;
         }

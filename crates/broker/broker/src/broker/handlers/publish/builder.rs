@@ -3,6 +3,7 @@
 //! This module alone decides which queues get a stored reference, when they need a copy in the spool,
 //! and when a write must be synced for them.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use broker_api::Message;
@@ -23,10 +24,13 @@ use crate::publish::write::{PendingRecord, WriteEffect};
 use crate::queues::dispatch::QueueTarget;
 use crate::request_context::RequestContext;
 use crate::routing::target::hash;
+use crate::streams::schedules::parse_schedule;
 use crate::streams::write_rules::WriteRules;
 
-/// Maximum number of queue references in a write of several records.
-pub(super) const REFERENCES_MAX: usize = 200_000;
+/// Returns the maximum number of queue references in a write of several records.
+pub(super) fn references_max(cx: &RequestContext<'_>) -> usize {
+    cx.shared.node.get().limits.max_queue_references
+}
 
 /// A write that is being built.
 pub(crate) struct WriteBuilder {
@@ -57,6 +61,8 @@ pub(super) struct Placement {
     pub(super) is_volatile: bool,
     /// The stream's acknowledgement answers the message, so its reply address is not stored.
     pub(super) is_answered: bool,
+    /// The server has passed the message on, for example as a dead letter.
+    pub(super) is_rerouted: bool,
 }
 
 /// The way in which a stream stores a client's batch.
@@ -79,8 +85,8 @@ impl WriteBuilder {
     }
 
     /// Returns the number of further queue references that the write can have.
-    pub(super) fn remaining_references(&self) -> usize {
-        REFERENCES_MAX.saturating_sub(self.references)
+    pub(super) fn remaining_references(&self, cx: &RequestContext<'_>) -> usize {
+        references_max(cx).saturating_sub(self.references)
     }
 
     /// Iterates over the publishes of the write.
@@ -113,9 +119,16 @@ impl WriteBuilder {
             || placement.transformed.is_some()
             || (is_persistent && placement.is_volatile);
         let spool = (needs_spool && !durable.is_empty()).then(|| spool_log(cx, &message.address));
-        let record = stored_record(&message.record, placement.is_answered);
+        let mut record = stored_record(&message.record, placement.is_answered);
         if let Some(log) = placement.log {
             let address = placement.transformed.as_ref().unwrap_or(&message.address);
+            disable_unauthorized_schedule(cx, address, &mut record, placement.is_rerouted);
+            let published = message.subject().filter(|_| placement.transformed.is_some());
+            if record.properties.as_ref().and_then(|all| all.published_subject.as_ref())
+                != published
+            {
+                record.to_mut().properties_mut().published_subject = published.cloned();
+            }
             let queues = if spool.is_some() { &[][..] } else { &durable };
             let mut append = record_append(log, address, &record, queues);
             placement.rules.apply(&mut append, &message.address);
@@ -128,7 +141,6 @@ impl WriteBuilder {
             reply_to,
             durable,
             transient,
-            dead_lettered: targets.dead_lettered,
             rejected: targets.rejected,
             dead_letter,
             log: placement.log.or(spool).unwrap_or(LogId(0)),
@@ -217,6 +229,23 @@ impl WriteBuilder {
     /// Adds a record to which the last `appends` appends belong.
     pub(super) fn push(&mut self, commit: LogCommit, appends: usize) {
         self.records.push(PendingRecord { commit, appends });
+    }
+}
+
+/// Keeps a record from running as a schedule unless a client was authorized to publish it as one.
+/// The record keeps its headers.
+fn disable_unauthorized_schedule(
+    cx: &RequestContext<'_>,
+    address: &Address,
+    record: &mut Cow<'_, Record>,
+    is_rerouted: bool,
+) {
+    let has_author = record.properties.as_ref().is_some_and(|all| all.schedule_author.is_some());
+    if (is_rerouted || !has_author)
+        && parse_schedule(&cx.shared.protocols.0, address, record).is_some()
+    {
+        let properties = record.to_mut().properties_mut();
+        (properties.raw, properties.schedule_author) = (None, None);
     }
 }
 

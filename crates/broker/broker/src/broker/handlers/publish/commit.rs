@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker_api::{Appended, Message, Overflow, Reply};
+use broker_api::{Appended, Message, Reply};
 use storage::{LogId, WriteMode, batch};
 
 use super::broadcast::PUBLISHER_MESSAGES_MAX;
@@ -236,12 +236,7 @@ impl DeliveryHandler<'_> {
                 QueueEntry::stored(message, Some(stored), queue_offset.copied().flatten(), 0)
             } else {
                 // The queue was full when the batch was written.
-                let options = self.queues.get(*queue).map(|queue| queue.declaration.options());
-                if options.is_some_and(|options| options.overflow == Overflow::RejectPublishDlx) {
-                    self.queues.dead_letter_rejected(cx, self.timers, *queue, transient());
-                } else {
-                    count_unreported_drop(cx);
-                }
+                count_unreported_drop(cx);
                 continue;
             };
             // A producer cannot be told that one queue has rejected one record.

@@ -136,7 +136,7 @@ impl BrokerHandle {
                     return self.reject_due(cx, &routed.message, options, &rejection);
                 }
                 // A retry would repeat the message for its other receivers.
-                if routed.targets.rejected && routed.targets.dead_lettered.is_empty() {
+                if routed.targets.rejected {
                     let reason = "one of its queues is full; its other receivers get it";
                     drop_due(cx, &routed.message.address, None, &reason);
                 }
@@ -162,7 +162,7 @@ impl BrokerHandle {
                 .add(&routed.message, !target.queue.is_durable());
         }
         if grown.keys().any(|queue| growth.contains_key(queue)) {
-            self.broker.lock().queues.check_growth(&grown)?;
+            self.broker.lock().queues.check_growth(&grown, true)?;
         }
         growth.extend(grown);
         Ok(())
@@ -209,7 +209,8 @@ impl BrokerHandle {
         count_retry(cx, &message.address, rejection);
         match source {
             DueSource::Scheduler(due) => {
-                scheduler::submit(cx, due.entry.retry_ops(due.retry_ms(cx.engine().clock_ms())));
+                let ops = self.broker.lock().scheduler.retry_ops(&due, cx.engine().clock_ms());
+                scheduler::submit(cx, ops);
             }
             DueSource::Will(row) => {
                 let (principal, client) = (options.principal.take(), options.will_client);
@@ -233,7 +234,7 @@ pub(super) fn is_storage_failure(error: &RequestError) -> bool {
 }
 
 /// Counts and logs a message that is given up, and removes its stored form.
-pub(super) fn drop_due(
+pub(crate) fn drop_due(
     cx: &RequestContext<'_>,
     to: &Address,
     source: Option<DueSource>,
@@ -283,7 +284,7 @@ fn can_store(cx: &RequestContext<'_>) -> bool {
 /// if a message for a full queue would reach only the default stream.
 fn reaches_nothing(routed: &RoutedPublish) -> bool {
     let RoutedPublish { message, route, chained_routes, targets, .. } = routed;
-    let queues = targets.accepted.len() + targets.dead_lettered.len();
+    let queues = targets.accepted.len();
     let shared = shared_route(route, chained_routes);
     let awaits_queue = targets.rejected
         && targets.can_fit_later

@@ -79,7 +79,6 @@ impl BrokerHandle {
         let mut pending = PendingPublish {
             reply_to,
             transient: targets.accepted,
-            dead_lettered: targets.dead_lettered,
             rejected: targets.rejected,
             report_queue_drops: options.report_queue_drops,
             ..PendingPublish::unstored(message, route, Vec::new())

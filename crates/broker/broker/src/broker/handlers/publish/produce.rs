@@ -13,7 +13,7 @@ use storage::batch::{BatchError, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
 use storage::{LogId, batch};
 
-use super::builder::{BatchPlacement, REFERENCES_MAX, WriteBuilder};
+use super::builder::{BatchPlacement, WriteBuilder, references_max};
 use super::reply::{STREAM_SIZE_SETTING, too_large};
 use super::transaction::TransactionTarget;
 use crate::broker::borrow::StreamHandler;
@@ -198,8 +198,8 @@ impl BrokerHandle {
             [] => Vec::new(),
             queues => self.broker.lock().queues.durable_targets(queues),
         };
-        if durable.len() * checked.count as usize > REFERENCES_MAX {
-            return cx.reject(reply_to, RequestError::Limit("queue references per batch"));
+        if durable.len() * checked.count as usize > references_max(cx) {
+            return cx.reject(reply_to, RequestError::Limit("queue references per write"));
         }
         let transactional =
             checked.producer.filter(|producer| producer.kind == storage::BatchKind::Transactional);

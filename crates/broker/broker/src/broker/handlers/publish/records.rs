@@ -28,6 +28,7 @@ use crate::auth::permissions::{describe_permission, is_inbox, resource_of};
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
+use crate::broker::handlers::access::authorize_schedule::reset_broker_properties;
 use crate::broker::handlers::queue::select_queues;
 use crate::context::message::detach;
 use crate::context::metrics::add;
@@ -43,12 +44,13 @@ use crate::publish::write::WriteEffect;
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
-use crate::routing::router::Route;
+use crate::routing::router::{Route, count_receivers};
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, target_stream_of};
 use crate::streams::checkpoints::{self, CheckpointWrite};
 use crate::streams::gate::{Access, Permit};
 use crate::streams::purge::PendingPurge;
 use crate::streams::registry::stream_name;
+use crate::streams::schedules::parse_schedule;
 use crate::streams::write_rules::WriteRules;
 
 /// The number of headers that the server can add to a record that it copies, beyond a client's limit.
@@ -259,11 +261,16 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        write: WriteRecords,
+        mut write: WriteRecords,
         retries: u8,
     ) -> Result<(), RequestError> {
         let conn = reply_to.conn;
         let bytes = check_limits(cx, &write)?;
+        // A retry keeps the authors, because the client can have left.
+        for NewRecord { to, record, .. } in write.records.iter_mut().filter(|_| retries == 0) {
+            let author = parse_schedule(&cx.shared.protocols.0, to, record).map(|_| conn);
+            reset_broker_properties(cx, record, author);
+        }
         let has_lookup = |new: &NewRecord| {
             new.write.as_ref().is_some_and(|write| write.expected_subject_end.is_some())
         };
@@ -358,7 +365,11 @@ impl BrokerHandle {
                 select_queues(&state.queues, &state.reorder, cx, &queues, &mut message)
             })?,
         };
-        if targets.rejected {
+        // A retry would repeat the message for its stream and its other receivers (ADR 104).
+        if targets.rejected
+            && route.stream.is_none()
+            && count_receivers(&route, &chained_routes, targets.accepted.len()) == 0
+        {
             return Err(RequestError::Limit("messages per queue"));
         }
         self.admit_record(cx, to, &mut message)?;

@@ -91,7 +91,7 @@ impl BrokerHandle {
         let log = plan.step.log;
         let has_origins = !self.broker.lock().relays.origins.is_empty();
         for (offset, timestamp_ms, tail) in records {
-            if plan.write.remaining_references() == 0 {
+            if plan.write.remaining_references(cx) == 0 {
                 return Ok(Some(offset));
             }
             let Ok(view) = batch::record(offset, timestamp_ms, tail) else {
@@ -162,7 +162,7 @@ impl BrokerHandle {
         // One record is always taken, so that the step makes progress.
         let fitting = plan
             .write
-            .remaining_references()
+            .remaining_references(cx)
             .checked_div(durable.len())
             .unwrap_or(usize::MAX)
             .max(1);
@@ -176,6 +176,6 @@ impl BrokerHandle {
         plan.write.push_batch(cx, pending, 0..part.count, placement);
         plan.step.count += u64::from(part.count);
         let last = || batch::BatchHeader::decode(bytes).ok().map(|header| header.last() + 1);
-        part.rest.or_else(|| last().filter(|_| plan.write.remaining_references() == 0))
+        part.rest.or_else(|| last().filter(|_| plan.write.remaining_references(cx) == 0))
     }
 }

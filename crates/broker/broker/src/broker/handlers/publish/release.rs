@@ -6,6 +6,9 @@
 //!
 //! All steps run on the worker of the log. Without a receiver, nothing is read.
 
+use std::sync::Arc;
+
+use model::subject::Subject;
 use storage::{LogId, ReadError, WriteMode};
 
 use super::builder::WriteBuilder;
@@ -18,6 +21,7 @@ use crate::publish::fan_out::LogCommit;
 use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::publish::write::WriteEffect;
 use crate::request_context::RequestContext;
+use crate::routing::router::Route;
 use crate::sessions::SessionEvent;
 use crate::streams::StreamEvent;
 use crate::streams::transactions::{ReleaseStep, STEP_BYTES, cursor_op, read_step};
@@ -31,7 +35,7 @@ impl BrokerHandle {
         };
         let stable = cx.engine().bounds(log).map_or(offsets.end, |bounds| bounds.end);
         offsets.end = offsets.end.min(stable);
-        if receivers(&self.append_route(cx, log, &subject)) == 0 {
+        if receivers(&self.release_route(cx, log, &subject, offsets.start)) == 0 {
             return self.on_log_commits(cx, [LogCommit::Released(log, offsets.end)]);
         }
         match read_step(cx.engine(), log, &offsets) {
@@ -40,6 +44,25 @@ impl BrokerHandle {
             }),
             step => self.on_release_read(cx, log, step.ok()),
         }
+    }
+
+    /// Returns the route of a withheld record, with the queues that were unbound after its write.
+    fn release_route(
+        &mut self,
+        cx: &RequestContext<'_>,
+        log: LogId,
+        subject: &Subject,
+        offset: u64,
+    ) -> Arc<Route> {
+        let route = self.append_route(cx, log, subject);
+        let state = self.broker.lock();
+        let bound = state.transactions.logs.get(&log).into_iter().flat_map(|it| &it.bound_queues);
+        let bound = bound.filter(|(id, end)| offset < **end && state.queues.get(**id).is_some());
+        let mut queues: Vec<_> = bound.map(|(id, _)| *id).chain(route.queues.clone()).collect();
+        queues.sort_unstable();
+        queues.dedup();
+        // Subscribers are looked up again at the delivery.
+        if queues == route.queues { route } else { Arc::new(Route { queues, ..Route::default() }) }
     }
 
     /// Delivers the batches of a step, after the references of durable queues are stored.
@@ -55,11 +78,11 @@ impl BrokerHandle {
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Release), WriteMode::Durable);
         for batch in batches {
             let Some(subject) = batch.subjects.of(0).cloned() else { continue };
-            let route = self.append_route(cx, log, &subject);
+            let route = self.release_route(cx, log, &subject, batch.base);
             let durable = self.broker.lock().queues.durable_targets(&route.queues);
             let (base, queues) = (batch.base.max(first), durable.len() as u64);
             let fitting =
-                (write.remaining_references() as u64).checked_div(queues).unwrap_or(u64::MAX);
+                (write.remaining_references(cx) as u64).checked_div(queues).unwrap_or(u64::MAX);
             if fitting <= batch.last - base && !write.ops.is_empty() {
                 next = base;
                 break;
@@ -126,6 +149,7 @@ impl TransactionHandler<'_> {
         withheld.is_releasing = false;
         self.commits.release(log, withheld.offsets.start);
         withheld.offsets.start = withheld.offsets.start.max(next);
+        withheld.bound_queues.retain(|_, end| *end > next);
         self.commits.hold(log, withheld.offsets.start);
         if !withheld.offsets.is_empty() || withheld.in_flight > 0 {
             cx.submit_detached(

@@ -73,7 +73,7 @@ impl DeliveryHandler<'_> {
         let stored = record.map(|(log, appended)| (log, appended.base));
         let (mut taken, mut rejected, mut full, mut deleted) = (false, false, false, false);
         // A queue counts the messages that it dead-letters.
-        let mut is_dropped = pending.rejected && pending.dead_lettered.is_empty();
+        let mut is_dropped = pending.rejected;
         let mut note = |pushed| match pushed {
             PushResult::Accepted => taken = true,
             PushResult::Rejected => (rejected, is_dropped) = (true, true),
@@ -101,14 +101,6 @@ impl DeliveryHandler<'_> {
                 target.queue,
                 QueueEntry::transient(message.clone(), target.priority).admitted(is_admitted),
             ));
-        }
-        for queue in &pending.dead_lettered {
-            self.queues.dead_letter_rejected(
-                cx,
-                self.timers,
-                *queue,
-                QueueEntry::transient(message.clone(), 0),
-            );
         }
         if deleted {
             // The deletion has not seen the message, so its publisher must learn that it is unrouted.

@@ -55,7 +55,11 @@ impl BrokerHandle {
         } else if let Some(withheld) = state.transactions.logs.get_mut(&pending.log) {
             withheld.in_flight -= 1;
             withheld.has_cursor |= pending.result.is_ok();
-            withheld.offsets.end = withheld.offsets.end.max(stored.map_or(0, |last| last + 1));
+            if let Some(last) = stored {
+                withheld.offsets.end = withheld.offsets.end.max(last + 1);
+                let durable = pending.route.queues.iter().filter(|queue| queue.is_durable());
+                withheld.bound_queues.extend(durable.map(|queue| (*queue, last + 1)));
+            }
         }
         state.transaction_handler().schedule_release(cx, pending.log);
         drop(state);
@@ -146,8 +150,15 @@ impl TransactionHandler<'_> {
     ) {
         self.commits.hold(log, offsets.start);
         self.commits.set_unordered(log, u64::MAX);
-        let withheld =
-            WithheldLog { subject, offsets, in_flight: 0, has_cursor, is_releasing: false };
+        let (in_flight, bound_queues) = (0, std::collections::BTreeMap::new());
+        let withheld = WithheldLog {
+            subject,
+            offsets,
+            in_flight,
+            bound_queues,
+            has_cursor,
+            is_releasing: false,
+        };
         self.transactions.logs.insert(log, withheld);
     }
 

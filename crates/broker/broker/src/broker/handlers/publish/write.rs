@@ -7,7 +7,7 @@
 use broker_api::{AckLevel, ConnId, RequestError, Rollup};
 use storage::{Committed, LogId, SubmitError};
 
-use super::builder::{Placement, REFERENCES_MAX, WriteBuilder};
+use super::builder::{Placement, WriteBuilder, references_max};
 use super::record_rules::check_can_fit;
 use super::route::{RoutedPublish, shared_route};
 use crate::broker::handle::BrokerHandle;
@@ -105,7 +105,7 @@ impl BrokerHandle {
             check_can_fit(cx, stream, &message.address, &message.record)?;
         }
         let queues = routed.targets.accepted.len();
-        if !write.records.is_empty() && write.references + queues > REFERENCES_MAX {
+        if !write.records.is_empty() && write.references + queues > references_max(cx) {
             return Err(RequestError::Limit("queue references per write"));
         }
         let is_captured = stream.is_some() && log.is_some();
@@ -117,6 +117,7 @@ impl BrokerHandle {
             is_captured,
             is_volatile: stream.unwrap_or(&cx.shared.default_stream).is_volatile,
             is_answered: reports_position && routed.route.answers_requests(),
+            is_rerouted: conn.is_none(),
         };
         let mut pending = write.append_message(cx, routed, placement);
         let stored_in = Some(pending.log).filter(|log| *log != LogId(0));

@@ -59,7 +59,10 @@ impl BrokerHandle {
         mut dead: PendingDeadLetter,
     ) {
         let copy = match load_entry(cx, &dead.entry) {
-            LoadResult::Found(message, _) => {
+            LoadResult::Found(message, batch) => {
+                if batch.len() > 1 {
+                    self.broker.lock().queues.fill_dead_letters(cx, &dead, &batch);
+                }
                 // The size limits the work of retries, and is unknown for a restored entry.
                 dead.entry.set_bytes(message.record.payload().len());
                 if dead.is_for_stream {
@@ -121,7 +124,7 @@ impl BrokerHandle {
                 &SubmitError::Busy,
             );
         };
-        if dead.is_kept && (targets.rejected || !has_destination) {
+        if dead.is_kept && (targets.rejected || targets.overflows || !has_destination) {
             let state = &mut *self.broker.lock();
             return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
         }

@@ -26,6 +26,7 @@ use crate::broker::handlers::publish::record_rules::check_can_fit;
 use crate::broker::handlers::publish::route::RoutedPublish;
 use crate::broker::handlers::stream::register_capture;
 use crate::context::message::detach;
+use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTargets;
@@ -33,6 +34,7 @@ use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::router::Route;
 use crate::routing::target::{is_queue_stream, subject_of_stream, target_stream_of};
+use crate::streams::origins;
 use crate::streams::registry::store_stream;
 
 impl StreamHandler<'_> {
@@ -99,6 +101,17 @@ impl StreamHandler<'_> {
             return Vec::new();
         }
         self.set_stream_limits(cx, name, options.max_age_ms, options.max_bytes)
+    }
+
+    /// Makes the denies that apply to a message cover the stream that it is about to enter.
+    fn remember_inputs(&mut self, cx: &RequestContext<'_>, name: &[u8], message: &Message) {
+        let sources = origins::with_inputs_of(self.catalog, name, message);
+        let Some((sources, old)) = sources.zip(self.catalog.stream(name)) else { return };
+        let (mut stream, mut ops) = (old.clone(), Vec::new());
+        Arc::make_mut(&mut stream.options).sources = Some(Box::new(sources));
+        store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
+        // The record is written later, so it is never stored without this change.
+        cx.reply_after_catalog_change(ops, ReplyTo::NOBODY, Reply::Done);
     }
 
     fn set_stream_limits(
@@ -234,6 +247,7 @@ impl BrokerHandle {
             route = Arc::new(Route { stream: Some(stream), shared: true, ..receivers });
         }
         let Some(stream) = route.stream.clone() else { return Ok(None) };
+        self.broker.lock().stream_handler().remember_inputs(cx, name, original);
         let mut record = stream_record(original, cx.now.unix_ms);
         self.apply_record_rules(cx, &stream, &mut record)?;
         let address = Address::shared(subject);

@@ -93,6 +93,11 @@ impl TopologyHandler<'_> {
                         &StreamRef::Name(name),
                     );
                 }
+                if self.queues.has_waiting_dead_letters(cx, id) {
+                    let again = Delete::Queue { name, if_unused, if_empty };
+                    let task = CleanupTask::Delete(reply_to, again);
+                    return self.queue_handler().postpone_deletion(cx, task);
+                }
                 if self.queue_handler().shed_bindings(cx, &BindTarget::Queue(name.clone())) {
                     let rest = Delete::Queue { name, if_unused: false, if_empty: false };
                     return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));

@@ -13,6 +13,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
+use crate::routing::inverse_transform::InverseTransform;
 use crate::streams::StreamEvent;
 
 /// Approximate maximum bytes that one request reads.
@@ -27,11 +28,12 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         reread: Reread,
     ) {
-        match read_messages(cx.engine(), cx.batches(), &reread) {
+        let inverse = InverseTransform::of(&self.broker.lock().catalog, LogId(reread.source));
+        match read_messages(cx.engine(), cx.batches(), &reread, inverse.as_ref()) {
             Err(ReadError::NotResident) => {
                 cx.load_for(reply_to, READ_BYTES, move |engine, batches| {
-                    let messages = read_messages(engine, batches, &reread).unwrap_or_default();
-                    StreamEvent::RereadLoaded(reply_to, messages)
+                    let messages = read_messages(engine, batches, &reread, inverse.as_ref());
+                    StreamEvent::RereadLoaded(reply_to, messages.unwrap_or_default())
                 })
             }
             read => self.finish_reread(cx, reply_to, &read.unwrap_or_default()),
@@ -76,6 +78,7 @@ fn read_messages(
     engine: &dyn Engine,
     batches: &BatchCache,
     reread: &Reread,
+    inverse: Option<&InverseTransform>,
 ) -> Result<Vec<Arc<Message>>, ReadError> {
     let (mut messages, mut bytes) = (Vec::new(), 0);
     while bytes < READ_BYTES {
@@ -93,6 +96,7 @@ fn read_messages(
         let step = batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
         for (offset, message) in step.messages {
             if reread.offsets.get(messages.len()) == Some(&offset) {
+                let message = inverse.and_then(|it| it.apply(&message)).unwrap_or(message);
                 // A slice would keep the whole read in memory while the message is queued.
                 messages.push(detached(&message));
             }

@@ -2,21 +2,14 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_api::{
-    ApiAccount, ApiCall, Durability, NewRecord, Notice, Reply, RequestError, ScheduleSubjects,
-};
+use broker_api::{ApiAccount, ApiCall, Durability, Notice, Reply, RequestError};
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
-use model::filter::Filter;
-use model::record::Address;
-use model::subject::Subject;
-use security::{Action, Permissions, ResourceKind};
+use security::Action;
 
 use crate::auth::denies;
-use crate::auth::permissions::{can_receive, describe_permission};
 use crate::broker::borrow::{ReadHandler, StreamHandler};
-use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
 use crate::context::message::detached_address;
 use crate::context::metrics::add;
@@ -59,57 +52,6 @@ impl ReadHandler<'_> {
                 cx.reject(reply_to, RequestError::PermissionDenied);
             }
         }
-    }
-}
-
-impl BrokerHandle {
-    /// Checks the schedules among records that a client writes together. They can be copies, which
-    /// no session has parsed.
-    pub(crate) fn check_written_schedules(
-        &mut self,
-        cx: &RequestContext<'_>,
-        permissions: &Permissions,
-        records: &[NewRecord],
-    ) -> Result<(), String> {
-        let is_allowed = |action| {
-            permissions.allows_all(action, ResourceKind::Subject)
-                && !denies::has_deny(permissions, action)
-        };
-        if is_allowed(Action::Publish) && is_allowed(Action::Consume) {
-            return Ok(());
-        }
-        records.iter().try_for_each(|new| {
-            let Address::Subject(_, subject) = &new.to else { return Ok(()) };
-            let found = cx
-                .shared
-                .protocols
-                .0
-                .iter()
-                .find_map(|protocol| protocol.schedule(subject, &new.record));
-            self.check_schedule(cx, permissions, found.map(|found| found.subjects()).as_ref())
-        })
-    }
-
-    /// Checks that the publisher of a schedule could do what the schedule does.
-    pub(crate) fn check_schedule(
-        &mut self,
-        cx: &RequestContext<'_>,
-        permissions: &Permissions,
-        schedule: Option<&ScheduleSubjects>,
-    ) -> Result<(), String> {
-        let Some(ScheduleSubjects { target, source, .. }) = schedule else { return Ok(()) };
-        let denied = |action, subject: &Subject| {
-            describe_permission((action, ResourceKind::Subject, subject.as_bytes()))
-        };
-        if !permissions.allows(Action::Publish, ResourceKind::Subject, target.as_bytes()) {
-            return Err(denied(Action::Publish, target));
-        }
-        if !target.is_private() && denies::restricts_routes(permissions) {
-            self.check_route(cx, permissions, &Address::shared(target.clone()), &[])?;
-        }
-        let Some(source) = source else { return Ok(()) };
-        denies::check_filter(permissions, Action::Consume, &Filter::literal(source))?;
-        if can_receive(permissions, source) { Ok(()) } else { Err(denied(Action::Consume, source)) }
     }
 }
 

@@ -75,9 +75,15 @@ impl BrokerHandle {
     ) {
         add(&cx.shared.counters.scheduled_messages, pass.scheduled.len());
         let has_runs = !pass.scheduled.is_empty();
-        let markers = std::mem::take(&mut pass.markers);
-        for message in std::mem::take(&mut pass.scheduled).into_iter().chain(markers) {
-            self.publish(cx, None, message);
+        for run in std::mem::take(&mut pass.scheduled) {
+            if self.authorize_run(cx, &run) {
+                self.publish(cx, None, run.message);
+            } else if let Some(single) = run.message.stream_write.and_then(|write| write.replaces) {
+                pass.delete(single);
+            }
+        }
+        for marker in std::mem::take(&mut pass.markers) {
+            self.publish(cx, None, marker);
         }
         let log = pass.log;
         let mut ops = pass.removal_ops();
