@@ -18,6 +18,8 @@ use storage_object::{Keys, RemoteStore, StoreOptions};
 
 use config::{Config, ObjectStoreConfig, Secret, TierConfig};
 
+use super::protocols::PUBLIC_COORDINATORS;
+
 static CONFIGURED: OnceLock<ObjectStorage> = OnceLock::new();
 /// The tiers of the data shards that have had a replica in this process.
 static SHARD_TIERS: Mutex<BTreeMap<u16, &'static ObjectTier>> = Mutex::new(BTreeMap::new());
@@ -210,10 +212,6 @@ pub fn start_uploader(
     });
     Ok(())
 }
-
-/// The tables of the coordinators, none of which stores a secret. They are listed here because their
-/// rows remain if a protocol is disabled.
-const PUBLIC_COORDINATORS: [&str; 4] = ["kafka-groups", "kafka-settings", "rocketmq", "schemas"];
 
 fn redact_row(
     table: &str,

@@ -16,6 +16,12 @@ pub use nats::objects;
 
 use config::{Config, ProtocolSection};
 
+/// The tables of the coordinators, none of which stores a secret. They are listed here because their
+/// rows remain if a protocol is disabled.
+#[cfg(feature = "standard")]
+pub(super) const PUBLIC_COORDINATORS: [&str; 4] =
+    ["kafka-groups", "kafka-settings", "rocketmq", "schemas"];
+
 /// Returns the protocols of this build, in the order of the configuration and the metrics.
 pub fn all() -> Vec<Box<dyn Protocol>> {
     vec![
