@@ -117,6 +117,38 @@ def test_deleted_queue_first_passes_on_its_dead_letters(own_server, deletion):
     wait_until(lambda: length(own_server, "dead") == 3_000, "all dead letters have arrived", 30, 0.1)
 
 
+def test_name_of_a_queue_is_free_while_its_dead_letters_are_written(own_server):
+    add_stream(own_server, "work")
+    declare(own_server, "dead")
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    with open_channel(own_server) as channel:
+        channel.queue_declare("work", durable=True, auto_delete=True, arguments=route)
+        channel.queue_bind("work", "amq.topic", "work")
+        produce(own_server, "work", [b"x" * 100] * 5_000)
+        amqp.Consumer(channel, "work").take(5_000)
+        channel.basic_nack(0, multiple=True, requeue=False)
+        channel.basic_cancel(channel.consumer_tags[0])
+        channel.queue_declare("work", durable=True)
+        channel.basic_publish("", "work", b"new", PERSISTENT)
+        wait_until(lambda: length(own_server, "dead") == 5_000, "all dead letters have arrived", 30, 0.1)
+    own_server.kill_and_restart()
+    assert length(own_server, "work") == 1
+
+
+def test_session_gets_an_untransformed_message_under_its_own_subject(own_server):
+    def session():
+        return mqtt.Client(own_server.address("mqtt"), client_id="all", clean=False, expiry=600)
+
+    config = {"name": "door", "subjects": ["door", "log"], "subject_transform": {"src": "door", "dest": "log"}}
+    with_nats(own_server.address("nats"), lambda nats: nats.jetstream().add_stream(**config))
+    with session() as client:
+        client.subscribe("#", 1)
+    with_nats(own_server.address("nats"), lambda nats: nats.jetstream().publish("log", b"x"))
+    produce(own_server, "log", [b"x"])
+    with session() as client:
+        assert [got.topic for got in client.take(2)] == ["log", "log"]
+
+
 def test_rejected_message_is_stored_until_its_dead_letter_is(own_server):
     add_stream(own_server, "jobs")
     declare(own_server, "dead")

@@ -28,6 +28,8 @@ pub(crate) enum AuthEvent {
     Authenticated(Box<AuthCompletion>),
     /// The policy has changed: the worker must check these connections again.
     Reauthorize(Arc<AffectedConnections>),
+    /// The origins of a stream have changed: the worker must check its waiting readers again.
+    ReauthorizeReaders,
     /// A ban was added: the worker must disconnect the clients that it matches.
     Banned(Arc<BanTarget>),
     /// The server disconnects this client.

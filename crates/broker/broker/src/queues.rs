@@ -284,7 +284,7 @@ impl Queues {
     pub(crate) fn memory(&self) -> usize {
         let payloads = self.transient_bytes + self.resident + self.reorder_bytes;
         let entries = (self.entries * size_of::<QueueEntry>()).saturating_sub(self.saved_bytes);
-        payloads + entries + self.dead_letters.unrouted_memory()
+        payloads + entries + self.dead_letters.memory()
     }
 
     /// Estimates the long-lived memory of queues and their consumers in bytes.

@@ -257,6 +257,13 @@ impl SharedState {
         }
     }
 
+    /// Makes every worker authorize its waiting readers again, because further denies cover a stream.
+    pub(crate) fn reauthorize_readers(&self) {
+        for worker in 0..self.handles.load(Ordering::Relaxed) {
+            self.post(worker, AuthEvent::ReauthorizeReaders);
+        }
+    }
+
     /// Queues an event for `worker`.
     pub(crate) fn post(&self, worker: u16, event: impl Into<EventKind>) {
         self.events.post(worker, BrokerEvent(event.into()));

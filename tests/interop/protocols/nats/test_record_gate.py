@@ -274,17 +274,33 @@ def test_schedule_obeys_the_later_denies_of_its_author(site, deny):
     assert subjects(js, "plant").get("plant.copy", 0) == before["plant.copy"]
 
 
+def test_waiting_reader_of_a_stream_queue_obeys_the_deny_of_a_new_input(site):
+    site.grant("allow consume stream log", "allow consume queue log", "deny consume queue jobs")
+    channel, eve = site.channel("admin"), site.channel("eve")
+    channel.queue_declare("log", durable=True, arguments={"x-queue-type": "stream"})
+    route = {"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "log"}
+    channel.queue_declare("jobs", arguments=route)
+    eve.basic_qos(prefetch_count=10)
+    messages = eve.consume("log", arguments={"x-stream-offset": "first"}, inactivity_timeout=10)
+    channel.basic_publish("", "log", b"public")
+    assert next(messages)[2] == b"public"
+    channel.basic_publish("", "jobs", b"secret")
+    assert next(messages, "cancelled") == "cancelled"
+
+
 def test_stream_queue_is_covered_by_the_denies_of_its_inputs(site):
     channel, js = site.channel("admin"), site.jetstream("admin")
     channel.queue_declare("log", durable=True, arguments={"x-queue-type": "stream"})
     js.ok("STREAM.CREATE.copy", {"name": "copy", "mirror": {"name": "log"}})
     channel.exchange_declare("orders", "fanout")
+    channel.exchange_declare("front", "fanout")
+    channel.exchange_bind("orders", "front")
     route = {"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "log"}
     channel.queue_declare("jobs", arguments=route)
     channel.basic_publish("", "jobs", b"x")
-    for exchange, key in (("amq.topic", "secret.x"), ("orders", "")):
+    for first, exchange, key in (("amq.topic", "amq.topic", "secret.x"), ("front", "orders", "")):
         channel.queue_bind("log", exchange, key)
-        channel.basic_publish(exchange, key, b"x")
+        channel.basic_publish(first, key, b"x")
         channel.queue_unbind("log", exchange, key)
     wait_until(lambda: js.span("copy")[0] == 3, "the copies")
     site.server.kill_and_restart()
@@ -293,7 +309,7 @@ def test_stream_queue_is_covered_by_the_denies_of_its_inputs(site):
         site.grant("allow consume stream **", f"deny consume {deny}")
         return [site.eve.request("GET", f"streams/{name}/records")[0] for name in ("log", "copy")]
 
-    for deny in ("subject secret/**", "exchange orders", "queue jobs"):
+    for deny in ("subject secret/**", "exchange front", "exchange orders", "queue jobs"):
         assert statuses(deny) == [403, 403], deny
     assert statuses("exchange other") == statuses("queue other") == [200, 200]
     # A mirror without a filter can have any subject.

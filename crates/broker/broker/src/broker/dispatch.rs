@@ -488,7 +488,9 @@ impl BrokerHandle {
                 TimerEvent::Queue(QueueTimer::RetryDeadLetters) => {
                     broker.lock().queues.retry_dead_letters(cx)
                 }
-                TimerEvent::Queue(QueueTimer::RetryDeletions) => broker.lock().cleanup.resume(cx),
+                TimerEvent::Queue(QueueTimer::RetryDeletions) => {
+                    broker.lock().queue_handler().finish_deletions(cx)
+                }
                 TimerEvent::Consumer(timer) => broker.lock().consumers.on_timer(cx, timer),
                 TimerEvent::Coordinator(CoordinatorTimer(index)) => {
                     let state = &mut *broker.lock();
@@ -513,6 +515,7 @@ impl BrokerHandle {
         match event {
             AuthEvent::Authenticated(completion) => self.on_auth_result(cx, *completion),
             AuthEvent::Reauthorize(affected) => self.reauthorize(cx, &affected),
+            AuthEvent::ReauthorizeReaders => self.reauthorize_readers(cx),
             AuthEvent::Banned(target) => self.kick_banned(cx, &target),
             AuthEvent::Kick(conn) => cx.sink.notice(conn, Notice::Kicked),
         }

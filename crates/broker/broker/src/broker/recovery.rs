@@ -13,6 +13,7 @@ use super::handlers::maintenance::SWEEP_INTERVAL;
 use super::options::DefaultStream;
 use super::state::BrokerState;
 use crate::broker::handlers::stream::register_capture;
+use crate::cleanup::drop_deleted_logs;
 use crate::context::Context;
 use crate::context::durable_timers::store_deadlines;
 use crate::context::ids::QueueId;
@@ -98,7 +99,7 @@ impl BrokerState {
                 self.queues.set_declared(log, declared.options);
             }
         }
-        let mut orphans = Vec::new();
+        let mut orphans = drop_deleted_logs(&**engine);
         shared.router.update(|router| {
             self.restore_routes(shared, router);
             self.restore_sessions(cx, router, &mut orphans)

@@ -91,6 +91,8 @@ tables! {
     POLICIES = "policies", None;
     /// The earlier message TTLs of queues: key = queue id.
     QUEUE_TTLS = "queue_ttls", None;
+    /// The deleted queues whose logs remain for their dead letters: key = queue id, value = name.
+    DELETED_QUEUES = "deleted_queues", None;
     /// Tenants: key = name, value = tenant id, and the home shard unless it is 0.
     TENANTS = "tenants", None;
     /// The tombstones of deleted tenants in a cluster: key = tenant id.

@@ -34,7 +34,7 @@ use crate::context::message::matched_in;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
-use crate::routing::inverse_transform::InverseTransform;
+use crate::routing::inverse_transform::{InverseTransform, as_published};
 use crate::routing::shared_router::SharedRouter;
 use crate::sessions::Sessions;
 use crate::sessions::cursor::SessionCursor;
@@ -218,7 +218,10 @@ impl UnpinScan {
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
         let batches = engine.read(self.log, self.at, limits)?;
         let from = self.at;
-        let step = cache.decode(&batches, from, DECODE_LIMITS);
+        let mut step = cache.decode(&batches, from, DECODE_LIMITS);
+        if let Some(inverse) = &self.inverse_transform {
+            inverse.complete(&batches, &mut step.messages);
+        }
         (self.looked_at, self.expired) = (0, 0);
         self.at = step.next.unwrap_or(self.upper).min(self.upper);
         let mut needed = Vec::new();
@@ -227,7 +230,7 @@ impl UnpinScan {
                 self.at = offset.min(self.at);
                 break;
             }
-            let published = self.inverse_transform.as_ref().and_then(|it| it.apply(&message));
+            let published = self.inverse_transform.as_ref().and_then(|_| as_published(&message));
             let bytes = record_bytes(&batches, offset);
             if published
                 .iter()

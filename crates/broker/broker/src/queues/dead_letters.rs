@@ -34,7 +34,8 @@ use crate::routing::bindings::destination_exists;
 use crate::routing::groups::is_shared_queue;
 use crate::streams::single_records::{LOAD_BYTES, LoadedRecords, RecordId};
 
-/// Number of buffered dead letters at which queues pause expiring messages.
+/// Number of buffered dead letters at which queues pause expiring messages, and from which stored
+/// messages are not kept in memory.
 const WAITING_MAX: usize = 4096;
 /// Maximum number and total size of dead-letter writes in flight.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -103,9 +104,10 @@ impl DeadLetterBuffer {
         &mut self.waiting[worker]
     }
 
-    /// Returns the memory of the unrouted dead letters in bytes, without their messages.
-    pub(super) fn unrouted_memory(&self) -> usize {
-        self.unrouted_count * size_of::<PendingDeadLetter>()
+    /// Returns the memory of the dead letters in bytes, without their messages. The nodes of a tree
+    /// that grows at one end are half full.
+    pub(super) fn memory(&self) -> usize {
+        (2 * self.count + self.unrouted_count) * size_of::<PendingDeadLetter>()
     }
 
     /// Takes the next unrouted dead letter. The queues take turns.
@@ -192,7 +194,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
-        entry: QueueEntry,
+        mut entry: QueueEntry,
         reason: DeadLetterReason,
     ) {
         let counters = cx.counters();
@@ -229,6 +231,9 @@ impl Queues {
         let creator = self.get(id).and_then(|queue| queue.creator.clone());
         let worker = cx.worker_of(id.log());
         let buffer = &mut self.dead_letters;
+        if buffer.is_full() && entry.queue_offset().is_some() {
+            entry.evict();
+        }
         buffer.last += 1;
         let number = buffer.last;
         if let Some(queue) = self.map.get_mut(&id).filter(|_| !is_for_stream) {
@@ -253,17 +258,26 @@ impl Queues {
         }
     }
 
-    /// Returns `true` if the deletion of a queue must wait, because it would release the records of
-    /// dead letters that are not yet written. It does not wait for storage that has failed.
-    pub(crate) fn has_waiting_dead_letters(&self, cx: &impl Context, id: QueueId) -> bool {
+    /// Returns the sequence number of a durable queue's last dead letter, if it may not be written
+    /// yet. Dropping the queue's log would then release its record.
+    pub(crate) fn last_waiting_dead_letter(&self, cx: &impl Context, id: QueueId) -> Option<u64> {
+        let last = self.get(id)?.last_dead_letter;
+        (id.is_durable() && self.is_dead_letter_waiting(cx, id, last)).then_some(last)
+    }
+
+    /// Returns `true` until the dead letter `number` of a queue is submitted, or storage has failed.
+    pub(crate) fn is_dead_letter_waiting(
+        &self,
+        cx: &impl Context,
+        id: QueueId,
+        number: u64,
+    ) -> bool {
         let (buffer, busy_until) = (&self.dead_letters, cx.now().instant + BUSY_RETRY_INTERVAL);
         let waiting = buffer.waiting.get(usize::from(cx.worker_of(id.log())));
-        let first = waiting.and_then(|waiting| waiting.keys().next());
-        id.is_durable()
-            && buffer.paused_until.is_none_or(|until| until <= busy_until)
-            && first
-                .zip(self.get(id))
-                .is_some_and(|(first, queue)| *first <= queue.last_dead_letter)
+        buffer.paused_until.is_none_or(|until| until <= busy_until)
+            && waiting
+                .and_then(|waiting| waiting.keys().next())
+                .is_some_and(|first| *first <= number)
     }
 
     /// Sets the client on whose behalf a queue publishes its dead letters.

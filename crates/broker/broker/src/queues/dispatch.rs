@@ -219,8 +219,10 @@ impl Queues {
     ) -> PushResult {
         let Some(queue) = self.map.get(&id) else { return PushResult::NoQueue };
         let options = queue.declaration.options();
-        let rejected = !entry.is_admitted && queue.would_reject(entry.bytes());
-        let dead_letters = rejected && options.overflow == Overflow::RejectPublishDlx;
+        let dead_letters = options.overflow == Overflow::RejectPublishDlx;
+        // An admitted message exceeds the limit only if the alternative is to lose it.
+        let can_reject = !entry.is_admitted || (dead_letters && options.dead_letter.is_some());
+        let rejected = can_reject && queue.would_reject(entry.bytes());
         let ttl = options.message_ttl_ms;
         if !self.reserve(id, &entry) {
             add(&cx.counters().dropped, 1);

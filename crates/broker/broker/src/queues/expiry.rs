@@ -132,7 +132,7 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) {
-        let is_blocked = self.dead_letters.is_full() || self.has_waiting_dead_letters(cx, id);
+        let is_blocked = self.dead_letters.is_full();
         let Some(queue) = self.map.get_mut(&id) else { return };
         let expiry = if queue.timed { queue.backlog.next_expiry() } else { None };
         let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
@@ -172,6 +172,6 @@ impl Queues {
             && queue.declaration.options().dead_letter.is_some()
             && queue.backlog.next_expiry().is_some_and(|at| at <= clock);
         let is_unused = unused.is_some_and(|after| add_ms(queue.used_ms, after) <= clock);
-        Some(is_unused && !is_expiring && !self.has_waiting_dead_letters(cx, id))
+        Some(is_unused && !is_expiring)
     }
 }

@@ -8,7 +8,8 @@ use broker_api::Message;
 use catalog::Catalog;
 use model::record::Address;
 use model::subject::Subject;
-use storage::LogId;
+use storage::batch::is_broker_built;
+use storage::{LogId, StoredBatch};
 
 use super::target::subject_of_stream;
 
@@ -23,21 +24,40 @@ impl InverseTransform {
     /// Returns `None` if the log stores every record under its own subject.
     pub(crate) fn of(catalog: &Catalog, log: LogId) -> Option<Self> {
         let stream = catalog.transforming_stream(log.0)?;
-        let transform = stream.options.transform.as_ref();
-        let batches = subject_of_stream(&stream.name, Some(stream))
-            .and_then(|published| Some((transform?.apply(&published)?, published)));
+        let transform = stream.options.transform.as_ref()?;
+        // A batch for another captured subject must not pass for one with the stream's own subject.
+        let is_unambiguous = |stored: &Subject| {
+            let is_captured = stream.filters.iter().any(|filter| filter.matches(stored));
+            stream.single_subject().is_some()
+                || !(is_captured || transform.source_text().contains('*'))
+        };
+        let batches = subject_of_stream(&stream.name, Some(stream)).and_then(|published| {
+            Some((transform.apply(&published).filter(is_unambiguous)?, published))
+        });
         Some(Self { batches })
     }
 
-    /// Returns a stored message as it was published, or `None` if its subject has not changed.
-    pub(crate) fn apply(&self, message: &Message) -> Option<Arc<Message>> {
-        let stored = message.subject()?;
-        let of_batch = self.batches.as_ref().filter(|(known, _)| known == stored);
-        let own = message.record.properties.as_ref().and_then(|all| all.published_subject.as_ref());
-        let published = own.or(of_batch.map(|(_, published)| published))?;
-        // Only the subscribers of the shared exchange read logs.
-        let address = Address::shared(published.clone());
-        (!published.is_private())
-            .then(|| Arc::new(Message::new(address, message.record.clone(), None)))
+    /// Gives the messages of clients' batches the published subject that other records store.
+    pub(crate) fn complete(&self, batches: &[StoredBatch], messages: &mut [(u64, Arc<Message>)]) {
+        let Some((stored, published)) = &self.batches else { return };
+        for (offset, message) in messages {
+            let batch = batches.get(batches.partition_point(|batch| batch.last < *offset));
+            if batch.is_some_and(|batch| !is_broker_built(&batch.bytes))
+                && message.subject() == Some(stored)
+            {
+                let mut record = message.record.clone();
+                record.properties_mut().published_subject = Some(published.clone());
+                *message = Arc::new(Message::new(message.address.clone(), record, None));
+            }
+        }
     }
+}
+
+/// Returns a stored message as it was published, or `None` if its subject has not changed. It applies
+/// only to a log that has an [`InverseTransform`], because other logs can have copies of such records.
+pub(crate) fn as_published(message: &Message) -> Option<Arc<Message>> {
+    let published = message.record.properties.as_ref()?.published_subject.as_ref()?;
+    // Only the subscribers of the shared exchange read logs.
+    let address = Address::shared(published.clone());
+    (!published.is_private()).then(|| Arc::new(Message::new(address, message.record.clone(), None)))
 }

@@ -32,7 +32,7 @@ use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
 use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
-use crate::routing::inverse_transform::InverseTransform;
+use crate::routing::inverse_transform::{InverseTransform, as_published};
 use crate::routing::router::matched;
 use crate::routing::shared_router::SharedRouter;
 use crate::streams::commits::CommitOffsets;
@@ -83,7 +83,10 @@ impl CatchUpRead {
         };
         let batches = engine.read(self.log, from, limits)?;
         let limits = StepLimits { records: usize::MAX, bytes: self.max_bytes };
-        let step = cache.decode(&batches, from, limits);
+        let mut step = cache.decode(&batches, from, limits);
+        if let Some(inverse) = &self.inverse_transform {
+            inverse.complete(&batches, &mut step.messages);
+        }
         // An empty read means that no record is left below the end offset seen before the read.
         let next = step.next.unwrap_or(end.max(from));
         Ok(CatchUpBatch { messages: step.messages, next, bytes: step.bytes })
@@ -274,7 +277,7 @@ fn deliver_batch(
         if offset < cursor.next {
             continue;
         }
-        let published = plan.inverse_transform.as_ref().and_then(|inverse| inverse.apply(&message));
+        let published = plan.inverse_transform.as_ref().and_then(|_| as_published(&message));
         let is_wanted = |message: &Arc<Message>| {
             matching_subscriptions(router, session, &plan, offset, message).is_some()
         };

@@ -115,23 +115,47 @@ pub(super) fn remember_origin(catalog: &Catalog, copy: &mut StreamSources, origi
     }
 }
 
-/// Returns the new sources of a stream queue's stream, if a message has passed a subject, exchange or
-/// queue that the stream does not remember yet.
+/// Returns a queue and the declared exchanges that lead to it. A message does not record which of
+/// them it has passed. The list ends early if a stream could not remember more.
+fn upstream_of(catalog: &Catalog, queue: &[u8]) -> Vec<BindTarget> {
+    let (mut all, mut at) = (vec![BindTarget::Queue(Bytes::copy_from_slice(queue))], 0);
+    while let Some(target) = all.get(at).filter(|_| all.len() <= FORMER_ORIGINS_MAX).cloned() {
+        for name in catalog.sources_of(&target).filter_map(declared_name).take(FORMER_ORIGINS_MAX) {
+            if !all.iter().any(|it| matches!(it, BindTarget::Exchange(known) if known == name)) {
+                all.push(BindTarget::Exchange(Bytes::copy_from_slice(name)));
+            }
+        }
+        at += 1;
+    }
+    all
+}
+
+/// Returns the new sources of a stream queue's stream, if a message can have passed a subject,
+/// exchange or queue that the stream does not remember yet.
 pub(crate) fn with_inputs_of(
     catalog: &Catalog,
     name: &[u8],
     message: &Message,
 ) -> Option<StreamSources> {
     let old = sources_of(catalog, name);
+    let known = old.map_or(&[][..], |old| &old.former_origins);
     let mut new: Option<StreamSources> = None;
+    let upstream = match message.address {
+        Address::Subject(..) => upstream_of(catalog, name),
+        Address::Queue(_) => Vec::new(),
+    };
     let deaths = message.record.properties.iter().flat_map(|properties| &properties.deaths);
     let queues = deaths.clone().map(|death| (&death.queue[..], OriginKind::Queue));
     let addresses = deaths.map(|death| &death.address).chain([&message.address]);
-    let exchanges = addresses.clone().filter_map(|address| match address {
-        Address::Subject(exchange, _) => Some((declared_name(exchange)?, OriginKind::Exchange)),
+    let first = addresses.clone().filter_map(|address| match address {
+        Address::Subject(exchange, _) => declared_name(exchange),
         Address::Queue(_) => None,
     });
-    let known = old.map_or(&[][..], |old| &old.former_origins);
+    let later = upstream.iter().filter_map(|target| match target {
+        BindTarget::Exchange(name) => Some(&name[..]),
+        BindTarget::Queue(_) => None,
+    });
+    let exchanges = first.chain(later).map(|name| (name, OriginKind::Exchange));
     for (origin, kind) in queues.chain(exchanges).filter(|_| known.len() < FORMER_ORIGINS_MAX) {
         if !known.iter().any(|it| it.0 == origin && it.1 == kind) {
             add_origin(new.get_or_insert_with(|| old.cloned().unwrap_or_default()), origin, kind);
@@ -140,15 +164,18 @@ pub(crate) fn with_inputs_of(
     for address in addresses {
         let Address::Subject(exchange, subject) = address else { continue };
         let known = old.map_or(&[][..], |old| &old.renamed_filters);
-        if declared_name(exchange).is_some() || known.iter().any(|it| it.matches(subject)) {
+        if known.iter().any(|it| it.matches(subject)) {
             continue;
         }
         // The filter of a binding covers the later messages too.
-        let target = BindTarget::Queue(Bytes::copy_from_slice(name));
-        let mut bindings = catalog.bindings_to(&target).take(INPUT_FILTERS_MAX);
-        let bound = bindings.find(|it| it.source == *exchange && it.filter.matches(subject));
-        let filter = bound.map_or_else(|| Filter::literal(subject), |it| it.filter.clone());
-        add_filter(new.get_or_insert_with(|| old.cloned().unwrap_or_default()), &filter);
+        let bindings = upstream.iter().flat_map(|target| catalog.bindings_to(target));
+        let mut bindings = bindings.take(FORMER_ORIGINS_MAX);
+        let bound =
+            bindings.find(|it| declared_name(&it.source).is_none() && it.filter.matches(subject));
+        let literal = || declared_name(exchange).is_none().then(|| Filter::literal(subject));
+        if let Some(filter) = bound.map(|it| it.filter.clone()).or_else(literal) {
+            add_filter(new.get_or_insert_with(|| old.cloned().unwrap_or_default()), &filter);
+        }
     }
     new.filter(|new| Some(new) != old)
 }

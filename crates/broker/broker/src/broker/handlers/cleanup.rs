@@ -1,14 +1,16 @@
 //! Divides large deletions into steps, so that they do not delay other clients.
 
-use broker_api::{BindTarget, Binding};
+use broker_api::{BindTarget, Binding, Reply};
+use bytes::Bytes;
 use storage::{Op, WriteMode};
 
 use crate::broker::borrow::{QueueHandler, SessionHandler};
 use crate::broker::state::BrokerState;
-use crate::cleanup::CleanupTask;
+use crate::cleanup::{CleanupTask, QueueDeletion, RESOURCE_STEPS};
 use crate::connections::ActiveSubscription;
 use crate::context::Context;
 use crate::context::ids::{QueueId, SessionId};
+use crate::context::sink::ReplyTo;
 use crate::queues::QueueTimer;
 use crate::queues::expiry::DEAD_LETTER_BACKOFF;
 use crate::request_context::RequestContext;
@@ -52,13 +54,49 @@ impl QueueHandler<'_> {
         }
     }
 
-    /// Tries a deletion again after its queue has had time to write its dead letters.
-    pub(crate) fn postpone_deletion(&mut self, cx: &RequestContext<'_>, task: CleanupTask) {
-        if self.cleanup.postponed.is_empty() {
+    /// Deletes a queue that has dead letters to write, and answers `reply_to` after they are. Its
+    /// name is free at once. Returns `false` without a change if the queue has none.
+    pub(crate) fn delete_after_dead_letters(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        name: &Bytes,
+    ) -> bool {
+        let Some(id) = self.queues.id(name) else { return false };
+        let Some(last_dead_letter) = self.queues.last_waiting_dead_letter(cx, id) else {
+            return false;
+        };
+        // The rows of bindings and exchanges are removed now, because clients can declare them again.
+        let ops = self.unbind_queue(cx, name);
+        if !ops.is_empty() {
+            cx.submit_detached(ops, WriteMode::Async);
+        }
+        let (count, ops) = self.take_queue(cx, name);
+        let (name, reply) = (Bytes::copy_from_slice(name), (reply_to, count));
+        self.postpone(cx, QueueDeletion { id, name, last_dead_letter, ops, reply });
+        true
+    }
+
+    fn postpone(&mut self, cx: &RequestContext<'_>, deletion: QueueDeletion) {
+        if self.cleanup.deletions.is_empty() {
             let at = cx.now.instant + DEAD_LETTER_BACKOFF;
             self.timers.schedule(cx, at, QueueTimer::RetryDeletions);
         }
-        self.cleanup.postponed.push(task);
+        self.cleanup.deletions.push(deletion);
+    }
+
+    /// Removes the deleted queues from storage whose dead letters are written.
+    pub(crate) fn finish_deletions(&mut self, cx: &mut RequestContext<'_>) {
+        for deletion in std::mem::take(&mut self.cleanup.deletions) {
+            if self.queues.is_dead_letter_waiting(cx, deletion.id, deletion.last_dead_letter)
+                || !cx.work.spend(RESOURCE_STEPS)
+            {
+                self.postpone(cx, deletion);
+            } else {
+                let (reply_to, count) = deletion.reply;
+                cx.reply_after(deletion.ops, reply_to, Reply::Deleted(count));
+            }
+        }
     }
 
     /// Removes one page of the bindings of a queue or exchange that is being deleted, if it has too

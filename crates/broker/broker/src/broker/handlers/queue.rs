@@ -152,6 +152,7 @@ impl QueueHandler<'_> {
         conn: Option<ConnId>,
         ops: &mut Vec<Op>,
     ) -> QueueId {
+        self.cleanup.release_name(&declaration.name, ops);
         let durable = declaration.durable && !declaration.exclusive;
         let id = if durable {
             let log = allocate_log(self.catalog, ops);
@@ -169,15 +170,15 @@ impl QueueHandler<'_> {
         id
     }
 
-    /// Deletes a queue with its bindings and messages. A queue exists until its dead letters are
-    /// written, and until very many bindings are removed in later iterations.
+    /// Deletes a queue with its bindings and messages. A queue with very many bindings exists until
+    /// they are removed in later iterations.
     pub(crate) fn remove_queue(&mut self, cx: &mut RequestContext<'_>, name: &Bytes) {
         let Some(id) = self.queues.id(name) else { return };
-        if self.queues.has_waiting_dead_letters(cx, id) {
-            return self.postpone_deletion(cx, CleanupTask::RemoveQueue(id));
-        }
         if self.shed_bindings(cx, &BindTarget::Queue(name.clone())) {
             return self.cleanup.push(cx, CleanupTask::RemoveQueue(id));
+        }
+        if self.delete_after_dead_letters(cx, ReplyTo::NOBODY, name) {
+            return;
         }
         let (_, ops) = self.take_queue(cx, name);
         if !ops.is_empty() {
@@ -196,15 +197,20 @@ impl QueueHandler<'_> {
         }
     }
 
+    /// Removes all bindings of a queue, and returns the operations to write.
+    pub(crate) fn unbind_queue(&mut self, cx: &RequestContext<'_>, name: &Bytes) -> Vec<Op> {
+        let target = BindTarget::Queue(name.clone());
+        let bindings: Vec<Binding> = self.catalog.bindings_to(&target).cloned().collect();
+        self.unbind(cx, &bindings)
+    }
+
     pub(crate) fn take_queue(
         &mut self,
         cx: &mut RequestContext<'_>,
         name: &Bytes,
     ) -> (u64, Vec<Op>) {
         let Some(id) = self.queues.id(name) else { return (0, Vec::new()) };
-        let target = BindTarget::Queue(name.clone());
-        let bindings: Vec<Binding> = self.catalog.bindings_to(&target).cloned().collect();
-        let mut ops = self.unbind(cx, &bindings);
+        let mut ops = self.unbind_queue(cx, name);
         let mut changes = Vec::new();
         self.catalog.remove_queue(name, &mut changes);
         ops.extend(catalog_ops(changes));

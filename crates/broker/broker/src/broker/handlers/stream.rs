@@ -429,6 +429,9 @@ impl StreamHandler<'_> {
     /// Makes all components use the current definition of a stream.
     pub(super) fn activate_stream(&mut self, cx: &RequestContext<'_>, stream: &Stream) {
         register_capture(cx, stream);
+        if stream.options.sources.is_some() {
+            cx.shared.reauthorize_readers();
+        }
         self.consumers.configure_stream(cx, self.timers, stream);
         self.start_expiry(cx, &stream.name);
         if HAS_SHARDS && !stream.shards.is_empty() {

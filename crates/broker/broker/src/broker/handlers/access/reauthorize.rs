@@ -99,6 +99,14 @@ impl BrokerHandle {
             }
         }
     }
+
+    /// Ends this worker's waiting reads that a deny for a new origin of their stream covers.
+    pub(crate) fn reauthorize_readers(&mut self, cx: &mut RequestContext<'_>) {
+        let worker = cx.worker;
+        let is_affected = |conn: ConnId| conn.worker == worker;
+        self.reauthorize_fetches(cx, is_affected);
+        self.reauthorize_tail_readers(cx, is_affected);
+    }
 }
 
 impl BrokerState {

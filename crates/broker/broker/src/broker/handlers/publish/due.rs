@@ -245,7 +245,10 @@ pub(crate) fn drop_due(
     add(&cx.shared.counters.delayed_messages_dropped, 1);
     if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
         let to = describe(to);
-        tracing::warn!(suppressed, "dropped a delayed message or a will for {to}: {reason}");
+        tracing::warn!(
+            suppressed,
+            "dropped a delayed message, a run of a schedule or a will for {to}: {reason}"
+        );
     }
     match source {
         Some(DueSource::Scheduler(due)) => scheduler::submit(cx, vec![due.entry.remove_op()]),

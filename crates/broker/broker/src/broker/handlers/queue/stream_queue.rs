@@ -110,7 +110,8 @@ impl StreamHandler<'_> {
         let (mut stream, mut ops) = (old.clone(), Vec::new());
         Arc::make_mut(&mut stream.options).sources = Some(Box::new(sources));
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
-        // The record is written later, so it is never stored without this change.
+        // The record is written later, so it is never stored or read without this change.
+        cx.shared.reauthorize_readers();
         cx.reply_after_catalog_change(ops, ReplyTo::NOBODY, Reply::Done);
     }
 

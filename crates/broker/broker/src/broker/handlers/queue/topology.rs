@@ -93,14 +93,12 @@ impl TopologyHandler<'_> {
                         &StreamRef::Name(name),
                     );
                 }
-                if self.queues.has_waiting_dead_letters(cx, id) {
-                    let again = Delete::Queue { name, if_unused, if_empty };
-                    let task = CleanupTask::Delete(reply_to, again);
-                    return self.queue_handler().postpone_deletion(cx, task);
-                }
                 if self.queue_handler().shed_bindings(cx, &BindTarget::Queue(name.clone())) {
                     let rest = Delete::Queue { name, if_unused: false, if_empty: false };
                     return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
+                }
+                if self.queue_handler().delete_after_dead_letters(cx, reply_to, &name) {
+                    return;
                 }
                 let (count, ops) = self.queue_handler().take_queue(cx, &name);
                 cx.reply_when_stored(reply_to, ops, Reply::Deleted(count));

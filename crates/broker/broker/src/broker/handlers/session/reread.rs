@@ -13,7 +13,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
-use crate::routing::inverse_transform::InverseTransform;
+use crate::routing::inverse_transform::{InverseTransform, as_published};
 use crate::streams::StreamEvent;
 
 /// Approximate maximum bytes that one request reads.
@@ -93,10 +93,13 @@ fn read_messages(
             read => read?,
         };
         let records = usize::try_from(last.saturating_sub(from) + 1).unwrap_or(usize::MAX);
-        let step = batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
+        let mut step = batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
+        if let Some(inverse) = inverse {
+            inverse.complete(&stored, &mut step.messages);
+        }
         for (offset, message) in step.messages {
             if reread.offsets.get(messages.len()) == Some(&offset) {
-                let message = inverse.and_then(|it| it.apply(&message)).unwrap_or(message);
+                let message = inverse.and_then(|_| as_published(&message)).unwrap_or(message);
                 // A slice would keep the whole read in memory while the message is queued.
                 messages.push(detached(&message));
             }
