@@ -144,7 +144,7 @@ def test_session_gets_an_untransformed_message_under_its_own_subject(own_server)
     with session() as client:
         client.subscribe("#", 1)
     with_nats(own_server.address("nats"), lambda nats: nats.jetstream().publish("log", b"x"))
-    produce(own_server, "log", [b"x"])
+    kafka.kcat(own_server.address("kafka"), "-P", "-t", "log", given="x\n")
     with session() as client:
         assert [got.topic for got in client.take(2)] == ["log", "log"]
 

@@ -24,7 +24,9 @@ impl InverseTransform {
     /// Returns `None` if the log stores every record under its own subject.
     pub(crate) fn of(catalog: &Catalog, log: LogId) -> Option<Self> {
         let stream = catalog.transforming_stream(log.0)?;
-        let transform = stream.options.transform.as_ref()?;
+        let Some(transform) = &stream.options.transform else {
+            return Some(Self { batches: None });
+        };
         // A batch for another captured subject must not pass for one with the stream's own subject.
         let is_unambiguous = |stored: &Subject| {
             let is_captured = stream.filters.iter().any(|filter| filter.matches(stored));
