@@ -168,11 +168,17 @@ pub(crate) fn with_inputs_of(
             continue;
         }
         // The filter of a binding covers the later messages too.
-        let bindings = upstream.iter().flat_map(|target| catalog.bindings_to(target));
-        let mut bindings = bindings.take(FORMER_ORIGINS_MAX);
-        let bound =
-            bindings.find(|it| declared_name(&it.source).is_none() && it.filter.matches(subject));
-        let literal = || declared_name(exchange).is_none().then(|| Filter::literal(subject));
+        let bindings = || upstream.iter().flat_map(|target| catalog.bindings_to(target));
+        let bound = bindings()
+            .take(FORMER_ORIGINS_MAX)
+            .find(|it| declared_name(&it.source).is_none() && it.filter.matches(subject));
+        // A binding that was not examined can lead from the shared exchange, which sorts first.
+        let is_shared = |target| catalog.sources_of(target).next().is_some_and(|it| it.is_shared());
+        let is_uncertain =
+            || upstream.iter().any(is_shared) && bindings().nth(FORMER_ORIGINS_MAX).is_some();
+        let literal = || {
+            (declared_name(exchange).is_none() || is_uncertain()).then(|| Filter::literal(subject))
+        };
         if let Some(filter) = bound.map(|it| it.filter.clone()).or_else(literal) {
             add_filter(new.get_or_insert_with(|| old.cloned().unwrap_or_default()), &filter);
         }
