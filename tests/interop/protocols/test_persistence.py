@@ -280,3 +280,24 @@ def test_ttl_of_a_delayed_message_starts_when_it_is_published(own_server):
         assert client.next().payload == b"$delayed/2/a"
     assert metric(own_server, "broker_session_messages_expired_total") == 1
     assert metric(own_server, 'dropped_deliveries_total{protocol="mqtt"}') == 1
+
+
+@pytest.mark.parametrize("codec", ["none", "gzip"])
+def test_offline_session_gets_kafka_batches_that_are_stored_under_one_subject(own_server, codec):
+    def session():
+        return mqtt.Client(own_server.address("mqtt"), client_id="doors", clean=False, expiry=600)
+
+    transform = {"src": "door.*", "dest": "door.any"}
+    config = {"name": "doors", "subjects": ["door.*"], "subject_transform": transform}
+    with_nats(own_server.address("nats"), lambda nats: nats.jetstream().add_stream(**config))
+    with session() as client:
+        client.subscribe("door/front", 1)
+        client.subscribe("door/back", 1)
+    forged = "robust.published-subject=door"
+    for topic in "door.front", "door.side", "door.back":
+        kafka.kcat(own_server.address("kafka"), "-P", "-t", topic, "-z", codec, "-H", forged, given="a\nb\n")
+    own_server.kill_and_restart()
+    with session() as client:
+        expected = [(topic, payload) for topic in ("door/front", "door/back") for payload in (b"a", b"b")]
+        assert [(got.topic, got.payload) for got in client.take(4)] == expected
+    assert kafka.kcat(own_server.address("kafka"), "-C", "-t", "doors", "-e", "-q").split() == ["a", "b"] * 3

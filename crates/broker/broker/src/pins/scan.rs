@@ -218,10 +218,7 @@ impl UnpinScan {
         let limits = ReadLimits { max_bytes: STEP_BYTES, include_pinned: true };
         let batches = engine.read(self.log, self.at, limits)?;
         let from = self.at;
-        let mut step = cache.decode(&batches, from, DECODE_LIMITS);
-        if let Some(inverse) = &self.inverse_transform {
-            inverse.complete(&batches, &mut step.messages);
-        }
+        let step = cache.decode(&batches, from, DECODE_LIMITS);
         (self.looked_at, self.expired) = (0, 0);
         self.at = step.next.unwrap_or(self.upper).min(self.upper);
         let mut needed = Vec::new();

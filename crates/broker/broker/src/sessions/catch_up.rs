@@ -83,10 +83,7 @@ impl CatchUpRead {
         };
         let batches = engine.read(self.log, from, limits)?;
         let limits = StepLimits { records: usize::MAX, bytes: self.max_bytes };
-        let mut step = cache.decode(&batches, from, limits);
-        if let Some(inverse) = &self.inverse_transform {
-            inverse.complete(&batches, &mut step.messages);
-        }
+        let step = cache.decode(&batches, from, limits);
         // An empty read means that no record is left below the end offset seen before the read.
         let next = step.next.unwrap_or(end.max(from));
         Ok(CatchUpBatch { messages: step.messages, next, bytes: step.bytes })

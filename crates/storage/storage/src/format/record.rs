@@ -18,7 +18,7 @@ use model::record::{
 use model::render;
 use model::subject::Subject;
 
-use crate::format::batch::{self, RecordView};
+use crate::format::batch::{self, BatchError, BatchHeader, RecordView};
 
 /// Names of the reserved headers.
 mod name {
@@ -222,6 +222,38 @@ pub fn decode(subject: &Subject, view: &RecordView, trusted: bool) -> (Address, 
         None => Address::Subject(reader.exchange, subject.clone()),
     };
     (address, record)
+}
+
+/// Rewrites a client's batch so that each record names the subject to which it was published. The
+/// result counts as built by the broker, and keeps the keys, the producer fields and the codec.
+///
+/// # Errors
+///
+/// Returns [`BatchError::TooLarge`] if the added headers would exceed `added_bytes_max`, and another
+/// [`BatchError`] if the batch cannot be decoded.
+pub fn with_published_subject(
+    sent: &Bytes,
+    subject: &Subject,
+    added_bytes_max: usize,
+) -> Result<Bytes, BatchError> {
+    let original = BatchHeader::decode(sent)?;
+    let per_record = name::PUBLISHED_SUBJECT.len() + subject.as_bytes().len();
+    if per_record.saturating_mul(original.count as usize) > added_bytes_max {
+        return Err(BatchError::TooLarge(added_bytes_max));
+    }
+    let rewritten = batch::rewritten(sent, |view| {
+        let (address, mut record) = decode(subject, view, false);
+        record.properties_mut().published_subject = Some(subject.clone());
+        let escaped = |header: &Header| (stored_name(header).concat().into(), header.value.clone());
+        view.headers = record.headers.iter().map(escaped).collect();
+        each_reserved(&address, &record, |name, value| {
+            view.headers.push((Bytes::copy_from_slice(name), Some(value.concat().into())));
+        });
+        true
+    })?;
+    let rewritten = rewritten.ok_or(BatchError::Count)?;
+    let trusted = batch::as_broker_built(&rewritten, &BatchHeader::decode(&rewritten)?);
+    Ok(batch::with_codec(trusted, original.codec()?))
 }
 
 /// The decoded reserved headers of a record in a broker-built batch.

@@ -154,6 +154,13 @@ pub fn with_append_time(batch: &Bytes, unix_ms: i64) -> Bytes {
     copy.into()
 }
 
+/// Returns a copy of a batch whose reserved headers are trusted.
+pub(crate) fn as_broker_built(batch: &Bytes, header: &BatchHeader) -> Bytes {
+    let mut copy = batch.to_vec();
+    seal(&mut copy, &BatchHeader { attributes: header.attributes | BROKER_BUILT, ..*header });
+    copy.into()
+}
+
 fn empty(base: u64) -> BatchHeader {
     BatchHeader {
         base,

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use broker_api::Message;
+use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
 use storage::{
@@ -69,8 +70,8 @@ pub(super) struct Placement {
 #[derive(Default)]
 pub(super) struct BatchPlacement {
     pub(super) rules: Option<Box<AppendRules>>,
-    /// The subject in the stream, if the stream's transform applies.
-    pub(super) transformed: Option<Subject>,
+    /// The subject and the batch in the stream, if the stream's transform applies.
+    pub(super) transformed: Option<(Subject, Bytes)>,
     /// The stream loses its records at a restart.
     pub(super) is_volatile: bool,
     pub(super) producer: Option<Producer>,
@@ -192,10 +193,10 @@ impl WriteBuilder {
             targets.extend(indexes.clone().flat_map(|index| references(index, &pending.durable)));
         }
         self.references += targets.len();
-        let body = |subject: Option<Subject>, producer| Body::Batch {
-            bytes: pending.batch.clone(),
-            subject: subject.unwrap_or_else(|| pending.subject.clone()),
-            producer,
+        let body = |transformed: Option<(Subject, Bytes)>, producer| {
+            let (subject, bytes) =
+                transformed.unwrap_or_else(|| (pending.subject.clone(), pending.batch.clone()));
+            Body::Batch { bytes, subject, producer }
         };
         let before = self.ops.len();
         if let Some(BatchPlacement { rules, transformed, is_volatile, producer }) = placement {

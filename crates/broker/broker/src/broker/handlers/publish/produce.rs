@@ -11,6 +11,7 @@ use model::limits::SizeLimit;
 use model::subject::Subject;
 use storage::batch::{BatchError, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
+use storage::record::with_published_subject;
 use storage::{LogId, batch};
 
 use super::builder::{BatchPlacement, WriteBuilder, references_max};
@@ -44,6 +45,8 @@ const LISTED_RECORDS_MAX: usize = 1_000;
 struct PartitionTarget {
     log: LogId,
     subject: Subject,
+    /// The subject in the stream, if the stream's transform applies.
+    transformed: Option<Subject>,
     placement: BatchPlacement,
     /// The log is shared with other topic names.
     is_view: bool,
@@ -73,9 +76,10 @@ impl PartitionTarget {
         let transformed = options.transform.as_ref().and_then(|rule| rule.apply(&subject));
         Ok(Self {
             log,
+            transformed,
             placement: BatchPlacement {
                 rules: append_rules(stream),
-                transformed,
+                transformed: None,
                 is_volatile: stream.durability == Durability::Memory,
                 producer: None,
             },
@@ -135,11 +139,18 @@ impl BrokerHandle {
             cx.reply(reply_to, Reply::Records(records));
             return Ok(());
         }
-        let (checked, partition) = self.validate_append(cx, reply_to.conn, &append, existing)?;
+        let (checked, mut partition) = self.validate_append(cx, reply_to.conn, &append, existing)?;
         let mut batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
         if let Some(rules) = &partition.record_rules {
             let limit = partition.max_batch_bytes;
             batch = self.apply_batch_rules(cx, rules, batch, &checked, append.ack_level, limit)?;
+        }
+        if let Some(stored) = partition.transformed.take() {
+            // A session that catches up needs the published subject.
+            let added_max = cx.budget().share(DECOMPRESSED_SHARE, DECOMPRESSED_BYTES_MAX);
+            let marked = with_published_subject(&batch, &partition.subject, added_max)
+                .map_err(|error| batch_error(cx, error))?;
+            partition.placement.transformed = Some((stored, marked));
         }
         let transaction =
             append.transaction.map(|transaction| (transaction, append.stream, append.partition));

@@ -29,10 +29,10 @@ impl BrokerHandle {
         reread: Reread,
     ) {
         let inverse = InverseTransform::of(&self.broker.lock().catalog, LogId(reread.source));
-        match read_messages(cx.engine(), cx.batches(), &reread, inverse.as_ref()) {
+        match read_messages(cx.engine(), cx.batches(), &reread, inverse) {
             Err(ReadError::NotResident) => {
                 cx.load_for(reply_to, READ_BYTES, move |engine, batches| {
-                    let messages = read_messages(engine, batches, &reread, inverse.as_ref());
+                    let messages = read_messages(engine, batches, &reread, inverse);
                     StreamEvent::RereadLoaded(reply_to, messages.unwrap_or_default())
                 })
             }
@@ -78,7 +78,7 @@ fn read_messages(
     engine: &dyn Engine,
     batches: &BatchCache,
     reread: &Reread,
-    inverse: Option<&InverseTransform>,
+    inverse: Option<InverseTransform>,
 ) -> Result<Vec<Arc<Message>>, ReadError> {
     let (mut messages, mut bytes) = (Vec::new(), 0);
     while bytes < READ_BYTES {
@@ -93,10 +93,7 @@ fn read_messages(
             read => read?,
         };
         let records = usize::try_from(last.saturating_sub(from) + 1).unwrap_or(usize::MAX);
-        let mut step = batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
-        if let Some(inverse) = inverse {
-            inverse.complete(&stored, &mut step.messages);
-        }
+        let step = batches.decode(&stored, from, StepLimits { records, bytes: READ_BYTES });
         for (offset, message) in step.messages {
             if reread.offsets.get(messages.len()) == Some(&offset) {
                 let message = inverse.and_then(|_| as_published(&message)).unwrap_or(message);
