@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use broker_api::Delete;
+use broker_api::{Binding, Delete};
 use bytes::Bytes;
 use storage::{Engine, LogId, Op};
 
@@ -49,8 +49,18 @@ pub(crate) enum CleanupTask {
     ConsumerLeft(QueueId),
     /// A queue that is being deleted.
     RemoveQueue(QueueId),
-    /// A request whose queue or exchange still has bindings.
+    /// A request whose queue still has bindings.
     Delete(ReplyTo, Delete),
+    /// A request whose exchange still has bindings.
+    Unbind(ReplyTo, Unbinding),
+}
+
+/// A client's removal of a route to queues that continue to exist.
+#[derive(Debug)]
+pub(crate) enum Unbinding {
+    Binding(Box<Binding>),
+    /// The named exchange with all of its bindings.
+    Exchange(Bytes),
 }
 
 /// A durable queue that clients no longer see. Storage keeps it until its dead letters are written,

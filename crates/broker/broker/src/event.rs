@@ -9,7 +9,7 @@ use storage::SubmitError;
 
 use crate::auth::AuthEvent;
 use crate::auth::authenticator::AuthResult;
-use crate::cleanup::CleanupEvent;
+use crate::cleanup::{CleanupEvent, Unbinding};
 use crate::consumers::{ConsumerEvent, ConsumerTimer};
 use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
 use crate::context::loader::LoadPermit;
@@ -92,6 +92,8 @@ pub(crate) enum EventKind {
     Broadcast(BroadcastEvent),
     Cleanup(CleanupEvent),
     Shard(ShardEvent),
+    /// The relays have brought the records that precede a request, so it can remove its bindings.
+    Unbind(ReplyTo, Unbinding),
     /// A load has returned this event. The permit is held until the event has been handled.
     Loaded(Box<BrokerEvent>, LoadPermit),
     Lifecycle(LifecycleEvent),

@@ -20,6 +20,7 @@ pub(crate) mod declare;
 pub(crate) mod dispatch;
 pub(crate) mod entry;
 pub(crate) mod expiry;
+mod former_bindings;
 mod load;
 mod policy;
 mod ready;
@@ -237,6 +238,7 @@ pub(crate) struct Queues {
     client_bytes: usize,
     budget: Arc<MemoryAccount>,
     dead_letters: DeadLetterBuffer,
+    former_bindings: former_bindings::FormerBindings,
     loads: QueueLoads,
     /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
     clients: QueueClients,
@@ -289,7 +291,7 @@ impl Queues {
 
     /// Estimates the long-lived memory of queues and their consumers in bytes.
     pub(crate) fn state_memory(&self) -> usize {
-        self.declared_bytes + self.client_bytes
+        self.declared_bytes + self.client_bytes + self.former_bindings.memory()
     }
 
     pub(crate) fn id(&self, name: &[u8]) -> Option<QueueId> {

@@ -354,7 +354,6 @@ def test_batch_with_too_many_queue_references_is_released_in_steps(configured, t
         assert [body for *_, body in consumer.take(len(values))] == values
 
 
-@pytest.mark.without_shards("the relay routes the records of another shard at their release")
 def test_queue_gets_the_withheld_records_that_precede_its_unbinding(robustmq, token):
     new_topic(robustmq, token)
     older, newer = (transactional_producer(robustmq, token, {"transactional.id": token + id}) for id in "ab")
@@ -370,6 +369,40 @@ def test_queue_gets_the_withheld_records_that_precede_its_unbinding(robustmq, to
         older.abort_transaction(TIMEOUT)
         assert [body for *_, body in amqp.Consumer(channel, f"{token}-bound").take(2)] == [b"before", b"after"]
         assert list(iter(lambda: channel.basic_get(token, auto_ack=True)[2], None)) == [b"before"]
+
+
+@pytest.mark.parametrize("removal", ["unbind", "delete the exchange"])
+def test_unbound_queue_gets_its_withheld_records_after_a_restart(own_server, token, removal):
+    new_topic(own_server, token)
+    older, newer = (RawProducer(own_server, token, name=token + id) for id in "ab")
+    with amqp.connect(own_server.address("amqp")) as connection:
+        channel = connection.channel()
+        channel.queue_declare(token, durable=True)
+        channel.exchange_declare(token, "fanout", durable=True)
+        channel.exchange_bind(token, "amq.topic", token)
+        channel.queue_bind(token, token)
+        assert (older.produce(b"open"), newer.produce(b"before"), newer.end(True)) == (0, 0, 0)
+        channel.queue_unbind(token, token) if removal == "unbind" else channel.exchange_delete(token)
+    own_server.kill_and_restart()
+    assert (newer.produce(b"after"), newer.end(True), older.end(False)) == (0, 0, 0)
+    with amqp.connect(own_server.address("amqp")) as connection:
+        channel = connection.channel()
+        consumer = amqp.Consumer(channel, token, auto_ack=True)
+        assert [body for *_, body in consumer.take(1)] == [b"before"]
+        channel.basic_publish("", token, b"last")
+        assert [body for *_, body in consumer.take(1)] == [b"last"]
+
+
+def test_queue_gets_the_records_that_were_acknowledged_just_before_its_unbinding(robustmq, token):
+    new_topic(robustmq, token)
+    with amqp.connect(robustmq.address("amqp")) as connection, RawClient(robustmq.address("kafka")) as wire:
+        channel = connection.channel()
+        channel.queue_declare(token, durable=True)
+        for _ in range(20):
+            channel.queue_bind(token, "amq.topic", token)
+            assert produce(wire, token, batch([(None, b"x", [])] * 50)).error_code == 0
+            channel.queue_unbind(token, "amq.topic", token)
+        assert len(amqp.Consumer(channel, token, auto_ack=True).take(1_000)) == 1_000
 
 
 def test_deleting_a_topic_with_withheld_records_is_logged(robustmq, token, tmp_path):

@@ -326,6 +326,9 @@ impl BrokerHandle {
                 self.fire_timers(cx);
             }
             EventKind::Cleanup(_) => broker.lock().continue_cleanup(cx),
+            EventKind::Unbind(reply_to, unbinding) => {
+                broker.lock().topology_handler().finish_unbinding(cx, reply_to, unbinding)
+            }
             EventKind::Auth(event) => self.on_auth_event(cx, event),
             EventKind::Stream(event) => self.on_stream_event(cx, event),
             EventKind::Queue(event) => broker.lock().queue_handler().on_queue_event(cx, event),
@@ -611,9 +614,7 @@ impl TopologyHandler<'_> {
             QueueRequest::Declare(declare) => self.declare(cx, reply_to, declare),
             QueueRequest::Delete(delete) => self.delete(cx, reply_to, delete),
             QueueRequest::Bind(binding) => self.queue_handler().bind(cx, reply_to, binding),
-            QueueRequest::Unbind(binding) => {
-                self.queue_handler().unbind_request(cx, reply_to, binding)
-            }
+            QueueRequest::Unbind(binding) => self.unbind_request(cx, reply_to, binding),
             QueueRequest::Describe(name) => {
                 let reply = self.queue_handler().describe_queue(cx, conn, &name);
                 cx.reply(reply_to, reply);

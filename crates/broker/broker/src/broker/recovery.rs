@@ -107,6 +107,9 @@ impl BrokerState {
         orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
         orphans.extend(checkpoints::remove_volatile(&**engine, &self.catalog));
         let remote_transactions = self.relay_handler().restore_relays(cx, &mut orphans)?;
+        for (log, end) in self.queues.restore_former_bindings(&**engine)? {
+            self.relays.ends.entry(log).and_modify(|relay| relay.restore_withheld(end));
+        }
         for ops in orphans.chunks(SCAN_PAGE_ROWS) {
             write_blocking(&**engine, ops.to_vec())?;
         }

@@ -91,7 +91,9 @@ tables! {
     POLICIES = "policies", None;
     /// The earlier message TTLs of queues: key = queue id.
     QUEUE_TTLS = "queue_ttls", None;
-    /// The deleted queues whose logs remain for their dead letters: key = queue id, value = name.
+    /// The unbound queues that still get withheld records: key = log id, queue id.
+    FORMER_BINDINGS = "former_bindings", None;
+    /// The deleted queues whose logs remain for their dead letters: key = queue id.
     DELETED_QUEUES = "deleted_queues", None;
     /// Tenants: key = name, value = tenant id, and the home shard unless it is 0.
     TENANTS = "tenants", None;

@@ -206,6 +206,12 @@ impl ExchangeRules {
         old
     }
 
+    /// Returns `true` if options route messages to an exchange.
+    pub(super) fn has_implicit_input(&self, exchange: &Exchange) -> bool {
+        self.options.get(exchange).is_some_and(|own| own.shared.is_some())
+            || self.options.values().any(|other| other.alternate.as_ref() == Some(exchange))
+    }
+
     /// Records the condition and the weight of a binding. Its source must have its options already.
     pub(super) fn add_binding(&mut self, id: u64, binding: &Binding) {
         if let Some(condition) = &binding.headers {

@@ -537,6 +537,11 @@ impl SubjectRouter {
         }
     }
 
+    /// Returns `true` if the options of exchanges route messages to this one.
+    pub(crate) fn has_implicit_input(&self, exchange: &Exchange) -> bool {
+        self.rules.has_implicit_input(exchange)
+    }
+
     pub(crate) fn set_capture(&mut self, id: u64, stream: TargetStream) {
         for filter in &stream.filters {
             self.insert(&stream.exchange_of(filter), filter, RouteTarget::Capture(id));

@@ -14,7 +14,6 @@ use storage::batch::BatchHeader;
 use storage::{CursorState, Engine, LogId, Op, ReadError, ReadLimits, StoredBatch};
 
 use crate::context::cursors::cursor_floors;
-use crate::context::ids::QueueId;
 use crate::coordinators::PendingEnd;
 
 /// The name of the cursor. It sorts after the names of all other cursors.
@@ -31,9 +30,6 @@ pub(crate) struct WithheldLog {
     pub(crate) offsets: Range<u64>,
     /// The number of transactional batches whose writes have not completed.
     pub(crate) in_flight: usize,
-    /// The durable queues that were bound when batches were written, each with the end of its last
-    /// batch. They get these records even if they are unbound before the release.
-    pub(crate) bound_queues: BTreeMap<QueueId, u64>,
     /// A write has stored the cursor.
     pub(crate) has_cursor: bool,
     /// A step of the release is in progress.

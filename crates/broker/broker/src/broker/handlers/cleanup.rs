@@ -40,6 +40,9 @@ impl BrokerState {
                 CleanupTask::Delete(reply_to, delete) => {
                     self.topology_handler().delete(cx, reply_to, delete)
                 }
+                CleanupTask::Unbind(reply_to, unbinding) => {
+                    self.topology_handler().finish_unbinding(cx, reply_to, unbinding)
+                }
             }
         }
         self.cleanup.end_event(cx);
@@ -100,12 +103,12 @@ impl QueueHandler<'_> {
     }
 
     /// Removes one page of the bindings of a queue or exchange that is being deleted, if it has too
-    /// many to remove with it. Returns `true` if the caller must try again in a later iteration.
+    /// many to remove with it. The caller then writes the result, and tries again in a later iteration.
     pub(crate) fn shed_bindings(
         &mut self,
         cx: &mut RequestContext<'_>,
         resource: &BindTarget,
-    ) -> bool {
+    ) -> Option<Vec<Op>> {
         let (mut page, mut steps, mut has_more): (Vec<Binding>, _, _) = (Vec::new(), 0, false);
         for binding in self.bindings_of(resource) {
             has_more = steps >= BINDING_STEPS;
@@ -116,11 +119,7 @@ impl QueueHandler<'_> {
             page.push(binding.clone());
         }
         cx.work.spend(steps);
-        if has_more {
-            let ops = self.unbind(cx, &page);
-            cx.submit_detached(ops, WriteMode::Async);
-        }
-        has_more
+        has_more.then(|| self.unbind(cx, &page))
     }
 }
 

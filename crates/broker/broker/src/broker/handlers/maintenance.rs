@@ -14,7 +14,7 @@ use crate::broker::state::BrokerState;
 use crate::context::ids::SessionId;
 use crate::context::metrics::set;
 use crate::context::reserved_logs::{self, RESERVED_LOGS};
-use crate::context::tables::table;
+use crate::context::tables::{SCAN_PAGE_ROWS, table};
 use crate::context::write_scope::split_by_scope;
 use crate::context::{Context, EventContext};
 use crate::event::{EventKind, TimerEvent};
@@ -171,6 +171,17 @@ impl BrokerState {
         self.memory_usage.unacked = self.queues.measure_clients();
     }
 
+    /// Forgets the unbound queues that have got their withheld records.
+    fn sweep_former_bindings(&mut self, cx: &RequestContext<'_>) {
+        let first_unrouted = |log| match self.relays.ends.get(&log) {
+            Some(end) => Some(end.received),
+            None => self.transactions.logs.get(&log).map(|withheld| withheld.offsets.start),
+        };
+        for ops in self.queues.sweep_former_bindings(first_unrouted).chunks(SCAN_PAGE_ROWS) {
+            cx.submit_detached(ops.to_vec(), WriteMode::Async);
+        }
+    }
+
     /// Runs one maintenance tick.
     pub(crate) fn sweep(&mut self, cx: &mut RequestContext<'_>) {
         self.timers.schedule(cx, cx.now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
@@ -201,6 +212,7 @@ impl BrokerState {
         self.transaction_handler().retry_transactions(cx);
         self.archive_idle_ids(cx);
         self.relay_handler().sweep_relays(cx);
+        self.sweep_former_bindings(cx);
         self.ticks += 1;
         if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {
             return;

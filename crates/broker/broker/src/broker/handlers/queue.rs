@@ -5,6 +5,7 @@ pub(crate) mod dead_letter;
 pub(crate) mod settle;
 pub(crate) mod stream_queue;
 pub(crate) mod topology;
+pub(crate) mod unbind;
 
 use broker_api::{
     BindTarget, Binding, ConnId, Consume, Declared, Message, Pull, QueueDeclaration, Reply,
@@ -174,7 +175,8 @@ impl QueueHandler<'_> {
     /// they are removed in later iterations.
     pub(crate) fn remove_queue(&mut self, cx: &mut RequestContext<'_>, name: &Bytes) {
         let Some(id) = self.queues.id(name) else { return };
-        if self.shed_bindings(cx, &BindTarget::Queue(name.clone())) {
+        if let Some(ops) = self.shed_bindings(cx, &BindTarget::Queue(name.clone())) {
+            cx.submit_detached(ops, WriteMode::Async);
             return self.cleanup.push(cx, CleanupTask::RemoveQueue(id));
         }
         if self.delete_after_dead_letters(cx, ReplyTo::NOBODY, name) {

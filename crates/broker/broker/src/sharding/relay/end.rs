@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use broker_api::ShardId;
+use model::subject::Subject;
 use storage::{AppendRules, LogId, Op};
 
 use super::rows::{Mark, floor_ops};
@@ -50,6 +51,8 @@ pub(crate) struct RelayEnd {
     pub(crate) peer: ShardId,
     /// The rules of the stream for every append.
     pub(crate) rules: Option<Box<AppendRules>>,
+    /// The subject of the stream, if it captures only one.
+    pub(crate) subject: Option<Subject>,
 
     /// The first offset of this log that the other end can still need.
     pub(crate) position: u64,
@@ -88,10 +91,21 @@ pub(crate) struct RelayEnd {
     /// The number of sweeps that have seen a lower demand.
     lower_sweeps: u8,
     pub(crate) start: StartState,
-    /// At home, the deletion of the stream waits for the partition's records.
-    pub(crate) is_draining: bool,
-    /// On a partition, the offset up to which the home waits for the records.
-    pub(crate) drain_end: Option<u64>,
+    /// At home, the drain for which requests wait, and the number of the last one.
+    pub(crate) drain: Option<Drain>,
+    last_drain: u64,
+    /// At home, the end of the records that a transaction has withheld at the last drain.
+    pub(crate) withheld_end: u64,
+    /// On a partition, the number of the home's last drain, and the offset that it waits for.
+    pub(crate) drain_end: Option<(u64, u64)>,
+}
+
+/// The wait of the home for the records that a partition has acknowledged.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Drain {
+    pub(crate) number: u64,
+    /// Queues are about to be unbound, so the wait outlasts an outage of the partition's shard.
+    pub(crate) is_for_queues: bool,
 }
 
 /// The records that an end keeps for the other one.
@@ -109,6 +123,7 @@ impl RelayEnd {
         Self {
             peer,
             rules: None,
+            subject: None,
             position: 0,
             is_kept: true,
             sends_on: None,
@@ -126,7 +141,9 @@ impl RelayEnd {
             parked: None,
             demand,
             lower_sweeps: 0,
-            is_draining: false,
+            drain: None,
+            last_drain: 0,
+            withheld_end: 0,
             drain_end: None,
             start: if demand == Demand::None { StartState::Stopped } else { starting },
         }
@@ -203,6 +220,25 @@ impl RelayEnd {
         self.waiting_sweeps >= STALLED_SWEEPS
     }
 
+    /// Begins a drain, which also covers the requests that wait for an earlier one.
+    pub(crate) fn begin_drain(&mut self, is_for_queues: bool) {
+        self.last_drain += 1;
+        let is_for_queues = is_for_queues || self.drain.is_some_and(|drain| drain.is_for_queues);
+        self.drain = Some(Drain { number: self.last_drain, is_for_queues });
+    }
+
+    /// Returns `true` until the records have arrived that were withheld at the last drain.
+    pub(crate) fn has_withheld(&self) -> bool {
+        self.received < self.withheld_end
+    }
+
+    /// At the start of the kernel, keeps the relay running for the withheld records below `end`.
+    pub(crate) fn restore_withheld(&mut self, end: u64) {
+        self.withheld_end = self.withheld_end.max(end);
+        self.demand = Demand::Stored;
+        self.start = StartState::Starting { skips_backlog: false, sent_on: None };
+    }
+
     /// Raises the demand to the current one. Returns `true` if it has changed.
     pub(crate) fn raise_demand(&mut self, current: Demand) -> bool {
         if current < self.demand {
@@ -219,7 +255,8 @@ impl RelayEnd {
     /// be told to stop. A start is never abandoned, so that its answer cannot be taken for that of
     /// a later one.
     pub(crate) fn lower_demand(&mut self, current: Demand) -> bool {
-        if current >= self.demand || self.start != StartState::Started {
+        let is_needed = self.has_withheld() || self.drain.is_some();
+        if current >= self.demand || self.start != StartState::Started || is_needed {
             return false;
         }
         self.lower_sweeps += 1;
@@ -228,7 +265,7 @@ impl RelayEnd {
         }
         (self.demand, self.lower_sweeps) = (current, 0);
         if current == Demand::None {
-            (self.start, self.is_draining) = (StartState::Stopped, false);
+            self.start = StartState::Stopped;
         }
         current == Demand::None
     }

@@ -21,10 +21,12 @@ pub(crate) enum RelayMessage {
     Started { log: u64 },
     /// To the partitions: the home needs none of their records.
     Stop { logs: Vec<u64> },
-    /// To the partition: its stream is about to be deleted.
-    Drain { log: u64 },
-    /// To the home: it has acknowledged the records that were stable when it has asked.
-    Drained { log: u64 },
+    /// To the partition: the home waits for the records that are stable now, and with
+    /// `awaits_withheld` also for those that an open transaction withholds.
+    Drain { log: u64, number: u64, awaits_withheld: bool },
+    /// To the home: it has acknowledged the records of a drain. `withheld_end` is the end of the
+    /// partition if it has further records, and otherwise 0.
+    Drained { log: u64, number: u64, withheld_end: u64 },
     /// To the partition: a transactional batch that the coordinator has admitted, or a marker.
     Append { id: u64, log: u64, subject: Subject, batch: Bytes, is_commit: bool },
     /// To the home: the result of an `Append`.

@@ -142,7 +142,7 @@ impl BrokerHandle {
             return None;
         }
         let route = self.append_route(cx, pending.log, &pending.subject);
-        let records = match receivers(&route) + pending.durable.len() {
+        let records = match receivers(&route) + pending.route.queues.len() {
             0 => Vec::new(),
             // A release can cover a part of a stored batch, which has its base offset in place.
             _ if pending.role == AppendRole::Released => {

@@ -89,7 +89,9 @@ impl BrokerHandle {
         plan: &mut RelayPlan<'_>,
     ) -> Result<Option<u64>, broker_api::RequestError> {
         let log = plan.step.log;
-        let has_origins = !self.broker.lock().relays.origins.is_empty();
+        let (has_origins, has_former_bindings) = self.broker.inspect(|state| {
+            (!state.relays.origins.is_empty(), state.queues.has_former_bindings(log))
+        });
         for (offset, timestamp_ms, tail) in records {
             if plan.write.remaining_references(cx) == 0 {
                 return Ok(Some(offset));
@@ -104,7 +106,12 @@ impl BrokerHandle {
                 self.broker.lock().relays.origins.restore(&mut message);
             }
             let route = self.route(cx, &message.address);
-            let (queues, chained) = resolve_header_bindings(&route, &[], Some(&message.record));
+            let (mut queues, chained) = resolve_header_bindings(&route, &[], Some(&message.record));
+            if has_former_bindings
+                && let Some(all) = self.broker.lock().queues.with_formerly_bound(&queues, log, offset)
+            {
+                queues = all.into();
+            }
             // A record that the stream does not capture is a copy, and copies are not routed.
             let stream = shared_route(&route, &chained).stream.as_ref();
             if count_receivers(&route, &chained, queues.len()) == 0
@@ -151,7 +158,8 @@ impl BrokerHandle {
         plan: &mut RelayPlan<'_>,
     ) -> Option<u64> {
         let log = plan.step.log;
-        let route = self.append_route(cx, log, &subject);
+        let header = batch::BatchHeader::decode(bytes).ok()?;
+        let route = self.release_route(cx, log, &subject, header.base);
         if count_receivers(&route, &[], route.queues.len()) == 0 {
             return None;
         }
@@ -175,7 +183,6 @@ impl BrokerHandle {
         let placement = plan.is_stored.then(BatchPlacement::default);
         plan.write.push_batch(cx, pending, 0..part.count, placement);
         plan.step.count += u64::from(part.count);
-        let last = || batch::BatchHeader::decode(bytes).ok().map(|header| header.last() + 1);
-        part.rest.or_else(|| last().filter(|_| plan.write.remaining_references(cx) == 0))
+        part.rest.or_else(|| (plan.write.remaining_references(cx) == 0).then(|| header.last() + 1))
     }
 }

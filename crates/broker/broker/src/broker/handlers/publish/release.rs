@@ -46,8 +46,8 @@ impl BrokerHandle {
         }
     }
 
-    /// Returns the route of a withheld record, with the queues that were unbound after its write.
-    fn release_route(
+    /// Returns the route of a withheld batch, with the queues that were unbound after its write.
+    pub(super) fn release_route(
         &mut self,
         cx: &RequestContext<'_>,
         log: LogId,
@@ -55,14 +55,11 @@ impl BrokerHandle {
         offset: u64,
     ) -> Arc<Route> {
         let route = self.append_route(cx, log, subject);
-        let state = self.broker.lock();
-        let bound = state.transactions.logs.get(&log).into_iter().flat_map(|it| &it.bound_queues);
-        let bound = bound.filter(|(id, end)| offset < **end && state.queues.get(**id).is_some());
-        let mut queues: Vec<_> = bound.map(|(id, _)| *id).chain(route.queues.clone()).collect();
-        queues.sort_unstable();
-        queues.dedup();
-        // Subscribers are looked up again at the delivery.
-        if queues == route.queues { route } else { Arc::new(Route { queues, ..Route::default() }) }
+        match self.broker.lock().queues.with_formerly_bound(&route.queues, log, offset) {
+            // Subscribers are looked up again at the delivery.
+            Some(queues) => Arc::new(Route { queues, ..Route::default() }),
+            None => route,
+        }
     }
 
     /// Delivers the batches of a step, after the references of durable queues are stored.
@@ -149,7 +146,6 @@ impl TransactionHandler<'_> {
         withheld.is_releasing = false;
         self.commits.release(log, withheld.offsets.start);
         withheld.offsets.start = withheld.offsets.start.max(next);
-        withheld.bound_queues.retain(|_, end| *end > next);
         self.commits.hold(log, withheld.offsets.start);
         if !withheld.offsets.is_empty() || withheld.in_flight > 0 {
             cx.submit_detached(

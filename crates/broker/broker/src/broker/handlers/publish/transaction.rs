@@ -57,8 +57,6 @@ impl BrokerHandle {
             withheld.has_cursor |= pending.result.is_ok();
             if let Some(last) = stored {
                 withheld.offsets.end = withheld.offsets.end.max(last + 1);
-                let durable = pending.route.queues.iter().filter(|queue| queue.is_durable());
-                withheld.bound_queues.extend(durable.map(|queue| (*queue, last + 1)));
             }
         }
         state.transaction_handler().schedule_release(cx, pending.log);
@@ -150,15 +148,8 @@ impl TransactionHandler<'_> {
     ) {
         self.commits.hold(log, offsets.start);
         self.commits.set_unordered(log, u64::MAX);
-        let (in_flight, bound_queues) = (0, std::collections::BTreeMap::new());
-        let withheld = WithheldLog {
-            subject,
-            offsets,
-            in_flight,
-            bound_queues,
-            has_cursor,
-            is_releasing: false,
-        };
+        let withheld =
+            WithheldLog { subject, offsets, in_flight: 0, has_cursor, is_releasing: false };
         self.transactions.logs.insert(log, withheld);
     }
 

@@ -216,11 +216,7 @@ impl BrokerHandle {
         if route.stream.as_ref().unwrap_or(&cx.shared.default_stream).logs.contains(&log) {
             return route;
         }
-        let catalog = &self.broker.lock().catalog;
-        let name = render::stream_name::to_bytes(subject).ok();
-        let stream = name.and_then(|name| catalog.stream(&name));
-        match stream.is_some_and(|stream| stream.options.no_capture && stream.logs.contains(&log.0))
-        {
+        match is_unrouted(&self.broker.lock().catalog, log, subject) {
             true => Arc::new(Route { epoch: route.epoch, ..Route::default() }),
             false => route,
         }
@@ -324,4 +320,11 @@ fn stream_record(message: &Message, unix_ms: i64) -> Record {
         record.headers.extend(value.map(|value| Header { name, value: Some(value) }));
     }
     record
+}
+
+/// Returns `true` if the batches that a log gets under a subject reach no subscriber or queue.
+pub(crate) fn is_unrouted(catalog: &Catalog, log: LogId, subject: &Subject) -> bool {
+    let name = render::stream_name::to_bytes(subject).ok();
+    let stream = name.and_then(|name| catalog.stream(&name));
+    stream.is_some_and(|stream| stream.options.no_capture && stream.logs.contains(&log.0))
 }

@@ -6,7 +6,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use catalog::memory::{binding_memory, detach_binding, detach_exchange, exchange_memory};
-use storage::Op;
+use storage::{Op, WriteMode};
 
 use crate::auth::creators::RouteKey;
 use crate::broker::borrow::{QueueHandler, TopologyHandler};
@@ -50,24 +50,7 @@ impl TopologyHandler<'_> {
         let conn = reply_to.conn;
         match delete {
             Delete::Exchange { name, if_unused } => {
-                let Some(exchange) = self.catalog.exchange(&name) else {
-                    return cx.reject(reply_to, RequestError::NotFound);
-                };
-                if exchange.builtin {
-                    return cx.reject(reply_to, RequestError::Reserved);
-                }
-                let source = exchange_named(&name);
-                if if_unused && self.catalog.bindings_from(source).next().is_some() {
-                    return cx.reject(reply_to, RequestError::InUse);
-                }
-                if self.queue_handler().shed_bindings(cx, &BindTarget::Exchange(name.clone())) {
-                    let rest = Delete::Exchange { name, if_unused: false };
-                    return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
-                }
-                let mut ops = Vec::new();
-                let bindings = self.queue_handler().take_exchange(cx, &name, &mut ops);
-                ops.extend(self.queue_handler().unbind(cx, &bindings));
-                cx.reply_when_stored(reply_to, ops, Reply::Deleted(0));
+                self.delete_exchange(cx, reply_to, name, if_unused)
             }
             Delete::Queue { name, if_unused, if_empty } => {
                 let id = match self.queues.usable(conn, &name) {
@@ -93,7 +76,9 @@ impl TopologyHandler<'_> {
                         &StreamRef::Name(name),
                     );
                 }
-                if self.queue_handler().shed_bindings(cx, &BindTarget::Queue(name.clone())) {
+                let target = BindTarget::Queue(name.clone());
+                if let Some(ops) = self.queue_handler().shed_bindings(cx, &target) {
+                    cx.submit_detached(ops, WriteMode::Async);
                     let rest = Delete::Queue { name, if_unused: false, if_empty: false };
                     return self.cleanup.push(cx, CleanupTask::Delete(reply_to, rest));
                 }
@@ -207,22 +192,6 @@ impl QueueHandler<'_> {
         confirm_binding(self.confirmations, cx, reply_to, ops);
     }
 
-    /// Removes a binding for a client, unless its queue is exclusive to another connection.
-    pub(crate) fn unbind_request(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        binding: Binding,
-    ) {
-        if let BindTarget::Queue(name) = &binding.target
-            && self.queues.usable(reply_to.conn, name) == Err(RequestError::Locked)
-        {
-            return cx.reject(reply_to, RequestError::Locked);
-        }
-        let ops = self.unbind(cx, &[binding]);
-        cx.reply_when_stored(reply_to, ops, Reply::Done);
-    }
-
     /// Checks the limits on the number, the memory and the matching work of bindings.
     pub(crate) fn admit_binding(
         &self,
@@ -322,6 +291,14 @@ impl QueueHandler<'_> {
             }
         }
         ops.extend(catalog_ops(changes));
+        ops
+    }
+
+    /// Removes an exchange with its bindings, and returns the operations to write.
+    pub(super) fn remove_exchange(&mut self, cx: &RequestContext<'_>, name: &[u8]) -> Vec<Op> {
+        let mut ops = Vec::new();
+        let bindings = self.take_exchange(cx, name, &mut ops);
+        ops.extend(self.unbind(cx, &bindings));
         ops
     }
 

@@ -48,7 +48,7 @@ impl BrokerHandle {
             state.relays.congested.remove(&log);
             let Some(end) = state.relays.ends.get_mut(&log) else { continue };
             (end.sends_on, end.sending, end.parked) = (None, None, None);
-            (end.is_draining, end.drain_end) = (false, None);
+            (end.drain, end.drain_end) = (end.drain.filter(|drain| drain.is_for_queues), None);
             send::report_progress(cx, log, end, false);
         }
         state.transaction_handler().fail_remote_appends(cx, channel);
@@ -99,11 +99,11 @@ impl BrokerHandle {
             RelayMessage::Stop { logs } => {
                 self.broker.lock().relay_handler().stop_sending(cx, &logs)
             }
-            RelayMessage::Drain { log } => {
-                self.broker.lock().relay_handler().begin_drain(cx, LogId(log))
+            RelayMessage::Drain { log, number, awaits_withheld } => {
+                self.broker.lock().relay_handler().on_drain(cx, LogId(log), number, awaits_withheld)
             }
-            RelayMessage::Drained { log } => {
-                self.broker.lock().relay_handler().on_drained(cx, LogId(log))
+            RelayMessage::Drained { log, number, withheld_end } => {
+                self.broker.lock().relay_handler().on_drained(cx, LogId(log), number, withheld_end)
             }
             RelayMessage::Append { id, log, subject, batch, is_commit } => {
                 append_for_home(

@@ -67,7 +67,7 @@ impl RelayHandler<'_> {
     /// Continues the requests whose relays have started, and fails those that have waited too long.
     pub(super) fn confirm_started(&mut self, cx: &mut RequestContext<'_>) {
         let is_awaited =
-            |end: &RelayEnd| end.is_draining || matches!(end.start, StartState::Starting { .. });
+            |end: &RelayEnd| end.drain.is_some() || matches!(end.start, StartState::Starting { .. });
         let is_starting = |log| self.relays.ends.get(&log).is_some_and(is_awaited);
         let mut failed = 0;
         for (reply_to, event) in self.confirmations.take_due(cx.now.instant, is_starting) {
@@ -82,8 +82,9 @@ impl RelayHandler<'_> {
             tracing::warn!(
                 count = failed,
                 tenant = &*cx.shared.tenant,
-                "failed to confirm subscriptions, bindings or deletions: the shard of a stream \
-                 has not answered; check that every shard has a leader"
+                "failed to change subscriptions, bindings or streams: the records of a stream have \
+                 not arrived from its shard; check that every shard has a leader, and that no Kafka \
+                 transaction stays open"
             );
         }
     }
@@ -112,6 +113,7 @@ impl RelayHandler<'_> {
                 StartState::Stopped => stopped.push(log.0),
                 StartState::Starting { .. } | StartState::Started => request_start(cx, log, end),
             }
+            request_drain(cx, log, end);
         }
         if !stopped.is_empty() {
             cx.shared.shards.send(channel, RelayMessage::Stop { logs: stopped });
@@ -132,32 +134,71 @@ impl RelayHandler<'_> {
     /// that queues get them before the stream is deleted. A shard that is down is not waited for,
     /// and neither is space on a full disk, which the deletion may free.
     pub(crate) fn drain_relays(&mut self, cx: &RequestContext<'_>, conn: ConnId, logs: &[u64]) {
-        let mut draining = Vec::new();
-        for &log in logs.iter().filter(|_| cx.shared.resources.storage_error().is_none()) {
-            if let Some(end) = self.relays.ends.get_mut(&LogId(log))
-                && end.demand > Demand::None
-                && let Some(channel) = end.sends_on
-            {
-                end.is_draining = cx.shared.shards.send(channel, RelayMessage::Drain { log });
-                draining.push(LogId(log));
-            }
-        }
-        if !draining.is_empty() {
-            self.confirmations.wait_for(cx.now.instant, conn, draining);
+        let has_space = cx.shared.resources.storage_error().is_none();
+        let logs = logs.iter().filter(|_| has_space).map(|log| LogId(*log)).collect();
+        self.drain(cx, conn, logs, false);
+    }
+
+    /// Makes a connection's next request wait until queues have the records of these streams.
+    pub(crate) fn drain_for_queues(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        streams: &[u64],
+    ) {
+        let logs = streams.iter().filter_map(|stream| self.relays.streams.get(stream));
+        self.drain(cx, conn, logs.flatten().copied().collect(), true);
+    }
+
+    fn drain(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        mut logs: Vec<LogId>,
+        is_for_queues: bool,
+    ) {
+        logs.retain(|log| {
+            let is_awaited = |end: &&mut RelayEnd| {
+                end.demand > Demand::None && (is_for_queues || end.sends_on.is_some())
+            };
+            let Some(end) = self.relays.ends.get_mut(log).filter(is_awaited) else { return false };
+            end.begin_drain(is_for_queues);
+            request_drain(cx, *log, end);
+            true
+        });
+        if !logs.is_empty() {
+            self.confirmations.wait_for(cx.now.instant, conn, logs);
         }
     }
 
     /// On a partition, notes the records that the home waits for.
-    pub(super) fn begin_drain(&mut self, cx: &RequestContext<'_>, log: LogId) {
-        if let Some(end) = self.relays.ends.get_mut(&log) {
-            end.drain_end = Some(cx.engine().bounds(log).map_or(0, |bounds| bounds.end));
+    pub(super) fn on_drain(
+        &mut self,
+        cx: &RequestContext<'_>,
+        log: LogId,
+        number: u64,
+        awaits_withheld: bool,
+    ) {
+        if let Some((end, bounds)) = self.relays.ends.get_mut(&log).zip(cx.engine().bounds(log)) {
+            let withheld = if awaits_withheld { bounds.unstable } else { 0 };
+            end.drain_end = Some((number, bounds.end + withheld));
             schedule_send(cx, log);
         }
     }
 
-    pub(super) fn on_drained(&mut self, cx: &mut RequestContext<'_>, log: LogId) {
-        self.relays.ends.entry(log).and_modify(|end| end.is_draining = false);
-        self.confirm_started(cx);
+    pub(super) fn on_drained(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        log: LogId,
+        number: u64,
+        withheld_end: u64,
+    ) {
+        if let Some(end) = self.relays.ends.get_mut(&log)
+            && end.drain.take_if(|drain| drain.number == number).is_some()
+        {
+            end.withheld_end = withheld_end;
+            self.confirm_started(cx);
+        }
     }
 
     /// On a partition, stores the position from which the home needs the records.
@@ -269,6 +310,16 @@ fn request_start(cx: &RequestContext<'_>, log: LogId, end: &mut RelayEnd) {
     }
     let start = RelayMessage::Start { log: log.0, position: end.received, skips_backlog: skips };
     cx.shared.shards.send(channel, start);
+}
+
+/// Asks the partition of a relay log to report when it has sent its records, if a drain waits.
+fn request_drain(cx: &RequestContext<'_>, log: LogId, end: &RelayEnd) {
+    if let Some((channel, drain)) = end.sends_on.zip(end.drain) {
+        // An unbound queue can be given the withheld records later only if they have one subject.
+        let awaits_withheld = drain.is_for_queues && end.subject.is_none();
+        let request = RelayMessage::Drain { log: log.0, number: drain.number, awaits_withheld };
+        cx.shared.shards.send(channel, request);
+    }
 }
 
 /// Stores the first offset that the other end needs, if it has changed.

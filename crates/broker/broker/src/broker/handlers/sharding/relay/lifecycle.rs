@@ -60,7 +60,8 @@ impl RelayHandler<'_> {
         logs.retain(|log| !self.relays.ends.contains_key(log));
         for (log, shard) in relayed {
             let new = || RelayEnd::new(if own == home { shard } else { home }, demand);
-            self.relays.ends.entry(log).or_insert_with(new).rules = append_rules(stream);
+            let end = self.relays.ends.entry(log).or_insert_with(new);
+            (end.rules, end.subject) = (append_rules(stream), stream.single_subject());
         }
         logs
     }

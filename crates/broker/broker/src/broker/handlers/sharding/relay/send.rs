@@ -67,9 +67,13 @@ impl RelayHandler<'_> {
     ) -> Option<(TenantChannel, StepRead)> {
         let end = self.relays.ends.get_mut(&log)?;
         let channel = end.idle_channel()?;
-        let read = end.next_read(log, cx.engine().bounds(log)?.end);
-        if end.drain_end.take_if(|drain_end| *drain_end <= end.position).is_some() {
-            cx.shared.shards.send(channel, RelayMessage::Drained { log: log.0 });
+        let bounds = cx.engine().bounds(log)?;
+        let read = end.next_read(log, bounds.end);
+        if let Some((number, _)) = end.drain_end.take_if(|(_, offset)| *offset <= end.position) {
+            let log_end = bounds.end + bounds.unstable;
+            let withheld_end = if end.position < log_end { log_end } else { 0 };
+            let drained = RelayMessage::Drained { log: log.0, number, withheld_end };
+            cx.shared.shards.send(channel, drained);
         }
         let read = read?;
         if cx.shared.shards.is_congested(channel) {

@@ -1,0 +1,174 @@
+//! Removes bindings and exchanges for clients, so that queues still get the messages that were
+//! acknowledged before (ADR 103).
+//!
+//! ```text
+//! wait until the relays have brought those messages -> remove -> keep queues bound to withheld ones
+//! ```
+
+use std::collections::BTreeMap;
+
+use broker_api::{BindTarget, Binding, Reply, RequestError};
+use bytes::Bytes;
+use model::record::Exchange;
+use model::subject::Subject;
+use storage::{LogId, Op, WriteMode};
+
+use crate::broker::borrow::TopologyHandler;
+use crate::broker::handlers::queue::stream_queue::is_unrouted;
+use crate::broker::handlers::sharding::relay::demand::wait_for_relays;
+use crate::cleanup::{CleanupTask, Unbinding};
+use crate::context::Context;
+use crate::context::ids::QueueId;
+use crate::context::sink::ReplyTo;
+use crate::event::EventKind;
+use crate::request_context::RequestContext;
+use crate::routing::bindings::{declared_name, exchange_named};
+
+/// The withheld records of one subject, and the queues that are bound to it.
+#[derive(Default)]
+struct WithheldSubject {
+    /// The logs, each with the end of its withheld records.
+    logs: Vec<(LogId, u64)>,
+    queues: Vec<QueueId>,
+}
+
+impl TopologyHandler<'_> {
+    /// Removes a binding for a client, unless its queue is exclusive to another connection.
+    pub(crate) fn unbind_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        binding: Binding,
+    ) {
+        if let BindTarget::Queue(name) = &binding.target
+            && self.queues.usable(reply_to.conn, name) == Err(RequestError::Locked)
+        {
+            return cx.reject(reply_to, RequestError::Locked);
+        }
+        let streams = match self.catalog.binding(&binding) {
+            None => Vec::new(),
+            Some(stored) => match declared_name(&stored.source) {
+                Some(name) => self.spread_inputs(cx, name),
+                None => cx.shared.router.read().spread.overlapping(&stored.source, &stored.filter),
+            },
+        };
+        self.unbind_after_relays(cx, reply_to, &streams, Unbinding::Binding(Box::new(binding)));
+    }
+
+    /// Deletes an exchange with its bindings for a client.
+    pub(super) fn delete_exchange(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        name: Bytes,
+        if_unused: bool,
+    ) {
+        let Some(exchange) = self.catalog.exchange(&name) else {
+            return cx.reject(reply_to, RequestError::NotFound);
+        };
+        if exchange.builtin {
+            return cx.reject(reply_to, RequestError::Reserved);
+        }
+        if if_unused && self.catalog.bindings_from(exchange_named(&name)).next().is_some() {
+            return cx.reject(reply_to, RequestError::InUse);
+        }
+        let streams = self.spread_inputs(cx, &name);
+        self.unbind_after_relays(cx, reply_to, &streams, Unbinding::Exchange(name));
+    }
+
+    /// Returns the spread streams whose records may reach a declared exchange.
+    fn spread_inputs(&self, cx: &RequestContext<'_>, name: &[u8]) -> Vec<u64> {
+        if self.relays.streams.is_empty() {
+            return Vec::new();
+        }
+        let target = BindTarget::Exchange(Bytes::copy_from_slice(name));
+        let has_inputs = self.catalog.bindings_to(&target).next().is_some()
+            || cx.shared.router.read().has_implicit_input(&exchange_named(name));
+        self.relays.streams.keys().copied().filter(|_| has_inputs).collect()
+    }
+
+    fn unbind_after_relays(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        streams: &[u64],
+        unbinding: Unbinding,
+    ) {
+        self.queue_handler().relay_handler().drain_for_queues(cx, reply_to.conn, streams);
+        let event = EventKind::Unbind(reply_to, unbinding);
+        if let Some(EventKind::Unbind(_, unbinding)) =
+            wait_for_relays(self.confirmations, cx, reply_to, event)
+        {
+            self.finish_unbinding(cx, reply_to, unbinding);
+        }
+    }
+
+    /// Removes a binding, or the next bindings of an exchange and at last the exchange.
+    pub(crate) fn finish_unbinding(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        unbinding: Unbinding,
+    ) {
+        let withheld = self.withheld_subjects(cx);
+        let mut queues = self.queue_handler();
+        let (mut ops, reply) = match &unbinding {
+            Unbinding::Binding(binding) => {
+                (queues.unbind(cx, std::slice::from_ref(&**binding)), Some(Reply::Done))
+            }
+            Unbinding::Exchange(name) => {
+                match queues.shed_bindings(cx, &BindTarget::Exchange(name.clone())) {
+                    Some(ops) => (ops, None),
+                    None => (queues.remove_exchange(cx, name), Some(Reply::Deleted(0))),
+                }
+            }
+        };
+        self.keep_bound(cx, withheld, &mut ops);
+        if let Some(reply) = reply {
+            return cx.reply_when_stored(reply_to, ops, reply);
+        }
+        cx.submit_detached(ops, WriteMode::Async);
+        self.cleanup.push(cx, CleanupTask::Unbind(reply_to, unbinding));
+    }
+
+    /// Returns the subjects whose records wait for the end of a transaction.
+    fn withheld_subjects(&self, cx: &RequestContext<'_>) -> BTreeMap<Subject, WithheldSubject> {
+        let local = self.transactions.logs.iter().filter(|(_, own)| !own.offsets.is_empty());
+        let local = local.map(|(log, own)| (*log, &own.subject, own.offsets.end));
+        let remote = self.relays.ends.iter().filter(|(_, end)| end.has_withheld());
+        let remote =
+            remote.filter_map(|(log, end)| Some((*log, end.subject.as_ref()?, end.withheld_end)));
+        let mut all = BTreeMap::<Subject, WithheldSubject>::new();
+        for (log, subject, end) in local.chain(remote) {
+            if !is_unrouted(self.catalog, log, subject) {
+                all.entry(subject.clone()).or_default().logs.push((log, end));
+            }
+        }
+        all.retain(|subject, withheld| {
+            withheld.queues = cx.shared.fresh_route(&Exchange::SHARED, subject).queues;
+            !withheld.queues.is_empty()
+        });
+        all
+    }
+
+    /// Keeps the queues that have lost their route bound to the withheld records.
+    fn keep_bound(
+        &mut self,
+        cx: &RequestContext<'_>,
+        before: BTreeMap<Subject, WithheldSubject>,
+        ops: &mut Vec<Op>,
+    ) {
+        let removals = ops.len();
+        for (subject, WithheldSubject { logs, queues }) in before {
+            let bound = cx.shared.fresh_route(&Exchange::SHARED, &subject).queues;
+            for queue in queues.into_iter().filter(|queue| bound.binary_search(queue).is_err()) {
+                let rows = logs.iter().map(|(log, end)| self.queues.keep_bound(queue, *log, *end));
+                ops.extend(rows.flatten());
+            }
+        }
+        // A binding can be removed while the disk is full.
+        if ops.len() > removals {
+            ops.insert(0, Op::UseReserve);
+        }
+    }
+}
