@@ -135,6 +135,34 @@ def test_name_of_a_queue_is_free_while_its_dead_letters_are_written(own_server):
     assert length(own_server, "work") == 1
 
 
+def test_dead_letters_of_a_deleted_queue_survive_a_crash(own_server):
+    add_stream(own_server, "work")
+    declare(own_server, "dead")
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    with open_channel(own_server) as channel:
+        channel.queue_declare("work", durable=True, auto_delete=True, arguments=route)
+        channel.queue_bind("work", "amq.topic", "work")
+        for _ in range(4):
+            produce(own_server, "work", [b"x" * 100] * 5_000)
+        amqp.Consumer(channel, "work").take(20_000)
+        channel.basic_nack(19_000, multiple=True, requeue=False)
+        channel.basic_cancel(channel.consumer_tags[0])
+        channel.queue_declare("work", durable=True)
+    own_server.kill_and_restart()
+    wait_until(lambda: length(own_server, "dead") >= 19_000, "all dead letters have arrived", 60, 0.1)
+    assert (length(own_server, "dead"), length(own_server, "work")) == (19_000, 0)
+
+
+def test_delayed_message_for_a_sealed_stream_is_rejected(own_server):
+    async def seal(nats):
+        await nats.jetstream().update_stream(name="archive", subjects=["archive"], sealed=True)
+
+    add_stream(own_server, "archive")
+    with_nats(own_server.address("nats"), seal)
+    with mqtt.Client(own_server.address("mqtt")) as client:
+        assert client.publish("$delayed/60/archive", b"late", 1).is_failure
+
+
 def test_session_gets_an_untransformed_message_under_its_own_subject(own_server):
     def session():
         return mqtt.Client(own_server.address("mqtt"), client_id="all", clean=False, expiry=600)

@@ -4,13 +4,11 @@ use std::collections::VecDeque;
 
 use broker_api::{Binding, Delete};
 use bytes::Bytes;
-use storage::{Engine, LogId, Op};
 
 use crate::connections::ActiveSubscription;
 use crate::context::EventContext;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::sink::ReplyTo;
-use crate::context::tables::table;
 use crate::sessions::subscription::StoredSubscription;
 
 /// The steps that one request, event or disconnect can take. A step is about the work of removing
@@ -63,16 +61,12 @@ pub(crate) enum Unbinding {
     Exchange(Bytes),
 }
 
-/// A durable queue that clients no longer see. Storage keeps it until its dead letters are written,
-/// so a restart in between restores it.
+/// A deleted durable queue whose log stays until its dead letters are written.
 #[derive(Debug)]
 pub(crate) struct QueueDeletion {
     pub(crate) id: QueueId,
-    pub(crate) name: Bytes,
     /// The sequence number of the queue's last dead letter.
     pub(crate) last_dead_letter: u64,
-    /// The operations that remove the queue's rows and its log.
-    pub(crate) ops: Vec<Op>,
     /// The request that waits for the deletion, and the number of messages in its reply.
     pub(crate) reply: (ReplyTo, u64),
 }
@@ -92,44 +86,12 @@ pub(crate) struct CleanupQueue {
     scheduled: bool,
 }
 
-fn log_key(id: QueueId) -> Bytes {
-    Bytes::copy_from_slice(&id.0.to_be_bytes())
-}
-
-/// Returns the operations that drop the logs of the deleted queues whose names were used again
-/// before the server stopped.
-pub(crate) fn drop_deleted_logs(engine: &dyn Engine) -> Vec<Op> {
-    let mut ops = Vec::new();
-    for (key, name) in engine.scan(table::DELETED_QUEUES, &[], usize::MAX) {
-        tracing::warn!(
-            "dropped the remaining dead letters of a deleted queue {}: the queue was declared \
-             again, and the server stopped before it had written them",
-            name.escape_ascii()
-        );
-        let log = key.first_chunk().map(|id| LogId(u64::from_be_bytes(*id)));
-        ops.extend(log.filter(|log| engine.bounds(*log).is_some()).map(Op::DropLog));
-        ops.push(Op::Remove { table: table::DELETED_QUEUES, key });
-    }
-    ops
-}
-
 impl CleanupQueue {
     pub(crate) fn push(&mut self, cx: &impl EventContext<CleanupEvent>, task: CleanupTask) {
         self.tasks.push_back(task);
         if !std::mem::replace(&mut self.scheduled, true) {
             cx.post(cx.worker(), CleanupEvent);
         }
-    }
-
-    /// Prepares the reuse of a queue's name. If storage still has a deleted queue of that name, `ops`
-    /// remove its rows and record that its log remains.
-    pub(crate) fn release_name(&mut self, name: &[u8], ops: &mut Vec<Op>) {
-        let Some(deletion) = self.deletions.iter_mut().find(|it| it.name == name) else { return };
-        let (table, key) = (table::DELETED_QUEUES, log_key(deletion.id));
-        let rest = vec![Op::DropLog(deletion.id.log()), Op::Remove { table, key: key.clone() }];
-        let all = std::mem::replace(&mut deletion.ops, rest);
-        ops.extend(all.into_iter().filter(|op| !matches!(op, Op::DropLog(_))));
-        ops.push(Op::Put { table, key, value: std::mem::take(&mut deletion.name) });
     }
 
     pub(crate) fn pop(&mut self) -> Option<CleanupTask> {

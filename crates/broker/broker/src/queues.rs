@@ -17,6 +17,7 @@ pub(crate) mod clients;
 pub(crate) mod consumers;
 pub(crate) mod dead_letters;
 pub(crate) mod declare;
+pub(crate) mod deleted;
 pub(crate) mod dispatch;
 pub(crate) mod entry;
 pub(crate) mod expiry;
@@ -47,7 +48,7 @@ use self::dead_letters::DeadLetterBuffer;
 use self::entry::QueueEntry;
 use self::load::QueueLoads;
 use self::ttl_history::TtlHistory;
-use crate::auth::creators::Creator;
+use crate::auth::creators::DeadLetterCreators;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::timers::TimerId;
 use crate::routing::balance::BalanceStrategy;
@@ -69,8 +70,8 @@ pub(crate) struct Queue {
     /// The declared options, if policies have replaced them.
     declared_options: Option<Option<Box<broker_api::QueueOptions>>>,
     pub(crate) owner: Option<ConnId>,
-    /// The client that declared the dead-letter destination, if it is known.
-    creator: Option<Arc<Creator>>,
+    /// The clients that have chosen the dead-letter destination, if any is known.
+    creators: Option<Arc<DeadLetterCreators>>,
     backlog: Backlog,
     consumers: QueueConsumers,
     /// The strategy that chooses the next consumer.
@@ -123,7 +124,7 @@ impl Queue {
             declaration,
             declared_options: None,
             owner,
-            creator: None,
+            creators: None,
             backlog: Backlog::default(),
             consumers: QueueConsumers::default(),
             transient_bytes: 0,
@@ -521,6 +522,8 @@ pub(crate) enum QueueTimer {
     RetryDeadLetters,
     /// The deletions that wait for dead letters are tried again.
     RetryDeletions,
+    /// The deletions that a restart has interrupted are continued.
+    RestoreDeletions,
 }
 
 /// Returns the operation that settles a delivery of a durable queue, for a write that must include

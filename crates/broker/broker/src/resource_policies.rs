@@ -16,7 +16,7 @@ use bytes::Bytes;
 use catalog::row::{Reader, Writer};
 use storage::{Engine, Op};
 
-use crate::auth::creators::{Creator, Creators, RouteKey};
+use crate::auth::creators::{Creators, DeadLetterCreators, RouteKey};
 use crate::context::tables::{OpenError, each_row, table};
 use crate::routing::groups::is_shared_queue;
 
@@ -101,21 +101,26 @@ impl ResourcePolicies {
         }
     }
 
-    /// Returns the client whose policy gives a queue its dead-letter route or changes it, or else
-    /// the client that has declared the route.
-    pub(crate) fn author_of(
+    /// Returns the client that has declared a queue, and the one whose policy gives it its
+    /// dead-letter route or changes it. The result is `None` if neither is known.
+    pub(crate) fn creators_of(
         &self,
         protocols: &[Box<dyn Protocol>],
         creators: &Creators,
         declared: &QueueDeclaration,
-    ) -> Option<Arc<Creator>> {
+    ) -> Option<Arc<DeadLetterCreators>> {
         let author = || {
             let applied = self.apply(protocols, &Declare::Queue(declared.clone()))?;
             let Declare::Queue(effective) = &applied.effective else { return None };
             let is_changed = effective.options().dead_letter != declared.options().dead_letter;
             creators.get(&RouteKey::policy(&applied.policy.filter(|_| is_changed)?))
         };
-        author().or_else(|| creators.get(&RouteKey::dead_letters(&declared.name))).cloned()
+        let of_route = creators.get(&RouteKey::dead_letters(&declared.name));
+        let mut authors: Vec<_> = author().into_iter().chain(of_route).cloned().collect();
+        authors.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        let declarer = creators.get(&RouteKey::queue(&declared.name)).cloned();
+        (!authors.is_empty() || declarer.is_some())
+            .then(|| Arc::new(DeadLetterCreators { authors, declarer }))
     }
 
     /// Returns the declaration of an exchange with the options that the policies give it.

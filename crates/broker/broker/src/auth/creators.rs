@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use broker_api::{BindTarget, Binding, ConnId};
 use bytes::Bytes;
-use catalog::row::Writer;
+use catalog::row::{Reader, Writer};
 use hashbrown::HashMap;
 use model::budget::{heap_bytes, slot_bytes};
 use security::{Action, Permissions};
@@ -82,6 +82,37 @@ pub(crate) struct Creator {
     row: Bytes,
     /// The permissions, with the policy epoch in which they were compiled.
     compiled: Mutex<Option<(u64, Arc<Permissions>)>>,
+}
+
+/// The clients whose deny grants apply to the dead letters of a queue.
+#[derive(Debug, Default)]
+pub(crate) struct DeadLetterCreators {
+    /// Those that have set the route, by a declaration or a policy.
+    pub(crate) authors: Vec<Arc<Creator>>,
+    /// The one that has declared the queue without a route. It has chosen only the destination,
+    /// through names and keys.
+    pub(crate) declarer: Option<Arc<Creator>>,
+}
+
+impl DeadLetterCreators {
+    /// Appends the creators to the row of a deleted queue, which has no other entries any more.
+    pub(crate) fn write(&self, row: Writer) -> Writer {
+        let row = row.number(self.authors.len() as u64).flags(&[self.declarer.is_some()]);
+        self.authors.iter().chain(&self.declarer).fold(row, |row, creator| row.bytes(&creator.row))
+    }
+
+    /// Reverses [`Self::write`].
+    pub(crate) fn read(row: &mut Reader) -> Option<Self> {
+        let (authors, [has_declarer]) = (row.number().ok()?, row.flags().ok()?);
+        let mut next = || {
+            let row = row.bytes().ok()?;
+            let principal = Principal::decode(row.clone()).map(Arc::new);
+            (row.is_empty() || principal.is_some())
+                .then(|| Arc::new(Creator { principal, row, compiled: Mutex::default() }))
+        };
+        let authors = (0..authors).map(|_| next()).collect::<Option<_>>()?;
+        Some(Self { authors, declarer: if has_declarer { Some(next()?) } else { None } })
+    }
 }
 
 impl Creator {

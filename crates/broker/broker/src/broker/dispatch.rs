@@ -491,6 +491,9 @@ impl BrokerHandle {
                 TimerEvent::Queue(QueueTimer::RetryDeadLetters) => {
                     broker.lock().queues.retry_dead_letters(cx)
                 }
+                TimerEvent::Queue(QueueTimer::RestoreDeletions) => {
+                    broker.lock().queue_handler().restore_deletions(cx)
+                }
                 TimerEvent::Queue(QueueTimer::RetryDeletions) => {
                     broker.lock().queue_handler().finish_deletions(cx)
                 }

@@ -13,7 +13,6 @@ use super::handlers::maintenance::SWEEP_INTERVAL;
 use super::options::DefaultStream;
 use super::state::BrokerState;
 use crate::broker::handlers::stream::register_capture;
-use crate::cleanup::drop_deleted_logs;
 use crate::context::Context;
 use crate::context::durable_timers::store_deadlines;
 use crate::context::ids::QueueId;
@@ -23,6 +22,7 @@ use crate::context::tables::{
     DEFAULT_STREAM, OpenError, SCAN_PAGE_ROWS, catalog_ops, table, write_blocking,
 };
 use crate::event::TimerEvent;
+use crate::queues::QueueTimer;
 use crate::queues::shutdown::CleanShutdown;
 use crate::request_context::RequestContext;
 use crate::resource_policies::ResourcePolicies;
@@ -99,7 +99,11 @@ impl BrokerState {
                 self.queues.set_declared(log, declared.options);
             }
         }
-        let mut orphans = drop_deleted_logs(&**engine);
+        // Dead letters are assigned to workers, which do not exist yet.
+        if !engine.scan(table::DELETED_QUEUES, &[], 1).is_empty() {
+            self.timers.add(now.instant, TimerEvent::Queue(QueueTimer::RestoreDeletions));
+        }
+        let mut orphans = Vec::new();
         shared.router.update(|router| {
             self.restore_routes(shared, router);
             self.restore_sessions(cx, router, &mut orphans)

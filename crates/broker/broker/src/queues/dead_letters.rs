@@ -24,7 +24,7 @@ use storage::SubmitError;
 use super::entry::QueueEntry;
 use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
-use crate::auth::creators::Creator;
+use crate::auth::creators::DeadLetterCreators;
 use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::metrics::add;
@@ -54,8 +54,8 @@ pub(crate) struct PendingDeadLetter {
     /// deleted first.
     pub(crate) name: Bytes,
     pub(crate) to: DeadLetter,
-    /// The client that declared the destination, if it is known.
-    pub(crate) creator: Option<Arc<Creator>>,
+    /// The clients that have chosen the destination, if any is known.
+    pub(crate) creators: Option<Arc<DeadLetterCreators>>,
     pub(crate) entry: QueueEntry,
     pub(crate) reason: DeadLetterReason,
     /// The message is kept until a destination accepts it.
@@ -63,10 +63,23 @@ pub(crate) struct PendingDeadLetter {
     /// The queue is a stream queue, and the message goes to its stream instead of `to`.
     pub(crate) is_for_stream: bool,
     /// The sequence number that orders dead letters.
-    number: u64,
+    pub(super) number: u64,
+}
+
+/// The reference that a dead letter has in its queue, and the reason for which it has left.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DeadReference {
+    pub(super) queue: QueueId,
+    pub(super) queue_offset: Option<u64>,
+    pub(super) reason: DeadLetterReason,
 }
 
 impl PendingDeadLetter {
+    fn reference(&self) -> DeadReference {
+        let (queue, reason) = (self.queue, self.reason);
+        DeadReference { queue, queue_offset: self.entry.queue_offset(), reason }
+    }
+
     /// Returns the operation that settles the original in the same write as the copy.
     pub(crate) fn settle_op(&self) -> Option<storage::Op> {
         let queue_offsets = vec![self.entry.queue_offset()?];
@@ -82,7 +95,8 @@ pub(crate) struct DeadLetterBuffer {
     count: usize,
     /// The last sequence number assigned.
     last: u64,
-    in_flight: usize,
+    /// The dead letters whose writes are submitted, by sequence number.
+    in_flight: BTreeMap<u64, DeadReference>,
     in_flight_bytes: usize,
     /// No dead letter is published before this time, because a write failed.
     paused_until: Option<Instant>,
@@ -132,7 +146,7 @@ impl DeadLetterBuffer {
 
     fn take(&mut self, worker: u16, now: Instant) -> Option<PendingDeadLetter> {
         let paused = self.loads > 0 || self.paused_until.is_some_and(|until| now < until);
-        if paused || self.in_flight >= IN_FLIGHT_MAX || self.in_flight_bytes >= IN_FLIGHT_BYTES {
+        if paused || self.in_flight.len() >= IN_FLIGHT_MAX || self.in_flight_bytes >= IN_FLIGHT_BYTES {
             return None;
         }
         let (_, dead) = self.of_worker(worker).pop_first()?;
@@ -153,6 +167,34 @@ impl DeadLetterBuffer {
         cx.load(LOAD_BYTES, move |engine, batches| {
             QueueEvent::DeadLettersLoaded(LoadedRecords::read(engine, batches, &wanted, true))
         });
+    }
+
+    /// Adds a dead letter behind all others, and returns its sequence number.
+    pub(super) fn push(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        mut dead: PendingDeadLetter,
+    ) -> u64 {
+        if self.is_full() && dead.entry.queue_offset().is_some() {
+            dead.entry.evict();
+        }
+        self.last += 1;
+        dead.number = self.last;
+        let worker = cx.worker_of(dead.queue.log());
+        let waiting = self.put(worker, dead);
+        if worker == cx.worker() {
+            cx.deferred().dead_letters = true;
+        } else if waiting == 1 {
+            cx.post(worker, QueueEvent::PublishDeadLetters);
+        }
+        self.last
+    }
+
+    /// Iterates over the dead letters of all queues that are not written yet, as far as they are in
+    /// flight or wait for a worker.
+    pub(super) fn unwritten(&self, worker: u16) -> impl Iterator<Item = DeadReference> {
+        let waiting = self.waiting.get(usize::from(worker)).into_iter().flat_map(BTreeMap::values);
+        self.in_flight.values().copied().chain(waiting.map(PendingDeadLetter::reference))
     }
 
     /// Stops publishing dead letters for `wait`.
@@ -194,7 +236,7 @@ impl Queues {
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
-        mut entry: QueueEntry,
+        entry: QueueEntry,
         reason: DeadLetterReason,
     ) {
         let counters = cx.counters();
@@ -228,33 +270,21 @@ impl Queues {
             self.acknowledge(id, &entry);
             return timers.flush_soon(cx);
         };
-        let creator = self.get(id).and_then(|queue| queue.creator.clone());
-        let worker = cx.worker_of(id.log());
-        let buffer = &mut self.dead_letters;
-        if buffer.is_full() && entry.queue_offset().is_some() {
-            entry.evict();
-        }
-        buffer.last += 1;
-        let number = buffer.last;
-        if let Some(queue) = self.map.get_mut(&id).filter(|_| !is_for_stream) {
-            queue.last_dead_letter = number;
-        }
+        let creators = self.get(id).and_then(|queue| queue.creators.clone());
         let dead = PendingDeadLetter {
             queue: id,
             name,
             to,
-            creator,
+            creators,
             entry,
             reason,
             is_kept,
             is_for_stream,
-            number,
+            number: 0,
         };
-        let waiting = buffer.put(worker, dead);
-        if worker == cx.worker() {
-            cx.deferred().dead_letters = true;
-        } else if waiting == 1 {
-            cx.post(worker, QueueEvent::PublishDeadLetters);
+        let number = self.dead_letters.push(cx, dead);
+        if let Some(queue) = self.map.get_mut(&id).filter(|_| !is_for_stream) {
+            queue.last_dead_letter = number;
         }
     }
 
@@ -265,7 +295,7 @@ impl Queues {
         (id.is_durable() && self.is_dead_letter_waiting(cx, id, last)).then_some(last)
     }
 
-    /// Returns `true` until the dead letter `number` of a queue is submitted, or storage has failed.
+    /// Returns `true` until the dead letter `number` of a queue is written, or storage has failed.
     pub(crate) fn is_dead_letter_waiting(
         &self,
         cx: &impl Context,
@@ -275,15 +305,14 @@ impl Queues {
         let (buffer, busy_until) = (&self.dead_letters, cx.now().instant + BUSY_RETRY_INTERVAL);
         let waiting = buffer.waiting.get(usize::from(cx.worker_of(id.log())));
         buffer.paused_until.is_none_or(|until| until <= busy_until)
-            && waiting
-                .and_then(|waiting| waiting.keys().next())
-                .is_some_and(|first| *first <= number)
+            && (waiting.and_then(|waiting| waiting.keys().next()).is_some_and(|first| *first <= number)
+                || buffer.in_flight.range(..=number).any(|(_, dead)| dead.queue == id))
     }
 
-    /// Sets the client on whose behalf a queue publishes its dead letters.
-    pub(crate) fn set_creator(&mut self, id: QueueId, creator: Option<Arc<Creator>>) {
+    /// Sets the clients on whose behalf a queue publishes its dead letters.
+    pub(crate) fn set_creators(&mut self, id: QueueId, creators: Option<Arc<DeadLetterCreators>>) {
         if let Some(queue) = self.get_mut(id) {
-            queue.creator = creator;
+            queue.creators = creators;
         }
     }
 
@@ -389,8 +418,8 @@ impl Queues {
     }
 
     /// Accounts for a dead-letter write that was submitted.
-    pub(crate) fn begin_dead_letter_write(&mut self, bytes: usize) {
-        self.dead_letters.in_flight += 1;
+    pub(crate) fn begin_dead_letter_write(&mut self, dead: &PendingDeadLetter, bytes: usize) {
+        self.dead_letters.in_flight.insert(dead.number, dead.reference());
         self.dead_letters.in_flight_bytes += bytes;
     }
 
@@ -398,9 +427,10 @@ impl Queues {
     pub(crate) fn end_dead_letter_write(
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
+        dead: &PendingDeadLetter,
         bytes: usize,
     ) {
-        self.dead_letters.in_flight -= 1;
+        self.dead_letters.in_flight.remove(&dead.number);
         self.dead_letters.in_flight_bytes -= bytes;
         self.retry_dead_letters(cx);
     }

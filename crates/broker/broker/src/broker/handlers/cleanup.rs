@@ -2,6 +2,7 @@
 
 use broker_api::{BindTarget, Binding, Reply};
 use bytes::Bytes;
+use hashbrown::HashSet;
 use storage::{Op, WriteMode};
 
 use crate::broker::borrow::{QueueHandler, SessionHandler};
@@ -11,7 +12,9 @@ use crate::connections::ActiveSubscription;
 use crate::context::Context;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::sink::ReplyTo;
+use crate::context::tables::table;
 use crate::queues::QueueTimer;
+use crate::queues::deleted::drop_ops;
 use crate::queues::expiry::DEAD_LETTER_BACKOFF;
 use crate::request_context::RequestContext;
 use crate::routing::router::RouteTarget;
@@ -21,6 +24,8 @@ use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
 const BINDING_STEPS: usize = 1_024;
 /// The bytes of a filter or of a binding's arguments that count as one more step.
 const STEP_BYTES: usize = 64;
+/// The number of buffered dead letters whose examination counts as one step.
+const DEAD_LETTERS_PER_STEP: usize = 64;
 
 impl BrokerState {
     /// Continues the waiting tasks until the work budget is used up.
@@ -69,15 +74,26 @@ impl QueueHandler<'_> {
         let Some(last_dead_letter) = self.queues.last_waiting_dead_letter(cx, id) else {
             return false;
         };
-        // The rows of bindings and exchanges are removed now, because clients can declare them again.
-        let ops = self.unbind_queue(cx, name);
-        if !ops.is_empty() {
-            cx.submit_detached(ops, WriteMode::Async);
-        }
-        let (count, ops) = self.take_queue(cx, name);
-        let (name, reply) = (Bytes::copy_from_slice(name), (reply_to, count));
-        self.postpone(cx, QueueDeletion { id, name, last_dead_letter, ops, reply });
+        let Some((row, examined)) = self.queues.deletion_op(cx, id) else { return false };
+        cx.work.spend(examined / DEAD_LETTERS_PER_STEP);
+        let (count, mut ops) = self.take_queue(cx, name);
+        ops.retain(|op| !matches!(op, Op::DropLog(_)));
+        // A deletion must be possible while the disk is full.
+        ops.splice(0..0, [Op::UseReserve, row]);
+        cx.submit_detached(ops, WriteMode::Durable);
+        self.postpone(cx, QueueDeletion { id, last_dead_letter, reply: (reply_to, count) });
         true
+    }
+
+    /// Continues the deletions that a restart has interrupted.
+    pub(crate) fn restore_deletions(&mut self, cx: &mut RequestContext<'_>) {
+        let running: HashSet<QueueId> = self.cleanup.deletions.iter().map(|it| it.id).collect();
+        for (key, row) in cx.engine().scan(table::DELETED_QUEUES, &[], usize::MAX) {
+            let id = key.first_chunk().map(|id| QueueId(u64::from_be_bytes(*id)));
+            let Some(id) = id.filter(|id| !running.contains(id)) else { continue };
+            let last_dead_letter = self.queues.restore_deleted(cx, id, row);
+            self.postpone(cx, QueueDeletion { id, last_dead_letter, reply: (ReplyTo::NOBODY, 0) });
+        }
     }
 
     fn postpone(&mut self, cx: &RequestContext<'_>, deletion: QueueDeletion) {
@@ -97,7 +113,7 @@ impl QueueHandler<'_> {
                 self.postpone(cx, deletion);
             } else {
                 let (reply_to, count) = deletion.reply;
-                cx.reply_after(deletion.ops, reply_to, Reply::Deleted(count));
+                cx.reply_after(drop_ops(cx, deletion.id), reply_to, Reply::Deleted(count));
             }
         }
     }

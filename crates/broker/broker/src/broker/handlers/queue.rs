@@ -153,7 +153,6 @@ impl QueueHandler<'_> {
         conn: Option<ConnId>,
         ops: &mut Vec<Op>,
     ) -> QueueId {
-        self.cleanup.release_name(&declaration.name, ops);
         let durable = declaration.durable && !declaration.exclusive;
         let id = if durable {
             let log = allocate_log(self.catalog, ops);
@@ -348,9 +347,9 @@ impl TopologyHandler<'_> {
         };
         self.creators.record(&cx.shared.authorizer, conn, key, id.is_durable(), &mut ops);
         if effective.options().dead_letter.is_some() || is_stream {
-            let author =
-                self.policies.author_of(&cx.shared.protocols.0, self.creators, &declaration);
-            self.queues.set_creator(id, author);
+            let creators =
+                self.policies.creators_of(&cx.shared.protocols.0, self.creators, &declaration);
+            self.queues.set_creators(id, creators);
         }
         self.queues.set_effective(cx, self.timers, id, effective.options);
         if declaration.exclusive {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use model::record::Address;
 use security::{Action, Permissions, ResourceKind};
 
-use crate::auth::creators::{Creator, RouteKey};
+use crate::auth::creators::{Creator, DeadLetterCreators};
 use crate::auth::denies;
 use crate::auth::permissions::is_inbox;
 use crate::broker::borrow::PermissionHandler;
@@ -66,45 +66,25 @@ impl BrokerHandle {
         })
     }
 
-    /// Returns `true` unless the creator of a dead-letter route is denied the message or its
+    /// Returns `true` unless a creator of a dead-letter route is denied the message or its
     /// destination. A denial is recorded in the audit log.
     pub(crate) fn authorize_dead_letter(
-        &mut self,
-        cx: &RequestContext<'_>,
-        creator: Option<&Creator>,
-        copy: &Message,
-        extra: &[Address],
-    ) -> bool {
-        let Some(creator) = creator else { return true };
-        let permissions = creator.permissions(&cx.shared.authorizer);
-        denies::check_deaths(&permissions, copy)
-            .map_err(|denied_action| cx.deny_principal(&creator.principal, None, denied_action))
-            .is_ok()
-            && self.authorize_destination(cx, creator, copy, extra)
-    }
-
-    /// Applies the denies of the client that has declared a queue to the route of a policy. Unless
-    /// it has declared a route too, it has chosen only the destination, through names and keys.
-    pub(crate) fn authorize_declarer(
         &mut self,
         cx: &RequestContext<'_>,
         dead: &PendingDeadLetter,
         copy: &Message,
         extra: &[Address],
     ) -> bool {
-        let [of_route, of_queue] = {
-            let creators = &self.broker.lock().creators;
-            [RouteKey::dead_letters, RouteKey::queue]
-                .map(|key| creators.get(&key(&dead.name)).cloned())
+        let Some(DeadLetterCreators { authors, declarer }) = dead.creators.as_deref() else {
+            return true;
         };
-        let is_checked =
-            |own: &Creator| dead.creator.as_deref().is_some_and(|it| std::ptr::eq(it, own));
-        self.authorize_dead_letter(
-            cx,
-            of_route.as_deref().filter(|own| !is_checked(own)),
-            copy,
-            extra,
-        ) && of_queue.is_none_or(|declarer| self.authorize_destination(cx, &declarer, copy, extra))
+        let can_read = |author: &Creator| {
+            denies::check_deaths(&author.permissions(&cx.shared.authorizer), copy)
+                .map_err(|denied_action| cx.deny_principal(&author.principal, None, denied_action))
+                .is_ok()
+        };
+        authors.iter().all(|author| can_read(author))
+            && authors.iter().chain(declarer).all(|it| self.authorize_destination(cx, it, copy, extra))
     }
 
     fn authorize_destination(

@@ -119,9 +119,9 @@ impl BrokerState {
         cx.shared.authorizer.add_streams(self.catalog.streams().chain(self.catalog.filter_views()));
         self.creators = Creators::restore(&*cx.shared.engine)?;
         for queue in self.catalog.queues() {
-            let author =
-                self.policies.author_of(&cx.shared.protocols.0, &self.creators, &queue.declaration);
-            self.queues.set_creator(QueueId(queue.log), author);
+            let creators =
+                self.policies.creators_of(&cx.shared.protocols.0, &self.creators, &queue.declaration);
+            self.queues.set_creators(QueueId(queue.log), creators);
         }
         self.remove_denied_routes(cx);
         Ok(())

@@ -78,8 +78,7 @@ impl BrokerHandle {
         let extra = keeps_key.map(|copy| extra_addresses_of(cx, copy)).unwrap_or_default();
         match copy {
             Some(copy)
-                if !self.authorize_dead_letter(cx, dead.creator.as_deref(), &copy, &extra)
-                    || !self.authorize_declarer(cx, &dead, &copy, &extra) =>
+if !self.authorize_dead_letter(cx, &dead, &copy, &extra) =>
             {
                 let state = &mut *self.broker.lock();
                 state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
@@ -142,8 +141,8 @@ impl BrokerHandle {
 
     /// Accounts for a dead letter whose write has been submitted.
     pub(crate) fn on_dead_letter_submitted(&mut self, pending: &PendingPublish) {
-        if pending.dead_letter.is_some() {
-            self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
+        if let Some(dead) = &pending.dead_letter {
+            self.broker.lock().queues.begin_dead_letter_write(dead, pending.message.record.size());
         }
     }
 
@@ -156,7 +155,7 @@ impl BrokerHandle {
     ) {
         let Some(dead) = pending.dead_letter.take().map(|dead| *dead) else { return };
         let state = &mut *self.broker.lock();
-        state.queues.end_dead_letter_write(cx, pending.message.record.size());
+        state.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
         match result {
             Ok(()) => {
                 add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));

@@ -280,7 +280,7 @@ impl BrokerHandle {
         detach(&mut message);
         match self.stream_copy(cx, &entry.name, &message) {
             Ok(Some(copy))
-                if self.authorize_dead_letter(cx, entry.creator.as_deref(), &copy.message, &[]) =>
+                if self.authorize_dead_letter(cx, &entry, &copy.message, &[]) =>
             {
                 let routed = RoutedPublish { dead_letter: Some(Box::new(entry)), ..copy };
                 self.persist(cx, routed, PublishOptions::stored());

@@ -1,0 +1,129 @@
+//! The row of a deleted queue whose dead letters are not written yet (ADR 104).
+//!
+//! The queue's log keeps their references until then. The row has everything else that is needed to
+//! publish them after a restart.
+//!
+//! ```text
+//! key = [queue id: u64, big-endian]
+//! row = [name][destination][creators]([reason][first queue offset][end queue offset])*
+//! ```
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use broker_api::DeadLetter;
+use bytes::Bytes;
+use catalog::row::{Reader, Writer};
+use catalog::{read_destination, write_destination};
+use model::record::DeadLetterReason;
+use storage::Op;
+
+use super::dead_letters::PendingDeadLetter;
+use super::entry::QueueEntry;
+use super::{OFFSETS_PER_OP, QueueEvent, Queues};
+use crate::auth::creators::DeadLetterCreators;
+use crate::context::ids::QueueId;
+use crate::context::tables::table;
+use crate::context::{Context, EventContext};
+
+/// Dead letters with consecutive queue offsets and one reason.
+type DeadLetterRun = (DeadLetterReason, Range<u64>);
+
+/// A decoded row.
+struct DeletedQueue {
+    name: Bytes,
+    to: DeadLetter,
+    creators: Arc<DeadLetterCreators>,
+    runs: Vec<DeadLetterRun>,
+}
+
+impl DeletedQueue {
+    fn decode(row: Bytes) -> Option<Self> {
+        let mut row = Reader::new(row).ok()?;
+        let (name, to) = (row.bytes().ok()?, read_destination(&mut row).ok()??);
+        let (creators, mut runs) = (DeadLetterCreators::read(&mut row)?.into(), Vec::new());
+        while !row.is_done() {
+            let reason = DeadLetterReason::from_byte(*row.bytes().ok()?.first()?)?;
+            runs.push((reason, row.number().ok()?..row.number().ok()?));
+        }
+        Some(Self { name, to, creators, runs })
+    }
+}
+
+fn key(id: QueueId) -> Bytes {
+    Bytes::copy_from_slice(&id.0.to_be_bytes())
+}
+
+/// Returns the operations that end a deletion.
+pub(crate) fn drop_ops(cx: &impl Context, id: QueueId) -> Vec<Op> {
+    let log = cx.engine().bounds(id.log()).map(|_| Op::DropLog(id.log()));
+    log.into_iter().chain([Op::Remove { table: table::DELETED_QUEUES, key: key(id) }]).collect()
+}
+
+impl Queues {
+    /// Returns the operation that stores the row of a queue that is about to be deleted, and the
+    /// number of dead letters that were examined for it.
+    pub(crate) fn deletion_op(&self, cx: &impl Context, id: QueueId) -> Option<(Op, usize)> {
+        let queue = self.get(id)?;
+        let (mut runs, mut examined): (Vec<DeadLetterRun>, _) = (Vec::new(), 0);
+        for dead in self.dead_letters.unwritten(cx.worker_of(id.log())) {
+            examined += 1;
+            let Some(offset) = dead.queue_offset.filter(|_| dead.queue == id) else { continue };
+            match runs.last_mut() {
+                Some((reason, run)) if *reason == dead.reason && run.end == offset => run.end += 1,
+                Some(_) | None => runs.push((dead.reason, offset..offset + 1)),
+            }
+        }
+        let declaration = &queue.declaration;
+        let row = Writer::default().bytes(&declaration.name);
+        let row = write_destination(row, declaration.options().dead_letter.as_ref());
+        let row = queue.creators.clone().unwrap_or_default().write(row);
+        let row = runs.into_iter().fold(row, |row, (reason, run)| {
+            row.bytes(&[reason as u8]).number(run.start).number(run.end)
+        });
+        let op = Op::Put { table: table::DELETED_QUEUES, key: key(id), value: row.finish() };
+        Some((op, examined))
+    }
+
+    /// Buffers the remaining dead letters of a deleted queue after a restart. Returns the sequence
+    /// number of the last one, or 0.
+    pub(crate) fn restore_deleted(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        id: QueueId,
+        row: Bytes,
+    ) -> u64 {
+        let Some(DeletedQueue { name, to, creators, runs }) = DeletedQueue::decode(row) else {
+            tracing::warn!(
+                log = id.0,
+                "dropped the remaining dead letters of a deleted queue: their destination is not stored"
+            );
+            return 0;
+        };
+        let mut last = 0;
+        for (reason, mut run) in runs {
+            while !run.is_empty() {
+                let limit = usize::try_from(run.end - run.start).unwrap_or(usize::MAX);
+                let mut page = cx.engine().refs(id.log(), run.start, limit.min(OFFSETS_PER_OP));
+                page.retain(|reference| reference.queue_offset < run.end);
+                run.start = page.last().map_or(run.end, |reference| reference.queue_offset + 1);
+                for reference in &page {
+                    let dead = PendingDeadLetter {
+                        queue: id,
+                        name: name.clone(),
+                        to: to.clone(),
+                        creators: Some(creators.clone()),
+                        entry: QueueEntry::restored(reference, 0),
+                        reason,
+                        is_kept: false,
+                        is_for_stream: false,
+                        number: 0,
+                    };
+                    self.entries += 1;
+                    last = self.dead_letters.push(cx, dead);
+                }
+            }
+        }
+        last
+    }
+}
