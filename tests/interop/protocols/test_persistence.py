@@ -160,7 +160,7 @@ def test_delayed_message_for_a_sealed_stream_is_rejected(own_server):
     add_stream(own_server, "archive")
     with_nats(own_server.address("nats"), seal)
     with mqtt.Client(own_server.address("mqtt")) as client:
-        assert client.publish("$delayed/60/archive", b"late", 1).is_failure
+        assert client.publish("$delayed/60/archive", b"late", 1) >= 0x80
 
 
 def test_session_gets_an_untransformed_message_under_its_own_subject(own_server):

@@ -28,7 +28,7 @@ use crate::routing::reply_alias::ReplyTarget;
 use crate::sharding::shards::message::{Denial, TenantMessage};
 use crate::shared::SharedState;
 use crate::streams::gate::{self, Access, Denied, Permit, can_access_stream};
-use crate::streams::measurement::Measurement;
+use crate::streams::measurement::{Measurement, MeasurementWaiter};
 
 /// The steps of schema checks after which a request cannot add another message.
 const SCHEMA_STEPS_MAX: usize = 8_000_000;
@@ -162,7 +162,7 @@ impl RequestContext<'_> {
     }
 
     /// Like [`Self::reply_after_catalog_change`], for a change that gives `logs` a limit. The reply
-    /// waits until it applies to the existing records. Other shards apply it with their next sweep.
+    /// waits until it applies to the existing records.
     pub(crate) fn reply_after_new_limit(
         &self,
         ops: Vec<Op>,
@@ -172,7 +172,7 @@ impl RequestContext<'_> {
     ) {
         let logs = logs.iter().map(|log| LogId(*log)).filter(|log| self.is_local(*log)).collect();
         self.write_then(Some(CrossScopeWrite::Catalog), ops, reply_to, move || {
-            Measurement::start(logs, Some((reply_to, reply))).into()
+            Measurement::start(logs, MeasurementWaiter::Client(reply_to, reply)).into()
         });
     }
 

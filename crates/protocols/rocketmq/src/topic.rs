@@ -47,6 +47,8 @@ pub(crate) struct Topic {
     /// `false` if the stream does not capture that subject, so that producers cannot send to it.
     pub(crate) is_writable: bool,
     pub(crate) queues: u32,
+    /// The stream's own limit on the size of a body in bytes.
+    pub(crate) max_message_bytes: Option<usize>,
 }
 
 impl Topic {
@@ -208,6 +210,7 @@ async fn inspect(client: &Client, name: &str) -> Result<Topic> {
         subject,
         is_writable,
         queues: declaration.partitions,
+        max_message_bytes: declaration.retention.max_message_bytes.map(|bytes| bytes as usize),
     })
 }
 

@@ -11,6 +11,7 @@ use broker_api::{
     WriteRequest,
 };
 use bytes::Bytes;
+use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use prost::Message as _;
 
 use crate::client::Client;
@@ -62,6 +63,11 @@ pub(crate) async fn begin(
     if check_after_ms.is_some_and(|ms| ms > FIRST_CHECK_MS_MAX) {
         let message = "the first check of a transaction must be within 24 hours";
         return Err(Error::invalid(Argument::Message, message));
+    }
+    if let Some(bytes) = topic.max_message_bytes.filter(|max| message.body.len() > *max) {
+        // The limit comes from a cache, and may have been raised.
+        topic::forget(client, &topic.name);
+        return Err(produce::oversized(client, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
     }
     // This request checks the permission that the commit needs.
     let queue = queue.unwrap_or(produce::find_queue(client, topic, &message).await?);

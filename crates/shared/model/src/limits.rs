@@ -114,6 +114,9 @@ impl Limits {
     }
 }
 
+/// The name of a stream's own size limit, for a [`SizeLimit`].
+pub const STREAM_SIZE_SETTING: &str = "max_message_bytes of the stream";
+
 /// A size limit and the setting that determines it. It is displayed as both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeLimit {

@@ -482,6 +482,12 @@ def test_grpc_signature_needs_a_recent_time(secured):
             assert is_accepted(text), text
 
 
+def test_half_message_above_the_size_limit_of_its_topic_is_rejected(robustmq, remoting, token):
+    with_nats(robustmq.address("nats"), lambda client: client.jetstream().add_stream(name=token, max_msg_size=100))
+    half = {"TRAN_MSG": "true", "PGROUP": token}
+    assert [remoting.send(token, bytes(size), half)["code"] for size in (100, 101)] == [0, MESSAGE_ILLEGAL]
+
+
 def test_open_transactions_of_one_group_do_not_block_another(remoting, token):
     body, half = bytes(1 << 20), {"TRAN_MSG": "true", "PGROUP": token}
     assert remoting.send(token, b"x", half | {"CHECK_IMMUNITY_TIME_IN_SECONDS": 10**12})["code"] == MESSAGE_ILLEGAL

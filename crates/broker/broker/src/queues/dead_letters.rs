@@ -146,7 +146,10 @@ impl DeadLetterBuffer {
 
     fn take(&mut self, worker: u16, now: Instant) -> Option<PendingDeadLetter> {
         let paused = self.loads > 0 || self.paused_until.is_some_and(|until| now < until);
-        if paused || self.in_flight.len() >= IN_FLIGHT_MAX || self.in_flight_bytes >= IN_FLIGHT_BYTES {
+        if paused
+            || self.in_flight.len() >= IN_FLIGHT_MAX
+            || self.in_flight_bytes >= IN_FLIGHT_BYTES
+        {
             return None;
         }
         let (_, dead) = self.of_worker(worker).pop_first()?;
@@ -305,7 +308,9 @@ impl Queues {
         let (buffer, busy_until) = (&self.dead_letters, cx.now().instant + BUSY_RETRY_INTERVAL);
         let waiting = buffer.waiting.get(usize::from(cx.worker_of(id.log())));
         buffer.paused_until.is_none_or(|until| until <= busy_until)
-            && (waiting.and_then(|waiting| waiting.keys().next()).is_some_and(|first| *first <= number)
+            && (waiting
+                .and_then(|waiting| waiting.keys().next())
+                .is_some_and(|first| *first <= number)
                 || buffer.in_flight.range(..=number).any(|(_, dead)| dead.queue == id))
     }
 

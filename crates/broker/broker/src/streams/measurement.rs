@@ -12,6 +12,7 @@ use storage::{LogId, Op, WriteMode};
 use super::StreamEvent;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
+use crate::sharding::shards::ShardEvent;
 
 /// The approximate memory of the result of one step in bytes.
 const RESULT_BYTES: usize = 4 << 20;
@@ -22,14 +23,24 @@ pub(crate) struct Measurement {
     logs: VecDeque<LogId>,
     /// The result that is not yet written, and its log.
     step: Option<(LogId, Op)>,
-    /// The reply that waits for the measurement, or `None` if the sweep has started it.
-    pub(crate) reply: Option<(ReplyTo, Reply)>,
+    pub(crate) waiter: MeasurementWaiter,
+}
+
+/// The work that follows a measurement.
+#[derive(Debug)]
+pub(crate) enum MeasurementWaiter {
+    /// The sweep can start its next measurement.
+    Sweep,
+    /// The client that has set a limit gets its reply.
+    Client(ReplyTo, Reply),
+    /// A host confirms the change of the catalog to the home.
+    Home(ShardEvent),
 }
 
 impl Measurement {
     /// Returns the event that starts a measurement.
-    pub(crate) fn start(logs: Vec<LogId>, reply: Option<(ReplyTo, Reply)>) -> StreamEvent {
-        StreamEvent::Measure(Box::new(Self { logs: logs.into(), step: None, reply }))
+    pub(crate) fn start(logs: Vec<LogId>, waiter: MeasurementWaiter) -> StreamEvent {
+        StreamEvent::Measure(Box::new(Self { logs: logs.into(), step: None, waiter }))
     }
 
     /// Starts the next read or write, or returns the measurement if it is complete. If a write

@@ -11,7 +11,7 @@ use catalog::{Catalog, Stream};
 use storage::{DiscardPolicy, LogId, Op, RemovalReason, RetentionPolicy, WriteMode};
 
 use super::StreamEvent;
-use super::measurement::Measurement;
+use super::measurement::{Measurement, MeasurementWaiter};
 use crate::context::EventContext;
 use crate::context::reserved_logs::{RESERVED_LOGS, count_sizes_op};
 use crate::context::tables::SPOOL;
@@ -82,7 +82,7 @@ impl AgeRetention {
             }
         }
         if !unmeasured.is_empty() && !std::mem::replace(&mut self.is_measuring, true) {
-            cx.post(cx.worker(), Measurement::start(unmeasured, None));
+            cx.post(cx.worker(), Measurement::start(unmeasured, MeasurementWaiter::Sweep));
         }
         timed
     }

@@ -27,10 +27,10 @@ use crate::transaction::BatchKind;
 mod build;
 mod iter;
 
+pub(crate) use build::as_broker_built;
 pub use build::{
     build, build_into, compressed, marker, rewritten, with_append_time, with_codec, without,
 };
-pub(crate) use build::as_broker_built;
 pub(crate) use iter::varint_length;
 pub use iter::{
     IndexedRecords, RecordView, is_compressed, put_varint, record, records, records_within, tails,

@@ -84,7 +84,10 @@ impl BrokerHandle {
                 .is_ok()
         };
         authors.iter().all(|author| can_read(author))
-            && authors.iter().chain(declarer).all(|it| self.authorize_destination(cx, it, copy, extra))
+            && authors
+                .iter()
+                .chain(declarer)
+                .all(|it| self.authorize_destination(cx, it, copy, extra))
     }
 
     fn authorize_destination(

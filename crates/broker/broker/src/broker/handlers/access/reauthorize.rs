@@ -119,8 +119,11 @@ impl BrokerState {
         cx.shared.authorizer.add_streams(self.catalog.streams().chain(self.catalog.filter_views()));
         self.creators = Creators::restore(&*cx.shared.engine)?;
         for queue in self.catalog.queues() {
-            let creators =
-                self.policies.creators_of(&cx.shared.protocols.0, &self.creators, &queue.declaration);
+            let creators = self.policies.creators_of(
+                &cx.shared.protocols.0,
+                &self.creators,
+                &queue.declaration,
+            );
             self.queues.set_creators(QueueId(queue.log), creators);
         }
         self.remove_denied_routes(cx);

@@ -1,6 +1,6 @@
 //! Stores messages that are to be published after a delay.
 
-use broker_api::{ConnId, Publish, RequestError};
+use broker_api::{ConnId, Publish, RequestError, StreamViolation};
 use model::record::Address;
 use storage::{Op, WriteMode};
 
@@ -67,6 +67,11 @@ impl BrokerHandle {
             && exchange.is_shared()
             && let Some(stream) = cx.shared.router.target_stream(subject)
         {
+            if stream.options.sealed {
+                return Err(RequestError::Stream(StreamViolation::Sealed));
+            } else if stream.options.counter {
+                return Err(RequestError::Stream(StreamViolation::CounterMismatch));
+            }
             self.apply_record_rules(cx, &stream, &mut publish.record.clone())?;
             check_can_fit(cx, &stream, &publish.to, &publish.record)?;
         }

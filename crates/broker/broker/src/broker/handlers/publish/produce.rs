@@ -7,7 +7,7 @@ use broker_api::{Append, ConnId, Durability, RecordRules, Reply, RequestError, S
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
-use model::limits::SizeLimit;
+use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use model::subject::Subject;
 use storage::batch::{BatchError, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
@@ -15,7 +15,7 @@ use storage::record::with_published_subject;
 use storage::{LogId, batch};
 
 use super::builder::{BatchPlacement, WriteBuilder, references_max};
-use super::reply::{STREAM_SIZE_SETTING, too_large};
+use super::reply::too_large;
 use super::transaction::TransactionTarget;
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
@@ -139,7 +139,8 @@ impl BrokerHandle {
             cx.reply(reply_to, Reply::Records(records));
             return Ok(());
         }
-        let (checked, mut partition) = self.validate_append(cx, reply_to.conn, &append, existing)?;
+        let (checked, mut partition) =
+            self.validate_append(cx, reply_to.conn, &append, existing)?;
         let mut batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
         if let Some(rules) = &partition.record_rules {
             let limit = partition.max_batch_bytes;

@@ -7,14 +7,14 @@ use broker_api::{
     StreamViolation,
 };
 use bytes::Bytes;
-use model::limits::SizeLimit;
+use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use model::log_throttle::LogThrottle;
 use model::record::{Address, Record};
 use security::{Action, Permissions, ResourceKind};
 use storage::batch::{self, CheckLimits, CheckedBatch};
 use storage::compression::Codec;
 
-use super::reply::{STREAM_SIZE_SETTING, too_large};
+use super::reply::too_large;
 use crate::auth::permissions::describe_permission;
 use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::BrokerHandle;

@@ -108,7 +108,8 @@ impl BrokerHandle {
             let route = self.route(cx, &message.address);
             let (mut queues, chained) = resolve_header_bindings(&route, &[], Some(&message.record));
             if has_former_bindings
-                && let Some(all) = self.broker.lock().queues.with_formerly_bound(&queues, log, offset)
+                && let Some(all) =
+                    self.broker.lock().queues.with_formerly_bound(&queues, log, offset)
             {
                 queues = all.into();
             }

@@ -94,9 +94,6 @@ pub(super) fn position_reply(
     }))
 }
 
-/// The name of a stream's own message size limit, for the log.
-pub(crate) const STREAM_SIZE_SETTING: &str = "max_message_bytes of the stream";
-
 /// Logs that a message exceeds a size limit, and returns the error for its publisher.
 pub(crate) fn too_large(cx: &RequestContext<'_>, limit: SizeLimit) -> RequestError {
     static THROTTLE: LogThrottle = LogThrottle::new(10);

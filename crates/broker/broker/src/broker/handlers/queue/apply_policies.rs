@@ -29,7 +29,8 @@ impl TopologyHandler<'_> {
         if let Some(declared) = self.queues.get(id).map(|queue| queue.declared())
             && options.dead_letter.is_some()
         {
-            let creators = self.policies.creators_of(&cx.shared.protocols.0, self.creators, &declared);
+            let creators =
+                self.policies.creators_of(&cx.shared.protocols.0, self.creators, &declared);
             self.queues.set_creators(id, creators);
         }
         match options.is_stream && before.is_some_and(|before| before != retention(options)) {

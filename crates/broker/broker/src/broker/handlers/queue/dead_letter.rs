@@ -77,9 +77,7 @@ impl BrokerHandle {
         let keeps_key = copy.as_ref().filter(|_| !matches!(dead.to, DeadLetter::To(_)));
         let extra = keeps_key.map(|copy| extra_addresses_of(cx, copy)).unwrap_or_default();
         match copy {
-            Some(copy)
-if !self.authorize_dead_letter(cx, &dead, &copy, &extra) =>
-            {
+            Some(copy) if !self.authorize_dead_letter(cx, &dead, &copy, &extra) => {
                 let state = &mut *self.broker.lock();
                 state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
             }

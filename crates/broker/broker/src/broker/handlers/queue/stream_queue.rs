@@ -279,9 +279,7 @@ impl BrokerHandle {
         let mut message = Message::new(message.address.clone(), message.record.clone(), None);
         detach(&mut message);
         match self.stream_copy(cx, &entry.name, &message) {
-            Ok(Some(copy))
-                if self.authorize_dead_letter(cx, &entry, &copy.message, &[]) =>
-            {
+            Ok(Some(copy)) if self.authorize_dead_letter(cx, &entry, &copy.message, &[]) => {
                 let routed = RoutedPublish { dead_letter: Some(Box::new(entry)), ..copy };
                 self.persist(cx, routed, PublishOptions::stored());
             }

@@ -6,7 +6,7 @@
 use broker_api::{Reply, Requester};
 use bytes::Bytes;
 use catalog::{Stream, StreamRow};
-use storage::{LogId, Op, WriteBatch, WriteMode};
+use storage::{LogId, Op, RetentionPolicy, WriteBatch, WriteMode};
 
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
@@ -23,6 +23,7 @@ use crate::sharding::shards::placement::CatalogChange;
 use crate::sharding::shards::shard_channel::ShardChannelId;
 use crate::streams::StreamEvent;
 use crate::streams::compaction::remove_checkpoint_op;
+use crate::streams::measurement::{Measurement, MeasurementWaiter};
 use crate::streams::purge::PendingPurge;
 use crate::streams::registry::{StreamOrView, durability_of};
 use crate::streams::retention::log_policy;
@@ -35,6 +36,17 @@ const TOMBSTONES_PER_SWEEP: usize = 1_000;
 pub(crate) fn tombstone(row: &StreamRow) -> [Op; 2] {
     let key = [&row.key()[..], &row.id()].concat().into();
     [Op::UseReserve, Op::Put { table: table::REMOVED_STREAMS, key, value: row.encode() }]
+}
+
+/// Returns the existing logs whose records must be measured for the limits that a write sets.
+fn logs_with_new_limits(cx: &RequestContext<'_>, ops: &[Op]) -> Vec<LogId> {
+    let limits = |policy: &RetentionPolicy| (policy.max_bytes.is_some(), policy.max_per_subject);
+    let changed = |op: &Op| {
+        let Op::SetRetention { log, policy } = op else { return None };
+        cx.engine().bounds(*log)?;
+        (limits(&cx.engine().retention(*log).unwrap_or_default()) != limits(policy)).then_some(*log)
+    };
+    ops.iter().filter_map(changed).collect()
 }
 
 impl BrokerHandle {
@@ -74,9 +86,16 @@ impl BrokerHandle {
                 cx.shared.shards.shard_channels.reset(shard_channel);
             }
             let kind = Some(CrossScopeWrite::Catalog);
+            // The first confirmation opens the tenant's channel, so it does not wait.
+            let is_open = cx.shared.shards.channel(shard_channel.peer).is_some();
+            let limited = if is_open { logs_with_new_limits(cx, &ops) } else { Vec::new() };
             cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, move |result| {
-                ShardEvent::Applied { shard_channel, scope, version, is_stored: result.is_ok() }
-                    .into()
+                let is_stored = result.is_ok();
+                let applied = ShardEvent::Applied { shard_channel, scope, version, is_stored };
+                match is_stored && !limited.is_empty() {
+                    true => Measurement::start(limited, MeasurementWaiter::Home(applied)).into(),
+                    false => applied.into(),
+                }
             });
         }
         for name in stored {

@@ -10,7 +10,7 @@ use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
 use crate::streams::expiry::{ExpiryPass, PASS_BYTES, wall_ms};
-use crate::streams::measurement::Measurement;
+use crate::streams::measurement::{Measurement, MeasurementWaiter};
 
 impl StreamHandler<'_> {
     /// Starts a pass for each log of a stream that has new or due records, and sets the timers of
@@ -60,9 +60,10 @@ impl BrokerHandle {
         measurement: Box<Measurement>,
     ) {
         let Some(complete) = measurement.resume(cx) else { return };
-        match complete.reply {
-            Some((reply_to, reply)) => cx.reply(reply_to, reply),
-            None => self.broker.lock().retention.on_measured(),
+        match complete.waiter {
+            MeasurementWaiter::Sweep => self.broker.lock().retention.on_measured(),
+            MeasurementWaiter::Client(reply_to, reply) => cx.reply(reply_to, reply),
+            MeasurementWaiter::Home(event) => cx.shared.post(cx.worker, event),
         }
     }
 

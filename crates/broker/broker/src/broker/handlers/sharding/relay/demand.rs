@@ -66,8 +66,9 @@ impl RelayHandler<'_> {
 
     /// Continues the requests whose relays have started, and fails those that have waited too long.
     pub(super) fn confirm_started(&mut self, cx: &mut RequestContext<'_>) {
-        let is_awaited =
-            |end: &RelayEnd| end.drain.is_some() || matches!(end.start, StartState::Starting { .. });
+        let is_awaited = |end: &RelayEnd| {
+            end.drain.is_some() || matches!(end.start, StartState::Starting { .. })
+        };
         let is_starting = |log| self.relays.ends.get(&log).is_some_and(is_awaited);
         let mut failed = 0;
         for (reply_to, event) in self.confirmations.take_due(cx.now.instant, is_starting) {
