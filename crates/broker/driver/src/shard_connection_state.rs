@@ -15,9 +15,14 @@ use crate::transport::shard_connection_stream::ShardConnectionStream;
 /// block. The question must be asked after the call, but calls can share one question.
 pub type Confirm = Arc<dyn Fn(Box<dyn FnOnce(bool) + Send>) + Send + Sync>;
 
-/// A [`Confirm`] that can be a field of a type that implements `Debug`.
+/// The voters on which the leadership of this node depends.
 #[derive(Clone)]
-pub(crate) struct Quorum(pub(crate) Confirm);
+pub struct Quorum {
+    /// Asks them to confirm the leadership.
+    pub confirm: Confirm,
+    /// Returns `true` if they have answered within the leader's lease. It must be cheap.
+    pub is_present: Arc<dyn Fn() -> bool + Send + Sync>,
+}
 
 impl fmt::Debug for Quorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::broker_access::TenantEvent;
 use crate::local_client::LocalClients;
 use crate::shard_connection_state::{
-    Confirm, PeerDial, Quorum, ShardConnectionCommand, ShardConnectionReports, ShardConnectionStats,
+    PeerDial, Quorum, ShardConnectionCommand, ShardConnectionReports, ShardConnectionStats,
 };
 use crate::transport::shard_connection_stream::ShardConnectionStream;
 use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage, WorkerQueues};
@@ -106,8 +106,7 @@ impl ShardConnections {
     }
 
     /// Makes the workers use the brokers of this process. Call it right after they were opened.
-    pub fn set_epoch(&self, epoch: u64, confirm: Confirm) {
-        let quorum = Quorum(confirm);
+    pub fn set_epoch(&self, epoch: u64, quorum: Quorum) {
         self.send_to_all(|| ShardConnectionCommand::Epoch(Some((epoch, quorum.clone()))));
         self.local_clients.set_quorum(Some(quorum));
     }

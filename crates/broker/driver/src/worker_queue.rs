@@ -325,7 +325,7 @@ impl<C: Send + 'static> WorkerQueues<C> {
     pub(crate) fn confirm(
         self: &Arc<Self>,
         index: usize,
-        Quorum(confirm): &Quorum,
+        Quorum { confirm, .. }: &Quorum,
         shard: ShardId,
         round: u64,
     ) {

@@ -71,7 +71,9 @@ impl Node {
         let settings = self.settings.clone();
         let options = Box::new(move || options(&settings));
         let tenants = self.host.open(Arc::new(MemoryEngine::new()), Vec::new(), options).unwrap();
-        self.shard_conns.set_epoch(1, Arc::new(|done| done(true)));
+        let quorum =
+            driver::Quorum { confirm: Arc::new(|done| done(true)), is_present: Arc::new(|| true) };
+        self.shard_conns.set_epoch(1, quorum);
         tenants
     }
 

@@ -3,6 +3,9 @@
 //! A deposed leader does not know at once that it is deposed. Without the gate it could report old
 //! offsets or values, or grant a client id that the new leader grants too. An answer waits for a
 //! confirmation that begins after the answer was made. One confirmation covers all waiting answers.
+//!
+//! While the leader is stalled, all output waits, because another leader may be delivering the same
+//! messages (ADR 118).
 
 use broker_api::{ConnId, ConsumerOutput, Notice, Reply};
 use hashbrown::HashMap;
@@ -15,6 +18,7 @@ pub struct QuorumGate {
     /// The number of rounds that have begun.
     started: u64,
     is_in_flight: bool,
+    is_stalled: bool,
     /// The next round is needed even without output.
     is_requested: bool,
     /// The output that the round in flight releases.
@@ -44,9 +48,9 @@ impl QuorumGate {
     /// later output waits behind it.
     #[inline]
     pub fn admit(&mut self, conn: ConnId, output: Output) -> Option<Output> {
-        let needs_quorum = needs_quorum(&output);
-        if !needs_quorum
-            && (self.bytes_of(conn) == 0 || matches!(output, Output::Notice(Notice::BrokerClosed)))
+        let needs_quorum = self.is_stalled || needs_quorum(&output);
+        if (!needs_quorum && self.bytes_of(conn) == 0)
+            || matches!(output, Output::Notice(Notice::BrokerClosed))
         {
             return Some(output);
         }
@@ -64,6 +68,12 @@ impl QuorumGate {
         self.bytes += bytes;
         let queue = if held.round > self.started { &mut self.next } else { &mut self.current };
         queue.push(HeldOutput { conn, output, bytes });
+    }
+
+    /// Records whether the quorum has been silent for longer than the leader's lease.
+    #[inline]
+    pub fn set_stalled(&mut self, is_stalled: bool) {
+        self.is_stalled = is_stalled;
     }
 
     /// Asks for a round that begins after this call, and returns its number.
@@ -221,6 +231,16 @@ mod tests {
         assert!(gate.admit(conn(2), acknowledgement(3)).is_some());
         assert_eq!(release(&mut gate, round), [1, 2]);
         assert!(gate.admit(conn(1), acknowledgement(4)).is_some());
+    }
+
+    #[test]
+    fn all_output_waits_during_a_stall() {
+        let mut gate = QuorumGate::default();
+        gate.set_stalled(true);
+        assert!(gate.admit(conn(1), acknowledgement(1)).is_none());
+        gate.set_stalled(false);
+        let round = gate.begin_round().unwrap();
+        assert_eq!(release(&mut gate, round), [1]);
     }
 
     #[test]

@@ -114,6 +114,12 @@ impl Gateway {
         }
     }
 
+    /// Records whether the quorum has been silent for longer than the lease. All output of the local
+    /// brokers then waits for a confirmation. Call it at the start of each iteration.
+    pub fn set_stalled(&mut self, is_stalled: bool) {
+        self.leader.gate_mut().set_stalled(is_stalled);
+    }
+
     /// Returns the number of a round if a quorum must confirm that this node leads. The result goes
     /// to [`Gateway::on_confirmed`].
     pub fn take_confirm(&mut self) -> Option<u64> {

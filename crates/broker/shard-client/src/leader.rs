@@ -68,6 +68,10 @@ impl Leader {
         &self.connections.gate
     }
 
+    pub(crate) fn gate_mut(&mut self) -> &mut QuorumGate {
+        &mut self.connections.gate
+    }
+
     pub(crate) fn begin_round(&mut self) -> Option<u64> {
         self.connections.gate.begin_round()
     }

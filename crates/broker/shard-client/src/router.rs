@@ -190,6 +190,13 @@ impl ShardRouter {
         }
     }
 
+    /// See [`Gateway::set_stalled`].
+    pub fn set_stalled(&mut self, shard: ShardId, is_stalled: bool) {
+        if let Some(gateway) = self.gateway_mut(shard) {
+            gateway.set_stalled(is_stalled);
+        }
+    }
+
     /// See [`Gateway::set_leader`].
     pub fn set_leader(&mut self, shard: ShardId, leader: &str) {
         if let Some(gateway) = self.gateway_mut(shard) {

@@ -25,7 +25,8 @@ pub(crate) async fn run(state: Arc<NodeState>) {
     let (mut tasks, mut probes) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
     let mut leadership = state.leadership.clone();
     loop {
-        let leads = leadership.borrow_and_update().is_some();
+        leadership.mark_unchanged();
+        let leads = state.epoch().is_some();
         let mut view = state.current_view();
         if leads || view.leader.as_ref().is_none_or(|leader| *leader == state.own.name) {
             view = state.publish_own_view();

@@ -37,8 +37,7 @@ impl LocalReplica {
         let mut report =
             ReplicaReport { shard: id, fault: self.fault.clone(), ..ReplicaReport::default() };
         let Some((shard, replica)) = &self.open else { return report };
-        let (status, epoch) =
-            (shard.status(), shard.leadership().borrow().as_ref().map(Leadership::epoch));
+        let (status, epoch) = (shard.status(), epoch_with_quorum(&shard.leadership()));
         let count = |index: Option<u64>| index.map_or(0, |index| index + 1);
         let member = |member: &MemberStatus| ShardMember {
             node: member.member.name.clone(),
@@ -103,6 +102,12 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Returns the epoch of a leader unless it is stalled. A stalled leader does not present itself as
+/// the leader, so that the other nodes look for a new one.
+fn epoch_with_quorum(leadership: &watch::Receiver<Option<Leadership>>) -> Option<u64> {
+    leadership.borrow().as_ref().filter(|current| current.has_quorum()).map(Leadership::epoch)
+}
+
 pub(crate) fn member_of(node: &NodeView) -> Member {
     Member { name: node.name.clone(), address: node.address.clone(), is_engine: node.roles.engine }
 }
@@ -110,7 +115,7 @@ pub(crate) fn member_of(node: &NodeView) -> Member {
 impl NodeState {
     /// Returns the current epoch if this node leads.
     pub(crate) fn epoch(&self) -> Option<u64> {
-        self.leadership.borrow().as_ref().map(Leadership::epoch)
+        epoch_with_quorum(&self.leadership)
     }
 
     /// Returns the shard if this node leads.
@@ -130,7 +135,7 @@ impl NodeState {
 
     /// Returns the current epoch if this node leads a shard.
     pub(crate) fn shard_epoch(&self, id: u16) -> Option<u64> {
-        self.any_shard(id)?.leadership().borrow().as_ref().map(Leadership::epoch)
+        epoch_with_quorum(&self.any_shard(id)?.leadership())
     }
 
     pub(crate) fn shard_leadership(&self, id: u16) -> watch::Sender<Option<Leadership>> {

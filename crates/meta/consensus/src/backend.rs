@@ -218,7 +218,9 @@ impl<C: Runtime> RaftBackend<C> {
         if !status.member(id).is_some_and(|member| member.is_voter && member.is_in_sync) {
             return Err(ShardError::Refused("only a voter that is in sync can lead".to_owned()));
         }
-        self.raft.trigger().transfer_leader(id).await.map_err(ShardError::failed)?;
+        if !self.local.request_handover(id) {
+            self.raft.trigger().transfer_leader(id).await.map_err(ShardError::failed)?;
+        }
         let is_decided = |metrics: &RaftMetrics<C>| {
             metrics.current_term > status.term && metrics.current_leader.is_some()
         };

@@ -78,7 +78,10 @@ async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_sta
     });
     if let (Some(successor), Some(reason)) = (successor, reason) {
         tracing::warn!(to = successor.member.name, "transferring the leadership: {reason}");
-        let _ = backend.raft.trigger().transfer_leader(successor.id).await;
+        // A kernel cannot finish its work on a disk that does not respond.
+        if is_stalled || !local.request_handover(successor.id) {
+            let _ = backend.raft.trigger().transfer_leader(successor.id).await;
+        }
         return;
     }
 

@@ -1,34 +1,52 @@
 //! Epochs: the periods in which this node plans and proposes writes.
 //!
 //! A leader commits and applies an epoch entry before it offers an engine, so the engine has every
-//! committed write. The epoch ends when a proposal fails, the vote changes or the quorum has been
-//! silent for a lease. Nothing is rolled back: the user of the engine discards its state.
+//! committed write. The epoch ends when a proposal fails, the vote changes or the leadership is
+//! handed over. Nothing is rolled back: the user of the engine discards its state.
+//!
+//! A leader whose quorum has been silent for a lease is *stalled*. Its writes and confirmations wait,
+//! and the epoch continues if the quorum answers again in time and within the same term (ADR 118).
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
 use openraft::type_config::TypeConfigExt;
 use openraft::{Instant, RaftMetrics, ReadPolicy};
 use storage::Engine;
 use storage::replica::{PlannedGroup, Proposer};
 use tokio::sync::{mpsc, watch};
 
-use crate::local::Local;
+use crate::local::{Local, lock};
 use crate::raft_types::{LeaderId, LogId, Proposal, Runtime};
 use crate::state_machine::Raft;
+use crate::transport::NodeId;
 
-/// The interval at which a new leader checks whether a quorum has answered it.
+/// The interval at which a leader without a quorum checks whether one has answered it.
 const QUORUM_POLL: Duration = Duration::from_millis(5);
 
+/// The longest time for which the user of an epoch can delay a transfer of the leadership.
+const HANDOVER_DELAY_MAX: Duration = Duration::from_secs(5);
+
 /// One epoch of a leader.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Leadership {
     epoch: u64,
     engine: Arc<dyn Engine>,
     confirmations: mpsc::UnboundedSender<Confirmation>,
+    has_quorum: Arc<dyn Fn() -> bool + Send + Sync>,
+    handover: watch::Sender<bool>,
+}
+
+impl fmt::Debug for Leadership {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Leadership").field("epoch", &self.epoch).finish_non_exhaustive()
+    }
 }
 
 impl Leadership {
@@ -47,6 +65,18 @@ impl Leadership {
     /// has ended, and must not block.
     pub fn confirm(&self, done: Box<dyn FnOnce(bool) + Send>) {
         let _ = self.confirmations.send(Confirmation(Some(done)));
+    }
+
+    /// Returns `false` while no quorum has answered within the lease. Another node may lead then, so
+    /// this one must not present itself as the leader. `true` does not replace [`Self::confirm`].
+    pub fn has_quorum(&self) -> bool {
+        (self.has_quorum)()
+    }
+
+    /// Returns a value that becomes `true` when the leadership is about to be transferred. The epoch
+    /// then lasts until the receiver is dropped, but for at most five seconds.
+    pub fn watch_handover(&self) -> watch::Receiver<bool> {
+        self.handover.subscribe()
     }
 }
 
@@ -86,6 +116,7 @@ struct EpochGuard<'a> {
 
 impl Drop for EpochGuard<'_> {
     fn drop(&mut self) {
+        *lock(&self.local.successors) = None;
         self.current.send_replace(None);
         self.local.replica.resign();
     }
@@ -96,9 +127,13 @@ pub(crate) fn leader_with_quorum<C: Runtime>(
     metrics: &RaftMetrics<C>,
     local: &Local,
 ) -> Option<LeaderId> {
+    leader_within(metrics, local.timing.lease())
+}
+
+fn leader_within<C: Runtime>(metrics: &RaftMetrics<C>, lease: Duration) -> Option<LeaderId> {
     // A sole voter is its own quorum, but openraft records that only when another node answers.
-    let has_quorum = metrics.membership_config.voter_ids().eq([local.id])
-        || metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < local.timing.lease());
+    let has_quorum = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < lease)
+        || metrics.membership_config.voter_ids().eq([metrics.id]);
     let is_leader = metrics.running_state.is_ok() && metrics.state.is_leader();
     (is_leader && has_quorum).then_some(metrics.vote.leader_id)
 }
@@ -110,16 +145,17 @@ pub(crate) async fn run<C: Runtime>(
     current: &watch::Sender<Option<Leadership>>,
 ) {
     let (metrics, mut roles) = (raft.metrics(), raft.server_metrics());
+    let mut follows_epoch = false;
     while metrics.borrow_watched().running_state.is_ok() {
+        let has_just_led = std::mem::take(&mut follows_epoch);
         if !roles.borrow_and_update().state.is_leader() {
             if roles.changed().await.is_err() {
                 return;
             }
             continue;
         }
-        // After a panic of the Raft task, its channels are closed and still show it as the leader.
         if leader_with_quorum(&metrics.borrow_watched(), local).is_none() {
-            if let Ok(Err(_)) = C::timeout(QUORUM_POLL, roles.changed()).await {
+            if !seek_quorum(raft, local, has_just_led).await {
                 return;
             }
             continue;
@@ -128,6 +164,7 @@ pub(crate) async fn run<C: Runtime>(
             Ok(response) => {
                 let reason = run_epoch(raft, local, current, response.log_id).await;
                 tracing::warn!(epoch = response.log_id.index, "stopped leading: {reason}");
+                follows_epoch = true;
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to start an epoch");
@@ -139,6 +176,33 @@ pub(crate) async fn run<C: Runtime>(
     }
 }
 
+/// Waits until this leader has a quorum or is no leader. Returns `false` if the Raft task is gone.
+///
+/// It sends heartbeats only in every second period. The followers that still hear it would otherwise
+/// refuse their votes to everybody else for ever.
+async fn seek_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, mut is_quiet: bool) -> bool {
+    let (metrics, mut roles) = (raft.metrics(), raft.server_metrics());
+    let mut period_start = C::now();
+    let is_running = loop {
+        if !roles.borrow_and_update().state.is_leader()
+            || metrics.borrow_watched().running_state.is_err()
+            || leader_with_quorum(&metrics.borrow_watched(), local).is_some()
+        {
+            break true;
+        }
+        if period_start.elapsed() >= local.timing.stall() {
+            (is_quiet, period_start) = (!is_quiet, C::now());
+        }
+        raft.runtime_config().heartbeat(!is_quiet);
+        // After a panic of the Raft task, its channels are closed and still show it as the leader.
+        if let Ok(Err(_)) = C::timeout(QUORUM_POLL, roles.changed()).await {
+            break false;
+        }
+    };
+    raft.runtime_config().heartbeat(true);
+    is_running
+}
+
 /// Runs the epoch that begins at an applied entry, and returns the reason for its end.
 async fn run_epoch<C: Runtime>(
     raft: &Raft<C>,
@@ -148,21 +212,35 @@ async fn run_epoch<C: Runtime>(
 ) -> &'static str {
     let (proposer, groups) = mpsc::unbounded_channel();
     let (confirmations, waiting) = mpsc::unbounded_channel();
-    let epoch = entry.index;
+    let ((successors, successor), notice) = (mpsc::channel(1), watch::Sender::new(false));
+    let (epoch, leader) = (entry.index, entry.leader_id);
     let engine = local.replica.lead(epoch, Arc::new(QueuedProposer(proposer)));
     let _guard = EpochGuard { local, current };
-    tracing::info!(term = entry.leader_id.term, epoch, "this node is the leader");
-    current.send_replace(Some(Leadership { epoch, engine, confirmations }));
+    *lock(&local.successors) = Some(successors);
+    tracing::info!(term = leader.term, epoch, "this node is the leader");
+    let (metrics, lease) = (raft.metrics(), local.timing.lease());
+    let has_quorum =
+        Arc::new(move || leader_within(&metrics.borrow_watched(), lease) == Some(leader));
+    let handover = notice.clone();
+    current.send_replace(Some(Leadership { epoch, engine, confirmations, has_quorum, handover }));
     tokio::select! {
         biased;
-        reason = watch_quorum(raft, local, entry.leader_id) => reason,
-        () = propose(raft, groups, entry.leader_id) => "a write was not accepted",
-        () = confirm(raft, waiting, entry.leader_id) => "no quorum has confirmed the leadership",
+        reason = watch_quorum(raft, local, current, leader) => reason,
+        () = hand_over(raft, successor, &notice) => "it has handed the leadership over",
+        () = propose(raft, local, groups, leader) => "a write was not accepted",
+        () = confirm(raft, waiting, leader) => "no quorum has confirmed the leadership",
     }
 }
 
-async fn watch_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, leader: LeaderId) -> &'static str {
+/// Notifies the watchers of the epoch when a stall begins or ends. Returns when the epoch must end.
+async fn watch_quorum<C: Runtime>(
+    raft: &Raft<C>,
+    local: &Local,
+    current: &watch::Sender<Option<Leadership>>,
+    leader: LeaderId,
+) -> &'static str {
     let (metrics, mut roles) = (raft.metrics(), raft.server_metrics());
+    let mut stalled_since = None;
     loop {
         let is_current = {
             let roles = roles.borrow_and_update();
@@ -171,7 +249,19 @@ async fn watch_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, leader: LeaderI
         if !is_current {
             return "another node has started an election";
         }
-        if leader_with_quorum(&metrics.borrow_watched(), local).is_none() {
+        if metrics.borrow_watched().running_state.is_err() {
+            return "the replica has stopped";
+        }
+        let has_quorum = leader_with_quorum(&metrics.borrow_watched(), local).is_some();
+        if has_quorum == stalled_since.is_some() {
+            stalled_since = (!has_quorum).then(C::now);
+            match has_quorum {
+                true => tracing::info!("a quorum of the voters answers again"),
+                false => tracing::warn!("no quorum of the voters answers; holding all requests"),
+            }
+            current.send_modify(|_| {});
+        }
+        if stalled_since.is_some_and(|since| since.elapsed() >= local.timing.grace()) {
             return "no quorum of the voters answers";
         }
         if let Ok(Err(_)) = C::timeout(local.timing.heartbeat, roles.changed()).await {
@@ -180,34 +270,104 @@ async fn watch_quorum<C: Runtime>(raft: &Raft<C>, local: &Local, leader: LeaderI
     }
 }
 
-/// Proposes groups in order, until one of them fails.
+/// Waits for a successor, lets the user of the epoch finish its work, and starts the transfer.
+async fn hand_over<C: Runtime>(
+    raft: &Raft<C>,
+    mut successors: mpsc::Receiver<NodeId>,
+    notice: &watch::Sender<bool>,
+) {
+    let Some(successor) = successors.recv().await else { return };
+    notice.send_replace(true);
+    if C::timeout(HANDOVER_DELAY_MAX, notice.closed()).await.is_err() {
+        tracing::warn!(
+            "transferring the leadership although the kernel has not finished its work within \
+             {HANDOVER_DELAY_MAX:?}; clients see this as a failure of the leader"
+        );
+    }
+    // The call fails only if the replica has stopped, which ends the epoch too.
+    let _ = raft.trigger().transfer_leader(successor).await;
+}
+
+/// The result of a proposal.
+enum Outcome {
+    Applied,
+    /// The group was not appended, because the leader is stalled.
+    Refused,
+    Failed,
+}
+
+/// Proposes groups in order, until one of them fails. The groups that openraft refuses during a stall
+/// are proposed again afterwards, unless it has accepted a later one, which every replica skips.
 async fn propose<C: Runtime>(
     raft: &Raft<C>,
+    local: &Local,
     mut groups: mpsc::UnboundedReceiver<PlannedGroup>,
     leader: LeaderId,
 ) {
     let mut results = FuturesUnordered::new();
+    let mut refused = BTreeMap::<u64, PlannedGroup>::new();
+    // The sequence numbers after the last proposed group, and after the last applied one.
+    let (mut proposed, mut applied) = (0, 0);
     loop {
-        tokio::select! {
+        let first_refused = refused.keys().next().copied();
+        if first_refused.is_some_and(|first| first < applied) {
+            return;
+        }
+        let can_repeat =
+            first_refused.is_some_and(|first| first + refused.len() as u64 == proposed);
+        let next: Vec<PlannedGroup> = tokio::select! {
             biased;
-            Some(is_applied) = results.next() => {
-                let true = is_applied else { return };
+            Some(result) = results.next() => {
+                let (group, outcome): (PlannedGroup, Outcome) = result;
+                match outcome {
+                    Outcome::Applied => applied = u64::max(applied, group.sequence + 1),
+                    Outcome::Refused => drop(refused.insert(group.sequence, group)),
+                    Outcome::Failed => return,
+                }
+                continue;
             }
-            group = groups.recv() => {
+            () = await_quorum(raft, local), if can_repeat => {
+                std::mem::take(&mut refused).into_values().collect()
+            }
+            group = groups.recv(), if first_refused.is_none() => {
                 let Some(group) = group else { return };
-                let Ok(mut result) = raft.client_write_many([Proposal::Group(group)]).await else {
-                    return;
-                };
-                results.push(async move {
-                    let written = result.next().await;
-                    matches!(written, Some(Ok(Ok(written))) if written.log_id.leader_id == leader)
-                });
+                proposed = group.sequence + 1;
+                vec![group]
             }
+            else => return,
+        };
+        for group in next {
+            let proposal = Proposal::Group(group.clone());
+            let Ok(mut result) = raft.client_write_many([proposal]).await else { return };
+            results.push(async move {
+                let outcome = match result.next().await {
+                    Some(Ok(Ok(written))) if written.log_id.leader_id == leader => Outcome::Applied,
+                    Some(Ok(Err(ClientWriteError::ForwardToLeader(error))))
+                        if error.reason == ForwardReason::LeaseExpired =>
+                    {
+                        Outcome::Refused
+                    }
+                    Some(_) | None => Outcome::Failed,
+                };
+                (group, outcome)
+            });
         }
     }
 }
 
-/// Confirms the leadership for all waiting callers at once, until a confirmation fails.
+async fn await_quorum<C: Runtime>(raft: &Raft<C>, local: &Local) {
+    let metrics = raft.metrics();
+    loop {
+        // The metrics can be older than the refusal, so the first look is delayed too.
+        C::sleep(QUORUM_POLL).await;
+        if leader_with_quorum(&metrics.borrow_watched(), local).is_some() {
+            return;
+        }
+    }
+}
+
+/// Confirms the leadership for all waiting callers at once, until a confirmation fails. During a
+/// stall, the callers wait.
 ///
 /// No caller has to wait for the read index to be applied: a write is acknowledged only after this
 /// node has applied it, and the entries of earlier leaders precede the epoch entry.
@@ -218,9 +378,13 @@ async fn confirm<C: Runtime>(
 ) {
     let mut batch = Vec::new();
     while waiting.recv_many(&mut batch, usize::MAX).await > 0 {
-        let confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
-        if !confirmed.is_ok_and(|read| *read.read_log_id().committed_leader_id() == leader) {
-            return;
+        loop {
+            match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+                Ok(read) if *read.read_log_id().committed_leader_id() == leader => break,
+                // openraft has waited for a lease.
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {}
+                Ok(_) | Err(_) => return,
+            }
         }
         batch.drain(..).for_each(|mut confirmation| confirmation.complete(true));
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use storage::replica::{Replica, ReplicaCallback};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::message::{WireVote, decode};
 use crate::raft_types::LogId;
@@ -40,6 +40,8 @@ pub(crate) struct Local {
     pub(crate) appends_synced: Arc<AtomicU64>,
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshots_received: AtomicU64,
+    /// Present during an epoch, which hands the leadership to the first node that it gets here.
+    pub(crate) successors: Mutex<Option<mpsc::Sender<NodeId>>>,
     /// Held while a snapshot is received.
     pub(crate) importing: tokio::sync::Mutex<()>,
     /// The reason why the shard has stopped by itself.
@@ -72,6 +74,7 @@ impl Local {
             appends_synced: Arc::default(),
             snapshots_sent: AtomicU64::new(0),
             snapshots_received: AtomicU64::new(0),
+            successors: Mutex::default(),
             importing: tokio::sync::Mutex::new(()),
             failure: OnceLock::new(),
             is_stopped: watch::Sender::new(false),
@@ -84,6 +87,17 @@ impl Local {
 
     pub(crate) fn metadata(&self) -> Metadata {
         *lock(&self.metadata)
+    }
+
+    /// Returns `true` while this node runs an epoch.
+    pub(crate) fn has_epoch(&self) -> bool {
+        lock(&self.successors).is_some()
+    }
+
+    /// Makes the epoch end with a transfer of the leadership. Returns `false` if there is no epoch.
+    pub(crate) fn request_handover(&self, successor: NodeId) -> bool {
+        // A full channel means that a handover has begun already.
+        lock(&self.successors).as_ref().map(|successors| successors.try_send(successor)).is_some()
     }
 
     /// Changes the metadata, and returns when the change is durable.

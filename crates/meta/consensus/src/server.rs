@@ -66,6 +66,12 @@ fn answer<'a, C: Runtime>(
                 };
                 append(raft, local, request, needed_from).await
             }
+            // A follower that was paused asks before it has read the heartbeats. A stalled leader
+            // would agree, and lose its epoch. The other voters can still elect one of themselves.
+            Request::Vote { is_pre_vote: true, .. } if local.has_epoch() => {
+                let vote = raft.metrics().borrow_watched().vote;
+                Ok(Response::Voted { vote: vote.into(), last: None, is_granted: false })
+            }
             Request::Vote { vote, last, is_pre_vote, is_transfer } => {
                 let request = VoteRequest {
                     vote: vote.into(),

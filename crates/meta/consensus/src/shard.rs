@@ -61,8 +61,6 @@ fn config(timing: Timing) -> Result<Config, ShardError> {
         heartbeat_interval: millis(timing.heartbeat),
         election_timeout_min: millis(timing.election_timeout),
         election_timeout_max: millis(timing.lease()),
-        // A leader that can send but not receive would otherwise prevent every election.
-        quorum_loss_probe_interval: Some(millis(timing.stall())),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
         // Damage to a follower's newest write looks like a torn write, so it can lose entries that it
@@ -118,7 +116,8 @@ impl Shard {
         self.backend.status()
     }
 
-    /// Returns the current epoch of this node, which is `None` while it does not lead.
+    /// Returns the current epoch of this node, which is `None` while it does not lead. The receiver
+    /// is also notified when [`Leadership::has_quorum`] changes.
     pub fn leadership(&self) -> watch::Receiver<Option<Leadership>> {
         self.leadership.clone()
     }

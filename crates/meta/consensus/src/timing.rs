@@ -18,10 +18,15 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Returns the time without a quorum after which a leader ends its epoch. Followers refuse to
+    /// Returns the time without a quorum after which a leader is stalled. Followers refuse to
     /// vote for the same time after they have heard from a leader.
     pub fn lease(&self) -> Duration {
         self.election_timeout * 2
+    }
+
+    /// Returns the time for which a stalled leader keeps its epoch.
+    pub(crate) fn grace(&self) -> Duration {
+        self.lease() * 3
     }
 
     /// Returns the time after which a silent peer or a disk without progress counts as failed.

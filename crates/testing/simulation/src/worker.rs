@@ -106,6 +106,7 @@ impl Worker {
             let mut next = timeout(wait, events.recv()).await.flatten();
             self.process.wait_while_paused().await;
             self.now = self.process.enter();
+            self.check_quorums();
             while let Some(event) = next {
                 self.allow_preemption().await;
                 self.handle(event);
@@ -118,6 +119,14 @@ impl Worker {
             // The driver writes to its sockets before it passes output to the other workers.
             self.allow_preemption().await;
             self.sink.flush();
+        }
+    }
+
+    fn check_quorums(&mut self) {
+        for shard in self.process.world.shards() {
+            if let Some(leadership) = &self.leaderships[shard] {
+                self.router.set_stalled(shard, !leadership.has_quorum());
+            }
         }
     }
 

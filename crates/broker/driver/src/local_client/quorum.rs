@@ -26,7 +26,7 @@ impl LocalClients {
         let quorum = self.lock().sink.gate.as_ref().map(|gate| gate.quorum.clone());
         let Some(quorum) = quorum else { return true };
         let (sender, receiver) = oneshot::channel();
-        if let Some(Quorum(confirm)) = quorum {
+        if let Some(Quorum { confirm, .. }) = quorum {
             confirm(Box::new(move |is_leader| {
                 // The caller may have been cancelled.
                 let _ = sender.send(is_leader);
@@ -59,6 +59,9 @@ impl LocalSink {
         {
             client.dropped += 1;
             return client.waker.notify_one();
+        }
+        if let Some(LocalGate { gate, quorum: Some(quorum) }) = self.gate.as_deref_mut() {
+            gate.set_stalled(!(quorum.is_present)());
         }
         match self.gate.as_mut().and_then(|gate| gate.gate.admit(conn, output)) {
             Some(output) => self.push(conn, output),

@@ -87,6 +87,8 @@ impl<R: BrokerApi> Worker<R> {
             self.latency.record(poll_start.saturating_duration_since(began), idle);
             self.handshakes = 0;
             self.table.begin_iteration(self.now);
+            #[cfg(feature = "cluster")]
+            self.check_quorums();
             self.table.shared.counters.begin_iteration(self.table.worker, self.now.instant);
             let level = self.table.check_memory();
             self.update_load(level);

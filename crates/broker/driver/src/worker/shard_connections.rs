@@ -377,6 +377,19 @@ impl<R: BrokerApi> Worker<R> {
         }
     }
 
+    /// Holds the output of each local kernel whose quorum is silent, also after a pause of this
+    /// process.
+    pub(super) fn check_quorums(&mut self) {
+        let (Some(shard_conns), Some(router)) = (&self.shard_conns, self.broker.router()) else {
+            return;
+        };
+        for (shard, state) in &shard_conns.shards {
+            if let Some(quorum) = &state.quorum {
+                router.set_stalled(*shard, !(quorum.is_present)());
+            }
+        }
+    }
+
     /// Reads all shard connections.
     pub(super) fn read_shard_conns(&mut self) {
         let (Some(shard_conns), Some(router)) = (&mut self.shard_conns, self.broker.router())

@@ -11,7 +11,8 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     let view = front.node.view().borrow().clone();
     let has_leader = matches!(view.state, ClusterState::Available);
     out.gauge("cluster_has_leader", "1 while this node knows a leader.", has_leader)?;
-    let is_leader = front.node.leadership().borrow().is_some();
+    let is_leader =
+        front.node.leadership().borrow().as_ref().is_some_and(cluster::Leadership::has_quorum);
     out.gauge("cluster_is_leader", "1 while this node is the leader.", is_leader)?;
     out.gauge("cluster_term", "The Raft term.", view.term)?;
     out.gauge("cluster_commit_index", "Index of the last committed log entry.", view.commit_index)?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use broker::{Broker, Tenants};
 use broker_api::{PeerInfo, ShardId};
 use cluster::{Leadership, Operation};
-use driver::{DataShard, InjectConnection, Settings, read_clocks};
+use driver::{DataShard, InjectConnection, Quorum, Settings, read_clocks};
 use storage::Engine;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -132,10 +132,12 @@ impl<'a> Leader<'a> {
             &self.settings,
             leadership.engine(),
         )?;
-        let confirmer = leadership.clone();
-        self.place
-            .shard_conns
-            .set_epoch(leadership.epoch(), Arc::new(move |done| confirmer.confirm(done)));
+        let (confirmer, observer) = (leadership.clone(), leadership.clone());
+        let quorum = Quorum {
+            confirm: Arc::new(move |done| confirmer.confirm(done)),
+            is_present: Arc::new(move || observer.has_quorum()),
+        };
+        self.place.shard_conns.set_epoch(leadership.epoch(), quorum);
         Ok(kernel)
     }
 
