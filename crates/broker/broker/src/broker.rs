@@ -247,6 +247,19 @@ impl Broker {
         }
     }
 
+    /// Stops the deliveries of stored and queued messages for good, so that the flush records all
+    /// that have been made.
+    pub(crate) fn stop_deliveries(&self) {
+        let mut state = self.lock();
+        state.connections.stop_deliveries();
+        state.queues.withdraw_all_assigned();
+    }
+
+    /// Returns the number of non-persistent messages that wait in queues.
+    pub(crate) fn transient_messages(&self) -> usize {
+        self.lock().queues.transient_messages()
+    }
+
     /// Writes the buffered cursors, settlements and audit events at shutdown. It can block.
     pub(crate) fn flush(&self, now: Now) {
         let mut sink = NullSink;
@@ -257,6 +270,8 @@ impl Broker {
             self.lock().cursor_handler().flush(&cx);
         }
         self.shared.audit.flush(&cx);
+        let unacknowledged = self.lock().sessions.unacknowledged_row();
+        crate::sessions::shutdown::store_unacknowledged(&*self.shared.engine, unacknowledged);
         self.lock().queues.record_clean_shutdown(&*self.shared.engine);
     }
 

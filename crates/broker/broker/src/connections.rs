@@ -192,6 +192,8 @@ pub(crate) struct ConnectionStates {
     /// For each connection with many subscriptions, a bound on how many of them match one subject.
     overlaps: HashMap<ConnId, MatchCost>,
     overlaps_bytes: usize,
+    /// The broker is shutting down, so every connection counts as paused.
+    are_stopped: bool,
 }
 
 impl ConnectionStates {
@@ -277,7 +279,17 @@ impl ConnectionStates {
 
     /// Returns `true` unless the connection is paused.
     pub(crate) fn is_ready(&self, conn: ConnId) -> bool {
-        self.get(conn).is_none_or(|c| !c.paused)
+        !self.are_stopped && self.get(conn).is_none_or(|c| !c.paused)
+    }
+
+    /// Pauses all present and future connections for good.
+    pub(crate) fn stop_deliveries(&mut self) {
+        self.are_stopped = true;
+    }
+
+    /// Returns `true` after [`Self::stop_deliveries`].
+    pub(crate) fn are_deliveries_stopped(&self) -> bool {
+        self.are_stopped
     }
 
     /// Starts to track a connection, so that its flow control state is recorded.

@@ -20,6 +20,7 @@ pub(crate) mod memory;
 pub(crate) mod offline;
 mod packed;
 pub(crate) mod restore;
+pub(crate) mod shutdown;
 pub(crate) mod subscription;
 mod table;
 pub(crate) mod waiting;

@@ -446,13 +446,27 @@ impl Tenants {
         }
     }
 
-    /// Submits the buffered acknowledgements of all tenants and records the clean shutdown. It can
-    /// block. Call it after the last request.
-    pub fn flush(&self, now: Now) {
+    fn brokers(&self) -> Vec<Arc<Broker>> {
         let others = self.read_others();
-        for broker in std::iter::once(&self.first).chain(others.brokers.values()) {
-            broker.flush(now);
+        std::iter::once(&self.first).chain(others.brokers.values()).cloned().collect()
+    }
+
+    /// Stops the deliveries of stored and queued messages for good, writes the buffered
+    /// acknowledgements of all tenants and records the clean shutdown. It blocks until all earlier
+    /// writes have completed. Requests can still be executed meanwhile and afterwards.
+    pub fn flush(&self, now: Now) {
+        let brokers = self.brokers();
+        brokers.iter().for_each(|broker| broker.stop_deliveries());
+        brokers.iter().for_each(|broker| broker.flush(now));
+        if let Err(error) = write_blocking(&*self.engine, Vec::new()) {
+            tracing::debug!(%error, "failed to wait for the last writes");
         }
+    }
+
+    /// Returns the number of non-persistent messages that wait in the queues of all tenants. They are
+    /// lost when the tenants close.
+    pub fn transient_messages(&self) -> usize {
+        self.brokers().iter().map(|broker| broker.transient_messages()).sum()
     }
 }
 

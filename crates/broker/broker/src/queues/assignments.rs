@@ -166,6 +166,14 @@ impl Queues {
         freed
     }
 
+    /// Returns all assigned messages to their positions.
+    pub(crate) fn withdraw_all_assigned(&mut self) {
+        let all = self.assigned.iter().flat_map(|assigned| &assigned.messages);
+        for id in all.map(|assignment| assignment.queue).collect::<BTreeSet<_>>() {
+            self.withdraw_assigned(id, &|_, _| true);
+        }
+    }
+
     /// Like [`Self::withdraw_assigned`], for connections that stay open. Their other consumers can
     /// share the freed windows, so their queues dispatch again.
     pub(super) fn withdraw_and_resume(

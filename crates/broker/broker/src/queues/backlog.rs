@@ -72,6 +72,8 @@ pub(crate) struct Backlog {
     next_order: u64,
     /// The number of ready and requeued messages.
     count: usize,
+    /// The number of those messages that are not stored.
+    transient: usize,
     /// The payload bytes of those messages.
     bytes: u64,
     resident: usize,
@@ -83,6 +85,11 @@ impl Backlog {
     /// Returns the number of messages that are ready for delivery.
     pub(crate) fn ready(&self) -> usize {
         self.count
+    }
+
+    /// Returns the number of ready messages that are not stored.
+    pub(super) fn transient(&self) -> usize {
+        self.transient
     }
 
     /// Returns the payload bytes of the ready messages.
@@ -120,6 +127,7 @@ impl Backlog {
         }
         self.resident += entry.resident();
         self.count += 1;
+        self.transient += usize::from(entry.queue_offset().is_none());
         self.bytes += entry.bytes();
     }
 
@@ -175,6 +183,7 @@ impl Backlog {
     /// Accounts for a message that is no longer ready.
     fn on_taken(&mut self, entry: &QueueEntry) {
         self.count -= 1;
+        self.transient -= usize::from(entry.queue_offset().is_none());
         self.bytes -= entry.bytes();
         self.resident = self.resident.saturating_sub(entry.resident());
     }

@@ -2,8 +2,8 @@
 //! redelivered (ADR 39).
 //!
 //! Delivery counts are written lazily, so after a crash every stored message may have been
-//! delivered. A clean shutdown writes all counts and then a row, which the next start removes. The
-//! row lists the queues that still have messages from before an earlier crash.
+//! delivered. A clean shutdown stops all deliveries, and writes all counts and then a row, which the
+//! next start removes. The row lists the queues that still have messages from before an earlier crash.
 //!
 //! ```text
 //! row: ([queue id: u64][queue offset below which counts may be lost: u64])*
@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use broker_api::ConnId;
 use bytes::{BufMut, Bytes, BytesMut};
 use hashbrown::HashMap;
 use storage::{Engine, Op};
@@ -19,6 +20,7 @@ use storage::{Engine, Op};
 use super::Queues;
 use crate::context::ids::QueueId;
 use crate::context::tables::{table, write_blocking};
+use crate::routing::groups::is_shared_queue;
 
 /// The key of the row in the node table.
 const KEY: Bytes = Bytes::from_static(b"clean-shutdown");
@@ -61,6 +63,22 @@ impl Queues {
     /// engine's thread increments it, because no worker handles the failure during a shutdown.
     pub(crate) fn failed_flushes(&self) -> &Arc<AtomicUsize> {
         &self.failed_flushes
+    }
+
+    /// Returns the number of non-persistent messages that wait for a consumer.
+    pub(crate) fn transient_messages(&self) -> usize {
+        self.iter().map(|queue| queue.backlog.transient()).sum()
+    }
+
+    /// Returns the connections of a worker that consume a queue which is not stored, or in which
+    /// non-persistent messages wait. Those of a shared subscription are delivered at most once anyway.
+    pub(crate) fn consumers_of_transient_state(&self, worker: u16) -> Vec<ConnId> {
+        let affected = self.map.iter().filter(|(id, queue)| {
+            (!id.is_durable() || queue.backlog.transient() > 0)
+                && !is_shared_queue(&queue.declaration.name)
+        });
+        let consumers = affected.flat_map(|(id, _)| self.members_of(*id));
+        consumers.map(|(conn, _)| conn).filter(|conn| conn.worker == worker).collect()
     }
 
     /// Waits for the last flush, and stores the row if all delivery counts are on disk.

@@ -169,6 +169,7 @@ impl Sessions {
         orphans.dedup();
         let orphans = orphans.into_iter();
         orphan_ops.extend(orphans.map(|(name, log)| Op::Cursor { name, log, state: None }));
+        self.restore_unacknowledged(engine, orphan_ops);
     }
 
     /// Starts the expiry of the sessions that were connected when the server stopped, and returns

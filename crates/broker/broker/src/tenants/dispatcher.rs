@@ -512,6 +512,19 @@ impl TenantDispatcher {
         self.with_connection(conn, |handle| handle.delete_subscription(now, session, number, sink))
     }
 
+    /// Returns this worker's connections that consume a queue which is not stored, or in which
+    /// non-persistent messages wait. They would miss messages if they continued with other brokers.
+    pub fn consumers_of_transient_state(&self) -> Vec<ConnId> {
+        let others = self.others.values().map(|other| &other.handle);
+        let of_tenant = |handle: &BrokerHandle| {
+            handle.broker.lock().queues.consumers_of_transient_state(self.worker)
+        };
+        let mut conns: Vec<_> = others.chain([&self.first]).flat_map(of_tenant).collect();
+        conns.sort_unstable();
+        conns.dedup();
+        conns
+    }
+
     /// Returns the tenant of a connection.
     pub fn tenant_of(&self, conn: ConnId) -> TenantId {
         self.tenant_by_conn.get(&conn).copied().unwrap_or_default()

@@ -82,7 +82,6 @@ impl<'a> ShardLeaders<'a> {
 
     /// Makes other nodes the leaders before a shutdown.
     pub(super) fn hand_over(&self) {
-        self.flush();
         let leaders = self.all();
         let transfers = leaders.iter().map(|leader| leader.transfer_leadership());
         self.parts.process.runtime.block_on(futures_util::future::join_all(transfers));

@@ -272,6 +272,9 @@ impl QueueHandler<'_> {
     }
 
     pub(crate) fn pull(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, pull: &Pull) {
+        if self.connections.are_deliveries_stopped() {
+            return cx.reject(reply_to, RequestError::ShardUnavailable);
+        }
         self.queues.pull(cx, self.timers, reply_to, pull);
         self.register_queue_client(reply_to.conn);
     }
