@@ -2,6 +2,7 @@
 //! leadership (ADR 66).
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
@@ -35,6 +36,8 @@ type ShardParts = (Arc<BrokerHost>, Arc<LocalClients>, Arc<ShardConnectionReport
 struct Registry {
     meta_clients: Arc<LocalClients>,
     shards: Mutex<BTreeMap<ShardId, ShardParts>>,
+    /// The number of non-persistent messages that were in the queues of closed kernels.
+    dropped_messages: AtomicU64,
 }
 
 /// Posts the events of a data shard's brokers.
@@ -64,7 +67,11 @@ impl ShardConnections {
         local_clients: Arc<LocalClients>,
     ) -> Self {
         local_clients.set_quorum(None);
-        let registry = Registry { meta_clients: local_clients.clone(), shards: Mutex::default() };
+        let registry = Registry {
+            meta_clients: local_clients.clone(),
+            shards: Mutex::default(),
+            dropped_messages: AtomicU64::new(0),
+        };
         Self {
             shard: ShardId::META,
             registry: registry.into(),
@@ -190,7 +197,14 @@ impl ShardConnections {
 
     /// Returns the sums over all workers and all shards.
     pub fn stats(&self) -> ShardConnectionStats {
-        self.reports.iter().fold(ShardConnectionStats::default(), |sum, report| sum + report.stats)
+        let mut own = ShardConnectionStats::default();
+        own.failover.dropped_messages = self.registry.dropped_messages.load(Ordering::Relaxed);
+        self.reports.iter().fold(own, |sum, report| sum + report.stats)
+    }
+
+    /// Counts the non-persistent messages in the queues of a kernel that closes.
+    pub fn count_dropped(&self, messages: u64) {
+        self.registry.dropped_messages.fetch_add(messages, Ordering::Relaxed);
     }
 
     fn send_to_all(&self, command: impl Fn() -> ShardConnectionCommand) {

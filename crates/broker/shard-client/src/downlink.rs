@@ -131,6 +131,9 @@ impl Downlink {
     ) -> Result<(), FrameTooLarge> {
         let follows_bulk = unsent.bulk_end > self.bulk.moved;
         let is_transient = output.transient().is_some();
+        if is_transient {
+            self.transport.count_live();
+        }
         let frame = match output {
             Output::Delivery(delivery) if !follows_bulk => {
                 let bytes = self.deliver(target, delivery)?;

@@ -11,7 +11,7 @@ use crate::client::{Client, ConnectionDetails};
 use crate::framing::Target;
 
 /// The version of the protocol. It changes only if older nodes cannot ignore a change.
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 3;
 
 /// The cost of the requests that one connection can have on the way to their execution.
 pub(crate) const CONNECTION_WINDOW: usize = 1 << 20;

@@ -35,6 +35,10 @@ impl Target {
     pub(crate) const MESSAGE: Self = Self(u64::MAX - 1);
     /// The body is a part of a second stream of frames, which carries large replies.
     pub(crate) const BULK: Self = Self(u64::MAX - 2);
+    /// The body is the number of live messages that the sender has queued so far.
+    pub(crate) const LIVE_COUNT: Self = Self(u64::MAX - 3);
+    /// The body is that of the last [`Self::LIVE_COUNT`] that has arrived.
+    pub(crate) const LIVE_RECEIPT: Self = Self(u64::MAX - 4);
 
     pub(crate) fn of(conn: ConnId) -> Self {
         Self(u64::from(conn.slot) << 32 | u64::from(conn.generation))

@@ -121,6 +121,12 @@ impl QuorumGate {
         released.into_iter().map(|held| (held.conn, held.output))
     }
 
+    /// Returns the number of waiting deliveries of live messages.
+    pub(crate) fn live_messages(&self) -> usize {
+        let all = self.current.iter().chain(&self.next);
+        all.filter(|held| held.output.transient().is_some()).count()
+    }
+
     /// Drops all waiting output, because the epoch has ended. Returns its connections, which must
     /// get [`Notice::BrokerClosed`].
     pub fn discard(&mut self) -> Vec<ConnId> {

@@ -24,7 +24,7 @@ use crate::framing::Target;
 use crate::host::{Host, Output};
 use crate::leader::Leader;
 use crate::messages::publisher_on_leader;
-use crate::resume::{FailoverStats, Resumption};
+use crate::resume::{FailoverStats, Resumption, is_unacknowledged};
 use crate::transport::{ClosedShardConnection, ShardConnectionId};
 use crate::uplink::Uplink;
 
@@ -292,8 +292,13 @@ impl Gateway {
     ) {
         let host = &mut self.resumption.intercept(host);
         if let Some(uplink) = &mut self.uplink {
-            uplink.request(conn, id, request, host);
-        } else if self.leader.epoch().is_some() && self.leader.serves(conn) {
+            return uplink.request(conn, id, request, host);
+        }
+        let is_served = self.leader.epoch().is_some() && self.leader.serves(conn);
+        if !is_served || self.leader.is_closed() {
+            self.stats.failover.dropped_messages += u64::from(is_unacknowledged(&request));
+        }
+        if is_served {
             self.leader.call(host, |tenants, sink| tenants.request(now, conn, id, request, sink));
         }
     }
@@ -481,7 +486,8 @@ impl Gateway {
 
     /// Returns the state and the counters.
     pub fn stats(&self) -> GatewayStats {
-        let (remote_connections, failover) = (self.leader.remote_count(), self.resumption.stats());
-        GatewayStats { remote_connections, failover, ..self.stats }
+        let mut failover = self.stats.failover + self.resumption.stats();
+        failover.dropped_messages += self.leader.dropped_messages();
+        GatewayStats { remote_connections: self.leader.remote_count(), failover, ..self.stats }
     }
 }

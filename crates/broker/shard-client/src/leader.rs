@@ -55,6 +55,7 @@ impl Leader {
         let connections = &mut self.connections;
         (connections.epoch, connections.is_deposed) = (None, true);
         connections.closed.clear();
+        connections.dropped_messages += connections.gate.live_messages() as u64;
         connections.gate.discard();
         let all = connections.slots.iter_from(connections.worker, 0).flatten();
         all.filter(|(_, served)| served.remote.is_none()).map(|(conn, _)| conn).collect()
@@ -82,6 +83,12 @@ impl Leader {
 
     pub(crate) fn shard_conns_mut(&mut self) -> &mut BTreeMap<ShardConnectionId, Downlink> {
         &mut self.connections.shard_conns
+    }
+
+    /// Returns the number of live messages that the end of an epoch or of a shard connection has
+    /// kept from their receivers.
+    pub(crate) fn dropped_messages(&self) -> u64 {
+        self.connections.dropped_messages
     }
 
     pub(crate) fn remote_count(&self) -> usize {

@@ -154,6 +154,9 @@ impl PeerConnections {
     /// Queues a frame. A message within the server's size limit always fits into one.
     pub(crate) fn send(&mut self, id: ShardConnectionId, frame: &PeerFrame) {
         if let Some(shard_conn) = self.shard_conns.get_mut(&id) {
+            if matches!(frame, PeerFrame::Message(..)) {
+                shard_conn.transport.count_live();
+            }
             let written =
                 write_frame(&mut shard_conn.transport.buffer, Target::SHARD_CONNECTION, frame);
             debug_assert!(written.is_ok(), "a frame has room for two messages");

@@ -20,8 +20,7 @@ use model::budget::slot_bytes;
 use model::log_throttle::LogThrottle;
 
 use self::connection::{Failure, NumberedRequest, Phase, ResumableConnection};
-use self::requests::is_unacknowledged;
-pub(crate) use self::requests::repeatable_copy;
+pub(crate) use self::requests::{is_unacknowledged, repeatable_copy};
 use crate::client::Client;
 use crate::host::{Host, Output};
 
@@ -48,7 +47,8 @@ pub struct FailoverStats {
     pub resumed: u64,
     /// The number of connections that were closed instead.
     pub closed: u64,
-    /// The number of their held messages that needed no acknowledgement, and are lost.
+    /// The number of messages that nobody repeats, and that were dropped with a leader or a shard
+    /// connection. It includes those whose arrival the other node had not confirmed yet.
     pub dropped_messages: u64,
 }
 

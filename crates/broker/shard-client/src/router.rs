@@ -107,6 +107,8 @@ pub struct ShardRouter {
     stats: ShardRouterStats,
     /// The number of connections that the loss of a shard has closed, and that no gateway counts.
     closed: u64,
+    /// The number of live messages that were in flight on the shard connections that have ended.
+    dropped_messages: u64,
 }
 
 impl ShardRouter {
@@ -136,6 +138,7 @@ impl ShardRouter {
             log: LogThrottle::new(1),
             stats: ShardRouterStats::default(),
             closed: 0,
+            dropped_messages: 0,
         }
     }
 
@@ -332,7 +335,9 @@ impl ShardRouter {
     /// See [`Gateway::take_closed`].
     pub fn take_closed(&mut self) -> Vec<ClosedShardConnection> {
         let of_shards = self.paths.iter_mut().flat_map(|path| path.gateway.take_closed());
-        of_shards.chain(self.direct.closed.drain(..)).collect()
+        let all: Vec<_> = of_shards.chain(self.direct.closed.drain(..)).collect();
+        self.dropped_messages += all.iter().map(|closed| closed.dropped_messages).sum::<u64>();
+        all
     }
 
     /// Registers a connection of this worker. See [`Gateway::connect`].
@@ -644,6 +649,7 @@ impl ShardRouter {
     pub fn stats(&self) -> GatewayStats {
         let mut sum = self.paths.meta().stats();
         sum.failover.closed += self.closed;
+        sum.failover.dropped_messages += self.dropped_messages;
         for other in self.gateways().skip(1).map(Gateway::stats) {
             sum.messages_sent += other.messages_sent;
             sum.deliveries_sent += other.deliveries_sent;

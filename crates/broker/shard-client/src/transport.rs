@@ -1,4 +1,7 @@
 //! The byte queues, keep-alives and timeouts of one shard connection, at either end.
+//!
+//! Nobody repeats a live message, so its sender counts it as dropped if the shard connection ends
+//! before the other node has confirmed its arrival (ADR 118).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,10 +10,13 @@ use broker_api::ShardId;
 use wire::Wire;
 
 use crate::error::ShardConnectionError;
-use crate::framing::{FRAME_BYTES_MAX, FrameReader, RawFrame, Target, write_frame};
+use crate::framing::{FRAME_BYTES_MAX, FrameReader, RawFrame, Target, decode, write_frame};
 
 /// The longest time for which a node sends nothing.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
+
+/// The shortest time between two requests to confirm live messages.
+const RECEIPT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Unsent bytes above which a shard connection ends. Flow control keeps a working one
 /// far below this limit.
@@ -52,6 +58,17 @@ pub struct ClosedShardConnection {
     pub was_open: bool,
     /// The number of client connections, or of direct routes, that end with the shard connection.
     pub connections: usize,
+    /// The number of live messages that this node has queued, and whose arrival was not confirmed.
+    pub dropped_messages: u64,
+}
+
+/// The numbers of live messages that one end has sent since the shard connection began.
+#[derive(Debug, Default)]
+struct LiveMessages {
+    queued: u64,
+    /// The other end has been asked to confirm this many.
+    announced: u64,
+    confirmed: u64,
 }
 
 /// One end of a shard connection's byte stream.
@@ -70,6 +87,9 @@ pub(crate) struct FrameTransport {
     silence_max: Duration,
     received_at: Instant,
     keep_alive_at: Instant,
+    live: LiveMessages,
+    /// The time from which a poll can ask for the next receipt.
+    receipt_at: Instant,
 }
 
 impl FrameTransport {
@@ -90,6 +110,8 @@ impl FrameTransport {
             silence_max,
             received_at: now,
             keep_alive_at: now + KEEP_ALIVE,
+            live: LiveMessages::default(),
+            receipt_at: now,
         }
     }
 
@@ -102,7 +124,32 @@ impl FrameTransport {
         if !input.is_empty() {
             self.received_at = now;
         }
-        self.reader.next(input)
+        while let Some((target, body)) = self.reader.next(input)? {
+            match target {
+                Target::LIVE_COUNT => self.send(Target::LIVE_RECEIPT, &decode::<u64>(body)?),
+                Target::LIVE_RECEIPT => self.live.confirmed = decode(body)?,
+                _ => return Ok(Some((target, body))),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Records that a live message was queued.
+    #[inline]
+    pub(crate) fn count_live(&mut self) {
+        self.live.queued += 1;
+    }
+
+    /// Asks the other end to confirm the live messages that are in the output or were sent.
+    pub(crate) fn request_receipt(&mut self) {
+        let queued = self.live.queued;
+        if std::mem::replace(&mut self.live.announced, queued) < queued {
+            self.send(Target::LIVE_COUNT, &queued);
+        }
+    }
+
+    fn receipt_deadline(&self) -> Option<Instant> {
+        (self.live.announced < self.live.queued).then_some(self.receipt_at)
     }
 
     /// Queues a frame whose size does not depend on a client's data.
@@ -159,6 +206,10 @@ impl FrameTransport {
         if self.backlog() > BACKLOG_BYTES_MAX {
             return Err(ShardConnectionError::Backlog);
         }
+        if self.receipt_deadline().is_some_and(|at| now >= at) {
+            self.receipt_at = now + RECEIPT_INTERVAL;
+            self.request_receipt();
+        }
         if now >= self.keep_alive_at {
             self.keep_alive_at = now + KEEP_ALIVE;
             self.buffer.shrink_to(IDLE_CAPACITY.max(2 * self.buffer.len()));
@@ -169,7 +220,8 @@ impl FrameTransport {
 
     /// Returns the time at which [`FrameTransport::poll`] must be called.
     pub(crate) fn deadline(&self) -> Instant {
-        self.keep_alive_at.min(self.received_at + self.silence_max)
+        let next = self.keep_alive_at.min(self.received_at + self.silence_max);
+        self.receipt_deadline().map_or(next, |at| at.min(next))
     }
 
     pub(crate) fn memory(&self) -> usize {
@@ -187,6 +239,7 @@ impl FrameTransport {
             error,
             was_open: self.is_open,
             connections,
+            dropped_messages: self.live.queued.saturating_sub(self.live.confirmed),
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::frame::{
 use crate::framing::{FrameReader, Target, decode, write_frame};
 use crate::host::Host;
 use crate::messages::{ReceivedMessages, mark_publisher};
+use crate::resume::is_unacknowledged;
 use crate::transport::{ClosedShardConnection, FrameTransport, ShardConnectionId};
 
 /// The silence after which a broker node ends its shard connection.
@@ -93,6 +94,9 @@ impl Uplink {
         else {
             return;
         };
+        if is_unacknowledged(&request) {
+            self.transport.count_live();
+        }
         let frame = ToLeader::Request(id, request);
         let Ok(bytes) = write_frame(&mut self.transport.buffer, Target::of(conn), &frame) else {
             return self.fail(conn, &"a request exceeds the size limit of a frame", host);

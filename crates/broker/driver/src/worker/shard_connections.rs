@@ -140,19 +140,29 @@ impl WorkerShardConnections {
                 }
             }
         }
-        for ClosedShardConnection { shard_conn, peer, error, was_open, connections } in
-            router.take_closed()
-        {
+        for closed in router.take_closed() {
+            let ClosedShardConnection {
+                shard_conn,
+                peer,
+                error,
+                was_open,
+                connections,
+                dropped_messages,
+            } = closed;
             self.sockets.remove(&shard_conn);
             self.stats.shard_conns_lost += u64::from(was_open);
             if shard_conn.is_direct() && connections > 0 {
                 tracing::warn!(
                     node = %peer,
                     routes = connections,
+                    dropped_messages,
                     "a peer connection of direct routes has ended, and the live messages in flight on it are lost: {error}"
                 );
-            } else if connections > 0 || matches!(error, ShardConnectionError::Version(_)) {
-                tracing::warn!(node = %peer, connections, "shard connection ended while it had clients: {error}");
+            } else if connections > 0
+                || dropped_messages > 0
+                || matches!(error, ShardConnectionError::Version(_))
+            {
+                tracing::warn!(node = %peer, connections, dropped_messages, "shard connection ended while it had clients: {error}");
             } else if was_open {
                 tracing::info!(node = %peer, "shard connection ended: {error}");
             } else {

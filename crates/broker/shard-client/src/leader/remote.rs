@@ -21,6 +21,7 @@ use crate::error::ShardConnectionError;
 use crate::frame::{CREDIT_STEP, ToBroker, ToLeader, VERSION, request_cost};
 use crate::framing::{FRAME_BYTES_MAX, Target, decode};
 use crate::host::{Activity, Host, Output};
+use crate::resume::is_unacknowledged;
 use crate::transport::{ClosedShardConnection, ShardConnectionId};
 
 /// The work of one turn. A publish and each of its deliveries count as one unit.
@@ -269,10 +270,11 @@ impl Leader {
         if let Some(shard_conn) = connections.shard_conns.get_mut(&remote.shard_conn) {
             shard_conn.credit += shard_conn_cost;
         }
-        let Some(tenants) = self.dispatcher.get_mut().filter(|_| connections.epoch.is_some())
-        else {
-            return Some(1);
-        };
+        let tenants = self.dispatcher.get_mut().filter(|_| connections.epoch.is_some());
+        if tenants.as_ref().is_none_or(|tenants| tenants.is_closed()) {
+            connections.dropped_messages += u64::from(is_unacknowledged(&request));
+        }
+        let Some(tenants) = tenants else { return Some(1) };
         // A trace sees only the messages that pass the leader.
         if let Request::Shard(shard_request) = &request
             && let ShardRequest::Direct(

@@ -178,6 +178,9 @@ pub(super) struct Connections {
     pub(super) waiting_bytes: usize,
     /// The number of deliveries, which wraps around.
     pub(super) delivered: usize,
+    /// The number of live messages that were dropped, because the epoch or their shard connection
+    /// had ended.
+    pub(super) dropped_messages: u64,
 }
 
 impl Connections {
@@ -193,6 +196,7 @@ impl Connections {
         }
         if self.epoch.is_none() {
             // The connection is about to be disconnected.
+            self.dropped_messages += u64::from(output.transient().is_some());
             return;
         }
         if matches!(output, Output::Notice(Notice::BrokerClosed)) {
@@ -216,11 +220,13 @@ impl Connections {
     pub(super) fn send_admitted(&mut self, conn: ConnId, output: Output, host: &mut dyn Host) {
         let Some(served) = self.slots.get_mut(conn) else { return };
         let Some(remote) = served.remote.as_deref_mut() else { return output.send(conn, host) };
-        let Some(shard_conn) =
-            self.shard_conns.get_mut(&remote.shard_conn).filter(|_| !remote.is_closing)
-        else {
+        let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn) else {
+            self.dropped_messages += u64::from(output.transient().is_some());
             return;
         };
+        if remote.is_closing {
+            return;
+        }
         if shard_conn.is_slow()
             && let Some(message) = output.transient()
         {

@@ -136,7 +136,7 @@ pub(super) fn needs_reply(request: &Request) -> bool {
 }
 
 /// Returns `true` for a message whose sender waits for no acknowledgement.
-pub(super) fn is_unacknowledged(request: &Request) -> bool {
+pub(crate) fn is_unacknowledged(request: &Request) -> bool {
     matches!(request, Request::Publish(publish) if publish.ack_level == AckLevel::Routed)
         || matches!(request, Request::Write(WriteRequest::Append(append)) if append.ack_level == AckLevel::Routed)
 }

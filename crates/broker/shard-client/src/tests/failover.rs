@@ -189,3 +189,24 @@ fn leader_without_a_quorum_publishes_no_will_of_an_ended_shard_conn() {
     cluster.run();
     assert!(cluster.leader.worker.take().is_empty());
 }
+
+#[test]
+fn live_messages_in_flight_on_an_ended_shard_conn_are_counted_at_both_ends() {
+    let mut cluster = Cluster::new();
+    let (conn, publisher) = (cluster.resumable(), cluster.leader.connect(cluster.now, 1));
+    cluster.broker.request(cluster.now, conn, None, subscribe());
+    cluster.broker.request(cluster.now, conn, None, publish("a", 1));
+    cluster.advance(100);
+    assert_eq!(cluster.delivered_sizes(), [1]);
+    let Cluster { leader, broker, now, .. } = &mut cluster;
+    (0..2).for_each(|_| broker.request(*now, conn, None, publish("a", 1)));
+    (0..3).for_each(|_| leader.request(*now, publisher, None, publish("a", 1)));
+    let dropped = [broker, leader].map(|node| {
+        node.gateway.close_shard_conn(node.shard_conn, ShardConnectionError::Ended);
+        node.gateway.take_closed()[0].dropped_messages
+    });
+    assert_eq!(dropped, [2, 3]);
+    // The leader keeps the subscription until a quorum has confirmed it.
+    cluster.leader.request(cluster.now, publisher, None, publish("a", 1));
+    assert_eq!(cluster.leader.gateway.stats().failover.dropped_messages, 1);
+}

@@ -119,7 +119,7 @@ fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Re
         ),
         (
             "failover_dropped_messages",
-            "Messages without acknowledgement that waited for a leader in vain.",
+            "Live and non-persistent messages that a failover or a broken link may have dropped.",
             shard_conns.failover.dropped_messages,
         ),
     ];

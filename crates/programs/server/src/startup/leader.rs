@@ -208,6 +208,16 @@ impl<'a> Leader<'a> {
     fn close_kernel(&self) {
         let (node, shard) = (&self.front.services, self.shard);
         self.front.set_kernel(shard, None);
+        let dropped =
+            self.lock().as_ref().map_or(0, |open| open.kernel.tenants.transient_messages());
+        if dropped > 0 {
+            self.place.shard_conns.count_dropped(dropped as u64);
+            tracing::warn!(
+                shard,
+                "dropped {dropped} non-persistent messages of queues with the leadership; publish \
+                 persistent messages or use quorum queues to keep them"
+            );
+        }
         self.place.host.close();
         self.place.shard_conns.clear_epoch();
         self.front.shards.set_kernel(shard, None);
