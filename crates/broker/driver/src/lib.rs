@@ -76,6 +76,8 @@ pub use local_client::{CallError, LocalClient, LocalClients, LocalEvent, Pending
 #[cfg(feature = "memory-transport")]
 pub use memory_network::{MemoryClient, MemoryNetwork};
 #[cfg(feature = "cluster")]
+pub use shard_client::HandoverStep;
+#[cfg(feature = "cluster")]
 pub use shard_connection_state::{Confirm, PeerDial, Quorum, ShardConnectionStats};
 #[cfg(feature = "cluster")]
 pub use shard_connections::{DataShard, ShardConnections};

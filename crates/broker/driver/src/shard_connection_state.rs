@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use broker::HostedDispatcher;
 use broker_api::{ConnId, Login, Request, RequestId, WorkerAddress};
-use shard_client::{FailoverStats, ShardConnectionId};
+use shard_client::{FailoverStats, HandoverStep, ShardConnectionId};
 use tokio::sync::{Notify, mpsc};
 
 use crate::transport::shard_connection_stream::ShardConnectionStream;
@@ -41,6 +41,8 @@ pub(crate) enum ShardConnectionCommand {
     Leader(String),
     /// This node has begun or ceased to lead.
     Epoch(Option<(u64, Quorum)>),
+    /// This node is about to hand the leadership over.
+    Handover(HandoverStep),
     /// The result of a round of the gate.
     Confirmed { round: u64, is_leader: bool },
     /// The shard is new. Contains the worker's dispatcher for it.
@@ -143,6 +145,8 @@ pub(crate) struct WorkerReport {
     /// The worker has a shard connection to the leader or needs none.
     pub(crate) is_connected_to_leader: bool,
     pub(crate) is_available: bool,
+    /// The step of a handover by this node that the worker and its shard connections have completed.
+    pub(crate) completed_step: Option<HandoverStep>,
     /// The number of [`ShardConnectionCommand::Attach`] commands that the worker has yet to report
     /// on.
     pub(crate) attaching: u32,

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
 use broker_api::ShardId;
+use shard_client::HandoverStep;
 use tokio::sync::mpsc;
 
 use crate::broker_access::TenantEvent;
@@ -116,6 +117,16 @@ impl ShardConnections {
     pub fn set_epoch(&self, epoch: u64, quorum: Quorum) {
         self.send_to_all(|| ShardConnectionCommand::Epoch(Some((epoch, quorum.clone()))));
         self.local_clients.set_quorum(Some(quorum));
+    }
+
+    /// Starts a step of a planned handover on all workers of all nodes. The epoch must end afterwards.
+    pub fn start_handover_step(&self, step: HandoverStep) {
+        self.send_to_all(|| ShardConnectionCommand::Handover(step));
+    }
+
+    /// Returns `true` if all those workers have completed the step.
+    pub fn has_completed(&self, step: HandoverStep) -> bool {
+        self.reports.iter().all(|report| report.completed_step == Some(step))
     }
 
     /// Ends the shard connections and client connections of the brokers of this process. Call it

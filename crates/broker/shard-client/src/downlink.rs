@@ -11,7 +11,7 @@ use broker_api::{ConnId, Delivery};
 use hashbrown::HashMap;
 
 use crate::error::ShardConnectionError;
-use crate::frame::{CREDIT_STEP, Receiver, ToBroker};
+use crate::frame::{CREDIT_STEP, HandoverStep, Receiver, ToBroker};
 use crate::framing::{FrameTooLarge, Target, write_frame, write_with};
 use crate::host::Output;
 use crate::messages::SentMessages;
@@ -73,6 +73,9 @@ pub(crate) struct Downlink {
     now: Instant,
     /// The number of messages and of deliveries since they were last taken.
     pub(crate) counts: (u64, u64),
+    /// The last step of a handover that the other end was told, and the last one that it has completed.
+    started_step: Option<HandoverStep>,
+    pub(crate) completed_step: Option<HandoverStep>,
 }
 
 /// The frames of the second stream that are not in the output yet.
@@ -101,6 +104,8 @@ impl Downlink {
             bulk: BulkStream::default(),
             now,
             counts: (0, 0),
+            started_step: None,
+            completed_step: None,
         }
     }
 
@@ -243,6 +248,16 @@ impl Downlink {
         });
         bulk.moved += written.unwrap_or_default() as u64;
         bulk.chunk_end = self.transport.position();
+    }
+
+    /// Starts a step of a handover at the other end, once all earlier output precedes it.
+    pub(crate) fn start_step(&mut self, step: HandoverStep) {
+        let can_follow = step == HandoverStep::HoldRequests || self.bulk.frames.is_empty();
+        if self.transport.is_open && can_follow && self.started_step.replace(step) != Some(step) {
+            self.write_receivers();
+            self.transport.request_receipt();
+            self.transport.send(Target::SHARD_CONNECTION, &ToBroker::Handover(step));
+        }
     }
 
     /// Completes the output of an iteration, and checks the shard connection's limits.

@@ -27,6 +27,15 @@ pub(crate) const fn request_cost(body_bytes: usize) -> usize {
     body_bytes + 384
 }
 
+/// A step of a planned handover of the leadership, which every node performs and confirms (ADR 118).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
+pub enum HandoverStep {
+    /// The nodes hold new requests for the next leader, and wait for the replies to the others.
+    HoldRequests,
+    /// The leader has stopped its deliveries and stored its state. The nodes receive its last output.
+    Finish,
+}
+
 /// A frame from a broker node.
 #[derive(Debug, Wire)]
 pub(crate) enum ToLeader {
@@ -47,6 +56,8 @@ pub(crate) enum ToLeader {
     Pace(ConnId),
     /// The shard connection's answer to [`ToBroker::Describe`].
     Described(u64, Vec<(Target, ConnectionDetails)>),
+    /// The worker at this end of the shard connection has completed a step.
+    Handover(HandoverStep),
 }
 
 /// A frame from the leader.
@@ -79,6 +90,8 @@ pub(crate) enum ToBroker {
     Overflow,
     /// Asks the shard connection for the details of connections. The number identifies the query.
     Describe(u64, Vec<Target>),
+    /// Starts a step at the other end of the shard connection.
+    Handover(HandoverStep),
 }
 
 /// One delivery: the connection, the number of the message, the subscriptions, the log and offset

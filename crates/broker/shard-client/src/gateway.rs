@@ -7,6 +7,7 @@
 //! brokers.
 
 mod failover;
+mod handover;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -58,6 +59,8 @@ pub struct Gateway {
     /// The connections of this worker that have yet to be told that their brokers are gone.
     lost: VecDeque<ConnId>,
     resumption: Resumption,
+    /// The round of the gate after which a handover of the local brokers finishes.
+    last_round: Option<u64>,
     /// The time of the last poll.
     polled_at: Option<Instant>,
     closed: Vec<ClosedShardConnection>,
@@ -77,6 +80,7 @@ impl Gateway {
             uplink: None,
             lost: VecDeque::new(),
             resumption: Resumption::new(),
+            last_round: None,
             polled_at: None,
             closed: Vec::new(),
             next_shard_conn: 0,
@@ -102,6 +106,7 @@ impl Gateway {
     pub fn set_epoch(&mut self, epoch: Option<u64>) {
         if self.leader.epoch().is_some() {
             let conns = self.leader.end_epoch();
+            self.last_round = None;
             self.lose(conns);
             let shard_conns: Vec<_> = self.leader.shard_conns().keys().copied().collect();
             shard_conns.into_iter().for_each(|shard_conn| {
@@ -130,6 +135,7 @@ impl Gateway {
     pub fn on_confirmed(&mut self, round: u64, is_leader: bool, host: &mut dyn Host) {
         if is_leader {
             self.leader.release(round, &mut self.resumption.intercept(host));
+            self.finish_handover_after(round);
         } else if self.leader.gate().is_in_flight(round) {
             self.set_epoch(None);
         }
@@ -141,10 +147,10 @@ impl Gateway {
         self.leader.epoch().is_none() && self.uplink.is_none()
     }
 
-    /// Returns `true` if [`Gateway::connect`] can reach brokers.
+    /// Returns `true` if [`Gateway::connect`] can reach brokers that are not being handed over.
     pub fn is_available(&self) -> bool {
-        self.leader.epoch().is_some()
-            || self.uplink.as_ref().is_some_and(|uplink| uplink.transport.is_open)
+        let is_linked = self.uplink.as_ref().is_some_and(|uplink| uplink.transport.is_open);
+        (self.leader.epoch().is_some() || is_linked) && self.resumption.handover_step().is_none()
     }
 
     /// Returns `true` if no more requests must be read from clients or executed for now.
@@ -203,6 +209,9 @@ impl Gateway {
             }
             Some(_) | None => self.leader.receive(now, shard_conn, bytes, host),
         };
+        if let Some(step) = self.uplink.as_ref().and_then(|uplink| uplink.handover) {
+            self.resumption.start_handover_step(step);
+        }
         if let Err(error) = received {
             self.close_shard_conn(shard_conn, error);
         }
@@ -425,6 +434,7 @@ impl Gateway {
         }
         self.leader.update_flow(now, &mut self.resumption.intercept(host));
         self.continue_failover(now, host);
+        self.continue_handover();
         let mut failed = Vec::new();
         for (id, shard_conn) in self.leader.shard_conns_mut() {
             failed.extend(shard_conn.poll(now.instant).err().map(|error| (*id, error)));

@@ -175,6 +175,13 @@ impl Leader {
         }
     }
 
+    /// Closes the connections that would miss queued messages if they continued with the next leader.
+    pub(crate) fn close_consumers_of_transient_state(&mut self) {
+        if let Some(tenants) = self.dispatcher.get() {
+            self.connections.closed.extend(tenants.consumers_of_transient_state());
+        }
+    }
+
     /// Tells the node of a remote publisher to slow it down.
     pub(crate) fn pace(&mut self, publisher: ConnId) {
         self.connections.send_control(publisher, &ToBroker::Pace);

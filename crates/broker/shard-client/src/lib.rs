@@ -19,7 +19,7 @@
 //! |---|---|
 //! | `router` | The choice of the shard, requests for several shards, and the shard channels between kernels |
 //! | `destination`, `placements`, `split` | The kind of shard for a request, the shards of the streams, and splitting and merging |
-//! | `gateway` | The choice between the local brokers and a shard connection |
+//! | `gateway` | The choice between the local brokers and a shard connection, and planned handovers |
 //! | `resume` | The state with which connections survive the loss of their leader (ADR 88) |
 //! | `leader` | The connections that the local brokers serve, and the scheduling of remote requests |
 //! | `uplink`, `downlink` | The end of a shard connection on the broker node, and on the leader |
@@ -54,6 +54,7 @@ mod uplink;
 
 pub use client::{Client, ConnectionDetails};
 pub use error::ShardConnectionError;
+pub use frame::HandoverStep;
 pub use framing::FRAME_BYTES_MAX;
 pub use gate::QuorumGate;
 pub use gateway::{Gateway, GatewayStats};

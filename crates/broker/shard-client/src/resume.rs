@@ -22,6 +22,7 @@ use model::log_throttle::LogThrottle;
 use self::connection::{Failure, NumberedRequest, Phase, ResumableConnection};
 pub(crate) use self::requests::{is_unacknowledged, repeatable_copy};
 use crate::client::Client;
+use crate::frame::HandoverStep;
 use crate::host::{Host, Output};
 
 /// The time for which a connection waits for a leader. The leader keeps its session for longer.
@@ -83,6 +84,12 @@ pub(crate) struct Resumption {
     connections: HashMap<ConnId, Box<ResumableConnection>>,
     /// The number of times that the gateway has lost its brokers.
     generation: u64,
+    /// The step of a planned handover that the current brokers have reached.
+    handover: Option<HandoverStep>,
+    /// The connections for whose replies that handover may still have to wait.
+    unanswered: Vec<ConnId>,
+    /// The last generation that has ended with a complete handover.
+    handed_over: Option<u64>,
     /// The connections that no brokers know, by the end of their wait.
     waiting: BTreeSet<(Instant, ConnId)>,
     /// The connections that may have a step.
@@ -106,6 +113,9 @@ impl Resumption {
         Self {
             connections: HashMap::new(),
             generation: 0,
+            handover: None,
+            unanswered: Vec::new(),
+            handed_over: None,
             waiting: BTreeSet::new(),
             ready: VecDeque::new(),
             delayed: VecDeque::new(),
@@ -160,8 +170,39 @@ impl Resumption {
         Some(result)
     }
 
+    /// Holds all further requests for the next brokers. It does nothing if the step has begun already.
+    pub(crate) fn start_handover_step(&mut self, step: HandoverStep) {
+        if self.handover.replace(step).is_none() {
+            let waiting = self.connections.iter().filter(|(_, it)| it.awaits_prompt_reply());
+            self.unanswered = waiting.map(|(conn, _)| *conn).collect();
+        }
+    }
+
+    /// Returns the step of a handover that the current brokers have reached.
+    #[inline]
+    pub(crate) fn handover_step(&self) -> Option<HandoverStep> {
+        self.handover
+    }
+
+    /// Forgets connections that have got the replies for which the handover waits.
+    pub(crate) fn check_replies(&mut self) {
+        let is_answered = |conn: &mut ConnId| {
+            self.connections.get(&*conn).is_none_or(|connection| !connection.awaits_prompt_reply())
+        };
+        while self.unanswered.pop_if(is_answered).is_some() {}
+    }
+
+    /// Returns the current step if [`Resumption::check_replies`] has found it complete.
+    pub(crate) fn completed_handover_step(&self) -> Option<HandoverStep> {
+        self.handover.filter(|step| *step == HandoverStep::Finish || self.unanswered.is_empty())
+    }
+
     /// Records that the brokers are gone. Each of their connections must then be interrupted.
     pub(crate) fn lose_brokers(&mut self) {
+        if self.handover.take() == Some(HandoverStep::Finish) {
+            self.handed_over = Some(self.generation);
+        }
+        self.unanswered = Vec::new();
         self.generation += 1;
         self.ready.clear();
         self.delayed.clear();
@@ -177,13 +218,16 @@ impl Resumption {
 
     /// Makes a connection whose brokers are gone wait for the next ones, or closes it.
     pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
+        let handed_over = self.handed_over;
         let result = self.update(conn, |connection| {
+            let is_planned = handed_over.is_some() && connection.generation == handed_over;
             (connection.generation, connection.is_suspended) = (None, false);
             if connection.phase == Phase::Failed {
                 return Ok(None);
             }
             let is_closed = connection.is_closed;
-            connection.interrupt(&mut |output| pass_on(conn, is_closed, output, host))?;
+            connection
+                .interrupt(is_planned, &mut |output| pass_on(conn, is_closed, output, host))?;
             Ok(Some(*connection.deadline.get_or_insert(now.instant + WAIT_MAX)))
         });
         match result {
@@ -252,12 +296,12 @@ impl Resumption {
         (id, mut request): NumberedRequest,
         host: &mut dyn Host,
     ) -> Option<NumberedRequest> {
-        let mut is_dropped = false;
+        let (mut is_dropped, is_handover) = (false, self.handover.is_some());
         let sent = self.update(conn, |connection| {
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
                 connection.tags.on_settle(settle);
             }
-            if connection.phase == Phase::Active {
+            if connection.phase == Phase::Active && !is_handover {
                 return Some(connection.send(id, request));
             }
             if connection.phase == Phase::Failed {
@@ -297,11 +341,18 @@ impl Resumption {
     /// disconnect. If they cannot be sent yet, the connection continues to wait under another id.
     pub(crate) fn close(&mut self, conn: ConnId, host: &mut dyn Host) -> Vec<Request> {
         let Some(mut connection) = self.remove(conn) else { return Vec::new() };
+        if connection.phase == Phase::Active {
+            // Only a handover has held these, and its leader still executes requests.
+            return connection.take_held().collect();
+        }
         let Some(deadline) = connection.deadline.filter(|_| connection.close()) else {
             return Vec::new();
         };
         match connection.phase {
-            Phase::Waiting | Phase::LoggingIn { .. } | Phase::Attaching { is_sent: false } => {
+            Phase::Waiting
+            | Phase::LoggingIn { .. }
+            | Phase::SelectingTenant { .. }
+            | Phase::Attaching { is_sent: false } => {
                 (connection.phase, connection.generation) = (Phase::Waiting, None);
                 connection.forget_sent();
                 let other = host.reserve();
@@ -310,6 +361,7 @@ impl Resumption {
                 Vec::new()
             }
             Phase::Attaching { is_sent: true }
+            | Phase::LimitingPrefetch(_)
             | Phase::Subscribing(_)
             | Phase::Delayed
             | Phase::Releasing

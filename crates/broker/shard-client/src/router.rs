@@ -39,6 +39,7 @@ use self::shard_channels::ShardChannel;
 pub use self::subscriptions::copy_subscription;
 use crate::client::Client;
 use crate::error::ShardConnectionError;
+use crate::frame::HandoverStep;
 use crate::gateway::{Gateway, GatewayStats};
 use crate::host::{Host, Output};
 use crate::placements::Placements;
@@ -197,6 +198,13 @@ impl ShardRouter {
     pub fn set_stalled(&mut self, shard: ShardId, is_stalled: bool) {
         if let Some(gateway) = self.gateway_mut(shard) {
             gateway.set_stalled(is_stalled);
+        }
+    }
+
+    /// See [`Gateway::start_handover_step`].
+    pub fn start_handover_step(&mut self, shard: ShardId, step: HandoverStep) {
+        if let Some(gateway) = self.gateway_mut(shard) {
+            gateway.start_handover_step(step);
         }
     }
 

@@ -18,7 +18,8 @@ use model::budget::{MemoryAccount, MemoryBudget, slot_bytes};
 use crate::client::Client;
 use crate::error::ShardConnectionError;
 use crate::frame::{
-    CONNECTION_WINDOW, Receiver, SHARD_CONNECTION_WINDOW, ToBroker, ToLeader, VERSION, request_cost,
+    CONNECTION_WINDOW, HandoverStep, Receiver, SHARD_CONNECTION_WINDOW, ToBroker, ToLeader,
+    VERSION, request_cost,
 };
 use crate::framing::{FrameReader, Target, decode, write_frame};
 use crate::host::Host;
@@ -42,6 +43,9 @@ pub(crate) struct Uplink {
     budget: Arc<MemoryBudget>,
     /// The accounts of the tenants that have a memory quota or had one.
     accounts: BTreeMap<TenantId, Arc<MemoryAccount>>,
+    /// The last step of a handover that the leader has started, and the last one that was confirmed.
+    pub(crate) handover: Option<HandoverStep>,
+    confirmed_step: Option<HandoverStep>,
 }
 
 /// A client connection on the shard connection.
@@ -73,6 +77,8 @@ impl Uplink {
             bulk: FrameReader::default(),
             budget,
             accounts: BTreeMap::new(),
+            handover: None,
+            confirmed_step: None,
         }
     }
 
@@ -177,6 +183,7 @@ impl Uplink {
             ToBroker::Deliveries(receivers) => {
                 receivers.into_iter().for_each(|receiver| self.deliver(receiver, host));
             }
+            ToBroker::Handover(step) => self.handover = Some(step),
             ToBroker::Forget(count) => self.messages.forget(count)?,
             ToBroker::Describe(query, targets) => {
                 let describe =
@@ -248,6 +255,7 @@ impl Uplink {
             | ToBroker::KeepAlive
             | ToBroker::Deliveries(_)
             | ToBroker::Forget(_)
+            | ToBroker::Handover(_)
             | ToBroker::Describe(..) => {
                 return Err(ShardConnectionError::Violation(
                     "a frame of the shard connection names a client connection",
@@ -255,6 +263,14 @@ impl Uplink {
             }
         }
         Ok(())
+    }
+
+    /// Tells the leader once that this worker has completed a step of its handover.
+    pub(crate) fn confirm_step(&mut self, step: HandoverStep) {
+        if self.confirmed_step.replace(step) != Some(step) {
+            self.transport.request_receipt();
+            self.transport.send(Target::SHARD_CONNECTION, &ToLeader::Handover(step));
+        }
     }
 
     /// Returns `true` if the shard connection has no credit.

@@ -139,8 +139,8 @@ pub enum Notice {
     /// A notice for a router. Sessions never get it.
     Shard(Box<crate::ShardNotice>),
     /// The leader is gone, and the connection will continue with the next one
-    /// ([`Protocol::survives_failover`]). Its node restores the login, the session and the
-    /// subscriptions. Each request in flight is repeated, or fails with
+    /// ([`Protocol::survives_failover`]). Its node restores the login, the session, the
+    /// subscriptions and the queue consumers. Each request in flight is repeated, or fails with
     /// [`crate::RequestError::UnknownOutcome`] after this notice. Waiting pulls are lost.
     Interrupted,
 }
@@ -170,6 +170,9 @@ pub struct ShardRouting {
     /// `true` if a connection is of use while its home is unavailable, and has no state there but
     /// such subscriptions. The sessions must handle [`Notice::Interrupted`].
     pub works_without_home: bool,
+    /// `true` if a connection continues with the next leader of its home only after a planned
+    /// handover. It narrows [`Protocol::survives_failover`] (ADR 118).
+    pub needs_handover: bool,
 }
 
 /// Correlates a request with its reply. The session chooses it, and it must be unique among the

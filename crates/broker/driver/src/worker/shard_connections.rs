@@ -14,7 +14,7 @@ use broker_api::ShardId;
 use mio::Token;
 use mio::event::Event;
 use shard_client::{
-    ClosedShardConnection, Output, ShardConnectionError, ShardConnectionId, ShardRouter,
+    ClosedShardConnection, Gateway, Output, ShardConnectionError, ShardConnectionId, ShardRouter,
 };
 use tokio::sync::mpsc;
 
@@ -194,6 +194,8 @@ impl WorkerShardConnections {
             report.stats = stats;
             report.attaching -= std::mem::take(&mut shard_conns.attached);
             report.is_available = router.is_shard_available(*shard);
+            report.completed_step =
+                router.gateway(*shard).and_then(Gateway::completed_handover_step);
             report.is_connected_to_leader = !router.needs_shard_conn(*shard);
             if had_shard_conn && !report.is_connected_to_leader {
                 shard_conns.reports.changed.notify_one();
@@ -300,6 +302,9 @@ impl<R: BrokerApi> Worker<R> {
                 let (epoch, quorum) = epoch.unzip();
                 shard_conns.shards.entry(shard).and_modify(|shard_conn| shard_conn.quorum = quorum);
                 return router.set_epoch(shard, epoch);
+            }
+            ShardConnectionCommand::Handover(step) => {
+                return router.start_handover_step(shard, step);
             }
             ShardConnectionCommand::Confirmed { round, is_leader } => {
                 return router.on_confirmed(self.now, shard, round, is_leader, &mut self.table);

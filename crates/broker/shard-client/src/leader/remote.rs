@@ -74,6 +74,7 @@ impl Leader {
             }
             ToLeader::Hello { version } => return Err(ShardConnectionError::Version(version)),
             ToLeader::KeepAlive => {}
+            ToLeader::Handover(step) => shard_conn.completed_step = Some(step),
             ToLeader::Pace(publisher) => host.pace(publisher),
             ToLeader::Described(query, found) => {
                 let by_id = |(target, details)| {

@@ -1,9 +1,9 @@
 //! The state of one connection, and the steps that restore it on the next leader.
 //!
 //! ```text
-//! Active --leader is gone--> Waiting -> LoggingIn -> Attaching -> Subscribing -> Delayed
-//!    ^                                                                              |
-//!    '-------------------------------- Releasing <----------------------------------'
+//! Active --leader is gone--> Waiting -> LoggingIn -> SelectingTenant -> Attaching
+//!    ^                                                                      |
+//!    '------ Releasing <- Delayed <- Subscribing <- LimitingPrefetch <------'
 //! ```
 //!
 //! The state consists of the effects that replies have confirmed, and of the requests without a reply. Restoring
@@ -13,14 +13,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use broker_api::{
-    AccessRequest, AttachSession, Authenticate, Credentials, Notice, Published, Reply, Request,
-    RequestError, RequestId, SendRetained, SessionClaim, SessionRequest, Settle, Settlement,
-    ShardRequest,
+    AccessRequest, AttachSession, Authenticate, Credentials, Notice, Published, QueueRequest,
+    Reply, Request, RequestError, RequestId, SendRetained, SessionClaim, SessionRequest, Settle,
+    Settlement, ShardRequest, WriteRequest,
 };
 use bytes::Bytes;
 
 use super::requests::{
-    EncodedRequest, Recovery, is_unacknowledged, needs_reply, outlives_connection, request_memory,
+    EncodedRequest, Recovery, is_answered_promptly, is_unacknowledged, needs_reply,
+    outlives_connection, request_memory,
 };
 use super::tags::Tags;
 use crate::client::Client;
@@ -36,7 +37,8 @@ const IDLE_CAPACITY: usize = 16;
 /// A request with the id under which the brokers get it.
 pub(crate) type NumberedRequest = (Option<RequestId>, Request);
 
-/// The progress of a connection. Its session's requests are held unless it is `Active`.
+/// The progress of a connection. Its session's requests are held unless it is `Active`, and
+/// during a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Active,
@@ -45,9 +47,14 @@ pub(super) enum Phase {
     LoggingIn {
         is_sent: bool,
     },
+    SelectingTenant {
+        is_sent: bool,
+    },
     Attaching {
         is_sent: bool,
     },
+    /// The prefetch limits from this id on have yet to be sent.
+    LimitingPrefetch(u32),
     /// The subscriptions from this number on have yet to be sent.
     Subscribing(u32),
     /// The connection gives the other subscribers time to come back before it publishes.
@@ -77,6 +84,8 @@ struct SentRequest {
     /// The id that the session knows.
     id: Option<RequestId>,
     recovery: Recovery,
+    /// A handover waits for the reply.
+    is_prompt: bool,
     bytes: usize,
 }
 
@@ -105,6 +114,8 @@ pub(super) struct ResumableConnection {
     pub(super) is_suspended: bool,
     /// The requests are suspended because too many are held.
     pub(super) is_full: bool,
+    /// The connection only logs in on this shard.
+    pub(super) has_other_home: bool,
     pub(super) tags: Tags,
     /// A mechanism with several steps has state on the leader.
     is_challenged: bool,
@@ -112,9 +123,13 @@ pub(super) struct ResumableConnection {
     /// The router has sent [`ShardRequest::PublishDirectly`].
     publishes_directly: bool,
     login: Option<EncodedRequest>,
+    /// The request with which the client has selected a tenant after its login.
+    tenant: Option<EncodedRequest>,
     attachment: Attachment,
-    /// The subscriptions that the leader does not store. `None` stands for one with
-    /// acknowledgements, which could miss a message without knowing it.
+    /// The size of each prefetch limit, by its id.
+    prefetch_limits: BTreeMap<u32, u32>,
+    /// The queue consumers, and the subscriptions that the leader does not store. `None` stands for a
+    /// subscription with acknowledgements, which could miss a message without knowing it.
     subscriptions: BTreeMap<u32, Option<EncodedRequest>>,
     /// In ascending order of their numbers.
     sent: VecDeque<SentRequest>,
@@ -136,12 +151,15 @@ impl ResumableConnection {
             is_paused: false,
             is_suspended: false,
             is_full: false,
+            has_other_home: false,
             tags: Tags::default(),
             is_challenged: false,
             has_logged_in: false,
             publishes_directly: false,
             login: None,
+            tenant: None,
             attachment: Attachment::None,
+            prefetch_limits: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             sent: VecDeque::new(),
             held: VecDeque::new(),
@@ -161,6 +179,8 @@ impl ResumableConnection {
         size_of::<Self>()
             + attachment
             + self.login.as_ref().map_or(0, EncodedRequest::len)
+            + self.tenant.as_ref().map_or(0, EncodedRequest::len)
+            + self.prefetch_limits.len() * SUBSCRIPTION_BYTES
             + usize::from(!self.subscriptions.is_empty()) * SUBSCRIPTIONS_BYTES
             + self.sent.capacity() * size_of::<SentRequest>()
             + self.saved_bytes
@@ -177,6 +197,12 @@ impl ResumableConnection {
                 *read = RequestId(sent.map_or(0, |sent| sent.number));
             }
         }
+        if let Request::Queue(QueueRequest::SetPrefetch { prefetch_id, size }) = request {
+            self.prefetch_limits.insert(prefetch_id, size);
+        } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = &request {
+            atomic.settlements.iter().for_each(|settle| self.tags.forget(&settle.tags));
+        }
+        self.forget_cancelled(&request);
         if id.is_none() && !needs_reply(&request) {
             return (None, request);
         }
@@ -196,12 +222,33 @@ impl ResumableConnection {
         let bytes = recovery.memory();
         self.saved_bytes += bytes;
         self.last_number += 1;
-        self.sent.push_back(SentRequest { number: self.last_number, id, recovery, bytes });
-        (Some(RequestId(self.last_number)), request)
+        let (number, is_prompt) = (self.last_number, is_answered_promptly(&request));
+        self.sent.push_back(SentRequest { number, id, recovery, is_prompt, bytes });
+        (Some(RequestId(number)), request)
+    }
+
+    /// Keeps a cancelled consumer from being restored, even if the request is only held. It could
+    /// otherwise take messages that its session no longer wants.
+    #[inline]
+    fn forget_cancelled(&mut self, request: &Request) {
+        if let Request::Queue(QueueRequest::Cancel(number)) = request {
+            self.remove_subscription(*number);
+        }
+    }
+
+    /// Returns `true` if a handover must wait for the reply to a request of this connection.
+    pub(super) fn awaits_prompt_reply(&self) -> bool {
+        self.sent.iter().any(|sent| sent.is_prompt)
+    }
+
+    /// Returns `true` while the restored login has yet to be followed by the choice of its tenant.
+    pub(super) fn is_between_tenants(&self) -> bool {
+        self.tenant.is_some() && matches!(self.phase, Phase::LoggingIn { .. })
     }
 
     /// Keeps a request of the session until the connection is restored.
     pub(super) fn hold(&mut self, id: Option<RequestId>, request: Request) {
+        self.forget_cancelled(&request);
         let bytes = request_memory(&request);
         self.queued_bytes += bytes;
         self.held.push_back(HeldRequest { id, request, is_repeat: false, bytes });
@@ -253,6 +300,12 @@ impl ResumableConnection {
             Recovery::Login(client) => self.on_login(client, &reply),
             Recovery::Attach(attach) => self.on_attached(*attach, &reply),
             Recovery::RestoreLogin => return self.on_login_restored(&reply),
+            Recovery::RestoreTenant => {
+                if !matches!(reply, Reply::Done) {
+                    return Err(("the leader has refused its tenant", Notice::BrokerClosed));
+                }
+                self.phase = Phase::Attaching { is_sent: false };
+            }
             Recovery::RestoreSession => return self.on_session_restored(&reply, output),
             Recovery::RestoreSubscription(number) => {
                 if matches!(reply, Reply::Error(RequestError::PermissionDenied)) {
@@ -278,6 +331,14 @@ impl ResumableConnection {
         } else if let (Request::Shard(_), Reply::Done) = (&request, reply) {
             // Another shard has verified the login, and this one has adopted the connection.
             self.login = Some(EncodedRequest::new(&request));
+        } else if let (Request::Access(AccessRequest::SelectTenant(_)), Reply::Done) =
+            (&request, reply)
+        {
+            self.tenant = Some(EncodedRequest::new(&request));
+        } else if let (Request::Queue(QueueRequest::Consume(consume)), Reply::Subscribed) =
+            (&request, reply)
+        {
+            self.add_subscription(consume.number, Some(EncodedRequest::new(&request)));
         } else if let (
             Request::Session(SessionRequest::Subscribe(mut subscribe)),
             Reply::Subscribed,
@@ -290,10 +351,15 @@ impl ResumableConnection {
                 let encoded = (!subscribe.manual_ack).then(|| {
                     EncodedRequest::new(&Request::Session(SessionRequest::Subscribe(subscribe)))
                 });
-                self.saved_bytes += subscription_memory(encoded.as_ref());
-                self.subscriptions.insert(number, encoded);
+                self.add_subscription(number, encoded);
             }
         }
+    }
+
+    fn add_subscription(&mut self, number: u32, encoded: Option<EncodedRequest>) {
+        self.remove_subscription(number);
+        self.saved_bytes += subscription_memory(encoded.as_ref());
+        self.subscriptions.insert(number, encoded);
     }
 
     pub(super) fn remove_subscription(&mut self, number: u32) {
@@ -332,7 +398,7 @@ impl ResumableConnection {
         if !matches!(reply, Reply::Authenticated(_) | Reply::Done) {
             return Err(("the leader has refused its login", Notice::BrokerClosed));
         }
-        self.phase = Phase::Attaching { is_sent: false };
+        self.phase = Phase::SelectingTenant { is_sent: false };
         Ok(())
     }
 
@@ -359,16 +425,18 @@ impl ResumableConnection {
             }
             !is_stored
         });
-        self.phase = Phase::Subscribing(0);
+        self.phase = Phase::LimitingPrefetch(0);
         Ok(())
     }
 
     /// Returns the reason if the connection cannot continue with another leader.
-    fn check_resumable(&self) -> Result<(), Failure> {
+    fn check_resumable(&self, is_planned: bool) -> Result<(), Failure> {
         let is_handshake =
             |sent: &SentRequest| matches!(sent.recovery, Recovery::Login(_) | Recovery::Attach(_));
         let reason = if self.is_challenged || self.sent.iter().any(is_handshake) {
             "its handshake was not complete"
+        } else if self.client.routing.needs_handover && !is_planned && !self.has_other_home {
+            "its protocol continues only after a planned handover"
         } else if self.has_logged_in && self.client.requires_login && self.login.is_none() {
             "a leader of an older version has verified its login"
         } else if self.sent.iter().any(|sent| matches!(sent.recovery, Recovery::Close)) {
@@ -384,8 +452,13 @@ impl ResumableConnection {
     }
 
     /// Handles the loss of the brokers: holds the requests in flight again, or fails them.
-    pub(super) fn interrupt(&mut self, output: &mut impl FnMut(Output)) -> Result<(), Failure> {
-        self.check_resumable()?;
+    /// `is_planned` tells whether the brokers have completed a handover.
+    pub(super) fn interrupt(
+        &mut self,
+        is_planned: bool,
+        output: &mut impl FnMut(Output),
+    ) -> Result<(), Failure> {
+        self.check_resumable(is_planned)?;
         self.phase = Phase::Waiting;
         output(Output::Notice(Notice::Interrupted));
         let mut repeated = Vec::new();
@@ -398,6 +471,14 @@ impl ResumableConnection {
             }
         }
         repeated.into_iter().rev().for_each(|(id, request)| self.hold_first(id, *request));
+        for held in &mut self.held {
+            if let Request::Write(WriteRequest::PublishAtomic(atomic)) = &mut held.request {
+                // The transient messages are gone, and their tags will name others.
+                for settle in &mut atomic.settlements {
+                    settle.tags.retain(|tag| tag.is_stable());
+                }
+            }
+        }
         // The acknowledgements go first, because the writes that make them durable rely on them.
         let mut in_doubt = Vec::new();
         self.retain_held(|held| {
@@ -430,19 +511,40 @@ impl ResumableConnection {
             let (request, recovery) = match self.phase {
                 Phase::LoggingIn { is_sent: false } => {
                     let Some(login) = &self.login else {
-                        self.phase = Phase::Attaching { is_sent: false };
+                        self.phase = Phase::SelectingTenant { is_sent: false };
                         continue;
                     };
                     self.phase = Phase::LoggingIn { is_sent: true };
                     (login.decode(), Recovery::RestoreLogin)
                 }
+                Phase::SelectingTenant { is_sent: false } => {
+                    let Some(tenant) = &self.tenant else {
+                        self.phase = Phase::Attaching { is_sent: false };
+                        continue;
+                    };
+                    self.phase = Phase::SelectingTenant { is_sent: true };
+                    (tenant.decode(), Recovery::RestoreTenant)
+                }
                 Phase::Attaching { is_sent: false } => {
                     let Attachment::Claimed(attach) = &self.attachment else {
-                        self.phase = Phase::Subscribing(0);
+                        self.phase = Phase::LimitingPrefetch(0);
                         continue;
                     };
                     self.phase = Phase::Attaching { is_sent: true };
                     (attach.decode(), Recovery::RestoreSession)
+                }
+                Phase::LimitingPrefetch(from) => {
+                    self.phase = Phase::Subscribing(0);
+                    let Some((&prefetch_id, &size)) = self.prefetch_limits.range(from..).next()
+                    else {
+                        continue;
+                    };
+                    self.phase =
+                        prefetch_id.checked_add(1).map_or(self.phase, Phase::LimitingPrefetch);
+                    return Ok(Some((
+                        None,
+                        QueueRequest::SetPrefetch { prefetch_id, size }.into(),
+                    )));
                 }
                 Phase::Subscribing(from) => {
                     let Some((&number, encoded)) = self.subscriptions.range(from..).next() else {
@@ -457,6 +559,7 @@ impl ResumableConnection {
                 Phase::Active
                 | Phase::Waiting
                 | Phase::LoggingIn { is_sent: true }
+                | Phase::SelectingTenant { is_sent: true }
                 | Phase::Attaching { is_sent: true }
                 | Phase::Delayed
                 | Phase::Failed => return Ok(None),
@@ -479,6 +582,10 @@ impl ResumableConnection {
     /// Records that the session has ended. Returns `true` if the next leader must hear of it.
     pub(super) fn close(&mut self) -> bool {
         self.is_closed = true;
+        // A restored consumer would take messages that nobody receives.
+        while let Some(&number) = self.subscriptions.keys().next() {
+            self.remove_subscription(number);
+        }
         self.retain_held(|held| outlives_connection(&held.request, held.id.is_some()));
         !self.held.is_empty() || matches!(self.attachment, Attachment::Claimed(_))
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use broker::ConnectionSink;
-use broker_api::{ConnId, Delivery, Notice, Reply, RequestId};
+use broker_api::{ConnId, Delivery, Notice, Reply, RequestId, ShardId, ShardNotice};
 use security::Quota;
 
 use super::Resumption;
@@ -37,9 +37,12 @@ impl InterceptingHost<'_> {
 }
 
 impl ConnectionSink for InterceptingHost<'_> {
-    fn deliver(&mut self, conn: ConnId, delivery: Delivery) {
+    fn deliver(&mut self, conn: ConnId, mut delivery: Delivery) {
         let Some(tag) = delivery.tag else { return self.host.deliver(conn, delivery) };
-        match self.resumption.update(conn, |connection| connection.tags.on_delivery(tag)) {
+        match self
+            .resumption
+            .update(conn, |connection| connection.tags.on_delivery(tag, &mut delivery))
+        {
             Some(DeliveryAction::Deliver) | None => self.host.deliver(conn, delivery),
             Some(DeliveryAction::Drop) => {}
             Some(DeliveryAction::Acknowledge) => {
@@ -59,6 +62,23 @@ impl ConnectionSink for InterceptingHost<'_> {
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         if let Notice::ConsumerCancelled(number) = notice {
             self.resumption.update(conn, |connection| connection.remove_subscription(number));
+        }
+        if let Notice::Shard(inner) = &notice
+            && let ShardNotice::Login(login) = &**inner
+            && let Some(connection) = self.resumption.connections.get_mut(&conn)
+        {
+            if connection.is_between_tenants() {
+                // The router would move the connection to the user's own tenant and back.
+                return;
+            }
+            connection.has_other_home = login.home != ShardId::META;
+        }
+        if notice == Notice::BrokerClosed
+            && self.resumption.handover.is_some()
+            && self.resumption.connections.get(&conn).is_some_and(|it| it.phase == Phase::Active)
+        {
+            let reason = "it consumes messages or a queue that only the leader has in memory";
+            return self.resumption.fail(conn, (reason, notice), self.host);
         }
         let is_last = matches!(notice, Notice::Kicked | Notice::BrokerClosed);
         let has_no_session = || {

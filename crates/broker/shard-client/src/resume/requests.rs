@@ -2,8 +2,8 @@
 
 use broker_api::{
     AccessRequest, AckLevel, ApiCall, AttachSession, ConsumerOperation, DetachSession, Publish,
-    ReadRequest, Request, ServiceRequest, SessionRequest, ShardRequest, StreamRequest,
-    WriteRequest,
+    QueueRequest, ReadRequest, Request, ServiceRequest, SessionRequest, ShardRequest,
+    StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::record::DeliveryGuarantee;
@@ -24,9 +24,11 @@ pub(super) enum Recovery {
     Attach(Box<AttachSession>),
     /// The node's own request that restores the login.
     RestoreLogin,
+    /// The node's own request that restores the choice of the tenant.
+    RestoreTenant,
     /// The node's own request that restores the session.
     RestoreSession,
-    /// The node's own request that restores the subscription with this number.
+    /// The node's own request that restores the subscription or the consumer with this number.
     RestoreSubscription(u32),
 }
 
@@ -75,7 +77,8 @@ impl Recovery {
             | Request::Write(WriteRequest::FindPartition(_) | WriteRequest::FindQueues(_))
             | Request::Access(AccessRequest::CheckPublishDenies(_))
             | Request::Read(ReadRequest::ApiCall(ApiCall::Admit(_) | ApiCall::Get(..)))
-            | Request::Access(AccessRequest::DescribePolicy)
+            | Request::Access(AccessRequest::DescribePolicy | AccessRequest::SelectTenant(_))
+            | Request::Queue(QueueRequest::Consume(_))
             | Request::Service(ServiceRequest::InitProducerId) => {
                 copy(request).map_or(Self::Close, repeat)
             }
@@ -120,6 +123,25 @@ fn can_repeat_operation(operation: &ConsumerOperation) -> bool {
             | ConsumerOperation::Acquire(_)
             | ConsumerOperation::AwaitAvailable(_)
     )
+}
+
+/// Returns `true` if a handover waits for the reply to a request. The others can wait for new
+/// messages or for other clients.
+#[inline]
+pub(super) fn is_answered_promptly(request: &Request) -> bool {
+    match request {
+        Request::Publish(_)
+        | Request::Write(_)
+        | Request::Stream(_)
+        | Request::Session(_)
+        | Request::Queue(_)
+        | Request::Access(_) => true,
+        Request::Consumer(command) => !matches!(
+            command.operation,
+            ConsumerOperation::Acquire(_) | ConsumerOperation::AwaitAvailable(_)
+        ),
+        Request::Read(_) | Request::Service(_) | Request::Shard(_) => false,
+    }
 }
 
 /// Returns `true` if the node needs the reply to a request, even if the session does not.

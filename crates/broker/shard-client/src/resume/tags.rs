@@ -1,6 +1,6 @@
 //! The deliveries that a session has, so that it does not get them again from the next leader.
 
-use broker_api::{DeliveryTag, Settle, Settlement};
+use broker_api::{Delivery, DeliveryTag, Settle, Settlement};
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
 
@@ -34,12 +34,26 @@ pub(super) struct Tags {
     /// The tags of the last acknowledgement. The write that makes it durable is a later request, so
     /// a failover can come between the two.
     last_acknowledged: Vec<DeliveryTag>,
+    /// The offset after the last record that the session has got from each log.
+    received_below: HashMap<u64, u64>,
+    was_interrupted: bool,
 }
 
 impl Tags {
-    pub(super) fn on_delivery(&mut self, tag: DeliveryTag) -> DeliveryAction {
+    /// Records a delivery, and marks it as redelivered if a leader that has failed had made it already.
+    pub(super) fn on_delivery(
+        &mut self,
+        tag: DeliveryTag,
+        delivery: &mut Delivery,
+    ) -> DeliveryAction {
         if !tag.is_stable() {
             return DeliveryAction::Deliver;
+        }
+        // A queue marks its messages itself. A session gets the records of a log in order.
+        if !delivery.queued {
+            let below = self.received_below.entry(tag.source).or_default();
+            delivery.redelivered |= self.was_interrupted && tag.offset < *below;
+            *below = u64::max(*below, tag.offset + 1);
         }
         match self.states.insert(tag, TagState::Current) {
             None | Some(TagState::Current) => DeliveryAction::Deliver,
@@ -73,9 +87,17 @@ impl Tags {
         }
     }
 
+    /// Forgets the deliveries that a transaction is about to settle. It is never repeated.
+    pub(super) fn forget(&mut self, tags: &[DeliveryTag]) {
+        for tag in tags {
+            self.states.remove(tag);
+        }
+    }
+
     /// Records that the leader is gone. `in_doubt` has the acknowledgements that are not known to be
     /// durable. Returns the acknowledgements that the next leader must get.
     pub(super) fn interrupt(&mut self, mut in_doubt: Vec<DeliveryTag>) -> Vec<DeliveryTag> {
+        self.was_interrupted = true;
         self.states.retain(|_, state| *state != TagState::Acknowledged);
         self.states.values_mut().for_each(|state| *state = TagState::Earlier);
         in_doubt.extend(&self.last_acknowledged);
@@ -88,6 +110,7 @@ impl Tags {
 
     pub(super) fn memory(&self) -> usize {
         self.states.capacity() * slot_bytes::<(DeliveryTag, TagState)>()
+            + self.received_below.capacity() * slot_bytes::<(u64, u64)>()
             + self.last_acknowledged.capacity() * size_of::<DeliveryTag>()
     }
 }

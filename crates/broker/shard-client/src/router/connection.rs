@@ -228,6 +228,7 @@ impl Connection {
             publishes_directly: true,
             receives_consumer_output: true,
             works_without_home: false,
+            needs_handover: false,
         };
         let client = Client { routing, protocol: Client::INTERNAL, ..Client::new(address, 0) };
         Self {
@@ -240,7 +241,12 @@ impl Connection {
 
     /// Describes the connection to a further shard, which permits nothing before its adoption.
     pub(super) fn client(&self) -> Client {
-        Client { protocol: self.protocol, requires_login: true, ..Client::new(self.address, 0) }
+        Client {
+            protocol: self.protocol,
+            routing: self.routing,
+            requires_login: true,
+            ..Client::new(self.address, 0)
+        }
     }
 
     #[inline]

@@ -3,6 +3,7 @@
 use broker_api::{AckLevel, DeliveryTag, PutSessionState, SessionRequest, Settle, Settlement};
 
 use super::*;
+use crate::HandoverStep;
 
 impl Cluster {
     /// Ends the shard connection, as a crash of the leader does.
@@ -209,4 +210,71 @@ fn live_messages_in_flight_on_an_ended_shard_conn_are_counted_at_both_ends() {
     // The leader keeps the subscription until a quorum has confirmed it.
     cluster.leader.request(cluster.now, publisher, None, publish("a", 1));
     assert_eq!(cluster.leader.gateway.stats().failover.dropped_messages, 1);
+}
+
+impl Cluster {
+    /// Starts a step of a handover, and returns the step that all workers then have completed.
+    fn hand_over(&mut self, step: HandoverStep) -> Option<HandoverStep> {
+        self.leader.gateway.start_handover_step(step);
+        self.run();
+        self.leader.gateway.completed_handover_step()
+    }
+}
+
+#[test]
+fn handover_waits_for_replies_and_holds_later_requests_for_the_next_leader() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.resumable();
+    cluster.has_quorum = false;
+    cluster.broker.request(cluster.now, conn, Some(1), subscribe());
+    assert_eq!(cluster.hand_over(HandoverStep::HoldRequests), None);
+    cluster.broker.request(cluster.now, conn, Some(2), publish("a", 1));
+    cluster.has_quorum = true;
+    cluster.run();
+    assert_eq!(cluster.leader.gateway.completed_handover_step(), Some(HandoverStep::HoldRequests));
+    assert_eq!(cluster.hand_over(HandoverStep::Finish), Some(HandoverStep::Finish));
+    cluster.lose_leader();
+    assert_eq!(cluster.broker.worker.take(), ["1", "Interrupted"]);
+    cluster.elect();
+    cluster.advance(1_000);
+    assert_eq!(cluster.delivered_sizes(), [1]);
+}
+
+#[test]
+fn connection_that_needs_a_handover_survives_only_a_complete_one() {
+    use HandoverStep::{Finish, HoldRequests};
+    for (steps, notice) in
+        [(&[HoldRequests][..], "BrokerClosed"), (&[HoldRequests, Finish][..], "Interrupted")]
+    {
+        let mut cluster = Cluster::new();
+        let (conn, mut client) =
+            (cluster.broker.worker.new_id(), Client::new(([10, 0, 0, 1], 5).into(), 1));
+        client.routing.needs_handover = true;
+        assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
+        steps.iter().for_each(|step| assert_eq!(cluster.hand_over(*step), Some(*step)));
+        cluster.lose_leader();
+        assert_eq!(cluster.broker.worker.take(), [notice]);
+    }
+}
+
+#[test]
+fn delivery_whose_acknowledgement_a_failed_leader_has_lost_is_marked() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.durable();
+    (3..5).for_each(|number| cluster.publish_once(conn, number));
+    cluster.run();
+    let tags: Vec<DeliveryTag> =
+        cluster.broker.worker.deliveries().iter().filter_map(|one| one.tag).collect();
+    // The node repeats only the last acknowledgement.
+    for tag in tags {
+        let settle = Settle { tags: vec![tag], outcome: Settlement::Ack };
+        cluster.broker.request(cluster.now, conn, None, SessionRequest::Settle(settle).into());
+    }
+    cluster.lose_leader();
+    cluster.broker.worker.take();
+    cluster.elect();
+    cluster.publish_once(conn, 5);
+    cluster.advance(1_000);
+    let flags = Vec::from_iter(cluster.broker.worker.deliveries().iter().map(|it| it.redelivered));
+    assert_eq!((cluster.delivered_sizes(), flags), (vec![3, 5], vec![true, false]));
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use broker::{Broker, Tenants};
 use broker_api::{PeerInfo, ShardId};
 use cluster::{Leadership, Operation};
-use driver::{DataShard, InjectConnection, Quorum, Settings, read_clocks};
+use driver::{DataShard, HandoverStep, InjectConnection, Quorum, Settings, read_clocks};
 use storage::Engine;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -28,7 +28,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause after a failure to open a kernel, if no other node takes over.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time that a shutdown waits for another node to take over.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(8);
+/// The time for which each step of a handover waits for the slowest node.
+const HANDOVER_STEP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The time that a shutdown waits until this node's clients have reached the next leader.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which the kernel looks for changes to announce.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(50);
 /// The name under which the last announced leader epoch is stored.
@@ -47,6 +51,14 @@ pub(super) struct LeaderParts<'a> {
     pub(super) front: &'a Arc<ClusterFront>,
     pub(super) settings: Settings,
     pub(super) workers: Arc<dyn InjectConnection>,
+}
+
+/// The reason why the thread of a [`Leader`] wakes up.
+enum Event {
+    EpochChanged,
+    /// The leadership is about to be transferred.
+    Handover,
+    Stop,
 }
 
 /// The owner of this node's kernel of one shard.
@@ -79,7 +91,7 @@ impl<'a> Leader<'a> {
         while stop.has_changed().is_ok() {
             let current = leadership.borrow_and_update().clone();
             let epoch = current.as_ref().map(Leadership::epoch);
-            if let Some(Err(error)) = current.map(|current| self.open_kernel(&current)) {
+            if let Some(Err(error)) = current.as_ref().map(|current| self.open_kernel(current)) {
                 self.close_kernel();
                 if leadership.borrow().as_ref().map(Leadership::epoch) == epoch {
                     tracing::error!(
@@ -91,21 +103,55 @@ impl<'a> Leader<'a> {
                 }
                 continue;
             }
-            let has_ended = runtime.block_on(async {
-                tokio::select! {
-                    biased;
-                    ended = leadership.wait_for(|now| now.as_ref().map(Leadership::epoch) != epoch) => ended.is_ok(),
-                    _ = stop.changed() => false,
+            let mut handover = current.as_ref().map(Leadership::watch_handover);
+            drop(current);
+            loop {
+                match runtime.block_on(next_event(&mut leadership, epoch, &mut handover, &mut stop))
+                {
+                    Event::EpochChanged => break,
+                    Event::Handover => {
+                        self.finish_work(|| {
+                            leadership.borrow().as_ref().map(Leadership::epoch) != epoch
+                        });
+                        handover = None;
+                    }
+                    Event::Stop => return,
                 }
-            });
-            if !has_ended {
-                return;
             }
             if let Some(epoch) = epoch {
                 tracing::info!(shard, epoch, "closing the kernel");
                 self.close_kernel();
             }
         }
+    }
+
+    /// Leaves no request unanswered and no delivery unrecorded before a transfer (ADR 118).
+    fn finish_work(&self, has_epoch_ended: impl Fn() -> bool) {
+        let (shard, shard_conns, began) = (self.shard, &self.place.shard_conns, Instant::now());
+        let perform = |step| {
+            shard_conns.start_handover_step(step);
+            let is_over = || shard_conns.has_completed(step) || has_epoch_ended();
+            if !wait_until(HANDOVER_STEP_TIMEOUT, is_over) {
+                tracing::warn!(
+                    shard,
+                    ?step,
+                    "not every node has completed a step of the handover within \
+                     {HANDOVER_STEP_TIMEOUT:?}; the clients of such a node see a failure of the leader"
+                );
+            }
+        };
+        perform(HandoverStep::HoldRequests);
+        self.flush();
+        perform(HandoverStep::Finish);
+        tracing::info!(shard, "prepared the handover in {} ms", began.elapsed().as_millis());
+    }
+
+    /// Waits until this node's clients have reached the next leader, so that their last requests do.
+    pub(super) fn await_resumed(&self) {
+        let shard_conns = &self.place.shard_conns;
+        wait_until(RESUME_TIMEOUT, || {
+            self.lock().is_none() && shard_conns.stats().failover.interrupted == 0
+        });
     }
 
     fn open_kernel(&self, leadership: &Leadership) -> Result<(), StartError> {
@@ -243,7 +289,7 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Stores the state that the kernel writes lazily, if one is open.
+    /// Stops the deliveries of the kernel and stores the state that it writes lazily, if one is open.
     pub(super) fn flush(&self) {
         let tenants = self.lock().as_ref().map(|open| open.kernel.tenants.clone());
         if let Some(tenants) = tenants {
@@ -251,17 +297,17 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Makes another node the leader, if this node leads.
-    pub(super) async fn transfer_leadership(&self) {
+    /// Makes another node the leader, if this node leads. Returns `true` if one has taken over.
+    pub(super) async fn transfer_leadership(&self) -> bool {
         if self.front.node.shard_leadership(self.shard).borrow().is_none() {
-            return;
+            return false;
         }
         let operation = match self.shard {
             0 => Operation::TransferLeadership { node: None },
             shard => Operation::TransferShard { shard, node: None },
         };
         match timeout(HANDOVER_TIMEOUT, self.front.node.execute(operation)).await {
-            Ok(Ok(())) => {}
+            Ok(Ok(())) => return true,
             Ok(Err(error)) => {
                 tracing::warn!(shard = self.shard, "failed to hand over the leadership: {error}")
             }
@@ -269,6 +315,23 @@ impl<'a> Leader<'a> {
                 tracing::warn!(shard = self.shard, "no other node took over the leadership in time")
             }
         }
+        false
+    }
+}
+
+async fn next_event(
+    leadership: &mut watch::Receiver<Option<Leadership>>,
+    epoch: Option<u64>,
+    handover: &mut Option<watch::Receiver<bool>>,
+    stop: &mut watch::Receiver<()>,
+) -> Event {
+    let has_changed = |now: &Option<Leadership>| now.as_ref().map(Leadership::epoch) != epoch;
+    let notice = async { handover.as_mut()?.wait_for(|is_due| *is_due).await.ok().map(drop) };
+    tokio::select! {
+        biased;
+        changed = leadership.wait_for(has_changed) => changed.map_or(Event::Stop, |_| Event::EpochChanged),
+        _ = stop.changed() => Event::Stop,
+        Some(()) = notice => Event::Handover,
     }
 }
 

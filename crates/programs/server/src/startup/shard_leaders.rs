@@ -84,7 +84,9 @@ impl<'a> ShardLeaders<'a> {
     pub(super) fn hand_over(&self) {
         let leaders = self.all();
         let transfers = leaders.iter().map(|leader| leader.transfer_leadership());
-        self.parts.process.runtime.block_on(futures_util::future::join_all(transfers));
+        let done = self.parts.process.runtime.block_on(futures_util::future::join_all(transfers));
+        let former = leaders.iter().zip(done).filter(|(_, is_done)| *is_done);
+        former.for_each(|(leader, _)| leader.await_resumed());
     }
 
     /// Stores the state that the open kernels write lazily.

@@ -1,0 +1,59 @@
+//! A planned handover, which leaves no request with an unknown outcome (ADR 118).
+//!
+//! ```text
+//!  leader                                        every worker of every node
+//!  HoldRequests -------------------------------> holds new requests, awaits the replies to the others
+//!               <------------------- confirmed -'
+//!  stops deliveries, stores its state
+//!  Finish, behind its last output -------------> knows that it has missed nothing
+//!               <------------------- confirmed -'
+//!  ends the epoch                                continues as after a failover
+//! ```
+
+use super::Gateway;
+use crate::frame::HandoverStep;
+
+impl Gateway {
+    /// Starts a step of the handover of the local brokers. Only the end of the epoch undoes it.
+    pub fn start_handover_step(&mut self, step: HandoverStep) {
+        if self.leader.epoch().is_none() {
+            return;
+        }
+        match step {
+            HandoverStep::HoldRequests => self.resumption.start_handover_step(step),
+            // The output that waits in the gate must precede this step.
+            HandoverStep::Finish => self.last_round = Some(self.leader.gate_mut().request_round()),
+        }
+    }
+
+    /// Returns the step that this worker of the leader and all its shard connections have completed.
+    pub fn completed_handover_step(&self) -> Option<HandoverStep> {
+        let step = self.resumption.completed_handover_step()?;
+        let mut open = self.leader.shard_conns().values().filter(|link| link.transport.is_open);
+        let is_complete = self.leader.epoch().is_some()
+            && open.all(|link| link.completed_step == Some(step))
+            && (step == HandoverStep::Finish || !self.leader.has_ready());
+        is_complete.then_some(step)
+    }
+
+    /// Begins the last step if the gate has just released the round that it has waited for.
+    pub(super) fn finish_handover_after(&mut self, round: u64) {
+        if self.last_round.take_if(|last| *last <= round).is_some() {
+            self.resumption.start_handover_step(HandoverStep::Finish);
+            self.leader.close_consumers_of_transient_state();
+        }
+    }
+
+    /// Passes the current step on to the other nodes, or confirms it to the leader.
+    pub(super) fn continue_handover(&mut self) {
+        let Some(step) = self.resumption.handover_step() else { return };
+        self.resumption.check_replies();
+        if let Some(uplink) = &mut self.uplink {
+            if let Some(completed) = self.resumption.completed_handover_step() {
+                uplink.confirm_step(completed);
+            }
+        } else {
+            self.leader.shard_conns_mut().values_mut().for_each(|link| link.start_step(step));
+        }
+    }
+}
