@@ -17,6 +17,7 @@ use crate::channel::{Channel, ChannelSlot};
 use crate::confirm::LastAck;
 use crate::error::AmqpError;
 use crate::exchange::ExchangeCache;
+use crate::handover::TransientTopology;
 use crate::handshake::{ClientInfo, TuneParams};
 use crate::names::NameGenerator;
 use crate::session::{Context, Termination};
@@ -46,6 +47,7 @@ pub(crate) struct OpenConnection {
     /// Whether the connection declared an exclusive queue, which must be deleted before close-ok is
     /// sent.
     pub(crate) exclusive: bool,
+    pub(crate) transient: TransientTopology,
     /// Whether the connection has declared a quorum queue. Its transient publishes then ask for a
     /// reply too, so that a later basic.get waits until they are stored.
     pub(crate) uses_quorum: bool,
@@ -281,6 +283,7 @@ impl OpenConnection {
             pending_method: None,
             exchanges: ExchangeCache::default(),
             exclusive: false,
+            transient: TransientTopology::default(),
             uses_quorum: false,
             assembling: 0,
             last_ack: LastAck::default(),
@@ -322,6 +325,7 @@ impl OpenConnection {
         let readers = self.consumers.values().filter_map(|consumer| consumer.stream.as_deref());
         self.channels.values().map(memory_of).sum::<usize>()
             + self.consumers.allocation_size()
+            + self.transient.memory()
             + readers.map(StreamReader::memory).sum::<usize>()
             + self.publishes.entries.capacity() * size_of::<Option<PendingPublish>>()
     }

@@ -4,6 +4,7 @@
 //! session     the connection lifecycle: protocol header, handshake, heartbeats, close
 //! handshake   connection.start to connection.open; sasl parses the credentials
 //! connection  an open connection: channels, consumers and in-flight publishes
+//! handover    the change of a cluster's leader
 //! dispatch    passes frames and methods to their handlers
 //! channel     channel state: incoming content, settings, consumers
 //! topology    exchange.* and queue.* methods; bind builds bindings
@@ -43,6 +44,7 @@ mod exchange;
 mod exchange_arguments;
 mod extra_keys;
 mod field_map;
+mod handover;
 mod handshake;
 pub mod json;
 mod names;
@@ -62,7 +64,7 @@ mod unacked;
 pub use arguments::queue_arguments;
 pub use policy::{check_policy, check_policy_key};
 
-use broker_api::{Declare, Message, Now, Peer, Protocol, Session};
+use broker_api::{Declare, Message, Now, Peer, Protocol, Session, ShardRouting};
 use bytes::Bytes;
 
 use crate::session::AmqpSession;
@@ -82,6 +84,14 @@ impl Protocol for Amqp {
 
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session> {
         Box::new(AmqpSession::new(now, peer))
+    }
+
+    fn survives_failover(&self) -> bool {
+        true
+    }
+
+    fn shard_routing(&self) -> ShardRouting {
+        ShardRouting { needs_handover: true, ..ShardRouting::default() }
     }
 
     fn builtins(&self) -> Vec<Declare> {

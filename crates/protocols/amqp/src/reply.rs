@@ -223,6 +223,9 @@ impl OpenConnection {
         reply: &Reply,
     ) -> Result<ExchangeInfo, AmqpError> {
         let object = Resource::Exchange(name.as_bytes());
+        if matches!(reply, Reply::Exchange(status) if !status.declaration.durable) {
+            self.transient.add_exchange();
+        }
         match reply {
             Reply::Exchange(status) => self
                 .exchanges
@@ -256,6 +259,9 @@ impl OpenConnection {
     ) -> MethodResult {
         match reply {
             Reply::Declared(_) => {
+                if !declaration.durable {
+                    self.transient.add_exchange();
+                }
                 self.exchanges.insert(&declaration.name, declaration, cx.now.instant);
                 self.send_exchange_declare_ok(cx, number, nowait)
             }
@@ -340,6 +346,11 @@ impl OpenConnection {
         reply: &Reply,
     ) -> MethodResult {
         let name = ShortStr::new(declaration.name.clone()).unwrap_or_default();
+        let exists =
+            matches!(reply, Reply::Declared(_) | Reply::Error(RequestError::DifferentQueue(_)));
+        if exists && !declaration.durable {
+            self.transient.add_queue(&declaration.name);
+        }
         match reply {
             Reply::Declared(Declared::Queue(QueueStatus { ready, consumers, .. })) => {
                 self.exclusive |= declaration.exclusive;
@@ -403,6 +414,7 @@ impl OpenConnection {
             Reply::Error(RequestError::NotFound) => 0,
             reply => return Err(reply_error(&Resource::Queue(name.as_bytes()), reply)),
         };
+        self.transient.remove_queue(name.as_bytes());
         if !nowait {
             let message_count = u32::try_from(count).unwrap_or(u32::MAX);
             cx.send(number, queue::DeleteOk { message_count });

@@ -297,7 +297,16 @@ impl AmqpSession {
     }
 
     fn notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
+        let can_continue =
+            !matches!(&self.stage, Stage::Open(connection) if !connection.transient.is_empty());
         match notice {
+            Notice::Interrupted if can_continue => {
+                self.blocked = false;
+                if let Stage::Open(open_connection) = &mut self.stage {
+                    open_connection.on_handover(cx);
+                }
+                Ok(())
+            }
             Notice::Draining | Notice::BrokerClosed | Notice::Interrupted => {
                 if let Stage::Open(open_connection) = &mut self.stage {
                     open_connection.release(cx);

@@ -12,6 +12,8 @@ use crate::session::{Context, Termination};
 
 /// The source in the tags of stream deliveries, which the broker does not track.
 const STREAM_SOURCE: u64 = u64::MAX;
+/// The tag of a transient message of an earlier leader. It is like that of a stream without a consumer.
+pub(crate) const LOST_TAG: DeliveryTag = DeliveryTag { source: STREAM_SOURCE, offset: u64::MAX };
 /// The minimum time between two checks of the consumer timeouts, which visit every delivery.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -115,6 +115,10 @@ impl Transaction {
         };
         if *rejection == RequestError::Reserved {
             exchange.internal()
+        } else if *rejection == RequestError::OutOfRange {
+            let text = "the transaction was rolled back: a message that it settles has returned to its \
+                        queue with a change of the leader";
+            AmqpError::new(ReplyCode::PreconditionFailed, text)
         } else if let RequestError::Limit(_) | RequestError::InvalidRecord(_) = rejection {
             let text = format!("the transaction was rolled back: {rejection}");
             AmqpError::new(ReplyCode::PreconditionFailed, text)

@@ -16,6 +16,7 @@ pub struct AtomicPublish {
     /// present bindings. A message without an entry is routed now.
     pub queues: Vec<Option<Vec<bytes::Bytes>>>,
     /// The settlements. Acknowledgements are part of the write, and the other outcomes follow it.
+    /// The request fails with `OutOfRange` if one of their deliveries is not outstanding.
     /// Unknown tags are ignored.
     pub settlements: Vec<Settle>,
 }

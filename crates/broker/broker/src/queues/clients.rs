@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use broker_api::{ConnId, DeliveryTag};
+use broker_api::{ConnId, DeliveryTag, Settle};
 use bytes::Bytes;
 use hashbrown::HashMap;
 
@@ -144,6 +144,13 @@ impl Queues {
     /// Creates a prefetch window, unless the connection has it already.
     pub(crate) fn ensure_prefetch(&mut self, conn: ConnId, window: u32, size: u32) {
         self.clients.entry(conn).windows.entry(window).or_insert(PrefetchWindow { size, used: 0 });
+    }
+
+    /// Returns whether all deliveries of these settlements are outstanding on a connection.
+    pub(crate) fn has_deliveries(&self, conn: ConnId, settlements: &[Settle]) -> bool {
+        let client = self.clients.get(conn);
+        let mut tags = settlements.iter().flat_map(|settle| &settle.tags);
+        tags.all(|tag| client.is_some_and(|client| client.unsettled.contains_key(tag)))
     }
 
     /// Removes an unacknowledged delivery from a connection and frees its prefetch slots.

@@ -125,6 +125,11 @@ impl BrokerHandle {
     ) -> Result<(), RequestError> {
         check_request(&publishes)?;
         let (conn, mut plan) = (reply_to.conn, AtomicPlan::new());
+        // After a handover, another consumer can have a message that the client got earlier.
+        if !settlements.is_empty() && !self.broker.lock().queues.has_deliveries(conn, &settlements)
+        {
+            return Err(RequestError::OutOfRange);
+        }
         let (mut result, mut delayed) = (AtomicPublished::default(), Vec::new());
         for (index, mut publish) in publishes.into_iter().enumerate() {
             if let Some(target) = cx.shared.aliases.resolve(&publish.to) {
