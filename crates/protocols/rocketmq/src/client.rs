@@ -18,6 +18,7 @@ use crate::inbox::Inbox;
 use crate::leases::Leases;
 use crate::pop::PopGroup;
 use crate::pull::ReadAhead;
+use crate::registrations::Registrations;
 use crate::shared::Shared;
 use crate::topic::Topic;
 use crate::waits::Waits;
@@ -110,6 +111,9 @@ pub(crate) struct Client {
     pub(crate) inbox: Inbox,
     pub(crate) leases: Leases,
     pub(crate) waits: Waits,
+    pub(crate) registrations: Registrations,
+    /// Set once a shard that the connection uses has lost its leader.
+    pub(crate) was_interrupted: OnceLock<()>,
     /// Set once a task waits for the coordinator's events.
     pub(crate) polls_events: OnceLock<()>,
 }
@@ -133,6 +137,8 @@ impl Client {
             inbox: Inbox::default(),
             leases: Leases::default(),
             waits: Waits::default(),
+            registrations: Registrations::default(),
+            was_interrupted: OnceLock::new(),
             polls_events: OnceLock::new(),
         })
     }

@@ -1,12 +1,17 @@
 //! Receives the coordinator's events for a connection.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker_api::Close;
 
 use crate::client::Client;
 use crate::commands::{self, Command, Event};
+use crate::error::ErrorKind;
 use crate::transaction::{self, HalfMessage};
+
+/// The pause before the connection asks again, after its request has ended with a leader.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A request that the server sends to a client.
 pub(crate) enum Callback {
@@ -27,6 +32,14 @@ pub(crate) fn start(client: &Arc<Client>, send: impl Fn(Callback) + Send + Sync 
             let events: Vec<Event> =
                 match commands::for_connection(own.broker(), &Command::Poll).await {
                     Ok(events) => events,
+                    // The next leader repeats the checks, and announces the members as they join.
+                    Err(error)
+                        if error.kind == ErrorKind::Unavailable
+                            && own.was_interrupted.get().is_some() =>
+                    {
+                        own.sleep(RETRY_DELAY).await;
+                        continue;
+                    }
                     // The events are lost, and the client registers again after it has reconnected.
                     Err(error) => return own.close(Close::Rejected(error.message)),
                 };

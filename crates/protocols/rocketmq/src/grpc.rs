@@ -59,6 +59,10 @@ impl Protocol for Grpc {
         8081
     }
 
+    fn survives_failover(&self) -> bool {
+        true
+    }
+
     fn shard_routing(&self) -> broker_api::ShardRouting {
         broker_api::ShardRouting { receives_consumer_output: true, ..Default::default() }
     }

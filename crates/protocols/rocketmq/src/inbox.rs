@@ -21,7 +21,13 @@ use crate::leases::settle_request;
 pub(crate) struct Inbox {
     /// The random second token, once the connection has subscribed.
     name: OnceCell<String>,
-    pulls: Mutex<HashMap<u64, mpsc::UnboundedSender<Arc<Message>>>>,
+    pulls: Mutex<HashMap<u64, OpenPull>>,
+}
+
+struct OpenPull {
+    sender: mpsc::UnboundedSender<Arc<Message>>,
+    /// The broker has accepted the request.
+    is_accepted: bool,
 }
 
 /// The output for one pull request. Records that nobody takes return to their consumer.
@@ -39,19 +45,33 @@ impl Inbox {
         let (token, (sender, messages)) = (connection.next_id(), mpsc::unbounded_channel());
         let subject = Subject::from_canonical(format!("_INBOX/{name}/{token}").into());
         let subject = subject.map_err(|_| Error::unexpected_reply())?;
-        lock(&self.pulls).insert(token, sender);
+        lock(&self.pulls).insert(token, OpenPull { sender, is_accepted: false });
         let to = broker_api::Inbox { exchange: Exchange::SHARED, subject };
         Ok(PullOutput { connection, inbox: self, token, to, messages })
+    }
+
+    /// Ends the output of the pull requests that a leader has accepted, because that leader is gone.
+    pub(crate) fn end_accepted_pulls(&self) {
+        lock(&self.pulls).retain(|_, pull| !pull.is_accepted);
     }
 
     pub(crate) fn deliver(&self, connection: &Connection, Delivery { message, .. }: &Delivery) {
         let token =
             message.subject().and_then(|to| to.as_bytes().rsplit(|byte| *byte == b'/').next());
         let token = token.and_then(|token| str::from_utf8(token).ok()?.parse::<u64>().ok());
-        match token.and_then(|token| lock(&self.pulls).get(&token).cloned()) {
+        match token.and_then(|token| Some(lock(&self.pulls).get(&token)?.sender.clone())) {
             // Other clients can publish to an inbox, but not with an envelope.
             Some(pull) if message.envelope.is_some() => drop(pull.send(message.clone())),
             Some(_) | None => give_back(connection, message),
+        }
+    }
+}
+
+impl PullOutput<'_> {
+    /// Records that the broker has accepted the request.
+    pub(crate) fn set_accepted(&self) {
+        if let Some(pull) = lock(&self.inbox.pulls).get_mut(&self.token) {
+            pull.is_accepted = true;
         }
     }
 }

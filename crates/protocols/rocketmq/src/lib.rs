@@ -7,6 +7,7 @@
 //! pull  pop            consumption by offset, and with individual acknowledgements
 //! inbox leases events  the deliveries, invisible messages and callbacks of a connection
 //! waits                the waits of a connection for a message in any queue
+//! registrations        the memberships and producers of a connection
 //! topic message filter streams as topics, records as messages, tag and SQL92 filters
 //! groups  commands     the administration of groups, and the commands for the coordinator
 //! coordinator          groups, members, locks, offsets and the index of transactions
@@ -30,6 +31,7 @@ mod message;
 mod pop;
 mod produce;
 mod pull;
+mod registrations;
 mod remoting;
 mod session;
 mod shared;

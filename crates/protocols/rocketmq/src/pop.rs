@@ -273,6 +273,7 @@ async fn take(
     let accepted =
         client.call(consumer_request(name.clone(), ConsumerOperation::Pull(request))).await;
     accepted.map_err(|error| failed(client, &group.name, topic, &error))?;
+    output.set_accepted();
     let mut until = client.now().instant + wait + END_GRACE;
     let (mut found, mut exhausted, mut has_skipped) = (Vec::new(), Vec::new(), false);
     let settle =

@@ -55,6 +55,10 @@ impl Protocol for Remoting {
         9876
     }
 
+    fn survives_failover(&self) -> bool {
+        true
+    }
+
     fn shard_routing(&self) -> broker_api::ShardRouting {
         broker_api::ShardRouting { receives_consumer_output: true, ..Default::default() }
     }

@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::client::Client;
 use crate::connection::lock;
+use crate::registrations;
 
 /// The time without input after which a connection is closed. Clients send a heartbeat or query
 /// their routes every 30 seconds.
@@ -48,22 +49,12 @@ pub(crate) struct TaskSession<F> {
     flag: Arc<WakeFlag>,
     opened: Instant,
     last_input: Instant,
-    /// A data shard that the connection uses has lost its leader.
-    was_interrupted: bool,
 }
 
 impl<F: FrontEnd> TaskSession<F> {
     pub(crate) fn new(client: Arc<Client>, front_end: F) -> Self {
         let (opened, tasks) = (client.now().instant, FuturesUnordered::new());
-        Self {
-            front_end,
-            client,
-            tasks,
-            flag: Arc::default(),
-            opened,
-            last_input: opened,
-            was_interrupted: false,
-        }
+        Self { front_end, client, tasks, flag: Arc::default(), opened, last_input: opened }
     }
 
     fn expires_at(&self) -> Instant {
@@ -89,9 +80,9 @@ impl<F: FrontEnd> TaskSession<F> {
                 }
             }
             // After a failover, the client gets an error on which it sends the request again.
-            Input::Notice(Notice::Interrupted) => self.was_interrupted = true,
+            Input::Notice(Notice::Interrupted) => self.on_interrupted(),
             Input::Reply(_, Reply::Error(RequestError::UnknownOutcome))
-                if !self.was_interrupted =>
+                if self.client.was_interrupted.get().is_none() =>
             {
                 return Err(Close::Rejected(RequestError::UnknownOutcome.to_string()));
             }
@@ -116,6 +107,16 @@ impl<F: FrontEnd> TaskSession<F> {
             }
         }
         Ok(())
+    }
+
+    fn on_interrupted(&self) {
+        self.client.was_interrupted.get_or_init(|| ());
+        registrations::restore(&self.client);
+        // With data shards, a pull can still wait on another leader. If it was given up, the records
+        // that it takes would each lose an attempt.
+        if self.client.peer.node.topology.get().is_some_and(|it| it.shards.is_empty()) {
+            self.client.inbox.end_accepted_pulls();
+        }
     }
 
     fn on_notice(&self, notice: &Notice) -> Result<(), Close> {

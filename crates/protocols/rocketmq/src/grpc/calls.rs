@@ -16,11 +16,10 @@ use super::convert::{
 };
 use super::transport::Call;
 use super::{Caller, telemetry};
-use crate::commands::{self, Command};
 use crate::error::{Argument, Error, Result};
 use crate::filter::{self, MessageFilter};
 use crate::pop::{self, Pop, Receipt};
-use crate::{BROKER_NAME, produce, pull, topic, transaction};
+use crate::{BROKER_NAME, produce, pull, registrations, topic, transaction};
 
 /// The values of `Permission`, `FilterType` and `TransactionResolution` that are used.
 const READ_WRITE: i32 = 4;
@@ -105,8 +104,7 @@ pub(super) async fn heartbeat(
 }
 
 pub(super) async fn join(caller: &Caller, group: &str) -> Result<()> {
-    let command = Command::Join { client: caller.id.clone(), rebalances: false };
-    commands::for_group(caller.client.broker(), group, &command).await
+    registrations::join(&caller.client, group, &caller.id, false).await
 }
 
 pub(super) async fn notify_client_termination(
@@ -114,9 +112,7 @@ pub(super) async fn notify_client_termination(
     request: NotifyClientTerminationRequest,
 ) -> Result<StatusResponse> {
     if request.group.as_ref().is_some_and(|group| !group.name.is_empty()) {
-        let (group, command) =
-            (name_of(request.group.as_ref()), Command::Leave { client: caller.id.clone() });
-        commands::for_group::<()>(caller.client.broker(), &group, &command).await?;
+        registrations::leave(&caller.client, &name_of(request.group.as_ref()), &caller.id).await?;
     }
     Ok(done())
 }

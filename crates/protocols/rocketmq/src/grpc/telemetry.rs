@@ -17,7 +17,7 @@ use crate::commands::{self, Command, GroupSettings};
 use crate::connection::{Charge, lock};
 use crate::error::{Argument, ErrorKind, Result};
 use crate::events::{self, Callback};
-use crate::{pop, topic, transaction};
+use crate::{pop, registrations, topic, transaction};
 
 /// Maximum number of checks that wait for one stream. Further ones are repeated later.
 const CHECKS_MAX: usize = 256;
@@ -63,11 +63,7 @@ pub(super) async fn register_producer(caller: &Caller, resource: Resource) -> Re
     if !lock(&caller.streams.producers).contains_key(&name) {
         let (streams, own) = (caller.streams.clone(), Arc::clone(client));
         events::start(client, move |callback| streams.send(&own, callback));
-        commands::for_connection::<()>(
-            client.broker(),
-            &Command::Produce { owner: owner.clone(), is_active: true },
-        )
-        .await?;
+        registrations::set_producer(client, &owner, true).await?;
     }
     lock(&caller.streams.producers)
         .insert(name, (caller.id.clone(), resource, client.charge(PRODUCER_BYTES)));

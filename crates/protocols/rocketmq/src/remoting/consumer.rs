@@ -20,10 +20,10 @@ use crate::connection::{Charge, lock};
 use crate::error::{Argument, Error, Result};
 use crate::filter::{self, MessageFilter};
 use crate::grpc::CLIENT_ID_BYTES_MAX;
-use crate::produce;
 use crate::pull::{self, Pull};
 use crate::shared::Counter;
 use crate::topic::{self, RETRY_PREFIX, Topic};
+use crate::{produce, registrations};
 
 /// The request codes that share a handler with others.
 const SEARCH_OFFSET_BY_TIMESTAMP: i32 = 29;
@@ -145,8 +145,7 @@ pub(super) async fn heartbeat(caller: &Caller, request: &Command) -> Result<Comm
 async fn join(caller: &Caller, id: &str, group: GroupData) -> Result<()> {
     let client = &caller.client;
     start_callbacks(client);
-    let command = GroupCommand::Join { client: id.to_owned(), rebalances: true };
-    commands::for_group::<()>(client.broker(), &group.group_name, &command).await?;
+    registrations::join(client, &group.group_name, id, true).await?;
     let (mut filters, mut charge) = (HashMap::new(), client.charge(0));
     for subscription in group.subscription_data_set.into_iter().flatten() {
         charge.add(256 + subscription.topic.len() + filter::memory(subscription.expression()));
@@ -169,8 +168,7 @@ pub(super) async fn unregister(caller: &Caller, request: &Command) -> Result<Com
     let group = request.text("consumerGroup");
     if !group.is_empty() {
         lock(&caller.consumers).filters.remove(group);
-        commands::for_group::<()>(client.broker(), group, &GroupCommand::Leave { client: id })
-            .await?;
+        registrations::leave(client, group, &id).await?;
     }
     Ok(success())
 }
@@ -185,9 +183,7 @@ pub(super) fn check_filter(client: &Client, request: &Command) -> Result<Command
 }
 
 pub(super) async fn members(client: &Client, request: &Command) -> Result<Command> {
-    let ids: Vec<String> =
-        commands::for_group(client.broker(), request.text("consumerGroup"), &GroupCommand::Members)
-            .await?;
+    let ids = registrations::members(client, request.text("consumerGroup")).await?;
     Ok(json_response(&json!({ "consumerIdList": ids })))
 }
 

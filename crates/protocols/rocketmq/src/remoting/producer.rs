@@ -10,12 +10,11 @@ use super::admin::QUEUES_MIN;
 use super::convert::{self, Fields, physical_offset, store_host, success};
 use super::start_callbacks;
 use crate::client::Client;
-use crate::commands::{self, Command as CoordinatorCommand};
 use crate::error::{Argument, Error, Result};
 use crate::message::{Message, SystemFields};
 use crate::topic::{self, RETRY_PREFIX, Topic};
 use crate::transaction::{self, HalfMessage};
-use crate::{produce, pull};
+use crate::{produce, pull, registrations};
 
 /// The request code whose fields have full names. The others use single letters.
 const SEND_MESSAGE: i32 = 10;
@@ -142,11 +141,7 @@ pub(super) async fn register(client: &Arc<Client>, group: &str, is_active: bool)
     topic::check_name(group, Argument::Group)?;
     start_callbacks(client);
     let owner = transaction::owner(client, &format!("group:{group}"));
-    commands::for_connection::<()>(
-        client.broker(),
-        &CoordinatorCommand::Produce { owner: owner.clone(), is_active },
-    )
-    .await?;
+    registrations::set_producer(client, &owner, is_active).await?;
     Ok(owner)
 }
 

@@ -1,0 +1,112 @@
+//! The group memberships and producer registrations of a connection. The coordinator keeps them in
+//! memory, so the connection repeats them for the next leader of a cluster (ADR 118).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::client::Client;
+use crate::commands::{self, Command};
+use crate::connection::{Charge, lock};
+use crate::error::Result;
+
+/// The time in which the members on other nodes join their groups again.
+const REJOIN_TIME: Duration = Duration::from_secs(1);
+/// The approximate memory of a registration and of its repetition, in bytes.
+const REGISTRATION_BYTES: usize = 1024;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Registration {
+    Member { group: String, client: String, rebalances: bool },
+    Producer { owner: String },
+}
+
+impl Registration {
+    async fn send(&self, connection: &Client) -> Result<()> {
+        match self.clone() {
+            Self::Member { group, client, rebalances } => {
+                let command = Command::Join { client, rebalances };
+                commands::for_group(connection.broker(), &group, &command).await
+            }
+            Self::Producer { owner } => {
+                let command = Command::Produce { owner, is_active: true };
+                commands::for_connection(connection.broker(), &command).await
+            }
+        }
+    }
+}
+
+/// The registrations that the coordinator has accepted. It limits their number.
+#[derive(Default)]
+pub(crate) struct Registrations {
+    accepted: Mutex<BTreeMap<Registration, Charge>>,
+    /// Held while the groups of this connection can still lack members.
+    restoring: tokio::sync::Mutex<()>,
+}
+
+async fn register(client: &Client, registration: Registration) -> Result<()> {
+    registration.send(client).await?;
+    lock(&client.registrations.accepted).insert(registration, client.charge(REGISTRATION_BYTES));
+    Ok(())
+}
+
+/// Adds a client to a group. A client that divides the queues itself `rebalances`.
+pub(crate) async fn join(client: &Client, group: &str, id: &str, rebalances: bool) -> Result<()> {
+    let (group, id) = (group.to_owned(), id.to_owned());
+    register(client, Registration::Member { group, client: id, rebalances }).await
+}
+
+/// Removes a client from a group.
+pub(crate) async fn leave(client: &Client, group: &str, id: &str) -> Result<()> {
+    for rebalances in [false, true] {
+        let member =
+            Registration::Member { group: group.to_owned(), client: id.to_owned(), rebalances };
+        lock(&client.registrations.accepted).remove(&member);
+    }
+    commands::for_group(client.broker(), group, &Command::Leave { client: id.to_owned() }).await
+}
+
+/// Starts or stops the checks of an owner's transactions on this connection.
+pub(crate) async fn set_producer(client: &Client, owner: &str, is_active: bool) -> Result<()> {
+    let producer = Registration::Producer { owner: owner.to_owned() };
+    if is_active {
+        return register(client, producer).await;
+    }
+    lock(&client.registrations.accepted).remove(&producer);
+    let command = Command::Produce { owner: owner.to_owned(), is_active };
+    commands::for_connection(client.broker(), &command).await
+}
+
+/// Returns the members of a group that divide its queues. After a change of the leader, it waits until
+/// they have joined again, because a part of the list would make the client take the others' queues.
+pub(crate) async fn members(client: &Client, group: &str) -> Result<Vec<String>> {
+    loop {
+        drop(client.registrations.restoring.lock().await);
+        let members = commands::for_group(client.broker(), group, &Command::Members).await;
+        if client.registrations.restoring.try_lock().is_ok() {
+            return members;
+        }
+    }
+}
+
+/// Repeats all registrations, because a leader has changed.
+pub(crate) fn restore(client: &Arc<Client>) {
+    if lock(&client.registrations.accepted).is_empty() {
+        return;
+    }
+    let own = client.clone();
+    client.spawn(async move {
+        let _restoring = own.registrations.restoring.lock().await;
+        let all: Vec<_> = lock(&own.registrations.accepted).keys().cloned().collect();
+        let results = join_all(all.iter().map(|registration| registration.send(&own))).await;
+        if let Some(error) = results.into_iter().find_map(Result::err) {
+            own.warn(format_args!(
+                "failed to register a client with the next leader: {error}; its next heartbeat or the \
+                 next change of the leader repeats that"
+            ));
+        }
+        own.sleep(REJOIN_TIME).await;
+    });
+}
