@@ -260,7 +260,7 @@ impl Broker {
         self.lock().queues.transient_messages()
     }
 
-    /// Writes the buffered cursors, settlements and audit events at shutdown. It can block.
+    /// Submits the buffered cursors, settlements and audit events at shutdown.
     pub(crate) fn flush(&self, now: Now) {
         let mut sink = NullSink;
         let cx = RequestContext::new(now, &mut sink, &self.shared, 0);
@@ -270,9 +270,17 @@ impl Broker {
             self.lock().cursor_handler().flush(&cx);
         }
         self.shared.audit.flush(&cx);
+    }
+
+    /// Records that the flush has stored all deliveries. It blocks, but without the state lock.
+    pub(crate) fn record_clean_shutdown(&self) {
+        let engine = &*self.shared.engine;
         let unacknowledged = self.lock().sessions.unacknowledged_row();
-        crate::sessions::shutdown::store_unacknowledged(&*self.shared.engine, unacknowledged);
-        self.lock().queues.record_clean_shutdown(&*self.shared.engine);
+        crate::sessions::shutdown::store_unacknowledged(engine, unacknowledged);
+        let Some(row) = self.lock().queues.clean_shutdown_row(engine) else { return };
+        crate::queues::shutdown::CleanShutdown::store(engine, row, || {
+            self.lock().queues.is_flushed()
+        });
     }
 
     /// Returns the tenant name, which is empty for the default tenant.

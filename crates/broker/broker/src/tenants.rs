@@ -451,16 +451,31 @@ impl Tenants {
         std::iter::once(&self.first).chain(others.brokers.values()).cloned().collect()
     }
 
-    /// Stops the deliveries of stored and queued messages for good, writes the buffered
-    /// acknowledgements of all tenants and records the clean shutdown. It blocks until all earlier
-    /// writes have completed. Requests can still be executed meanwhile and afterwards.
+    /// Performs [`Self::stop_deliveries`] and [`Self::record_clean_shutdown`]. It can block.
     pub fn flush(&self, now: Now) {
-        let brokers = self.brokers();
-        brokers.iter().for_each(|broker| broker.stop_deliveries());
-        brokers.iter().for_each(|broker| broker.flush(now));
-        if let Err(error) = write_blocking(&*self.engine, Vec::new()) {
-            tracing::debug!(%error, "failed to wait for the last writes");
+        self.stop_deliveries(now);
+        self.record_clean_shutdown();
+    }
+
+    /// Stops the deliveries of stored and queued messages for good, and submits the buffered
+    /// acknowledgements of all tenants. Requests can still be executed afterwards.
+    pub fn stop_deliveries(&self, now: Now) {
+        for broker in self.brokers() {
+            broker.stop_deliveries();
+            broker.flush(now);
         }
+    }
+
+    /// Records that the stored state tells which messages were delivered. Call it after
+    /// [`Self::stop_deliveries`]. It can block.
+    pub fn record_clean_shutdown(&self) {
+        self.brokers().iter().for_each(|broker| broker.record_clean_shutdown());
+    }
+
+    /// Blocks until the writes that were submitted so far have completed or failed.
+    pub fn await_writes(&self) {
+        // The submitter of each write handles its failure.
+        let _ = write_blocking(&*self.engine, Vec::new());
     }
 
     /// Returns the number of non-persistent messages that wait in the queues of all tenants. They are

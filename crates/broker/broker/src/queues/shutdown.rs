@@ -52,6 +52,23 @@ impl CleanShutdown {
         Some(Self(pairs.iter().map(entry).collect()))
     }
 
+    /// Waits for the last flush, and stores the row if `is_flushed` confirms that all delivery counts
+    /// are on disk.
+    pub(crate) fn store(engine: &dyn Engine, row: Bytes, is_flushed: impl FnOnce() -> bool) {
+        let fits = row.len() <= ROW_BYTES_MAX;
+        let put = Op::Put { table: table::NODE, key: KEY, value: row };
+        let is_recorded = fits
+            && write_blocking(engine, Vec::new()).is_ok()
+            && is_flushed()
+            && write_blocking(engine, vec![put]).is_ok();
+        if !is_recorded {
+            tracing::warn!(
+                "failed to store the delivery counts of queues at shutdown; all of their messages \
+                 will be marked as redelivered"
+            );
+        }
+    }
+
     /// Returns the queue offset below which an earlier crash may have lost delivery counts.
     pub(super) fn uncounted_below(&self, queue: QueueId) -> u64 {
         self.0.get(&queue).copied().unwrap_or(0)
@@ -81,8 +98,15 @@ impl Queues {
         consumers.map(|(conn, _)| conn).filter(|conn| conn.worker == worker).collect()
     }
 
-    /// Waits for the last flush, and stores the row if all delivery counts are on disk.
-    pub(crate) fn record_clean_shutdown(&self, engine: &dyn Engine) {
+    /// Returns `true` if no settlement or delivery count awaits a flush or has failed in one.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.failed_flushes.load(Ordering::Acquire) == 0
+            && self.released.values().all(HashMap::is_empty)
+            && self.settled.is_empty()
+    }
+
+    /// Returns the row of a clean shutdown, or `None` if no queue has stored messages.
+    pub(crate) fn clean_shutdown_row(&self, engine: &dyn Engine) -> Option<Bytes> {
         let mut row = BytesMut::new();
         let mut has_messages = false;
         for (id, queue) in self.map.iter().filter(|(id, _)| id.is_durable()) {
@@ -93,20 +117,6 @@ impl Queues {
                 row.put_u64(queue.uncounted_below);
             }
         }
-        if !has_messages {
-            return;
-        }
-        let fits = row.len() <= ROW_BYTES_MAX;
-        let put = Op::Put { table: table::NODE, key: KEY, value: row.freeze() };
-        let is_recorded = fits
-            && write_blocking(engine, Vec::new()).is_ok()
-            && self.failed_flushes.load(Ordering::Acquire) == 0
-            && write_blocking(engine, vec![put]).is_ok();
-        if !is_recorded {
-            tracing::warn!(
-                "failed to store the delivery counts of queues at shutdown; all of their messages \
-                 will be marked as redelivered"
-            );
-        }
+        has_messages.then(|| row.freeze())
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    AckLevel, DeadLetter, Declare, Delete, ExchangeDeclaration, Overflow, Publish,
+    AckLevel, Consume, DeadLetter, Declare, Delete, ExchangeDeclaration, Overflow, Publish,
     QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, RequestError, Settlement,
 };
 use bytes::Bytes;
@@ -157,6 +157,18 @@ fn with_one_delivery(engine: Arc<FaultyEngine>) -> TestBroker {
 fn clean_restart_marks_only_delivered_messages_as_redelivered() {
     let broker = with_one_delivery(Arc::new(FaultyEngine::new()));
     assert_eq!(redelivered(&mut restarted_cleanly(restarted_cleanly(broker))), [true, false]);
+}
+
+#[test]
+fn nothing_is_delivered_after_a_clean_shutdown_was_recorded() {
+    let mut broker = with_one_delivery(Arc::new(FaultyEngine::new()));
+    broker.tenants.flush(broker.now);
+    let (queue, prefetch_ids) = (Bytes::from("q"), Vec::new());
+    let consume =
+        Consume { number: 1, queue, no_ack: false, exclusive: false, priority: 0, prefetch_ids };
+    broker.request(conn(2), QueueRequest::Consume(consume));
+    assert!(broker.take(conn(2)).is_empty());
+    assert_eq!(redelivered(&mut broker.restarted()), [true, false]);
 }
 
 #[test]

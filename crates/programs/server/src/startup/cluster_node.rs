@@ -128,8 +128,7 @@ pub(super) fn run(
         Ok::<_, StartError>(())
     })?;
     driver.drain();
-    leaders.flush();
-    node.shutdown();
+    leaders.shut_down();
     replica.iter().for_each(|replica| replica.close());
     tracing::info!("shutdown complete");
     Ok(())

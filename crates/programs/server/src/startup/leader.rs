@@ -24,7 +24,7 @@ const KERNEL_TIMEOUT: Duration = Duration::from_secs(5);
 const FORMING_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which the kernel of a data shard is measured.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause after a failure to open a kernel, if no other node takes over.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time that a shutdown waits for another node to take over.
@@ -141,7 +141,10 @@ impl<'a> Leader<'a> {
             }
         };
         perform(HandoverStep::HoldRequests);
-        self.flush();
+        if let Some(tenants) = self.tenants() {
+            tenants.flush(read_clocks());
+            tenants.await_writes();
+        }
         perform(HandoverStep::Finish);
         tracing::info!(shard, "prepared the handover in {} ms", began.elapsed().as_millis());
     }
@@ -149,8 +152,10 @@ impl<'a> Leader<'a> {
     /// Waits until this node's clients have reached the next leader, so that their last requests do.
     pub(super) fn await_resumed(&self) {
         let shard_conns = &self.place.shard_conns;
+        let serves_clients = self.process.loaded.config.cluster.has_role("broker");
         wait_until(RESUME_TIMEOUT, || {
-            self.lock().is_none() && shard_conns.stats().failover.interrupted == 0
+            (!serves_clients || shard_conns.is_available())
+                && shard_conns.stats().failover.interrupted == 0
         });
     }
 
@@ -254,8 +259,7 @@ impl<'a> Leader<'a> {
     fn close_kernel(&self) {
         let (node, shard) = (&self.front.services, self.shard);
         self.front.set_kernel(shard, None);
-        let dropped =
-            self.lock().as_ref().map_or(0, |open| open.kernel.tenants.transient_messages());
+        let dropped = self.tenants().map_or(0, |tenants| tenants.transient_messages());
         if dropped > 0 {
             self.place.shard_conns.count_dropped(dropped as u64);
             tracing::warn!(
@@ -291,10 +295,19 @@ impl<'a> Leader<'a> {
 
     /// Stops the deliveries of the kernel and stores the state that it writes lazily, if one is open.
     pub(super) fn flush(&self) {
-        let tenants = self.lock().as_ref().map(|open| open.kernel.tenants.clone());
-        if let Some(tenants) = tenants {
+        if let Some(tenants) = self.tenants() {
             tenants.flush(read_clocks());
         }
+    }
+
+    fn tenants(&self) -> Option<Arc<Tenants>> {
+        self.lock().as_ref().map(|open| open.kernel.tenants.clone())
+    }
+
+    /// Returns `true` if this node leads the shard and no quorum answers it.
+    pub(super) fn is_stalled(&self) -> bool {
+        let leadership = self.front.node.shard_leadership(self.shard);
+        leadership.borrow().as_ref().is_some_and(|current| !current.has_quorum())
     }
 
     /// Makes another node the leader, if this node leads. Returns `true` if one has taken over.

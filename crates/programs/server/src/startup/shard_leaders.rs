@@ -8,7 +8,7 @@ use broker_api::ShardId;
 use cluster::ClusterView;
 use tokio::sync::watch;
 
-use super::leader::{Leader, LeaderParts};
+use super::leader::{Leader, LeaderParts, POLL_INTERVAL};
 use node::cluster::shard_connections;
 
 /// The leaders of all shards that have had a replica on this node. Each has a thread, so that the
@@ -89,8 +89,21 @@ impl<'a> ShardLeaders<'a> {
         former.for_each(|(leader, _)| leader.await_resumed());
     }
 
-    /// Stores the state that the open kernels write lazily.
-    pub(super) fn flush(&self) {
-        self.all().iter().for_each(|leader| leader.flush());
+    /// Stores the state that the open kernels write lazily, and shuts the node down. It does not wait
+    /// for a quorum that has become silent: the shutdown then fails the writes.
+    pub(super) fn shut_down(&self) {
+        let leaders = self.all();
+        std::thread::scope(|scope| {
+            let flush = || leaders.iter().for_each(|leader| leader.flush());
+            match std::thread::Builder::new().name("flush".to_owned()).spawn_scoped(scope, flush) {
+                Ok(thread) => {
+                    while !thread.is_finished() && !leaders.iter().any(|it| it.is_stalled()) {
+                        std::thread::sleep(POLL_INTERVAL);
+                    }
+                }
+                Err(_) => flush(),
+            }
+            self.parts.front.node.shutdown();
+        });
     }
 }
