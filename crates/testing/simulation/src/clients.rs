@@ -3,6 +3,7 @@
 //! They encode the few packets that they need by hand, so they share no mistake with the codecs.
 //! A function that returns `None` has lost its connection or timed out.
 
+mod amqp;
 mod kafka;
 mod mqtt;
 mod nats;
@@ -57,6 +58,10 @@ pub(crate) fn start(world: &World) {
     if has_classic(3) {
         spawn(nats::publish(client("jetstream")));
         spawn(kafka::consume(client("orders-reader"), kafka::Partition(nats::STREAM, 0)));
+    }
+    if world.planted.is_none() && has_classic(3) {
+        spawn(amqp::publish(client("confirming")));
+        spawn(amqp::consume(client("queue-reader")));
     }
     if is_sharded && !one_in(4) {
         let filter = world.choose(&[kafka::TOPIC, "$share/bridges/log", "unused"]);

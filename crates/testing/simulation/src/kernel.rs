@@ -9,22 +9,27 @@ use broker::{
 use broker_api::{Durability, Node, Protocol, Seed, ShardId};
 use consensus::simulation::sleep;
 use consensus::{Leadership, Shard};
+use shard_client::HandoverStep;
 use storage::Engine;
+use tokio::sync::mpsc::unbounded_channel;
 
 use crate::blocking::{self, TurnTakingEngine};
-use crate::clock::{self, wait_until};
+use crate::clock::{self, timeout, wait_until};
 use crate::operator;
 use crate::world::{PlantedFault, Process, WorkerEvent, WorkerSenders, World};
 
 /// The port of all clients. In some runs it selects the tenant.
 pub(crate) const CLIENT_PORT: u16 = 1;
 const TENANT: &str = "acme";
+/// The time for which each step of a handover waits for the slowest node, as in the server.
+const HANDOVER_STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(crate) fn protocols() -> Arc<[Box<dyn Protocol>]> {
     Arc::new([
         Box::<mqtt::Mqtt>::default() as Box<dyn Protocol>,
         Box::new(kafka::Kafka),
         Box::<nats::Nats>::default(),
+        Box::new(amqp::Amqp),
     ])
 }
 
@@ -90,10 +95,11 @@ pub(crate) async fn supervise(
             return;
         };
         let epoch = Some(leadership.epoch());
-        match open(&process, &host, leadership.engine()).await {
-            Ok(()) => {
+        let tenants = match open(&process, &host, leadership.engine()).await {
+            Ok(tenants) => {
                 world.state().shards[shard].kernels += 1;
-                announce(Some(leadership));
+                announce(Some(leadership.clone()));
+                tenants
             }
             Err(OpenError::Storage(error)) => {
                 world.note(format!("node {node} failed to open its kernel: {error}"));
@@ -104,7 +110,20 @@ pub(crate) async fn supervise(
                 continue;
             }
             Err(error) => return world.fail(format!("node {node} cannot open a kernel: {error}")),
+        };
+        // A run with a planted fault needs leaders that are replaced in the middle of their work.
+        if world.planted.is_none() {
+            let mut notice = leadership.watch_handover();
+            let is_handover = tokio::select! {
+                biased;
+                _ = epochs.wait_for(|it| it.as_ref().map(Leadership::epoch) != epoch) => false,
+                due = notice.wait_for(|is_due| *is_due) => due.is_ok(),
+            };
+            if is_handover {
+                finish_work(&process, &workers, &leadership, tenants.clone()).await;
+            }
         }
+        drop((tenants, leadership));
         let _ = epochs.wait_for(|it| it.as_ref().map(Leadership::epoch) != epoch).await;
         if world.planted == Some(PlantedFault::IgnoredEpochEnd) {
             return;
@@ -117,6 +136,44 @@ pub(crate) async fn supervise(
         announce(None);
         release(&process, &host).await;
     }
+}
+
+/// Performs the steps of a planned handover, as the server does.
+async fn finish_work(
+    process: &Process,
+    workers: &WorkerSenders,
+    leadership: &Leadership,
+    tenants: Arc<Tenants>,
+) {
+    let shard = tenants.shard();
+    perform(process, workers, shard, HandoverStep::HoldRequests).await;
+    tenants.stop_deliveries(process.enter());
+    let record = move || {
+        tenants.record_clean_shutdown();
+        tenants.await_writes();
+    };
+    blocking::run(process, &*leadership.engine(), record).await;
+    if perform(process, workers, shard, HandoverStep::Finish).await {
+        process.world.count("complete handovers");
+    }
+}
+
+/// Returns `true` if all workers have completed the step in time.
+async fn perform(
+    process: &Process,
+    workers: &WorkerSenders,
+    shard: ShardId,
+    step: HandoverStep,
+) -> bool {
+    process.wait_while_paused().await;
+    let (done, mut all_done) = unbounded_channel();
+    for worker in 0..process.world.workers {
+        workers.send(worker, WorkerEvent::Handover(shard, step, done.clone()));
+    }
+    drop(done);
+    let is_complete = timeout(HANDOVER_STEP_TIMEOUT, all_done.recv()).await.is_some();
+    process.wait_while_paused().await;
+    is_complete
 }
 
 async fn release(process: &Process, host: &BrokerHost) {
@@ -133,7 +190,7 @@ async fn open(
     process: &Process,
     host: &Arc<BrokerHost>,
     engine: Arc<dyn Engine>,
-) -> Result<(), OpenError> {
+) -> Result<Arc<Tenants>, OpenError> {
     let world = &process.world;
     let (seed, node, home) = (random_seed(world), settings(world), world.tenant_home);
     let (host, turn_taking) =
@@ -141,7 +198,8 @@ async fn open(
     let open = move || {
         let ports = Vec::from_iter(home.map(|_| (CLIENT_PORT, TENANT.to_owned())));
         let options = Box::new(move || options(seed, node.clone()));
-        create_tenant(&*host.open(Arc::new(turn_taking), ports, options)?, home)
+        let tenants = host.open(Arc::new(turn_taking), ports, options)?;
+        create_tenant(&tenants, home).map(|()| tenants)
     };
     blocking::run(process, &*engine, open).await
 }

@@ -11,8 +11,11 @@ use broker_api::{ConnId, Input, Node, Notice, Now, Outbox, Peer, Protocol, Sessi
 use bytes::{Bytes, BytesMut};
 use consensus::Leadership;
 use consensus::simulation::{elapsed, sleep};
-use shard_client::{Client, Host, Output, ShardConnectionError, ShardConnectionId, ShardRouter};
-use tokio::sync::mpsc::UnboundedReceiver;
+use shard_client::{
+    Client, Gateway, HandoverStep, Host, Output, ShardConnectionError, ShardConnectionId,
+    ShardRouter,
+};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use crate::clock::timeout;
 use crate::sink::Sink;
@@ -55,6 +58,8 @@ pub(crate) struct Worker {
     connections: BTreeMap<ConnId, Connection>,
     shard_conns: BTreeMap<u64, (ShardConnectionId, Sender)>,
     leaderships: PerShard<Option<Leadership>>,
+    /// The step of a handover that is in progress, and the sender whose drop reports its end.
+    handovers: PerShard<Option<(HandoverStep, UnboundedSender<()>)>>,
     next_dial: PerShard<Duration>,
     /// The number of resumed connections that the report has.
     resumed: u64,
@@ -87,6 +92,7 @@ impl Worker {
             connections: BTreeMap::new(),
             shard_conns: BTreeMap::new(),
             leaderships: PerShard::default(),
+            handovers: PerShard::default(),
             next_dial: PerShard::default(),
             resumed: 0,
         }
@@ -166,6 +172,10 @@ impl Worker {
             WorkerEvent::Epoch(shard, leadership) => {
                 self.router.set_epoch(shard, leadership.as_ref().map(Leadership::epoch));
                 self.leaderships[shard] = leadership;
+            }
+            WorkerEvent::Handover(shard, step, done) => {
+                self.router.start_handover_step(shard, step);
+                self.handovers[shard] = Some((step, done));
             }
             WorkerEvent::Confirmed(_, _, false)
                 if self.process.world.planted == Some(PlantedFault::IgnoredEpochEnd) => {}
@@ -315,6 +325,10 @@ impl Worker {
                 break;
             }
             self.deliver_outputs();
+        }
+        for shard in self.process.world.shards() {
+            let completed = self.router.gateway(shard).and_then(Gateway::completed_handover_step);
+            self.handovers[shard].take_if(|(step, _)| completed == Some(*step));
         }
         let resumed = self.router.stats().failover.resumed;
         for _ in std::mem::replace(&mut self.resumed, resumed)..resumed {

@@ -107,6 +107,8 @@ pub(crate) enum WorkerEvent {
     Output(ShardId, ConnId, Box<Output>),
     Epoch(ShardId, Option<Leadership>),
     Confirmed(ShardId, u64, bool),
+    /// Starts a step of a handover. The worker drops the sender when it has completed the step.
+    Handover(ShardId, shard_client::HandoverStep, UnboundedSender<()>),
 }
 
 /// The event queues of the workers of a process. Each keeps the order of its events.

@@ -4,7 +4,9 @@ use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, Stabl
 use simulation::{PlantedFault, run};
 
 /// The situations that the seeds must reach.
-const COVERAGE: [&str; 14] = [
+const COVERAGE: [&str; 16] = [
+    "complete handovers",
+    "AMQP deliveries",
     "failovers",
     "resumed connections",
     "outputs between workers",
