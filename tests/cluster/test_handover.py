@@ -1,0 +1,254 @@
+"""Clients notice neither a short stall of the leader nor a planned handover."""
+
+import contextlib
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pika
+import pytest
+
+from harness import amqp, mqtt, nats, rocketmq
+from harness.api import Api
+from harness.cluster import SETTLE_TIMEOUT, Cluster
+from harness.waiting import let_time_pass, wait_until
+from operations import PERSISTENT
+from test_failover import PACE, await_resumed, traffic
+
+QUORUM = {"x-queue-type": "quorum"}
+HEARTBEAT, CONSUMER_LIST = 34, 38
+DROPPED = "robust_cluster_failover_dropped_messages_total"
+
+
+@pytest.fixture(params=[0, 3], ids=["plain", "sharded"])
+def steady(request, tmp_path):
+    """Three voters that start no election of their own on a busy machine."""
+    settings = {"heartbeat_interval": "200ms", "election_timeout": "1500ms"}
+    with contextlib.closing(Cluster(tmp_path, data_shards=request.param, settings=settings)) as cluster:
+        try:
+            yield cluster.found()
+        finally:
+            print(cluster.log())
+
+
+without_shards = pytest.mark.parametrize("steady", [0], indirect=True)
+
+
+def hand_over(cluster, to=None):
+    leader = cluster.settle()
+    to = to or cluster.others(leader)[0]
+    leader.operate("/transfer-leader", {"node": to.name})
+    assert cluster.settle() is to
+    await_resumed(cluster.running())
+
+
+@contextlib.contextmanager
+def amqp_traffic(node, queue):
+    """Runs a publisher and a consumer that cannot reconnect. Returns a function that waits for their progress."""
+    stopping, received = threading.Event(), []
+
+    def publish():
+        with amqp.connect(node.address("amqp")) as connection:
+            channel, count = connection.channel(), 0
+            channel.confirm_delivery()
+            while not stopping.wait(PACE):
+                channel.basic_publish("", queue, b"%d" % count, PERSISTENT)
+                count += 1
+            channel.basic_publish("", queue, b"end", PERSISTENT)
+            return count
+
+    def consume():
+        with amqp.connect(node.address("amqp")) as connection:
+            channel = connection.channel()
+            channel.basic_qos(prefetch_count=3)
+            for method, _, body in channel.consume(queue, inactivity_timeout=SETTLE_TIMEOUT):
+                channel.basic_ack(method.delivery_tag)
+                if body == b"end":
+                    return
+                received.append(int(body))
+
+    def await_progress():
+        target = len(received) + 10
+
+        def has_progressed():
+            [each.result() for each in (publisher, consumer) if each.done()]
+            return len(received) >= target
+
+        wait_until(has_progressed, f"{queue} makes progress", SETTLE_TIMEOUT)
+
+    with amqp.connect(node.address("amqp")) as connection:
+        connection.channel().queue_declare(queue, durable=True, arguments=QUORUM)
+    with ThreadPoolExecutor(2) as pool:
+        publisher, consumer = pool.submit(publish), pool.submit(consume)
+        try:
+            await_progress()
+            yield await_progress
+        finally:
+            stopping.set()
+        consumer.result()
+        assert received == list(range(publisher.result()))
+
+
+def test_paused_followers_disconnect_nobody_and_no_write_is_acknowledged(cluster):
+    leader = cluster.settle()
+    followers, epoch = cluster.others(leader), leader.status()["epoch"]
+    channels = [amqp.connect(node.address("amqp")).channel() for node in cluster.nodes]
+    queues = [channel.queue_declare("", exclusive=True).method.queue for channel in channels]
+    writers = [amqp.connect(leader.address("amqp")).channel() for _ in range(2)]
+    for writer in writers:
+        writer.queue_declare("jobs", durable=True)
+        writer.confirm_delivery()
+    with ThreadPoolExecutor(2) as pool:
+        [follower.pause() for follower in followers]
+        # The first write is appended and waits for its commit. The second begins after the lease.
+        writes = [pool.submit(writers[0].basic_publish, "", "jobs", b"early", PERSISTENT)]
+        let_time_pass(1.3, "the leader's lease ends")
+        writes.append(pool.submit(writers[1].basic_publish, "", "jobs", b"late", PERSISTENT))
+        let_time_pass(0.7, "the followers are paused for two seconds")
+        answered = [write.done() for write in writes]
+        [follower.resume() for follower in followers]
+    assert (answered, [write.result() for write in writes]) == ([False, False], [None, None])
+    assert (cluster.settle(), leader.status()["epoch"]) == (leader, epoch)
+    [channel.queue_declare(queue, passive=True) for channel, queue in zip(channels, queues)]
+    assert writers[0].queue_declare("jobs", passive=True).method.message_count == 2
+
+
+@pytest.mark.slow
+def test_clients_of_running_nodes_notice_no_rolling_restart(steady):
+    for leader in steady.nodes:
+        hand_over(steady, leader)
+        first, second = steady.others(leader)
+        with amqp_traffic(first, f"first-{leader}") as one, amqp_traffic(second, f"second-{leader}") as other:
+            assert leader.stop() == 0
+            one(), other()
+            leader.start()
+            steady.settle()
+
+
+@pytest.mark.slow
+def test_clients_of_all_protocols_continue_after_transfers(steady):
+    first, second, _ = steady.nodes
+    with traffic(first, second) as others, amqp_traffic(first, "one") as one, amqp_traffic(second, "two") as two:
+        for _ in range(3):
+            hand_over(steady)
+            others(), one(), two()
+    assert [node.metric("robust_cluster_failover_closed_connections_total") for node in steady.nodes] == [0, 0, 0]
+
+
+@without_shards
+def test_amqp_connection_closes_only_if_it_relies_on_the_memory_of_the_leader(steady):
+    leader = steady.settle()
+    node = steady.others(leader)[1]
+    exclusive, transient, exchange, behind, tidy = (amqp.connect(node.address("amqp")).channel() for _ in range(5))
+    exclusive.queue_declare("", exclusive=True)
+    transient.queue_declare("transient")
+    exchange.exchange_declare("transient")
+    tidy.queue_delete(tidy.queue_declare("", exclusive=True).method.queue)
+    tidy.confirm_delivery()
+    for channel, queue, count in ((behind, "behind", 3), (tidy, "current", 1)):
+        tidy.queue_declare(queue, durable=True)
+        [tidy.basic_publish("", queue, b"old") for _ in range(count)]
+        channel.basic_qos(prefetch_count=1)
+    amqp.Consumer(behind, "behind").next()
+    consumer = amqp.Consumer(tidy, "current")
+    old = consumer.next()[0]
+    hand_over(steady)
+    for channel in (exclusive, transient, exchange, behind):
+        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
+            channel.connection.sleep(SETTLE_TIMEOUT)
+    assert leader.metric(DROPPED) == 2
+    # The acknowledgement of the old leader's message must not settle the new one.
+    tidy.basic_publish("", "current", b"new")
+    new = consumer.next()[0]
+    tidy.basic_ack(old.delivery_tag)
+    tidy.basic_nack(new.delivery_tag)
+    method, _, body = consumer.next()
+    assert (body, method.redelivered) == (b"new", True)
+
+
+@without_shards
+def test_transaction_commits_unless_its_message_has_returned_to_the_queue(steady):
+    connection = amqp.connect(steady.nodes[2].address("amqp"))
+    consuming, getting, other = (connection.channel() for _ in range(3))
+    other.confirm_delivery()
+    for queue in ("consumed", "got", "results"):
+        other.queue_declare(queue, durable=True)
+        other.basic_publish("", queue, b"job", PERSISTENT)
+    tags = [amqp.Consumer(consuming, "consumed").next()[0].delivery_tag, getting.basic_get("got")[0].delivery_tag]
+    for channel, tag in zip((consuming, getting), tags):
+        channel.tx_select()
+        channel.basic_ack(tag)
+        channel.basic_publish("", "results", b"done", PERSISTENT)
+    hand_over(steady)
+    consuming.tx_commit()
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="406.*rolled back"):
+        getting.tx_commit()
+    consuming.close()
+    counts = [other.queue_declare(name, passive=True).method.message_count for name in ("consumed", "got", "results")]
+    assert counts == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_connection_stays_in_its_virtual_host(steady):
+    node, password = steady.nodes[2], "a password for tests"
+    assert Api(node).request("POST", "setup", {"user": "admin", "password": password})[0] == 201
+    status, tenant = Api(node, "admin", password).request("PUT", "tenants/acme")
+    assert status == 200
+    channel = amqp.connect(node.address("amqp"), "admin", password, vhost="acme").channel()
+    channel.queue_declare("jobs", durable=True)
+    consumer = amqp.Consumer(channel, "jobs", auto_ack=True)
+    hand_over(steady)
+    if shard := tenant.get("home_shard"):
+        node.operate("/transfer-leader", {"shard": shard})
+    channel.basic_publish("", "jobs", b"job", PERSISTENT)
+    assert consumer.next(SETTLE_TIMEOUT)[2] == b"job"
+
+
+@without_shards
+def test_offline_session_gets_its_unacknowledged_message_with_dup(steady):
+    options = {"client_id": "device", "clean": False, "expiry": 600}
+    node = steady.nodes[2]
+    with mqtt.Client(node.address("mqtt")) as publisher:
+        device = mqtt.Client(node.address("mqtt"), **options)
+        device.paho.manual_ack_set(True)
+        with device:
+            device.subscribe("plant", 1)
+            publisher.publish("plant", "delivered", 1)
+            assert not device.next().dup
+        publisher.publish("plant", "waiting", 1)
+    hand_over(steady)
+    with mqtt.Client(node.address("mqtt"), **options) as device:
+        messages = [device.next(), device.next()]
+    assert [(one.payload, bool(one.dup)) for one in messages] == [(b"delivered", True), (b"waiting", False)]
+
+
+def test_rocketmq_connection_keeps_its_login_and_its_membership(steady):
+    key, secret = rocketmq.create_access_key(steady.nodes[0])
+    with contextlib.ExitStack() as stack:
+        clients = [rocketmq.RemotingClient(node.address("rocketmq_remoting"), key, secret) for node in steady.nodes]
+        for number, client in enumerate(map(stack.enter_context, clients)):
+            client.call(HEARTBEAT, {"clientID": f"c{number}", "consumerDataSet": [{"groupName": "g"}]})
+        assert clients[0].send("orders", b"before")["code"] == 0
+        hand_over(steady)
+        for client in clients:
+            assert json.loads(client.request(CONSUMER_LIST, consumerGroup="g")[1])["consumerIdList"] == [
+                "c0",
+                "c1",
+                "c2",
+            ]
+            assert client.send("orders", b"after")["code"] == 0
+        assert len(clients[0].pull("orders", "g")[1]) == 4
+
+
+@pytest.mark.slow
+def test_live_messages_on_the_link_to_a_lost_leader_are_counted(cluster):
+    leader = cluster.settle()
+    node = cluster.others(leader)[0]
+    with nats.RawClient(node.address("nats")) as client:
+        client.send("PUB arrives 0\r\n\r\n" * 3).ping()
+        let_time_pass(0.2, "the leader confirms these messages")
+        leader.pause()
+        client.send("PUB lost 0\r\n\r\n" * 5)
+        wait_until(lambda: node.metric(DROPPED), "the link ends", SETTLE_TIMEOUT, interval=0.1)
+        leader.kill()
+    assert node.metric(DROPPED) == 5
