@@ -65,6 +65,7 @@ pub use streams::mapping::republished;
 
 /// The level of the JetStream API that is reported to clients (NATS ADR-44).
 pub const API_LEVEL: u32 = 4;
-/// The request header that adds the field `epochs` to stream info (ADR 111). nats-server ignores an
+/// The request header that adds the fields `epochs` and `lost_offsets` to stream info (ADRs 111 and
+/// 116). nats-server ignores an
 /// unknown header, whereas it rejects an unknown field of the body.
 pub const EPOCHS_HEADER: &str = "Robust-Epochs";

@@ -225,6 +225,7 @@ async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest
     let mut info = stream_info(&details, cx.unix_ms());
     if options.with_epochs {
         info["epochs"] = json!(details.contents.epochs);
+        info["lost_offsets"] = json!(details.contents.lost);
     }
     info["total"] = details.contents.matching_subjects.into();
     info["offset"] = subjects_offset.unwrap_or(0).into();

@@ -159,7 +159,9 @@ impl ReadRequest {
                 (_, StreamDetail::Contents { .. } | StreamDetail::Usage) => {
                     Destination::Several(Spread::EachShard)
                 }
-                (_, StreamDetail::Bounds | StreamDetail::Producers) => Destination::Receiver,
+                (_, StreamDetail::Bounds | StreamDetail::Deleted(_) | StreamDetail::Producers) => {
+                    Destination::Receiver
+                }
             },
             Self::ApiCall(ApiCall::Admit(_)) => Destination::Any { creates: false },
             Self::ApiCall(ApiCall::Count { .. }) => Destination::Monitoring { needs_home: false },

@@ -125,11 +125,11 @@ pub use source::{
     StreamSource, StreamSources,
 };
 pub use stream::{
-    Consumption, DeleteMarkers, FoundRecord, FoundRecords, GetRecords, InspectStreams,
-    LAST_PER_SUBJECT_MAX, LISTED_MAX, MessageTtl, PartitionContents, RecordBound, RecordOrigin,
-    RecordSelector, Republish, Rollup, STREAM_METADATA_BYTES_MAX, Stored, StreamDetail,
-    StreamDetails, StreamOptions, StreamPage, StreamSelector, StreamUsage, StreamViolation,
-    StreamWrite,
+    Consumption, DELETED_RANGES_MAX, DeleteMarkers, FoundRecord, FoundRecords, GetRecords,
+    InspectStreams, LAST_PER_SUBJECT_MAX, LISTED_MAX, MessageTtl, PartitionContents, RecordBound,
+    RecordOrigin, RecordSelector, Republish, Rollup, STREAM_METADATA_BYTES_MAX, Stored,
+    StreamDetail, StreamDetails, StreamOptions, StreamPage, StreamSelector, StreamUsage,
+    StreamViolation, StreamWrite,
 };
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use sync::{

@@ -15,6 +15,8 @@ use crate::{StreamDeclaration, StreamRef};
 pub const STREAM_METADATA_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of subjects, and of deleted ranges, in a [`PartitionContents`].
 pub const LISTED_MAX: usize = 100_000;
+/// Maximum number of ranges in the reply to [`StreamDetail::Deleted`].
+pub const DELETED_RANGES_MAX: usize = 1_024;
 /// Maximum number of subjects that [`RecordSelector::LastPerSubject`] can match.
 pub const LAST_PER_SUBJECT_MAX: usize = 1_024;
 
@@ -333,6 +335,10 @@ pub enum StreamSelector {
 pub enum StreamDetail {
     /// The declarations, and the offsets and sizes that are known without reading.
     Bounds,
+    /// Like `Bounds`, with the first [`DELETED_RANGES_MAX`] ranges of these offsets whose records were
+    /// deleted. Offsets that never had a readable record are left out. This needs
+    /// [`StreamSelector::One`].
+    Deleted(Range<u64>),
     /// Like `Bounds`, with [`StreamPage::usage`].
     Usage,
     /// Like `Bounds`, with the timestamps and the number of subjects.
@@ -410,6 +416,9 @@ pub struct PartitionContents {
     /// The id and the first offset of the recent epochs, oldest first (ADR 111). They are listed only
     /// for [`StreamSelector::One`].
     pub epochs: Vec<(u64, u64)>,
+    /// The ascending offsets whose records were lost in a repair or in a recovery from the object tier
+    /// (ADR 116). They are listed only for [`StreamSelector::One`].
+    pub lost: Vec<Range<u64>>,
     /// The timestamp of the first record.
     pub first_timestamp_ms: Option<i64>,
     /// The timestamp of the last record.

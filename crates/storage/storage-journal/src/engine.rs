@@ -416,6 +416,10 @@ impl Engine for JournalEngine {
         crate::uploader::purge_lost(&self.read_state, self, log, below)
     }
 
+    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        self.read_state.state().deleted(log, range, limit)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.read_state.state().retention(log)
     }

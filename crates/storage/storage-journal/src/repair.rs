@@ -189,7 +189,7 @@ pub fn restore_catalog(
 fn write_directory(
     vfs: &Arc<dyn Vfs>,
     options: &Options,
-    state: State<BatchLocation>,
+    mut state: State<BatchLocation>,
     wal: wal::Replayed,
     data_files: DataFileCache,
     content: ManifestState,
@@ -199,6 +199,9 @@ fn write_directory(
     let quarantine = Quarantine::load(vfs.as_ref(), wall_ms)?;
     for (file, reason, lost) in &findings.0 {
         quarantine.record(file, reason, lost.clone(), wall_ms);
+        if let Some(lost) = lost.as_ref().filter(|lost| lost.is_certain) {
+            state.note_repair_loss(lost.log, lost.offsets.clone());
+        }
     }
     let segments = wal.segments;
     let clock = Clock::new(wal.clocks, options);

@@ -514,6 +514,7 @@ fn catalog_recovers_every_record_that_it_does_not_report() {
         let copy = Node::open(&disk, &store, 3);
         for lost in copy.journal.damage().into_iter().map(|damage| damage.lost.unwrap()) {
             model.entry(lost.log).or_default().retain(|offset| !lost.offsets.contains(offset));
+            assert_eq!(copy.journal.repair_losses(lost.log), [lost.offsets], "seed {seed}");
         }
         for (log, offsets) in &model {
             check_queries(&copy, *log, offsets, &mut random);

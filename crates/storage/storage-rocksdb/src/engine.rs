@@ -164,6 +164,10 @@ impl Engine for RocksDbEngine {
         self.shared.clock.accept();
     }
 
+    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        self.shared.state().deleted(log, range, limit)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.shared.state().retention(log)
     }

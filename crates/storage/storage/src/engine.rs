@@ -941,6 +941,18 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
         epochs::decode(&self.get(epochs::TABLE, &log.0.to_be_bytes()).unwrap_or_default())
     }
 
+    /// Returns the ascending offsets of `log` whose records were lost in a repair or in a recovery from
+    /// the object tier (ADR 116).
+    fn repair_losses(&self, log: LogId) -> Vec<Range<Offset>> {
+        let row = self.get(crate::repair_losses::TABLE, &log.0.to_be_bytes());
+        crate::repair_losses::decode(&row.unwrap_or_default())
+    }
+
+    /// Returns up to `limit` ascending ranges of the offsets in `range` whose records were deleted
+    /// individually. Offsets below the log start, aborted records, the markers of transactions and the
+    /// unused offsets of a lease are not among them.
+    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
+
     /// Returns the retention policy of `log`, or `None` if it does not exist.
     fn retention(&self, log: LogId) -> Option<RetentionPolicy>;
 

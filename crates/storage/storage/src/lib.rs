@@ -31,6 +31,7 @@ mod namespace;
 pub mod ranges;
 mod record_memory;
 mod removals;
+mod repair_losses;
 pub mod replica;
 pub mod sizes;
 pub mod state;

@@ -204,6 +204,10 @@ impl Engine for MemoryEngine {
         (self.clock)()
     }
 
+    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        self.state().deleted(log, range, limit)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.state().retention(log)
     }

@@ -804,6 +804,27 @@ impl<P: Location> State<P> {
         self.existing(log).map(Log::bounds)
     }
 
+    /// See [`Engine::deleted`](crate::Engine::deleted).
+    pub fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        let Some(extra) = self.existing(log).map(Log::extra) else { return Vec::new() };
+        let excluded = extra.transactions.as_ref().map(|all| &all.excluded);
+        let (mut found, mut from) = (Vec::new(), range.start);
+        while found.len() < limit
+            && let Some(start) = extra.deleted.next(from).filter(|start| *start < range.end)
+        {
+            // Compaction also deletes aborted records and markers, which no reader would have got.
+            match excluded.and_then(|excluded| Some((excluded, excluded.next(start)?))) {
+                Some((excluded, next)) if next == start => from = excluded.next_absent(start),
+                next => {
+                    let end = next.map_or(range.end, |(_, next)| next.min(range.end));
+                    from = extra.deleted.next_absent(start).min(end);
+                    found.push(start..from);
+                }
+            }
+        }
+        found
+    }
+
     /// See [`Engine::retention`](crate::Engine::retention).
     pub fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.existing(log).map(|log| log.extra().policy.clone())

@@ -272,6 +272,14 @@ impl Engine for TenantEngine {
         self.engine.epochs(self.log(log))
     }
 
+    fn repair_losses(&self, log: LogId) -> Vec<Range<Offset>> {
+        self.engine.repair_losses(self.log(log))
+    }
+
+    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        self.engine.deleted(self.log(log), range, limit)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.engine.retention(self.log(log))
     }

@@ -183,6 +183,7 @@ impl Engine for TurnTakingEngine {
         fn wall_ms() -> Option<i64>;
         fn clock_fault() -> Option<ClockFault>;
         fn damage() -> Vec<Damage>;
+        fn deleted(log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
         fn retention(log: LogId) -> Option<RetentionPolicy>;
         fn get(table: Table, key: &[u8]) -> Option<Bytes>;
         fn cursors(from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)>;

@@ -220,8 +220,8 @@ fn redact_row(
     omitted: &mut BTreeSet<String>,
 ) -> Option<Bytes> {
     match table {
-        // Copiers need the epochs of the logs to continue after a recovery (ADR 111).
-        cluster::SHARD_TABLE | "log_epochs" => Some(value),
+        // Copiers need the epochs and the losses of the logs after a recovery (ADRs 111 and 116).
+        cluster::SHARD_TABLE | "log_epochs" | "log_losses" => Some(value),
         _ if PUBLIC_COORDINATORS.contains(&storage::row_in_tenant(table, key).0) => Some(value),
         _ => broker::redact_row(table, key, value, omitted),
     }

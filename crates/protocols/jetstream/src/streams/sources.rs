@@ -255,10 +255,18 @@ impl Origins<'_> {
 pub(super) fn derived_configs(sources: &StreamSources) -> Vec<SourceConfig> {
     let text =
         |filter: &Filter| Some(String::from_utf8_lossy(&filter.to_nats().ok()?).into_owned());
-    let config = |source: &StreamSource| SourceConfig {
-        name: StreamName { stream: source.stream.clone(), suffix: source.partition }.to_string(),
-        filter_subject: source.filters.first().and_then(text).unwrap_or_default(),
-        ..SourceConfig::default()
+    let config = |source: &StreamSource| {
+        let name = StreamName { stream: source.stream.clone(), suffix: source.partition };
+        let mut config = SourceConfig { name: name.to_string(), ..SourceConfig::default() };
+        if let [filter] = &source.filters[..] {
+            config.filter_subject = text(filter).unwrap_or_default();
+        } else {
+            // JetStream lists several filters as transforms without a destination.
+            let unchanged = |src| TransformConfig { src, dest: String::new() };
+            config.subject_transforms =
+                source.filters.iter().filter_map(text).map(unchanged).collect();
+        }
+        config
     };
     sources.sources.iter().map(config).collect()
 }

@@ -8,6 +8,7 @@ use super::log::RowStatus;
 use super::memory_usage::EntryKind;
 use super::{Extent, Location, RowKey, State};
 use crate::engine::{LogId, Offset};
+use crate::repair_losses;
 
 impl<P: Location> State<P> {
     /// Deletes lost records, and removes their WAL batches even if they are pinned.
@@ -27,6 +28,16 @@ impl<P: Location> State<P> {
         }
         self.usage.adjust(id, EntryKind::Subject, before, log.subjects.heap_subjects());
         self.remove_if_dropped(id);
+    }
+
+    /// Notes that a log has lost records, for [`Engine::repair_losses`](crate::Engine::repair_losses).
+    /// Only the next checkpoint makes this durable.
+    pub fn note_repair_loss(&mut self, id: LogId, offsets: Range<Offset>) {
+        if self.existing(id).is_some() {
+            let (table, key) = (repair_losses::TABLE, id.0.to_be_bytes());
+            let row = repair_losses::add(&self.get(table, &key).unwrap_or_default(), offsets);
+            self.apply_row(table, &key, Some(&row));
+        }
     }
 
     /// Returns the extents in a data file. This visits all logs, so the directory of the file is

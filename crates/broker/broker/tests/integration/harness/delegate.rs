@@ -131,6 +131,15 @@ macro_rules! delegate_lookups {
             self.inner.clock_ms()
         }
 
+        fn deleted(
+            &self,
+            log: storage::LogId,
+            range: std::ops::Range<u64>,
+            limit: usize,
+        ) -> Vec<std::ops::Range<u64>> {
+            self.inner.deleted(log, range, limit)
+        }
+
         fn retention(&self, log: storage::LogId) -> Option<storage::RetentionPolicy> {
             self.inner.retention(log)
         }

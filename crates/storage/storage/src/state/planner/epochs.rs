@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::Planner;
 use crate::engine::LogId;
-use crate::epochs;
 use crate::state::Location;
 use crate::state::mutation::Mutation;
+use crate::{epochs, repair_losses};
 
 impl<P: Location> Planner<'_, P> {
     /// Makes the planner record epochs. The seed must be random, and the same for all groups until
@@ -30,11 +30,16 @@ impl<P: Location> Planner<'_, P> {
         }
     }
 
-    /// Removes the epochs of a dropped log.
+    /// Removes the epochs and the losses of a dropped log.
     pub(super) fn remove_epochs(&mut self, log: LogId) {
         let is_planned = self.epoch_seed.is_some() && self.pending_log_mut(log).is_in_epoch;
         if is_planned || self.stored_epochs(log).is_some() {
             self.set_epochs(log, None);
+        }
+        let (table, key) = (repair_losses::TABLE, log.0.to_be_bytes());
+        if self.state.get(table, &key).is_some() {
+            let key = Bytes::copy_from_slice(&key);
+            self.push_mutation(Mutation::Row { table: Cow::Borrowed(table), key, value: None });
         }
     }
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use broker_api::{
-    Durability, FoundRecords, GetRecords, InspectStreams, PartitionContents, RecordSelector, Reply,
-    RequestError, StreamDeclaration, StreamDetail, StreamDetails, StreamPage, StreamRef,
-    StreamSelector, StreamViolation,
+    DELETED_RANGES_MAX, Durability, FoundRecords, GetRecords, InspectStreams, PartitionContents,
+    RecordSelector, Reply, RequestError, StreamDeclaration, StreamDetail, StreamDetails,
+    StreamPage, StreamRef, StreamSelector, StreamViolation,
 };
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
@@ -42,7 +42,10 @@ impl PermissionHandler<'_> {
             StreamDetail::Contents { subjects: Some(_), .. } | StreamDetail::Producers => {
                 self.check_stream(permissions, Action::Consume, stream)
             }
-            StreamDetail::Bounds | StreamDetail::Usage | StreamDetail::Contents { .. } => self
+            StreamDetail::Bounds
+            | StreamDetail::Deleted(_)
+            | StreamDetail::Usage
+            | StreamDetail::Contents { .. } => self
                 .check_stream(permissions, Action::Describe, stream)
                 .or_else(|denied| self.check_creator(permissions, stream).ok_or(denied)),
         }
@@ -120,13 +123,19 @@ impl ReadHandler<'_> {
             );
             return cx.reply(reply_to, reply);
         }
-        if detail == StreamDetail::Bounds {
+        if matches!(detail, StreamDetail::Bounds | StreamDetail::Deleted(_)) {
             for (details, log) in selection.page.partitions.iter_mut().zip(selection.logs) {
                 if let Some(log) = log {
+                    // The bounds are read afterwards, so that they cover a trim in between.
+                    if is_one && let StreamDetail::Deleted(range) = &detail {
+                        details.contents.deleted =
+                            cx.engine().deleted(log, range.clone(), DELETED_RANGES_MAX);
+                    }
                     fill_bounds(cx.engine(), log, &mut details.contents);
                     if is_one {
                         // The epochs are read after the bounds, so that they cover all offsets below the end.
                         details.contents.epochs = cx.engine().epochs(log);
+                        details.contents.lost = cx.engine().repair_losses(log);
                     }
                 }
             }
@@ -140,6 +149,7 @@ impl ReadHandler<'_> {
                     let filled = fill_contents(engine, cache, log, &detail, &mut details.contents);
                     if is_one {
                         details.contents.epochs = engine.epochs(log);
+                        details.contents.lost = engine.repair_losses(log);
                     }
                     filled.or_else(
                         |error| if error == ReadError::NoLog { Ok(()) } else { Err(error) },
