@@ -801,6 +801,7 @@ export const en = {
     states: { online: "Online", paused: "Paused", offline: "Offline" },
     oldest: "Oldest unsent",
     uploaded: "Uploaded",
+    possiblyDropped: "Possibly dropped",
     deleteConsequence: "The hub forgets the site and its position. The records of the site stay.",
   },
   bans: {

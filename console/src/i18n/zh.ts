@@ -775,6 +775,7 @@ export const zh: typeof en = {
     states: { online: "在线", paused: "已暂停", offline: "离线" },
     oldest: "最早未发送",
     uploaded: "已上传",
+    possiblyDropped: "可能丢弃",
     deleteConsequence: "中心将删除该站点及其同步位置，已上传的记录会保留。",
   },
   bans: {

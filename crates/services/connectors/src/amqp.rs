@@ -14,7 +14,6 @@ use service::now_ms;
 use service::task::{InputRecord, SubjectTemplate, TaskError};
 
 use self::client::{Client, Received, short};
-use crate::connector_client::ConnectorClient;
 use crate::sink::{Outgoing, Rejections, Sink};
 use crate::source::{Incoming, Source};
 use crate::{Remote, hops};
@@ -188,7 +187,7 @@ impl Source for AmqpSource<'_> {
         self.queue
     }
 
-    async fn acknowledge(&mut self, _: &mut ConnectorClient) -> Result<(), TaskError> {
+    async fn acknowledge(&mut self) -> Result<(), TaskError> {
         if let Some(delivery_tag) = self.unacked.take() {
             self.client.send(1, basic::Ack { delivery_tag, multiple: true });
         }

@@ -4,14 +4,12 @@ use std::sync::Arc;
 
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use bytes::Bytes;
-use service::task::{
-    CheckpointStore, Input, StreamReader, TaskError, TaskMonitor, default_partition,
-};
+use service::task::{CheckpointSlot, Input, StreamReader, TaskError, TaskMonitor};
 use service::{LocalClient, ServiceContext};
 use tokio::sync::{Mutex, watch};
 
 use crate::amqp::{AmqpSink, AmqpSource};
-use crate::connector_client::ConnectorClient;
+use crate::connector_client::{ConnectorClient, commit_failed, read_checkpoint};
 use crate::kafka::{KafkaSink, KafkaSource};
 use crate::mqtt::{MqttSink, MqttSource};
 use crate::webhook::WebhookSink;
@@ -85,9 +83,10 @@ impl Connector {
         let client = self.context.connect_privileged(&self.definition.tenant, "connectors");
         let client = client.ok_or_else(|| TaskError("its tenant does not exist".to_owned()))?;
         let _guard = self.pause_lock.lock().await;
-        let (mut store, was_paused) = self.read_pause_flag(Arc::new(client)).await?;
+        let (mut slot, was_paused) = self.read_pause_flag(&client).await?;
         if was_paused != paused {
-            store.save(Bytes::from_static(if paused { PAUSED } else { b"running" })).await?;
+            let value = Bytes::from_static(if paused { PAUSED } else { b"running" });
+            slot.write(&client, None, Vec::new(), Some(value)).await.map_err(commit_failed)?;
             self.monitor.set_state(if paused {
                 StreamTaskState::Paused
             } else {
@@ -101,18 +100,18 @@ impl Connector {
 
     async fn read_pause_flag(
         &self,
-        client: Arc<LocalClient>,
-    ) -> Result<(CheckpointStore, bool), TaskError> {
+        client: &LocalClient,
+    ) -> Result<(CheckpointSlot, bool), TaskError> {
         let key = format!("connector/{}/pause", self.definition.name);
-        let (store, value) = CheckpointStore::open(client, default_partition(), key).await?;
-        Ok((store, value.as_deref() == Some(PAUSED)))
+        let (slot, value) = read_checkpoint(client, key).await?;
+        Ok((slot, value.as_deref() == Some(PAUSED)))
     }
 
     /// Runs until a failure, or until the pause flag changes.
     async fn attempt(self: Arc<Self>, client: Arc<LocalClient>) -> Result<(), TaskError> {
         let guard = self.pause_lock.lock().await;
         let mut changed = self.pause_changed.subscribe();
-        let (_, is_paused) = self.read_pause_flag(client.clone()).await?;
+        let (_, is_paused) = self.read_pause_flag(&client).await?;
         drop(guard);
         let work = Box::pin(self.run(client, is_paused));
         tokio::select! {
@@ -125,7 +124,7 @@ impl Connector {
     async fn run(&self, client: Arc<LocalClient>, is_paused: bool) -> Result<(), TaskError> {
         let (definition, monitor) = (self.definition.clone(), self.monitor.clone());
         let memory = self.context.memory(&definition.tenant);
-        let local = &mut ConnectorClient::open(definition, monitor, client, memory).await?;
+        let local = &mut ConnectorClient::open(definition, monitor, client).await?;
         let Definition { kind, remote, batch_size, .. } = &*self.definition;
         if is_paused {
             if let Kind::MqttSink { input, .. }
@@ -143,35 +142,35 @@ impl Connector {
             Kind::MqttSink { input, to } => {
                 let reader = open_reader(local, input).await?;
                 let sink = MqttSink::connect(remote, &local.client_id, to, *batch_size).await?;
-                sink::run(local, reader, sink).await
+                sink::run(local, reader, sink, memory).await
             }
             Kind::KafkaSink { input, topic } => {
                 let reader = open_reader(local, input).await?;
                 let sink = KafkaSink::connect(remote, &local.client_id, topic).await?;
-                sink::run(local, reader, sink).await
+                sink::run(local, reader, sink, memory).await
             }
             Kind::WebhookSink { input, format } => {
                 let reader = open_reader(local, input).await?;
-                sink::run(local, reader, WebhookSink::new(remote, *format)).await
+                sink::run(local, reader, WebhookSink::new(remote, *format), memory).await
             }
             Kind::MqttSource { from, to } => {
                 let source =
                     MqttSource::connect(remote, &local.client_id, from, *batch_size).await?;
-                source::run(local, to, source).await
+                source::run(local, to, source, memory).await
             }
             Kind::AmqpSink { input, exchange, to } => {
                 let reader = open_reader(local, input).await?;
                 let sink = AmqpSink::connect(remote, &local.client_id, exchange, to).await?;
-                sink::run(local, reader, sink).await
+                sink::run(local, reader, sink, memory).await
             }
             Kind::AmqpSource { from, to, queue } => {
                 let (id, queue) = (&local.client_id, queue.as_deref());
                 let source = AmqpSource::connect(remote, id, from, queue, *batch_size).await?;
-                source::run(local, to, source).await
+                source::run(local, to, source, memory).await
             }
             Kind::KafkaSource { topic, start, to } => {
                 let source = KafkaSource::connect(remote, local, topic, *start).await?;
-                source::run(local, to, source).await
+                source::run(local, to, source, memory).await
             }
         }
     }

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use admin_api::StreamTaskState;
+use broker_api::RequestError;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use service::LocalClient;
 use service::task::{
-    CheckpointStore, DeadLetters, TaskError, TaskMonitor, default_partition, origin_id,
+    CheckpointSlot, Commit, DeadLetters, TaskError, TaskMonitor, default_partition,
+    encode_position, origin_id,
 };
-use service::{LocalClient, MemoryCharge};
 
 use crate::Definition;
 use crate::hops::Hops;
@@ -24,9 +26,8 @@ pub(crate) struct ConnectorClient {
     pub(crate) hops: Hops,
     /// The client id for the remote system.
     pub(crate) client_id: String,
-    store: CheckpointStore,
+    slot: CheckpointSlot,
     stored: Option<Bytes>,
-    memory: Option<MemoryCharge>,
 }
 
 impl ConnectorClient {
@@ -35,13 +36,11 @@ impl ConnectorClient {
         definition: Arc<Definition>,
         monitor: Arc<TaskMonitor>,
         client: Arc<LocalClient>,
-        memory: Option<MemoryCharge>,
     ) -> Result<Self, TaskError> {
         let Definition { name, remote, .. } = &*definition;
         let server_id = format!("{:016x}", u128::from_be_bytes(origin_id(&client).await?) as u64);
         let key = format!("connector/{name}/{}", monitor.status().kind);
-        let (store, stored) =
-            CheckpointStore::open(client.clone(), default_partition(), key).await?;
+        let (slot, stored) = read_checkpoint(&client, key).await?;
         Ok(Self {
             dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
             hops: Hops::new(&server_id, &remote.addresses),
@@ -49,9 +48,8 @@ impl ConnectorClient {
             definition,
             monitor,
             client,
-            store,
+            slot,
             stored,
-            memory,
         })
     }
 
@@ -62,27 +60,22 @@ impl ConnectorClient {
         })
     }
 
-    /// Stores a position, unless it is unchanged.
+    /// Returns the commit of an encoded position, unless that is unchanged. The attempt must end if the
+    /// commit fails.
+    pub(crate) fn commit(&mut self, position: Bytes) -> Option<Commit<'_>> {
+        let has_changed = self.stored.replace(position.clone()).as_ref() != Some(&position);
+        let (client, slot) = (&*self.client, &mut self.slot);
+        has_changed.then(|| Commit { client, slot, origin: None, records: Vec::new(), position })
+    }
+
+    /// Stores the position at which an attempt begins.
     pub(crate) async fn save(&mut self, position: &impl Serialize) -> Result<(), TaskError> {
-        let value = serde_json::to_vec(position).map(Bytes::from);
-        let value = value.map_err(|error| TaskError::failed("encode the checkpoint", error))?;
-        if self.stored.as_ref() != Some(&value) {
-            self.store.save(value.clone()).await?;
-            self.stored = Some(value);
-        }
-        Ok(())
+        let Some(commit) = self.commit(encode_position(position)?) else { return Ok(()) };
+        commit.execute().await.map_err(commit_failed)
     }
 
-    /// Charges the memory of a batch, which also exists in an encoded form.
-    pub(crate) fn charge(&mut self, bytes: usize) {
-        if let Some(memory) = &mut self.memory {
-            memory.set(2 * bytes);
-        }
-    }
-
-    /// Counts a completed batch and releases its memory.
-    pub(crate) fn count(&mut self, received: usize, sent: usize, filtered: usize) {
-        self.charge(0);
+    /// Counts a completed batch.
+    pub(crate) fn count(&self, received: usize, sent: usize, filtered: usize) {
         self.monitor.set_state(StreamTaskState::Running);
         self.monitor.update(|status| {
             status.received += received as u64;
@@ -90,4 +83,18 @@ impl ConnectorClient {
             status.filtered += filtered as u64;
         });
     }
+}
+
+/// Reads a checkpoint of the default stream.
+pub(crate) async fn read_checkpoint(
+    client: &LocalClient,
+    key: String,
+) -> Result<(CheckpointSlot, Option<Bytes>), TaskError> {
+    let read = CheckpointSlot::read(client, default_partition(), key.into()).await;
+    read.map_err(|error| TaskError::failed("read the checkpoint", error))
+}
+
+/// Returns the error for a checkpoint that the broker has not stored.
+pub(crate) fn commit_failed(error: RequestError) -> TaskError {
+    TaskError::failed("store the checkpoint", error)
 }

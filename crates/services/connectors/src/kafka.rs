@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use model::record::{Header, Record};
 use rskafka::BackoffConfig;
@@ -15,7 +16,7 @@ use rskafka::client::{Client, ClientBuilder, Credentials, SaslConfig};
 use rskafka::record::{Record as KafkaRecord, RecordAndOffset};
 use serde::{Deserialize, Serialize};
 use service::now_ms;
-use service::task::{InputRecord, Start, TaskError, TaskMonitor};
+use service::task::{InputRecord, Start, TaskError, TaskMonitor, encode_position};
 use tokio::time::Instant;
 
 use crate::connector_client::ConnectorClient;
@@ -344,8 +345,8 @@ impl Source for KafkaSource<'_> {
         Ok(batch)
     }
 
-    async fn acknowledge(&mut self, local: &mut ConnectorClient) -> Result<(), TaskError> {
-        local.save(&self.position).await
+    fn position(&self) -> Result<Option<Bytes>, TaskError> {
+        encode_position(&self.position).map(Some)
     }
 }
 

@@ -22,7 +22,6 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
 use crate::Remote;
-use crate::connector_client::ConnectorClient;
 use crate::sink::{Outgoing, Rejections, Sink};
 use crate::source::{Incoming, Source};
 
@@ -359,7 +358,7 @@ impl Source for MqttSource<'_> {
         Ok(batch)
     }
 
-    async fn acknowledge(&mut self, _: &mut ConnectorClient) -> Result<(), TaskError> {
+    async fn acknowledge(&mut self) -> Result<(), TaskError> {
         for ack in std::mem::take(&mut self.unacknowledged) {
             if self.connection.client.manual_ack(ack).await.is_err() {
                 return Err(self.connection.closed().await);

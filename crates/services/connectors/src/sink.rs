@@ -1,16 +1,18 @@
-//! The loop of every sink: read a batch, deliver it, and then store the position.
+//! The steps of every sink in the copy loop: read a batch, deliver it, and then store the position.
 
 use std::time::Duration;
 
 use admin_api::StreamTaskState;
-use service::task::{InputRecord, StreamReader, TaskError};
-use service::{Backoff, now_ms};
+use broker_api::RequestError;
+use service::task::{
+    BATCH_BYTES_MAX, Commit, CopyTask, InputRecord, ReadPosition, StreamReader, TaskError, copy,
+    encode_position,
+};
+use service::{Backoff, MemoryCharge, now_ms};
 use tokio::time::Instant;
 
-use crate::connector_client::ConnectorClient;
+use crate::connector_client::{ConnectorClient, commit_failed};
 
-/// The size of a batch in bytes above which no record is added. It is below Kafka's default limit.
-const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of consecutive records that can fail without stopping the records after them.
 pub(crate) const UNDECIDED_RECORDS_MAX: usize = 100;
 /// Maximum size of consecutive failed records, without the first one, after which a sink reads on.
@@ -38,13 +40,16 @@ pub(crate) struct Undecided {
 }
 
 /// A connection to a system that accepts records.
-pub(crate) trait Sink {
+pub(crate) trait Sink: Send {
     /// Returns the remote topic of a record, or `None` if the system has no topics.
     fn topic(&self, input: &InputRecord) -> Result<Option<String>, String>;
 
     /// Delivers a batch in order, and returns when the remote system has acknowledged or rejected
     /// each record. After an error, the whole batch is delivered again.
-    async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError>;
+    fn send(
+        &mut self,
+        batch: &[Outgoing],
+    ) -> impl Future<Output = Result<Rejections, TaskError>> + Send;
 
     /// Returns the records that the last `send` has left open. They are sent again after a delay,
     /// together with the records that follow them.
@@ -53,8 +58,8 @@ pub(crate) trait Sink {
     }
 
     /// Completes when the connection is lost.
-    async fn closed(&mut self) -> TaskError {
-        std::future::pending().await
+    fn closed(&mut self) -> impl Future<Output = TaskError> + Send {
+        std::future::pending()
     }
 }
 
@@ -62,56 +67,114 @@ pub(crate) trait Sink {
 pub(crate) async fn run(
     local: &mut ConnectorClient,
     mut reader: StreamReader,
-    mut sink: impl Sink,
+    sink: impl Sink,
+    memory: Option<MemoryCharge>,
 ) -> Result<(), TaskError> {
     // With a backlog, only a delivery shows that the remote system works.
     if reader.is_caught_up().await? {
         local.monitor.set_state(StreamTaskState::Running);
     }
-    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
-    let mut batch = Vec::new();
-    loop {
-        let (carried, after_carried) = (batch.len(), reader.position());
+    let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
+    let mut task = SinkTask { local, reader, sink, undecided: Vec::new(), backoff };
+    let Err(error) = copy(&mut task, memory).await;
+    Err(error)
+}
+
+/// A sink with its input.
+struct SinkTask<'a, S> {
+    local: &'a mut ConnectorClient,
+    reader: StreamReader,
+    sink: S,
+    /// The records that the last delivery has left open, which begin the next one.
+    undecided: Vec<Outgoing>,
+    backoff: Backoff,
+}
+
+/// The new records of one delivery, and its result.
+struct SinkBatch {
+    inputs: Vec<InputRecord>,
+    bytes: usize,
+    /// The position to store. Before the delivery, it is the one between the undecided and the new
+    /// records.
+    position: Option<ReadPosition>,
+    /// The number of records that need no further delivery, of which some were sent or filtered.
+    finished: usize,
+    sent: usize,
+    filtered: usize,
+    /// The reason why records remain undecided.
+    error: Option<TaskError>,
+}
+
+impl<S: Sink> CopyTask for SinkTask<'_, S> {
+    type Batch = SinkBatch;
+    type Error = TaskError;
+
+    async fn read(&mut self) -> Result<SinkBatch, TaskError> {
+        let position = Some(self.reader.position());
         let (inputs, bytes) = tokio::select! {
-            next = next_batch(local, &mut reader, &batch) => next?,
-            error = sink.closed() => return Err(error),
+            next = next_batch(self.local, &mut self.reader, &self.undecided) => next?,
+            error = self.sink.closed() => return Err(error),
         };
-        local.charge(bytes + size_of_records(&batch));
-        let (received, mut rejected) = (carried + inputs.len(), Vec::new());
-        for mut input in inputs {
-            match route(local, &sink, &mut input) {
-                Ok(Some(topic)) => batch.push(Outgoing { input, topic }),
+        Ok(SinkBatch { inputs, bytes, position, finished: 0, sent: 0, filtered: 0, error: None })
+    }
+
+    fn batch_bytes(&self, batch: &SinkBatch) -> usize {
+        batch.bytes + size_of_records(&self.undecided)
+    }
+
+    async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
+        let Self { local, reader, sink, undecided: outgoing, backoff } = self;
+        let (carried, mut rejected) = (outgoing.len(), Vec::new());
+        let received = carried + batch.inputs.len();
+        for mut input in std::mem::take(&mut batch.inputs) {
+            match route(local, sink, &mut input) {
+                Ok(Some(topic)) => outgoing.push(Outgoing { input, topic }),
                 Ok(None) => {}
                 Err(reason) => rejected.push(input.reject(reason)),
             }
         }
-        let filtered = received - batch.len() - rejected.len();
-        let rejections = if batch.is_empty() { Vec::new() } else { sink.send(&batch).await? };
+        batch.filtered = received - outgoing.len() - rejected.len();
+        let rejections = if outgoing.is_empty() { Vec::new() } else { sink.send(outgoing).await? };
         let undecided = sink.take_undecided();
-        let decided = undecided.as_ref().map_or(batch.len(), |undecided| undecided.first);
-        let sent = decided - rejections.len();
+        let decided = undecided.as_ref().map_or(outgoing.len(), |undecided| undecided.first);
+        (batch.sent, batch.error) = (decided - rejections.len(), undecided.map(|open| open.error));
         for (index, reason) in rejections {
-            rejected.push(batch[index].input.clone().reject(reason));
+            rejected.push(outgoing[index].input.clone().reject(reason));
         }
         local.dead_letters.publish(&local.client, rejected).await?;
-        batch.drain(..decided);
-        if batch.is_empty() {
-            local.save(&reader.position()).await?;
-            reader.report_position();
-        } else if decided >= carried {
-            local.save(&after_carried).await?;
-            reader.report(after_carried);
-        }
-        local.count(received - batch.len(), sent, filtered);
+        outgoing.drain(..decided);
+        batch.finished = received - outgoing.len();
         if decided > 0 {
             backoff.reset();
         }
-        if let Some(Undecided { error, .. }) = undecided {
-            let delay = backoff.next_delay();
-            local.charge(size_of_records(&batch));
-            local.monitor.report_failure(error, delay);
+        if outgoing.is_empty() {
+            batch.position = Some(reader.position());
+        } else if decided < carried {
+            batch.position = None;
+        }
+        let Some(position) = &batch.position else { return Ok(None) };
+        Ok(local.commit(encode_position(position)?))
+    }
+
+    async fn on_rejection(
+        &mut self,
+        _: &mut SinkBatch,
+        error: RequestError,
+    ) -> Result<(), TaskError> {
+        Err(commit_failed(error))
+    }
+
+    async fn acknowledge(&mut self, batch: SinkBatch) -> Result<(), TaskError> {
+        if let Some(position) = batch.position {
+            self.reader.report(position);
+        }
+        self.local.count(batch.finished, batch.sent, batch.filtered);
+        if let Some(error) = batch.error {
+            let delay = self.backoff.next_delay();
+            self.local.monitor.report_failure(error, delay);
             tokio::time::sleep(delay).await;
         }
+        Ok(())
     }
 }
 

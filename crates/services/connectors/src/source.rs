@@ -1,12 +1,15 @@
-//! The loop of every source: receive a batch, commit it locally, and then store the position or
-//! acknowledge it.
+//! The steps of every source in the copy loop: receive a batch, store it locally, and then store the
+//! position or acknowledge the batch.
 
 use broker_api::{AckLevel, Publish, Request, RequestError};
+use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee, Record};
-use service::PendingReply;
-use service::task::{Rejected, SubjectTemplate, TaskError, is_record_error, publish};
+use service::task::{
+    Commit, CopyTask, Rejected, SubjectTemplate, TaskError, copy, is_record_error, publish,
+};
+use service::{MemoryCharge, PendingReply};
 
-use crate::connector_client::ConnectorClient;
+use crate::connector_client::{ConnectorClient, commit_failed};
 
 /// A record from the remote system.
 #[derive(Debug)]
@@ -21,30 +24,70 @@ pub(crate) struct Incoming {
 }
 
 /// A connection to a system that delivers records.
-pub(crate) trait Source {
+pub(crate) trait Source: Send {
     /// Waits for records. An empty batch shows that the connection works.
-    async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError>;
+    fn receive(&mut self) -> impl Future<Output = Result<Vec<Incoming>, TaskError>> + Send;
 
     /// Returns the local queue that gets the records in place of a subject.
     fn queue(&self) -> Option<&str> {
         None
     }
 
-    /// Confirms all received records, which are now stored.
-    async fn acknowledge(&mut self, local: &mut ConnectorClient) -> Result<(), TaskError>;
+    /// Returns the encoded position after the received records, unless the remote system keeps it.
+    fn position(&self) -> Result<Option<Bytes>, TaskError> {
+        Ok(None)
+    }
+
+    /// Confirms all received records, which are now stored, if the remote system keeps the position.
+    fn acknowledge(&mut self) -> impl Future<Output = Result<(), TaskError>> + Send {
+        std::future::ready(Ok(()))
+    }
 }
 
 /// Runs a source until it fails.
 pub(crate) async fn run(
     local: &mut ConnectorClient,
     to: &SubjectTemplate,
-    mut source: impl Source,
+    source: impl Source,
+    memory: Option<MemoryCharge>,
 ) -> Result<(), TaskError> {
-    loop {
-        let batch = source.receive().await?;
-        local.charge(batch.iter().map(|incoming| incoming.record.size()).sum());
-        let (received, mut pending, mut rejected) = (batch.len(), Vec::new(), Vec::new());
-        for mut incoming in batch {
+    let mut task = SourceTask { local, to, source };
+    let Err(error) = copy(&mut task, memory).await;
+    Err(error)
+}
+
+/// A source with its destination.
+struct SourceTask<'a, S> {
+    local: &'a mut ConnectorClient,
+    to: &'a SubjectTemplate,
+    source: S,
+}
+
+/// The records of one receive, and the numbers of those that were stored or skipped.
+struct SourceBatch {
+    records: Vec<Incoming>,
+    received: usize,
+    sent: usize,
+    filtered: usize,
+}
+
+impl<S: Source> CopyTask for SourceTask<'_, S> {
+    type Batch = SourceBatch;
+    type Error = TaskError;
+
+    async fn read(&mut self) -> Result<SourceBatch, TaskError> {
+        let records = self.source.receive().await?;
+        Ok(SourceBatch { received: records.len(), records, sent: 0, filtered: 0 })
+    }
+
+    fn batch_bytes(&self, batch: &SourceBatch) -> usize {
+        batch.records.iter().map(|incoming| incoming.record.size()).sum()
+    }
+
+    async fn write(&mut self, batch: &mut SourceBatch) -> Result<Option<Commit<'_>>, TaskError> {
+        let Self { local, to, source } = self;
+        let (mut pending, mut rejected) = (Vec::new(), Vec::new());
+        for mut incoming in std::mem::take(&mut batch.records) {
             if let Some(queue) = source.queue() {
                 pending.push((enqueue(local, queue, incoming.record.clone()), incoming));
                 continue;
@@ -62,10 +105,10 @@ pub(crate) async fn run(
                 Err(reason) => rejected.push(reject(incoming, reason)),
             }
         }
-        let (mut sent, filtered) = (0, received - pending.len() - rejected.len());
+        batch.filtered = batch.received - pending.len() - rejected.len();
         for (reply, incoming) in pending {
             match reply.await {
-                Ok(_) => sent += 1,
+                Ok(_) => batch.sent += 1,
                 Err(error) if is_record_error(&error) => {
                     rejected.push(reject(incoming, error.to_string()));
                 }
@@ -76,8 +119,22 @@ pub(crate) async fn run(
             }
         }
         local.dead_letters.publish(&local.client, rejected).await?;
-        source.acknowledge(local).await?;
-        local.count(received, sent, filtered);
+        let Some(position) = source.position()? else { return Ok(None) };
+        Ok(local.commit(position))
+    }
+
+    async fn on_rejection(
+        &mut self,
+        _: &mut SourceBatch,
+        error: RequestError,
+    ) -> Result<(), TaskError> {
+        Err(commit_failed(error))
+    }
+
+    async fn acknowledge(&mut self, batch: SourceBatch) -> Result<(), TaskError> {
+        self.source.acknowledge().await?;
+        self.local.count(batch.received, batch.sent, batch.filtered);
+        Ok(())
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use broker_api::RequestError;
+use service::task::TaskError;
 
 /// The broker's error for a record with more than `limits.max_headers` headers.
 pub(crate) const TOO_MANY_HEADERS: RequestError = RequestError::Limit("headers per message");
@@ -40,10 +41,21 @@ pub enum CopyError {
     Other(String),
 }
 
+impl From<TaskError> for CopyError {
+    fn from(TaskError(reason): TaskError) -> Self {
+        Self::Other(reason)
+    }
+}
+
 impl CopyError {
     /// Returns a function that adds the failed operation to the broker's error.
     pub(crate) fn of(action: &'static str) -> impl Fn(RequestError) -> Self {
         move |error| Self::Rejected { action, error }
+    }
+
+    /// Returns the error for a commit that the broker has rejected.
+    pub(crate) fn of_commit(error: RequestError) -> Self {
+        Self::Rejected { action: "store the records", error }
     }
 
     pub(crate) fn other(reason: impl Display) -> Self {

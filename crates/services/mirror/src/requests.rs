@@ -4,21 +4,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use broker_api::{
-    CopyOrigin, NewRecord, PartitionRef, Request, RequestError, SendRetained, SessionRequest,
+    CopyOrigin, PartitionRef, Request, RequestError, SendRetained, SessionRequest,
     StreamDeclaration, StreamDetails, StreamPage, StreamRef, StreamSelector, StreamViolation,
     Subscribe,
 };
 use bytes::Bytes;
+use futures_util::FutureExt;
 use model::filter::{Filter, FilterToken};
 use model::record::{Exchange, Header};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use service::task::CheckpointSlot;
+use serde::{Deserialize, Serialize};
+use service::task::{CheckpointSlot, LostCopies, encode_position};
 use service::{LocalClient, calls};
 
 use crate::error::CopyError;
 
-/// The number of filters that [`former_filters`] remembers per stream.
+/// The number of filters and sets of filters that [`former_filters`] remembers per stream.
 const FILTERS_MAX: usize = 256;
 
 /// Locks a mutex whose data stays valid if its holder panics.
@@ -160,75 +161,126 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
         self.slot.exists()
     }
 
-    /// Stores records without routing them, together with a new value.
-    pub(crate) async fn copy(
-        &mut self,
+    /// See [`CheckpointSlot::count_lost_copies`].
+    pub(crate) async fn count_lost_copies(
+        &self,
         client: &LocalClient,
-        origin: CopyOrigin,
-        records: Vec<NewRecord>,
-        value: T,
-    ) -> Result<(), CopyError> {
-        self.write(client, Some(origin), records, Some(value)).await
+    ) -> Result<LostCopies, CopyError> {
+        let counted = self.slot.count_lost_copies(client).await;
+        counted.map_err(CopyError::of("count the losses of the receiving stream"))
     }
 
-    /// Publishes records that the partition captures, together with a new value.
-    pub(crate) async fn publish(
+    /// Like [`Self::save`]. With an origin, the write is authorized and routed like a copy.
+    pub(crate) async fn save_as(
         &mut self,
         client: &LocalClient,
-        records: Vec<NewRecord>,
+        origin: Option<CopyOrigin>,
         value: T,
     ) -> Result<(), CopyError> {
-        self.write(client, None, records, Some(value)).await
+        let json = Some(encode_position(&value)?);
+        self.slot.write(client, origin, Vec::new(), json).await.map_err(CopyError::of_commit)?;
+        self.value = value;
+        Ok(())
+    }
+
+    /// Stores a new value without records.
+    pub(crate) async fn save(&mut self, client: &LocalClient, value: T) -> Result<(), CopyError> {
+        self.save_as(client, None, value).await
     }
 
     /// Deletes the checkpoint.
     pub(crate) async fn delete(mut self, client: &LocalClient) -> Result<(), CopyError> {
-        self.write(client, None, Vec::new(), None).await
-    }
-
-    async fn write(
-        &mut self,
-        client: &LocalClient,
-        origin: Option<CopyOrigin>,
-        records: Vec<NewRecord>,
-        value: Option<T>,
-    ) -> Result<(), CopyError> {
-        let json = value.as_ref().map(serde_json::to_vec).transpose().map_err(CopyError::other)?;
-        let written = self.slot.write(client, origin, records, json.map(Bytes::from)).await;
-        written.map_err(CopyError::of("store the records"))?;
-        self.value = value.unwrap_or_default();
-        Ok(())
+        self.slot.write(client, None, Vec::new(), None).await.map_err(CopyError::of_commit)
     }
 }
 
-/// Notes that a site copies the subjects of a filter into a partition, and returns the other filters
-/// that have done so for some of these subjects. They are former ones, because the current filters of a
-/// site do not overlap.
+/// The encoded filters of one download, or of one source of the buffer.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(untagged)]
+enum ListedFilters {
+    One(Vec<u8>),
+    Several(Vec<Vec<u8>>),
+}
+
+impl ListedFilters {
+    async fn read(
+        client: &LocalClient,
+        target: &PartitionRef,
+    ) -> Result<Stored<Vec<Self>>, CopyError> {
+        Stored::read(client, target.clone(), "sync/filters".into()).await
+    }
+
+    fn encode(filters: &[Filter]) -> Self {
+        let encode = |filter: &Filter| filter.to_bytes().to_vec();
+        match filters {
+            [one] => Self::One(encode(one)),
+            _ => Self::Several(filters.iter().map(encode).collect()),
+        }
+    }
+
+    fn decode(&self) -> Vec<Filter> {
+        let all = match self {
+            Self::One(one) => std::slice::from_ref(one),
+            Self::Several(all) => all.as_slice(),
+        };
+        all.iter().filter_map(|bytes| Filter::from_bytes(&bytes.clone().into()).ok()).collect()
+    }
+}
+
+/// Notes that a task of a site copies the subjects of some filters into a partition, and returns the
+/// filters of the other tasks that have done so for some of these subjects, oldest first. They are former
+/// ones, because the current filters of a site do not overlap.
 pub(crate) async fn former_filters(
     client: &LocalClient,
     target: &PartitionRef,
-    filter: &Filter,
-) -> Result<Vec<Filter>, CopyError> {
+    filters: &[Filter],
+) -> Result<Vec<Vec<Filter>>, CopyError> {
     const CONFLICT: RequestError = RequestError::Stream(StreamViolation::WrongCheckpoint);
-    let own = filter.to_bytes().to_vec();
+    let own = ListedFilters::encode(filters);
+    let overlaps = |other: &Vec<Filter>| {
+        other.iter().any(|other| filters.iter().any(|filter| filter.overlaps(other)))
+    };
     loop {
-        let mut stored =
-            Stored::<Vec<Vec<u8>>>::read(client, target.clone(), "sync/filters".into()).await?;
+        let mut stored = ListedFilters::read(client, target).await?;
         let mut all = stored.value.clone();
-        if all.contains(&own) {
-            let all = all.into_iter().filter_map(|bytes| Filter::from_bytes(&bytes.into()).ok());
-            return Ok(all.filter(|other| other != filter && other.overlaps(filter)).collect());
+        let mut former: Vec<_> = all.iter().map(ListedFilters::decode).filter(overlaps).collect();
+        let is_newest = former.last().is_some_and(|last| last == filters);
+        former.retain(|other| other != filters);
+        if is_newest {
+            return Ok(former);
         }
+        // This write also waits for the last commit of a task that has just been replaced.
+        all.retain(|listed| *listed != own);
         all.push(own.clone());
         all.drain(..all.len().saturating_sub(FILTERS_MAX));
-        match stored.publish(client, Vec::new(), all).await {
+        match stored.save(client, all).await {
             // The task of another filter is adding its own.
             Err(error) if error.is(&CONFLICT) => {
                 tokio::time::sleep(Duration::from_millis(10)).await
             }
-            written => written?,
+            written => return written.map(|()| former),
         }
     }
+}
+
+/// Adds the filters that a site has used before its start to those of [`former_filters`], because earlier
+/// versions have not listed them. The commit is not awaited, because the workers may not be running yet.
+pub(crate) async fn note_previous_filters(
+    client: &LocalClient,
+    target: &PartitionRef,
+    previous: &[Vec<Filter>],
+) -> Result<(), CopyError> {
+    let mut stored = ListedFilters::read(client, target).await?;
+    let mut all = stored.value.clone();
+    for listed in previous.iter().map(|filters| ListedFilters::encode(filters)) {
+        if !all.contains(&listed) {
+            all.push(listed);
+        }
+    }
+    if all == stored.value {
+        return Ok(());
+    }
+    stored.save(client, all).now_or_never().unwrap_or(Ok(()))
 }
 
 /// Computes FNV-1a with 128 bits. The result is a part of stored names, so it must never change.

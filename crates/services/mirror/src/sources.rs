@@ -1,18 +1,24 @@
 //! The service that runs the mirrors and sources of all streams, with one task for each.
 //!
 //! ```text
-//! copier   the copy loop: reads batches and stores them with their position
-//! headers  the headers that a copy gains, and those that the receiving stream acts on
-//! reader   the interface to an origin
-//! local    an origin on this server, read with broker requests
-//! remote   an origin on another server, read with the JetStream API
+//! copier    the steps of the copy loop, and their repetition after an error
+//! writer    moves the position, and counts the records that it passes without a copy
+//! consumer  receives the records of an origin
+//! plan      the settings and the stored position of a source
+//! headers   the headers that a copy gains, and those that the receiving stream acts on
+//! reader    the interface to an origin
+//! local     an origin on this server, read with broker requests
+//! remote    an origin on another server, read with the JetStream API
 //! ```
 
+mod consumer;
 mod copier;
 mod headers;
 mod local;
+mod plan;
 mod reader;
 mod remote;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -31,8 +37,10 @@ use serde_json::{Value, json};
 use service::{Caller, LocalClient, Service, ServiceContext};
 use tokio::task::JoinHandle;
 
-pub(crate) use self::copier::dropped_by;
-use self::copier::{Copier, Counters, Plan};
+use self::copier::Copier;
+use self::plan::Plan;
+pub(crate) use self::plan::dropped_by;
+use self::writer::Counters;
 use crate::error::{CopyError, STREAM_FULL};
 use crate::requests::{find_partition, inspect, lock, stream_id};
 
@@ -114,7 +122,7 @@ impl SourceService {
             ..SourceTotals::default()
         };
         for source in lock(&self.streams).values().flatten() {
-            let progress = lock(&source.copier.progress);
+            let progress = lock(&source.copier.state.progress);
             totals.lag = totals.lag.saturating_add(progress.lag);
             totals.running += u64::from(progress.error.is_none());
             totals.failing += u64::from(progress.error.is_some());
@@ -221,14 +229,14 @@ impl SourceService {
 
     fn progress_of(&self, key: &StreamKey) -> Value {
         let describe = |source: &RunningSource| {
-            let progress = lock(&source.copier.progress);
+            let progress = lock(&source.copier.state.progress);
             let idle_ms = progress.active.map(|at| at.elapsed().as_millis());
             let error = progress.error.as_ref().map(|error| {
                 json!({ "text": error.to_string(), "not_found": *error == CopyError::OriginNotFound })
             });
             json!({
                 "lag": progress.lag,
-                "dropped": source.copier.dropped.load(Ordering::Relaxed),
+                "dropped": source.copier.state.dropped.load(Ordering::Relaxed),
                 "idle_ms": idle_ms.and_then(|ms| u64::try_from(ms).ok()),
                 "error": error,
                 "is_full": progress.error.as_ref().is_some_and(|error| error.is(&STREAM_FULL)),

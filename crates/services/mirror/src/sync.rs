@@ -11,6 +11,7 @@
 //! location  finds and moves the checkpoint of a site
 //! received  the records of a buffer and its clones that the hub has
 //! parts     stores the parts of an upload that other streams capture
+//! fitting   leaves out the records of a frame that exceed a limit
 //! feed      serves the downloads
 //! alarms    the conditions that need an operator
 //! schedule  the times at which a site uploads
@@ -21,6 +22,7 @@
 mod alarms;
 mod download;
 mod feed;
+mod fitting;
 mod frame;
 mod hub;
 mod location;

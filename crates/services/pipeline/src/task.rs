@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::{StreamTaskState, StreamTaskStatus};
-use broker_api::{NewRecord, RequestError, StreamViolation, TargetPartition};
+use broker_api::{NewRecord, PartitionRef, RequestError, StreamViolation, TargetPartition};
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    CheckpointStore, DeadLetters, ReadPosition, Rejected, StreamReader, TaskError, TaskMonitor,
-    default_partition, is_record_error,
+    CheckpointSlot, Commit, CopyTask, DeadLetters, ReadPosition, Rejected, StreamReader, TaskError,
+    TaskMonitor, copy, default_partition, encode_position, is_record_error,
 };
 use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::time::Instant;
@@ -53,8 +53,11 @@ impl Pipeline {
         let pipeline = Self { plan, monitor: TaskMonitor::new("pipeline", status) };
         let (own, own_context) = (pipeline.clone(), context.clone());
         let attempt = move |client| {
-            let (pipeline, memory) = (own.clone(), own_context.memory(&own.plan.definition.tenant));
-            async move { Box::pin(Attempt::open(pipeline, client, memory)).await?.run().await }
+            let (pipeline, tenant) = (own.clone(), &own.plan.definition.tenant);
+            let (state_memory, memory) = (own_context.memory(tenant), own_context.memory(tenant));
+            async move {
+                Box::pin(Attempt::open(pipeline, client, state_memory)).await?.run(memory).await
+            }
         };
         context.spawn(pipeline.monitor.clone().supervise(context.clone(), attempt));
         pipeline
@@ -79,7 +82,7 @@ struct Attempt {
     reader: StreamReader,
     processor: Processor,
     output: Output,
-    store: CheckpointStore,
+    slot: CheckpointSlot,
     /// The id of the output stream.
     target: [u8; 16],
     dead_letters: DeadLetters,
@@ -92,6 +95,20 @@ struct Attempt {
     pause: Duration,
     /// The last reading of the wall clock, and its monotonic time.
     clock: Option<(i64, Instant)>,
+    /// The time to which the windows were advancing when the output became full.
+    advancing_to_ms: Option<i64>,
+    /// `true` if the reader has records that were waiting for that.
+    has_buffered: bool,
+}
+
+/// The results of one commit, with the position and the state after them.
+struct PipelineBatch {
+    output: Output,
+    position: ReadPosition,
+    checkpoint: Bytes,
+    /// `true` if the dead letters are published before the commit.
+    has_separate_letters: bool,
+    began: Instant,
 }
 
 impl Attempt {
@@ -109,12 +126,15 @@ impl Attempt {
             )));
         }
         let key = format!("pipeline/{}", definition.name);
-        let (store, mut stored) =
-            CheckpointStore::open(client.clone(), target.reference(), key.clone()).await?;
+        let (slot, mut stored) = read_checkpoint(&client, target.reference(), &key).await?;
         if stored.is_none() {
             // The output stream may have been created while the pipeline used the default stream.
-            stored = CheckpointStore::open(client.clone(), default_partition(), key).await?.1;
+            stored = read_checkpoint(&client, default_partition(), &key).await?.1;
         }
+        let lost = slot.count_lost_copies(&client).await;
+        let lost = lost.map_err(|error| TaskError::failed("examine the output stream", error))?;
+        let lost = usize::try_from(lost.new).unwrap_or(usize::MAX);
+        monitor.count_dropped(lost, "its output stream has lost them in a repair or a recovery");
         let saved = stored.map(|bytes| serde_json::from_slice::<Saved<State>>(&bytes)).transpose();
         let saved = saved.map_err(|_| {
             TaskError("the checkpoint is invalid; rename the pipeline to start again".to_owned())
@@ -141,50 +161,58 @@ impl Attempt {
             committed_at: Instant::now(),
             pause: Duration::ZERO,
             clock: None,
+            advancing_to_ms: None,
+            has_buffered: false,
             plan,
             monitor,
             client,
             memory,
             reader,
-            store,
+            slot,
             layout,
         })
     }
 
-    async fn run(&mut self) -> Result<(), TaskError> {
-        let result = self.process().await;
+    async fn run(&mut self, memory: Option<MemoryCharge>) -> Result<(), TaskError> {
+        let Err(error) = copy(self, memory).await;
         // The next attempt repeats the work since the last commit, so that work is backlog again.
         if let Some(committed) = self.committed.take() {
             self.reader.report(committed);
         }
-        result
+        Err(error)
     }
 
+    /// Processes the input until a commit is due.
     async fn process(&mut self) -> Result<(), TaskError> {
-        // This fixes the meaning of `start = "new"`.
-        self.commit().await?;
-        self.monitor.set_state(StreamTaskState::Running);
+        if self.advancing_to_ms.is_some_and(|clock_ms| !self.advance(clock_ms)) {
+            return Ok(());
+        }
         loop {
+            if self.has_buffered && !self.process_buffered().await {
+                return Ok(());
+            }
             let checked_ms = self.read_clock();
             let is_caught_up = self.plan.has_state() && self.reader.is_caught_up().await?;
             if is_caught_up {
                 self.processor.rewind(checked_ms);
-                self.advance(checked_ms).await?;
             }
-            if self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
-                self.commit().await?;
+            if (is_caught_up && !self.advance(checked_ms))
+                || self.commit_deadline().is_some_and(|deadline| deadline <= Instant::now())
+            {
+                return Ok(());
             }
             let timer = self.processor.next_deadline_ms().filter(|_| is_caught_up).map(|ms| {
                 Instant::now() + Duration::from_millis((ms - now_ms()).max(1).unsigned_abs())
             });
-            if self.reader.fill(self.commit_deadline().into_iter().chain(timer).min()).await? {
-                if is_caught_up {
-                    // The records have just arrived, even if their timestamps are old. They may have
-                    // arrived before the next deadline, so that one must not pass here.
-                    let latest_ms = self.processor.next_deadline_ms().map_or(i64::MAX, |ms| ms - 1);
-                    self.advance(now_ms().min(latest_ms)).await?;
+            let deadline = self.commit_deadline().into_iter().chain(timer).min();
+            self.has_buffered = self.reader.fill(deadline).await?;
+            if self.has_buffered && is_caught_up {
+                // The records have just arrived, even if their timestamps are old. They may have
+                // arrived before the next deadline, so that one must not pass here.
+                let latest_ms = self.processor.next_deadline_ms().map_or(i64::MAX, |ms| ms - 1);
+                if !self.advance(now_ms().min(latest_ms)) {
+                    return Ok(());
                 }
-                self.process_buffered().await?;
             }
         }
     }
@@ -198,19 +226,22 @@ impl Attempt {
         now_ms
     }
 
-    async fn advance(&mut self, clock_ms: i64) -> Result<(), TaskError> {
-        while !self.processor.advance(clock_ms, &mut self.output) {
-            self.commit().await?;
-        }
-        Ok(())
+    /// Advances the windows to a time. Returns `false` if the output must be committed first.
+    fn advance(&mut self, clock_ms: i64) -> bool {
+        let is_done = self.processor.advance(clock_ms, &mut self.output);
+        self.advancing_to_ms = (!is_done).then_some(clock_ms);
+        is_done
     }
 
-    async fn process_buffered(&mut self) -> Result<(), TaskError> {
+    /// Processes the records of the reader. Returns `false` if the output must be committed first.
+    async fn process_buffered(&mut self) -> bool {
         let (now_ms, mut began) = (self.read_clock(), Instant::now());
         let (mut received, mut filtered, mut late) = (0, 0, 0);
         while let Some(timestamp_ms) = self.reader.peek().map(|next| next.record.timestamp_ms) {
-            // A commit in here must not include the next record in its position.
-            self.advance(timestamp_ms.min(now_ms)).await?;
+            // The position of a commit at this point must not include the next record.
+            if !self.advance(timestamp_ms.min(now_ms)) {
+                break;
+            }
             let Some(input) = self.reader.pop() else { break };
             received += 1;
             match self.processor.push(input, now_ms, &mut self.output) {
@@ -230,7 +261,8 @@ impl Attempt {
             status.filtered += filtered;
         });
         self.charge_memory();
-        Ok(())
+        self.has_buffered = self.advancing_to_ms.is_some();
+        !self.has_buffered
     }
 
     fn charge_memory(&mut self) {
@@ -246,50 +278,6 @@ impl Attempt {
         }
         let has_moved = self.committed.as_ref() != Some(&self.reader.position());
         has_moved.then(|| self.committed_at + COMMIT_INTERVAL_MAX)
-    }
-
-    async fn commit(&mut self) -> Result<(), TaskError> {
-        let began = Instant::now();
-        let Output { mut records, mut rejected, .. } = std::mem::take(&mut self.output);
-        let (position, layout) = (self.reader.position(), self.layout.clone());
-        let saved = Saved { position, layout, state: self.processor.state() };
-        let value = serde_json::to_vec(&saved).map(Bytes::from);
-        let value = value.map_err(|error| TaskError::failed("encode the checkpoint", error))?;
-        let position = saved.position;
-        self.dead_letters.drop_repeated(&mut rejected);
-        let mut is_separate = !self.commits_dead_letters;
-        loop {
-            if is_separate {
-                self.dead_letters.publish(&self.client, std::mem::take(&mut rejected)).await?;
-            }
-            let letters = &self.dead_letters;
-            let letters =
-                rejected.iter().map(|one| (letters.subject().clone(), letters.letter(one)));
-            let all = records.iter().cloned().chain(letters);
-            let all = all.map(|(to, record)| NewRecord::new(Address::shared(to), record)).collect();
-            let Err(error) = self.store.commit(all, value.clone()).await else { break };
-            let failed = TaskError::failed("store the output", &error);
-            if !is_record_error(&error)
-                && error != RequestError::Stream(StreamViolation::WrongStream)
-            {
-                return Err(failed);
-            }
-            // The next try has neither the results that cannot be stored nor any dead letter.
-            rejected.extend(self.remove_unstorable(&mut records, &error).await?);
-            if rejected.is_empty() {
-                return Err(failed);
-            }
-            is_separate = true;
-        }
-        self.dead_letters.count(rejected.len());
-        self.monitor.update(|status| status.sent += records.len() as u64);
-        let pause = Duration::from_secs_f64(value.len() as f64 / CHECKPOINT_BYTES_PER_SECOND);
-        // A pipeline without state never waits.
-        self.pause = if self.plan.has_state() { pause } else { Duration::ZERO };
-        self.pause = self.pause.min(COMMIT_INTERVAL_MAX);
-        (self.committed, self.committed_at) = (Some(position), began);
-        self.charge_memory();
-        Ok(())
     }
 
     /// Removes the results that are too large or that another stream captures.
@@ -315,6 +303,81 @@ impl Attempt {
         }
         Ok(rejected)
     }
+}
+
+impl CopyTask for Attempt {
+    type Batch = PipelineBatch;
+    type Error = TaskError;
+
+    async fn read(&mut self) -> Result<PipelineBatch, TaskError> {
+        // The first commit has no records. It fixes the meaning of `start = "new"`.
+        if self.committed.is_some() {
+            self.process().await?;
+        }
+        let (began, mut output) = (Instant::now(), std::mem::take(&mut self.output));
+        self.charge_memory();
+        self.dead_letters.drop_repeated(&mut output.rejected);
+        let (position, layout) = (self.reader.position(), self.layout.clone());
+        let saved = Saved { position, layout, state: self.processor.state() };
+        let checkpoint = encode_position(&saved)?;
+        let (position, has_separate_letters) = (saved.position, !self.commits_dead_letters);
+        Ok(PipelineBatch { output, position, checkpoint, has_separate_letters, began })
+    }
+
+    fn batch_bytes(&self, batch: &PipelineBatch) -> usize {
+        batch.output.bytes
+    }
+
+    async fn write(&mut self, batch: &mut PipelineBatch) -> Result<Option<Commit<'_>>, TaskError> {
+        let (Output { records, rejected, .. }, letters) = (&mut batch.output, &self.dead_letters);
+        if batch.has_separate_letters {
+            letters.publish(&self.client, std::mem::take(rejected)).await?;
+        }
+        let letters = rejected.iter().map(|one| (letters.subject().clone(), letters.letter(one)));
+        let all = records.iter().cloned().chain(letters);
+        let records = all.map(|(to, record)| NewRecord::new(Address::shared(to), record)).collect();
+        let (client, slot, position) = (&*self.client, &mut self.slot, batch.checkpoint.clone());
+        Ok(Some(Commit { client, slot, origin: None, records, position }))
+    }
+
+    /// Turns the results that cannot be stored into dead letters, and takes all of these out of the commit.
+    async fn on_rejection(
+        &mut self,
+        batch: &mut PipelineBatch,
+        error: RequestError,
+    ) -> Result<(), TaskError> {
+        let Output { records, rejected, .. } = &mut batch.output;
+        if is_record_error(&error) || error == RequestError::Stream(StreamViolation::WrongStream) {
+            rejected.extend(self.remove_unstorable(records, &error).await?);
+            if !rejected.is_empty() {
+                batch.has_separate_letters = true;
+                return Ok(());
+            }
+        }
+        Err(TaskError::failed("store the output", &error))
+    }
+
+    async fn acknowledge(&mut self, batch: PipelineBatch) -> Result<(), TaskError> {
+        self.dead_letters.count(batch.output.rejected.len());
+        self.monitor.update(|status| status.sent += batch.output.records.len() as u64);
+        let pause = batch.checkpoint.len() as f64 / CHECKPOINT_BYTES_PER_SECOND;
+        // A pipeline without state never waits.
+        let pause = Duration::from_secs_f64(if self.plan.has_state() { pause } else { 0.0 });
+        (self.pause, self.committed_at) = (pause.min(COMMIT_INTERVAL_MAX), batch.began);
+        if self.committed.replace(batch.position).is_none() {
+            self.monitor.set_state(StreamTaskState::Running);
+        }
+        Ok(())
+    }
+}
+
+async fn read_checkpoint(
+    client: &LocalClient,
+    partition: PartitionRef,
+    key: &str,
+) -> Result<(CheckpointSlot, Option<Bytes>), TaskError> {
+    let read = CheckpointSlot::read(client, partition, key.to_owned().into()).await;
+    read.map_err(|error| TaskError::failed("read the checkpoint", error))
 }
 
 async fn find_partition(client: &LocalClient, to: &Subject) -> Result<TargetPartition, TaskError> {

@@ -5,14 +5,17 @@
 
 #![expect(clippy::missing_errors_doc, reason = "all functions fail alike, as described above")]
 
+use std::ops::Range;
+
 use broker_api::{
-    FindPartition, FoundRecords, GetRecords, InspectStreams, ReadRequest, RecordBound,
-    RecordSelector, Reply, Request, RequestError, StreamDetail, StreamDetails, StreamPage,
-    StreamRef, StreamRequest, StreamSelector, StreamStatus, TargetPartition, WriteRequest,
+    FindPartition, FoundRecords, GetRecords, InspectStreams, PartitionOffset, PartitionRef,
+    ReadRequest, RecordBound, RecordSelector, Reply, Request, RequestError, StartPosition,
+    StreamDetail, StreamDetails, StreamPage, StreamRef, StreamRequest, StreamSelector,
+    StreamStatus, Tail, TailBatch, TargetPartition, WriteRequest,
 };
 use bytes::Bytes;
 use driver::LocalClient;
-use model::filter::Filter;
+use model::filter::{Filter, WildcardScope};
 use model::record::Address;
 use model::subject::Subject;
 
@@ -36,6 +39,38 @@ pub async fn inspect_partition(
 ) -> Result<StreamDetails, RequestError> {
     let mut page = inspect(client, StreamSelector::One(stream, partition)).await?;
     page.partitions.pop().ok_or(RequestError::NotFound)
+}
+
+/// Like [`inspect_partition`], with [`StreamDetail::Deleted`].
+pub async fn inspect_deleted(
+    client: &LocalClient,
+    PartitionRef { stream, partition }: PartitionRef,
+    offsets: Range<u64>,
+) -> Result<StreamDetails, RequestError> {
+    let selector = StreamSelector::One(stream, partition);
+    let request = InspectStreams { selector, detail: StreamDetail::Deleted(offsets) };
+    let reply = client.send(Request::Read(ReadRequest::Inspect(request))).await?;
+    let Reply::StreamDetails(mut page) = reply else { return Err(UNEXPECTED) };
+    page.partitions.pop().ok_or(RequestError::NotFound)
+}
+
+/// Waits for the records after a position.
+pub async fn tail(client: &LocalClient, tail: Tail) -> Result<TailBatch, RequestError> {
+    let reply = client.send(Request::Read(ReadRequest::Tail(tail))).await?;
+    if let Reply::TailBatch(batch) = reply { Ok(batch) } else { Err(UNEXPECTED) }
+}
+
+/// Waits for the records of all subjects from an offset of one partition on. `number` is a subscription
+/// number of the client.
+pub async fn tail_partition(
+    client: &LocalClient,
+    number: u32,
+    PartitionRef { stream, partition }: PartitionRef,
+    offset: u64,
+) -> Result<TailBatch, RequestError> {
+    let filter = Filter::everything(WildcardScope::All);
+    let from = StartPosition::Offsets(vec![PartitionOffset { partition, offset }]);
+    tail(client, Tail { number, stream, filter, from, known_partitions: None }).await
 }
 
 /// Returns the id and the number of partitions of an existing stream.

@@ -1,9 +1,11 @@
-//! The parts of the copy loop (ADRs 62 and 111). Mirrors, sources, edge sync, pipelines and connectors
-//! are tasks: loops that move records and keep their position in a checkpoint.
+//! The copy loop and its parts (ADRs 62, 111 and 116). Mirrors, sources, edge sync, pipelines and
+//! connectors are tasks: they move records and keep their position in a checkpoint.
 //!
 //! ```text
+//! copy_loop    reads a batch, writes it, commits the position, and acknowledges it
 //! position     the rules for an origin that was restored or cloned
 //! gaps         the rule for the records that an origin has removed
+//! removals     the same for a copier that wants every record of its subjects
 //! reader       reads the records of a stream that match a filter
 //! checkpoint   stores a position, optionally together with records
 //! dead_letter  publishes the records that a task cannot process
@@ -12,19 +14,23 @@
 //! ```
 
 mod checkpoint;
+mod copy_loop;
 mod dead_letter;
 mod error;
 mod gaps;
 mod monitor;
 mod position;
 mod reader;
+mod removals;
 mod template;
 
-pub use checkpoint::{CheckpointSlot, CheckpointStore, default_partition};
+pub use checkpoint::{CheckpointSlot, Commit, LostCopies, default_partition, encode_position};
+pub use copy_loop::{BATCH_BYTES_MAX, CopyTask, copy};
 pub use dead_letter::{DeadLetters, Rejected, is_record_error, publish};
 pub use error::TaskError;
 pub use gaps::Gaps;
 pub use monitor::TaskMonitor;
 pub use position::{CopyPosition, History, Span};
 pub use reader::{Input, InputRecord, ReadPosition, Start, StreamReader, origin_id};
+pub use removals::{Missed, RemovalRules, SeenOffsets, count_removals};
 pub use template::SubjectTemplate;

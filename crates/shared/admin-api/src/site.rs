@@ -21,6 +21,10 @@ pub struct Site {
     /// The number of records that were removed from the buffer before their upload, or that were
     /// too large for the receiving server.
     pub dropped_records: u64,
+    /// The number of records that were removed before their upload, but that may not have been meant
+    /// for it, because their subjects are unknown. They raise no alarm.
+    #[serde(default)]
+    pub possibly_dropped_records: u64,
     /// The last eight ranges of records that were removed from the buffer, oldest first.
     pub dropped: Vec<DroppedRange>,
     /// The number of installations that have uploaded under this name.

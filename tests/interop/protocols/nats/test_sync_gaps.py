@@ -1,5 +1,6 @@
 """Each record arrives once or is reported, also when streams overflow, change or are restored."""
 
+import json
 import shutil
 import time
 
@@ -55,14 +56,14 @@ def reconfigure(site, old, new):
     site.start()
 
 
-def site_with_stream(network, consumer=None, subjects=("store.>",), settings=None, **config):
+def site_with_stream(network, consumer=None, subjects=("store.>",), settings=None, up=("store/#",), **config):
     """Returns a site whose buffer sources the stream `own`."""
     site = network.site(up=["unused/#"], **settings or {})
     js = Streams(site)
     js.add("own", subjects=list(subjects), **config)
     if consumer:
         js.ok("CONSUMER.CREATE.own.c", {"stream_name": "own", "config": {"durable_name": "c"} | consumer})
-    reconfigure(site, "unused/#", "store/#")
+    reconfigure(site, '["unused/#"]', json.dumps(up))
     return site
 
 

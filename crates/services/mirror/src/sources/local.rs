@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use broker_api::{
     AckOutcome, AckPolicy, Acknowledgement, ConsumerConfig, ConsumerName, ConsumerOperation,
-    ConsumerOutput, ConsumerRequest, Consumption, Inbox, InspectStreams, Message, MessageTtl,
-    PullEnd, PullRequest, PutMode, ReadRequest, Reply, Request, StreamDetail, StreamRef,
-    StreamSelector,
+    ConsumerOutput, ConsumerRequest, Consumption, Inbox, Message, PullEnd, PullRequest, PutMode,
+    Reply, Request, StreamRef,
 };
 use bytes::Bytes;
 use model::record::Record;
@@ -43,16 +42,6 @@ impl LocalReader<'_> {
             name: Bytes::copy_from_slice(name.as_bytes()),
         };
         self.0.client.send(Request::Consumer(Box::new(ConsumerRequest { consumer, operation })))
-    }
-
-    /// Returns `true` if idempotent or transactional Kafka producers are known to write to the origin.
-    async fn has_producers(&self) -> bool {
-        let Connection { client, source, .. } = &self.0;
-        let stream = StreamRef::Name(source.stream.clone());
-        let selector = StreamSelector::One(stream, source.partition.unwrap_or(0));
-        let inspect = InspectStreams { selector, detail: StreamDetail::Producers };
-        let reply = client.send(Request::Read(ReadRequest::Inspect(inspect))).await;
-        matches!(reply, Ok(Reply::Producers(all)) if !all.is_empty())
     }
 
     /// Runs an operation whose reply describes the consumer.
@@ -94,15 +83,13 @@ impl Reader for LocalReader<'_> {
         let id = u128::from_be_bytes(stream_id(client, &source.stream).await?);
         let (options, records) = (&details.declaration.options, details.contents.records);
         let history = History::from(details.contents);
-        let has_holes = (options.allow_rollup || options.message_ttl == MessageTtl::Remove)
-            && records < history.end.saturating_sub(history.first);
         let has_subject_limit = details.declaration.retention.max_per_subject.is_some();
         Ok(Origin {
             identity: format!("{id:032x}"),
             start: history.start(),
             partitions: details.declaration.partitions,
-            has_holes,
-            has_producers: has_holes && !has_subject_limit && self.has_producers().await,
+            is_work_queue: options.consumption == Consumption::WorkQueue,
+            holes: history.end.saturating_sub(history.first).saturating_sub(records),
             history,
             has_epochs: true,
             is_selected_whole: selects_all(&source.filters, &details.declaration),

@@ -77,10 +77,10 @@ pub(super) struct Origin {
     pub(super) watch_pause: Option<Duration>,
     /// `true` if a record can replace an earlier one of its subject.
     pub(super) has_subject_limit: bool,
-    /// `true` if a local stream allows TTLs or rollups, and lacks offsets after its first record.
-    pub(super) has_holes: bool,
-    /// `true` if these offsets can be the aborted records and the markers of Kafka transactions.
-    pub(super) has_producers: bool,
+    /// `true` for work-queue retention, where the filters of the consumers cannot overlap.
+    pub(super) is_work_queue: bool,
+    /// The number of offsets within the bounds of a local stream that have no record.
+    pub(super) holes: u64,
 }
 
 impl Origin {

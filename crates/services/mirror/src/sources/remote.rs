@@ -196,15 +196,16 @@ impl Reader for RemoteReader<'_> {
             ..Retention::default()
         };
         let has_epochs = epochs.is_some();
-        let history = History { first, end, epochs: epochs.unwrap_or_default() };
+        let lost = Vec::deserialize(&info["lost_offsets"]).unwrap_or_default();
+        let history = History { first, end, epochs: epochs.unwrap_or_default(), lost };
         let configured = limit("first_seq").and_then(offset).unwrap_or(0);
         Ok(Origin {
             identity: format!("{created:.64}"),
             has_epochs,
             start: if has_epochs { history.start() } else { configured },
             partitions: 1,
-            has_holes: false,
-            has_producers: false,
+            is_work_queue: info["config"]["retention"] == "workqueue",
+            holes: 0,
             history,
             is_selected_whole: self.0.source.filters.is_empty(),
             needs_acks,

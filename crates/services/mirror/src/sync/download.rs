@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use broker_api::{NewRecord, PartitionRef, RequestError, StreamRef};
+use broker_api::{PartitionRef, RequestError, StreamRef};
 use model::filter::Filter;
-use model::record::Address;
 use serde::{Deserialize, Serialize};
-use service::LocalClient;
-use service::task::CopyPosition;
+use service::task::{Commit, CopyPosition, CopyTask, copy, encode_position};
+use service::{LocalClient, MemoryCharge};
 
+use super::fitting::RecordLimits;
 use super::frame::{DownloadPosition, Entry, FORMER_MAX, FormerFilter, Operation, ResponseHead};
 use super::retained::set_retained;
 use super::uplink::Uplink;
-use crate::error::{CopyError, TOO_MANY_HEADERS};
+use crate::error::CopyError;
 use crate::requests::{Stored, capturing_stream, former_filters, stable_hash};
 
 /// The time after which the hub answers a download without records.
@@ -62,11 +62,12 @@ impl DownloadCheckpoint {
 }
 
 /// Downloads records until an error occurs. `on_progress` gets the number of records that were
-/// too large or had been removed, after each response.
+/// too large, or were removed or lost, after each response.
 pub(super) async fn download(
     uplink: &Uplink,
     filter: &Filter,
-    mut on_progress: impl FnMut(u64),
+    memory: Option<MemoryCharge>,
+    mut on_progress: impl FnMut(u64) + Send,
 ) -> Result<Infallible, CopyError> {
     let client = &uplink.client;
     let target = capturing_stream(client, filter, &[]).await?.ok_or_else(|| {
@@ -74,17 +75,57 @@ pub(super) async fn download(
     })?;
     let captured = target.declaration.filters;
     let partition = PartitionRef { stream: StreamRef::Name(target.declaration.name), partition: 0 };
-    let mut stored = DownloadCheckpoint::read(client, &partition, filter).await?;
-    let mut former = Box::pin(find_former(uplink, &partition, filter)).await?;
-    let mut copied = Some(stored.value.copied.clone());
-    loop {
-        let from = stored.value.position.clone();
+    let stored = DownloadCheckpoint::read(client, &partition, filter).await?;
+    let lost = stored.count_lost_copies(client).await?.new;
+    if lost > 0 {
+        on_progress(lost);
+    }
+    let former = Box::pin(find_former(uplink, &partition, filter)).await?;
+    let copied = Some(stored.value.copied.clone());
+    let on_progress = &mut on_progress;
+    let mut task = DownloadTask { uplink, filter, captured, stored, former, copied, on_progress };
+    copy(&mut task, memory).await
+}
+
+/// The download of one filter over one link.
+struct DownloadTask<'a> {
+    uplink: &'a Uplink,
+    filter: &'a Filter,
+    /// The filters of the receiving stream.
+    captured: Vec<Filter>,
+    stored: Stored<DownloadCheckpoint>,
+    former: Vec<FormerFilter>,
+    /// The epochs that the first request sends, so that the hub finds a fork.
+    copied: Option<Vec<(u32, CopyPosition)>>,
+    on_progress: &'a mut (dyn FnMut(u64) + Send),
+}
+
+/// The records of one response, and the position after them.
+struct DownloadBatch {
+    entries: Vec<Entry>,
+    limits: RecordLimits,
+    checkpoint: DownloadCheckpoint,
+    /// The number of records that the position has passed and that `entries` does not have.
+    skipped: u64,
+}
+
+impl CopyTask for DownloadTask<'_> {
+    type Batch = DownloadBatch;
+    type Error = CopyError;
+
+    async fn read(&mut self) -> Result<DownloadBatch, CopyError> {
+        let (uplink, filter, from) = (self.uplink, self.filter, self.stored.value.position.clone());
         let is_new = from.stream.is_empty();
         let request = Operation::Download {
             filter: filter.to_bytes().to_vec(),
-            former: former.iter().filter(|former| former.is_ahead_of(&from)).cloned().collect(),
+            former: self
+                .former
+                .iter()
+                .filter(|former| former.is_ahead_of(&from))
+                .cloned()
+                .collect(),
             from,
-            copied: copied.take(),
+            copied: self.copied.take(),
             frame_bytes: uplink.frame_bytes,
         };
         let response = uplink.request(uplink.encode(request, []), 2 * DOWNLOAD_WAIT).await?;
@@ -98,19 +139,47 @@ pub(super) async fn download(
         }
         // A stream for `a.>` is accepted for the filter `a/#`, but cannot store the subject `a`.
         let received = entries.len();
-        entries.retain(|(subject, _)| captured.iter().any(|filter| filter.matches(subject)));
+        entries.retain(|(subject, _)| self.captured.iter().any(|filter| filter.matches(subject)));
         skipped += (received - entries.len()) as u64;
-        former.retain(|former| former.stream == position.stream);
+        self.former.retain(|former| former.stream == position.stream);
         // The records that were removed after the last download of a former filter are losses.
         for (partition, next) in position.offsets.iter_mut().filter(|_| is_new) {
-            let end = former.iter().filter_map(|former| former.end_of(*partition)).max();
+            let end = self.former.iter().filter_map(|former| former.end_of(*partition)).max();
             *next = end.map_or(*next, |end| end.min(*next));
         }
-        let position = stored.value.after(position);
-        if position != stored.value {
-            skipped += publish_fitting(client, &mut stored, &entries, |_| position.clone()).await?;
+        let checkpoint = self.stored.value.after(position);
+        Ok(DownloadBatch { entries, limits: RecordLimits::NONE, checkpoint, skipped })
+    }
+
+    fn batch_bytes(&self, batch: &DownloadBatch) -> usize {
+        batch.entries.iter().map(|(_, record)| record.memory()).sum()
+    }
+
+    async fn write(&mut self, batch: &mut DownloadBatch) -> Result<Option<Commit<'_>>, CopyError> {
+        if batch.checkpoint == self.stored.value {
+            return Ok(None);
         }
-        on_progress(skipped);
+        let (client, slot) = (&self.uplink.client, &mut self.stored.slot);
+        if batch.limits == RecordLimits::NONE {
+            set_retained(client, &batch.entries).await?;
+        }
+        let (records, position) =
+            (batch.limits.records(&batch.entries), encode_position(&batch.checkpoint)?);
+        Ok(Some(Commit { client, slot, origin: None, records, position }))
+    }
+
+    async fn on_rejection(
+        &mut self,
+        batch: &mut DownloadBatch,
+        error: RequestError,
+    ) -> Result<(), CopyError> {
+        batch.limits.lower(&batch.entries, error)
+    }
+
+    async fn acknowledge(&mut self, batch: DownloadBatch) -> Result<(), CopyError> {
+        self.stored.value = batch.checkpoint;
+        (self.on_progress)(batch.skipped + batch.limits.left_out(&batch.entries));
+        Ok(())
     }
 }
 
@@ -122,7 +191,8 @@ async fn find_former(
     filter: &Filter,
 ) -> Result<Vec<FormerFilter>, CopyError> {
     let (client, mut found, mut total) = (&uplink.client, Vec::new(), 0);
-    for other in former_filters(client, partition, filter).await?.iter().rev().take(FORMER_MAX) {
+    let former = former_filters(client, partition, std::slice::from_ref(filter)).await?.concat();
+    for other in former.iter().rev().take(FORMER_MAX) {
         let DownloadCheckpoint { position: from, copied } =
             DownloadCheckpoint::read(client, partition, other).await?.value;
         total += from.offsets.len();
@@ -145,42 +215,4 @@ async fn find_former(
         found.push(FormerFilter { filter: other.to_bytes().to_vec(), stream, offsets });
     }
     Ok(found)
-}
-
-/// Publishes records together with a position, and returns the number of records that were left
-/// out because they exceed a limit of the stream or the server. `position` gets that number.
-pub(super) async fn publish_fitting<T>(
-    client: &LocalClient,
-    stored: &mut Stored<T>,
-    entries: &[Entry],
-    position: impl Fn(u64) -> T,
-) -> Result<u64, CopyError>
-where
-    T: Serialize + serde::de::DeserializeOwned + Default,
-{
-    set_retained(client, entries).await?;
-    let (mut limit, mut headers_max) = (usize::MAX, usize::MAX);
-    loop {
-        let fitting = entries.iter().filter(|(_, record)| {
-            record.payload().len() <= limit && record.headers.len() <= headers_max
-        });
-        let most_headers = fitting.clone().map(|(_, record)| record.headers.len()).max();
-        let records: Vec<_> = fitting
-            .map(|(subject, record)| {
-                NewRecord::new(Address::shared(subject.clone()), record.clone())
-            })
-            .collect();
-        let skipped = (entries.len() - records.len()) as u64;
-        match stored.publish(client, records, position(skipped)).await {
-            Err(CopyError::Rejected { error: RequestError::TooLarge(max), .. }) if max < limit => {
-                limit = max;
-            }
-            // The error does not name the limit, so only the records with the most headers go.
-            Err(error) if error.is(&TOO_MANY_HEADERS) => {
-                headers_max = most_headers.and_then(|most| most.checked_sub(1)).ok_or(error)?;
-                tokio::task::yield_now().await;
-            }
-            result => return result.map(|()| skipped),
-        }
-    }
 }

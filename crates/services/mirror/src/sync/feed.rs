@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broker_api::{
-    PartitionOffset, PartitionRef, ReadRequest, Reply, Request, StartPosition, StreamRef, Tail,
-    TailBatch,
-};
+use broker_api::{PartitionOffset, PartitionRef, StartPosition, StreamRef, Tail, TailBatch};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use model::filter::Filter;
@@ -159,6 +156,14 @@ impl Feed {
         let head = frame::encode(&ResponseHead::Records(position.clone(), u64::MAX), []);
         let room = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));
         let (records, skipped) = fitting_records(&batch, &mut position.offsets, room);
+        for (partition, history) in
+            position.histories.iter().filter(|(_, own)| !own.lost.is_empty())
+        {
+            // The records that did not fit can have moved the end of the response back.
+            let next = position.offsets.iter().find(|(own, _)| own == partition);
+            let passed = from.get(partition).zip(next).map(|((start, _), (_, next))| *start..*next);
+            missed += passed.map_or(0, |passed| history.lost_in(passed));
+        }
         Ok(frame::encode(&ResponseHead::Records(position, missed + skipped), records))
     }
 
@@ -195,11 +200,7 @@ impl Feed {
     async fn tail(&self, from: StartPosition) -> Result<TailBatch, CopyError> {
         let (stream, filter) = (StreamRef::Id(self.id), self.filter.clone());
         let tail = Tail { number: 0, stream, filter, known_partitions: from.partitions(), from };
-        let reply = self.client.send(Request::Read(ReadRequest::Tail(tail))).await;
-        let Reply::TailBatch(batch) = reply.map_err(CopyError::of(READ))? else {
-            return Err(CopyError::unexpected_reply());
-        };
-        Ok(batch)
+        calls::tail(&self.client, tail).await.map_err(CopyError::of(READ))
     }
 
     async fn history(&self, partition: u32) -> Result<History, CopyError> {

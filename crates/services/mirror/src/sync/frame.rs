@@ -182,6 +182,13 @@ pub(super) struct Report {
     /// `true` if the buffer cannot copy from another stream of the site.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_stopped_source: bool,
+    /// See [`admin_api::Site::possibly_dropped_records`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) possibly_dropped: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// The stored progress of an installation.

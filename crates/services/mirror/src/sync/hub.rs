@@ -25,8 +25,8 @@ use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, calls,
 use tokio::time::Instant;
 
 use super::alarms::{SyncAlarms, is_recent};
-use super::download::publish_fitting;
 use super::feed::Feed;
+use super::fitting::publish_fitting;
 use super::frame::{
     self, Entry, Operation, Progress, Records, Report, RequestHead, ResponseHead, Upload,
     is_site_name,
@@ -69,6 +69,9 @@ struct SiteCheckpoint {
     installations: u64,
     uploaded: u64,
     dropped: Drops,
+    /// The records that a stream of several sites has lost in repairs and recoveries.
+    #[serde(default)]
+    possibly_lost: u64,
     /// The report of the last upload, and its time.
     report: Report,
     seen_ms: Option<i64>,
@@ -78,6 +81,20 @@ impl SiteCheckpoint {
     fn received(&self, installation: &str) -> Received {
         let found = self.recent.iter().find(|(id, _)| id == installation);
         found.map(|(_, received)| received.clone()).unwrap_or_default()
+    }
+
+    /// Counts records that a stream has lost although the position has passed them. If the hub has other
+    /// sites, the records can be theirs.
+    fn count_lost(&mut self, site: &str, records: u64, has_other_sites: bool) {
+        let records = records.min(self.uploaded);
+        if records > 0 && WARNINGS.admit(now_ms()).is_some() {
+            tracing::warn!(
+                "up to {records} records of site {site} were lost in a repair or a recovery"
+            );
+        }
+        let count =
+            if has_other_sites { &mut self.possibly_lost } else { &mut self.dropped.records };
+        *count = count.saturating_add(records);
     }
 
     /// Returns the checkpoint after an upload, of whose records `skipped` were too large.
@@ -257,12 +274,14 @@ impl Hub {
         let directory = known.map(|(_, directory)| directory).unwrap_or_default();
         let tenant = Tenant { name: name.clone(), client, directory };
         if !is_loaded {
-            for site in read_index(&tenant.client).await?.value {
-                let target = target_of(&tenant.client, &site).await?;
-                let stored = Location::read(&tenant.client, &site).await?.find(&target).await?;
-                let summary = stored.map(|stored| summary_of(&stored.value)).unwrap_or_default();
-                self.list(&tenant, &site, false)?;
-                tenant.update(&site, |listed| listed.summary = summary);
+            let sites = read_index(&tenant.client).await?.value;
+            for site in &sites {
+                let (summary, has_new_drops) = Box::pin(tenant.load(site, sites.len() > 1)).await?;
+                self.list(&tenant, site, false)?;
+                tenant.update(site, |listed| {
+                    (listed.summary, listed.dropped_at) =
+                        (summary, has_new_drops.then(Instant::now));
+                });
                 tokio::task::consume_budget().await;
             }
             lock(&self.directories).insert(name.clone(), (id, tenant.directory.clone()));
@@ -371,7 +390,7 @@ impl Hub {
         records: Records,
     ) -> Result<Progress, CopyError> {
         let (mut stored, _) = tenant.checkpoint_of(site).await?;
-        let before = stored.value.clone();
+        let mut before = stored.value.clone();
         let received = before.received(&upload.installation);
         if let Some(progress) = received.conflict(&upload) {
             return Ok(progress);
@@ -402,10 +421,12 @@ impl Hub {
             let last = parts.remove(stored.slot.partition()).unwrap_or_default();
             let last: Vec<Entry> = last.into_iter().map(|(_, entry)| entry).collect();
             let (reader, upload, received) = (&tenant.client, &upload, &received);
-            let writer = PartWriter { reader, publisher: client, site, upload, received };
+            let mut writer =
+                PartWriter { reader, publisher: client, site, upload, received, lost_copies: 0 };
             for (partition, part) in parts {
                 skipped += writer.write(partition, part).await?;
             }
+            before.count_lost(site, writer.lost_copies, lock(&tenant.directory.sites).len() > 1);
             let after = |more| before.after(upload, total, skipped + more);
             let client = if last.is_empty() { reader } else { client };
             written = publish_fitting(client, &mut stored, &last, after).await;
@@ -476,6 +497,25 @@ impl Tenant {
         }
     }
 
+    /// Returns the summary of a site's checkpoint, and `true` if it has got further drops. A repair or a
+    /// recovery needs a restart, so their losses are counted here.
+    async fn load(
+        &self,
+        site: &str,
+        has_other_sites: bool,
+    ) -> Result<(SiteCheckpoint, bool), CopyError> {
+        let (client, target) = (&self.client, target_of(&self.client, site).await?);
+        let found = Location::read(client, site).await?.find::<SiteCheckpoint>(&target).await?;
+        let Some(mut stored) = found else { return Ok(Default::default()) };
+        let lost = stored.count_lost_copies(client).await?.new;
+        if lost > 0 {
+            let mut checkpoint = stored.value.clone();
+            checkpoint.count_lost(site, lost, has_other_sites);
+            stored.save(client, checkpoint).await?;
+        }
+        Ok((summary_of(&stored.value), lost > 0 && !has_other_sites))
+    }
+
     /// Records the report of a site, and returns the progress of its installation.
     async fn status(
         &self,
@@ -489,7 +529,7 @@ impl Tenant {
         let mut stored = slot.value.clone();
         let own = stored.recent.iter_mut().find(|(id, _)| id == installation);
         if own.zip(history.as_ref()).is_some_and(|((_, own), history)| own.adopt(history)) {
-            slot.publish(&self.client, Vec::new(), stored.clone()).await?;
+            slot.save(&self.client, stored.clone()).await?;
         }
         let mut is_duplicated = false;
         self.update(site, |status| {
@@ -644,7 +684,7 @@ async fn store_index(client: &LocalClient, directory: &Directory) -> Result<(), 
     let _storing = directory.storing.lock().await;
     let mut index = read_index(client).await?;
     let names = lock(&directory.sites).keys().cloned().collect();
-    index.publish(client, Vec::new(), names).await
+    index.save(client, names).await
 }
 
 /// Stores the names after a delay, so that the arrival of many sites causes few writes.
@@ -662,7 +702,8 @@ fn summary_of(checkpoint: &SiteCheckpoint) -> SiteCheckpoint {
 }
 
 fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
-    let SiteCheckpoint { installations, uploaded, dropped, report, seen_ms, .. } = &listed.summary;
+    let SiteCheckpoint { installations, uploaded, dropped, possibly_lost, report, seen_ms, .. } =
+        &listed.summary;
     admin_api::Site {
         name: name.clone(),
         local: false,
@@ -675,6 +716,7 @@ fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
         oldest_unsent_ms: report.oldest_ms,
         uploaded_records: *uploaded,
         dropped_records: dropped.records,
+        possibly_dropped_records: report.possibly_dropped.saturating_add(*possibly_lost),
         dropped: dropped.to_api(),
         installations: *installations,
         last_seen_ms: *seen_ms,

@@ -60,6 +60,10 @@ impl<'a> Location<'a> {
     ) -> Result<Stored<T>, CopyError> {
         let (client, partition) = (self.client, Some((target.id, target.partition)));
         let mut stored = self.read_in(target.reference()).await?;
+        if !stored.exists() {
+            // This notes that the earlier losses of the stream are not those of the site.
+            stored.count_lost_copies(client).await?;
+        }
         if self.entry.value.partition == partition {
             return Ok(stored);
         }
@@ -68,9 +72,9 @@ impl<'a> Location<'a> {
             old = self.find::<T>(target).await?;
             was_deleted |= old.is_none();
             let value = old.as_ref().map_or_else(replacement, |old| old.value.clone());
-            stored.publish(client, Vec::new(), value).await?;
+            stored.save(client, value).await?;
         }
-        self.entry.publish(client, Vec::new(), Entry { partition, was_deleted }).await?;
+        self.entry.save(client, Entry { partition, was_deleted }).await?;
         if let Some(old) = old.filter(Stored::exists)
             && let Err(error) = old.delete(client).await
         {
@@ -82,7 +86,7 @@ impl<'a> Location<'a> {
     /// Deletes the checkpoint.
     pub(super) async fn delete(mut self, target: &TargetPartition) -> Result<(), CopyError> {
         let entry = Entry { was_deleted: true, ..self.entry.value };
-        self.entry.publish(self.client, Vec::new(), entry).await?;
+        self.entry.save(self.client, entry).await?;
         match self.find::<serde_json::Value>(target).await?.filter(Stored::exists) {
             Some(stored) => stored.delete(self.client).await,
             None => Ok(()),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use service::task::Span;
 use service::{LocalClient, calls};
 
-use super::download::publish_fitting;
+use super::fitting::publish_fitting;
 use super::frame::{Entry, Upload};
 use super::received::Received;
 use crate::error::CopyError;
@@ -71,19 +71,22 @@ pub(super) struct PartWriter<'a> {
     pub(super) upload: &'a Upload,
     /// The state before the upload.
     pub(super) received: &'a Received,
+    /// The number of earlier records that the streams have lost in a repair or a recovery.
+    pub(super) lost_copies: u64,
 }
 
 impl PartWriter<'_> {
     /// Publishes the records that a partition does not have yet. Returns the number of records of the
     /// part that exceed a limit.
     pub(super) async fn write(
-        &self,
+        &mut self,
         partition: PartitionRef,
         mut part: Part,
     ) -> Result<u64, CopyError> {
         let Upload { installation, lineage, after, .. } = self.upload;
         let key = Bytes::from(format!("sync/part/{}", self.site));
         let mut stored = Stored::<PartCheckpoint>::read(self.reader, partition, key).await?;
+        self.lost_copies += stored.count_lost_copies(self.reader).await?.new;
         let PartCheckpoint { mut spans, skipped } = std::mem::take(&mut stored.value);
         let (count, is_complete) = (part.len(), self.received.completeness());
         spans.retain(|(id, span)| id != installation || !is_complete(span));

@@ -42,10 +42,11 @@ impl Position {
         self.backlog.iter().chain([&live]).map(within).fold(0, u64::saturating_add)
     }
 
-    /// Returns the number of pending offsets that the buffer has removed.
+    /// Returns the number of pending offsets that the buffer has removed or lost.
     pub(super) fn missed(&self, history: &History) -> u64 {
         let ranges = self.backlog.iter().cloned().chain(std::iter::once(self.live..history.end));
-        ranges.map(|range| history.missed(range)).fold(0, u64::saturating_add)
+        let missed = |range: Range<u64>| history.missed(range.clone()) + history.lost_in(range);
+        ranges.map(missed).fold(0, u64::saturating_add)
     }
 
     /// Returns `true` if another range can be deferred.

@@ -173,8 +173,8 @@ mod tests {
 
     #[test]
     fn clones_share_the_backlog_from_before_the_copy() {
-        let original = History { first: 0, end: 30, epochs: vec![(1, 0), (2, 20)] };
-        let clone = History { first: 0, end: 50, epochs: vec![(1, 0), (3, 10)] };
+        let original = History { end: 30, epochs: vec![(1, 0), (2, 20)], ..History::default() };
+        let clone = History { end: 50, epochs: vec![(1, 0), (3, 10)], ..History::default() };
         let hub = Received::default().after(&upload(&original, position(0..0), position(4..30)), 4);
         assert_eq!(hub.progress_in(&clone, 0).position, position(4..10));
         let hub = hub.after(&upload(&clone, position(4..10), position(50..50)), 46);
@@ -187,7 +187,7 @@ mod tests {
         let json = r#"{"uploads":1,"records":4,"position":
             {"live":9,"backlog":[{"start":4,"end":9}],"last":3,"last_ms":5}}"#;
         let hub: Received = serde_json::from_str(json).unwrap();
-        let history = History { first: 0, end: 30, epochs: vec![(1, 20)] };
+        let history = History { end: 30, epochs: vec![(1, 20)], ..History::default() };
         assert_eq!(hub.progress_in(&history, 0).position, position(4..9));
     }
 }

@@ -1,6 +1,6 @@
 //! The side of edge synchronization that runs at a site: its streams, its tasks and its status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,7 +26,7 @@ use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
 use super::upload::{BUFFER_STREAM, UploadSettings, UploadStatus, Uploader};
 use crate::error::CopyError;
-use crate::requests::{capturing_stream, find_partition, lock, stream_id};
+use crate::requests::{capturing_stream, find_partition, lock, note_previous_filters, stream_id};
 use crate::sources::dropped_by;
 
 /// The name of the stream that stores the downloads that no other stream captures.
@@ -113,6 +113,7 @@ impl Site {
         };
         let uplink = connect()?;
         let prepared = context.block_on(PREPARE_TIMEOUT, async {
+            note_filters(&uplink.client).await?;
             let unfinished = previous_sources(&uplink.client, &settings).await?;
             prepare_streams(&uplink.client, &settings, &unfinished).await
         });
@@ -134,14 +135,11 @@ impl Site {
             context.spawn(watcher.run());
         }
         let SiteSettings { name, schedule, live_first, bandwidth, down, .. } = settings;
-        let memory = context.memory("").ok_or(CopyError::TargetDeleted)?;
         let settings =
             UploadSettings { name, schedule, live_first, bandwidth, process, drops_before_buffer };
-        context.spawn(
-            Uploader::new(context.clone(), uplink, settings, site.uploads.clone(), memory).run(),
-        );
+        context.spawn(Uploader::new(context.clone(), uplink, settings, site.uploads.clone()).run());
         for filter in down {
-            context.spawn(site.clone().run_download(connect()?, filter));
+            context.spawn(site.clone().run_download(context.clone(), connect()?, filter));
         }
         Ok(site)
     }
@@ -195,6 +193,7 @@ impl Site {
                 .records
                 .saturating_add(skipped)
                 .saturating_add(unreported),
+            possibly_dropped_records: report.possibly_dropped,
             dropped: totals.dropped.to_api(),
             installations: 1,
             last_seen_ms,
@@ -203,7 +202,12 @@ impl Site {
     }
 
     /// Downloads the records of a filter whenever the link is up. Never returns.
-    async fn run_download(self: Arc<Self>, mut uplink: Uplink, filter: Filter) {
+    async fn run_download(
+        self: Arc<Self>,
+        context: ServiceContext,
+        mut uplink: Uplink,
+        filter: Filter,
+    ) {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         let name = filter.to_string();
         loop {
@@ -219,11 +223,12 @@ impl Site {
                     *lock(&self.downloads_skipped_at) = Some(Instant::now());
                     tracing::warn!(
                         "up to {skipped} records of {name} were removed from the hub before their \
-                         download, or do not fit the stream of the site"
+                         download, do not fit the stream of the site, or were lost in a recovery"
                     );
                 }
             };
-            let Err(error) = Box::pin(download(&uplink, &filter, on_progress)).await;
+            let Err(error) =
+                Box::pin(download(&uplink, &filter, context.memory(""), on_progress)).await;
             if error != CopyError::Unreachable {
                 let before = lock(&self.download_errors).insert(name.clone(), error.clone());
                 if before.as_ref() != Some(&error) {
@@ -339,7 +344,7 @@ impl SourceWatcher {
                 let is_known = !state["idle_ms"].is_null() || state["error"]["not_found"] == true;
                 is_known && state["lag"] == 0
             });
-            let drops = dropped_by(&self.uplink.client, &target, source).await?;
+            let drops = dropped_by(&self.uplink.client, &target, source).await?.dropped;
             if !is_drained || drops.beyond(&lock(&self.status).totals.sourced) > 0 {
                 unfinished.push(source.clone());
             }
@@ -389,6 +394,28 @@ async fn default_ends(client: &LocalClient) -> Result<Vec<u64>, CopyError> {
     Ok(ends)
 }
 
+/// Notes the filters with which the streams of the site have got their records so far, before the
+/// configuration replaces them.
+async fn note_filters(client: &LocalClient) -> Result<(), CopyError> {
+    for name in OWN_STREAMS {
+        let target = PartitionRef { stream: StreamRef::Name(name.into()), partition: 0 };
+        let Some(stream) = find_partition(client, target.stream.clone(), 0).await? else {
+            continue;
+        };
+        let StreamDeclaration { filters, options, .. } = stream.declaration;
+        let previous: Vec<_> = if name == BUFFER_STREAM {
+            let sources = options.sources.into_iter().flat_map(|all| all.sources);
+            sources.map(|source| source.filters).collect()
+        } else {
+            filters.into_iter().map(|filter| vec![filter]).collect()
+        };
+        if let Err(error) = note_previous_filters(client, &target, &previous).await {
+            tracing::warn!("a changed filter of stream {name} can repeat records: {error}");
+        }
+    }
+    Ok(())
+}
+
 /// Returns the sources that the buffer had before the start, if their streams exist and their subjects
 /// still go up.
 async fn previous_sources(
@@ -398,10 +425,11 @@ async fn previous_sources(
     let buffer = find_partition(client, StreamRef::Name(BUFFER_STREAM.into()), 0).await?;
     let all = buffer.and_then(|buffer| buffer.declaration.options.sources);
     let mut sources = Vec::new();
-    for StreamSource { stream, partition, filters, .. } in
+    for StreamSource { stream, partition, mut filters, .. } in
         all.into_iter().flat_map(|all| all.sources)
     {
-        if filters.iter().any(|filter| settings.up.contains(filter))
+        filters.retain(|filter| settings.up.contains(filter));
+        if !filters.is_empty()
             && find_partition(client, StreamRef::Name(stream.clone()), 0).await?.is_some()
         {
             sources.push(StreamSource { stream, partition, filters, ..StreamSource::default() });
@@ -411,7 +439,8 @@ async fn previous_sources(
 }
 
 /// Returns the filters that the buffer captures itself, and its sources for the other subjects that
-/// go up, followed by the other sources of `unfinished`.
+/// go up and for those of `unfinished`. One source has all filters of a partition, so that their records
+/// keep their order and a removed one counts once.
 async fn find_uploads(
     client: &LocalClient,
     settings: &SiteSettings,
@@ -431,9 +460,21 @@ async fn find_uploads(
             ..StreamSource::default()
         }));
     }
-    let keys: BTreeSet<_> = sources.iter().map(StreamSource::key).collect();
-    sources.extend(unfinished.iter().filter(|source| !keys.contains(&source.key())).cloned());
-    Ok((up, sources))
+    let mut merged: Vec<StreamSource> = Vec::new();
+    for source in sources.into_iter().chain(unfinished.iter().cloned()) {
+        let partition = source.partition.unwrap_or(0);
+        let is_same = |own: &&mut StreamSource| {
+            own.stream == source.stream && own.partition.unwrap_or(0) == partition
+        };
+        let Some(own) = merged.iter_mut().find(is_same) else {
+            merged.push(source);
+            continue;
+        };
+        own.filters.extend(source.filters);
+        own.filters.sort();
+        own.filters.dedup();
+    }
+    Ok((up, merged))
 }
 
 /// Makes the buffer hold the subjects that go up, and a stream capture those that come down. Returns

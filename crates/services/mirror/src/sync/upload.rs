@@ -12,15 +12,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use broker_api::{
-    FoundRecord, FoundRecords, GetRecords, PartitionOffset, PartitionRef, PurgeSelector,
-    PurgeStream, ReadRequest, RecordBound, RecordSelector, Request, SOURCE_HEADER, StartPosition,
-    StreamDetails, StreamRef, Tail, WriteRequest,
+    FoundRecord, FoundRecords, GetRecords, PartitionRef, PurgeSelector, PurgeStream, RecordBound,
+    RecordSelector, Request, RequestError, SOURCE_HEADER, StreamDetails, StreamRef, WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
 use model::log_throttle::LogThrottle;
 use serde::{Deserialize, Serialize};
-use service::task::{CopyPosition, History};
-use service::{Backoff, MemoryCharge, ServiceContext, calls, now_ms};
+use service::task::{BATCH_BYTES_MAX, Commit, CopyPosition, CopyTask, History, copy};
+use service::{Backoff, ServiceContext, calls, now_ms};
 use tokio::time::{Instant, sleep};
 
 use super::frame::{
@@ -39,10 +38,9 @@ use crate::sources::dropped_by;
 /// The name of the stream that buffers the uploads.
 pub(super) const BUFFER_STREAM: &str = broker_api::SYNC_UP_STREAM;
 
-/// The size of the first batch on a link, and the bounds of later ones, in bytes.
+/// The size of the first batch on a link, and the lower bound of later ones, in bytes.
 const BATCH_BYTES_FIRST: usize = 8 << 10;
 const BATCH_BYTES_MIN: usize = 512;
-const BATCH_BYTES_MAX: usize = 512 << 10;
 /// The approximate encoded size of a record without its subject and content, in bytes.
 const RECORD_OVERHEAD: usize = 16;
 /// The time for which a batch should occupy the link, beyond the round-trip time.
@@ -70,6 +68,9 @@ pub(super) struct Totals {
     /// The drops of the buffer's current and former sources.
     #[serde(default)]
     pub(super) sourced: DropCounts,
+    /// The records of unknown subjects that these sources have missed.
+    #[serde(default)]
+    possibly_dropped: DropCounts,
     /// The messages that the buffer has rejected or has not captured, by [`UploadSettings::process`].
     #[serde(default)]
     unbuffered: DropCounts,
@@ -312,7 +313,6 @@ pub(super) struct Uploader {
     uplink: Uplink,
     settings: UploadSettings,
     status: Arc<Mutex<UploadStatus>>,
-    memory: MemoryCharge,
     totals: Totals,
     /// The checkpoint of `totals`, and the time of its last write.
     saved: Option<(Stored<Totals>, Instant)>,
@@ -327,21 +327,10 @@ impl Uploader {
         uplink: Uplink,
         settings: UploadSettings,
         status: Arc<Mutex<UploadStatus>>,
-        memory: MemoryCharge,
     ) -> Self {
         let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         let totals = Totals::default();
-        Self {
-            context,
-            uplink,
-            settings,
-            status,
-            memory,
-            totals,
-            saved: None,
-            attached: None,
-            backoff,
-        }
+        Self { context, uplink, settings, status, totals, saved: None, attached: None, backoff }
     }
 
     /// Uploads whenever the link is up. Never returns.
@@ -350,7 +339,6 @@ impl Uploader {
             let link = self.uplink.observe();
             let Err(error) =
                 Box::pin(self.upload_while_connected(link.is_up, link.generation)).await;
-            self.memory.set(0);
             let is_offline = error == CopyError::Unreachable;
             let before = {
                 let mut status = lock(&self.status);
@@ -378,25 +366,32 @@ impl Uploader {
         if !is_up {
             return Err(CopyError::Unreachable);
         }
-        let mut session = self.open(id).await?;
+        let session = self.open(id).await?;
         if self.attached.replace(generation) != Some(generation) {
             self.uplink.send(self.uplink.encode(Operation::Attach {}, [])).await?;
         }
+        let memory = self.context.memory("");
+        let mut task = UploadTask { uploader: self, session };
+        copy(&mut task, memory).await
+    }
+
+    /// Waits until the schedule is open and something is pending, and keeps the hub informed meanwhile.
+    async fn next_upload(&mut self, session: &mut Session) -> Result<PendingUpload, CopyError> {
         loop {
             let closed_for = self.settings.schedule.closed_for(now_ms());
             if closed_for.is_some() {
                 session.caught_up = None;
-                lock(&self.status).error = None;
-            } else if self.upload_batch(&mut session).await? {
-                self.maintain(false).await?;
-                self.backoff.reset();
-                continue;
+            } else if let Some(pending) = self.prepare_upload(session).await? {
+                return Ok(pending);
             }
+            lock(&self.status).error = None;
             let report = self.maintain(closed_for.is_some()).await?;
             let (reported, at) = session.reported;
+            let has_news = report.possibly_dropped != reported.possibly_dropped
+                || (report.is_paused && report != reported);
             if report.is_paused != reported.is_paused
                 || report.has_stopped_source != reported.has_stopped_source
-                || (report.is_paused && report != reported && at.elapsed() >= REPORT_INTERVAL)
+                || (has_news && at.elapsed() >= REPORT_INTERVAL)
             {
                 self.send_status(&session.installation, report).await?;
                 session.reported = (report, Instant::now());
@@ -415,9 +410,7 @@ impl Uploader {
             let mut stored = Stored::<Totals>::read(client, partition, "sync/up".into()).await?;
             if !stored.exists() {
                 let position = Position { live: first, ..Position::default() };
-                stored
-                    .publish(client, Vec::new(), Totals { position, ..Totals::default() })
-                    .await?;
+                stored.save(client, Totals { position, ..Totals::default() }).await?;
             }
             self.totals = stored.value.clone();
             self.totals.rename(&self.settings.name);
@@ -473,7 +466,9 @@ impl Uploader {
         let target = PartitionRef { stream: self.buffer_ref(), partition: 0 };
         if let Some(all) = &buffer.declaration.options.sources {
             for source in &all.sources {
-                self.totals.sourced.merge(&dropped_by(&self.uplink.client, &target, source).await?);
+                let drops = dropped_by(&self.uplink.client, &target, source).await?;
+                self.totals.sourced.merge(&drops.dropped);
+                self.totals.possibly_dropped.merge(&drops.possibly_dropped);
             }
         }
         let rejected = self.context.take_sync_rejections();
@@ -511,8 +506,11 @@ impl Uploader {
         Ok((progress, frame_bytes))
     }
 
-    /// Uploads the next batch. Returns `false` if nothing is pending.
-    async fn upload_batch(&mut self, session: &mut Session) -> Result<bool, CopyError> {
+    /// Encodes the next batch. Returns `None` if nothing is pending.
+    async fn prepare_upload(
+        &mut self,
+        session: &mut Session,
+    ) -> Result<Option<PendingUpload>, CopyError> {
         let batch = self.next_batch(session).await?;
         let buffer = self.buffer().await?;
         self.collect_drops(&buffer).await?;
@@ -520,8 +518,7 @@ impl Uploader {
         // A hub whose position was deleted gets a new one at once, so that its backups have one.
         let is_known = session.uploads > 0 || batch.position.live == 0;
         if batch.position == self.totals.position && drops.is_empty() && is_known {
-            lock(&self.status).error = None;
-            return Ok(false);
+            return Ok(None);
         }
         let Batch { records, offsets, origins, from_backlog, position, mut dropped, bytes, .. } =
             batch;
@@ -541,29 +538,7 @@ impl Uploader {
         };
         let entries = records.iter().map(|found| (&found.subject, &found.record));
         let frame = self.uplink.encode(Operation::Upload(upload), entries);
-        drop(records);
-        self.memory.set(frame.len());
-        let started = Instant::now();
-        let (progress, _) = self.exchange(frame).await?;
-        self.memory.set(0);
-        if progress.position != position {
-            // An upload of an earlier link or of a clone has arrived in the meantime.
-            return Err(CopyError::Interrupted);
-        }
-        session.has_sent_history = true;
-        session.sizer.observe(bytes, started.elapsed());
-        (session.uploads, session.reported) = (progress.uploads, (report, Instant::now()));
-        if !dropped.is_empty() {
-            let Drops { records, ranges } = &dropped;
-            tracing::warn!("the site lost {records} unsent records, at buffer offsets {ranges:?}");
-            lock(&self.status).dropped_at = Some(Instant::now());
-        }
-        self.totals.position = position;
-        self.totals.reported.merge(&drops);
-        self.totals.uploaded = progress.records;
-        self.totals.dropped.merge(&dropped);
-        lock(&self.status).error = None;
-        Ok(true)
+        Ok(Some(PendingUpload { frame, bytes, position, report, dropped, drops, uploaded: 0 }))
     }
 
     /// Fills a batch with live records, and then with the backlog.
@@ -642,7 +617,9 @@ impl Uploader {
         let is_paused = self.settings.schedule.closed_for(now_ms()).is_some();
         let pending = position.pending(&(contents.first..contents.end));
         let has_stopped_source = lock(&self.status).source_error.is_some();
-        let mut report = Report { pending, oldest_ms: None, is_paused, has_stopped_source };
+        let possibly_dropped = self.totals.possibly_dropped.beyond(&DropCounts::default());
+        let mut report =
+            Report { pending, oldest_ms: None, is_paused, has_stopped_source, possibly_dropped };
         if pending > 0 {
             let found = self.read(RecordBound::Offset(position.lowest()), 1).await?;
             report.oldest_ms = found.records.first().map(|found| found.record.timestamp_ms);
@@ -653,9 +630,9 @@ impl Uploader {
     /// Updates the status, stores the position when that is due, and makes room in the buffer.
     /// `is_stopped` is `true` while the site cannot upload.
     async fn maintain(&mut self, is_stopped: bool) -> Result<Report, CopyError> {
-        let report = self.report(&self.totals.position).await?;
         let buffer = self.buffer().await?;
         self.collect_drops(&buffer).await?;
+        let report = self.report(&self.totals.position).await?;
         let unreported = self.totals.unreported();
         let (retention, lowest) = (buffer.declaration.retention, self.totals.position.lowest());
         let is_half_full = retention.max_bytes.is_some_and(|max| buffer.contents.bytes > max / 2);
@@ -676,7 +653,7 @@ impl Uploader {
                 || at.elapsed() >= SAVE_INTERVAL)
         {
             *at = Instant::now();
-            let saved = stored.publish(&self.uplink.client, Vec::new(), self.totals.clone()).await;
+            let saved = stored.save(&self.uplink.client, self.totals.clone()).await;
             if let Err(error) = saved {
                 tracing::debug!("the site's copy of the sync position is out of date: {error}");
             }
@@ -699,15 +676,8 @@ impl Uploader {
             if closed_for.is_some() {
                 return std::future::pending().await;
             }
-            let offset = PartitionOffset { partition: 0, offset: self.totals.position.live };
-            let tail = Tail {
-                number: 1,
-                stream: self.buffer_ref(),
-                filter: Filter::everything(WildcardScope::All),
-                from: StartPosition::Offsets(vec![offset]),
-                known_partitions: None,
-            };
-            self.uplink.client.send(Request::Read(ReadRequest::Tail(tail))).await
+            let buffer = PartitionRef { stream: self.buffer_ref(), partition: 0 };
+            calls::tail_partition(&self.uplink.client, 1, buffer, self.totals.position.live).await
         };
         let is_saved = self.saved.as_ref().is_none_or(|(stored, _)| stored.value == self.totals);
         let is_idle = is_saved
@@ -719,6 +689,77 @@ impl Uploader {
             () = self.uplink.changed() => Err(CopyError::Unreachable),
             () = sleep(delay), if !is_idle => Ok(()),
         }
+    }
+}
+
+/// The uploads over one link.
+struct UploadTask<'a> {
+    uploader: &'a mut Uploader,
+    session: Session,
+}
+
+/// An encoded batch, and the state after it.
+struct PendingUpload {
+    frame: bytes::Bytes,
+    /// See [`Batch::bytes`].
+    bytes: usize,
+    position: Position,
+    report: Report,
+    /// All drops that the batch reports, and the counts of those from before the buffer.
+    dropped: Drops,
+    drops: DropCounts,
+    /// The [`Progress::records`] of the hub after the batch.
+    uploaded: u64,
+}
+
+impl CopyTask for UploadTask<'_> {
+    type Batch = PendingUpload;
+    type Error = CopyError;
+
+    async fn read(&mut self) -> Result<PendingUpload, CopyError> {
+        self.uploader.next_upload(&mut self.session).await
+    }
+
+    fn batch_bytes(&self, batch: &PendingUpload) -> usize {
+        batch.frame.len()
+    }
+
+    /// The hub commits the position together with the records.
+    async fn write(&mut self, batch: &mut PendingUpload) -> Result<Option<Commit<'_>>, CopyError> {
+        let (session, started) = (&mut self.session, Instant::now());
+        let (progress, _) = self.uploader.exchange(batch.frame.clone()).await?;
+        if progress.position != batch.position {
+            // An upload of an earlier link or of a clone has arrived in the meantime.
+            return Err(CopyError::Interrupted);
+        }
+        session.has_sent_history = true;
+        session.sizer.observe(batch.bytes, started.elapsed());
+        (session.uploads, session.reported) = (progress.uploads, (batch.report, Instant::now()));
+        batch.uploaded = progress.records;
+        Ok(None)
+    }
+
+    async fn on_rejection(
+        &mut self,
+        _: &mut PendingUpload,
+        error: RequestError,
+    ) -> Result<(), CopyError> {
+        Err(CopyError::of_commit(error))
+    }
+
+    async fn acknowledge(&mut self, batch: PendingUpload) -> Result<(), CopyError> {
+        let Uploader { totals, status, backoff, .. } = &mut *self.uploader;
+        if !batch.dropped.is_empty() {
+            let Drops { records, ranges } = &batch.dropped;
+            tracing::warn!("the site lost {records} unsent records, at buffer offsets {ranges:?}");
+            lock(status).dropped_at = Some(Instant::now());
+        }
+        (totals.position, totals.uploaded) = (batch.position, batch.uploaded);
+        totals.reported.merge(&batch.drops);
+        totals.dropped.merge(&batch.dropped);
+        lock(status).error = None;
+        backoff.reset();
+        self.uploader.maintain(false).await.map(drop)
     }
 }
 

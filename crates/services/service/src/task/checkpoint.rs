@@ -1,15 +1,14 @@
 //! The stored position of a task (ADR 54).
 
-use std::sync::Arc;
-
-use crate::LocalClient;
 use broker_api::{
     Checkpoint, CopyOrigin, NewRecord, PartitionRef, ReadCheckpoint, Reply, Request, RequestError,
     StreamRef, WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::task::TaskError;
+use crate::{LocalClient, calls};
 
 /// The name of the default stream.
 pub(crate) const DEFAULT_STREAM: &str = "_default";
@@ -17,6 +16,16 @@ pub(crate) const DEFAULT_STREAM: &str = "_default";
 /// Returns the first partition of the default stream, which every tenant has.
 pub fn default_partition() -> PartitionRef {
     PartitionRef { stream: StreamRef::Name(DEFAULT_STREAM.into()), partition: 0 }
+}
+
+/// Encodes the value of a checkpoint as JSON.
+///
+/// # Errors
+///
+/// Fails if JSON cannot represent the value.
+pub fn encode_position(position: &impl Serialize) -> Result<Bytes, TaskError> {
+    let json = serde_json::to_vec(position).map(Bytes::from);
+    json.map_err(|error| TaskError::failed("encode the checkpoint", error))
 }
 
 /// One checkpoint. A write fails if another writer has changed the checkpoint since it was read.
@@ -82,52 +91,80 @@ impl CheckpointSlot {
         self.version = written.checkpoint_version;
         Ok(())
     }
-}
 
-/// A checkpoint with the client that writes it.
-#[derive(Debug)]
-pub struct CheckpointStore {
-    client: Arc<LocalClient>,
-    slot: CheckpointSlot,
-}
-
-impl CheckpointStore {
-    /// Reads a checkpoint, and returns its value if it exists.
+    /// Counts the records that the partition has lost in a repair or a recovery, although this
+    /// checkpoint has passed them (ADR 116). Call it before the first write. The count is an upper bound
+    /// if the partition has other writers.
     ///
     /// # Errors
     ///
-    /// Fails if the partition does not exist.
-    pub async fn open(
-        client: Arc<LocalClient>,
-        partition: PartitionRef,
-        key: String,
-    ) -> Result<(Self, Option<Bytes>), TaskError> {
-        let read = CheckpointSlot::read(&client, partition, key.into()).await;
-        let (slot, value) =
-            read.map_err(|error| TaskError::failed("read the checkpoint", error))?;
-        Ok((Self { client, slot }, value))
+    /// Returns the broker's error.
+    pub async fn count_lost_copies(
+        &self,
+        client: &LocalClient,
+    ) -> Result<LostCopies, RequestError> {
+        let PartitionRef { stream, partition } = self.partition.clone();
+        let lost = calls::inspect_partition(client, stream, partition).await?.contents.lost;
+        let Some(end) = lost.last().map(|last| last.end) else { return Ok(LostCopies::default()) };
+        let key = [&b"lost/"[..], &self.key[..]].concat().into();
+        let (mut slot, value) = Self::read(client, self.partition.clone(), key).await?;
+        let before: CountedLosses =
+            value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
+        let mut count = LostCopies::default();
+        // A task that begins after a loss has not written the lost records.
+        if self.exists() {
+            let new =
+                lost.iter().map(|range| range.end.saturating_sub(range.start.max(before.end)));
+            count.new = new.sum();
+            count.total = before.records + count.new;
+        }
+        let after = CountedLosses { end, records: count.total };
+        if after != before {
+            slot.write(client, None, Vec::new(), encode_position(&after).ok()).await?;
+        }
+        Ok(count)
     }
+}
 
-    /// Publishes records to the checkpoint's partition and stores a new value, in one commit.
+/// The result of [`CheckpointSlot::count_lost_copies`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LostCopies {
+    /// The number of records that no earlier call has counted.
+    pub new: u64,
+    /// The number of records since the checkpoint was created.
+    pub total: u64,
+}
+
+/// The losses of a partition that a task has counted. Only a partition with losses has this checkpoint.
+#[derive(Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+struct CountedLosses {
+    /// The offset below which all losses are counted.
+    end: u64,
+    records: u64,
+}
+
+/// A new position, and the records that are stored atomically with it in the checkpoint's partition.
+#[derive(Debug)]
+pub struct Commit<'a> {
+    /// The client whose permissions apply.
+    pub client: &'a LocalClient,
+    /// The checkpoint.
+    pub slot: &'a mut CheckpointSlot,
+    /// Records with an origin are stored as copies, and others are published.
+    pub origin: Option<CopyOrigin>,
+    /// The records.
+    pub records: Vec<NewRecord>,
+    /// The value of the checkpoint.
+    pub position: Bytes,
+}
+
+impl Commit<'_> {
+    /// Stores the records and the position.
     ///
     /// # Errors
     ///
     /// Returns the broker's error. Unless it is `UnknownOutcome`, nothing was written.
-    pub async fn commit(
-        &mut self,
-        records: Vec<NewRecord>,
-        value: Bytes,
-    ) -> Result<(), RequestError> {
-        self.slot.write(&self.client, None, records, Some(value)).await
-    }
-
-    /// Stores a new value without records.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the broker rejects the write.
-    pub async fn save(&mut self, value: Bytes) -> Result<(), TaskError> {
-        let result = self.commit(Vec::new(), value).await;
-        result.map_err(|error| TaskError::failed("store the checkpoint", error))
+    pub async fn execute(self) -> Result<(), RequestError> {
+        self.slot.write(self.client, self.origin, self.records, Some(self.position)).await
     }
 }

@@ -6,11 +6,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use broker_api::{
-    PartitionOffset, PartitionRef, ReadRequest, Request, RequestError, Retention, StartPosition,
-    Tail,
-};
-use model::filter::{Filter, WildcardScope};
+use broker_api::{PartitionRef, RequestError, Retention};
+use model::filter::Filter;
 
 use super::History;
 use crate::{LocalClient, calls};
@@ -41,6 +38,11 @@ impl Gaps {
         let by_size = Duration::from_nanos(pauses.min().filter(|_| !retention.discard_new)?);
         let by_age = retention.max_age_ms.map_or(PAUSE_MAX, |ms| Duration::from_millis(ms / 4));
         Some(by_size.min(by_age).min(PAUSE_MAX))
+    }
+
+    /// Returns the ascending offsets that had no selected record.
+    pub(super) fn unselected(&self) -> &[Range<u64>] {
+        &self.unselected
     }
 
     /// Records that some offsets, which follow the earlier ones, had no selected record.
@@ -96,14 +98,8 @@ impl Gaps {
         loop {
             let end = inspect().await?.contents.end;
             if end <= next {
-                let tail = Tail {
-                    number: partition,
-                    stream: stream.clone(),
-                    filter: Filter::everything(WildcardScope::All),
-                    from: StartPosition::Offsets(vec![PartitionOffset { partition, offset: next }]),
-                    known_partitions: None,
-                };
-                client.send(Request::Read(ReadRequest::Tail(tail))).await?;
+                let origin = PartitionRef { stream: stream.clone(), partition };
+                calls::tail_partition(client, partition, origin, next).await?;
                 continue;
             }
             let mut selected = end;

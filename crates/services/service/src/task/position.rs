@@ -46,11 +46,14 @@ pub struct History {
     pub end: u64,
     /// The id and the first offset of each known epoch, oldest first.
     pub epochs: Vec<(u64, u64)>,
+    /// See [`PartitionContents::lost`]. The server of the origin counts them, so no frame has them.
+    #[serde(skip)]
+    pub lost: Vec<Range<u64>>,
 }
 
 impl From<PartitionContents> for History {
-    fn from(PartitionContents { first, end, epochs, .. }: PartitionContents) -> Self {
-        Self { first, end, epochs }
+    fn from(PartitionContents { first, end, epochs, lost, .. }: PartitionContents) -> Self {
+        Self { first, end, epochs, lost }
     }
 }
 
@@ -88,7 +91,8 @@ impl History {
     pub fn excerpt(&self, range: Range<u64>) -> Self {
         let below = |offset| self.epochs.iter().take_while(|(_, first)| *first < offset).count();
         let epochs = self.epochs.get(below(range.start).saturating_sub(1)..below(range.end));
-        Self { first: self.first, end: range.end, epochs: epochs.unwrap_or_default().to_vec() }
+        let (epochs, lost) = (epochs.unwrap_or_default().to_vec(), self.lost.clone());
+        Self { first: self.first, end: range.end, epochs, lost }
     }
 
     /// Removes the epochs that a copier of a stream with this many partitions would not remember.
@@ -100,6 +104,15 @@ impl History {
     /// upper bound, which [`super::Gaps`] lowers.
     pub fn missed(&self, unread: Range<u64>) -> u64 {
         unread.end.min(self.first).saturating_sub(unread.start)
+    }
+
+    /// Returns the number of offsets in a range that the origin has lost in a repair or a recovery, and
+    /// that [`Self::missed`] does not count.
+    pub fn lost_in(&self, passed: Range<u64>) -> u64 {
+        let start = passed.start.max(self.first);
+        let within =
+            |lost: &Range<u64>| lost.end.min(passed.end).saturating_sub(lost.start.max(start));
+        self.lost.iter().map(within).fold(0, u64::saturating_add)
     }
 
     /// Returns `true` if this history has all offsets of an earlier one, in the same epochs.
@@ -188,7 +201,7 @@ mod tests {
     use super::*;
 
     fn history(epochs: &[(u64, u64)], end: u64) -> History {
-        History { first: 0, end, epochs: epochs.to_vec() }
+        History { end, epochs: epochs.to_vec(), ..History::default() }
     }
 
     fn after(histories: &[&History]) -> CopyPosition {

@@ -367,7 +367,7 @@ impl StreamReader {
         let count = self.partitions.len();
         let one = &mut self.partitions[partition];
         let unread = one.next..one.buffer.front().map_or(next, |first| first.offset);
-        self.monitor.count_expired(history.missed(unread));
+        self.monitor.count_expired(history.missed(unread) + history.lost_in(one.next..next));
         one.passed.advance(&one.history, one.next, count);
         (one.history, one.next) = (history.excerpt(one.next..next), next);
         for input in &mut one.buffer {

@@ -33,6 +33,7 @@ const SITES: &[Column] = &[
     count("backlog_records"),
     time("oldest_unsent_ms"),
     count("dropped_records"),
+    count("possibly_dropped_records"),
     text("error"),
     count("uploaded_records").wide(),
     count("installations").wide(),

@@ -1,0 +1,194 @@
+//! Receives the records of an origin through one of its consumers.
+
+use std::time::Duration;
+
+use broker_api::{ConsumerStart, Notice};
+use model::subject::Subject;
+use service::LocalEvent;
+use service::task::BATCH_BYTES_MAX;
+use tokio::time::timeout;
+
+use super::plan::{Plan, Position};
+use super::reader::{ConsumerState, NewConsumer, Origin, OriginRecord, Output, Reader};
+use crate::error::CopyError;
+use crate::requests::stable_hash;
+
+/// Maximum number of records of a pull request and of a write. A pull request asks for fewer if the
+/// previous records were large.
+const BATCH_RECORDS_MAX: u64 = 1_024;
+
+/// The output of a consumer that is stored in one step.
+pub(super) struct Batch<R> {
+    pub(super) records: Vec<OriginRecord>,
+    /// The acknowledgements and answers that are sent once the records are stored.
+    pub(super) receipts: Vec<R>,
+    /// `true` if a pull request has expired.
+    pub(super) has_expired: bool,
+}
+
+/// The owner and the lifetime of a consumer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConsumerKind {
+    /// A pull consumer for one attempt, without acknowledgements.
+    Temporary,
+    /// A pull consumer that makes the origin keep the records until they are copied.
+    Stored,
+    /// A push consumer that a user has created.
+    Push,
+}
+
+/// An open consumer of the origin.
+pub(super) struct Consumer<'a, R: Reader> {
+    reader: &'a R,
+    pub(super) name: String,
+    pub(super) kind: ConsumerKind,
+    start: ConsumerStart,
+    inbox: Subject,
+    pub(super) state: ConsumerState,
+    /// The number of records that the current pull request can still get.
+    credit: u64,
+    /// The number of records of the next pull request.
+    window: u64,
+}
+
+impl<R: Reader> Drop for Consumer<'_, R> {
+    fn drop(&mut self) {
+        if self.kind == ConsumerKind::Temporary {
+            self.reader.delete(&self.name);
+        }
+    }
+}
+
+impl<'a, R: Reader> Consumer<'a, R> {
+    /// Opens a consumer at a position, and brings the state of its origin up to date.
+    pub(super) async fn open(
+        reader: &'a R,
+        plan: &Plan,
+        position: &Position,
+        origin: &mut Origin,
+    ) -> Result<Self, CopyError> {
+        let connection = reader.connection();
+        let (kind, name, inbox) = match &plan.source.consumer {
+            Some((name, to)) => {
+                (ConsumerKind::Push, String::from_utf8_lossy(name).into(), to.clone())
+            }
+            None if origin.needs_acks => (
+                ConsumerKind::Stored,
+                plan.stored_consumer(&plan.source),
+                connection.inbox("records")?,
+            ),
+            None => {
+                // The inbox is secret, whereas other users can list the consumers.
+                let name = format!("source-{:032x}", stable_hash(connection.token.as_bytes()));
+                (ConsumerKind::Temporary, name, connection.inbox("records")?)
+            }
+        };
+        let start = match position.copied.next {
+            next @ 1.. if kind == ConsumerKind::Temporary => ConsumerStart::Offset(next),
+            _ => position.start(&plan.source),
+        };
+        let state = ConsumerState { sequence: 0, backlog: 0, next: 0 };
+        let mut own = Self { reader, name, kind, start, inbox, state, credit: 0, window: 1 };
+        if kind != ConsumerKind::Push {
+            own.state = own.create().await?;
+        }
+        // Records that an earlier attempt received but did not store must be delivered first.
+        let is_used = own.state.sequence > 0;
+        if kind == ConsumerKind::Push || is_used {
+            own.state = reader.reset(&own.name, None).await?;
+        }
+        // A restored copy has lost records that it had acknowledged. An earlier nats-server cannot
+        // reset a consumer, so it is not asked to reset an unused one.
+        if kind == ConsumerKind::Stored && (is_used || origin.has_epochs) {
+            let lowest = if let ConsumerStart::Offset(offset) = start { offset } else { 0 };
+            let next = position.copied.next.max(lowest);
+            // A consumer that has started at a time cannot move back.
+            if next < own.state.next && !matches!(start, ConsumerStart::Time(_)) {
+                own.state = reader.reset(&own.name, Some(next)).await?;
+            }
+        }
+        origin.update(reader.describe().await?)?;
+        connection.subscribe(0, &own.inbox).await?;
+        Ok(own)
+    }
+
+    /// Creates the pull consumer unless it exists, and returns its state.
+    async fn create(&self) -> Result<ConsumerState, CopyError> {
+        let is_stored = self.kind == ConsumerKind::Stored;
+        self.reader.create(&NewConsumer { name: &self.name, start: self.start, is_stored }).await
+    }
+
+    /// Asks the origin for the number of undelivered records. No pull request may be waiting.
+    pub(super) async fn read_backlog(&mut self) -> Result<u64, CopyError> {
+        let current = self.create().await?;
+        if current.sequence != self.state.sequence {
+            return Err(CopyError::Interrupted);
+        }
+        self.state.backlog = current.backlog;
+        Ok(current.backlog)
+    }
+
+    /// Waits for output, and returns all that has arrived, up to the limits of a batch.
+    pub(super) async fn receive(
+        &mut self,
+        silence_max: Duration,
+    ) -> Result<Batch<R::Receipt>, CopyError> {
+        let client = &self.reader.connection().client;
+        self.pull().await?;
+        let mut batch = Batch { records: Vec::new(), receipts: Vec::new(), has_expired: false };
+        let mut event =
+            timeout(silence_max, client.next()).await.map_err(|_| CopyError::Timeout)?;
+        let mut bytes = 0;
+        loop {
+            bytes += self.on_event(event, &mut batch)?;
+            let is_full =
+                batch.records.len() as u64 >= BATCH_RECORDS_MAX || bytes >= BATCH_BYTES_MAX;
+            let Some(next) = (!is_full).then(|| client.try_next()).flatten() else { break };
+            event = next;
+        }
+        Ok(batch)
+    }
+
+    /// Sends a pull request, unless one is waiting.
+    pub(super) async fn pull(&mut self) -> Result<(), CopyError> {
+        if self.credit > 0 || self.kind == ConsumerKind::Push {
+            return Ok(());
+        }
+        self.credit = self.window;
+        self.reader.pull(&self.name, &self.inbox, self.credit).await
+    }
+
+    /// Adds an event to a batch, and returns the size of its record.
+    fn on_event(
+        &mut self,
+        event: LocalEvent,
+        batch: &mut Batch<R::Receipt>,
+    ) -> Result<usize, CopyError> {
+        let LocalEvent::Delivery(delivery) = event else {
+            let is_harmless = matches!(event, LocalEvent::Notice(Notice::PublishingBlocked(_)));
+            return if is_harmless { Ok(0) } else { Err(CopyError::Interrupted) };
+        };
+        match self.reader.decode(&delivery.message) {
+            Output::Record(record, state, receipt) => {
+                if state.sequence != self.state.sequence.wrapping_add(1) {
+                    return Err(CopyError::Interrupted);
+                }
+                (self.state, self.credit) = (state, self.credit.saturating_sub(1));
+                batch.receipts.extend((self.kind != ConsumerKind::Temporary).then_some(receipt));
+                let bytes = record.record.size();
+                let fitting = ((BATCH_BYTES_MAX / bytes.max(1)) as u64).clamp(1, BATCH_RECORDS_MAX);
+                self.window = (self.window + 3).min(fitting);
+                batch.records.push(record);
+                return Ok(bytes);
+            }
+            Output::Heartbeat(Some(sequence), _) if sequence != self.state.sequence => {
+                return Err(CopyError::Interrupted);
+            }
+            Output::Heartbeat(_, receipt) => batch.receipts.extend(receipt),
+            Output::Expired => (self.credit, batch.has_expired) = (0, true),
+            Output::Failed(error) => return Err(error),
+            Output::Ignored => {}
+        }
+        Ok(0)
+    }
+}

@@ -1,0 +1,338 @@
+//! Moves the position of a source, and counts the records that it passes without a copy.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use broker_api::{CopyOrigin, NewRecord, StreamSource};
+use model::filter::Filter;
+use model::log_throttle::LogThrottle;
+use service::task::{CopyPosition, Gaps, RemovalRules, SeenOffsets, Span, count_removals};
+use service::{LocalClient, calls, now_ms};
+use tokio::time::Instant;
+
+use super::plan::{Plan, Position};
+use super::reader::{Origin, OriginRecord};
+use crate::error::CopyError;
+use crate::requests::{Stored, find_partition, former_filters, lock};
+
+/// The [`Position::origin`] of a source that has never found its origin.
+const MISSING_ORIGIN: &str = "missing";
+const READ: &str = "read the origin";
+
+static WARNINGS: LogThrottle = LogThrottle::new(10);
+
+/// The state of a source that stream info shows.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The number of records that the origin has reported and that are not copied yet.
+    pub(super) lag: u64,
+    /// The time of the last message from the origin.
+    pub(super) active: Option<Instant>,
+    pub(super) error: Option<CopyError>,
+}
+
+/// The counters of all copiers.
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub(super) copied: AtomicU64,
+    pub(super) skipped: AtomicU64,
+    pub(super) missed: AtomicU64,
+}
+
+/// The state of a source that outlives an attempt.
+#[derive(Debug, Default)]
+pub(super) struct SourceState {
+    pub(super) progress: Mutex<Progress>,
+    /// The stored [`Position::dropped`], and the copies that the receiving stream has lost.
+    pub(super) dropped: AtomicU64,
+    pub(super) counters: Arc<Counters>,
+    pub(super) seen: SeenOffsets,
+}
+
+/// The position of a source in the receiving stream.
+pub(super) struct Writer<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) state: &'a SourceState,
+    client: LocalClient,
+    pub(super) stored: Stored<Position>,
+    pub(super) gaps: Gaps,
+    /// The former filters of a site, each with the offset below which the buffer has got its records.
+    former: Vec<(Filter, u64)>,
+    /// The names of the stored consumers that the sources with these filters can have left.
+    pub(super) former_consumers: Vec<String>,
+    /// The number of copies that the receiving stream has lost in repairs and recoveries.
+    lost_copies: u64,
+}
+
+impl<'a> Writer<'a> {
+    /// Reads the position.
+    pub(super) async fn open(
+        plan: &'a Plan,
+        state: &'a SourceState,
+        client: LocalClient,
+    ) -> Result<Self, CopyError> {
+        let mut stored = Position::read(&client, &plan.target, &plan.source).await?;
+        if plan.is_mirror && !stored.exists() {
+            // A mirror that was restored from a snapshot has records but no position.
+            let target = find_partition(&client, plan.target.stream.clone(), 0).await?;
+            let contents = target.ok_or(CopyError::TargetDeleted)?.contents;
+            stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
+        }
+        let mut lost_copies = 0;
+        // The upload counts the losses of the buffer, because the hub may have these records already.
+        if !plan.is_upload() {
+            let lost = stored.count_lost_copies(&client).await?;
+            if lost.new > 0 {
+                state.counters.missed.fetch_add(lost.new, Ordering::Relaxed);
+                let records = lost.new;
+                tracing::warn!("{plan} has lost up to {records} copies in a repair or a recovery");
+            }
+            lost_copies = lost.total;
+        }
+        let (gaps, former, former_consumers) = (Gaps::default(), Vec::new(), Vec::new());
+        let writer =
+            Self { plan, state, client, stored, gaps, former, former_consumers, lost_copies };
+        writer.report_position(0);
+        Ok(writer)
+    }
+
+    /// Fails if the receiving stream no longer exists.
+    pub(super) async fn check_target(&self) -> Result<(), CopyError> {
+        let stream = self.stored.slot.partition().stream.clone();
+        find_partition(&self.client, stream, 0).await?.map(drop).ok_or(CopyError::TargetDeleted)
+    }
+
+    /// Returns `false` if the origin can remove records that the source never wanted, because other
+    /// consumers have acknowledged them or because a user has chosen the filters of the consumer.
+    pub(super) fn can_count_gaps(&self, origin: &Origin) -> bool {
+        self.plan.source.consumer.is_none() && (origin.is_selected_whole || !origin.needs_acks)
+    }
+
+    /// Runs [`Gaps::watch`] on a local origin, if there is a pause for it.
+    pub(super) async fn watch(&mut self, pause: Option<Duration>) -> Result<(), CopyError> {
+        let Some(pause) = pause else { return Ok(()) };
+        let (plan, from) = (self.plan, self.stored.value.copied.next);
+        let watch = self.gaps.watch(&self.client, plan.origin(), &plan.source.filters, from, pause);
+        watch.await.map_err(CopyError::of(READ))
+    }
+
+    /// Prepares the position for the stream that may take the place of a missing origin.
+    pub(super) async fn on_missing_origin(&mut self) -> Result<(), CopyError> {
+        let mut position = self.stored.value.clone();
+        if position.origin.is_empty() && position.copied.next == 0 {
+            MISSING_ORIGIN.clone_into(&mut position.origin);
+        }
+        self.save(position, 0).await?;
+        self.drop_backlog().await
+    }
+
+    /// Counts the records that were deleted with the origin before the buffer of a site copied them.
+    async fn drop_backlog(&mut self) -> Result<(), CopyError> {
+        let (plan, progress) = (self.plan, &self.state.progress);
+        if plan.is_upload() {
+            let (mut position, lag) = (self.stored.value.clone(), lock(progress).lag);
+            position.count_drops(plan, None, lag);
+            self.save(position, lag).await?;
+            lock(progress).lag = 0;
+        }
+        Ok(())
+    }
+
+    /// Reads the positions that the buffer of a site has reached with former filters. Returns the
+    /// offset from which it has wanted the records of the origin, if they were wanted before this source.
+    async fn read_predecessors(&mut self, origin: &Origin) -> Result<Option<u64>, CopyError> {
+        let Plan { source, target, .. } = self.plan;
+        if !self.plan.is_upload() || source.filters.is_empty() {
+            return Ok(None);
+        }
+        for filters in former_filters(&self.client, target, &source.filters).await? {
+            let former = StreamSource { filters, ..source.clone() };
+            let position = Position::read(&self.client, target, &former).await?.value;
+            if position.origin == origin.identity {
+                let end = position.copied.common_end(&origin.history);
+                self.former_consumers.push(self.plan.stored_consumer(&former));
+                self.former.extend(former.filters.into_iter().map(|filter| (filter, end)));
+            }
+        }
+        let first = StreamSource { partition: None, ..source.clone() };
+        let partitions =
+            Position::read(&self.client, target, &first).await?.value.initial_partitions;
+        let is_added = partitions.is_some_and(|count| source.partition >= Some(count));
+        let end_of = |own: &Filter| {
+            self.former.iter().filter(|(filter, _)| filter.overlaps(own)).map(|(_, end)| *end).max()
+        };
+        Ok(source.filters.iter().filter_map(end_of).min().or(is_added.then_some(origin.start)))
+    }
+
+    /// Moves the position to the first record of the origin that is not copied yet.
+    pub(super) async fn resume(&mut self, origin: &Origin) -> Result<(), CopyError> {
+        let (plan, history) = (self.plan, &origin.history);
+        let mut wanted_from = self.read_predecessors(origin).await?;
+        let is_known = self.stored.value.origin == origin.identity;
+        let is_replaced = !is_known && !self.stored.value.origin.is_empty();
+        if is_replaced {
+            wanted_from = Some(origin.start);
+            self.drop_backlog().await?;
+        }
+        let mut position = self.stored.value.clone();
+        // Without epochs, a restore shows only while the origin is shorter than the position.
+        let is_shorter = !(is_known && origin.has_epochs) && position.copied.next > history.end;
+        if is_replaced || is_shorter {
+            if position.copied.next > 0 {
+                tracing::warn!("{plan} starts again, because its origin was replaced");
+                position.is_replacement = true;
+            }
+            (position.copied, position.initial_end) = (CopyPosition::default(), None);
+            position.initial_holes = None;
+        }
+        position.origin.clone_from(&origin.identity);
+        position.copied.rewind(history, plan);
+        // The records that were removed before the first read are losses if they were wanted already.
+        let wanted_from = wanted_from.filter(|_| !is_known);
+        let was_wanted = wanted_from.is_some() || (is_known && !is_shorter);
+        let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
+        self.gaps.exclude(0..unwanted_end.min(history.first));
+        position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
+        let counts_gaps = was_wanted && self.can_count_gaps(origin);
+        let missed = self.skip(&mut position, origin, history.first, counts_gaps).await?;
+        if plan.is_upload() {
+            position.initial_partitions.get_or_insert(origin.partitions);
+            position.initial_holes =
+                position.initial_holes.or((!was_wanted).then_some(origin.holes));
+        }
+        self.save(position, missed).await
+    }
+
+    /// Advances a position to at least `end` without records, and stores it if it has changed.
+    pub(super) async fn skip_to(
+        &mut self,
+        origin: &Origin,
+        end: u64,
+        counts_gaps: bool,
+    ) -> Result<(), CopyError> {
+        let mut position = self.stored.value.clone();
+        let missed = self.skip(&mut position, origin, end, counts_gaps).await?;
+        self.save(position, missed).await
+    }
+
+    /// Counts the removed records at the end of a local origin, unless there are records to copy. No
+    /// delivery would reveal them.
+    pub(super) async fn count_last_removals(&mut self, origin: &Origin) -> Result<(), CopyError> {
+        let (mut position, at) = (self.stored.value.clone(), self.plan.origin());
+        let (next, end) = (position.copied.next, origin.history.end);
+        if next >= end {
+            return Ok(());
+        }
+        for filter in &self.plan.source.filters {
+            let found =
+                calls::has_record(&self.client, at.stream.clone(), at.partition, filter, next);
+            if found.await.map_err(CopyError::of(READ))? {
+                return Ok(());
+            }
+        }
+        let missed = self.skip(&mut position, origin, end, self.can_count_gaps(origin)).await?;
+        // Other subjects alone are not worth a write.
+        if missed == 0 && position.possibly_dropped == self.stored.value.possibly_dropped {
+            return Ok(());
+        }
+        self.save(position, missed).await
+    }
+
+    async fn skip(
+        &self,
+        position: &mut Position,
+        origin: &Origin,
+        end: u64,
+        counts_gaps: bool,
+    ) -> Result<u64, CopyError> {
+        if !position.has_started(&self.plan.source) {
+            return Ok(0);
+        }
+        let end = end.max(position.copied.next);
+        self.pass(position, origin, end, &[], counts_gaps).await
+    }
+
+    /// Advances a position to `next` over some records, and returns the number of missed ones.
+    /// `counts_gaps` is `true` if the source can have wanted the oldest records that were removed.
+    pub(super) async fn pass(
+        &self,
+        position: &mut Position,
+        origin: &Origin,
+        next: u64,
+        records: &[OriginRecord],
+        counts_gaps: bool,
+    ) -> Result<u64, CopyError> {
+        let (plan, history, before) = (self.plan, &origin.history, position.dropped);
+        let received: Vec<u64> = records.iter().map(|record| record.offset).collect();
+        let start = if position.has_started(&plan.source) { position.copied.next } else { next };
+        let spans: Vec<Span> = history.spans(start..next).collect();
+        for Span { epoch, offsets } in spans {
+            let mut dropped = 0;
+            if plan.counts_removals() {
+                let mut rules = RemovalRules {
+                    gaps: &self.gaps,
+                    seen: (!origin.is_selected_whole).then_some(&self.state.seen),
+                    can_be_overtaken: counts_gaps,
+                    initial_end: position.initial_end.unwrap_or(0),
+                    initial_holes: &mut position.initial_holes,
+                };
+                let at = plan.origin();
+                let missed =
+                    count_removals(&self.client, &at, offsets, &received, &mut rules).await;
+                let missed = missed.map_err(CopyError::of(READ))?;
+                position.possibly_dropped += missed.possibly_dropped;
+                dropped = missed.dropped;
+            } else {
+                // The expected offsets include the lost ones.
+                if self.gaps.expected.is_empty() {
+                    dropped += history.lost_in(offsets.clone());
+                }
+                if counts_gaps {
+                    dropped += self.gaps.missed(history, offsets, received.iter().copied());
+                }
+            }
+            position.count_drops(plan, epoch, dropped);
+        }
+        position.copied.advance(history, next, 1);
+        Ok(position.dropped - before)
+    }
+
+    /// Builds the copies of some records, without those that a former filter has copied.
+    pub(super) fn copies_of(
+        &self,
+        records: &[OriginRecord],
+        origin: &Origin,
+        position: &mut Position,
+    ) -> Vec<NewRecord> {
+        let selected = records.iter().filter(|OriginRecord { offset, subject, .. }| {
+            let has = |(filter, end): &(Filter, u64)| offset < end && filter.matches(subject);
+            self.plan.selects(subject) && !self.former.iter().any(has)
+        });
+        selected.map(|record| self.plan.copy_of(record, origin, position)).collect()
+    }
+
+    /// Stores a position that has passed `missed` removed records, if it has changed.
+    async fn save(&mut self, position: Position, missed: u64) -> Result<(), CopyError> {
+        if position != self.stored.value {
+            self.stored.save_as(&self.client, Some(CopyOrigin::LocalSource), position).await?;
+            self.report_position(missed);
+        }
+        Ok(())
+    }
+
+    /// Reports the stored position, which has passed `missed` removed records.
+    pub(super) fn report_position(&self, missed: u64) {
+        let (plan, position) = (self.plan, &self.stored.value);
+        let SourceState { dropped, counters, seen, .. } = self.state;
+        seen.forget_below(position.copied.next);
+        dropped.store(position.dropped.saturating_add(self.lost_copies), Ordering::Relaxed);
+        counters.missed.fetch_add(missed, Ordering::Relaxed);
+        if missed > 0 && WARNINGS.admit(now_ms()).is_some() {
+            tracing::warn!(
+                "{plan} missed up to {missed} records that were removed before it read them; \
+                 raise the retention of its origin"
+            );
+        }
+    }
+}

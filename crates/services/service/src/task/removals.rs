@@ -1,0 +1,186 @@
+//! Counts the removed records for a copier that wants every record of its subjects, which is the buffer
+//! of a site (ADR 116).
+//!
+//! The origin knows the offsets that it has removed for any reason, but not their subjects. A copier with
+//! a filter therefore notes the subjects as the records are appended, also while it cannot copy them:
+//!
+//! ```text
+//! the removed record was seen, and selected      dropped
+//! it was seen, and has another subject           not counted
+//! it was not seen                                possibly dropped, unless the origin has overflowed
+//! ```
+
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use broker_api::{
+    Cleanup, DELETED_RANGES_MAX, PartitionRef, RequestError, StreamDetails, StreamRef,
+};
+use model::filter::Filter;
+use storage::ranges;
+
+use super::Gaps;
+use crate::{LocalClient, calls};
+
+/// Maximum number of selected and of unselected ranges that a copier remembers ahead of its position.
+/// Further records count as not seen.
+const SEEN_RANGES_MAX: usize = 4_096;
+
+/// The numbers of records that were removed before a copier read them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Missed {
+    /// The records that the copier wanted.
+    pub dropped: u64,
+    /// The records whose subjects are unknown.
+    pub possibly_dropped: u64,
+}
+
+#[derive(Debug, Default)]
+struct SeenRanges {
+    /// The stream to which the offsets refer.
+    stream: Option<StreamRef>,
+    selected: Vec<Range<u64>>,
+    unselected: Vec<Range<u64>>,
+}
+
+/// The offsets of one partition whose subjects a copier has compared with its filters.
+#[derive(Debug, Default)]
+pub struct SeenOffsets(Mutex<SeenRanges>);
+
+impl SeenOffsets {
+    fn lock(&self) -> MutexGuard<'_, SeenRanges> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes the records from an offset on as they are appended, until a read fails. `origin` must name
+    /// the stream by its id.
+    pub async fn follow(
+        &self,
+        client: &LocalClient,
+        origin: PartitionRef,
+        filters: &[Filter],
+        mut next: u64,
+    ) -> RequestError {
+        let stream = Some(origin.stream.clone());
+        if self.lock().stream != stream {
+            *self.lock() = SeenRanges { stream, ..SeenRanges::default() };
+        }
+        loop {
+            let batch = match calls::tail_partition(client, 0, origin.clone(), next).await {
+                Ok(batch) => batch,
+                Err(error) => return error,
+            };
+            next = batch.next_offsets.first().map_or(next, |at| at.offset);
+            for (at, message) in &batch.messages {
+                let Some(subject) = message.subject() else { continue };
+                let is_selected = filters.iter().any(|filter| filter.matches(subject));
+                let mut seen = self.lock();
+                let set = if is_selected { &mut seen.selected } else { &mut seen.unselected };
+                if set.len() < SEEN_RANGES_MAX {
+                    ranges::add(set, at.offset..at.offset + 1);
+                }
+            }
+            tokio::task::consume_budget().await;
+        }
+    }
+
+    /// Forgets the offsets that the copier has passed.
+    pub fn forget_below(&self, offset: u64) {
+        let SeenRanges { selected, unselected, .. } = &mut *self.lock();
+        for set in [selected, unselected] {
+            set.drain(..set.partition_point(|range| range.end <= offset));
+        }
+    }
+}
+
+/// The knowledge by which [`count_removals`] decides whether a copier wanted a removed record.
+#[derive(Debug)]
+pub struct RemovalRules<'a> {
+    /// The offsets that the copier has excluded.
+    pub gaps: &'a Gaps,
+    /// The offsets that it has seen, or `None` if its filters select every record.
+    pub seen: Option<&'a SeenOffsets>,
+    /// `true` if the oldest records can have been removed because the copier was behind.
+    pub can_be_overtaken: bool,
+    /// The end of the origin when the copier first saw it.
+    pub initial_end: u64,
+    /// The number of offsets below that end that had no record at that time, and that the copier has not
+    /// passed yet. If it is unknown, the deletions below that end do not count.
+    pub initial_holes: &'a mut Option<u64>,
+}
+
+impl RemovalRules<'_> {
+    /// Counts the offsets of `unread` that a partition has removed.
+    fn count(&mut self, origin: &StreamDetails, unread: &[Range<u64>]) -> Missed {
+        let first = origin.contents.first;
+        let lowest = if self.initial_holes.is_some() { first } else { first.max(self.initial_end) };
+        let mut removed = ranges::from(&origin.contents.deleted, lowest);
+        if first > 0 {
+            ranges::add(&mut removed, 0..first);
+        }
+        let mut removed = ranges::subtract(unread, &ranges::subtract(unread, &removed));
+        if let Some(holes) = self.initial_holes.as_mut() {
+            for range in &mut removed {
+                let known = range.end.min(self.initial_end).saturating_sub(range.start).min(*holes);
+                (range.start, *holes) = (range.start + known, *holes - known);
+            }
+            removed.retain(|range| !range.is_empty());
+        }
+        let removed = ranges::subtract(&removed, self.gaps.unselected());
+        let Some(seen) = self.seen.map(SeenOffsets::lock) else {
+            return Missed { dropped: length(&removed), possibly_dropped: 0 };
+        };
+        let removed = ranges::subtract(&removed, &seen.unselected);
+        let mut unknown = ranges::subtract(&removed, &seen.selected);
+        if self.can_be_overtaken && can_have_overflowed(origin) {
+            unknown = ranges::from(&unknown, first);
+        }
+        let possibly_dropped = length(&unknown);
+        Missed { dropped: length(&removed) - possibly_dropped, possibly_dropped }
+    }
+}
+
+/// Counts the records in `passed` that a local partition has removed and that are not among the ascending
+/// offsets of `received`.
+///
+/// # Errors
+///
+/// Returns the broker's error.
+pub async fn count_removals(
+    client: &LocalClient,
+    origin: &PartitionRef,
+    passed: Range<u64>,
+    received: &[u64],
+    rules: &mut RemovalRules<'_>,
+) -> Result<Missed, RequestError> {
+    let mut missed = Missed::default();
+    let mut unread = ranges::gaps(&passed, &ranges::of(received.iter().copied()));
+    while let Some(start) = unread.first().map(|range| range.start) {
+        let details = calls::inspect_deleted(client, origin.clone(), start..passed.end).await?;
+        let last = details.contents.deleted.get(DELETED_RANGES_MAX - 1);
+        let rest = ranges::from(&unread, last.map_or(passed.end, |last| last.end));
+        let page = rules.count(&details, &ranges::subtract(&unread, &rest));
+        missed.dropped += page.dropped;
+        missed.possibly_dropped += page.possibly_dropped;
+        unread = rest;
+        tokio::task::consume_budget().await;
+    }
+    Ok(missed)
+}
+
+/// Returns `false` if new values of their keys explain the removal of the oldest records better than a
+/// size limit does.
+fn can_have_overflowed(StreamDetails { declaration, contents, .. }: &StreamDetails) -> bool {
+    let retention = &declaration.retention;
+    let replaces = retention.max_per_subject.is_some()
+        || retention.cleanup != Cleanup::Delete
+        || declaration.options.allow_rollup;
+    let is_half_full = |used: u64, max: Option<u64>| max.is_some_and(|max| used >= max / 2);
+    !replaces
+        || is_half_full(contents.records, retention.max_records)
+        || is_half_full(contents.bytes, retention.max_bytes)
+}
+
+fn length(set: &[Range<u64>]) -> u64 {
+    set.iter().map(|range| range.end - range.start).sum()
+}
