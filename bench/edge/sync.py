@@ -2,12 +2,16 @@
 """Measures edge synchronization, beside a nats-server hub that sources the stream of a nats-server leaf node.
 
     bench/edge/sync.py --server SERVER [--only resume,live,sites] [--outage 60] [--seconds 60] [--sites 5000]
+    bench/edge/sync.py --server SERVER --only drain,drain-sourced --systems robustmq [--backlog-mb 1000]
 
 resume  The time from the end of an outage to the first record of the backlog at the hub.
 live    The latency of ten live records per second while a backlog drains, on 256 kbit/s with a round trip of 500 ms.
 sites   The memory and the idle CPU time of a hub whose sites are connected and have each stored one record. The sites
         are simulated. For nats-server they are plain leaf nodes that publish to a stream, which costs less than the
         source and the consumer per site that it would need.
+drain   The peak resident memory of a site with the edge profile that stores a backlog offline and then uploads it. With
+        drain-sourced, the backlog is in a stream of the site, from which a buffer of 256 MiB copies it. Both need free
+        disk space of three times the backlog.
 
 It needs the Python environment of the tests, and prints one JSON object per measurement. Infinity means that the
 records did not arrive within the timeout.
@@ -16,6 +20,7 @@ records did not arrive within the timeout.
 import argparse
 import asyncio
 import contextlib
+import functools
 import importlib
 import json
 import math
@@ -28,13 +33,18 @@ import threading
 import time
 from pathlib import Path
 
-sys.path[0] = str(Path(__file__).resolve().parents[2] / "tests/interop")
+INTEROP = Path(__file__).resolve().parents[2] / "tests/interop"
+sys.path[:1] = [str(INTEROP), str(INTEROP / "protocols/nats")]
 Network = importlib.import_module("harness.sync").Network
 Streams = importlib.import_module("test_jetstream_sources").Streams
+Api = importlib.import_module("harness.api").Api
+send = importlib.import_module("harness.tasks").send
+wait_until = importlib.import_module("harness.waiting").wait_until
 
 RATE = 256_000 // 8
 # The time in which either system restores its link over the slow connection.
 CONNECT_SECONDS = 5
+EDGE_BUDGET_MIB = 64
 
 
 class Arrivals:
@@ -110,6 +120,42 @@ def live(directory, system, options):
             "p50_s": round(latencies[len(latencies) // 2], 2),
             "p99_s": round(latencies[len(latencies) * 99 // 100], 2),
             "backlog_kbit_s": round(drained * 8 / elapsed),
+        }
+
+
+def drain(directory, system, options, is_sourced=False):
+    assert system == "robustmq", "pass --systems robustmq"
+    records, limit = options.backlog_mb * 1_000_000 // options.record_bytes, f"{2 * options.backlog_mb}MiB"
+    with Network(directory) as network:
+        if is_sourced:
+            site = network.site(discard="new", more='[[stream]]\nname = "store"\nfilters = ["store/#"]\n')
+        else:
+            site = network.site(buffer_bytes=limit)
+        site.stop()
+        site.arguments, site.workers = ("--profile", "edge"), 1
+        site.start()
+        for start in range(0, records, 10_000):
+            payloads = (secrets.token_hex(options.record_bytes // 2) for _ in range(min(10_000, records - start)))
+            send(site, (("store/a", payload) for payload in payloads))
+        filling = site.rss_bytes(peak=True)
+        # This resets the peak to the current resident memory.
+        Path(f"/proc/{site.process.pid}/clear_refs").write_text("5")
+        api, began = Api(network.hub()), time.monotonic()
+
+        def is_drained():
+            status, found = api.request("GET", "sites/s1")
+            assert status != 200 or not found["dropped_records"], found
+            return status == 200 and found["uploaded_records"] == records
+
+        wait_until(is_drained, "the hub has all records", 3600, 0.5)
+        peak, (anonymous, _) = site.rss_bytes(peak=True), usage(site.process)
+        return {
+            "backlog_mb": options.backlog_mb,
+            "drained_after_s": round(time.monotonic() - began, 1),
+            "peak_while_filling_mib": round(filling / 2**20, 1),
+            "peak_while_draining_mib": round(peak / 2**20, 1),
+            "anonymous_afterwards_mib": round(anonymous / 2**20, 1),
+            "is_within_budget": max(filling, peak) <= EDGE_BUDGET_MIB * 2**20,
         }
 
 
@@ -196,14 +242,18 @@ def main():
     parser.add_argument("--outage", type=int, default=60, help="seconds without a link")
     parser.add_argument("--seconds", type=int, default=60, help="seconds of live records")
     parser.add_argument("--sites", type=int, default=5000)
+    parser.add_argument("--backlog-mb", type=int, default=1000)
+    parser.add_argument("--record-bytes", type=int, default=1000)
     parser.add_argument("--timeout", type=int, default=180, help="seconds to wait for missing records")
     options = parser.parse_args()
     os.environ["ROBUST_SERVER_BIN"] = os.path.abspath(options.server)
     resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
+    measurements = {"resume": resume, "live": live, "sites": sites, "drain": drain}
+    measurements["drain-sourced"] = functools.partial(drain, is_sourced=True)
     for name in options.only.split(","):
         for system in options.systems.split(","):
             with tempfile.TemporaryDirectory() as directory:
-                figures = {"resume": resume, "live": live, "sites": sites}[name](directory, system, options)
+                figures = measurements[name](directory, system, options)
             print(json.dumps({"measurement": name, "system": system} | figures), flush=True)
 
 
