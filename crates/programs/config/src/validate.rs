@@ -338,6 +338,7 @@ impl LoadedConfig {
                 2..=1_000,
             ),
             ("storage.flush_bytes_per_second", rate, mib..=65_536 * mib),
+            ("storage.scan_bytes_per_second", storage.scan_bytes_per_second.0, 0..=1024 * mib),
             (
                 "storage.dedicated_file_min_bytes",
                 storage.dedicated_file_min_bytes.0,

@@ -233,6 +233,14 @@ impl JournalEngine {
         worked
     }
 
+    /// Reads all files and reports their damage, as the maintenance thread does over time. Requires
+    /// [`Self::open_inline`].
+    pub fn scan_files(&self) {
+        if let WriterMode::Inline(_, maintenance) = &self.writer {
+            lock_mutex(maintenance).scan(&|| true);
+        }
+    }
+
     /// Runs the work that the threads would do after an idle period. Requires
     /// [`Self::open_inline`].
     pub fn idle(&self) {

@@ -94,14 +94,24 @@ impl FilePins {
         state.obsolete.clear();
     }
 
+    /// Returns `true` after [`Self::invalidate`].
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.state().is_replaced
+    }
+
+    /// Returns an LSN up to which all groups have been written. It includes every applied group.
+    pub(crate) fn written_lsn(&self) -> u64 {
+        let applied = self.read_state.state().applied();
+        applied.max(self.replicated_lsn.load(Ordering::Acquire))
+    }
+
     /// Pins the files that contain every applied group.
     pub(crate) fn pin(self: &Arc<Self>) -> FileSet {
         // While the lock is held, no manifest edit can release a segment.
         let mut state = self.state();
         let content = state.current.clone();
         state.pinned.extend(content.clone());
-        let applied = self.read_state.state().applied();
-        let lsn = applied.max(self.replicated_lsn.load(Ordering::Acquire));
+        let lsn = self.written_lsn();
         let (oldest, newest) = self.segments.range().unwrap_or_default();
         let oldest = content.as_ref().map_or(oldest, |content| content.wal_oldest.max(oldest));
         let segments = (oldest..=newest).filter_map(|sequence| self.segments.get(sequence));
@@ -176,7 +186,9 @@ impl FileSet {
         for (index, segment) in self.segments.iter().enumerate() {
             let length = match self.segments.get(index + 1) {
                 Some(next) => next.header.previous_end.max(FIRST_GROUP),
-                None => end_of(segment, self.lsn)?,
+                None => end_of(segment, self.lsn).inspect_err(|error| {
+                    self.report(&segment::name(segment.header.sequence), error)
+                })?,
             };
             add(segment::name(segment.header.sequence), length, Source::Segment(segment.clone()));
         }
@@ -211,7 +223,17 @@ impl FileSet {
         };
         // A file that cannot be opened at present, as at the open file limit, is not damaged.
         self.open(file)?;
-        Err(io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", file.name)))
+        let error = io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", file.name));
+        self.report(&file.name, &error);
+        Err(error)
+    }
+
+    /// Has a replica repair a file, if the error shows that it is damaged.
+    fn report(&self, name: &str, error: &io::Error) {
+        let is_damage = vfs::is_damage(error) || error.kind() == io::ErrorKind::InvalidData;
+        if is_damage && self.pins.read_state.is_replica() && !self.pins.is_replaced() {
+            self.pins.read_state.report_damage(name, &error.to_string(), None);
+        }
     }
 
     fn find_damage(&self, file: &PinnedFile) -> Option<String> {
@@ -237,9 +259,10 @@ impl FileSet {
 
     fn open_by_name(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
         let file = self.pins.vfs.open(name);
-        if self.pins.state().is_replaced {
+        if self.pins.is_replaced() {
             return Err(io::Error::other("a snapshot has replaced the data directory"));
         }
+        let file = file.inspect_err(|error| self.report(name, error));
         file.map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod codec;
 pub(crate) mod entry;
+pub(crate) mod flipped_bit;
 pub mod frame;
 pub mod group;
 pub(crate) mod raft;

@@ -226,7 +226,7 @@ impl Leader {
         group.steps = Some(encoded);
         let mut flight = self.flight();
         flight.count += 1;
-        if flight.is_resigned || self.read_state.fatal_damage().is_some() {
+        if flight.is_resigned {
             drop(flight);
             return self.finish(group, Some(&SubmitError::Poisoned));
         }

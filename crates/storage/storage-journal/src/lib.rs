@@ -15,10 +15,11 @@
 //!  repair          rebuilds a directory whose WAL, checkpoint or manifest is damaged
 //!  uploader        copies data files to the object tier, and deletes its objects
 //!  writer          the write queue and the group-commit thread
-//!  maintenance     flushes segments to data files, merges them and writes checkpoints
+//!  maintenance     flushes segments, merges data files, writes checkpoints and scans for damage
 //!  file_set        a consistent, pinned set of files for snapshots and backups
 //!  read_state      the index, segments and tail cache that readers share with the writer
 //!  manifest        the list of valid data files and state tables
+//!  patch           the records that a replica fetches to replace damaged ones
 //!  quarantine      the durable list of damage, and the damaged files
 //!  clock           the engine clock, and the checks of the system clock
 //!  wal             segments, recovery and the pool of free segments
@@ -51,6 +52,7 @@ mod offline_repair;
 mod open;
 mod options;
 pub mod parts;
+mod patch;
 mod quarantine;
 mod raft_log;
 pub mod random;
@@ -75,5 +77,5 @@ pub use open::{LoadError, OpenError};
 pub use options::{OnDamage, Options};
 pub use raft_log::fuzz_entry;
 pub use repair::{RepairError, restore_catalog};
-pub use replica::{JournalReplica, detach};
+pub use replica::{JournalReplica, detach, set_aside};
 pub use uploader::{CatalogSnapshot, CatalogStore, Uploader, UploaderHandle, copy_objects};

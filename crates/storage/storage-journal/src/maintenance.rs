@@ -16,12 +16,14 @@
 //! fit, only that file is discarded.
 
 mod adopt;
+mod damage;
 pub(crate) mod deadlines;
 mod erasure;
 mod eviction;
 pub(crate) mod flush;
 pub(crate) mod merge;
 mod pass;
+mod scan;
 mod table_copies;
 pub(crate) mod tail;
 mod throttle;
@@ -44,11 +46,13 @@ use crate::maintenance::deadlines::Deadlines;
 use crate::maintenance::erasure::DeadRecordFinder;
 use crate::maintenance::eviction::Evictor;
 use crate::maintenance::merge::FileInfo;
+use crate::maintenance::scan::Scanner;
 use crate::maintenance::table_copies::TableCopies;
 use crate::maintenance::throttle::CopyThrottle;
 use crate::manifest::checkpoint::Checkpoint;
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
 use crate::options::{MaintenanceOptions, OnDamage};
+use crate::patch::PatchTarget;
 use crate::quarantine;
 use crate::read_state::{Counters, ReadState, SavedCheckpoint};
 use crate::status::WriterStatus;
@@ -105,6 +109,9 @@ pub(crate) struct Maintenance {
     evictor: Evictor,
     deadlines: Deadlines,
     finder: DeadRecordFinder,
+    scanner: Scanner,
+    /// `true` if the manifest must be written again.
+    is_manifest_damaged: bool,
     /// `true` if the next checkpoint must merge all state tables.
     merges_tables: bool,
     /// `true` if maintenance is disabled until the next restart.
@@ -133,6 +140,9 @@ enum MaintenanceError {
     /// The WAL cannot be synced.
     #[error("failed to sync the WAL")]
     WalSync,
+    /// A replica needs records in place of damaged ones.
+    #[error("damaged records have not been fetched from another replica yet")]
+    MissingRecords,
 }
 
 impl MaintenanceError {
@@ -145,7 +155,8 @@ impl MaintenanceError {
             Self::Manifest(
                 ApplyError::Invalid(_) | ApplyError::SyncFailed(_) | ApplyError::Poisoned,
             )
-            | Self::WalSync => false,
+            | Self::WalSync
+            | Self::MissingRecords => false,
         }
     }
 }
@@ -204,6 +215,8 @@ impl Maintenance {
             evictor: Evictor::default(),
             deadlines,
             finder: DeadRecordFinder::default(),
+            scanner: Scanner::default(),
+            is_manifest_damaged: false,
             merges_tables: false,
             failed: false,
             not_before: None,
@@ -223,8 +236,13 @@ impl Maintenance {
 
     /// Runs the most urgent step. Returns `true` if it did any work.
     pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
+        self.scan_if_due(sync_barrier);
+        let has_requested_seal = self.track_repairs();
         // A failure is reported by the next checkpoint, which requires the saved list.
-        let _ = self.read_state.quarantine.save(self.vfs.as_ref());
+        let _ = self.read_state.damage_list().save(self.vfs.as_ref());
+        if has_requested_seal {
+            return true;
+        }
         self.update_deadlines();
         if self.failed || self.not_before.is_some_and(|time| Instant::now() < time) {
             return false;
@@ -311,7 +329,9 @@ impl Maintenance {
             self.save(None, sync_barrier)?;
             return Ok(true);
         }
-        if let Some(last) = self.last_segment_to_flush() {
+        if let Some(last) = self.last_segment_to_flush()
+            && self.check_fetched(PatchTarget::Wal).is_ok()
+        {
             self.flush(last, sync_barrier)?;
             return Ok(true);
         }
@@ -331,13 +351,7 @@ impl Maintenance {
             self.save(None, sync_barrier)?;
             return Ok(true);
         }
-        if let Some(damaged) = self.damaged_file() {
-            self.optional = true;
-            let merged = self.merge(&[damaged], &HashSet::new(), sync_barrier);
-            self.no_tiers_before = merged.is_err().then(|| Instant::now() + TIERS_RETRY);
-            return merged.map(|()| true);
-        }
-        if self.run_passes(sync_barrier)? {
+        if self.rewrite_damaged(sync_barrier)? || self.run_passes(sync_barrier)? {
             return Ok(true);
         }
         let Some(data_files) = self.merge_candidates()? else { return Ok(false) };
@@ -373,40 +387,6 @@ impl Maintenance {
         // An engine without threads must not depend on the time.
         let is_paced = !self.options.retry.is_zero();
         self.evictor.run(tier, &self.read_state, manifest.content(), excess, is_paced)
-    }
-
-    /// Quarantines the data files that are missing or do not have their recorded length.
-    fn check_lengths(&self) {
-        let Some(manifest) = &self.manifest else { return };
-        for (id, meta) in &manifest.content().data_files {
-            let names = data_file::names(*id, meta.kind);
-            let reason = match names
-                .map(|name| self.vfs.open(&name)?.length())
-                .sum::<io::Result<u64>>()
-            {
-                Ok(bytes) if bytes == meta.bytes => continue,
-                Ok(bytes) => format!("the data file has {bytes} bytes instead of {}", meta.bytes),
-                Err(error) if vfs::is_damage(&error) => {
-                    format!("failed to open the data file: {error}")
-                }
-                Err(_) => continue,
-            };
-            if let Some(name) = data_file::names(*id, meta.kind).next() {
-                self.read_state.report_damage(&name, &reason, None);
-            }
-        }
-    }
-
-    /// Returns a quarantined data file, whose intact records must be copied to a new file.
-    fn damaged_file(&self) -> Option<FileInfo> {
-        let listed = &self.manifest.as_ref()?.content().data_files;
-        let is_suspended = self.no_tiers_before.is_some_and(|time| Instant::now() < time);
-        if is_suspended || self.pool.reserve.is_released() {
-            return None;
-        }
-        self.read_state.quarantine.data_files().into_iter().find_map(|id| {
-            listed.get(&id).map(|meta| FileInfo { id, kind: meta.kind, bytes: meta.bytes })
-        })
     }
 
     fn on_step_failed(&mut self, error: &MaintenanceError) {
@@ -458,6 +438,7 @@ impl Maintenance {
 
     fn flush(&mut self, last: u64, sync_barrier: SyncBarrier<'_>) -> Result<(), MaintenanceError> {
         let segment_id = u32::try_from(last).unwrap_or(u32::MAX);
+        self.check_fetched(PatchTarget::Wal)?;
         self.adopt_segments(last)?;
         let ranges = flush::flush_ranges(&self.read_state, segment_id);
         let data_files = flush::assign_files(
@@ -491,6 +472,7 @@ impl Maintenance {
                 }
             }
         }
+        self.request_records(PatchTarget::Wal, &skipped).inspect_err(|_| self.discard(&written))?;
         flush::discard(&self.read_state, &skipped);
         self.install(written)?;
         self.save(Some(last + 1), sync_barrier)?;
@@ -628,7 +610,7 @@ impl Maintenance {
             return Err(MaintenanceError::WalSync);
         }
         // The checkpoint can remove damaged records, so their report must be durable first.
-        self.read_state.quarantine.save(self.vfs.as_ref())?;
+        self.read_state.damage_list().save(self.vfs.as_ref())?;
         self.start_boot()?;
         let (boot, sequence) = (self.boot, &mut self.sequence);
         let next_id = || {
@@ -756,8 +738,8 @@ impl Maintenance {
         if full || self.no_tiers_before.is_some_and(|time| Instant::now() < time) {
             return Ok(None);
         }
-        let mut data_files = data_files;
-        data_files.retain(|data_file| !self.unmergeable.contains(&data_file.id));
+        let (mut data_files, damaged) = (data_files, self.read_state.damage_list().data_files());
+        data_files.retain(|it| !self.unmergeable.contains(&it.id) && !damaged.contains(&it.id));
         self.optional = true;
         if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
             // Eviction removes whole extents, so they must stay small relative to the disk.
@@ -788,7 +770,9 @@ impl Maintenance {
         erased: &HashSet<LogId>,
         sync_barrier: SyncBarrier<'_>,
     ) -> Result<(), MaintenanceError> {
-        let mut damaged = merge::Damaged::default();
+        let Some(first) = data_files.first() else { return Ok(()) };
+        let mut damaged = merge::Damaged::new(PatchTarget::DataFile(first.id));
+        self.check_fetched(damaged.target)?;
         while !self.try_merge(data_files, erased, &mut damaged, sync_barrier)? {}
         Ok(())
     }
@@ -837,6 +821,8 @@ impl Maintenance {
             self.discard(&written);
             return Ok(false);
         }
+        self.request_records(damaged.target, &damaged.lost)
+            .inspect_err(|_| self.discard(&written))?;
         if let Err(error) = self.vfs.fsync_dir("") {
             self.discard(&written);
             return Err(error.into());
@@ -954,8 +940,8 @@ pub(crate) fn needs_manifest(name: &str) -> bool {
     data_file::parse_name(name).is_some() || name.ends_with(".state")
 }
 
-/// Returns the first file that the manifest references but that does not exist. With
-/// [`OnDamage::Quarantine`], missing data files are left to the first maintenance step.
+/// Returns the first file that the manifest references but that does not exist. Except with
+/// [`OnDamage::Fail`], missing data files are left to the first maintenance step.
 pub(crate) fn first_missing_file(
     vfs: &dyn Vfs,
     content: &ManifestState,

@@ -363,6 +363,15 @@ impl Manifest {
         ApplyError::SyncFailed(source)
     }
 
+    /// Replaces the manifest file and `CURRENT`, one of which is damaged.
+    pub(crate) fn write_again(&mut self) -> Result<(), ApplyError> {
+        match self.replace(&self.content.clone()) {
+            Ok(()) => Ok(()),
+            Err(ReplaceError::Sync(source)) => Err(self.poison(source)),
+            Err(ReplaceError::Write(source)) => Err(ApplyError::NotWritten(source)),
+        }
+    }
+
     /// Switches to a new manifest file that starts with a snapshot of `content`.
     fn replace(&mut self, content: &ManifestState) -> Result<(), ReplaceError> {
         let old = self.header.number;

@@ -50,11 +50,8 @@ pub enum OpenError {
     /// The directory is damaged and cannot be repaired.
     #[error("failed to repair the damage: {0}")]
     Repair(#[source] RepairError),
-    /// The directory of a replica is damaged. Contains the problem.
-    #[error(
-        "{0}; a replica cannot be repaired, so empty the data directory and start the node again: \
-         it then rejoins the cluster and copies the data of the leader"
-    )]
+    /// The WAL, the checkpoint or the manifest of a replica is damaged. Contains the problem.
+    #[error("the replica is damaged: {0}")]
     DamagedReplica(String),
     /// A background thread cannot be started.
     #[error("failed to start a storage thread: {0}")]
@@ -91,6 +88,13 @@ fn describe_state(error: &LoadError) -> String {
 }
 
 impl OpenError {
+    /// Returns `true` if the disk is full.
+    pub(crate) fn is_full(&self) -> bool {
+        let first: &(dyn std::error::Error + 'static) = self;
+        let mut causes = std::iter::successors(Some(first), |error| error.source());
+        causes.any(|error| error.downcast_ref().is_some_and(vfs::is_full))
+    }
+
     /// Returns `true` if durable data is corrupt, missing or on a bad sector, so that a repair can
     /// help. A file of a newer version is not corrupt.
     pub fn is_corruption(&self) -> bool {
@@ -175,9 +179,13 @@ pub(crate) fn recover(
             }
             for file in &content.state {
                 let damage = state_table::restore_from_copy(vfs.as_ref(), file.id);
-                if let Some(reason) = damage.map_err(OpenError::NotWritable)? {
-                    let name = state_table::name(file.id);
-                    quarantine.record(&name, &reason, None, (options.wall_clock)());
+                let Some(reason) = damage.map_err(OpenError::NotWritable)? else { continue };
+                let name = state_table::name(file.id);
+                match options.on_damage {
+                    OnDamage::FetchRecords => tracing::error!("repaired {name}: {reason}"),
+                    OnDamage::Fail | OnDamage::Quarantine => {
+                        quarantine.record(&name, &reason, None, (options.wall_clock)());
+                    }
                 }
             }
             load()

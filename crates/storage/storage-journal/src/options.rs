@@ -11,6 +11,9 @@ pub enum OnDamage {
     Fail,
     /// The startup quarantines the damage and continues with the remaining data.
     Quarantine,
+    /// Like `Fail`, except for a missing data file, whose records are fetched from other replicas.
+    /// A replica always uses this response.
+    FetchRecords,
 }
 
 /// The settings of the journal engine. The server derives them from its `[storage]` section.
@@ -35,6 +38,9 @@ pub struct Options {
     pub adoption_min_bytes: u64,
     /// The maximum copy rate of flushes and merges, or 0 to limit them only while they delay commits.
     pub flush_bytes_per_second: u64,
+    /// The rate at which all files are read to find damage, or 0 for no scan. An engine without
+    /// threads scans only on request.
+    pub scan_bytes_per_second: u64,
     /// The size of the flushed segments that a replica keeps for other replicas that lag behind.
     pub retained_wal_bytes: u64,
     /// The number of changed rows that triggers a checkpoint.
@@ -82,6 +88,7 @@ impl Default for Options {
             dedicated_file_min_bytes: 4 << 20,
             adoption_min_bytes: 32 << 20,
             flush_bytes_per_second: 0,
+            scan_bytes_per_second: 4 << 20,
             retained_wal_bytes: 1 << 30,
             checkpoint_rows: 100_000,
             sync_interval: Duration::from_millis(50),
@@ -114,6 +121,7 @@ impl Options {
             dedicated_min_bytes: self.dedicated_file_min_bytes,
             adoption_min_bytes: self.adoption_min_bytes,
             bytes_per_second: self.flush_bytes_per_second,
+            scan_bytes_per_second: self.scan_bytes_per_second,
             changed_rows: self.checkpoint_rows,
             retry: self.full_retry_interval,
             erase_within_ms: u64::try_from(self.erase_within.as_millis()).unwrap_or(u64::MAX),
@@ -133,6 +141,8 @@ pub(crate) struct MaintenanceOptions {
     pub(crate) adoption_min_bytes: u64,
     /// The maximum copy rate, or 0 for no fixed limit.
     pub(crate) bytes_per_second: u64,
+    /// See [`Options::scan_bytes_per_second`].
+    pub(crate) scan_bytes_per_second: u64,
     /// The number of changed rows that triggers a checkpoint.
     pub(crate) changed_rows: usize,
     /// The delay before a failed step is retried.

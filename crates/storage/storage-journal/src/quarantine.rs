@@ -10,6 +10,9 @@
 //! ```
 //!
 //! A damaged file that is no longer needed is renamed to `<name>.damaged` instead of being deleted.
+//!
+//! A replica loses no records. It lists its damaged files in `repair.report`, which has the same
+//! encoding, until it has repaired them (ADR 116).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -26,8 +29,8 @@ use crate::fs::vfs::{self, Vfs};
 
 /// The name of the list.
 pub(crate) const REPORT: &str = "damage.report";
-/// The temporary name under which the list is written.
-const REPORT_NEW: &str = "damage.report.new";
+/// The name of the list of files that a replica must repair.
+pub(crate) const REPAIR_REPORT: &str = "repair.report";
 /// The suffix of quarantined files.
 pub(crate) const SUFFIX: &str = ".damaged";
 /// The number of entries beyond which each file gets only one more.
@@ -35,9 +38,11 @@ const ENTRIES_MAX: usize = 10_000;
 /// The reason of the entry that stands for the omitted ones.
 const OMITTED: &str = "the list of damage is full, so further losses in this file are not listed";
 
-/// The damage that an operator has not cleared yet.
+/// The damage that an operator has not cleared yet, or that a replica has not repaired yet.
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
+    /// `true` for the list of a replica, which has one entry per file.
+    is_for_repair: bool,
     entries: Mutex<Vec<Damage>>,
     is_unsaved: AtomicBool,
     /// Serializes the changes of the file, without blocking readers during an fsync.
@@ -47,18 +52,30 @@ pub(crate) struct Quarantine {
 impl Quarantine {
     /// Reads the list. If the list itself is damaged, that is its only entry.
     pub(crate) fn load(vfs: &dyn Vfs, wall_ms: i64) -> io::Result<Self> {
-        let quarantine = Self::default();
-        if !vfs.list("")?.iter().any(|name| name == REPORT) {
-            return Ok(quarantine);
+        Self::default().read(vfs, wall_ms)
+    }
+
+    /// Like [`Self::load`], for the list of files that a replica must repair.
+    pub(crate) fn load_for_repair(vfs: &dyn Vfs, wall_ms: i64) -> io::Result<Self> {
+        Self { is_for_repair: true, ..Self::default() }.read(vfs, wall_ms)
+    }
+
+    fn name(&self) -> &'static str {
+        if self.is_for_repair { REPAIR_REPORT } else { REPORT }
+    }
+
+    fn read(self, vfs: &dyn Vfs, wall_ms: i64) -> io::Result<Self> {
+        if !vfs.list("")?.iter().any(|name| name == self.name()) {
+            return Ok(self);
         }
-        match decode(vfs::read_damaged(vfs.open(REPORT)?.as_ref(), 0, u64::MAX)?.into()) {
-            Ok(entries) => *lock(&quarantine.entries) = entries,
+        match decode(vfs::read_damaged(vfs.open(self.name())?.as_ref(), 0, u64::MAX)?.into()) {
+            Ok(entries) => *lock(&self.entries) = entries,
             Err(_) => {
                 let reason = "the list of earlier damage is corrupt; see the log for its entries";
-                quarantine.record(REPORT, reason, None, wall_ms);
+                self.record(self.name(), reason, None, wall_ms);
             }
         }
-        Ok(quarantine)
+        Ok(self)
     }
 
     /// Returns all entries, oldest first.
@@ -87,7 +104,10 @@ impl Quarantine {
         if entries.len() >= ENTRIES_MAX {
             damage = Damage { reason: OMITTED.to_owned(), lost: None, ..damage };
         }
-        let known = entries.iter_mut().rev().find(|known| is_same_damage(known, &damage));
+        let known = entries.iter_mut().rev().find(|known| match self.is_for_repair {
+            true => known.file == damage.file,
+            false => is_same_damage(known, &damage),
+        });
         match (known, &damage.lost) {
             (None, _) => entries.push(damage.clone()),
             (Some(Damage { lost: Some(known), .. }), Some(lost)) => {
@@ -102,7 +122,14 @@ impl Quarantine {
         }
         self.is_unsaved.store(true, Ordering::Release);
         drop(entries);
-        tracing::error!("storage damage quarantined: {}", damage.describe(None));
+        let action = if self.is_for_repair { "is being repaired" } else { "quarantined" };
+        tracing::error!("storage damage {action}: {}", damage.describe(None));
+    }
+
+    /// Removes the entries of a file.
+    pub(crate) fn remove(&self, file: &str) {
+        lock(&self.entries).retain(|damage| damage.file != file);
+        self.is_unsaved.store(true, Ordering::Release);
     }
 
     /// Makes the list durable if it has changed.
@@ -112,7 +139,8 @@ impl Quarantine {
             return Ok(());
         }
         let bytes = encode(&lock(&self.entries));
-        write(vfs, &bytes).inspect_err(|_| self.is_unsaved.store(true, Ordering::Release))
+        let written = write(vfs, self.name(), &bytes);
+        written.inspect_err(|_| self.is_unsaved.store(true, Ordering::Release))
     }
 
     /// Deletes the quarantined files and empties the list.
@@ -158,12 +186,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn write(vfs: &dyn Vfs, bytes: &[u8]) -> io::Result<()> {
-    vfs::remove_if_there(vfs, REPORT_NEW)?;
-    let file = vfs.create(REPORT_NEW)?;
+fn write(vfs: &dyn Vfs, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let unfinished = format!("{name}.new");
+    vfs::remove_if_there(vfs, &unfinished)?;
+    let file = vfs.create(&unfinished)?;
     vfs::write_all(file.as_ref(), bytes, 0)?;
     file.fdatasync()?;
-    vfs.rename(REPORT_NEW, REPORT)?;
+    vfs.rename(&unfinished, name)?;
     vfs.fsync_dir("")
 }
 

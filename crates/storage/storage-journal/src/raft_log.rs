@@ -10,6 +10,7 @@ pub(crate) mod spans;
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use storage::WriteMode;
@@ -26,6 +27,9 @@ use crate::format::group::HEADER_BYTES;
 use crate::format::raft::ContentHeader;
 use crate::wal::BatchLocation;
 use crate::writer::encode::EncodedStep;
+
+/// The number of leaders whose first entry is remembered.
+const LEADERS_KEPT: usize = 128;
 
 /// The epoch and the sequence number that the next group must have to take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,6 +179,8 @@ impl Placement {
 pub(crate) struct RaftLog {
     pub(crate) position: Position,
     pub(crate) membership: Option<(EntryId, Bytes)>,
+    /// See [`storage::replica::ReplicaState::leaders`].
+    pub(crate) leaders: Arc<[EntryId]>,
     pub(crate) metadata: Bytes,
     pub(crate) purged: Option<EntryId>,
     pub(crate) unapplied: VecDeque<(DecodedEntry, Placement)>,
@@ -239,6 +245,12 @@ impl RaftLog {
         if let EntryPayload::Membership(members) = &decoded.entry.payload {
             rows::put_membership(state, id, members);
             self.membership = Some((id, members.clone()));
+        }
+        if self.leaders.last().is_none_or(|last| (last.term, last.leader) != (id.term, id.leader)) {
+            let kept =
+                self.leaders.iter().skip((self.leaders.len() + 1).saturating_sub(LEADERS_KEPT));
+            self.leaders = kept.copied().chain([id]).collect();
+            rows::put_leaders(state, &self.leaders);
         }
         let position = &mut self.position;
         if let Some(header) = decoded.header.filter(|_| decoded.is_effective) {

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hashbrown::HashMap;
 
+use storage::replica::RecordRange;
 use storage::state::State;
 use storage::state::memory_metric;
 use storage::{EngineStats, Health, LogId, LostOffsets, Metric, Offset};
@@ -24,6 +25,7 @@ use crate::clock::Clock;
 use crate::files::cache::{CacheStats, DataFileCache};
 use crate::files::state_table::Table;
 use crate::io_budget::IoBudget;
+use crate::patch::{PatchTarget, Repairs};
 use crate::quarantine::Quarantine;
 use crate::tier::ObjectTier;
 use crate::wal::{BatchLocation, Clocks, Segments};
@@ -54,10 +56,8 @@ pub(crate) struct ReadState {
     pub(crate) wants_seal: AtomicBool,
     /// The segments below this one must be erased, even if another replica needs them.
     pub(crate) overdue_below: AtomicU64,
-    /// `true` for a replica. It must not skip damage, because it would then differ from the others.
-    is_replica: AtomicBool,
-    /// The first damage that a replica has found.
-    fatal_damage: OnceLock<String>,
+    /// Present for a replica. It must not skip damage, because it would then differ from the others.
+    repairs: OnceLock<Repairs>,
     /// The object tier. It is set when the directory is opened for writing.
     pub(crate) tier: OnceLock<Option<&'static ObjectTier>>,
 }
@@ -139,6 +139,9 @@ pub(crate) struct Counters {
     pub(crate) flushes: AtomicU64,
     pub(crate) merges: AtomicU64,
     pub(crate) checkpoints: AtomicU64,
+    pub(crate) scans: AtomicU64,
+    pub(crate) scanned_bytes: AtomicU64,
+    pub(crate) repaired_files: AtomicU64,
     pub(crate) erasures: AtomicU64,
     pub(crate) erasure_overdue_ms: AtomicU64,
     pub(crate) pending_bytes: AtomicU64,
@@ -207,15 +210,14 @@ impl ReadState {
             damaged_segment: AtomicU64::new(0),
             wants_seal: AtomicBool::new(false),
             overdue_below: AtomicU64::new(0),
-            is_replica: AtomicBool::new(false),
-            fatal_damage: OnceLock::new(),
+            repairs: OnceLock::new(),
             tier: OnceLock::new(),
         }
     }
 
-    /// Makes all damage fatal from now on.
-    pub(crate) fn set_replica(&self) {
-        self.is_replica.store(true, Ordering::Relaxed);
+    /// Makes this the state of a replica, which repairs damage instead of skipping it.
+    pub(crate) fn set_replica(&self, repairs: Repairs) {
+        self.repairs.get_or_init(|| repairs);
     }
 
     /// Asks maintenance for a checkpoint with all applied writes. A failure closes the channel.
@@ -231,12 +233,21 @@ impl ReadState {
     }
 
     pub(crate) fn is_replica(&self) -> bool {
-        self.is_replica.load(Ordering::Relaxed)
+        self.repairs().is_some()
     }
 
-    /// Returns a message for the operator if a replica has found damage.
-    pub(crate) fn fatal_damage(&self) -> Option<&str> {
-        self.fatal_damage.get().map(String::as_str)
+    pub(crate) fn repairs(&self) -> Option<&Repairs> {
+        self.repairs.get()
+    }
+
+    /// Returns the list to which [`Self::report_damage`] adds.
+    pub(crate) fn damage_list(&self) -> &Quarantine {
+        self.repairs().map_or(&self.quarantine, |repairs| &repairs.files)
+    }
+
+    /// Returns `true` if a record of the range is visible or pinned.
+    pub(crate) fn is_needed(&self, RecordRange { log, offsets }: &RecordRange) -> bool {
+        !offsets.is_empty() && self.state().needed_in(*log, offsets.start, offsets.end - 1) > 0
     }
 
     pub(crate) fn state(&self) -> RwLockReadGuard<'_, State<BatchLocation>> {
@@ -281,10 +292,16 @@ impl ReadState {
         }
     }
 
-    /// Returns a reader of a log that quarantines and skips damage. On a thread that must not
-    /// block, it reports damage as not resident, so that a blocking read examines it.
+    /// Returns a reader of a log that reports damage. It skips the damage on a single node, and fails
+    /// on a replica. On a thread that must not block, it reports damage as not resident, so that a
+    /// blocking read examines it.
     pub(crate) fn reader(&self, log: LogId) -> LogReader<'_> {
         LogReader::new(self, log, storage::may_block().then_some(log))
+    }
+
+    /// Returns a reader for a flush or merge, which skips damage on a replica too.
+    pub(crate) fn copy_reader(&self, log: LogId, target: PatchTarget) -> LogReader<'_> {
+        self.reader(log).for_copy(self.repairs().and_then(|repairs| repairs.patch(target)))
     }
 
     /// Returns a reader that fails on damaged records. It reads only local files.
@@ -294,16 +311,8 @@ impl ReadState {
 
     /// Quarantines damage, and wakes maintenance to save the report and to rewrite the file.
     pub(crate) fn report_damage(&self, file: &str, reason: &str, lost: Option<LostOffsets>) {
-        if self.is_replica() {
-            self.fatal_damage.get_or_init(|| {
-                format!(
-                    "{file} is damaged: {reason}; stop the node, empty its data directory and start \
-                     it again, so that it rejoins the cluster"
-                )
-            });
-            return;
-        }
-        self.quarantine.record(file, reason, lost, self.clocks().wall_ms);
+        let lost = lost.filter(|_| !self.is_replica());
+        self.damage_list().record(file, reason, lost, self.clocks().wall_ms);
         self.maintenance_signal.notify();
     }
 
@@ -423,8 +432,10 @@ impl ReadState {
     }
 
     /// Returns the metrics for damage and for the system clock.
-    pub(crate) fn fault_metrics(&self) -> [Metric; 3] {
+    pub(crate) fn fault_metrics(&self) -> [Metric; 7] {
         let (entries, lost) = self.quarantine.totals();
+        let unrepaired = self.repairs().map_or(0, |repairs| repairs.files.totals().0);
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
         let skew_ms = self.clock.fault().map_or(0, |fault| fault.skew_ms);
         let metric = |name, help, value| Metric { name, help, value };
         [
@@ -437,6 +448,26 @@ impl ReadState {
                 "lost_offsets",
                 "Number of offsets that those ranges have certainly lost.",
                 lost as f64,
+            ),
+            metric(
+                "scans_total",
+                "Completed scans of all files for damage.",
+                read(&self.counters.scans),
+            ),
+            metric(
+                "scanned_bytes_total",
+                "Bytes that the scans for damage have read.",
+                read(&self.counters.scanned_bytes),
+            ),
+            metric(
+                "unrepaired_files",
+                "Number of damaged files that the replicas of this node are repairing.",
+                unrepaired as f64,
+            ),
+            metric(
+                "repaired_files_total",
+                "Damaged files that the replicas of this node have repaired.",
+                read(&self.counters.repaired_files),
             ),
             metric(
                 "clock_skew_seconds",

@@ -51,8 +51,8 @@ pub enum RepairError {
     TooNew(String),
     /// The directory belongs to a replica, whose state must not differ from that of the others.
     #[error(
-        "the data directory belongs to a cluster; empty it instead, so that the node rejoins and \
-         copies the data of the leader"
+        "the data directory belongs to a cluster; start the node instead, so that it repairs the \
+         damage with the data of the other nodes"
     )]
     Replicated,
 }

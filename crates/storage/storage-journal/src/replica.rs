@@ -8,6 +8,7 @@
 //!  export   sends a snapshot
 //!  import   receives a snapshot
 //!  install  replaces the files of the directory atomically
+//!  records  reads the records that another replica has lost to damage
 //!  detach   turns the directory into that of a single node
 //!  digest   a hash of the logical state
 //! ```
@@ -17,6 +18,7 @@ mod digest;
 mod export;
 mod import;
 mod install;
+mod records;
 mod shared;
 mod store;
 mod view;
@@ -30,12 +32,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use storage::replica::{
-    Entry, EntryId, Proposer, Replica, ReplicaCallback, ReplicaError, ReplicaHealth, ReplicaState,
-    SnapshotSink, SnapshotSource,
+    Entry, EntryId, Proposer, RecordRange, Replica, ReplicaCallback, ReplicaError, ReplicaHealth,
+    ReplicaState, SnapshotSink, SnapshotSource,
 };
-use storage::{Engine, EngineStats, Health, Metric};
+use storage::{Damage, Engine, EngineStats, Health, Metric, Offset};
 
 pub use self::detach::detach;
+pub use self::install::set_aside;
 use self::shared::{Operation, Shared};
 use self::worker::{Executor, Worker};
 use crate::engine::{JournalEngine, lock_mutex};
@@ -43,6 +46,7 @@ use crate::fs::vfs::Vfs;
 use crate::leader::{EpochStart, Leader};
 use crate::open::OpenError;
 use crate::options::{OnDamage, Options};
+use crate::patch::Repairs;
 
 /// The maximum size of a node's identity and vote.
 const METADATA_BYTES_MAX: usize = 1 << 10;
@@ -61,9 +65,10 @@ impl JournalReplica {
     ///
     /// # Errors
     ///
-    /// Returns [`OpenError`]. A damaged directory is never repaired.
+    /// Returns [`OpenError`]. After [`OpenError::DamagedReplica`], only [`set_aside`] helps.
     pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
-        let worker = Worker::open(vfs, Options { on_damage: OnDamage::Fail, ..options }, false)?;
+        let options = Options { on_damage: OnDamage::FetchRecords, ..options };
+        let worker = Worker::open(vfs, options, false)?;
         let shared = worker.shared();
         let thread = thread::Builder::new().name("wal-writer".into());
         let thread = thread.spawn(move || worker.run()).map_err(OpenError::Thread)?;
@@ -77,8 +82,11 @@ impl JournalReplica {
     ///
     /// Returns [`OpenError`].
     pub fn open_inline(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
-        let options =
-            Options { on_damage: OnDamage::Fail, full_retry_interval: Duration::ZERO, ..options };
+        let options = Options {
+            on_damage: OnDamage::FetchRecords,
+            full_retry_interval: Duration::ZERO,
+            ..options
+        };
         let worker = Worker::open(vfs, options, true)?;
         let shared = worker.shared();
         let executor = Arc::new(Executor::new(shared.clone(), Some(worker)));
@@ -89,6 +97,12 @@ impl JournalReplica {
     /// [`Self::open_inline`].
     pub fn maintain(&self) -> bool {
         self.executor.run_inline(Worker::maintain).unwrap_or(false)
+    }
+
+    /// Reads all files and reports their damage, as the maintenance thread does over time. Requires
+    /// [`Self::open_inline`].
+    pub fn scan_files(&self) {
+        self.executor.run_inline(Worker::scan_files);
     }
 
     /// Runs the work that the threads would do after an idle period. Requires
@@ -223,11 +237,33 @@ impl Replica for JournalReplica {
     }
 
     fn export(&self, done: ReplicaCallback<Box<dyn SnapshotSource>>) {
+        if let Some(Damage { file, .. }) = self.damage().first() {
+            return done(Err(ReplicaError(format!("{file} must be repaired first"))));
+        }
         self.executor.submit(done, |_| Ok(Operation::Export));
     }
 
     fn import(&self) -> Box<dyn SnapshotSink> {
         Box::new(import::Sink::new(self.shared.clone(), self.executor.clone()))
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        self.shared.read_state().damage_list().entries()
+    }
+
+    fn missing_records(&self) -> Vec<RecordRange> {
+        self.shared.read_state().repairs().map(Repairs::missing).unwrap_or_default()
+    }
+
+    fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>) {
+        let parts = self.shared.lock().parts.clone();
+        self.shared.spawn(move || done(records::export(&parts, &range).map_err(ReplicaError)));
+    }
+
+    fn import_records(&self, records: Bytes, done: ReplicaCallback<Offset>) {
+        let read_state = self.shared.read_state();
+        self.shared
+            .spawn(move || done(records::import(&read_state, &records).map_err(ReplicaError)));
     }
 
     fn close(&self) {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::engine::{Engine, EngineStats};
+use crate::engine::{Damage, Engine, EngineStats, LogId, Offset};
 
 /// The position of an entry in the log, and the leader that has created it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,6 +78,8 @@ pub struct ReplicaState {
     pub applied: Option<EntryId>,
     /// The last applied [`EntryPayload::Membership`].
     pub membership: Option<(EntryId, Bytes)>,
+    /// The first applied entry of each of the most recent leaders, oldest first.
+    pub leaders: Arc<[EntryId]>,
     /// `true` if the engine contains any log, row or cursor, or has done so since it was opened.
     pub has_data: bool,
 }
@@ -90,8 +92,17 @@ pub enum ReplicaHealth {
     Good,
     /// Only the reserve is left, so leaders should propose only groups that free space.
     Full,
-    /// A write has failed or stored data is damaged. Contains the reason.
+    /// A write has failed or an entry is invalid. Contains the reason.
     Failed(String),
+}
+
+/// Consecutive records of one log. All replicas store them in the same batches, in different files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordRange {
+    /// The log.
+    pub log: LogId,
+    /// The offsets. The range is not empty.
+    pub offsets: Range<Offset>,
 }
 
 /// An operation of a replica has failed. Contains a message for the operator.
@@ -189,6 +200,21 @@ pub trait Replica: Send + Sync + fmt::Debug {
 
     /// Starts to receive a copy. The caller drops the previous sink first.
     fn import(&self) -> Box<dyn SnapshotSink>;
+
+    /// Returns the damaged files that have not been repaired yet (ADR 116). This call is cheap.
+    fn damage(&self) -> Vec<Damage>;
+
+    /// Returns the records that a repair needs from another replica.
+    fn missing_records(&self) -> Vec<RecordRange>;
+
+    /// Reads about 1 MiB from the start of a range that another replica misses. This replica must
+    /// have applied the entries that the other one has.
+    fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>);
+
+    /// Verifies and stores a result of [`Replica::export_records`], and completes with the offset at
+    /// which it ends. This replica must have applied the entries that the other one has, because the
+    /// result lacks the records that they delete.
+    fn import_records(&self, records: Bytes, done: ReplicaCallback<Offset>);
 
     /// Completes the accepted operations and releases the data directory. It blocks.
     fn close(&self);

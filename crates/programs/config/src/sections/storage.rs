@@ -29,6 +29,9 @@ section! {
         /// segment of backlog, and a backlog also throttles clients. With `none`, a limit of 256
         /// MiB applies only while they delay commits.
         pub flush_bytes_per_second: OptionalLimit<ByteSize> = OptionalLimit(None),
+        /// Rate at which each shard's files are read in the background to find damage early. 0
+        /// disables the scan.
+        pub scan_bytes_per_second: ByteSize = ByteSize(4 << 20),
         /// Size from which a partition gets a dedicated data file in a flush. Smaller partitions
         /// share a file.
         pub dedicated_file_min_bytes: ByteSize = ByteSize(4 << 20),

@@ -86,6 +86,7 @@ pub use extent_index::ExtentIndex;
 pub use open::DataFile;
 pub use reader::ExtentReader;
 pub(crate) use reader::ReadRanges;
+pub(crate) use verify::Verifier;
 pub use verify::verify;
 pub use writer::DataFileWriter;
 

@@ -7,6 +7,7 @@ use crate::files::data_file::{self, DataFileKind};
 use crate::files::state_table::{self, Table};
 use crate::manifest::{self, ManifestState};
 use crate::open::LOCK_FILE;
+use crate::quarantine;
 use crate::wal::reserve;
 
 /// A summary of the files and logs in a data directory.
@@ -201,7 +202,9 @@ impl Contents {
 /// Returns the unreferenced files, excluding segments.
 pub(super) fn leftovers(names: &[String], content: Option<&ManifestState>) -> Vec<String> {
     let mut needed: Vec<String> =
-        [LOCK_FILE, "CURRENT", reserve::NAME, crate::quarantine::REPORT].map(str::to_owned).into();
+        [LOCK_FILE, "CURRENT", reserve::NAME, quarantine::REPORT, quarantine::REPAIR_REPORT]
+            .map(str::to_owned)
+            .into();
     if let Some(content) = content {
         let data_files = content.data_files.iter();
         needed.extend(data_files.flat_map(|(id, file)| data_file::names(*id, file.kind)));

@@ -300,7 +300,8 @@ fn visit_group(
 ) -> bool {
     let sequence = segment.header.sequence;
     let clock_ms = header.clock_ms;
-    let group = RecoveredGroup { lsn, clock_ms, segment: sequence, position, frames };
+    let group =
+        RecoveredGroup { lsn, clock_ms, segment: sequence, position, frames, is_corrected: false };
     let Err(reason) = visit(&group) else { return true };
     let reason = format!("group {lsn} cannot be replayed: {reason}");
     let file = segment::name(sequence);

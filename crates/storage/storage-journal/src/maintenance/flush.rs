@@ -17,6 +17,7 @@ use storage::{LogId, Offset};
 use crate::files::FileId;
 use crate::files::data_file::{self, DataFileKind, DataFileWriter, Entry, ExtentMeta, WrittenFile};
 use crate::fs::vfs::Vfs;
+use crate::patch::PatchTarget;
 use crate::read_state::{LogReader, ReadState};
 use crate::wal::BatchLocation;
 
@@ -138,19 +139,24 @@ pub(crate) fn write(
 ) -> io::Result<WrittenFile> {
     let mut writer = create(vfs, id, kind)?;
     let result = ranges.iter().try_for_each(|range| {
-        let reader = read_state.reader(range.log);
+        let reader = read_state.copy_reader(range.log, PatchTarget::Wal);
         let copied = batches(read_state, range, segment_id).try_for_each(|batch| {
-            let Some(bytes) = fetch(&reader, &batch)? else { return Ok(()) };
-            on_progress(bytes.len());
-            writer.push(Entry {
-                log: range.log,
-                base: batch.base,
-                last: batch.last,
-                max_timestamp_ms: batch.max_timestamp_ms,
-                appended_ms: batch.appended_ms,
-                subjects: &batch.subjects,
-                bytes: &bytes,
-            })
+            let mut push = |bytes: &Bytes| {
+                on_progress(bytes.len());
+                writer.push(Entry {
+                    log: range.log,
+                    base: batch.base,
+                    last: batch.last,
+                    max_timestamp_ms: batch.max_timestamp_ms,
+                    appended_ms: batch.appended_ms,
+                    subjects: &batch.subjects,
+                    bytes,
+                })
+            };
+            match fetch(&reader, &batch)? {
+                Some(bytes) => push(&bytes),
+                None => reader.patch_skipped(&mut |fetched| push(&fetched.bytes)),
+            }
         });
         skipped.extend(reader.into_skipped());
         copied

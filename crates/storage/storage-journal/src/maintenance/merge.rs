@@ -22,6 +22,7 @@ use crate::files::data_file::{DataFileKind, Entry, ExtentMeta, FlushedBatch, Wri
 use crate::format::tier_rows;
 use crate::fs::vfs::Vfs;
 use crate::maintenance::{DEDICATED_FILES_MAX, flush};
+use crate::patch::PatchTarget;
 use crate::read_state::{LogReader, ReadState};
 
 /// The number of bytes per read.
@@ -125,14 +126,20 @@ pub(crate) struct MergeSource {
 }
 
 /// The damaged records that a merge has found.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Damaged {
+    /// The name under which a replica requests them.
+    pub(crate) target: PatchTarget,
     pub(crate) lost: flush::Skipped,
     /// The records that objects hold, sorted and joined. They are evicted instead of deleted.
     pub(crate) uploaded: flush::Skipped,
 }
 
 impl Damaged {
+    pub(crate) fn new(target: PatchTarget) -> Self {
+        Self { target, lost: Vec::new(), uploaded: Vec::new() }
+    }
+
     fn add(&mut self, log: LogId, reader: LogReader<'_>) {
         self.uploaded.extend(reader.take_uploaded().into_iter().map(|offsets| (log, offsets)));
         self.uploaded.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
@@ -267,7 +274,7 @@ pub(crate) fn write(
     let mut writer = flush::create(vfs, id, kind)?;
     let mut pushed = false;
     let result = sources.iter().try_for_each(|source| {
-        let reader = read_state.reader(source.log);
+        let reader = read_state.copy_reader(source.log, damaged.target);
         let copied = source.extents.iter().try_for_each(|extent| {
             copy(read_state, &reader, source, extent, &mut |batch, bytes| {
                 on_progress(bytes.len());
@@ -302,17 +309,23 @@ fn copy(
     extent: &Extent,
     take: &mut dyn FnMut(&FlushedBatch, &Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
+    let mut rest = source.bases.clone();
+    let mut push = |batch: &FlushedBatch| {
+        if !rest.contains(&batch.base) {
+            return Ok(());
+        }
+        rest.start = batch.last + 1;
+        live_part(read_state, source.log, batch).map_or(Ok(()), |bytes| take(batch, &bytes))
+    };
     for read in batches(reader, extent, extent.base.max(source.bases.start)) {
-        for batch in read?.iter().filter(|batch| batch.base >= source.bases.start) {
-            if batch.base >= source.bases.end {
-                return Ok(());
-            }
-            if let Some(bytes) = live_part(read_state, source.log, batch) {
-                take(batch, &bytes)?;
-            }
+        let read = read?;
+        reader.patch_skipped(&mut push)?;
+        read.iter().try_for_each(&mut push)?;
+        if read.last().is_some_and(|batch| batch.base >= source.bases.end) {
+            break;
         }
     }
-    Ok(())
+    reader.patch_skipped(&mut push)
 }
 
 /// Reads the batches of an extent in portions, from the one that contains `from`.

@@ -31,8 +31,7 @@ impl TableCopies {
                 Ok(damage) => {
                     self.copied.push(table.id);
                     if let Some(reason) = damage {
-                        let wall_ms = read_state.clocks().wall_ms;
-                        read_state.quarantine.record(&name, &reason, None, wall_ms);
+                        read_state.report_damage(&name, &reason, None);
                     } else if is_new {
                         Counters::add(&read_state.counters.flushed_bytes, table.bytes);
                     }
@@ -45,9 +44,14 @@ impl TableCopies {
         }
     }
 
+    /// Makes the next update verify the copy of a table again.
+    pub(super) fn recheck(&mut self, id: FileId) {
+        self.copied.retain(|other| *other != id);
+    }
+
     /// Removes the copy of a table that the checkpoint no longer has.
     pub(super) fn remove(&mut self, vfs: &dyn Vfs, id: FileId) {
-        self.copied.retain(|other| *other != id);
+        self.recheck(id);
         if let Err(error) = vfs::remove_if_there(vfs, &state_table::copy_name(id)) {
             tracing::warn!(%error, %id, "failed to remove the copy of an obsolete state table");
         }

@@ -73,6 +73,13 @@ impl Checkpoint {
         !self.damage.is_empty()
     }
 
+    /// Records a damaged table, unless the checkpoint is already known to be damaged.
+    pub(crate) fn set_damaged(&mut self, name: &str, reason: &str) {
+        if !self.is_damaged() {
+            self.damage.push((name.to_owned(), reason.to_owned()));
+        }
+    }
+
     /// Returns the tables, base first.
     pub(crate) fn tables(&self) -> Vec<Arc<Table>> {
         self.tables.clone()

@@ -17,6 +17,8 @@ use crate::writer::replay::replay;
 pub(crate) struct LogReplay {
     pub(crate) log: RaftLog,
     pub(crate) spans: SpanIndex,
+    /// The segment and the position of each group that has a flipped bit.
+    pub(crate) corrected: Vec<(u64, u64)>,
 }
 
 impl LogReplay {
@@ -24,7 +26,7 @@ impl LogReplay {
     pub(crate) fn new(state: &State<BatchLocation>, wal_oldest: u64) -> Result<Self, String> {
         let log = rows::load(state).map_err(|error| error.to_string())?;
         let spans = rows::spans(state, wal_oldest).map_err(|error| error.to_string())?;
-        Ok(Self { log, spans: SpanIndex::new(spans) })
+        Ok(Self { log, spans: SpanIndex::new(spans), corrected: Vec::new() })
     }
 
     /// Replays one group of a replica, or of the single node that the replica was before.
@@ -33,6 +35,7 @@ impl LogReplay {
         state: &mut State<BatchLocation>,
         group: &RecoveredGroup,
     ) -> Result<(), String> {
+        self.corrected.extend(group.is_corrected.then_some((group.segment, group.position)));
         let (Some(first), Some(last)) = (group.frames.first(), group.frames.last()) else {
             return Ok(());
         };

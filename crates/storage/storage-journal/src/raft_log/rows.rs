@@ -4,6 +4,7 @@
 //! position    [present: u8][applied id][lsn: u64][present: u8][epoch: u64][sequence: u64]
 //!             [clock_ms: i64][local clock_ms: i64]
 //! membership  [id][bytes]
+//! leaders     [n: u32]([id])*
 //! metadata    [bytes]
 //! purged      [id]
 //! spans/<20-digit segment>   [n: u32]([first index: u64][next index: u64][start: u64][end: u64])*
@@ -24,6 +25,7 @@ use crate::wal::BatchLocation;
 pub(crate) const TABLE: &str = ".replica";
 const POSITION: &str = "position";
 const MEMBERSHIP: &str = "membership";
+const LEADERS: &str = "leaders";
 const METADATA: &str = "metadata";
 const PURGED: &str = "purged";
 const SPANS: &str = "spans/";
@@ -78,7 +80,9 @@ pub(super) fn load(state: &State<BatchLocation>) -> Result<RaftLog, EntryError> 
     let membership = get(state, MEMBERSHIP)
         .map(|mut fields| raft::id(&mut fields).map(|id| (id, fields.rest)))
         .transpose()?;
+    let leaders = get(state, LEADERS).map(|mut fields| fields.list(24, raft::id)).transpose()?;
     Ok(RaftLog {
+        leaders: leaders.unwrap_or_default().into(),
         position: position(state)?,
         membership,
         metadata: get(state, METADATA).map(|fields| fields.rest).unwrap_or_default(),
@@ -98,6 +102,13 @@ pub(super) fn put_membership(state: &mut State<BatchLocation>, id: EntryId, memb
     raft::put_id(&mut value, id);
     value.put_slice(members);
     set(state, MEMBERSHIP, Some(value));
+}
+
+pub(super) fn put_leaders(state: &mut State<BatchLocation>, leaders: &[EntryId]) {
+    let mut value = Vec::new();
+    put_length(&mut value, leaders.len());
+    leaders.iter().for_each(|id| raft::put_id(&mut value, *id));
+    set(state, LEADERS, Some(value));
 }
 
 pub(super) fn put_metadata(state: &mut State<BatchLocation>, metadata: &[u8]) {

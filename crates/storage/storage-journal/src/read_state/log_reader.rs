@@ -1,16 +1,19 @@
 //! Reads the batches of a log from the tail cache, the WAL and the data files.
 //!
 //! Queries, flushes and merges all read through this type, so all of them quarantine and skip
-//! damage in the same way. Damaged records that the object tier has are not lost (ADR 113).
+//! damage in the same way. Damaged records that the object tier has are not lost (ADR 113). On a
+//! replica, a query fails until the damaged records have been fetched from another one (ADR 116).
 
 use std::cell::{Cell, RefCell};
+use std::io;
 use std::ops::Range;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
+use storage::replica::RecordRange;
 use storage::state::query::{BatchSource, FetchError, Query, Search};
 use storage::state::{DeletedOffsets, Extent, LocatedBatch};
 use storage::{LogId, LostOffsets, Offset, StoredBatch};
@@ -21,6 +24,7 @@ use crate::files::cache::{ExtentQueries, read_failure};
 use crate::files::data_file::{DamageSink, DataFileError};
 use crate::format::{entry, frame};
 use crate::fs::vfs;
+use crate::patch::{BatchSink, Patch};
 use crate::wal::{BatchLocation, segment};
 
 /// The maximum size of one read of several WAL frames.
@@ -58,6 +62,14 @@ pub(crate) struct LogReader<'a> {
     skipped: RefCell<Vec<Range<Offset>>>,
     /// The damaged offsets in data files that objects hold. They are not in `skipped`.
     uploaded: RefCell<Vec<Range<Offset>>>,
+    /// `true` if a flush or merge reads. It checks the skipped offsets itself.
+    is_copy: bool,
+    /// The records that have been fetched for that copy.
+    patch: Option<Arc<Patch>>,
+    /// The damaged offsets that have not been looked up in `patch` yet.
+    unpatched: RefCell<Vec<Range<Offset>>>,
+    /// `true` if a query on a replica has skipped live records.
+    has_failed: Cell<bool>,
     span: RefCell<Option<FrameSpan>>,
     /// A span was unreadable or damaged. The remaining frames are read one by one, which confines
     /// the failure.
@@ -72,9 +84,28 @@ impl<'a> LogReader<'a> {
             log,
             skipped: RefCell::default(),
             uploaded: RefCell::default(),
+            is_copy: false,
+            patch: None,
+            unpatched: RefCell::default(),
+            has_failed: Cell::new(false),
             span: RefCell::default(),
             has_span_failed: Cell::new(false),
         }
+    }
+
+    pub(super) fn for_copy(self, patch: Option<Arc<Patch>>) -> Self {
+        Self { is_copy: true, patch, ..self }
+    }
+
+    /// Passes on the fetched batches that replace the damage since the last call. A copy calls this
+    /// after each read, before it uses the result.
+    pub(crate) fn patch_skipped(&self, take: BatchSink<'_>) -> io::Result<()> {
+        let (Some(patch), Some(log)) = (&self.patch, self.log) else { return Ok(()) };
+        for offsets in self.unpatched.take() {
+            let rest = patch.read(log, offsets, take)?;
+            self.skipped.borrow_mut().extend(Some(rest).filter(|rest| !rest.is_empty()));
+        }
+        Ok(())
     }
 
     pub(crate) fn query(&self) -> Query<'_, BatchLocation, Self> {
@@ -184,12 +215,16 @@ impl<'a> LogReader<'a> {
         let log = self.log.filter(|_| !offsets.is_empty());
         // Records that have expired and are not pinned are no loss.
         let is_needed = |log: &LogId| {
-            self.read_state.state().needed_in(*log, offsets.start, offsets.end - 1) > 0
+            self.read_state.is_needed(&RecordRange { log: *log, offsets: offsets.clone() })
         };
         let lost = log.filter(is_needed);
+        if lost.is_some() && self.read_state.is_replica() && !self.is_copy {
+            self.has_failed.set(true);
+        }
         let lost = lost.map(|log| LostOffsets { log, offsets: offsets.clone(), is_certain: true });
         self.read_state.report_damage(file, reason, lost);
-        self.skipped.borrow_mut().extend(log.map(|_| offsets));
+        let skipped = if self.patch.is_some() { &self.unpatched } else { &self.skipped };
+        skipped.borrow_mut().extend(log.map(|_| offsets));
     }
 }
 
@@ -208,8 +243,8 @@ impl DamageSink for LogReader<'_> {
     }
 
     fn check_fatal(&self) -> Result<(), FetchError> {
-        let damage = self.read_state.fatal_damage();
-        damage.map_or(Ok(()), |damage| Err(read_failure(|| damage.to_owned())))
+        let reason = "their file is damaged and is being repaired from another replica; retry";
+        if self.has_failed.get() { Err(read_failure(|| reason.to_owned())) } else { Ok(()) }
     }
 }
 

@@ -232,8 +232,14 @@ impl Replay<'_> {
                 header.map_or(distance.min(GROUP_BYTES_MAX as u64), |group| group.padded());
             let bytes = Bytes::from(vfs::read_damaged(segment.file(), position, length)?);
             let clock_ms = header.map(|group| group.clock_ms).or(self.clock_ms).unwrap_or_default();
-            let group =
-                |frames| RecoveredGroup { lsn, clock_ms, segment: sequence, position, frames };
+            let group = |frames| RecoveredGroup {
+                lsn,
+                clock_ms,
+                segment: sequence,
+                position,
+                frames,
+                is_corrected: false,
+            };
             if let Some(Ok(frames)) =
                 header.map(|group| group::decode_frames(&bytes, &group, &uuid))
             {

@@ -21,7 +21,6 @@ use super::store::Store;
 use crate::file_set::{FileSet, PinnedFile, PinnedReader};
 use crate::format::codec::{put_bytes, put_length};
 use crate::format::frame::put;
-use crate::fs::vfs;
 use crate::raft_log::{Position, rows};
 use crate::read_state::ReadState;
 
@@ -68,12 +67,7 @@ impl SnapshotSource for Source {
 
     fn next_chunk(&mut self, done: ReplicaCallback<Option<Bytes>>) {
         let next = |export: &mut Export| {
-            export.next_chunk().map_err(|error| {
-                if vfs::is_damage(&error) || error.kind() == io::ErrorKind::InvalidData {
-                    export.read_state.report_damage("a file", &error.to_string(), None);
-                }
-                format!("failed to read the snapshot: {error}")
-            })
+            export.next_chunk().map_err(|error| format!("failed to read the snapshot: {error}"))
         };
         self.export.run(next, done);
     }

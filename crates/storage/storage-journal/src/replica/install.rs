@@ -9,6 +9,9 @@
 //!
 //! The directory is synced between all steps. Every start completes an installation that has a
 //! marker, and removes the staged files of any other.
+//!
+//! A directory that is too damaged to open is emptied by the same steps, without new files. Its old
+//! files are renamed, and stay until a snapshot has been installed.
 
 use std::io;
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use crate::files::{FileId, data_file};
 use crate::format::group::GroupBuilder;
 use crate::format::raft::{self, Control};
 use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::open::{self, OpenError};
 use crate::quarantine;
 use crate::raft_log::{DecodedEntry, Position};
 use crate::random::Uuid;
@@ -29,6 +33,8 @@ use crate::wal::segment::{self, FIRST_GROUP, INSTALL_PREFIX, SegmentHeader};
 const STAGED: &str = ".import";
 const CLEAR: &str = ".clear";
 const MOVE: &str = ".move";
+/// The id of the installation of [`set_aside`].
+const SET_ASIDE: &str = "empty";
 
 /// The position of a snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -125,11 +131,21 @@ impl StagedCopy {
     }
 
     /// Makes the finished copy the content of the directory, which [`complete`] then rearranges.
-    pub(super) fn commit(mut self) -> io::Result<()> {
+    ///
+    /// Returns `false` if the disk is full. The call can then be repeated.
+    pub(super) fn commit(&mut self) -> io::Result<bool> {
         self.vfs.fsync_dir("")?;
+        let marker = format!("{INSTALL_PREFIX}{}{CLEAR}", self.id);
         // The marker can exist even if its creation fails, and then the files are needed.
-        self.names.clear();
-        self.vfs.create(&format!("{INSTALL_PREFIX}{}{CLEAR}", self.id)).map(drop)
+        let names = std::mem::take(&mut self.names);
+        match self.vfs.create(&marker) {
+            Err(error) if !vfs::is_full(&error) => Err(error),
+            Err(_) if !self.vfs.exists(&marker)? => {
+                self.names = names;
+                Ok(false)
+            }
+            Ok(_) | Err(_) => Ok(true),
+        }
     }
 }
 
@@ -173,6 +189,19 @@ fn is_content(name: &str) -> bool {
         || [".seg", ".state", ".state.copy", ".manifest"].iter().any(is_numbered)
 }
 
+/// Renames all files of a stopped replica to `<name>.damaged`, so that it opens as a new replica.
+/// They are removed when that replica installs a snapshot.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if the directory is in use or cannot be written.
+pub fn set_aside(vfs: &dyn Vfs) -> Result<(), OpenError> {
+    let _lock = open::lock(vfs)?;
+    let marked =
+        complete(vfs).and_then(|()| vfs.create(&format!("{INSTALL_PREFIX}{SET_ASIDE}{CLEAR}")));
+    marked.and_then(|_| complete(vfs)).map_err(OpenError::NotWritable)
+}
+
 /// Completes a committed installation, and removes the staged files of all others.
 pub(super) fn complete(vfs: &dyn Vfs) -> io::Result<()> {
     let names = vfs.list("")?;
@@ -186,9 +215,13 @@ pub(super) fn complete(vfs: &dyn Vfs) -> io::Result<()> {
             let is_old = |name: &&String| {
                 is_content(name.strip_suffix(".new").unwrap_or(name))
                     || durable_mark::parse_name(name).is_some()
-                    || *name == quarantine::REPORT
+                    || [quarantine::REPORT, quarantine::REPAIR_REPORT].contains(&name.as_str())
+                    || (id != SET_ASIDE && name.ends_with(quarantine::SUFFIX))
             };
-            names.iter().filter(is_old).try_for_each(|name| vfs.remove(name))?;
+            names.iter().filter(is_old).try_for_each(|name| match id {
+                SET_ASIDE => vfs.rename(name, &format!("{name}{}", quarantine::SUFFIX)),
+                _ => vfs.remove(name),
+            })?;
             vfs.fsync_dir("")?;
             vfs.create(&marker(MOVE))?;
             vfs.fsync_dir("")?;

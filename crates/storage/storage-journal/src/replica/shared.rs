@@ -19,6 +19,7 @@ use crate::leader::Leader;
 use crate::options::Options;
 use crate::raft_log::spans::SpanError;
 use crate::random::Random;
+use crate::read_state::ReadState;
 use crate::wal::{Segments, segment};
 
 /// The maximum number of retained segments, each of which is an open file.
@@ -132,6 +133,10 @@ impl Shared {
         lock_mutex(&self.front)
     }
 
+    pub(super) fn read_state(&self) -> Arc<ReadState> {
+        self.lock().parts.read_state.clone()
+    }
+
     pub(super) fn uuid(&self) -> [u8; 16] {
         lock_mutex(&self.random).uuid()
     }
@@ -194,11 +199,9 @@ impl Shared {
     pub(super) fn health(&self) -> ReplicaHealth {
         let front = self.lock();
         let health = front.parts.status.health_state.health();
-        let damage = front.parts.read_state.fatal_damage().map(str::to_owned);
         drop(front);
-        let poisoned = (health == Health::Poisoned).then(|| SYNC_FAILED.to_owned());
-        if let Some(reason) = damage.or(poisoned) {
-            self.set_failure(reason);
+        if health == Health::Poisoned {
+            self.set_failure(SYNC_FAILED.to_owned());
         }
         match self.failure.get() {
             Some(reason) => ReplicaHealth::Failed(reason.clone()),
@@ -259,7 +262,7 @@ impl Shared {
                 }
                 Err(SpanError::Damaged(reason)) => {
                     read_state.report_damage(&name, &reason, None);
-                    return Err(self.failure().unwrap_or(ReplicaError(reason)));
+                    return Err(ReplicaError(reason));
                 }
             }
         }

@@ -16,11 +16,13 @@ use crate::fs::vfs::Vfs;
 use crate::maintenance::Maintenance;
 use crate::open::{self, OpenError};
 use crate::options::Options;
+use crate::patch::Repairs;
+use crate::quarantine::Quarantine;
 use crate::raft_log::replay::LogReplay;
 use crate::raft_log::spans::{Span, SpanIndex};
 use crate::raft_log::{RaftLog, rows};
 use crate::wal::preallocator::SegmentPreallocator;
-use crate::wal::{BatchLocation, GroupPosition, Segments, recovery, segment};
+use crate::wal::{BatchLocation, GroupPosition, recovery, segment};
 use crate::writer::WalWriter;
 
 /// The writer, the log and the maintenance of a data directory.
@@ -57,8 +59,7 @@ impl SyncProgress {
         let written = parts.pins.replicated_lsn.load(Ordering::Acquire);
         let is_behind = |durable: &mut Option<u64>| durable.is_some_and(|lsn| lsn < written);
         let waited = self.changed.wait_while(lock_mutex(&self.durable_lsn), is_behind);
-        let is_durable = waited.unwrap_or_else(PoisonError::into_inner).is_some();
-        is_durable && parts.read_state.fatal_damage().is_none()
+        waited.unwrap_or_else(PoisonError::into_inner).is_some()
     }
 }
 
@@ -68,9 +69,23 @@ impl Store {
         vfs: Arc<dyn Vfs>,
         options: &Options,
     ) -> Result<(Self, SpanIndex), OpenError> {
-        let (store, spans) = Self::recover(vfs, options)?;
-        let complete = check_complete(&store.log, &spans, &store.writer.segments());
+        let (mut store, mut spans) = Self::recover(vfs, options)?;
+        store.purge_if_incomplete(&mut spans);
+        let complete = check_complete(&store.log, &spans);
         complete.map_err(OpenError::DamagedReplica).map(|()| (store, spans))
+    }
+
+    /// Purges the applied entries if a flushed segment is missing. Only other replicas would have
+    /// needed it, and they get a snapshot instead.
+    fn purge_if_incomplete(&mut self, spans: &mut SpanIndex) {
+        let segments = self.writer.segments();
+        let missing = spans.iter().map(|span| span.segment).find(|it| segments.get(*it).is_none());
+        let Some((missing, applied)) = missing.zip(self.log.position.applied) else { return };
+        let name = segment::name(missing);
+        tracing::error!("{name} is missing or corrupt; it has been flushed, so nothing is lost");
+        self.log.purge(&mut self.parts.read_state.state_mut(), applied);
+        spans.purge(applied.index);
+        self.writer.retain_from(self.first_unapplied_segment());
     }
 
     /// Completes an interrupted installation and recovers the state. It needs no flushed segment.
@@ -93,8 +108,13 @@ impl Store {
                 true => OpenError::DamagedReplica(error.to_string()),
                 false => error,
             })?;
-        let LogReplay { log, spans } = replay;
-        read_state.set_replica();
+        let LogReplay { log, spans, corrected } = replay;
+        let damaged = Quarantine::load_for_repair(vfs.as_ref(), read_state.clocks().wall_ms);
+        read_state.set_replica(Repairs::new(vfs.clone(), damaged.map_err(OpenError::NotWritable)?));
+        for (sequence, position) in corrected {
+            let reason = format!("the group at byte {position} has a flipped bit");
+            read_state.report_damage(&segment::name(sequence), &reason, None);
+        }
         let (lsn, pins) = (writer.wal().written_lsn(), maintenance.pins());
         pins.replicated_lsn.store(lsn, Ordering::Release);
         let (status, pool) = (writer.status(), writer.pool());
@@ -143,6 +163,11 @@ impl Store {
     pub(super) fn maintain(&mut self) -> bool {
         let Some(maintenance) = &mut self.maintenance else { return false };
         step(maintenance, &self.progress, &self.parts)
+    }
+
+    /// Reads all files and reports their damage, if maintenance has no thread.
+    pub(super) fn scan_files(&mut self) {
+        self.maintenance.iter_mut().for_each(|maintenance| maintenance.scan(&|| true));
     }
 
     /// Returns `true` if the state contains any log, row or cursor.
@@ -225,17 +250,14 @@ impl Drop for Store {
 }
 
 fn step(maintenance: &mut Maintenance, progress: &SyncProgress, parts: &EngineParts) -> bool {
-    parts.read_state.fatal_damage().is_none() && maintenance.step(&|| progress.barrier(parts))
+    maintenance.step(&|| progress.barrier(parts))
 }
 
 /// Checks that every entry after the purged one exists.
-fn check_complete(log: &RaftLog, spans: &SpanIndex, segments: &Segments) -> Result<(), String> {
+fn check_complete(log: &RaftLog, spans: &SpanIndex) -> Result<(), String> {
     let missing = |index| Err(format!("entry {index} of the replicated log is missing"));
     let mut next = log.purged.map(|purged| purged.index + 1);
     for span in spans.iter() {
-        if segments.get(span.segment).is_none() {
-            return Err(format!("{} is missing or corrupt", segment::name(span.segment)));
-        }
         if let Some(index) = next.replace(span.indexes.end).filter(|it| *it < span.indexes.start) {
             return missing(index);
         }

@@ -77,6 +77,7 @@ impl LogView {
             last: cache.back().map(|entry| entry.id).or(log.position.applied),
             applied: log.position.applied,
             membership: log.membership.clone(),
+            leaders: log.leaders.clone(),
             has_data,
         };
         Self {
@@ -150,6 +151,7 @@ impl LogView {
         self.position = log.position;
         self.state.applied = log.position.applied;
         self.state.membership.clone_from(&log.membership);
+        self.state.leaders.clone_from(&log.leaders);
         while self.cache_bytes > self.cache_limit
             && self.cache.front().is_some_and(|entry| log.is_applied(entry.id.index))
         {

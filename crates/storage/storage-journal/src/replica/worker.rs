@@ -8,6 +8,7 @@
 //! overtake them, because the last two are what frees space.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::{Arc, Mutex, TryLockError};
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,7 @@ use crate::format::raft::{self, Control};
 use crate::fs::vfs::{Lock, Vfs};
 use crate::open::{self, OpenError};
 use crate::options::Options;
+use crate::raft_log::spans::SpanIndex;
 use crate::raft_log::{DecodedEntry, NextGroup, Placement, rows};
 use crate::writer::syncer::Syncer;
 
@@ -90,6 +92,14 @@ impl Executor {
     }
 }
 
+/// The progress of an installation. The old store must not write any more.
+enum Installation {
+    /// The directory still consists of the old files.
+    Staged(StagedCopy),
+    /// The directory consists of the new files, and has not been opened.
+    Committed,
+}
+
 /// The only writer of a replica's WAL and state.
 pub(super) struct Worker {
     shared: Arc<Shared>,
@@ -105,6 +115,8 @@ pub(super) struct Worker {
     /// The committed indexes that wait to be applied, ascending.
     applies: VecDeque<(u64, ReplicaCallback)>,
     group: GroupBuilder,
+    /// Present between two rounds only if the disk is full or the replica has failed.
+    installation: Option<Installation>,
     /// `None` after the replica is closed.
     lock: Option<Box<dyn Lock>>,
 }
@@ -144,6 +156,7 @@ impl Worker {
             appends: Vec::new(),
             applies: VecDeque::new(),
             group: GroupBuilder::new(),
+            installation: None,
             lock: Some(lock),
         };
         worker.start_store()?;
@@ -169,8 +182,13 @@ impl Worker {
     pub(super) fn run(mut self) {
         while !self.shared.lock().is_closed {
             let is_failed = self.shared.failure().is_some();
-            let timeout = self.store.writer.next_timeout(Instant::now()).filter(|_| !is_failed);
-            let has_work = self.shared.wait(timeout.unwrap_or(FAILED_INTERVAL));
+            let timeout = self.store.writer.next_timeout(Instant::now());
+            let timeout = timeout.filter(|_| !is_failed && self.installation.is_none());
+            let is_blocked =
+                !is_failed && (self.installation.is_some() || !self.backlog.is_empty());
+            let limit =
+                if is_blocked { self.shared.options.full_retry_interval } else { Duration::MAX };
+            let has_work = self.shared.wait(timeout.unwrap_or(FAILED_INTERVAL).min(limit));
             if timeout.is_some_and(|timeout| timeout.is_zero() || !has_work) {
                 self.store.writer.tick(Instant::now());
             }
@@ -186,13 +204,23 @@ impl Worker {
         has_worked
     }
 
+    /// Reads all files and reports their damage, for a replica without threads.
+    pub(super) fn scan_files(&mut self) {
+        self.store.scan_files();
+    }
+
+    /// Returns `true` if the store can be written to.
+    fn is_writable(&self) -> bool {
+        self.lock.is_some() && self.installation.is_none() && self.shared.failure().is_none()
+    }
+
     /// Runs the timers of an idle replica without threads.
     pub(super) fn idle(&mut self) {
         self.run_timers(|store| store.writer.tick_all());
     }
 
     fn run_timers(&mut self, timers: impl FnOnce(&mut Store)) {
-        if self.lock.is_some() && self.shared.failure().is_none() {
+        if self.is_writable() {
             self.store.writer.release_segments();
             timers(&mut self.store);
             self.store.writer.retry_if_full();
@@ -215,7 +243,7 @@ impl Worker {
         if let Some(error) = self.shared.failure() {
             self.fail_all(&error);
             self.store.stop();
-        } else if self.shared.is_inline {
+        } else if self.shared.is_inline && self.is_writable() {
             self.store.writer.maintain_pool();
         }
     }
@@ -234,13 +262,21 @@ impl Worker {
         self.round();
         self.fail_all(&ReplicaError(CLOSED.to_owned()));
         self.store.stop();
-        if self.lock.is_some() && self.shared.failure().is_none() {
+        if self.is_writable() {
             self.store.writer.close_replica();
+            let parts = &self.store.parts;
+            if let Err(error) = parts.read_state.damage_list().save(parts.vfs.as_ref()) {
+                tracing::error!(%error, "failed to save the list of damage; the log has its entries");
+            }
         }
+        self.installation = None;
         self.lock = None;
     }
 
     fn execute_all(&mut self) -> Result<(), String> {
+        if !self.continue_installation()? {
+            return Ok(());
+        }
         self.store.writer.poll_sync();
         self.store.writer.release_segments();
         self.store.writer.seal_if_requested();
@@ -249,12 +285,14 @@ impl Worker {
                 break;
             }
         }
-        self.write_and_apply()?;
-        self.store.writer.mark_segment();
+        if self.installation.is_none() {
+            self.write_and_apply()?;
+            self.store.writer.mark_segment();
+        }
         Ok(())
     }
 
-    /// Executes an operation. Returns `false` if it has been put back, because the disk is full.
+    /// Executes an operation. Returns `false` if it must wait, because the disk is full.
     /// After an error, its callback is among those that [`Self::fail_all`] calls.
     fn execute(&mut self, operation: Operation) -> Result<bool, String> {
         let result = match operation {
@@ -272,9 +310,10 @@ impl Worker {
                     self.backlog.push_front(Operation::Install(copy, entries, done));
                     return Ok(false);
                 }
-                let installed = is_finished.and_then(|_| self.install(copy));
                 self.appends.push(done);
-                return installed.map(|()| true);
+                is_finished?;
+                self.begin_installation(copy);
+                return self.continue_installation();
             }
             Operation::SaveMetadata(ref metadata, _) => self.save_metadata(metadata),
             Operation::Truncate(index, _) => self.truncate(index),
@@ -498,19 +537,48 @@ impl Worker {
         finished.map_err(|error| install_failed(&error))
     }
 
-    /// Replaces the directory with a snapshot and the entries that continue it, and opens it again.
-    fn install(&mut self, copy: StagedCopy) -> Result<(), String> {
+    /// Stops using the directory, which a snapshot and the entries that continue it will replace.
+    fn begin_installation(&mut self, copy: StagedCopy) {
         self.store.writer.await_sync();
         self.store.stop();
-        let parts = self.store.parts.clone();
-        parts.pins.invalidate();
-        copy.commit().map_err(|error| install_failed(&error))?;
-        let options =
-            Options { seed: u128::from_le_bytes(self.shared.uuid()), ..self.shared.options };
-        let (store, spans) =
-            Store::open(parts.vfs, &options).map_err(|error| install_failed(&error))?;
+        self.store.parts.pins.invalidate();
+        self.installation = Some(Installation::Staged(copy));
+    }
+
+    /// Replaces the directory if an installation has begun, and opens it again. Returns `false` if
+    /// the disk is full.
+    fn continue_installation(&mut self) -> Result<bool, String> {
+        if let Some(Installation::Staged(copy)) = &mut self.installation
+            && copy.commit().map_err(|error| install_failed(&error))?
+        {
+            self.installation = Some(Installation::Committed);
+        }
+        match self.installation {
+            None => return Ok(true),
+            Some(Installation::Staged(_)) => {}
+            Some(Installation::Committed) => {
+                let seed = u128::from_le_bytes(self.shared.uuid());
+                let options = Options { seed, ..self.shared.options };
+                match Store::open(self.store.parts.vfs.clone(), &options) {
+                    Ok((store, spans)) => {
+                        return self.end_installation(store, spans).map(|()| true);
+                    }
+                    Err(error) if error.is_full() => {}
+                    Err(error) => return Err(install_failed(&error)),
+                }
+            }
+        }
+        let parts = &self.store.parts;
+        let wall_ms = parts.read_state.clocks().wall_ms;
+        parts.status.health_state.set_full(&io::ErrorKind::StorageFull.into(), wall_ms);
+        Ok(false)
+    }
+
+    fn end_installation(&mut self, store: Store, spans: SpanIndex) -> Result<(), String> {
+        let readers = self.store.parts.readers.clone();
+        self.installation = None;
         self.store = store;
-        self.store.parts.readers = parts.readers;
+        self.store.parts.readers = readers;
         self.unwritten.clear();
         self.next_group = self.store.log.next_group();
         let has_data = self.store.has_data();

@@ -12,6 +12,9 @@
 //! - Later groups are *unproven*: they may exist only in the page cache. They are copied to a new
 //!   segment and synced before they are replayed.
 //!
+//! A replica also replays a proven group with one flipped bit, which it corrects in memory. It then
+//! repairs the segment like one that was damaged while it ran (ADR 116).
+//!
 //! Free files of the pool are ignored, regardless of their contents.
 //!
 //! Recovery never appends to an existing segment. It creates a new one whose header records where
@@ -23,6 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::format::flipped_bit;
 use crate::format::frame::{Frame, FrameError};
 use crate::format::group::{self, ALIGN, GROUP_BYTES_MAX, GroupError, GroupHeader};
 use crate::fs::vfs::{self, Vfs};
@@ -44,6 +48,8 @@ pub struct RecoveredGroup {
     pub position: u64,
     /// The frames. [`Frame::at`] is relative to `position`.
     pub frames: Vec<Frame>,
+    /// `true` if the group on the disk has a flipped bit.
+    pub is_corrected: bool,
 }
 
 /// The reason why the WAL cannot be opened.
@@ -157,10 +163,10 @@ pub(crate) fn open_as(
 
     let mut clock_ms = newest.header.clock_ms;
     for (segment, next) in chain.segments.iter().zip(chain.segments.iter().skip(1)) {
-        replay_closed(segment, &next.header, visit)?;
+        replay_closed(segment, &next.header, is_replica, visit)?;
     }
-    let tail = Tail::scan(&newest, chain.durable_lsn)?;
-    replay_proven(&newest, tail.proven_end, &mut clock_ms, visit)?;
+    let tail = Tail::scan(&newest, chain.durable_lsn, is_replica)?;
+    replay_proven(&newest, tail.proven_end, is_replica, &mut clock_ms, visit)?;
 
     let last_lsn = tail.proven_lsn + tail.unproven.len() as u64;
     clock_ms = tail.unproven.iter().fold(clock_ms, |clock, group| clock.max(group.0.clock_ms));
@@ -410,6 +416,16 @@ pub(crate) fn read_group(
     }
 }
 
+/// Like [`read_group`], for a group with one flipped bit. Returns `None` for any other damage.
+fn read_corrected(segment: &Segment, position: u64, lsn: u64) -> Option<GroupRead> {
+    let (file, uuid) = (segment.file(), &segment.header.uuid);
+    let head = vfs::read_bytes(file, position, group::HEADER_BYTES).ok()?;
+    let header = flipped_bit::correct_header(&head, uuid).filter(|header| header.lsn == lsn)?;
+    let bytes = vfs::read_bytes(file, position, usize::try_from(header.padded()).ok()?).ok()?;
+    let bytes = flipped_bit::correct_frames(&bytes, &header, uuid)?;
+    Some(GroupRead::Group(header, group::decode_frames(&bytes, &header, uuid).ok()?, bytes))
+}
+
 /// Returns the group header at `position`, if there is a valid one.
 pub(crate) fn probe(segment: &Segment, position: u64) -> Result<Option<GroupHeader>, OpenError> {
     let mut head = [0; group::HEADER_BYTES];
@@ -429,13 +445,14 @@ fn corrupt(segment: &Segment, position: u64, reason: impl Into<String>) -> OpenE
 fn replay_closed(
     segment: &Segment,
     next: &SegmentHeader,
+    may_correct: bool,
     visit: Visit<'_>,
 ) -> Result<(), OpenError> {
     let mut position = FIRST_GROUP;
     let mut lsn = segment.header.first_lsn;
     let mut clock_ms = i64::MIN;
     while position < next.previous_end {
-        position = replay_group(segment, position, lsn, &mut clock_ms, visit)?;
+        position = replay_group(segment, position, lsn, may_correct, &mut clock_ms, visit)?;
         lsn += 1;
     }
     if position != next.previous_end.max(FIRST_GROUP) || lsn != next.first_lsn {
@@ -451,13 +468,14 @@ fn replay_closed(
 fn replay_proven(
     segment: &Segment,
     end: u64,
+    may_correct: bool,
     clock_ms: &mut i64,
     visit: Visit<'_>,
 ) -> Result<(), OpenError> {
     let mut position = FIRST_GROUP;
     let mut lsn = segment.header.first_lsn;
     while position < end {
-        position = replay_group(segment, position, lsn, clock_ms, visit)?;
+        position = replay_group(segment, position, lsn, may_correct, clock_ms, visit)?;
         lsn += 1;
     }
     Ok(())
@@ -468,10 +486,14 @@ fn replay_group(
     segment: &Segment,
     position: u64,
     lsn: u64,
+    may_correct: bool,
     clock_ms: &mut i64,
     visit: Visit<'_>,
 ) -> Result<u64, OpenError> {
-    match read_group(segment, position, lsn)? {
+    let read = read_group(segment, position, lsn)?;
+    let is_corrected = may_correct && matches!(read, GroupRead::Invalid(_));
+    let corrected = is_corrected.then(|| read_corrected(segment, position, lsn)).flatten();
+    match corrected.unwrap_or(read) {
         GroupRead::Invalid(reason) => Err(corrupt(segment, position, reason)),
         GroupRead::Group(header, frames, _) => {
             *clock_ms = header.clock_ms.max(*clock_ms);
@@ -481,6 +503,7 @@ fn replay_group(
                 segment: segment.header.sequence,
                 position,
                 frames,
+                is_corrected,
             })
             .map_err(|reason| OpenError::Replay { lsn, reason })?;
             Ok(position + header.padded())
@@ -497,7 +520,7 @@ struct Tail {
 }
 
 impl Tail {
-    fn scan(segment: &Segment, mut durable_lsn: u64) -> Result<Self, OpenError> {
+    fn scan(segment: &Segment, mut durable_lsn: u64, may_correct: bool) -> Result<Self, OpenError> {
         let first = segment.header.first_lsn;
         let mut position = FIRST_GROUP;
         let mut lsn = first;
@@ -505,7 +528,14 @@ impl Tail {
         // known.
         let mut starts = Vec::new();
         let reason = loop {
-            match read_group(segment, position, lsn)? {
+            let mut read = read_group(segment, position, lsn)?;
+            if let GroupRead::Invalid(_) = read {
+                durable_lsn = durable_lsn.max(durable_beyond(segment, position)?);
+                if may_correct && lsn <= durable_lsn {
+                    read = read_corrected(segment, position, lsn).unwrap_or(read);
+                }
+            }
+            match read {
                 GroupRead::Invalid(reason) => break reason,
                 GroupRead::Group(header, ..) => {
                     durable_lsn = durable_lsn.max(header.durable_lsn);
@@ -515,7 +545,6 @@ impl Tail {
                 }
             }
         };
-        durable_lsn = durable_lsn.max(durable_beyond(segment, position)?);
         if lsn <= durable_lsn {
             let reason = format!(
                 "group {lsn} is invalid, but the WAL was durable up to group {durable_lsn}: \
@@ -583,6 +612,7 @@ impl CopiedGroups {
                 segment: fresh.sequence,
                 position: FIRST_GROUP + copied.bytes.len() as u64,
                 frames: frames.map_err(replay)?,
+                is_corrected: false,
             });
             copied.bytes.extend_from_slice(&sealed);
         }

@@ -1,93 +1,14 @@
-//! Damage, failed syncs, invalid entries and full disks.
-
-use std::sync::Arc;
+//! Failed syncs, invalid entries and full disks.
 
 use bytes::Bytes;
 use storage::replica::{EntryPayload, Replica, ReplicaHealth};
-use storage::{Op, ReadError, ReadLimits, SubmitError};
-use storage_journal::sim::{CrashModel, Fault, SimFs};
-use storage_journal::{JournalReplica, OnDamage, Options};
+use storage::{Op, SubmitError};
+use storage_journal::sim::{CrashModel, Fault};
 
-use crate::node::{LOG, Node, entry, options, record, start, submit, wait, write};
+use crate::node::{LOG, Node, entry, export, record, start, submit, wait, write};
 
 fn has_failed(node: &Node) -> bool {
     matches!(node.replica.health(), ReplicaHealth::Failed(_))
-}
-
-fn assert_refused(disk: SimFs) {
-    let options = Options { on_damage: OnDamage::Quarantine, ..options() };
-    let error = JournalReplica::open_inline(Arc::new(disk), options).expect_err("damaged");
-    assert!(error.to_string().contains("empty the data directory"), "{error}");
-}
-
-#[test]
-fn replica_with_a_corrupt_or_missing_entry_does_not_open() {
-    let node = Node::new(1);
-    node.fill(100);
-    node.maintain();
-    node.replica.close();
-    let segments = node.files(".seg");
-    let corrupt = node.disk.fork(1);
-    assert!(corrupt.flip_bit(segments.last().expect("exists"), 8192 + 200, 0));
-    let repaired = storage_journal::repair(Arc::new(corrupt.clone()), options());
-    assert!(repaired.expect_err("refused").to_string().contains("belongs to a cluster"));
-    assert_refused(corrupt);
-    let missing = node.disk.fork(2);
-    storage_journal::vfs::Vfs::remove(&missing, &segments[1]).expect("a retained segment");
-    assert_refused(missing);
-}
-
-#[test]
-fn damaged_records_fail_the_read_and_the_replica_instead_of_being_skipped() {
-    for suffix in [".pack", ".seg"] {
-        let node = Node::new(1);
-        let engine = node.fill(100);
-        if suffix == ".pack" {
-            node.maintain();
-        }
-        assert!(node.disk.flip_bit(
-            &node.files(suffix)[usize::from(suffix == ".seg")],
-            8192 * 3 + 1_000,
-            0
-        ));
-        let limits = ReadLimits { max_bytes: usize::MAX, include_pinned: false };
-        let (mut from, mut read) = (0, engine.read(LOG, 0, limits));
-        while let Ok(batches) = &read {
-            assert!(batches.iter().map(|it| it.base).eq(from..from + batches.len() as u64));
-            from = batches.last().expect("the damage ends the read").last + 1;
-            read = engine.read(LOG, from, limits);
-        }
-        assert!(matches!(read, Err(ReadError::Unreadable(_))) && has_failed(&node), "{suffix}");
-        assert_eq!(node.commit(engine.as_ref(), record(10)), Err(SubmitError::Poisoned));
-        assert!(!node.replica.maintain());
-        assert_eq!(engine.bounds(LOG).expect("exists").records, 100, "nothing is discarded");
-    }
-}
-
-#[test]
-fn damaged_entry_fails_its_read_and_the_replica() {
-    let node = Node::new(1);
-    node.fill(100);
-    node.maintain();
-    assert!(node.disk.flip_bit(&node.files(".seg")[0], 8192 + 100, 0));
-    wait(|done| node.replica.read(0..10, usize::MAX, done)).expect_err("damaged");
-    assert!(has_failed(&node));
-}
-
-#[test]
-fn damaged_file_is_not_sent_in_a_snapshot() {
-    for (suffix, from_end, byte) in [(".pack", 1, 9_000), (".state", 1, 50), (".seg", 2, 9_000)] {
-        let node = Node::new(1);
-        node.fill(100);
-        node.maintain();
-        let files = node.files(suffix);
-        assert!(node.disk.flip_bit(&files[files.len() - from_end], byte, 0));
-        let mut source = wait(|done| node.replica.export(done)).expect("exports");
-        while let Ok(chunk) = wait(|done| source.next_chunk(done)) {
-            assert!(chunk.is_some(), "the damage in the {suffix} file was sent");
-        }
-        assert!(has_failed(&node));
-    }
 }
 
 #[test]
@@ -158,4 +79,32 @@ fn append_waits_for_disk_space_and_is_overtaken_by_a_vote() {
     follower.replica.idle();
     assert_eq!((appended.try_recv(), applied.try_recv()), (Ok(Ok(())), Ok(Ok(()))));
     assert_eq!(follower.digest(), leader.digest());
+}
+
+#[test]
+fn installation_continues_after_a_full_disk_at_every_operation() {
+    let leader = Node::new(1);
+    leader.fill(30);
+    leader.maintain();
+    let chunks = export(&leader.replica);
+    let mut delayed = 0;
+    for after in 0..40 {
+        let follower = Node::new(2);
+        let mut sink = follower.replica.import();
+        for chunk in &chunks {
+            wait(|done| sink.write_chunk(chunk.clone(), done)).expect("receives");
+        }
+        follower.disk.inject(Fault::NoSpace, after);
+        let installed = start(|done| sink.install(done));
+        follower.disk.clear_faults();
+        let result = installed.try_recv().or_else(|_| {
+            delayed += 1;
+            follower.replica.idle();
+            installed.try_recv()
+        });
+        assert_eq!(result, Ok(Ok(())), "the disk is full after {after} operations");
+        assert_eq!(follower.digest(), leader.digest());
+        assert_eq!(follower.crash(CrashModel::Power).digest(), leader.digest());
+    }
+    assert!(delayed > 5, "only {delayed} installations have waited");
 }

@@ -1,6 +1,7 @@
 //! Tests of the journal as a replica. A trivial consensus in the tests decides what is committed.
 
 mod crashes;
+mod damage;
 mod directory;
 mod faults;
 mod leader;

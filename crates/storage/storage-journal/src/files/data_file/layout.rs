@@ -57,6 +57,15 @@ impl NamedFile {
         }
     }
 
+    /// Returns `true` if the byte at a position is known to be in the page cache.
+    pub(super) fn is_cached(&self, position: u64) -> bool {
+        self.file.read_cached(position, 1).is_ok_and(|bytes| !bytes.is_empty())
+    }
+
+    pub(super) fn evict_from_cache(&self) {
+        self.file.evict_from_cache();
+    }
+
     pub(super) fn corruption(&self, position: u64, reason: &'static str) -> Corruption {
         Corruption { file: self.name.clone(), position, reason: reason.into() }
     }

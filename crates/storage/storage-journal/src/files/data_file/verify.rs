@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::extent_index::ColumnsLocation;
+use super::extent_index::{ColumnsLocation, ExtentIndex};
 use super::layout::{self, FOOTER_BYTES, Footer};
 
 use super::{Corruption, DataFile, DataFileError, DataFileKind, ExtentMeta, ExtentReader, FileId};
@@ -18,6 +18,54 @@ pub fn verify(vfs: &Arc<dyn Vfs>, id: FileId, kind: DataFileKind) -> Vec<Corrupt
             corruptions.add(error);
             corruptions.found
         }
+    }
+}
+
+/// Checks the checksums of a data file in small parts.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    data_file: DataFile,
+    /// The index sections that have not been read, from the last to the first.
+    sections: Vec<(u64, u32)>,
+    /// The current extent and its next block.
+    extent: Option<(ExtentIndex, usize)>,
+    /// `false` if the batches were not in the page cache, and must not stay there.
+    was_cached: bool,
+}
+
+impl Verifier {
+    /// Checks the header, the footer and the directory.
+    pub(crate) fn open(
+        vfs: &Arc<dyn Vfs>,
+        id: FileId,
+        kind: DataFileKind,
+    ) -> Result<Self, DataFileError> {
+        let data_file = DataFile::open(vfs, id, kind)?;
+        let was_cached = data_file.data.is_cached(data_file.footer.data_end / 2);
+        let sections = data_file.directory()?.iter().rev().map(|meta| meta.section).collect();
+        Ok(Self { data_file, sections, extent: None, was_cached })
+    }
+
+    /// Checks one block or index section and returns its size, or `None` at the end of the file.
+    /// After an error, the next call checks the same part.
+    pub(crate) fn verify_next(&mut self) -> Result<Option<u64>, DataFileError> {
+        if let Some((index, at)) = &mut self.extent
+            && let Some(block) = index.blocks.get(*at)
+        {
+            self.data_file.reader(index).block(*at)?;
+            *at += 1;
+            return Ok(Some(block.length.into()));
+        }
+        let Some(&section) = self.sections.last() else {
+            if !self.was_cached {
+                // The next scan then reads from the disk again, and not from memory.
+                self.data_file.data.evict_from_cache();
+            }
+            return Ok(None);
+        };
+        self.extent = Some((self.data_file.index(section)?, 0));
+        self.sections.pop();
+        Ok(Some(section.1.into()))
     }
 }
 

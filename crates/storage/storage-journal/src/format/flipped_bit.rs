@@ -1,0 +1,101 @@
+//! Finds a single flipped bit in a group from its checksums (ADR 116).
+//!
+//! Larger damage can look like one flipped bit, with a probability of the frame's bits divided by
+//! 2^32. The result is therefore used only in memory, and the batches on the disk stay damaged.
+
+use bytes::Bytes;
+
+use crate::format::frame::{self, u32_at};
+use crate::format::group::{self, GroupHeader, HEADER_BYTES};
+use crate::random::Uuid;
+
+/// The polynomial of CRC-32C, with the lowest bit first.
+const POLYNOMIAL: u32 = 0x82f6_3b78;
+
+fn with_flipped(bytes: &[u8], bit: usize) -> Option<Bytes> {
+    let mut copy = bytes.to_vec();
+    *copy.get_mut(bit / 8)? ^= 1 << (bit % 8);
+    Some(copy.into())
+}
+
+/// Decodes a group header that has at most one flipped bit.
+pub(crate) fn correct_header(head: &[u8], uuid: &Uuid) -> Option<GroupHeader> {
+    let flipped = |bit| GroupHeader::decode(&with_flipped(head, bit)?, uuid);
+    GroupHeader::decode(head, uuid).or_else(|| (0..HEADER_BYTES * 8).find_map(flipped))
+}
+
+/// Returns a padded group with valid frames, if it has at most one flipped bit after its header.
+pub(crate) fn correct_frames(bytes: &Bytes, header: &GroupHeader, uuid: &Uuid) -> Option<Bytes> {
+    let is_valid = |bytes: &Bytes| group::decode_frames(bytes, header, uuid).is_ok();
+    if is_valid(bytes) {
+        return Some(bytes.clone());
+    }
+    let (seed, mut at) = (frame::seed(uuid), HEADER_BYTES);
+    while let Ok(frame) = frame::decode(bytes, at, seed) {
+        at += frame::padded(frame.length);
+    }
+    // The bit is in the checked part of this frame, in the padding, or in its length or checksum.
+    let end = match at < header.length {
+        true => at.saturating_add(u32_at(bytes, at)? as usize),
+        false => at,
+    };
+    let checked = bytes.get(at + 8..end).and_then(|checked| {
+        let difference = crc32c::crc32c_append(seed, checked) ^ u32_at(bytes, at + 4)?;
+        Some((at + 8) * 8 + locate(difference, checked.len())?)
+    });
+    let mut after = bytes.iter().enumerate().skip(end);
+    let padding = after.find(|(_, byte)| **byte != 0);
+    let padding = padding.map(|(at, byte)| at * 8 + byte.trailing_zeros() as usize);
+    let bits = checked.into_iter().chain(padding).chain(at * 8..(at + 8) * 8);
+    bits.filter_map(|bit| with_flipped(bytes, bit)).find(is_valid)
+}
+
+/// Returns the bit of a message of `length` bytes that changes its checksum by `difference`.
+fn locate(difference: u32, length: usize) -> Option<usize> {
+    let mut change = 1_u32;
+    (0..length * 8).rev().find(|_| {
+        change = (change >> 1) ^ if change & 1 == 1 { POLYNOMIAL } else { 0 };
+        change == difference
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::frame::FrameKind;
+    use crate::format::group::GroupBuilder;
+
+    const UUID: Uuid = [7; 16];
+
+    fn group() -> (Bytes, GroupHeader) {
+        let mut group = GroupBuilder::new();
+        for body in [&b"one"[..], b"another body"] {
+            group.push(FrameKind::Meta, 0, 1, |_| {}, |out| out.extend(body)).expect("short");
+        }
+        let bytes = Bytes::copy_from_slice(group.seal(&UUID, 5, 4, 3));
+        let header = GroupHeader::decode(&bytes, &UUID).expect("valid");
+        (bytes, header)
+    }
+
+    #[test]
+    fn every_single_bit_is_found() {
+        let (bytes, header) = group();
+        for bit in 0..(header.length + 16) * 8 {
+            let damaged = with_flipped(&bytes, bit).expect("in the group");
+            assert_eq!(correct_header(&damaged[..HEADER_BYTES], &UUID), Some(header), "{bit}");
+            let corrected = correct_frames(&damaged, &header, &UUID).expect("one bit");
+            assert_eq!(corrected[HEADER_BYTES..], bytes[HEADER_BYTES..], "{bit}");
+        }
+    }
+
+    #[test]
+    fn two_flipped_bits_are_not_corrected() {
+        let (bytes, header) = group();
+        let once = with_flipped(&bytes, (HEADER_BYTES + 33) * 8).expect("in the group");
+        for bit in (HEADER_BYTES * 8..header.length * 8).filter(|it| *it != (HEADER_BYTES + 33) * 8)
+        {
+            let twice = with_flipped(&once, bit).expect("in the group");
+            assert_eq!(correct_frames(&twice, &header, &UUID), None, "{bit}");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Replaces the files in which a read or the scan has found damage.
+//!
+//! A single node gives up the damaged records (ADR 40). A replica requests them from the others, and
+//! removes a file from its list when it no longer uses the file (ADR 116).
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use hashbrown::HashSet;
+use storage::Damage;
+use storage::replica::RecordRange;
+
+use super::flush::Skipped;
+use super::merge::FileInfo;
+use super::{Maintenance, MaintenanceError, SyncBarrier, TIERS_RETRY};
+use crate::files::{data_file, state_table};
+use crate::fs::vfs;
+use crate::patch::PatchTarget;
+use crate::read_state::Counters;
+use crate::wal::segment;
+
+impl Maintenance {
+    /// Quarantines the data files that are missing or do not have their recorded length.
+    pub(super) fn check_lengths(&self) {
+        let Some(manifest) = &self.manifest else { return };
+        for (id, meta) in &manifest.content().data_files {
+            let names = data_file::names(*id, meta.kind);
+            let reason = match names
+                .map(|name| self.vfs.open(&name)?.length())
+                .sum::<io::Result<u64>>()
+            {
+                Ok(bytes) if bytes == meta.bytes => continue,
+                Ok(bytes) => format!("the data file has {bytes} bytes instead of {}", meta.bytes),
+                Err(error) if vfs::is_damage(&error) => {
+                    format!("failed to open the data file: {error}")
+                }
+                Err(_) => continue,
+            };
+            if let Some(name) = data_file::names(*id, meta.kind).next() {
+                self.read_state.report_damage(&name, &reason, None);
+            }
+        }
+    }
+
+    /// Rewrites the manifest or one data file if it is damaged. Returns `true` if it did.
+    pub(super) fn rewrite_damaged(
+        &mut self,
+        sync: SyncBarrier<'_>,
+    ) -> Result<bool, MaintenanceError> {
+        if self.is_manifest_damaged
+            && let Some(manifest) = &mut self.manifest
+        {
+            manifest.write_again()?;
+            self.is_manifest_damaged = false;
+            return Ok(true);
+        }
+        let Some(damaged) = self.damaged_file() else { return Ok(false) };
+        self.optional = true;
+        let merged = self.merge(&[damaged], &HashSet::new(), sync);
+        let has_failed = !matches!(merged, Ok(()) | Err(MaintenanceError::MissingRecords));
+        self.no_tiers_before = has_failed.then(|| Instant::now() + TIERS_RETRY);
+        merged.map(|()| true)
+    }
+
+    /// Returns a damaged data file whose records can be copied to a new file now.
+    fn damaged_file(&self) -> Option<FileInfo> {
+        let listed = &self.manifest.as_ref()?.content().data_files;
+        let is_suspended = self.no_tiers_before.is_some_and(|time| Instant::now() < time);
+        if is_suspended || self.pool.reserve.is_released() {
+            return None;
+        }
+        self.read_state.damage_list().data_files().into_iter().find_map(|id| {
+            self.check_fetched(PatchTarget::DataFile(id)).ok()?;
+            listed.get(&id).map(|meta| FileInfo { id, kind: meta.kind, bytes: meta.bytes })
+        })
+    }
+
+    /// Fails while a replica waits for records.
+    pub(super) fn check_fetched(&self, target: PatchTarget) -> Result<(), MaintenanceError> {
+        let is_waiting = self.read_state.repairs().is_some_and(|it| it.is_waiting(target));
+        if is_waiting { Err(MaintenanceError::MissingRecords) } else { Ok(()) }
+    }
+
+    /// Requests the live records that a copy on a replica has skipped, and fails if there are any.
+    pub(super) fn request_records(
+        &self,
+        target: PatchTarget,
+        skipped: &Skipped,
+    ) -> Result<(), MaintenanceError> {
+        let Some(repairs) = self.read_state.repairs() else { return Ok(()) };
+        let ranges = skipped.iter().cloned().map(|(log, offsets)| RecordRange { log, offsets });
+        let needed: Vec<_> = ranges.filter(|range| self.read_state.is_needed(range)).collect();
+        if needed.is_empty() {
+            return Ok(());
+        }
+        repairs.request(target, needed)?;
+        Err(MaintenanceError::MissingRecords)
+    }
+
+    /// Has a damaged segment flushed early. Returns `true` if the writer must be woken to seal it.
+    pub(super) fn flush_early(&self, sequence: u64) -> bool {
+        self.read_state.damaged_segment.fetch_max(sequence, Ordering::Relaxed);
+        self.segments.range().is_some_and(|(_, current)| current == sequence)
+            && !self.read_state.wants_seal.swap(true, Ordering::AcqRel)
+    }
+
+    /// Starts the repairs of a replica, and ends those that are complete. Returns `true` if the
+    /// writer must be woken to seal a segment.
+    pub(super) fn track_repairs(&mut self) -> bool {
+        let read_state = self.read_state.clone();
+        let Some(repairs) = read_state.repairs() else { return false };
+        let (mut must_wake, mut targets) = (false, Vec::new());
+        for Damage { file, reason, .. } in repairs.files.entries() {
+            let is_in_use = if let Some((id, _)) = data_file::parse_name(&file) {
+                let listed = self.manifest.as_ref().map(|it| &it.content().data_files);
+                targets.push(PatchTarget::DataFile(id));
+                self.unlisted.contains_key(&id) || listed.is_some_and(|all| all.contains_key(&id))
+            } else if let Some(sequence) = segment::parse_name(&file) {
+                // Its entries cannot be sent, so a replica that lacks them gets a snapshot.
+                read_state.overdue_below.fetch_max(sequence + 1, Ordering::Relaxed);
+                must_wake |= self.flush_early(sequence);
+                let is_flushed = sequence < read_state.needed_from.load(Ordering::Acquire);
+                targets.extend((!is_flushed).then_some(PatchTarget::Wal));
+                self.segments.get(sequence).is_some()
+            } else if self.checkpoint.files().iter().any(|it| state_table::name(it.id) == file) {
+                self.checkpoint.set_damaged(&file, &reason);
+                true
+            } else {
+                self.is_manifest_damaged
+            };
+            if !is_in_use {
+                repairs.files.remove(&file);
+                Counters::add(&read_state.counters.repaired_files, 1);
+                tracing::warn!("repaired the damaged file {file}; check the disk");
+            }
+        }
+        repairs.retain(|target| targets.contains(&target), |range| read_state.is_needed(range));
+        must_wake
+    }
+}

@@ -1,0 +1,257 @@
+//! Reads all files at a limited rate, so that damage is found while it can be repaired (ADR 116).
+//!
+//! The scan runs in small parts between the other steps of maintenance, and writes nothing. It does
+//! not store its position. Each pass begins at another file instead, so that frequent restarts do
+//! not leave the same files unread.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use storage::Health;
+
+use super::{Maintenance, SyncBarrier};
+use crate::files::data_file::{self, DataFileError, Verifier};
+use crate::files::{FileId, state_table};
+use crate::fs::vfs;
+use crate::manifest;
+use crate::read_state::Counters;
+use crate::wal::recovery::{self, GroupRead, OpenError};
+use crate::wal::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
+
+/// The pause before a pass is this fraction of the time since the start, within the limits below.
+const PAUSE_DIVISOR: u32 = 10;
+const PAUSE_MIN: Duration = Duration::from_secs(10);
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
+/// The longest time for which the scan delays other maintenance, unless one part takes longer.
+const TURN_MAX: Duration = Duration::from_millis(100);
+/// The number of bytes that a smaller read counts as.
+const READ_BYTES_MIN: u64 = 4096;
+
+/// The next part of a file to verify.
+#[derive(Debug)]
+enum ScanPart {
+    Manifest,
+    Table(FileId),
+    SegmentHeader(u64),
+    Group { sequence: u64, position: u64, lsn: u64 },
+    DataFile(FileId),
+    Blocks(FileId, Box<Verifier>),
+}
+
+/// The progress of the scan.
+#[derive(Debug)]
+pub(super) struct Scanner {
+    /// The rest of the current pass, from the end to the start.
+    parts: Vec<ScanPart>,
+    started: Instant,
+    next_pass: Instant,
+    /// The time at which the rate limit allows the next read.
+    next_read: Instant,
+}
+
+impl Default for Scanner {
+    fn default() -> Self {
+        let now = Instant::now();
+        Self { parts: Vec::new(), started: now, next_pass: now + PAUSE_MIN, next_read: now }
+    }
+}
+
+impl Maintenance {
+    /// Continues the scan as far as its rate allows.
+    pub(super) fn scan_if_due(&mut self, sync: SyncBarrier<'_>) {
+        let (rate, now) = (self.options.scan_bytes_per_second, Instant::now());
+        let is_paused = self.scanner.parts.is_empty() && now < self.scanner.next_pass;
+        if rate == 0 || self.options.test_clock.is_some() || is_paused {
+            return;
+        }
+        if self.scanner.parts.is_empty() {
+            self.begin_scan();
+        }
+        // Maintenance runs about once per second, and the allowance of a longer time is not saved.
+        let earliest = now.checked_sub(Duration::from_secs(1)).unwrap_or(now);
+        self.scanner.next_read = self.scanner.next_read.max(earliest);
+        while self.scanner.next_read <= now
+            && let Some(bytes) = self.scan_part(sync)
+        {
+            let bytes = bytes.max(READ_BYTES_MIN);
+            self.scanner.next_read += Duration::from_secs_f64(bytes as f64 / rate as f64);
+            if self.read_state.io_budget.note_background() || now.elapsed() > TURN_MAX {
+                break;
+            }
+        }
+        let pause = (now - self.scanner.started) / PAUSE_DIVISOR;
+        self.scanner.next_pass = now + pause.clamp(PAUSE_MIN, PAUSE_MAX);
+    }
+
+    /// Runs a whole pass now.
+    pub(crate) fn scan(&mut self, sync: SyncBarrier<'_>) {
+        self.begin_scan();
+        while self.scan_part(sync).is_some() {}
+    }
+
+    fn begin_scan(&mut self) {
+        let listed = self.manifest.iter().flat_map(|it| it.content().data_files.keys());
+        let mut parts: Vec<_> = listed.copied().map(ScanPart::DataFile).collect();
+        let (oldest, newest) = self.segments.range().unwrap_or_default();
+        parts.extend((oldest..=newest).map(ScanPart::SegmentHeader));
+        let first = self.now_ms().unsigned_abs() % parts.len().max(1) as u64;
+        parts.rotate_left(first as usize);
+        parts.extend(self.checkpoint.files().iter().map(|table| ScanPart::Table(table.id)));
+        parts.push(ScanPart::Manifest);
+        self.scanner.parts = parts;
+    }
+
+    /// Verifies the next part and returns its size in bytes, or `None` at the end of the pass.
+    fn scan_part(&mut self, sync: SyncBarrier<'_>) -> Option<u64> {
+        let bytes = match self.scanner.parts.pop()? {
+            ScanPart::Manifest => self.scan_manifest(),
+            ScanPart::Table(id) => self.scan_table(id),
+            ScanPart::SegmentHeader(sequence) => self.scan_segment_header(sequence, sync),
+            ScanPart::Group { sequence, position, lsn } => {
+                self.scan_group(sequence, position, lsn, sync)
+            }
+            ScanPart::DataFile(id) => self.scan_data_file(id, None),
+            ScanPart::Blocks(id, verifier) => self.scan_data_file(id, Some(verifier)),
+        };
+        let (counters, bytes) = (&self.read_state.counters, bytes.unwrap_or(0));
+        Counters::add(&counters.scanned_bytes, bytes);
+        Counters::add(&counters.scans, self.scanner.parts.is_empty().into());
+        Some(bytes)
+    }
+
+    fn scan_manifest(&mut self) -> Option<u64> {
+        self.manifest.as_ref().filter(|manifest| !manifest.is_poisoned())?;
+        let read = || manifest::read(self.vfs.as_ref());
+        if let Err(error) = read().or_else(|_| read())
+            && let Some(name) = error.damaged_file()
+        {
+            let reason = format!("{error}; the manifest is written again, so nothing is lost");
+            self.read_state.report_damage(&name, &reason, None);
+            self.is_manifest_damaged = true;
+        }
+        Some(manifest::LOG_BYTES.into())
+    }
+
+    fn scan_table(&mut self, id: FileId) -> Option<u64> {
+        let table = self.checkpoint.files().into_iter().find(|table| table.id == id)?;
+        let find = || {
+            state_table::verify(self.vfs.as_ref(), id).into_iter().find(|error| error.is_damage())
+        };
+        match find().and_then(|_| find()) {
+            Some(error) => {
+                let name = state_table::name(id);
+                let reason =
+                    format!("{error}; the checkpoint is written again, so nothing is lost");
+                self.read_state.report_damage(&name, &reason, None);
+                self.checkpoint.set_damaged(&name, &reason);
+            }
+            None => self.copies.recheck(id),
+        }
+        Some(2 * table.bytes)
+    }
+
+    fn scan_segment_header(&mut self, sequence: u64, sync: SyncBarrier<'_>) -> Option<u64> {
+        let segment = self.segments.get(sequence)?;
+        // The name of a flushed segment can be removed at any time.
+        let is_flushed = sequence < self.read_state.needed_from.load(Ordering::Acquire);
+        let find = || match vfs::read_bytes(segment.file(), 0, FIRST_GROUP as usize) {
+            Ok(_) if !is_flushed && !self.vfs.exists(&segment::name(sequence)).unwrap_or(true) => {
+                Some("the file is missing".to_owned())
+            }
+            Ok(bytes) => SegmentHeader::bad_copies(&bytes)
+                .next()
+                .map(|position| format!("the header at byte {position} is corrupt")),
+            Err(error) => vfs::is_damage(&error).then(|| format!("read failed: {error}")),
+        };
+        match find().and_then(|_| find()) {
+            Some(problem) => self.report_segment(sequence, &problem, sync),
+            None => {
+                let (position, lsn) = (FIRST_GROUP, segment.header.first_lsn);
+                self.scanner.parts.push(ScanPart::Group { sequence, position, lsn });
+            }
+        }
+        Some(FIRST_GROUP)
+    }
+
+    fn scan_group(
+        &mut self,
+        sequence: u64,
+        position: u64,
+        lsn: u64,
+        sync: SyncBarrier<'_>,
+    ) -> Option<u64> {
+        let segment = self.segments.get(sequence).filter(|_| self.is_written(sequence, lsn))?;
+        let read = || group_bytes(&segment, position, lsn);
+        match read().or_else(|_| read()) {
+            Ok(bytes) => {
+                let (position, lsn) = (position + bytes?, lsn + 1);
+                self.scanner.parts.push(ScanPart::Group { sequence, position, lsn });
+                bytes
+            }
+            Err(problem) => {
+                self.report_segment(sequence, &format!("{problem} at byte {position}"), sync);
+                None
+            }
+        }
+    }
+
+    /// Returns `true` if a group has been written completely, and to this segment or an earlier one.
+    fn is_written(&self, sequence: u64, lsn: u64) -> bool {
+        // This is read first, because a later group can be in a segment that does not exist yet.
+        let written = self.pins.written_lsn();
+        let is_current = self.segments.range().is_some_and(|(_, newest)| newest == sequence);
+        match self.segments.get(sequence + 1) {
+            Some(next) => lsn < next.header.first_lsn,
+            None => is_current && lsn <= written,
+        }
+    }
+
+    fn report_segment(&self, sequence: u64, problem: &str, sync: SyncBarrier<'_>) {
+        // After a failed fsync, the newest groups can be missing.
+        if self.status.health_state.health() == Health::Poisoned {
+            return;
+        }
+        let reason = format!("{problem}; the intact records of the segment are copied");
+        self.read_state.report_damage(&segment::name(sequence), &reason, None);
+        if !self.read_state.is_replica() && self.flush_early(sequence) {
+            // The barrier wakes the writer.
+            sync();
+        }
+    }
+
+    fn scan_data_file(&mut self, id: FileId, verifier: Option<Box<Verifier>>) -> Option<u64> {
+        let kind = self.manifest.as_ref()?.content().data_files.get(&id)?.kind;
+        let open = || Verifier::open(&self.vfs, id, kind).map(Box::new);
+        let verify = || -> Result<_, DataFileError> {
+            let mut verifier = verifier.map_or_else(|| open().or_else(|_| open()), Ok)?;
+            let bytes = verifier.verify_next().or_else(|_| verifier.verify_next())?;
+            Ok(bytes.map(|bytes| (bytes, verifier)))
+        };
+        match verify() {
+            Ok(progress) => {
+                let (bytes, verifier) = progress?;
+                self.scanner.parts.push(ScanPart::Blocks(id, verifier));
+                return Some(bytes);
+            }
+            Err(error) if error.is_damage() => {
+                let (file, reason) = error.describe();
+                self.read_state.report_damage(file, &reason, None);
+            }
+            Err(error) => {
+                let name = data_file::data_name(id, kind);
+                tracing::debug!(%error, name, "failed to scan a data file");
+            }
+        }
+        None
+    }
+}
+
+/// Returns the size of an intact group, `None` if it cannot be read at present, or its damage.
+fn group_bytes(segment: &Segment, position: u64, lsn: u64) -> Result<Option<u64>, String> {
+    match recovery::read_group(segment, position, lsn) {
+        Ok(GroupRead::Group(header, ..)) => Ok(Some(header.padded())),
+        Ok(GroupRead::Invalid(reason)) => Err(reason),
+        Err(OpenError::Io { source, .. }) if vfs::is_damage(&source) => Err(source.to_string()),
+        Err(_) => Ok(None),
+    }
+}

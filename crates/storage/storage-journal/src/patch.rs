@@ -1,0 +1,284 @@
+//! The records that a replica fetches from other replicas to replace damaged ones (ADR 116).
+//!
+//! A flush or merge that meets damaged records gives up and requests them. They arrive in chunks,
+//! which wait in a temporary file. The next attempt then copies them in place of the damaged ones.
+//!
+//! ```text
+//! chunk  [crc: u32][log: u64][start: u64][end: u64][batches: u32](batch)*   crc32c over the rest
+//! batch  [base: u64][last: u64][max timestamp: i64][appended: i64]
+//!        [subjects: u32]([subject: bytes])*[batch: bytes]
+//! ```
+//!
+//! A chunk has all live batches that begin in its range of offsets.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::{BufMut, Bytes};
+use model::subject::Subject;
+use storage::replica::RecordRange;
+use storage::{LogId, Offset, Subjects};
+
+use crate::files::FileId;
+use crate::files::data_file::FlushedBatch;
+use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length};
+use crate::format::frame::put;
+use crate::fs::vfs::{self, Vfs, VfsFile};
+use crate::quarantine::Quarantine;
+
+/// Receives batches in offset order.
+pub(crate) type BatchSink<'a> = &'a mut dyn FnMut(&FlushedBatch) -> io::Result<()>;
+
+/// The place of damaged records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PatchTarget {
+    /// The segments that have not been flushed.
+    Wal,
+    DataFile(FileId),
+}
+
+/// The batches of a range of offsets.
+#[derive(Debug)]
+pub(crate) struct Chunk {
+    pub(crate) range: RecordRange,
+    pub(crate) batches: Vec<FlushedBatch>,
+}
+
+impl Chunk {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = vec![0; 4];
+        let RecordRange { log, offsets } = &self.range;
+        [log.0, offsets.start, offsets.end].into_iter().for_each(|number| out.put_u64_le(number));
+        put_length(&mut out, self.batches.len());
+        for batch in &self.batches {
+            out.put_u64_le(batch.base);
+            out.put_u64_le(batch.last);
+            out.put_i64_le(batch.max_timestamp_ms);
+            out.put_i64_le(batch.appended_ms);
+            let subjects = match &batch.subjects {
+                Subjects::One(subject) => std::slice::from_ref(subject),
+                Subjects::Each(each) => &each[..],
+            };
+            put_length(&mut out, subjects.len());
+            subjects.iter().for_each(|subject| put_bytes(&mut out, subject.as_bytes()));
+            put_bytes(&mut out, &batch.bytes);
+        }
+        let crc = crc32c::crc32c(out.get(4..).unwrap_or_default());
+        put(&mut out, 0, &crc.to_le_bytes());
+        out.into()
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, EntryError> {
+        let mut fields = FieldReader { rest: bytes, field: "chunk of records" };
+        if fields.u32()? != crc32c::crc32c(&fields.rest) {
+            return Err(EntryError("checksum"));
+        }
+        let range =
+            RecordRange { log: LogId(fields.u64()?), offsets: fields.u64()?..fields.u64()? };
+        let batches = fields.list(40, |fields| {
+            let (base, last) = (fields.u64()?, fields.u64()?);
+            let (max_timestamp_ms, appended_ms) = (fields.i64()?, fields.i64()?);
+            let subjects = fields.list(4, |fields| {
+                Subject::from_canonical(fields.bytes()?).map_err(|_| EntryError("subject"))
+            })?;
+            let subjects = match <[Subject; 1]>::try_from(subjects) {
+                Ok([subject]) => Subjects::One(subject),
+                Err(each) => Subjects::Each(each.into()),
+            };
+            let bytes = fields.bytes()?;
+            Ok(FlushedBatch { base, last, max_timestamp_ms, appended_ms, bytes, subjects })
+        })?;
+        if range.offsets.is_empty() {
+            Err(EntryError("offsets"))
+        } else {
+            Ok(Self { range, batches })
+        }
+    }
+}
+
+/// The damaged files of a replica, and the records that their repair needs.
+#[derive(Debug)]
+pub(crate) struct Repairs {
+    vfs: Arc<dyn Vfs>,
+    pub(crate) files: Quarantine,
+    patches: Mutex<BTreeMap<PatchTarget, Arc<Patch>>>,
+}
+
+impl Repairs {
+    pub(crate) fn new(vfs: Arc<dyn Vfs>, files: Quarantine) -> Self {
+        Self { vfs, files, patches: Mutex::default() }
+    }
+
+    pub(crate) fn patch(&self, target: PatchTarget) -> Option<Arc<Patch>> {
+        lock(&self.patches).get(&target).cloned()
+    }
+
+    /// Returns `true` if requested records have not arrived yet.
+    pub(crate) fn is_waiting(&self, target: PatchTarget) -> bool {
+        self.patch(target).is_some_and(|patch| !lock(&patch.state).missing.is_empty())
+    }
+
+    /// Requests ranges, which are in order within each log. Adjacent ones are joined.
+    pub(crate) fn request(&self, target: PatchTarget, mut all: Vec<RecordRange>) -> io::Result<()> {
+        all.dedup_by(|next, previous| {
+            let joins = (next.log, next.offsets.start) == (previous.log, previous.offsets.end);
+            if joins {
+                previous.offsets.end = next.offsets.end;
+            }
+            joins
+        });
+        let create = || Patch::create(&self.vfs, target).map(Arc::new);
+        let patch = self.patch(target).map_or_else(create, Ok)?;
+        let missing = all.into_iter().map(|it| ((it.log, it.offsets.start), it.offsets.end));
+        lock(&patch.state).missing = missing.collect();
+        lock(&self.patches).insert(target, patch);
+        Ok(())
+    }
+
+    fn all(&self) -> Vec<Arc<Patch>> {
+        lock(&self.patches).values().cloned().collect()
+    }
+
+    /// Returns the requested ranges that have not arrived.
+    pub(crate) fn missing(&self) -> Vec<RecordRange> {
+        let mut all = Vec::new();
+        for patch in self.all() {
+            let state = lock(&patch.state);
+            let ranges = state.missing.iter();
+            all.extend(
+                ranges.map(|(&(log, start), &end)| RecordRange { log, offsets: start..end }),
+            );
+        }
+        all
+    }
+
+    /// Drops the patches of repaired targets, and the requests for records that have been deleted.
+    pub(crate) fn retain(
+        &self,
+        is_damaged: impl Fn(PatchTarget) -> bool,
+        is_needed: impl Fn(&RecordRange) -> bool,
+    ) {
+        // The files of dropped patches are removed with this list, after the lock is released.
+        let all = self.all();
+        lock(&self.patches).retain(|target, _| is_damaged(*target));
+        for patch in &all {
+            let missing = &mut lock(&patch.state).missing;
+            missing
+                .retain(|&(log, start), end| is_needed(&RecordRange { log, offsets: start..*end }));
+        }
+    }
+
+    /// Stores a chunk that begins a missing range, and returns the offset at which it ends.
+    pub(crate) fn import(&self, bytes: &Bytes) -> io::Result<Offset> {
+        let RecordRange { log, offsets } =
+            Chunk::decode(bytes.clone()).map_err(io::Error::other)?.range;
+        let key = (log, offsets.start);
+        for patch in self.all() {
+            let mut state = lock(&patch.state);
+            if !state.missing.contains_key(&key) {
+                continue;
+            }
+            let stored =
+                StoredChunk { end: offsets.end, position: state.length, length: bytes.len() };
+            drop(state);
+            // One import runs at a time, so no other one uses this position.
+            vfs::write_all(patch.file.as_ref(), bytes, stored.position)?;
+            state = lock(&patch.state);
+            state.length += bytes.len() as u64;
+            state.chunks.insert(key, stored);
+            if let Some(end) = state.missing.remove(&key).filter(|end| offsets.end < *end) {
+                state.missing.insert((log, offsets.end), end);
+            }
+        }
+        Ok(offsets.end)
+    }
+}
+
+/// The records that have been requested and fetched for one [`PatchTarget`].
+#[derive(Debug)]
+pub(crate) struct Patch {
+    vfs: Arc<dyn Vfs>,
+    name: String,
+    file: Arc<dyn VfsFile>,
+    state: Mutex<PatchState>,
+}
+
+#[derive(Debug, Default)]
+struct PatchState {
+    /// The end of each missing range, by its log and start.
+    missing: BTreeMap<(LogId, Offset), Offset>,
+    chunks: BTreeMap<(LogId, Offset), StoredChunk>,
+    /// The length of the file.
+    length: u64,
+    /// The chunk that was read last, with its position. A flush asks for one batch at a time.
+    recent: Option<(u64, Arc<Chunk>)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct StoredChunk {
+    end: Offset,
+    position: u64,
+    length: usize,
+}
+
+impl Patch {
+    fn create(vfs: &Arc<dyn Vfs>, target: PatchTarget) -> io::Result<Self> {
+        // Recovery removes the files with this suffix.
+        let name = match target {
+            PatchTarget::Wal => "wal.patch.new".to_owned(),
+            PatchTarget::DataFile(id) => format!("{id}.patch.new"),
+        };
+        vfs::remove_if_there(vfs.as_ref(), &name)?;
+        Ok(Self { vfs: vfs.clone(), file: vfs.create(&name)?, name, state: Mutex::default() })
+    }
+
+    /// Passes on the fetched batches from the start of a range. Returns the rest of the range.
+    pub(crate) fn read(
+        &self,
+        log: LogId,
+        mut offsets: Range<Offset>,
+        take: BatchSink<'_>,
+    ) -> io::Result<Range<Offset>> {
+        while !offsets.is_empty()
+            && let Some(chunk) = self.chunk_at(log, offsets.start)
+        {
+            let first = chunk.batches.partition_point(|batch| batch.base < offsets.start);
+            let batches = chunk.batches.iter().skip(first);
+            batches.take_while(|batch| batch.base < offsets.end).try_for_each(&mut *take)?;
+            offsets.start = chunk.range.offsets.end;
+        }
+        Ok(offsets)
+    }
+
+    /// Returns the chunk with an offset. One that cannot be read back counts as missing again.
+    fn chunk_at(&self, log: LogId, offset: Offset) -> Option<Arc<Chunk>> {
+        let state = lock(&self.state);
+        let (_, &stored) = state.chunks.range((log, 0)..=(log, offset)).next_back()?;
+        let recent = state.recent.clone().filter(|(position, _)| *position == stored.position);
+        drop(state);
+        if stored.end <= offset {
+            return None;
+        }
+        if let Some((_, chunk)) = recent {
+            return Some(chunk);
+        }
+        let bytes = vfs::read_bytes(self.file.as_ref(), stored.position, stored.length).ok()?;
+        let chunk = Arc::new(Chunk::decode(bytes).ok()?);
+        lock(&self.state).recent = Some((stored.position, chunk.clone()));
+        Some(chunk)
+    }
+}
+
+impl Drop for Patch {
+    fn drop(&mut self) {
+        if let Err(error) = vfs::remove_if_there(self.vfs.as_ref(), &self.name) {
+            tracing::warn!(%error, name = self.name, "failed to remove the records of a repair");
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

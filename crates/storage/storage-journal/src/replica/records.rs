@@ -1,0 +1,110 @@
+//! Exchanges the records that a replica has lost to damage, in the encoding of [`crate::patch`].
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use storage::replica::RecordRange;
+use storage::state::Extent;
+use storage::state::query::{BatchSource, FetchError};
+use storage::{LogId, Offset, StoredBatch};
+
+use crate::engine::EngineParts;
+use crate::files::data_file::FlushedBatch;
+use crate::patch::Chunk;
+use crate::read_state::{LogReader, ReadState};
+
+/// The size of the batches beyond which a chunk takes no further read.
+const CHUNK_BYTES: usize = 1 << 20;
+/// The number of WAL batches that are looked up per lock acquisition.
+const LOOKUP_BATCHES: usize = 100;
+
+/// Reads a chunk from the start of a range. It ends before damage of this replica.
+pub(super) fn export(parts: &EngineParts, range: &RecordRange) -> Result<Bytes, String> {
+    let RecordRange { log, offsets } = range;
+    let (mut batches, mut next, mut bytes) = (Vec::new(), offsets.start, 0);
+    while next < offsets.end && bytes < CHUNK_BYTES {
+        let known = batches.len();
+        match read(&parts.read_state, *log, next..offsets.end, &mut batches) {
+            Ok(end) => next = end.min(offsets.end),
+            Err(_) if next > offsets.start => break,
+            Err(FetchError::Failed(error)) => return Err(error.to_string()),
+            Err(FetchError::Moved | FetchError::Lost) => {
+                return Err("the records were moved while they were read".to_owned());
+            }
+        }
+        bytes += batches.iter().skip(known).map(|batch| batch.bytes.len()).sum::<usize>();
+    }
+    if parts.pins.is_replaced() {
+        return Err("a snapshot has replaced the data directory".to_owned());
+    }
+    let offsets = offsets.start..next;
+    batches.retain(|batch| offsets.contains(&batch.base));
+    Ok(Chunk { range: RecordRange { log: *log, offsets }, batches }.encode())
+}
+
+/// Adds the first batches of a range, and returns the offset up to which none is missing.
+fn read(
+    read_state: &ReadState,
+    log: LogId,
+    offsets: Range<Offset>,
+    batches: &mut Vec<FlushedBatch>,
+) -> Result<Offset, FetchError> {
+    let (reader, state) = (read_state.reader(log), read_state.state());
+    if let Some(extent) = state.extents(log).into_iter().find(|it| it.last >= offsets.start) {
+        drop(state);
+        if extent.base >= offsets.end {
+            return Ok(offsets.end);
+        }
+        let found = read_extent(&reader, &extent, offsets.start)?;
+        let last = found.last().map_or(extent.last, |batch| batch.last);
+        batches.extend(found);
+        return Ok(last + 1);
+    }
+    let candidates = state.flush_candidates(log, offsets.clone(), u32::MAX, LOOKUP_BATCHES);
+    drop(state);
+    let (mut end, mut size) = (None, 0);
+    for batch in candidates {
+        let bytes = match reader.fetch_at(&batch.location, batch.base..batch.last + 1) {
+            Ok(bytes) if size < CHUNK_BYTES => bytes,
+            Err(error) if end.is_none() => return Err(error),
+            Ok(_) | Err(_) => break,
+        };
+        (end, size) = (Some(batch.last + 1), size + bytes.len());
+        batches.push(FlushedBatch {
+            base: batch.base,
+            last: batch.last,
+            max_timestamp_ms: batch.max_timestamp_ms,
+            appended_ms: batch.appended_ms,
+            bytes,
+            subjects: batch.subjects,
+        });
+    }
+    Ok(end.unwrap_or(offsets.end))
+}
+
+fn read_extent(
+    reader: &LogReader<'_>,
+    extent: &Extent,
+    from: Offset,
+) -> Result<Vec<FlushedBatch>, FetchError> {
+    if !extent.is_evicted() {
+        let batches = reader.extents().read_batches(extent, from, CHUNK_BYTES)?;
+        if reader.take_uploaded().is_empty() {
+            return Ok(batches);
+        }
+    }
+    // A read from the object tier does not return the times of the appends.
+    let with_time = |StoredBatch { base, last, max_timestamp_ms, bytes, subjects }| {
+        let appended_ms = extent.appended_ms;
+        FlushedBatch { base, last, max_timestamp_ms, appended_ms, bytes, subjects }
+    };
+    Ok(reader.read(extent, from, CHUNK_BYTES)?.into_iter().map(with_time).collect())
+}
+
+/// Stores a chunk for the repair that has requested it, and returns the offset at which it ends.
+pub(super) fn import(read_state: &ReadState, chunk: &Bytes) -> Result<Offset, String> {
+    let repairs = read_state.repairs().ok_or("the directory does not belong to a replica")?;
+    let end = repairs.import(chunk).map_err(|error| format!("failed to store records: {error}"))?;
+    read_state.maintenance_signal.notify();
+    Ok(end)
+}

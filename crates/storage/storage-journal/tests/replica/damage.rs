@@ -1,0 +1,230 @@
+//! The scan for damage, and its repair with the records of other replicas.
+
+use std::sync::Arc;
+
+use storage::replica::{EntryPayload, Replica, ReplicaHealth};
+use storage::{Engine, Op, ReadError, ReadLimits, WriteMode};
+use storage_journal::inspect::DataDir;
+use storage_journal::sim::{CrashModel, SimFs};
+use storage_journal::vfs::Vfs;
+use storage_journal::{JournalEngine, JournalReplica, OpenError};
+
+use crate::node::{
+    LOG, Node, create, entry, export, install, options, record, submit, wait, write,
+};
+
+/// Returns replicas with the same 100 records, most of which are in data files.
+fn replicas<const N: usize>() -> [Node; N] {
+    let leader = Node::new(9);
+    leader.fill(100);
+    std::array::from_fn(|seed| {
+        let node = Node::new(seed as u64);
+        node.follow(&leader.entries());
+        node.maintain();
+        node
+    })
+}
+
+/// Flips a bit in the newest but `skipped` of the files with a suffix.
+fn flip(node: &Node, suffix: &str, skipped: usize, byte: usize) {
+    let files = node.files(suffix);
+    assert!(node.disk.flip_bit(&files[files.len() - 1 - skipped], byte, 0));
+}
+
+/// Does what the consensus does for a repair, for a few rounds.
+fn repair(node: &Node, peers: &[&Node]) {
+    for _ in 0..5 {
+        node.maintain();
+        for peer in peers {
+            for range in node.replica.missing_records() {
+                if let Ok(records) = wait(|done| peer.replica.export_records(range, done)) {
+                    wait(|done| node.replica.import_records(records, done)).expect("imports");
+                }
+            }
+        }
+        if let Some(index) = node.replica.purgeable(0) {
+            let id = entry(1, index, EntryPayload::Blank).id;
+            wait(|done| node.replica.purge(id, done)).expect("purges");
+        }
+    }
+}
+
+fn assert_intact(node: Node, expected: (Option<u64>, u64)) {
+    assert_eq!((node.replica.damage(), node.digest()), (Vec::new(), expected));
+    let node = node.crash(CrashModel::Kill);
+    node.replica.scan_files();
+    assert_eq!((node.replica.damage(), node.digest().1), (Vec::new(), expected.1));
+}
+
+#[test]
+fn scan_finds_damage_in_every_kind_of_file_and_the_repair_loses_nothing() {
+    let cases = [
+        (".pack", 0, 5),
+        (".pack", 0, 9_000),
+        (".seg", 0, 8192 + 1_000),
+        (".seg", 1, 8192 * 3 + 1_000),
+        (".seg", 1, 100),
+        (".seg", 5, 8192 + 1_000),
+        (".state", 0, 50),
+        (".manifest", 0, 30),
+        ("CURRENT", 0, 30),
+    ];
+    for (suffix, skipped, byte) in cases {
+        let [node, peer] = replicas();
+        flip(&node, suffix, skipped, byte);
+        node.replica.scan_files();
+        assert_eq!(node.replica.damage().len(), 1, "{suffix} {skipped} {byte}");
+        repair(&node, &[&peer]);
+        assert_intact(node, peer.digest());
+    }
+}
+
+#[test]
+fn scan_of_intact_files_writes_nothing() {
+    let [node] = replicas();
+    let before = node.disk.counts();
+    node.replica.scan_files();
+    node.maintain();
+    let after = node.disk.counts();
+    assert!(after.bytes_read > before.bytes_read + 300_000);
+    assert_eq!((after.writes, after.creates), (before.writes, before.creates));
+}
+
+#[test]
+fn damaged_records_fail_the_read_until_they_are_fetched() {
+    let [node, peer] = replicas();
+    let engine = node.lead();
+    flip(&node, ".pack", 0, 9_000);
+    let read_all = || -> Result<u64, ReadError> {
+        let (limits, mut next) = (ReadLimits { max_bytes: usize::MAX, include_pinned: false }, 0);
+        while next < 100 {
+            for batch in engine.read(LOG, next, limits)? {
+                assert_eq!(batch.base, next, "nothing is skipped");
+                next += 1;
+            }
+        }
+        Ok(next)
+    };
+    assert!(matches!(read_all(), Err(ReadError::Unreadable(_))));
+    repair(&node, &[]);
+    assert!(read_all().is_err() && node.replica.health() == ReplicaHealth::Good);
+    node.commit(engine.as_ref(), record(10)).expect("writes continue");
+    repair(&node, &[&peer]);
+    assert_eq!(read_all(), Ok(101));
+}
+
+#[test]
+fn missing_file_is_fetched_from_peers_that_are_damaged_in_other_places() {
+    let [node, one, other] = replicas();
+    let expected = node.digest();
+    node.replica.idle();
+    node.disk.remove(&node.files(".pack")[0]).expect("exists");
+    let node = node.crash(CrashModel::Kill);
+    assert!(one.disk.flip_bit(&one.files(".pack")[0], 1_000, 0));
+    assert!(other.disk.flip_bit(&other.files(".pack")[0], 100_000, 0));
+    repair(&node, &[&one, &other]);
+    repair(&one, &[&other, &node]);
+    repair(&other, &[&node]);
+    assert_intact(node, expected);
+    assert_intact(one, expected);
+}
+
+#[test]
+fn damage_is_remembered_across_a_restart_and_is_not_sent_in_a_snapshot() {
+    let [node, peer] = replicas();
+    flip(&node, ".pack", 0, 9_000);
+    let mut source = wait(|done| node.replica.export(done)).expect("exports");
+    while let Ok(chunk) = wait(|done| source.next_chunk(done)) {
+        assert!(chunk.is_some(), "the damage was sent");
+    }
+    node.replica.idle();
+    node.maintain();
+    let node = node.crash(CrashModel::Kill);
+    assert_eq!(node.replica.damage().len(), 1);
+    assert!(wait(|done| node.replica.export(done)).is_err());
+    repair(&node, &[&peer]);
+    assert_intact(node, peer.digest());
+}
+
+#[test]
+fn deleting_the_damaged_records_ends_a_repair_without_a_peer() {
+    let [node] = replicas();
+    flip(&node, ".pack", 0, 9_000);
+    node.replica.scan_files();
+    repair(&node, &[]);
+    assert!(!node.replica.missing_records().is_empty());
+    node.commit(node.lead().as_ref(), write(Op::Trim { log: LOG, first: 100 })).expect("trims");
+    repair(&node, &[]);
+    assert_eq!((node.replica.damage(), node.replica.missing_records()), (Vec::new(), Vec::new()));
+}
+
+#[test]
+fn stopped_replicas_with_a_flipped_bit_in_the_wal_repair_each_other() {
+    let nodes: [Node; 3] = replicas();
+    let expected = nodes[0].digest();
+    let mut places = [(1, 8192 + 30), (1, 8192 * 2 + 1_000), (0, 8192 + 1_000)].into_iter();
+    let [one, two, three] = nodes.map(|node| {
+        node.replica.close();
+        let (skipped, byte) = places.next().expect("one for each node");
+        flip(&node, ".seg", skipped, byte);
+        let node = node.crash(CrashModel::Kill);
+        assert_eq!(node.replica.damage().len(), 1);
+        node
+    });
+    repair(&one, &[&two]);
+    repair(&two, &[&three]);
+    repair(&three, &[&one]);
+    [one, two, three].into_iter().for_each(|node| assert_intact(node, expected));
+}
+
+#[test]
+fn missing_flushed_segment_only_shortens_the_log() {
+    let [node] = replicas();
+    let expected = node.digest();
+    node.replica.close();
+    node.disk.remove(&node.files(".seg")[1]).expect("a retained segment");
+    let node = node.crash(CrashModel::Kill);
+    assert_eq!(node.replica.state().purged, node.replica.state().applied);
+    assert_intact(node, expected);
+}
+
+#[test]
+fn replica_that_cannot_open_keeps_its_files_until_it_has_a_snapshot() {
+    let [node, peer] = replicas();
+    node.replica.close();
+    (200..203).for_each(|byte| flip(&node, ".seg", 1, 8192 + byte));
+    let refused = JournalReplica::open_inline(Arc::new(node.disk.clone()), options());
+    assert!(matches!(refused, Err(OpenError::DamagedReplica(_))));
+    let repaired = storage_journal::repair(Arc::new(node.disk.clone()), options());
+    assert!(repaired.expect_err("refused").to_string().contains("belongs to a cluster"));
+    let packs = node.files(".pack").len();
+    storage_journal::set_aside(&node.disk).expect("renames");
+    let node = node.crash(CrashModel::Power);
+    assert_eq!((node.replica.state().last, node.files(".pack.damaged").len()), (None, packs));
+    install(&node.replica, &export(&peer.replica)).expect("installs");
+    assert!(node.files(".damaged").is_empty());
+    assert_intact(node, peer.digest());
+}
+
+#[test]
+fn scan_of_a_single_node_lists_the_loss_and_leaves_an_intact_directory() {
+    for suffix in [".pack", ".seg", ".state", ".manifest"] {
+        let disk = SimFs::new(1);
+        let engine = JournalEngine::open_inline(Arc::new(disk.clone()), options()).expect("opens");
+        submit(&engine, create(WriteMode::Durable));
+        (0..100).for_each(|_| drop(submit(&engine, record(3_000))));
+        while engine.maintain() {}
+        let name = disk.list("").expect("lists").into_iter().find(|name| name.ends_with(suffix));
+        let has_records = matches!(suffix, ".pack" | ".seg");
+        assert!(disk.flip_bit(&name.expect("exists"), if has_records { 9_000 } else { 30 }, 0));
+        engine.scan_files();
+        while engine.maintain() {}
+        let damage = engine.damage();
+        assert!(!damage.is_empty(), "{suffix}");
+        assert_eq!(damage.iter().any(|it| it.lost.is_some()), has_records, "{damage:?}");
+        engine.close();
+        drop(engine);
+        let report = DataDir::open(Arc::new(disk)).and_then(|dir| dir.verify()).expect("verifies");
+        assert!(report.corruptions.is_empty(), "{:?}", report.corruptions);
+    }
+}
