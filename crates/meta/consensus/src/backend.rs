@@ -17,10 +17,10 @@ use crate::error::ShardError;
 use crate::leadership::leader_with_quorum;
 use crate::local::{Local, lock};
 use crate::raft_types::Runtime;
-use crate::server;
 use crate::state_machine::Raft;
 use crate::status::{MemberStatus, ShardStatus};
 use crate::transport::{Connection, Member, NodeId};
+use crate::{repair, rollback, server};
 
 /// The longest time that an operation waits for its result.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,6 +69,8 @@ impl<C: Runtime> Backend for RaftBackend<C> {
             applied: metrics.last_applied.map(|id| id.index),
             members: members.map(|(id, member)| self.member(&metrics, *id, member)).collect(),
             failure,
+            repair: rollback::describe(&self.local)
+                .or_else(|| repair::describe(&*self.local.replica)),
             snapshots_sent: self.local.snapshots_sent.load(Ordering::Relaxed),
             snapshots_received: self.local.snapshots_received.load(Ordering::Relaxed),
         }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use openraft::type_config::TypeConfigExt;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::local::Local;
 use crate::message::{Request, Response, decode};
 use crate::raft_types::Runtime;
 use crate::timing::Timing;
@@ -29,6 +30,15 @@ pub(crate) struct Target {
 }
 
 impl Target {
+    pub(crate) fn new(
+        local: &Local,
+        transport: &Arc<dyn Transport>,
+        id: NodeId,
+        member: &Member,
+    ) -> Self {
+        Self { id, member: member.clone(), transport: transport.clone(), timing: local.timing }
+    }
+
     pub(crate) async fn connect<C: Runtime>(&self, channel: Channel) -> io::Result<Connection> {
         let connecting = self.transport.connect(self.id, &self.member, channel);
         within::<C, _>(self.timing.lease(), connecting).await

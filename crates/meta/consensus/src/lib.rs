@@ -10,10 +10,13 @@
 //! backend        status and membership changes, for any runtime
 //! leadership     epochs, proposals and quorum confirmations
 //! network        outgoing calls; server answers them
+//! repair         fetches damaged records from other replicas
+//! rollback       detects replicas that have forgotten committed entries
 //! client         one pipelined connection
 //! log_store      openraft's log on the replica; state_machine applies it
 //! local          the replica, and the node's id and vote
 //! message        the frames between replicas
+//! history        the applied entries of a replica, for comparisons
 //! raft_types     openraft's type configuration
 //! ```
 //!
@@ -22,6 +25,7 @@
 mod backend;
 mod client;
 mod error;
+mod history;
 mod housekeeping;
 mod leadership;
 mod local;
@@ -29,6 +33,8 @@ mod log_store;
 mod message;
 mod network;
 mod raft_types;
+mod repair;
+mod rollback;
 mod server;
 mod shard;
 #[cfg(feature = "simulation")]

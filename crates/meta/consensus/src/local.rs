@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use storage::replica::{Replica, ReplicaCallback};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::history::PeerHistory;
 use crate::message::{WireVote, decode};
 use crate::raft_types::LogId;
 use crate::timing::Timing;
@@ -34,6 +35,11 @@ pub(crate) struct Local {
     pub(crate) full_followers: Mutex<BTreeSet<NodeId>>,
     /// The last entry that each follower has acknowledged, if this node has created it as the leader.
     pub(crate) acknowledged: Mutex<BTreeMap<NodeId, LogId>>,
+    pub(crate) peers: Mutex<PeerHistory>,
+    /// `true` once every other replica has sent its history or has failed to do so.
+    pub(crate) has_asked_peers: watch::Sender<bool>,
+    /// The indexes at which a read of entries for a follower has just failed.
+    pub(crate) unreadable: Mutex<BTreeSet<u64>>,
     /// An index that was committed about a lease ago. A replica that lacks it is not in sync.
     pub(crate) in_sync_index: AtomicU64,
     pub(crate) appends_started: AtomicU64,
@@ -69,6 +75,9 @@ impl Local {
             needed_from: AtomicU64::new(0),
             full_followers: Mutex::default(),
             acknowledged: Mutex::default(),
+            peers: Mutex::default(),
+            has_asked_peers: watch::Sender::new(false),
+            unreadable: Mutex::default(),
             in_sync_index: AtomicU64::new(0),
             appends_started: AtomicU64::new(0),
             appends_synced: Arc::default(),

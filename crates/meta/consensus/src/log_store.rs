@@ -8,9 +8,11 @@ use std::sync::atomic::Ordering;
 
 use futures_util::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
 use openraft::{LogState, RaftLogReader};
+use storage::replica::ReplicaHealth;
 
-use crate::local::{Local, call};
+use crate::local::{Local, call, lock};
 use crate::message::{from_stored, to_stored};
 use crate::raft_types::{LogId, RaftEntry, Runtime, Vote, entry_id, log_id};
 
@@ -58,7 +60,17 @@ impl<C: Runtime> RaftLogReader<C> for LogStore {
         start: u64,
         end: u64,
     ) -> io::Result<Vec<RaftEntry>> {
-        self.read(start..end, READ_BYTES).await
+        match self.read(start..end, READ_BYTES).await {
+            // An error would stop the Raft node. The request without entries fails instead, which
+            // lets the replica purge the damaged entries. The follower then gets a snapshot.
+            Err(error) if !matches!(self.0.replica.health(), ReplicaHealth::Failed(_)) => {
+                tracing::debug!(%error, start, "failed to read entries for a follower");
+                C::sleep(self.0.timing.heartbeat).await;
+                lock(&self.0.unreadable).insert(start);
+                Ok(Vec::new())
+            }
+            read => read,
+        }
     }
 
     /// Reads in steps, because a replica that has restarted can have many entries to apply.

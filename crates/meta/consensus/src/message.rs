@@ -9,6 +9,7 @@ use bytes::Bytes;
 use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup};
 use wire::Wire;
 
+use crate::history::History;
 use crate::raft_types::{
     LeaderId, LogId, Membership, Payload, Proposal, RaftEntry, SnapshotMeta, StoredMembership,
     Vote, entry_id, log_id,
@@ -63,6 +64,15 @@ pub(crate) enum WirePayload {
     Group(u64, u64, Bytes),
 }
 
+/// The offsets `start..end` of a log, from a replica that has applied the entry `applied`.
+#[derive(Debug, Wire)]
+pub(crate) struct RecordsRequest {
+    pub(crate) log: u64,
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+    pub(crate) applied: Option<u64>,
+}
+
 /// A frame from the node that has connected.
 #[derive(Debug, Wire)]
 pub(crate) enum Request {
@@ -79,6 +89,7 @@ pub(crate) enum Request {
         last: Option<WireLogId>,
         is_pre_vote: bool,
         is_transfer: bool,
+        history: History,
     },
     Transfer {
         vote: WireVote,
@@ -90,24 +101,49 @@ pub(crate) enum Request {
         vote: WireVote,
         applied: Option<WireLogId>,
         membership: Option<(WireLogId, Bytes)>,
+        history: History,
     },
+    History {
+        asker: NodeId,
+    },
+    Records(RecordsRequest),
 }
 
 /// The answer to a [`Request`]. Answers have the order of the requests.
 #[derive(Debug, Wire)]
 pub(crate) enum Response {
-    Appended { is_full: bool },
+    Appended {
+        is_full: bool,
+    },
     Conflict,
     HigherVote(WireVote),
-    Voted { vote: WireVote, last: Option<WireLogId>, is_granted: bool },
-    Transferred { is_accepted: bool },
+    Voted {
+        vote: WireVote,
+        last: Option<WireLogId>,
+        is_granted: bool,
+    },
+    Transferred {
+        is_accepted: bool,
+    },
     Ready,
     Installed(WireVote),
+    /// `acknowledged` is the last entry that the asker has acknowledged to this replica.
+    History {
+        history: History,
+        acknowledged: Option<WireLogId>,
+    },
+    /// `records` is `None` if this replica cannot read the first of them.
+    Records {
+        records: Option<Bytes>,
+        applied: Option<u64>,
+    },
 }
 
 impl Response {
     pub(crate) fn unexpected(&self) -> io::Error {
-        io::Error::other(format!("the peer has sent an unexpected response: {self:?}"))
+        // Records must not reach a log.
+        let kind = std::mem::discriminant(self);
+        io::Error::other(format!("the peer has sent an unexpected response: {kind:?}"))
     }
 }
 

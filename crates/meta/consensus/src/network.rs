@@ -18,9 +18,11 @@ use openraft::raft::{
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
 use crate::client::{Client, Target, within};
+use crate::history::History;
 use crate::local::{Local, call, lock};
 use crate::message::{Request, Response, decode, to_wire};
 use crate::raft_types::{Runtime, Vote, log_id};
+use crate::rollback;
 use crate::state_machine::{Snapshot, SnapshotData};
 use crate::transport::{Channel, Connection, Member, NodeId, Transport};
 
@@ -38,10 +40,9 @@ pub(crate) struct Network {
 
 impl Network {
     fn peer<C: Runtime>(&self, id: NodeId, member: &Member, channel: Channel) -> Peer {
-        let (transport, timing) = (self.transport.clone(), self.local.timing);
-        let target = Target { id, member: member.clone(), transport, timing };
+        let target = Target::new(&self.local, &self.transport, id, member);
         let appends = Client::new::<C>(target.clone(), channel);
-        Peer { local: self.local.clone(), target, appends }
+        Peer { local: self.local.clone(), target, channel, appends }
     }
 }
 
@@ -60,6 +61,7 @@ impl<C: Runtime> RaftNetworkFactory<C> for Network {
 pub(crate) struct Peer {
     local: Arc<Local>,
     target: Target,
+    channel: Channel,
     appends: Client,
 }
 
@@ -79,6 +81,8 @@ impl Peer {
         let acknowledged = lock(&self.local.acknowledged).get(&self.target.id).copied();
         let expected = acknowledged.filter(|it| it.leader_id == leader && previous <= Some(*it));
         let node = expected.map(|_| self.target.member.name.clone());
+        let is_unreadable = (self.channel, last) == (Channel::Entries, None)
+            && lock(&self.local.unreadable).remove(&previous.map_or(0, |it| it.index + 1));
         let response = self.appends.call(&Request::Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(Into::into),
@@ -88,6 +92,9 @@ impl Peer {
         });
         let (local, id) = (self.local.clone(), self.target.id);
         async move {
+            if is_unreadable {
+                return Err(unreachable(io::Error::other("the next entries are unreadable")));
+            }
             match response.await.map_err(unreachable)? {
                 Response::Appended { is_full } => {
                     lock(&local.acknowledged).extend(own_last.map(|last| (id, last)));
@@ -111,6 +118,8 @@ impl Peer {
                 other @ (Response::Conflict
                 | Response::Voted { .. }
                 | Response::Transferred { .. }
+                | Response::History { .. }
+                | Response::Records { .. }
                 | Response::Ready
                 | Response::Installed(_)) => Err(unreachable(other.unexpected())),
             }
@@ -128,11 +137,15 @@ impl Peer {
         request: VoteRequest<C>,
         is_pre_vote: bool,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
+        let history = History::of(&*self.local.replica);
+        let checked = rollback::check_candidate(&self.local, request.last_log_id, &history).await;
+        checked.map_err(unreachable::<C>)?;
         let request = Request::Vote {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
             is_pre_vote,
             is_transfer: request.leadership_transfer,
+            history,
         };
         let response = self.call_once(request).await?;
         let Response::Voted { vote, last, is_granted } = response else {
@@ -155,6 +168,7 @@ impl Peer {
             vote: vote.into(),
             applied: applied.map(Into::into),
             membership: source.membership().map(|(id, bytes)| (log_id(id).into(), bytes)),
+            history: History::of(&*self.local.replica),
         };
         within::<C, _>(CHUNK_TIMEOUT, sender.send(wire::encode(&header))).await?;
         let mut response = decode(&within::<C, _>(CHUNK_TIMEOUT, receiver.receive()).await?)?;

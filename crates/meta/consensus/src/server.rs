@@ -18,6 +18,7 @@ use crate::network::{CHUNK_TIMEOUT, PIPELINE_DEPTH};
 use crate::raft_types::{Runtime, SnapshotMeta, Vote, entry_id};
 use crate::state_machine::{Raft, Snapshot, SnapshotData};
 use crate::transport::Connection;
+use crate::{repair, rollback};
 
 /// Answers requests until the connection ends.
 pub(crate) async fn serve<C: Runtime>(
@@ -26,7 +27,8 @@ pub(crate) async fn serve<C: Runtime>(
     mut connection: Connection,
 ) -> io::Result<()> {
     let first = decode(&connection.receiver.receive().await?)?;
-    if let Request::Snapshot { vote, applied, membership } = first {
+    if let Request::Snapshot { vote, applied, membership, history } = first {
+        rollback::check_snapshot(local, vote.into(), &history)?;
         let membership = membership.map(|(id, bytes)| (entry_id(id.into()), bytes));
         let meta = snapshot_meta(applied.map(|id| entry_id(id.into())), membership)?;
         let response = receive_snapshot(raft, local, &mut connection, vote.into(), meta).await;
@@ -72,7 +74,8 @@ fn answer<'a, C: Runtime>(
                 let vote = raft.metrics().borrow_watched().vote;
                 Ok(Response::Voted { vote: vote.into(), last: None, is_granted: false })
             }
-            Request::Vote { vote, last, is_pre_vote, is_transfer } => {
+            Request::Vote { vote, last, is_pre_vote, is_transfer, history } => {
+                rollback::check_candidate(local, last.map(Into::into), &history).await?;
                 let request = VoteRequest {
                     vote: vote.into(),
                     last_log_id: last.map(Into::into),
@@ -95,6 +98,8 @@ fn answer<'a, C: Runtime>(
                     raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
                 Ok(Response::Transferred { is_accepted: result.is_ok() })
             }
+            Request::History { asker } => Ok(rollback::answer(local, asker)),
+            Request::Records(request) => repair::answer::<C>(local, request).await,
             Request::Snapshot { .. } => {
                 Err(io::Error::other("a snapshot needs its own connection"))
             }
@@ -119,6 +124,8 @@ async fn append<C: Runtime>(
     {
         return Err(io::Error::other("the entries of a request are not consecutive"));
     }
+    let entries = request.entries.iter().map(|entry| entry.log_id);
+    rollback::check_entries(local, request.vote, request.prev_log_id.into_iter().chain(entries))?;
     match raft.append_entries(request).await.map_err(io::Error::other)? {
         AppendEntriesResponse::Success => {
             local.needed_from.store(needed_from, Ordering::Relaxed);

@@ -12,9 +12,8 @@ use tokio::sync::watch;
 
 use crate::backend::{Backend, Change, RaftBackend};
 use crate::error::ShardError;
-use crate::housekeeping;
 use crate::leadership::{self, Leadership};
-use crate::local::Local;
+use crate::local::{Local, call};
 use crate::log_store::LogStore;
 use crate::network::Network;
 use crate::raft_types::{Runtime, Tokio};
@@ -22,6 +21,7 @@ use crate::state_machine::{Raft, StateMachine};
 use crate::status::ShardStatus;
 use crate::timing::Timing;
 use crate::transport::{Connection, Member, NodeId, Transport};
+use crate::{housekeeping, repair, rollback};
 
 /// The parts from which a [`Shard`] is started.
 pub struct ShardOptions {
@@ -90,13 +90,23 @@ impl Shard {
         let ShardOptions { replica, transport, timing, new_id } = options;
         let config = Arc::new(config(timing)?);
         let local = Local::open(replica, timing, new_id).await.map_err(ShardError::failed)?;
-        let network = Network { local: local.clone(), transport };
-        let (log, state_machine) = (LogStore(local.clone()), StateMachine(local.clone()));
-        let raft = Box::pin(Raft::<C>::new(local.id, config, network, log, state_machine)).await;
+        let start = || {
+            let network = Network { local: local.clone(), transport: transport.clone() };
+            let (log, state_machine) = (LogStore(local.clone()), StateMachine(local.clone()));
+            Box::pin(Raft::<C>::new(local.id, config.clone(), network, log, state_machine))
+        };
+        let mut raft = start().await;
+        // The start reads some applied entries, which only other replicas need.
+        let is_damaged = raft.is_err() && !local.replica.damage().is_empty();
+        if let Some(applied) = local.replica.state().applied.filter(|_| is_damaged) {
+            call(|done| local.replica.purge(applied, done)).await.map_err(ShardError::failed)?;
+            raft = start().await;
+        }
         let raft = raft.map_err(ShardError::failed)?;
         let backend =
             Arc::new(RaftBackend { raft, local: local.clone(), changing: <_>::default() });
         let (current, leadership) = watch::channel(None);
+        drop(C::spawn(repair_from_peers(backend.clone(), transport)));
         drop(C::spawn(supervise(backend.clone(), current)));
         Ok(Self { backend, local, leadership })
     }
@@ -194,6 +204,19 @@ impl Shard {
     }
 }
 
+/// Compares the history of this replica with those of the others, and fetches damaged records.
+async fn repair_from_peers<C: Runtime>(
+    backend: Arc<RaftBackend<C>>,
+    transport: Arc<dyn Transport>,
+) {
+    let (raft, local) = (&backend.raft, &backend.local);
+    let asking = Box::pin(rollback::ask_peers::<C>(local, &transport));
+    let repairing = Box::pin(repair::run(raft, local, &transport));
+    local.until_stopped(futures_util::future::join(asking, repairing)).await;
+    // No vote request may wait for an answer that will not come.
+    local.has_asked_peers.send_replace(true);
+}
+
 /// Runs the epochs and the housekeeping. A replica that has failed stops, so that it neither leads
 /// nor votes.
 async fn supervise<C: Runtime>(
@@ -211,10 +234,7 @@ async fn supervise<C: Runtime>(
         }
     });
     if let Some(failure) = local.until_stopped(running).await {
-        tracing::error!(
-            "the replica of this node has stopped: {failure}; restart the node, or empty its data \
-             directory so that it copies the data again"
-        );
+        tracing::error!("the replica of this node has stopped: {failure}");
         local.failure.get_or_init(|| failure);
         backend.shutdown().await;
     }

@@ -22,6 +22,8 @@ pub struct ShardStatus {
     pub members: Vec<MemberStatus>,
     /// The reason why the replica has stopped, if it has.
     pub failure: Option<String>,
+    /// A fault that the running replica is repairing by itself.
+    pub repair: Option<String>,
     /// The number of snapshots that this replica has sent.
     pub snapshots_sent: u64,
     /// The number of snapshots that this replica has received.

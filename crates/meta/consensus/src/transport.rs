@@ -30,7 +30,7 @@ pub enum Channel {
     Control,
     /// Log entries.
     Entries,
-    /// One snapshot.
+    /// One snapshot, or the records for a repair.
     Snapshot,
 }
 
