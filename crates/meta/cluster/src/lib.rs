@@ -11,6 +11,7 @@
 //! operations  the commands of an operator
 //! balancer    the leader plans the data shards (ADR 89); balance makes the decisions
 //! replicas    opens, founds, moves and deletes this node's replicas of data shards
+//! other_leader  whether a shard works without a damaged replica
 //! state       what the tasks of a node share
 //! dialer      opens connections
 //! registry    the last report of each node
@@ -34,6 +35,7 @@ mod metrics;
 mod node;
 mod operation;
 mod operations;
+mod other_leader;
 mod registry;
 mod replicas;
 mod shard_storage;
@@ -52,6 +54,7 @@ pub use message::fuzz_frame;
 pub use metrics::NodeMetrics;
 pub use node::{Node, NodeOptions, StartError};
 pub use operation::{Operation, OperationError};
+pub use other_leader::await_other_leader;
 pub use shard_storage::ShardStorage;
 pub use shard_view::{ReplicaReport, ShardLoad, ShardMember, ShardView};
 pub use stream::PeerStream;

@@ -157,6 +157,7 @@ async fn answer(state: &NodeState, mut stream: PeerStream) -> io::Result<()> {
             ControlRequest::Transfer(shard, node) => {
                 stream.send(&replicas::transfer(state, shard, node.as_deref()).await).await?;
             }
+            ControlRequest::Leader => stream.send(&state.current_view().leader).await?,
             ControlRequest::SetDraining(is_draining) => {
                 state.is_draining.send_replace(is_draining);
                 state.refresh.notify_waiters();

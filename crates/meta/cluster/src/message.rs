@@ -63,6 +63,8 @@ pub(crate) enum ControlRequest {
     SetDraining(bool),
     /// Moves the leadership of a data shard. Is answered with an [`OperationResult`].
     Transfer(u16, Option<String>),
+    /// Is answered with the name of the leader of shard 0, as an `Option<String>`.
+    Leader,
 }
 
 pub(crate) type OperationResult = Result<(), OperationError>;

@@ -18,6 +18,7 @@ use crate::dialer::Dialer;
 use crate::membership::{Step, next_step};
 use crate::message::{OperationResult, Report};
 use crate::operation::OperationError;
+use crate::other_leader::OtherLeader;
 use crate::shard_storage::ShardStorage;
 use crate::state::{NodeState, lock, member_of};
 use crate::table::{Phase, ShardPlan};
@@ -76,13 +77,7 @@ struct ReplicaTask {
 impl ReplicaTask {
     async fn run(self) {
         let (state, id) = (&*self.state, self.id);
-        let (shard, replica) = loop {
-            match self.open().await {
-                Ok(opened) => break opened,
-                Err(error) => self.set_fault(Some(error.to_string())),
-            }
-            sleep(RETRY_DELAY).await;
-        };
+        let (shard, replica) = self.open_or_replace().await;
         self.set_fault(None);
         lock(&state.replicas).entry(id).or_default().open = Some((shard.clone(), replica.clone()));
         state.report_soon();
@@ -111,6 +106,27 @@ impl ReplicaTask {
         match removing.await {
             Ok(()) => tracing::info!(shard = id, "deleted a replica that its shard has removed"),
             Err(error) => tracing::error!(shard = id, %error, "failed to delete a replica"),
+        }
+    }
+
+    /// Opens the replica. One that is too damaged is replaced once its shard works without it.
+    async fn open_or_replace(&self) -> (Shard, Arc<dyn Replica>) {
+        let (state, id) = (&*self.state, self.id);
+        let mut other_leader = OtherLeader::new(&state.own.name, state.timing);
+        loop {
+            let mut error = match self.open().await {
+                Ok(opened) => return opened,
+                Err(error) => error,
+            };
+            if other_leader.is_lasting(state.current_view().leader_of(id))
+                && error.kind() == io::ErrorKind::InvalidData
+            {
+                tracing::error!(shard = id, "{error}; copying the shard from its leader");
+                let storage = self.storage.clone();
+                error = blocking(move || storage.set_aside(id)).await.err().unwrap_or(error);
+            }
+            self.set_fault(Some(error.to_string()));
+            sleep(RETRY_DELAY).await;
         }
     }
 

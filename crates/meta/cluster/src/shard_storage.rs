@@ -19,8 +19,17 @@ pub trait ShardStorage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// Returns an error with a message for the operator.
+    /// Returns an error with a message for the operator. Its kind is `InvalidData` if the replica is
+    /// too damaged to open.
     fn open(&self, shard: u16) -> io::Result<Arc<dyn Replica>>;
+
+    /// Makes a replica that is too damaged to open start as a new one. Its files are kept until it
+    /// has copied the shard.
+    ///
+    /// # Errors
+    ///
+    /// Returns the I/O error.
+    fn set_aside(&self, shard: u16) -> io::Result<()>;
 
     /// Deletes a closed replica. A crash must leave either all of it or nothing.
     ///

@@ -50,6 +50,7 @@ impl LocalReplica {
         report.members.sort_by(|one, other| one.node.cmp(&other.node));
         let is_full = replica.health() == ReplicaHealth::Full;
         let failure = status.failure.or_else(|| is_full.then(|| "the disk is full".to_owned()));
+        let failure = failure.or(status.repair);
         ReplicaReport {
             fault: report.fault.or(failure),
             id: Some(shard.id()),
@@ -167,11 +168,13 @@ impl NodeState {
         let is_full =
             self.replica.as_ref().map(|replica| replica.health()) == Some(ReplicaHealth::Full);
         let failure = status.as_ref().and_then(|status| status.failure.clone());
+        let repair = status.as_ref().and_then(|status| status.repair.clone());
         let has_joined = self.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_some());
         let wants_to_join = has_joined && status.is_some_and(|status| status.last.is_none());
         let fault = failure
             .or_else(|| is_full.then(|| "the disk is full".to_owned()))
-            .or_else(|| lock(&self.refusal).clone());
+            .or_else(|| lock(&self.refusal).clone())
+            .or(repair);
         let is_draining = *self.is_draining.borrow();
         let replicas = lock(&self.replicas).iter().map(|(id, own)| own.report(*id)).collect();
         Report {

@@ -36,6 +36,10 @@ impl ShardStorage for Disks {
         Ok(Arc::new(JournalReplica::open(Arc::new(disk), options).map_err(io::Error::other)?))
     }
 
+    fn set_aside(&self, shard: u16) -> io::Result<()> {
+        self.remove(shard)
+    }
+
     fn remove(&self, shard: u16) -> io::Result<()> {
         self.shards.lock().expect("no panic").remove(&shard);
         Ok(())

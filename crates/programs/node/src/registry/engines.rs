@@ -16,6 +16,8 @@ use config::{Config, ConfigDuration, EngineKind, StorageConfig};
 pub struct EngineOpenError {
     data_dir: String,
     reason: String,
+    /// `true` if a replica is too damaged to open.
+    pub is_damaged_replica: bool,
 }
 
 /// The subdirectory of the data directory that RocksDB uses.
@@ -145,18 +147,34 @@ pub fn open_replica(
     let retained = config.cluster.retained_log_bytes.0.map(|size| size.0).or_else(of_disk);
     options.retained_wal_bytes = retained.unwrap_or(options.retained_wal_bytes);
     let replica = storage_journal::JournalReplica::open(files, options).map_err(|error| {
-        let remedy = "move the directory away and start the node again, so that it copies the data \
-                      from the leader";
-        open_error(
-            directory,
-            if error.is_corruption() { format!("{error}; {remedy}") } else { error.to_string() },
-        )
+        if !matches!(error, storage_journal::OpenError::DamagedReplica(_)) {
+            return open_error(directory, error.to_string());
+        }
+        let reason = format!(
+            "{error}; it is copied again when the other replicas have a leader, so start their nodes \
+             and list them in cluster.peers; keep this directory, which can have the last copy of \
+             some records"
+        );
+        EngineOpenError { is_damaged_replica: true, ..open_error(directory, reason) }
     })?;
     Ok(Arc::new(replica))
 }
 
+/// Makes a replica that is too damaged to open start as a new one. Its files are kept until it has
+/// copied its shard.
+///
+/// # Errors
+///
+/// Returns [`EngineOpenError`] if the directory is in use or cannot be written.
+#[cfg(feature = "standard")]
+pub fn set_replica_aside(config: &Config, directory: &Path) -> Result<(), EngineOpenError> {
+    let (files, _) = journal_parts(directory, &config.storage)?;
+    storage_journal::set_aside(files.as_ref())
+        .map_err(|error| open_error(directory, error.to_string()))
+}
+
 fn open_error(data_dir: &Path, reason: String) -> EngineOpenError {
-    EngineOpenError { data_dir: data_dir.display().to_string(), reason }
+    EngineOpenError { data_dir: data_dir.display().to_string(), reason, is_damaged_replica: false }
 }
 
 fn journal_parts(
@@ -202,6 +220,7 @@ fn options(config: &StorageConfig) -> Options {
         index_bytes: to_usize(config.index_cache_bytes.0),
         flush_threshold_segments: to_usize(config.flush_threshold_segments.into()),
         flush_bytes_per_second: config.flush_bytes_per_second.0.map_or(0, |size| size.0),
+        scan_bytes_per_second: config.scan_bytes_per_second.0,
         dedicated_file_min_bytes: config.dedicated_file_min_bytes.0,
         checkpoint_rows: to_usize(config.checkpoint_rows.into()),
         sync_interval: time(config.sync_interval),

@@ -99,7 +99,16 @@ impl cluster::ShardStorage for ShardDirectories {
     fn open(&self, shard: u16) -> io::Result<Arc<dyn Replica>> {
         let path = self.path(shard);
         self.create(&path)?;
-        engines::open_replica(&self.config, shard, &path).map_err(io::Error::other)
+        engines::open_replica(&self.config, shard, &path).map_err(|error| {
+            match error.is_damaged_replica {
+                true => io::Error::new(io::ErrorKind::InvalidData, error),
+                false => io::Error::other(error),
+            }
+        })
+    }
+
+    fn set_aside(&self, shard: u16) -> io::Result<()> {
+        engines::set_replica_aside(&self.config, &self.path(shard)).map_err(io::Error::other)
     }
 
     fn remove(&self, shard: u16) -> io::Result<()> {

@@ -15,6 +15,7 @@ use broker_api::{CurrentTopology, Node, NodeEndpoint};
 use bytes::Bytes;
 use cluster::{ClusterView, NodeOptions, Roles};
 use driver::{DataShard, Driver, LocalClients, read_clocks};
+use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use storage::replica::Replica;
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ use super::{
 };
 use crate::lame_duck::{self, Schedule};
 use admin_http::ClusterFront;
-use config::{ConfigHistory, Endpoint, Transport};
+use config::{Config, ConfigHistory, Endpoint, Transport};
 use node::auth::AuthService;
 use node::cluster::messages::Announcement;
 use node::cluster::shard_connections;
@@ -41,6 +42,9 @@ use node::reload;
 /// The longest time between two looks at the cluster.
 const IDLE_TICK: Duration = Duration::from_millis(500);
 
+/// How long a node whose replica is too damaged to open waits for a leader before it exits.
+const DAMAGED_REPLICA_WAIT: Duration = Duration::from_secs(60);
+
 /// Runs the node until a signal ends it.
 pub(super) fn run(
     process: &Process<'_>,
@@ -53,7 +57,7 @@ pub(super) fn run(
         secrets.map_err(|(key, reason)| StartError::Cluster(format!("{key}: {reason}")))?;
     // The users are in the kernel. Until one exists, a listener that needs a login admits nobody.
     check_authentication(&config.security, &validated.remote, true)?;
-    let open_replica = || engines::open_replica(config, 0, &config.data_dir);
+    let open_replica = || open_or_replace_replica(config, &secrets, signals);
     let replica = config.cluster.has_storage().then(open_replica).transpose()?;
     let directories = replica.is_some().then(|| Arc::new(ShardDirectories::new(config)));
     if replica.is_some() {
@@ -134,6 +138,40 @@ pub(super) fn run(
     Ok(())
 }
 
+fn timing(config: &Config) -> cluster::Timing {
+    cluster::Timing {
+        heartbeat: Duration::from_millis(config.cluster.heartbeat_interval.0),
+        election_timeout: Duration::from_millis(config.cluster.election_timeout.0),
+    }
+}
+
+/// Opens the replica of shard 0. One that is too damaged is replaced once the others have a leader.
+fn open_or_replace_replica(
+    config: &Config,
+    secrets: &[String],
+    signals: &mut Signals,
+) -> Result<Arc<dyn Replica>, StartError> {
+    let open = || engines::open_replica(config, 0, &config.data_dir);
+    let damage = match open() {
+        Err(error) if error.is_damaged_replica => error,
+        opened => return Ok(opened?),
+    };
+    tracing::error!("{damage}");
+    let (name, peers, began) = (&config.node.name, &config.cluster.peers, Instant::now());
+    let mut keep_waiting = || {
+        began.elapsed() < DAMAGED_REPLICA_WAIT
+            && !signals.pending().any(|signal| [SIGTERM, SIGINT].contains(&signal))
+    };
+    let found =
+        cluster::await_other_leader(name, peers, secrets, timing(config), &mut keep_waiting);
+    if !found.map_err(system("failed to ask the other nodes for their leader"))? {
+        return Err(damage.into());
+    }
+    tracing::warn!("replacing the damaged replica with a copy from the leader");
+    engines::set_replica_aside(config, &config.data_dir)?;
+    Ok(open()?)
+}
+
 /// Opens the cluster port and starts to look for the leader.
 fn start_node(
     process: &Process<'_>,
@@ -164,10 +202,7 @@ fn start_node(
             engine: keys.has_role("engine"),
         },
         version: VERSION.to_owned(),
-        timing: cluster::Timing {
-            heartbeat: Duration::from_millis(keys.heartbeat_interval.0),
-            election_timeout: Duration::from_millis(keys.election_timeout.0),
-        },
+        timing: timing(config),
         replica,
         shard_storage: directories.map(|directories| directories as _),
         data_shards: u16::try_from(keys.data_shards).unwrap_or(cluster::DATA_SHARDS_MAX),
