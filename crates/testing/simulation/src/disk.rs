@@ -10,10 +10,10 @@ use broker_api::ShardId;
 use bytes::Bytes;
 use consensus::simulation::{elapsed, sleep};
 use storage::replica::{
-    Entry, EntryId, EntryPayload, PlannedGroup, Proposer, Replica, ReplicaCallback, ReplicaHealth,
-    ReplicaState, SnapshotSink, SnapshotSource,
+    Entry, EntryId, EntryPayload, PlannedGroup, Proposer, RecordRange, Replica, ReplicaCallback,
+    ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource,
 };
-use storage::{Engine, EngineStats};
+use storage::{Damage, Engine, EngineStats, Offset};
 use storage_journal::JournalReplica;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
@@ -77,7 +77,7 @@ impl SimulatedReplica {
 }
 
 /// Returns `false` once the process has ended or has deleted the replica.
-fn is_current(journal: &JournalReplica, process: &Process, shard: ShardId) -> bool {
+pub(crate) fn is_current(journal: &JournalReplica, process: &Process, shard: ShardId) -> bool {
     process.replica(shard, |it| it.journal.as_deref().is_some_and(|it| std::ptr::eq(it, journal)))
 }
 
@@ -212,6 +212,23 @@ impl Replica for SimulatedReplica {
     fn import(&self) -> Box<dyn SnapshotSink> {
         let (process, shard) = (self.process.clone(), self.shard);
         Box::new(SlowSink { inner: self.journal().import(), process, shard })
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        self.inner.damage()
+    }
+
+    fn missing_records(&self) -> Vec<RecordRange> {
+        self.inner.missing_records()
+    }
+
+    fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>) {
+        self.journal().export_records(range, done);
+    }
+
+    fn import_records(&self, records: Bytes, done: ReplicaCallback<Offset>) {
+        self.process.world.count("fetched chunks of records");
+        self.journal().import_records(records, done);
     }
 
     fn close(&self) {

@@ -10,7 +10,7 @@ use storage_journal::vfs::Vfs;
 
 use crate::clock::wait_until;
 use crate::world::{Machine, NODES, PlantedFault, World};
-use crate::{node, operator};
+use crate::{damage, node, operator};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -24,6 +24,7 @@ enum Fault {
     SlowDisk,
     FullDisk,
     FullQuorum,
+    FlippedBits,
     CorruptDisk,
     WipedDisk,
     ClockJump,
@@ -45,12 +46,13 @@ const MILD: [Fault; 7] = [
 ];
 
 /// The faults that restart a process or change its disk or its role. One is active at a time.
-const SEVERE: [Fault; 9] = [
+const SEVERE: [Fault; 10] = [
     Fault::Kill,
     Fault::PowerLoss,
     Fault::PowerLossOfAll,
     Fault::FullDisk,
     Fault::FullQuorum,
+    Fault::FlippedBits,
     Fault::CorruptDisk,
     Fault::WipedDisk,
     Fault::Demotion,
@@ -137,6 +139,7 @@ async fn inject(world: &World, fault: Fault) {
         }
         Fault::FullDisk => target.fill(&[storage]).await,
         Fault::FullQuorum => target.fill(&world.nodes_of(shard)).await,
+        Fault::FlippedBits => damage::flip_bits(world, shard, storage).await,
         Fault::CorruptDisk | Fault::WipedDisk => {
             target.replace_disk(matches!(fault, Fault::CorruptDisk)).await;
         }

@@ -7,6 +7,7 @@
 //! ```text
 //! scenario   one run: start, faults, healing, and the final checks
 //! faults     the injected faults
+//! damage     flipped bits, and the check of their repair
 //! operator   adds, replaces and moves replicas, as the crate `cluster` does in a server
 //! clients    MQTT, Kafka and NATS clients that record a history
 //! node       starts and stops the process of a machine
@@ -24,6 +25,7 @@
 mod blocking;
 mod clients;
 mod clock;
+mod damage;
 mod disk;
 mod faults;
 mod kernel;

@@ -4,7 +4,7 @@ use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, Stabl
 use simulation::{PlantedFault, run};
 
 /// The situations that the seeds must reach.
-const COVERAGE: [&str; 16] = [
+const COVERAGE: [&str; 17] = [
     "complete handovers",
     "AMQP deliveries",
     "failovers",
@@ -13,6 +13,7 @@ const COVERAGE: [&str; 16] = [
     "snapshots",
     "purges",
     "equal digests",
+    "fetched chunks of records",
     "followers that forget entries",
     "failovers of data shards",
     "leadership transfers of data shards",
