@@ -251,6 +251,8 @@ impl FoundTopics {
             |reply| if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
         let entry = |stream: StreamStatus| {
             let found = match &stream.error {
+                // The coordinator's shard has no leader, and only it knows whether the topic exists.
+                Some(RequestError::ShardUnavailable) => Err(ErrorCode::CoordinatorNotAvailable),
                 Some(error) => Err(crate::error::code(error, &stream.requested)),
                 None => Ok(Topic::of(&stream)),
             };

@@ -20,10 +20,10 @@ use kafka_codec::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
 };
 use kafka_codec::messages::{
-    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
-    FindCoordinatorRequest, HeartbeatRequest, HeartbeatResponse, LeaveGroupRequest,
-    ListGroupsRequest, ListGroupsResponse, OffsetCommitRequest, OffsetCommitResponse,
-    OffsetFetchRequest, OffsetFetchResponse,
+    ConsumerGroupHeartbeatRequest, DeleteGroupsRequest, DeleteGroupsResponse,
+    DescribeGroupsRequest, DescribeGroupsResponse, FindCoordinatorRequest, HeartbeatRequest,
+    HeartbeatResponse, LeaveGroupRequest, ListGroupsRequest, ListGroupsResponse,
+    OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse,
 };
 use kafka_codec::{AnyResponse, ApiKey, ErrorCode, Limits, Message, Text, Uuid};
 
@@ -86,6 +86,22 @@ fn heartbeat_with_unknown_outcome_returns_coordinator_not_available() {
     let unknown = Reply::Error(RequestError::UnknownOutcome);
     let (_, response) = TestClient::new().exchange(HeartbeatRequest::default(), 4, unknown);
     let AnyResponse::Heartbeat(response) = response else { panic!() };
+    assert_eq!(response.error_code, UNAVAILABLE);
+}
+
+#[test]
+fn heartbeat_does_not_take_a_topic_without_a_leader_for_deleted() {
+    let mut client = TestClient::new();
+    client.send(ConsumerGroupHeartbeatRequest::default(), 1).unwrap();
+    let (token, _) = take_command(&mut client);
+    // The coordinator asks for the topic `t`, for no other, and for no regular expression.
+    client.reply(token, Reply::Coordinator(Bytes::from_static(b"\x02\x02t\x01\x01"))).unwrap();
+    let (token, _) = client.take_request();
+    let unavailable =
+        StreamStatus { error: Some(RequestError::ShardUnavailable), ..stream("t", 0) };
+    client.reply(token, Reply::Streams(vec![unavailable])).unwrap();
+    assert!(client.requests.is_empty(), "{:?}", client.requests);
+    let AnyResponse::ConsumerGroupHeartbeat(response) = client.response() else { panic!() };
     assert_eq!(response.error_code, UNAVAILABLE);
 }
 
