@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kafka_codec::{AnyResponse, RequestHeader};
 
 use crate::fetch_session::FetchSession;
+use crate::producer_order::ProducerOrder;
 use crate::sasl::SaslState;
 
 /// The state machine of a Kafka request that is waiting for replies from the broker.
@@ -83,6 +84,7 @@ pub(crate) struct RequestContext<'a> {
     /// The SASL state of the connection.
     pub(crate) sasl: &'a mut SaslState,
     pub(crate) fetch_session: &'a mut FetchSession,
+    pub(crate) producers: &'a mut ProducerOrder,
     pub(crate) now: broker_api::Now,
     pub(crate) shares: &'a mut Option<crate::share_session::ShareSessionsHandle>,
     /// The sequence number of the Kafka request on its connection.
@@ -93,9 +95,13 @@ pub(crate) struct RequestContext<'a> {
 impl RequestContext<'_> {
     /// Submits a request to the broker. The reply is passed to the handler with `index`.
     pub(crate) fn submit(&mut self, index: u32, request: impl Into<Request>) {
-        let request = request.into();
+        self.out.send_request(self.request_id(index), request);
+    }
+
+    /// Returns the id of the broker request whose reply is passed to the handler with `index`.
+    pub(crate) fn request_id(&self, index: u32) -> RequestId {
         debug_assert!(index < 1 << INDEX_BITS, "the codec's limits bound the request index");
-        self.out.send_request(RequestId(self.sequence << INDEX_BITS | u64::from(index)), request);
+        RequestId(self.sequence << INDEX_BITS | u64::from(index))
     }
 
     /// Returns the API version of the request.

@@ -11,6 +11,7 @@
 //! partitions, quorum                              administration of partitions and replicas
 //! fetch_session     incremental fetch sessions
 //! produce, fetch, list_offsets, delete_records    moves record batches without decoding them
+//! producer_order    keeps an idempotent producer's batches behind one that has failed
 //! find_coordinator, init_producer_id              coordinator lookup and producer IDs
 //! group_requests, offset_commit, offset_fetch     forwards group requests to the coordinator
 //! group             the group coordinator: consumer groups and their offsets
@@ -55,6 +56,7 @@ mod offset_fetch;
 mod partitions;
 mod placement;
 mod produce;
+mod producer_order;
 mod quorum;
 mod sasl;
 mod scram_users;

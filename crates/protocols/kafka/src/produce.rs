@@ -17,6 +17,7 @@ use model::record::Address;
 use crate::error;
 use crate::fetch::stream_of;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::producer_order::BatchTicket;
 
 /// The first version with record batches. Earlier versions use message sets, which Kafka 4 also
 /// rejects.
@@ -32,17 +33,25 @@ const FIRST_BY_ID: i16 = 13;
 struct PendingProduce {
     /// The response, which is filled in as appends complete.
     topics: Vec<TopicProduceResponse>,
-    /// The topic and partition index in `topics` for each submitted append.
-    positions: Vec<(u32, u32)>,
+    appends: Vec<SubmittedAppend>,
     remaining: usize,
     no_response: bool,
+}
+
+#[derive(Debug)]
+struct SubmittedAppend {
+    /// The indexes of its result in the response.
+    topic: u32,
+    partition: u32,
+    /// Present for a batch of an idempotent producer, until its first reply.
+    ticket: Option<BatchTicket>,
 }
 
 pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let no_response = request.acks == 0;
     let request_error = check_request(request, cx.version());
     let mut pending =
-        PendingProduce { topics: Vec::new(), positions: Vec::new(), remaining: 0, no_response };
+        PendingProduce { topics: Vec::new(), appends: Vec::new(), remaining: 0, no_response };
     let mut rejected = false;
     for topic in &request.topic_data {
         let mut results = Vec::with_capacity(topic.partition_data.len());
@@ -61,15 +70,22 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
                     let position = (pending.topics.len(), results.len());
                     let position = (u32::try_from(position.0), u32::try_from(position.1));
                     let (Ok(topic), Ok(partition)) = position else { continue };
-                    let index = u32::try_from(pending.positions.len()).unwrap_or(u32::MAX);
-                    pending.positions.push((topic, partition));
+                    let index = u32::try_from(pending.appends.len()).unwrap_or(u32::MAX);
                     let transaction =
                         request.transactional_id.as_ref().map(|id| broker_api::AppendTransaction {
                             coordinator: crate::GROUP_MODULE.into(),
                             id: id.bytes().clone(),
                             may_join: cx.version() >= FIRST_THAT_JOINS,
                         });
-                    cx.submit(index, WriteRequest::Append(Append { transaction, ..append }));
+                    let append = Append { transaction, ..append };
+                    let ticket = if no_response {
+                        // The client learns of no failure, so it repeats no batch.
+                        cx.submit(index, WriteRequest::Append(append));
+                        None
+                    } else {
+                        cx.producers.submit(cx.request_id(index), append, cx.out)
+                    };
+                    pending.appends.push(SubmittedAppend { topic, partition, ticket });
                 }
                 Err((code, text)) => {
                     rejected = true;
@@ -88,7 +104,7 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
     if no_response && rejected {
         return HandlerResult::Complete(close_after_rejection());
     }
-    pending.remaining = pending.positions.len();
+    pending.remaining = pending.appends.len();
     if pending.remaining == 0 {
         return HandlerResult::Complete(pending.finish());
     }
@@ -183,9 +199,11 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
 
 impl PendingRequest for PendingProduce {
     fn on_reply(&mut self, index: u32, reply: Reply, cx: &mut RequestContext<'_>) -> RequestStatus {
-        let Some((topic, partition)) = self.positions.get(index as usize).copied() else {
+        let Some(submitted) = self.appends.get_mut(index as usize) else {
             return RequestStatus::Pending;
         };
+        let (topic, partition, ticket) =
+            (submitted.topic, submitted.partition, submitted.ticket.take());
         let Some(topic) = self.topics.get_mut(topic as usize) else {
             return RequestStatus::Pending;
         };
@@ -211,6 +229,14 @@ impl PendingRequest for PendingProduce {
             }
             let invalid = ErrorCode::InvalidTxnState.number();
             result.error_code = crate::internal::decode(code).map_or(invalid, |(code, _)| code);
+        } else if matches!(reply, Reply::Error(RequestError::OutOfOrder))
+            && ticket.is_some_and(|ticket| ticket.follows_unacknowledged)
+        {
+            // Kafka refuses the rest of the batches in flight with this code after a failover.
+            result.error_code = ErrorCode::NotLeaderOrFollower.into();
+            result.error_message = Some(Text::from_static(
+                "the batch follows one that has failed; send both again in order",
+            ));
         } else if !matches!(reply, Reply::Published(_)) {
             let rejected = error::from_reply(reply);
             // After a failover, this node forwards to the next leader.
@@ -230,6 +256,9 @@ impl PendingRequest for PendingProduce {
                 };
                 result.record_errors = records.into_iter().map(record_error).collect();
             }
+        }
+        if let Some(ticket) = ticket {
+            cx.producers.complete(ticket, result.error_code, cx.out);
         }
         self.remaining -= 1;
         if self.remaining == 0 { self.finish() } else { RequestStatus::Pending }

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! Handlers start in the order in which requests arrive, so the produce requests of a connection
-//! reach the broker in order. A response that is queued behind a long poll is buffered in encoded
-//! form. OffsetCommit first looks up its topics, and later requests are not read until the commit
-//! has been submitted.
+//! reach the broker in order. Only [`crate::producer_order`] can hold a batch back. A response that is
+//! queued behind a long poll is buffered in encoded form. OffsetCommit first looks up its topics, and
+//! later requests are not read until the commit has been submitted.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -29,6 +29,7 @@ use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
 use crate::client_id_quotas::{ClientThrottle, Direction, LOOKUP_ID};
 use crate::fetch_session::FetchSession;
 use crate::handler::{self, HandlerResult, PendingRequest, RequestContext, RequestStatus};
+use crate::producer_order::ProducerOrder;
 use crate::sasl::{SaslState, peek_header};
 use crate::share_session::ShareSessionsHandle;
 use crate::{dispatch, versions};
@@ -80,6 +81,7 @@ pub struct KafkaSession {
     throttled_until: Option<Instant>,
     client_throttle: ClientThrottle,
     fetch_session: FetchSession,
+    producers: ProducerOrder,
 }
 
 #[derive(Debug)]
@@ -125,6 +127,7 @@ impl KafkaSession {
             throttled_until: None,
             client_throttle: ClientThrottle::default(),
             fetch_session: FetchSession::default(),
+            producers: ProducerOrder::default(),
         }
     }
 
@@ -185,6 +188,7 @@ impl KafkaSession {
             header: &header,
             sasl,
             fetch_session,
+            producers: &mut self.producers,
             shares,
             now,
             sequence,
@@ -230,9 +234,18 @@ impl KafkaSession {
         let Some(pending) = position.and_then(|at| self.pending.get_mut(at)) else { return Ok(()) };
         let ResponseState::Pending(handler) = &mut pending.state else { return Ok(()) };
         let (peer, sasl, fetch_session) = (&self.peer, &mut self.sasl, &mut self.fetch_session);
-        let (header, shares) = (&pending.header, &mut self.shares);
-        let mut cx =
-            RequestContext { peer, header, sasl, fetch_session, shares, now, sequence, out };
+        let (header, shares, producers) = (&pending.header, &mut self.shares, &mut self.producers);
+        let mut cx = RequestContext {
+            peer,
+            header,
+            sasl,
+            fetch_session,
+            producers,
+            shares,
+            now,
+            sequence,
+            out,
+        };
         let status = handler.on_reply(index, reply, &mut cx);
         if !matches!(status, RequestStatus::Pending) {
             pending.state = encode_response(&pending.header, pending.api, status, throttle_ms)?;
@@ -250,6 +263,14 @@ impl KafkaSession {
         }
         if self.sasl == SaslState::Authenticated {
             self.login_deadline = None;
+        }
+        Ok(())
+    }
+
+    /// Fails the batches that must not reach the broker, as their log would.
+    fn fail_refused_batches(&mut self, now: Now, out: &mut Outbox) -> Result<(), Close> {
+        while let Some(token) = self.producers.take_refused() {
+            self.reply(now, token, Reply::Error(RequestError::OutOfOrder), out)?;
         }
         Ok(())
     }
@@ -322,7 +343,8 @@ impl KafkaSession {
             let Some(frame) = self.next_frame(buffer)? else { return Ok(()) };
             self.active_at = now.instant;
             self.received_request = true;
-            let result = self.request(now, frame, out);
+            let result =
+                self.request(now, frame, out).and_then(|()| self.fail_refused_batches(now, out));
             self.flush(out);
             result?;
         }
@@ -380,7 +402,9 @@ impl Session for KafkaSession {
             Input::Reply(CERTIFICATE_LOGIN_ID, reply) => self.on_certificate_login(reply)?,
             Input::Reply(token, reply) => {
                 self.active_at = now.instant;
-                let result = self.reply(now, token, reply, out);
+                let result = self
+                    .reply(now, token, reply, out)
+                    .and_then(|()| self.fail_refused_batches(now, out));
                 self.flush(out);
                 result?;
             }
@@ -439,6 +463,7 @@ impl Session for KafkaSession {
     fn memory(&self) -> usize {
         self.pending_bytes
             + self.fetch_session.memory()
+            + self.producers.memory()
             + self.shares.as_ref().map_or(0, |shares| shares.lock().memory())
             + self.pending.capacity() * size_of::<InflightRequest>()
     }

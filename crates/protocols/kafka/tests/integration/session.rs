@@ -8,6 +8,7 @@ mod every_version;
 mod groups;
 mod hostile;
 mod order;
+mod producers;
 mod records;
 mod security;
 mod topics;
