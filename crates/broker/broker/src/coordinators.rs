@@ -114,12 +114,15 @@ impl Coordinators {
         while let Some(mut write) = writes.pop_front_if(|write| write.result.is_some()) {
             if let Some(Err(own)) = write.result.take() {
                 refused.append(&mut write.keys);
-                error = Some(own);
+                if write.is_best_effort {
+                    report_refused_write(cx, coordinator.name(), &own);
+                }
+                error = reply_error(own, write.is_best_effort).or(error);
             }
             write.fail_replies(error.as_ref());
             event.released.extend(write.later_replies);
         }
-        if error.is_none() {
+        if refused.is_empty() {
             return;
         }
         writes.iter_mut().for_each(|write| write.fail_replies(error.as_ref()));
@@ -209,8 +212,10 @@ impl Coordinators {
         cx: &mut impl EventContext<CoordinatorEvent>,
         timers: &mut Timers<impl From<CoordinatorTimer>>,
         index: usize,
-        effects: Effects,
+        mut effects: Effects,
     ) {
+        let is_best_effort = effects.rows.is_empty();
+        effects.rows.append(&mut effects.best_effort_rows);
         let table = self.0[index].coordinator.name();
         for TransactionEnd { producer_id, epoch, is_commit, timed_out, rows } in effects.ends {
             if let Some(id) = timed_out {
@@ -238,6 +243,7 @@ impl Coordinators {
             hosted.writes.push_back(Write {
                 number,
                 keys: effects.rows.iter().map(|(key, _)| key.clone()).collect(),
+                is_best_effort,
                 result: None,
                 later_replies: Vec::new(),
             });
@@ -249,6 +255,7 @@ impl Coordinators {
                 CoordinatorEvent::Written(CompletedWrite {
                     index,
                     number,
+                    is_best_effort,
                     replies: effects.replies,
                     released: Vec::new(),
                     records,
@@ -403,6 +410,8 @@ pub(crate) enum CoordinatorEvent {
 struct Write {
     number: u64,
     keys: Vec<Bytes>,
+    /// The write has only [`Effects::best_effort_rows`].
+    is_best_effort: bool,
     /// `None` while the write is in flight.
     result: Option<Result<(), RequestError>>,
     /// The replies without a write of their own that were made before the next write.
@@ -436,6 +445,7 @@ pub(crate) struct CompletedWrite {
     /// The index of the coordinator.
     pub(crate) index: usize,
     number: u64,
+    is_best_effort: bool,
     /// The replies that wait for the write.
     pub(crate) replies: Vec<(Requester, Bytes)>,
     /// The replies to other commands that have waited for the write.
@@ -449,8 +459,9 @@ pub(crate) struct CompletedWrite {
 impl CompletedWrite {
     /// Sends the replies that waited for the write.
     pub(crate) fn send_replies(self, cx: &mut impl Context) {
+        let error = self.error.and_then(|error| reply_error(error, self.is_best_effort));
         for (to, body) in self.replies {
-            let reply = self.error.clone().map_or(Reply::Coordinator(body), Reply::Error);
+            let reply = error.clone().map_or(Reply::Coordinator(body), Reply::Error);
             cx.sink().reply(to.conn, to.request_id, reply);
         }
         for LaterReply { to, reply, .. } in self.released {
@@ -462,6 +473,24 @@ impl CompletedWrite {
 /// The timer of the coordinator with this index.
 #[derive(Debug)]
 pub(crate) struct CoordinatorTimer(pub(crate) usize);
+
+/// Returns the error of a failed write unless its replies are sent all the same.
+fn reply_error(error: RequestError, is_best_effort: bool) -> Option<RequestError> {
+    (!is_best_effort || error == RequestError::UnknownOutcome).then_some(error)
+}
+
+/// Logs a failed write that no client hears of.
+fn report_refused_write(cx: &impl Context, coordinator: &str, error: &RequestError) {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
+    if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
+        tracing::warn!(
+            suppressed,
+            coordinator,
+            %error,
+            "failed to store the members of a group; it rebalances if the server restarts before a retry succeeds"
+        );
+    }
+}
 
 /// Counts and logs a transaction that is aborted because of its timeout.
 fn report_timeout(cx: &impl Context, id: &[u8]) {

@@ -175,6 +175,9 @@ pub struct Effects {
     pub replies: Vec<(Requester, Bytes)>,
     /// Rows to put (`Some`) or to remove (`None`).
     pub rows: Vec<(Bytes, Option<Bytes>)>,
+    /// Rows that are written with `rows`, but whose refusal alone fails no reply. The coordinator keeps
+    /// working on a full disk, and [`Coordinator::revert`] tells it which rows to write again.
+    pub best_effort_rows: Vec<(Bytes, Option<Bytes>)>,
     /// Whether the replies show the content of rows. They then fail if an earlier write is refused.
     pub reads_rows: bool,
     /// The transactions to end.
