@@ -19,7 +19,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness.amqp import connect
 from harness.api import Api
 from harness.ctl import Ctl
-from harness.librdkafka import begin, transactional_producer
+from harness.librdkafka import begin, settings, transactional_producer
 from harness.mqtt import V5, V311, Client
 from harness.nats import RawClient
 from harness.server import Server
@@ -139,6 +139,23 @@ def test_transaction_that_stops_retention_is_aborted_on_a_full_disk(small_disk):
     assert api.request("POST", "transactions/big.topic/abort")[0] == 200
     filler.stop()
     assert api.get("streams/big.topic")["records"] == filler.stored
+
+
+def test_consumer_joins_its_group_on_a_full_disk(small_disk):
+    topic(small_disk, "big.topic")
+    filler = Filler(small_disk.address("mqtt"), "big/topic")
+    wait_until(lambda: is_full(small_disk), "the disk is full", 60)
+    with (small_disk.directory / "other").open("wb", buffering=0) as other, contextlib.suppress(OSError):
+        while other.write(BODY):
+            pass
+    consumer = confluent_kafka.Consumer(
+        settings(small_disk, {"group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False})
+    )
+    consumer.subscribe(["big.topic"])
+    assert consumer.poll(TIMEOUT).value() == BODY
+    assert "failed to store the members of a group" in small_disk.log()
+    consumer.close()
+    filler.stop()
 
 
 def test_full_disk_rejects_each_protocol_and_recovers(small_disk):

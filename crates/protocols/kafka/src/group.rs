@@ -8,6 +8,7 @@
 //! membership       SyncGroup, Heartbeat, LeaveGroup
 //! offsets          committed offsets and their storage format
 //! offset_requests  OffsetCommit, OffsetFetch, offset expiry
+//! membership_rows, stored_membership, restore      the stored members: format, writes and startup
 //! describe         ListGroups, DescribeGroups
 //! assigned, assignor, heartbeat, assigned_admin    consumer groups (KIP-848) and share groups
 //! migration        classic members in a consumer group
@@ -17,9 +18,9 @@
 //! member, context, timers, limits
 //! ```
 //!
-//! Committed offsets are durable before the commit is acknowledged. Membership is not stored: after
-//! a restart, members are unknown and rejoin, and every group that has offsets starts as an empty
-//! group. Member metadata and assignments are opaque bytes.
+//! Committed offsets are durable before the commit is acknowledged. Members and their assignments
+//! are stored too, so a group continues after a restart without a rebalance. Member metadata and
+//! assignments are opaque bytes.
 
 pub mod limits;
 
@@ -34,13 +35,16 @@ mod heartbeat;
 mod join;
 mod member;
 mod membership;
+mod membership_rows;
 mod migration;
 mod offset_delete;
 mod offset_requests;
 mod offsets;
 mod rebalance;
+mod restore;
 mod settings;
 mod state;
+mod stored_membership;
 mod summaries;
 mod timers;
 mod transaction;
@@ -72,7 +76,9 @@ use command::{ClientIdentity, Command};
 use context::{Context, ParkedByConnection, Random, ReplyTo};
 use limits::{GROUP_ID_BYTES_MAX, INITIAL_MEMORY_BYTES, NEW_GROUP_BYTES, TIMERS_PER_CALL};
 use member::JoinCommand;
+use membership_rows::RowId;
 use offsets::CommittedOffset;
+use restore::{MembershipRows, SessionTimeouts};
 use state::{Group, GroupState};
 use timers::Timers;
 
@@ -97,6 +103,8 @@ pub struct GroupCoordinator {
     memory_limit: usize,
     /// Whether groups were restored from storage and their timers are not set yet.
     restored: bool,
+    /// The stored members of each group, from startup until the first call that has the time.
+    restored_rows: BTreeMap<Text, MembershipRows>,
 }
 
 impl GroupCoordinator {
@@ -118,23 +126,36 @@ impl GroupCoordinator {
             memory_bytes: 0,
             memory_limit: INITIAL_MEMORY_BYTES,
             restored: false,
+            restored_rows: BTreeMap::new(),
         }
     }
 
-    /// Starts the timers of restored groups. They count as empty from now, because the time at
-    /// which their last member left is not stored.
+    /// Restores the members of the stored groups and starts their timers. A group without members
+    /// counts as empty from now, because the time at which its last member left is not stored.
     fn start_restored_timers(&mut self, now: Now, out: &mut Effects) {
         self.transactions.start(now, out);
         if !std::mem::take(&mut self.restored) {
             return;
         }
         for id in self.groups.keys().cloned().collect::<Vec<_>>() {
-            self.with_group(&id, now, out, |group, _| group.empty_since_ms = now.unix_ms);
+            let Some(rows) = self.restored_rows.remove(&id) else {
+                self.with_group(&id, now, out, |group, _| group.empty_since_ms = now.unix_ms);
+                continue;
+            };
+            let timeouts = SessionTimeouts {
+                consumer: self.timing(&id, false).session_timeout,
+                share: self.timing(&id, true).session_timeout,
+            };
+            self.with_group(&id, now, out, |group, cx| {
+                group.empty_since_ms = now.unix_ms;
+                group.restore_membership(rows, timeouts, cx);
+            });
         }
     }
 
-    /// Runs `work` on a group, then schedules its sweep, updates the memory accounting and removes
-    /// the group if it is no longer needed. Returns `None` if the group does not exist.
+    /// Runs `work` on a group, then stores its membership, schedules its sweep, updates the memory
+    /// accounting and removes the group if it is no longer needed. Returns `None` if the group does not
+    /// exist.
     fn with_group<R>(
         &mut self,
         id: &Text,
@@ -148,7 +169,8 @@ impl GroupCoordinator {
         let settings = &self.settings;
         let mut cx = Context { now, timers, parked, random, settings, out, available_bytes };
         let result = work(group, &mut cx);
-        let is_needed = group.schedule_sweep(&mut cx);
+        group.store_membership(&mut cx);
+        let is_needed = group.schedule_sweep(&mut cx) || group.stored.retry_timer.is_set();
         if !is_needed {
             group.close(&mut cx);
         }
@@ -422,7 +444,7 @@ impl Coordinator for GroupCoordinator {
         GROUP_MODULE
     }
 
-    /// Restores one committed offset. Rows in an unknown format are ignored.
+    /// Restores one row. Rows in an unknown format are ignored.
     fn restore(&mut self, key: &[u8], value: &[u8]) {
         let Some((group, topic, partition)) = offsets::parse_row_key(key) else {
             return self.restore_other(key, value);
@@ -437,8 +459,17 @@ impl Coordinator for GroupCoordinator {
         self.restored = true;
     }
 
-    /// Reverts an offset. A client repeats the refused change of any other row in full.
+    /// Reverts an offset, and writes a row of the membership again later. A client repeats the refused
+    /// change of any other row in full.
     fn revert(&mut self, now: Now, key: &[u8], stored: Option<&[u8]>) {
+        if let Some((id, row)) = RowId::parse(key) {
+            if stored.is_some() {
+                self.groups.entry(id.clone()).or_insert_with_key(|id| Group::new(id, now.unix_ms));
+            }
+            let out = &mut Effects::default();
+            self.with_group(&id, now, out, |group, cx| group.on_row_refused(row, stored, cx));
+            return;
+        }
         let Some((id, topic, partition)) = offsets::parse_row_key(key) else { return };
         let stored = stored.and_then(CommittedOffset::from_row);
         if stored.is_some() {

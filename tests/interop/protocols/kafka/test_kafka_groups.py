@@ -125,17 +125,25 @@ def test_running_group_changes_its_protocol_in_both_directions(robustmq, token, 
         group.receive(b"first", b"second", b"third")
 
 
-def test_member_joins_again_after_a_crash(own_server, token):
-    new_topic(own_server, token)
+@pytest.mark.parametrize(
+    "protocols", [("classic", "classic"), ("consumer", "consumer"), ("classic", "consumer")], ids="-".join
+)
+def test_members_keep_their_partitions_after_a_crash(own_server, token, protocols):
+    new_topic(own_server, token, 2)
     with ConsumerGroup(own_server, token) as group:
-        member = group.add()
-        write(own_server, token, b"first")
-        group.receive(b"first")
-        member.commit(asynchronous=False)
+        for protocol in protocols:
+            group.add(protocol, more={"enable.auto.commit": False})
+        group.settle(1, 1)
+        for partition in range(2):
+            write(own_server, token, b"before", partition=partition)
+        group.receive(b"before", b"before")
         own_server.kill_and_restart()
-        wait_until(lambda: group.poll() and group.describe()["members"] == 1, "the member has joined again")
-        write(own_server, token, b"second")
-        group.receive(b"first", b"second")
+        described = group.describe()
+        assert (described["kind"], described["state"], described["members"]) == (protocols[-1], "Stable", 2)
+        for member in group.members:
+            assert [one.error for one in member.commit(asynchronous=False)] == [None]
+        write(own_server, token, b"after")
+        group.receive(b"before", b"before", b"after")
 
 
 def share_group(server, name, configs=None):

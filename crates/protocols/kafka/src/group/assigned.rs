@@ -37,6 +37,8 @@ pub(super) struct AssignedGroup {
     pub(super) owned: Partitions,
     /// The estimated memory of the members, as of the last change of the target assignment.
     pub(super) bytes: usize,
+    /// The members that the current operation may have added, changed or removed.
+    pub(super) changed: Vec<Text>,
 }
 
 #[derive(Debug, Default)]
@@ -164,22 +166,29 @@ impl AssignedGroup {
             })
         };
         let topics: Vec<_> = self.topics.values().filter_map(subscribed).collect();
+        let current: Vec<_> =
+            members.iter_mut().map(|(_, member)| std::mem::take(&mut member.target)).collect();
         let targets = match assignor {
             assignor::SIMPLE => assignor::shared(&topics, members.len()),
             assignor::RANGE => assignor::range(&topics, members.len()),
-            _ => {
-                let current: Vec<_> = members
-                    .iter_mut()
-                    .map(|(_, member)| std::mem::take(&mut member.target))
-                    .collect();
-                assignor::uniform(&topics, &current)
-            }
+            _ => assignor::uniform(&topics, &current),
         };
-        self.bytes = self.topics.keys().map(|name| NAME_BYTES + name.len()).sum();
-        for ((_, member), target) in members.into_iter().zip(targets) {
-            self.bytes += member.memory_bytes() + target.len() * PARTITION_BYTES;
+        for (((id, member), target), old) in members.into_iter().zip(targets).zip(current) {
+            if target != old {
+                self.changed.push(id.clone());
+            }
             member.target = target;
         }
+        self.measure();
+    }
+
+    /// Updates the estimated memory of the topics and the members.
+    pub(super) fn measure(&mut self) {
+        let topics = self.topics.keys().map(|name| NAME_BYTES + name.len());
+        let members = self.members.values();
+        let members =
+            members.map(|member| member.memory_bytes() + member.target.len() * PARTITION_BYTES);
+        self.bytes = topics.chain(members).sum();
     }
 
     /// Moves a member toward its target assignment. `reported` has the partitions that it says it
@@ -242,6 +251,7 @@ impl AssignedGroup {
         cx: &mut Context<'_>,
     ) -> Option<AssignedMember> {
         let mut member = self.members.remove(id)?;
+        self.changed.push(id.clone());
         cx.timers.clear(&mut member.session, group, &TimerKind::Session(id.clone()));
         cx.timers.clear(&mut member.revocation, group, &TimerKind::Revocation(id.clone()));
         for partition in member.assigned.keys().chain(member.revoking.keys()) {
@@ -255,6 +265,7 @@ impl AssignedGroup {
         if !self.is_share {
             self.owned.extend(member.assigned.keys().chain(member.revoking.keys()));
         }
+        self.changed.push(id.clone());
         self.members.insert(id.detached(), member);
     }
 

@@ -62,10 +62,11 @@ impl Context<'_> {
         self.settings.read().node.get().limits
     }
 
-    /// Returns `true` if the members of a group, which have `bytes`, can grow by `grown` bytes.
+    /// Returns `true` if the members of a group, which have `bytes`, can grow by `grown` bytes. Their
+    /// stored rows need the same memory again.
     pub(super) fn can_grow(&self, bytes: usize, grown: usize) -> bool {
         grown == 0
-            || !(exceeds("memory for consumer groups", grown, self.available_bytes)
+            || !(exceeds("memory for consumer groups", 2 * grown, self.available_bytes)
                 || self.is_too_large(bytes + grown))
     }
 

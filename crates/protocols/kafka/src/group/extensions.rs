@@ -7,6 +7,7 @@ use kafka_codec::{AnyRequest, Message, Text};
 use super::command::Command;
 use super::context::ReplyTo;
 use super::heartbeat::Heartbeat;
+use super::membership_rows::RowId;
 use super::state::Group;
 use super::transaction::Transaction;
 use super::{GroupCoordinator, assigned_admin, transaction};
@@ -68,7 +69,7 @@ impl GroupCoordinator {
         }
     }
 
-    /// Restores the row of a transaction or a share group. Other rows are ignored.
+    /// Restores the row of a transaction, a share group or a group's membership. Other rows are ignored.
     pub(super) fn restore_other(&mut self, key: &[u8], value: &[u8]) {
         let name = |prefix| Text::try_from(Bytes::copy_from_slice(key.strip_prefix(prefix)?)).ok();
         if let Some((id, restored)) =
@@ -78,6 +79,12 @@ impl GroupCoordinator {
         } else if let Some(id) = name(assigned_admin::ROW_PREFIX) {
             let group = self.groups.entry(id).or_insert_with_key(|id| Group::new(id, 0));
             group.restore_share(value);
+            self.memory_bytes += group.memory_bytes() - group.accounted_bytes;
+            (group.accounted_bytes, self.restored) = (group.memory_bytes(), true);
+        } else if let Some((id, row)) = RowId::parse(key) {
+            let rows = self.restored_rows.entry(id.clone()).or_default();
+            rows.insert(row, Bytes::copy_from_slice(value));
+            let group = self.groups.entry(id).or_insert_with_key(|id| Group::new(id, 0));
             self.memory_bytes += group.memory_bytes() - group.accounted_bytes;
             (group.accounted_bytes, self.restored) = (group.memory_bytes(), true);
         }

@@ -180,7 +180,7 @@ impl GroupCoordinator {
             if is_join && !self.create(id, now) {
                 return Err(ErrorCode::GroupMaxSizeReached);
             }
-            // Members are not stored. After a restart, this error makes them join again.
+            // This error makes the member of an expired group join again.
             self.with_group(id, now, out, |group, cx| {
                 group.assigned_heartbeat(heartbeat, client, resolution, timing, cx)
             })
@@ -291,6 +291,7 @@ impl Group {
             return Ok(response);
         }
         assigned.touch(group, &id, timing.session_timeout, cx);
+        assigned.changed.push(id.clone());
         let member = assigned.members.get_mut(&id).ok_or(ErrorCode::UnknownMemberId)?;
         if request.member_epoch == ABSENT_EPOCH {
             // The member keeps its partitions until its session ends.

@@ -131,8 +131,9 @@ impl Group {
         let new: usize = known.map(|(_, assignment)| assignment.len()).sum();
         let old: usize = self.members.values().map(|member| member.assignment.len()).sum();
         let grown = new.saturating_sub(old);
-        // Members that were admitted must be able to get assignments of the usual size.
-        let is_over = grown > cx.available_bytes && new > ASSIGNMENT_BYTES * self.members.len();
+        // Members that were admitted must be able to get assignments of the usual size. The stored rows
+        // have a second copy of them.
+        let is_over = 2 * grown > cx.available_bytes && new > ASSIGNMENT_BYTES * self.members.len();
         if is_over || (grown > 0 && cx.is_too_large(self.member_bytes() + grown)) {
             return Err(ErrorCode::InvalidRequest);
         }

@@ -146,6 +146,7 @@ impl Group {
             );
             self.touch(&id, None, cx);
         }
+        assigned.changed.iter().for_each(|id| self.stored.mark(id));
         if !self.members.is_empty() {
             self.protocol_type = Some(CONSUMER);
             self.rebalance(cx);

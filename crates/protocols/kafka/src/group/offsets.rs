@@ -123,7 +123,8 @@ pub(super) fn changelog_record(key: &[u8], row: Option<&[u8]>) -> Option<(Bytes,
     Some((key, Some(value.freeze())))
 }
 
-fn take_name(key: &mut &[u8]) -> Option<Text> {
+/// Removes a name with a 16-bit length from the start of a key.
+pub(super) fn take_name(key: &mut &[u8]) -> Option<Text> {
     let (length, rest) = key.split_first_chunk::<2>()?;
     let (name, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
     *key = rest;

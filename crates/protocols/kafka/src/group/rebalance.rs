@@ -53,7 +53,8 @@ impl Group {
         }
     }
 
-    fn await_joins(&mut self, cx: &mut Context<'_>) {
+    /// Limits the time in which the members must send JoinGroup.
+    pub(super) fn await_joins(&mut self, cx: &mut Context<'_>) {
         let at = cx.now.instant + self.rebalance_timeout();
         cx.timers.set(&mut self.join_timer, at, &self.id, &TimerKind::Join);
     }
@@ -102,6 +103,11 @@ impl Group {
         self.protocol = self.select_protocol();
         self.state = GroupState::Completing;
         self.respond_to_joins(cx);
+        self.await_syncs(cx);
+    }
+
+    /// Limits the time in which the members must send SyncGroup.
+    pub(super) fn await_syncs(&mut self, cx: &mut Context<'_>) {
         let at = cx.now.instant + self.rebalance_timeout();
         cx.timers.set(&mut self.sync_timer, at, &self.id, &TimerKind::Sync);
     }
@@ -133,6 +139,7 @@ impl Group {
             if let Some(member) = self.members.get_mut(&id) {
                 (member.is_new, member.knows_id) = (false, true);
             }
+            self.stored.mark(&id);
             self.set_synced(&id, false);
             self.touch(&id, None, cx);
         }

@@ -22,6 +22,7 @@ use super::context::Context;
 use super::limits::{SWEEP_INTERVAL, VACANT_GROUP_RETENTION};
 use super::member::{Member, ParkedRequest};
 use super::offsets::CommittedOffsets;
+use super::stored_membership::StoredMembership;
 use super::timers::{Timer, TimerKind};
 
 /// The estimated memory use of a group, excluding its members and offsets.
@@ -87,6 +88,7 @@ pub(super) struct Group {
     pub(super) offsets: CommittedOffsets,
     /// The members of a consumer group or share group. `members` is then empty.
     pub(super) assigned: Option<Box<super::assigned::AssignedGroup>>,
+    pub(super) stored: StoredMembership,
     /// The time at which the last member left. For a restored group, the time of the coordinator's
     /// first call.
     pub(super) empty_since_ms: i64,
@@ -119,6 +121,7 @@ impl Group {
             member_bytes: 0,
             offsets: CommittedOffsets::default(),
             assigned: None,
+            stored: StoredMembership::default(),
             empty_since_ms: unix_ms,
             vacant_since: None,
             initial_delay_end: None,
@@ -137,6 +140,7 @@ impl Group {
             + self.member_bytes
             + self.pending.len() * PENDING_BYTES
             + self.offsets.bytes()
+            + self.stored.memory_bytes()
             + self
                 .assigned
                 .as_ref()
@@ -226,6 +230,10 @@ impl Group {
                     self.sweep(cx);
                 }
             }
+            // The membership is stored after every operation, unless this timer is set.
+            TimerKind::StoreRetry => {
+                cx.timers.fire(&mut self.stored.retry_timer, now, &self.id, due);
+            }
         }
     }
 
@@ -274,6 +282,7 @@ impl Group {
         }
         self.leader.get_or_insert_with(|| id.clone());
         self.count(&member);
+        self.stored.mark(id);
         let before = self.members.insert(id.clone(), member);
         debug_assert!(before.is_none(), "the member is already in the group");
     }
@@ -304,6 +313,7 @@ impl Group {
         let mut member = self.members.remove(id)?;
         cx.timers.clear(&mut member.session, &self.id, &TimerKind::Session(id.clone()));
         self.uncount(&member);
+        self.stored.mark(id);
         Some(member)
     }
 
@@ -334,6 +344,7 @@ impl Group {
         self.uncount(&member);
         change(&mut member);
         self.count(&member);
+        self.stored.mark(&id);
         self.members.insert(id, member);
     }
 
@@ -353,6 +364,7 @@ impl Group {
             self.member_bytes -= member.assignment.len();
             member.assignment = assignment(id);
             self.member_bytes += member.assignment.len();
+            self.stored.mark(id);
         }
     }
 

@@ -23,6 +23,8 @@ pub(super) enum TimerKind {
     Sync,
     /// The periodic check for expired offsets.
     Sweep,
+    /// The next attempt to store the membership after a refused write.
+    StoreRetry,
 }
 
 /// The state of one timer, stored by its owner.
@@ -31,6 +33,13 @@ pub(super) struct Timer {
     deadline: Option<Instant>,
     /// The time under which the timer is in the set. It is never later than `deadline`.
     armed: Option<Instant>,
+}
+
+impl Timer {
+    /// Returns `true` if the timer has a deadline.
+    pub(super) fn is_set(&self) -> bool {
+        self.deadline.is_some()
+    }
 }
 
 /// The timers of all groups.

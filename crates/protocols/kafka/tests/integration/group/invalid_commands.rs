@@ -175,11 +175,12 @@ fn group_member_bytes_are_limited() {
 fn coordinator_memory_is_limited() {
     let mut harness = TestCoordinator::new();
     let mega = 1 << 20;
+    harness.groups.set_available_memory(100 * mega);
     let mut joined = 0;
     while join_code(&mut harness, joined, 3, join(&format!("g{joined}"), 30 * mega)) == "None" {
         joined += 1;
     }
-    assert_eq!(joined, 512 / 30);
+    assert_eq!(joined, 2, "a third member and its row need 60 of the remaining 40 MiB");
     harness.advance(std::time::Duration::from_secs(10));
     assert_eq!(join_code(&mut harness, 0, 3, join("again", 30 * mega)), "None");
 }

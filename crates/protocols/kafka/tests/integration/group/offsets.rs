@@ -134,15 +134,11 @@ fn offsets_survive_restart_and_restore_the_group() {
          < x s-7:None
          restart
          x list
-         < x g() Empty, simple() Empty
+         < x g(consumer) Stable, simple() Empty
          a fetch t-0
          < a t-0=1:x
          a fetch s-7 group=simple
-         < a s-7=9:
-         a beat
-         < a UnknownMemberId
-         a join range=m id=none
-         < a joined 1 range leads a:m",
+         < a s-7=9:",
     );
 }
 

@@ -4,6 +4,7 @@
 //! - The generation of a group only increases while the group exists.
 //! - Each generation has one leader, whose member list contains the members that joined.
 //! - SyncGroup returns the assignment that the leader of that generation sent.
+//! - A restart changes no group that has completed its joins, and no row outlives its member.
 //! - The same inputs produce the same outputs.
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use broker_api::{Coordinator, Requester};
 use bytes::Bytes;
+use kafka_codec::messages::describe_groups_response::DescribedGroup;
 use kafka_codec::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_codec::messages::leave_group_request::MemberIdentity;
 use kafka_codec::messages::offset_commit_request::{
@@ -40,6 +42,7 @@ enum Step {
     Commit { member: usize },
     Describe,
     Delete,
+    Restart,
     Disconnect { member: usize },
     Advance { seconds: u64 },
 }
@@ -61,6 +64,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => member.clone().prop_map(|member| Step::Commit { member }),
         1 => Just(Step::Describe),
         1 => Just(Step::Delete),
+        1 => Just(Step::Restart),
         1 => member.prop_map(|member| Step::Disconnect { member }),
         2 => (1..30_u64).prop_map(|seconds| Step::Advance { seconds }),
     ]
@@ -122,6 +126,7 @@ impl Model {
             self.take(responses);
         }
         assert!(self.harness.pending.is_empty(), "unanswered: {:?}", self.harness.pending);
+        assert!(self.harness.rows.len() <= 1, "only the offset remains: {:?}", self.harness.rows);
         self.transcript
     }
 
@@ -214,6 +219,7 @@ impl Model {
                 let request = DeleteGroupsRequest { groups_names: vec!["g".into()] };
                 self.harness.submit(TestCoordinator::conn(90), 2, request)
             }
+            Step::Restart => return self.restart(),
             Step::Disconnect { member } => {
                 let conn = TestCoordinator::conn(self.players[member].conn);
                 self.players[member].conn = self.next_conn;
@@ -223,6 +229,18 @@ impl Model {
             Step::Advance { seconds } => self.harness.advance(Duration::from_secs(seconds)),
         };
         self.take(responses);
+    }
+
+    fn restart(&mut self) {
+        let before = self.describe();
+        self.harness.restart();
+        let after = self.describe();
+        if after.members.is_empty() {
+            self.forget();
+        }
+        if matches!(before.group_state.as_str(), "Stable" | "CompletingRebalance") {
+            assert_eq!(after, before);
+        }
     }
 
     fn join_request(&self, member: usize, version: i16) -> JoinGroupRequest {
@@ -322,14 +340,18 @@ impl Model {
         }
     }
 
-    /// Checks that the description of the group is consistent.
-    fn check_description(&mut self) {
+    fn describe(&mut self) -> DescribedGroup {
         let request = DescribeGroupsRequest { groups: vec!["g".into()], ..Default::default() };
         let mut responses = self.harness.submit(TestCoordinator::conn(91), 5, request);
         let Some((_, AnyResponse::DescribeGroups(mut response))) = responses.pop() else {
             panic!("expected an immediate DescribeGroups response")
         };
-        let group = response.groups.remove(0);
+        response.groups.remove(0)
+    }
+
+    /// Checks that the description of the group is consistent.
+    fn check_description(&mut self) {
+        let group = self.describe();
         match group.group_state.as_str() {
             "Dead" => {
                 assert!(group.members.is_empty());

@@ -4,6 +4,7 @@
 //! a join v5 range=m     client a sends a request; its member ID and generation are filled in
 //! < a joined 1 range    an expected response to the previous line; several are sorted by client
 //! +10s                  the clock advances
+//! restart               the coordinator starts again from its stored rows
 //! gone a                the client's connection closes
 //! ```
 //!
@@ -49,6 +50,11 @@ pub(crate) struct TestCoordinator {
     pub(crate) pending: BTreeMap<Requester, (ApiKey, i16)>,
     /// The stored rows.
     pub(crate) rows: BTreeMap<Bytes, Bytes>,
+    /// The number of rows that were written or removed.
+    pub(crate) written: usize,
+    /// Whether the rows of the membership are refused.
+    pub(crate) is_disk_full: bool,
+    restarts: u8,
 }
 
 impl TestCoordinator {
@@ -62,16 +68,23 @@ impl TestCoordinator {
             last: None,
             pending: BTreeMap::new(),
             rows: BTreeMap::new(),
+            written: 0,
+            is_disk_full: false,
+            restarts: 0,
         }
     }
 
     /// Simulates a restart that restores the stored rows.
     pub(crate) fn restart(&mut self) {
-        self.groups = GroupCoordinator::new(broker_api::Seed([8; 32]));
+        self.restarts += 1;
+        self.groups = GroupCoordinator::new(broker_api::Seed([7 + self.restarts; 32]));
         self.pending.clear();
         for (key, value) in &self.rows {
             self.groups.restore(key, value);
         }
+        let mut out = Effects::default();
+        self.groups.on_timeout(self.now, &mut out);
+        self.take(out);
     }
 
     pub(crate) fn conn(number: u32) -> ConnId {
@@ -85,8 +98,18 @@ impl TestCoordinator {
         version: i16,
         request: impl Into<AnyRequest>,
     ) -> Vec<(Requester, AnyResponse)> {
-        let request = request.into();
-        let command = command(&request, version, "client");
+        self.submit_after(&[], conn, version, &request.into())
+    }
+
+    /// Submits a request whose command follows `prefix`.
+    pub(crate) fn submit_after(
+        &mut self,
+        prefix: &[u8],
+        conn: ConnId,
+        version: i16,
+        request: &AnyRequest,
+    ) -> Vec<(Requester, AnyResponse)> {
+        let command = [prefix, &command(request, version, "client")].concat().into();
         self.next_token += 1;
         let from = Requester { conn, request_id: RequestId(self.next_token) };
         self.last = Some(from);
@@ -142,8 +165,14 @@ impl TestCoordinator {
         self.now = Now { instant, unix_ms: START_MS + i64::try_from(passed).unwrap() };
     }
 
-    fn take(&mut self, out: Effects) -> Vec<(Requester, AnyResponse)> {
-        for (key, value) in out.rows {
+    fn take(&mut self, mut out: Effects) -> Vec<(Requester, AnyResponse)> {
+        if self.is_disk_full {
+            for (key, _) in out.best_effort_rows.drain(..) {
+                self.groups.revert(self.now, &key, self.rows.get(&key).map(|value| &value[..]));
+            }
+        }
+        for (key, value) in out.rows.into_iter().chain(out.best_effort_rows) {
+            self.written += 1;
             match value {
                 Some(value) => self.rows.insert(key, value),
                 None => self.rows.remove(&key),
@@ -212,8 +241,8 @@ struct ScriptRunner {
     names: BTreeMap<Text, String>,
 }
 
-/// Runs a script and compares the actual responses with the expected ones.
-pub(crate) fn check(script: &str) {
+/// Runs a script and compares the actual responses with the expected ones. Returns the coordinator.
+pub(crate) fn check(script: &str) -> TestCoordinator {
     let mut run = ScriptRunner {
         harness: TestCoordinator::new(),
         clients: Vec::new(),
@@ -231,6 +260,7 @@ pub(crate) fn check(script: &str) {
         }
     }
     assert!(expected == seen, "expected:\n{expected}\nseen:\n{seen}");
+    run.harness
 }
 
 /// The value of `key=value` among the words.

@@ -1,0 +1,150 @@
+//! Rebuilds the members of a group from its stored rows (ADR 119).
+//!
+//! Every timeout starts again, because no member could reach the coordinator while it was down.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_codec::Text;
+
+use super::assigned::AssignedGroup;
+use super::assignor::Partitions;
+use super::context::Context;
+use super::membership_rows::{AssignedGroupRow, GroupRow, MemberRow, RowId, optional};
+use super::state::{Group, GroupState};
+use super::timers::TimerKind;
+
+/// The stored rows of one group's membership.
+pub(super) type MembershipRows = BTreeMap<RowId, Bytes>;
+
+/// The session timeouts of a group, for either type that it can have.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SessionTimeouts {
+    pub(super) consumer: Duration,
+    pub(super) share: Duration,
+}
+
+impl Group {
+    /// Restores the members of a group that has none. The rows that cannot be used are deleted, and
+    /// their members join again.
+    pub(super) fn restore_membership(
+        &mut self,
+        rows: MembershipRows,
+        timeouts: SessionTimeouts,
+        cx: &mut Context<'_>,
+    ) {
+        let (mut group, mut members) = (None, Vec::new());
+        for (row, value) in rows {
+            self.stored.set_stored(row.clone(), Some(&value));
+            match row {
+                RowId::Group => group = GroupRow::decode(value),
+                RowId::Member(id) => members.extend(MemberRow::decode(value).map(|row| (id, row))),
+            }
+        }
+        let Some(group) = group.filter(|_| !members.is_empty()) else { return };
+        let is_share = group.assigned.first().is_some_and(|assigned| assigned.is_share);
+        // A version that stores no members can have changed the type of the group.
+        let has_other_type = if is_share { !self.offsets.is_empty() } else { self.is_share() };
+        if has_other_type {
+            return;
+        }
+        self.generation = group.generation;
+        self.protocol_type = optional(&group.protocol_type);
+        self.protocol = optional(&group.protocol);
+        if let Some(row) = group.assigned.first() {
+            let timeout = if is_share { timeouts.share } else { timeouts.consumer };
+            self.assigned.get_or_insert_default().restore(&self.id, row, &members, timeout, cx);
+        } else if let Some(state) = group.classic_state() {
+            self.restore_classic(state, optional(&group.leader), &members, cx);
+        }
+    }
+
+    fn restore_classic(
+        &mut self,
+        state: GroupState,
+        leader: Option<Text>,
+        members: &[(Text, MemberRow)],
+        cx: &mut Context<'_>,
+    ) {
+        for (id, row) in members {
+            if let Some(member) = row.to_classic() {
+                self.insert(id, member);
+                self.touch(id, None, cx);
+            }
+        }
+        if self.members.is_empty() {
+            return;
+        }
+        if let Some(leader) = leader.filter(|leader| self.members.contains_key(leader)) {
+            self.leader = Some(leader);
+        }
+        self.state = state;
+        match state {
+            GroupState::Preparing => self.await_joins(cx),
+            GroupState::Completing => {
+                // A static follower can be absent during a rebalance.
+                for (id, row) in members {
+                    let is_awaited = row.instance.is_empty() || self.leader.as_ref() == Some(id);
+                    self.set_synced(id, !is_awaited);
+                }
+                self.await_syncs(cx);
+            }
+            GroupState::Empty | GroupState::Stable => {}
+        }
+    }
+}
+
+impl AssignedGroup {
+    /// Restores the members. If one write was refused and a later one stored, the rows can contradict
+    /// each other. No partition then gets two owners, and the next epoch assigns all of them.
+    fn restore(
+        &mut self,
+        group: &Text,
+        row: &AssignedGroupRow,
+        members: &[(Text, MemberRow)],
+        session_timeout: Duration,
+        cx: &mut Context<'_>,
+    ) {
+        (self.is_share, self.epoch) = (row.is_share, row.epoch);
+        self.update_topics(&row.topics);
+        for (id, row) in members {
+            let Some(mut member) = row.to_assigned() else { continue };
+            if member
+                .assigned
+                .keys()
+                .chain(member.revoking.keys())
+                .any(|at| self.owned.contains(at))
+            {
+                continue;
+            }
+            if !member.revoking.is_empty() {
+                let at = cx.now.instant + member.rebalance_timeout;
+                cx.timers.set(
+                    &mut member.revocation,
+                    at,
+                    group,
+                    &TimerKind::Revocation(id.clone()),
+                );
+            }
+            self.epoch = self.epoch.max(member.epoch);
+            self.insert(id, member);
+            self.touch(group, id, session_timeout, cx);
+        }
+        if self.epoch == row.epoch && self.has_complete_targets() {
+            self.measure();
+        } else {
+            self.advance();
+        }
+    }
+
+    /// Returns `true` if each partition is the target of a member, and in a consumer group of only one.
+    fn has_complete_targets(&self) -> bool {
+        let targets = || self.members.values().flat_map(|member| &member.target);
+        let distinct: Partitions = targets().copied().collect();
+        let topics = self.topics.values();
+        let all = topics.flat_map(|topic| (0..topic.partitions).map(|index| (topic.id, index)));
+        distinct == all.collect::<Partitions>()
+            && (self.is_share || targets().count() == distinct.len())
+    }
+}
