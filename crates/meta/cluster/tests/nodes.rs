@@ -128,7 +128,7 @@ async fn data_of_a_single_node_reaches_the_next_leader() {
     assert_eq!(c.node.execute(transfer("b")).await, Ok(()));
     let second = b.engine().await;
     assert!(second.get(TABLE, b"before").is_some() && second.get(TABLE, b"after").is_some());
-    assert_eq!(put(&*first, "late"), Err(SubmitError::Poisoned));
+    assert_eq!(put(&*first, "late"), Err(SubmitError::NotLeader));
 }
 
 #[tokio::test]

@@ -153,7 +153,8 @@ pub enum RequestError {
     ResourceExhausted,
     /// The streams of the resource's owner have reached the storage quota. A retry may not help.
     OverQuota,
-    /// A read failed, or an fsync failed, so that storage is read-only until the server restarts.
+    /// A read failed, the node has stopped leading, or an fsync failed, so that storage is read-only
+    /// until the server restarts.
     StorageUnavailable,
     /// The client lacks the required permission.
     PermissionDenied,
@@ -207,8 +208,8 @@ impl fmt::Display for RequestError {
                      quota"
             }
             Self::StorageUnavailable => {
-                "storage is unavailable: a read has failed, or it is read-only after an fsync \
-                 failure; see the alarms of the server"
+                "storage is unavailable; retry if the leader has changed, and otherwise see the \
+                 alarms of the server"
             }
             Self::PermissionDenied => "permission denied",
             Self::Stream(violation) => return violation.fmt(f),

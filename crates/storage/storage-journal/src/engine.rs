@@ -92,7 +92,12 @@ impl JournalEngine {
         let OpenedDir { mut writer, read_state, mut maintenance, lock } =
             open(vfs.clone(), &options)?;
         let (status, pool, pins) = (writer.status(), writer.pool(), maintenance.pins());
-        let queue = Arc::new(WriteQueue::new(options, status.clone(), read_state.clone()));
+        let queue = Arc::new(WriteQueue::new(
+            options,
+            status.clone(),
+            read_state.clone(),
+            SubmitError::Poisoned,
+        ));
         let weak_queue = Arc::downgrade(&queue);
         writer.set_syncer(Syncer::threaded(Arc::new(move || {
             if let Some(queue) = weak_queue.upgrade() {
@@ -302,7 +307,7 @@ impl Engine for JournalEngine {
                 writer.maintain_pool();
             }
             WriterMode::Replicated { leader: Some(leader), .. } => leader.submit(write, done),
-            WriterMode::Replicated { leader: None, .. } => done(Err(SubmitError::Poisoned)),
+            WriterMode::Replicated { leader: None, .. } => done(Err(SubmitError::NotLeader)),
         }
     }
 

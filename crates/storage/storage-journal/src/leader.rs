@@ -112,7 +112,12 @@ impl Leader {
     ) -> Self {
         Self {
             log_epoch_seed: options.epoch_seed,
-            queue: WriteQueue::new(options, status.clone(), read_state.clone()),
+            queue: WriteQueue::new(
+                options,
+                status.clone(),
+                read_state.clone(),
+                SubmitError::NotLeader,
+            ),
             planner: Mutex::new(PlannerState { sequence: start.sequence, pending: None }),
             applied: AtomicU64::new(start.sequence),
             flight: Mutex::default(),
@@ -228,7 +233,7 @@ impl Leader {
         flight.count += 1;
         if flight.is_resigned {
             drop(flight);
-            return self.finish(group, Some(&SubmitError::Poisoned));
+            return self.finish(group, Some(&SubmitError::NotLeader));
         }
         if !fits {
             drop(flight);

@@ -465,9 +465,13 @@ pub enum SubmitError {
     /// restart.
     #[error("storage is read-only after a write or fsync failure; restart the server")]
     Poisoned,
-    /// The write or fsync of this write's own commit group failed. The write is not visible, but
-    /// recovery can find it on the disk. Later writes fail with [`SubmitError::Poisoned`].
-    #[error("a write or fsync failed, so the outcome is unknown; restart the server")]
+    /// The engine belongs to a leadership that has ended. It rejects all writes.
+    #[error("this node is no longer the leader of the shard")]
+    NotLeader,
+    /// The write or fsync of this write's own commit group failed, or its leadership ended. The write
+    /// is not visible, but recovery or the next leader can find it. Later writes fail with
+    /// [`SubmitError::Poisoned`] or [`SubmitError::NotLeader`].
+    #[error("the write was interrupted, so its outcome is unknown")]
     InDoubt,
 }
 

@@ -189,7 +189,7 @@ pub trait Replica: Send + Sync + fmt::Debug {
     fn lead(&self, epoch: u64, proposer: Arc<dyn Proposer>) -> Arc<dyn Engine>;
 
     /// Ends the epoch of [`Replica::lead`]. Proposed writes fail with
-    /// [`crate::SubmitError::InDoubt`], and all others with [`crate::SubmitError::Poisoned`].
+    /// [`crate::SubmitError::InDoubt`], and all others with [`crate::SubmitError::NotLeader`].
     fn resign(&self);
 
     /// Sets whether the disks of a quorum are full, so that the leader rejects writes that add data.

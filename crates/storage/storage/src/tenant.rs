@@ -146,6 +146,7 @@ fn to_tenant_result(result: Result<Committed, SubmitError>) -> Result<Committed,
         | SubmitError::Busy
         | SubmitError::Full
         | SubmitError::Poisoned
+        | SubmitError::NotLeader
         | SubmitError::InDoubt => error,
     })
 }

@@ -236,7 +236,7 @@ pub(crate) fn write_error(error: &SubmitError) -> RequestError {
         }),
         SubmitError::Bound(_) => RequestError::Limit("bytes per write"),
         SubmitError::Busy | SubmitError::Full => RequestError::ResourceExhausted,
-        SubmitError::Poisoned => RequestError::StorageUnavailable,
+        SubmitError::Poisoned | SubmitError::NotLeader => RequestError::StorageUnavailable,
         SubmitError::InDoubt => RequestError::UnknownOutcome,
     }
 }

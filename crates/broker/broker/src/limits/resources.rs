@@ -168,7 +168,9 @@ impl ResourceMonitor {
     pub(crate) fn on_write_error(&self, error: &SubmitError) -> bool {
         let health = match error {
             SubmitError::Full => HEALTH_FULL,
-            SubmitError::Poisoned | SubmitError::InDoubt => HEALTH_POISONED,
+            SubmitError::Poisoned | SubmitError::NotLeader | SubmitError::InDoubt => {
+                HEALTH_POISONED
+            }
             SubmitError::NoLog(_)
             | SubmitError::OutOfOrder
             | SubmitError::Fenced

@@ -513,7 +513,10 @@ impl Queues {
     ) {
         match error {
             SubmitError::Busy => self.delay_dead_letter(cx, timers, dead, BUSY_RETRY_INTERVAL),
-            SubmitError::Full | SubmitError::Poisoned | SubmitError::InDoubt => {
+            SubmitError::Full
+            | SubmitError::Poisoned
+            | SubmitError::NotLeader
+            | SubmitError::InDoubt => {
                 self.delay_dead_letter(cx, timers, dead, FAILURE_RETRY_INTERVAL)
             }
             // The target stream was deleted meanwhile, so route the message again.

@@ -47,6 +47,8 @@ pub(crate) struct WriteQueue {
     read_state: Arc<ReadState>,
     queues: Mutex<Queues>,
     wake: Condvar,
+    /// The error of the writes that arrive after [`Self::close`].
+    closed_error: SubmitError,
 }
 
 struct QueuedWrite {
@@ -187,8 +189,10 @@ impl WriteQueue {
         options: Options,
         status: Arc<WriterStatus>,
         read_state: Arc<ReadState>,
+        closed_error: SubmitError,
     ) -> Self {
-        Self { options, status, read_state, queues: Mutex::default(), wake: Condvar::new() }
+        let (queues, wake) = (Mutex::default(), Condvar::new());
+        Self { options, status, read_state, queues, wake, closed_error }
     }
 
     fn queues(&self) -> MutexGuard<'_, Queues> {
@@ -221,7 +225,7 @@ impl WriteQueue {
         let mut queues = self.queues();
         if queues.closed {
             drop(queues);
-            return (waiting.done)(Err(SubmitError::Poisoned));
+            return (waiting.done)(Err(self.closed_error.clone()));
         }
         let limit = self.options.max_pending_bytes / if class.control { 4 } else { 1 };
         if !queues.reserve(class, limit) {

@@ -154,12 +154,12 @@ fn resign_fails_proposed_writes_as_in_doubt_and_refuses_the_engine_for_good() {
     let outcomes = [(); 3].map(|()| submit(old.as_ref(), record(10)));
     node.replica.resign();
     let errors = outcomes.map(|outcome| outcome.try_recv().expect("completed").expect_err("fails"));
-    assert_eq!(errors, [SubmitError::InDoubt, SubmitError::InDoubt, SubmitError::Poisoned]);
+    assert_eq!(errors, [SubmitError::InDoubt, SubmitError::InDoubt, SubmitError::NotLeader]);
     node.follow(&[node.proposal().expect("proposed")]);
     let stale = node.proposal().expect("proposed");
     let new = node.lead();
     node.follow(&[entry(1, node.next_index(), stale.payload)]);
-    assert_eq!(node.commit(old.as_ref(), record(10)), Err(SubmitError::Poisoned));
+    assert_eq!(node.commit(old.as_ref(), record(10)), Err(SubmitError::NotLeader));
     old.close();
     let appended = node.commit(new.as_ref(), record(10)).expect("the replica is still open");
     assert_eq!(appended.appended[0].base, 1, "only the first group of the old epoch took effect");
