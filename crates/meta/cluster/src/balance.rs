@@ -2,9 +2,11 @@
 
 use std::cmp::Reverse;
 
-use crate::shard_view::ShardView;
+use crate::health::Isolation;
+use crate::shard_view::{ShardMember, ShardView};
 use crate::table::{Phase, ShardPlan, ShardTable};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
+use crate::zones::is_same_zone;
 
 /// The number of replicas of a data shard.
 const REPLICAS: usize = 3;
@@ -25,6 +27,11 @@ pub(crate) struct Planner<'a> {
 pub(crate) fn is_healthy_engine(node: &NodeView) -> bool {
     let has_fault = node.fault.is_some() || node.replicas.iter().any(|own| own.fault.is_some());
     node.roles.engine && node.is_online && !node.is_draining && !has_fault
+}
+
+/// Returns the nodes of a plan, except the one at a position.
+fn other_nodes(plan: &ShardPlan, slot: usize) -> Vec<String> {
+    [&plan.nodes[..slot], &plan.nodes[slot + 1..]].concat()
 }
 
 impl<'a> Planner<'a> {
@@ -63,6 +70,18 @@ impl<'a> Planner<'a> {
         self.eligible.iter().copied().filter(is_free)
     }
 
+    /// Returns the number of `others` that are in the zone of a node.
+    fn zone_peers(&self, node: &str, others: &[String]) -> usize {
+        let zone = |name: &str| self.view.node(name).map_or("", |node| &*node.zone);
+        others.iter().filter(|other| is_same_zone(zone(other), zone(node))).count()
+    }
+
+    /// Returns the least loaded spare node in the zone that has the fewest of `others`.
+    fn best_spare(&self, taken: &[String], others: &[String]) -> Option<&'a str> {
+        let cost = |node: &&str| (self.zone_peers(node, others), self.replica_count(node));
+        self.spares(taken).min_by_key(cost)
+    }
+
     /// Makes the changes that must not wait: founding, and restoring the number of replicas.
     pub(crate) fn repair(&mut self) {
         for index in 0..self.table.shards.len() {
@@ -72,6 +91,7 @@ impl<'a> Planner<'a> {
                 let shard = self.view.shard(plan.id).unwrap_or(&unknown);
                 self.advance(&mut plan, shard);
                 self.replace_nodes(&mut plan, shard);
+                self.replace_lost_nodes(&mut plan, shard);
                 self.table.shards[index] = plan;
             }
         }
@@ -110,7 +130,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Drops the nodes that are being removed, and those that failed before they got their vote.
-    /// A voter is never dropped for being silent. Then fills the plan up.
+    /// Then fills the plan up.
     fn replace_nodes(&self, plan: &mut ShardPlan, shard: &ShardView) {
         let is_waiting = plan.phase == Phase::Recovering && plan.founder.is_none();
         if plan.phase == Phase::Abandoned || is_waiting {
@@ -129,12 +149,26 @@ impl<'a> Planner<'a> {
             // A voter that was about to be replaced has the data already.
             let mut voters = shard.members.iter().filter(|member| member.is_voter);
             let former = voters.find(|it| !is_leaving(&it.node) && !nodes.contains(&it.node));
-            let spare = || self.spares(&nodes).min_by_key(|node| self.replica_count(node));
+            let spare = || self.best_spare(&nodes, &nodes);
             let Some(node) = former.map(|member| &*member.node).or_else(spare) else { break };
             nodes.push(node.to_owned());
         }
         if !nodes.is_empty() {
             plan.nodes = nodes;
+        }
+    }
+
+    /// Gives the replicas of lost nodes to spare nodes. A shard without a leader cannot copy its
+    /// data, and waits for its own nodes.
+    fn replace_lost_nodes(&self, plan: &mut ShardPlan, shard: &ShardView) {
+        for slot in 0..plan.nodes.len() {
+            let is_lost = self.view.node(&plan.nodes[slot]).is_some_and(|node| node.is_lost);
+            if is_lost
+                && shard.leader.is_some()
+                && let Some(spare) = self.best_spare(&plan.nodes, &other_nodes(plan, slot))
+            {
+                spare.clone_into(&mut plan.nodes[slot]);
+            }
         }
     }
 
@@ -150,7 +184,7 @@ impl<'a> Planner<'a> {
             |node: &&str| (self.leader_count(node), leads_meta(node), self.replica_count(node));
         let mut nodes = Vec::from_iter(self.spares(&[]).min_by_key(load).map(str::to_owned));
         while nodes.len() < self.eligible.len().clamp(1, REPLICAS) {
-            let Some(node) = self.spares(&nodes).min_by_key(|node| self.replica_count(node)) else {
+            let Some(node) = self.best_spare(&nodes, &nodes) else {
                 return Err(format!(
                     "too few healthy nodes with the engine role have room for another shard; a \
                      node holds at most {NODE_REPLICAS_MAX}, so add one"
@@ -183,8 +217,8 @@ impl<'a> Planner<'a> {
         plan.phase == Phase::Active && self.view.shard(plan.id).is_some_and(is_current)
     }
 
-    /// Moves one replica away from a drained node, or from a node that has two more than another.
-    /// It waits while another replica is moving.
+    /// Moves one replica away from a drained node, from a zone that has too many of its shard, or
+    /// from a node that has two more than another. It waits while another replica is moving.
     pub(crate) fn move_replica(&mut self) {
         let has_leader = |plan: &&ShardPlan| {
             self.view.shard(plan.id).is_some_and(|shard| shard.leader.is_some())
@@ -197,16 +231,20 @@ impl<'a> Planner<'a> {
             let Some(shard) = self.view.shard(plan.id).filter(|_| self.is_settled(plan)) else {
                 continue;
             };
-            let target = self.spares(&plan.nodes).min_by_key(|node| self.replica_count(node));
-            let is_healthy = shard.members.iter().all(|member| member.is_in_sync);
-            let Some(target) = target.filter(|_| is_healthy) else { continue };
+            if !shard.members.iter().all(|member| member.is_in_sync) {
+                continue;
+            }
             for (slot, source) in plan.nodes.iter().enumerate() {
+                let others = other_nodes(plan, slot);
                 let Some(node) = self.view.node(source) else { continue };
+                let Some(target) = self.best_spare(&plan.nodes, &others) else { continue };
                 let must_go = node.is_online && (node.is_draining || !node.roles.engine);
+                let spread =
+                    self.zone_peers(target, &others).cmp(&self.zone_peers(source, &others));
                 let excess = self.replica_count(source).saturating_sub(self.replica_count(target));
-                if must_go || excess >= 2 {
+                if must_go || spread.is_lt() || (spread.is_eq() && excess >= 2) {
                     let leads = shard.leader.as_ref() == Some(source);
-                    let cost = (!must_go, Reverse(excess), leads, shard.load.bytes);
+                    let cost = (!must_go, spread, Reverse(excess), leads, shard.load.bytes);
                     moves.push((cost, index, slot, target));
                 }
             }
@@ -223,7 +261,12 @@ impl<'a> Planner<'a> {
         for plan in self.table.plans().filter(|plan| self.is_settled(plan)) {
             let Some(shard) = self.view.shard(plan.id) else { continue };
             let Some(leader) = &shard.leader else { continue };
-            for member in shard.members.iter().filter(|member| member.is_in_sync) {
+            // A node with worse connections would hand the leadership back.
+            let isolation = Isolation::of(self.view, leader);
+            let can_lead = |it: &&ShardMember| {
+                it.is_in_sync && Isolation::of(self.view, &it.node) <= isolation
+            };
+            for member in shard.members.iter().filter(can_lead) {
                 let (from, to) = (self.leader_count(leader), self.leader_count(&member.node));
                 if from >= to + 2 && self.eligible.contains(&&*member.node) {
                     all.push((Reverse(from - to), shard.load.bytes, plan.id, &*member.node));
@@ -238,7 +281,7 @@ impl<'a> Planner<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard_view::{ReplicaReport, ShardMember};
+    use crate::shard_view::ReplicaReport;
     use crate::view::Roles;
 
     /// Takes one letter for each node, and the letters of each shard with its leader first.
@@ -324,6 +367,55 @@ mod tests {
         planner.table.leaving.push("c".to_owned());
         planner.repair();
         assert_eq!(plans(&planner), ["abd"]);
+    }
+
+    fn set_zones(view: &mut ClusterView, zones: &str) {
+        view.nodes.iter_mut().zip(zones.chars()).for_each(|(node, zone)| node.zone = zone.into());
+    }
+
+    #[test]
+    fn new_shards_have_a_replica_in_each_zone() {
+        let (table, mut view) = cluster("abcde", &[]);
+        set_zones(&mut view, "xxyyz");
+        let mut planner = Planner::new(table, &view);
+        planner.grow(5);
+        for plan in &planner.table.shards {
+            let peers =
+                |slot: usize| planner.zone_peers(&plan.nodes[slot], &other_nodes(plan, slot));
+            assert_eq!([0, 1, 2].map(peers), [0; 3], "{plan:?}");
+        }
+    }
+
+    #[test]
+    fn replica_moves_to_an_unused_zone_and_never_out_of_its_own() {
+        for (shards, after) in [(["cab", "ace"], ["ceb", "ace"]), (["ace", "bce"], ["ade", "bce"])]
+        {
+            let (table, mut view) = cluster("abcde", &shards);
+            set_zones(&mut view, "xxyyz");
+            let mut planner = Planner::new(table, &view);
+            planner.move_replica();
+            assert_eq!(plans(&planner), after);
+        }
+    }
+
+    #[test]
+    fn lost_voter_is_replaced_in_its_zone_if_a_spare_node_exists() {
+        for (nodes, after) in [("abc", "abc"), ("abcde", "abe")] {
+            let (table, mut view) = cluster(nodes, &["abc"]);
+            set_zones(&mut view, "xyzxz");
+            (view.nodes[2].is_online, view.nodes[2].is_lost) = (false, true);
+            let mut planner = Planner::new(table, &view);
+            planner.repair();
+            planner.repair();
+            assert_eq!(plans(&planner), [after]);
+        }
+    }
+
+    #[test]
+    fn leader_does_not_move_to_a_node_that_another_cannot_reach() {
+        let (table, mut view) = cluster("abc", &["abc", "abc"]);
+        view.nodes[1].unreachable.push("c".to_owned());
+        assert!(Planner::new(table, &view).transfers().is_empty());
     }
 
     #[test]

@@ -21,7 +21,7 @@ const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// The time before the same transfer is repeated. Its target may be unable to open a kernel.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest time that an operation waits for the shards to follow their plans.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Changes the committed table, if this node leads shard 0.
 async fn update<T>(
@@ -176,9 +176,8 @@ pub(crate) async fn evacuate(state: &NodeState, node: &str) -> OperationResult {
     if settles(state, has_left).await {
         return Ok(());
     }
-    Err(OperationError::Failed(format!(
-        "the shards of node \"{node}\" are still moving; repeat the command when `robust-ctl \
-         cluster status` shows none on it, or cancel it with `robust-ctl cluster resume`"
+    Err(OperationError::Pending(format!(
+        "the shards of node \"{node}\" are still moving; `robust-ctl cluster resume` cancels that"
     )))
 }
 

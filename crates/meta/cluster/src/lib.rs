@@ -4,21 +4,24 @@
 //! nodes. Twice a second it reports to the leader, which answers with a [`ClusterView`].
 //!
 //! ```text
-//! node        the public handle and its thread
-//! listener    accepts connections and answers reports
-//! discovery   finds the leader and reports to it
-//! membership  the leader adds, promotes and replaces replicas by itself
-//! operations  the commands of an operator
-//! balancer    the leader plans the data shards (ADR 89); balance makes the decisions
-//! replicas    opens, founds, moves and deletes this node's replicas of data shards
+//! node          the public handle and its thread
+//! listener      accepts connections and answers reports
+//! discovery     finds the leader and reports to it
+//! reachability  finds the storage nodes that this node cannot connect to
+//! membership    the leader adds, promotes and replaces replicas by itself
+//! operations    the commands of an operator
+//! balancer      the leader plans the data shards (ADR 89); balance makes the decisions
+//! replicas      opens, founds, moves and deletes this node's replicas of data shards
 //! other_leader  whether a shard works without a damaged replica
-//! state       what the tasks of a node share
-//! dialer      opens connections
-//! registry    the last report of each node
-//! table       the durable list of data shards
-//! stream      frames on a TLS connection; socket is below it
-//! message     the handshake and the control messages
-//! tls         certificates that are derived from the cluster secret
+//! state         what the tasks of a node share
+//! dialer        opens connections
+//! registry      the last report of each node
+//! health        readiness, safe stops and the connectivity of leaders (ADR 117)
+//! zones         spreads the votes of shard 0 over zones
+//! table         the durable list of data shards
+//! stream        frames on a TLS connection; socket is below it
+//! message       the handshake and the control messages
+//! tls           certificates that are derived from the cluster secret
 //! ```
 //!
 //! The crate does not know the broker. Shard connections and those of the admin API are
@@ -28,6 +31,7 @@ mod balance;
 mod balancer;
 mod dialer;
 mod discovery;
+mod health;
 mod listener;
 mod membership;
 mod message;
@@ -36,6 +40,7 @@ mod node;
 mod operation;
 mod operations;
 mod other_leader;
+mod reachability;
 mod registry;
 mod replicas;
 mod shard_storage;
@@ -46,9 +51,11 @@ mod stream;
 mod table;
 mod tls;
 mod view;
+mod zones;
 
 pub use balance::DATA_SHARDS_MAX;
 pub use consensus::{Leadership, Timing};
+pub use health::{QuorumRisk, check_replicas, check_stoppable, critical_zones};
 pub use message::Purpose;
 pub use message::fuzz_frame;
 pub use metrics::NodeMetrics;
@@ -60,4 +67,4 @@ pub use shard_view::{ReplicaReport, ShardLoad, ShardMember, ShardView};
 pub use stream::PeerStream;
 pub use table::{TABLE as SHARD_TABLE, has_data_shards, used_data_shards};
 pub use tls::SECRET_CHARS_MIN;
-pub use view::{ClusterState, ClusterView, NodeView, ReplicaRole, Roles};
+pub use view::{ClusterState, ClusterView, NodeView, ReplicaRole, Roles, ServingState};

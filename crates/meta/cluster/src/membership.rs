@@ -1,17 +1,19 @@
 //! The changes of the members that the leader makes by itself.
 //!
 //! An empty replica joins as a learner and votes once it has caught up. If its node was a voter under
-//! another id, it has lost its data, and takes over that vote. No replica is removed for being silent.
+//! another id, it has lost its data, and takes over that vote. The votes of shard 0 are spread over
+//! the zones. A lost node gives up its vote there, but stays a learner until an operator removes it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use consensus::{Member, MemberStatus, NodeId, ShardStatus};
 
 use crate::message::Report;
 use crate::state::{NodeState, lock, member_of};
-use crate::view::ClusterView;
+use crate::view::{ClusterView, NodeView};
+use crate::zones::{SAFE_VOTERS, choose_voters};
 
 /// Further nodes with the `meta` role stay learners, because a larger quorum is only slower.
 const VOTERS_MAX: usize = 7;
@@ -51,6 +53,67 @@ pub(crate) fn next_step(status: &ShardStatus, report: &Report) -> Option<Step> {
     (may_vote && (voters.insert(id) || former.is_some())).then_some(Step::SetVoters(voters))
 }
 
+/// Returns the replicas that should vote in shard 0, whose leader is `own`.
+fn wanted_voters(status: &ShardStatus, view: &ClusterView, own: NodeId) -> BTreeSet<NodeId> {
+    let is_candidate = |member: &&MemberStatus| {
+        let node = view.node(&member.member.name);
+        if member.is_voter {
+            return node.is_none_or(|node| node.roles.meta);
+        }
+        let is_able = |node: &NodeView| {
+            node.id == Some(member.id) && node.roles.meta && node.is_online && node.fault.is_none()
+        };
+        member.is_in_sync && node.is_some_and(is_able) && !has_vote(status, &member.member.name)
+    };
+    let is_lost = |it: &MemberStatus| view.node(&it.member.name).is_some_and(|node| node.is_lost);
+    let mut candidates: Vec<_> = status.members.iter().filter(is_candidate).collect();
+    candidates.sort_by_key(|it| (it.id != own, is_lost(it), !it.is_voter, !it.is_in_sync));
+    // Two voters are no safer than three of which one is lost.
+    candidates.truncate(candidates.iter().filter(|it| !is_lost(it)).count().max(SAFE_VOTERS));
+    let zones: Vec<&str> = candidates.iter().map(|it| &*it.member.zone).collect();
+    choose_voters(&zones, VOTERS_MAX).into_iter().map(|at| candidates[at].id).collect()
+}
+
+fn has_vote(status: &ShardStatus, name: &str) -> bool {
+    status.members.iter().any(|member| member.is_voter && member.member.name == name)
+}
+
+/// Returns the possible changes of shard 0, each with its description for the log.
+fn meta_steps(state: &NodeState, status: &ShardStatus, own: NodeId) -> Vec<(String, Step)> {
+    let of_report = |report: &Report| {
+        let name = &report.node.name;
+        let step = next_step(status, report)?;
+        let action = match step {
+            Step::AddOrUpdate(..) => "registered",
+            Step::SetVoters(_) if has_vote(status, name) => "changed the vote of",
+            // A further vote depends on the zones of all nodes.
+            Step::SetVoters(_) => return None,
+            Step::Remove(_) => "removed the former replica of",
+        };
+        Some((format!("{action} node \"{name}\""), step))
+    };
+    let mut steps: Vec<_> =
+        lock(&state.registry).online(Instant::now()).filter_map(of_report).collect();
+    let voters = wanted_voters(status, &state.current_view(), own);
+    if voters != status.voters() {
+        let names = voters.iter().filter_map(|id| Some(&*status.member(*id)?.member.name));
+        let action = format!("changed the voters to {}", Vec::from_iter(names).join(", "));
+        steps.push((action, Step::SetVoters(voters)));
+    }
+    steps
+}
+
+/// Returns `true` if most voters answer this leader, but have not reported to it for `timeout`. They
+/// are running then, but cannot connect to it.
+fn is_unreachable(status: &ShardStatus, view: &ClusterView, timeout: Duration) -> bool {
+    let is_silent = |voter: &&MemberStatus| {
+        let node = view.node(&voter.member.name);
+        voter.is_in_sync && node.is_some_and(|it| Duration::from_millis(it.silent_ms) >= timeout)
+    };
+    let voters = || status.members.iter().filter(|member| member.is_voter);
+    voters().filter(is_silent).count() * 2 > voters().count()
+}
+
 /// Returns the voters to which this leader can hand over, the best one first.
 pub(crate) fn successors<'a>(
     status: &'a ShardStatus,
@@ -69,39 +132,47 @@ pub(crate) fn successors<'a>(
 
 /// Makes one change at a time while this node leads.
 pub(crate) async fn run(state: Arc<NodeState>) {
+    let (lease, mut reachable_at) = (state.timing.lease(), Instant::now());
     loop {
         tokio::time::sleep(state.timing.heartbeat * 2).await;
-        let Some(shard) = state.leading_shard() else { continue };
+        let Some(shard) = state.leading_shard() else {
+            reachable_at = Instant::now();
+            continue;
+        };
         let _changing = state.changing.lock().await;
-        let status = shard.status();
-        if *state.is_draining.borrow() {
+        let (status, view) = (shard.status(), state.current_view());
+        if !is_unreachable(&status, &view, lease) {
+            reachable_at = Instant::now();
+        }
+        let is_cut_off = reachable_at.elapsed() >= lease * 2;
+        if is_cut_off || *state.is_draining.borrow() {
             // A voter without the engine role would hand the leadership back.
-            let successors = successors(&status, &state.current_view(), shard.id());
+            let successors = successors(&status, &view, shard.id());
             let best =
                 successors.first().filter(|to| to.member.is_engine || !state.own.roles.engine);
             if let Some(best) = best {
+                if is_cut_off {
+                    tracing::warn!(
+                        to = best.member.name,
+                        "transferring the leadership: most voters cannot connect to this node; \
+                         check its cluster port"
+                    );
+                }
                 let _ = shard.transfer_leadership(best.id).await;
+                reachable_at = Instant::now();
                 continue;
             }
         }
-        let steps: Vec<_> = {
-            let registry = lock(&state.registry);
-            let step =
-                |report: &Report| Some((report.node.name.clone(), next_step(&status, report)?));
-            registry.online(Instant::now()).filter_map(step).collect()
-        };
-        for (node, step) in steps {
-            let (action, changed) = match step {
-                Step::AddOrUpdate(id, member) => {
-                    ("registered", shard.add_learner(id, member).await)
-                }
-                Step::SetVoters(voters) => ("changed the vote of", shard.set_voters(voters).await),
-                Step::Remove(id) => ("removed the former replica of", shard.remove(id).await),
+        for (action, step) in meta_steps(&state, &status, shard.id()) {
+            let changed = match step {
+                Step::AddOrUpdate(id, member) => shard.add_learner(id, member).await,
+                Step::SetVoters(voters) => shard.set_voters(voters).await,
+                Step::Remove(id) => shard.remove(id).await,
             };
             match changed {
-                Ok(()) => tracing::info!("{action} node \"{node}\""),
+                Ok(()) => tracing::info!("{action}"),
                 Err(consensus::ShardError::Refused(_)) => continue,
-                Err(error) => tracing::warn!(node, %error, "failed to change the members"),
+                Err(error) => tracing::warn!(%error, "failed to change the members"),
             }
             // The other steps were decided on the previous members.
             break;
@@ -112,7 +183,7 @@ pub(crate) async fn run(state: Arc<NodeState>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::{NodeView, Roles};
+    use crate::view::Roles;
 
     fn report(name: &str, id: NodeId, wants_to_join: bool) -> Report {
         let roles = Roles { broker: true, meta: true, engine: true };
@@ -133,6 +204,26 @@ mod tests {
                 is_full: false,
             };
         ShardStatus { members: members.iter().map(member).collect(), ..ShardStatus::default() }
+    }
+
+    #[test]
+    fn lost_node_gives_up_its_vote_only_if_three_voters_remain() {
+        let members = [
+            ("a", 1, true, true),
+            ("b", 2, true, true),
+            ("c", 3, true, false),
+            ("d", 4, true, true),
+        ];
+        let wanted = |count: usize| {
+            let node = |&(name, id, _, is_online): &(&str, NodeId, bool, bool)| NodeView {
+                is_online,
+                is_lost: !is_online,
+                ..report(name, id, false).node
+            };
+            let view = ClusterView { nodes: members.iter().map(node).collect(), ..<_>::default() };
+            Vec::from_iter(wanted_voters(&status(&members[..count]), &view, 1))
+        };
+        assert_eq!([wanted(3), wanted(4)], [[1, 2, 3], [1, 2, 4]]);
     }
 
     #[test]

@@ -16,14 +16,14 @@ use crate::dialer::Dialer;
 use crate::message::{LEVEL, Purpose, Service};
 use crate::metrics::NodeMetrics;
 use crate::operation::{Operation, OperationError};
-use crate::registry::Registry;
+use crate::registry::{LossTimer, Registry};
 use crate::shard_storage::ShardStorage;
 use crate::shard_view::ShardLoad;
 use crate::state::{NodeState, lock};
 use crate::stream::PeerStream;
 use crate::table::ShardTable;
-use crate::view::{ClusterView, NodeView, Roles, number_of};
-use crate::{balancer, discovery, listener, membership, operations, replicas, tls};
+use crate::view::{ClusterView, NodeView, Roles, ServingState, number_of};
+use crate::{balancer, discovery, listener, membership, operations, reachability, replicas, tls};
 
 /// The longest time for each of the two steps of a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,6 +42,8 @@ pub struct NodeOptions {
     pub secrets: Vec<String>,
     /// The components that the node runs.
     pub roles: Roles,
+    /// The zone of the node, or empty if it has none.
+    pub zone: String,
     /// The version of the server.
     pub version: String,
     /// The timeouts.
@@ -54,6 +56,8 @@ pub struct NodeOptions {
     pub shard_storage: Option<Arc<dyn ShardStorage>>,
     /// The smallest number of data shards, which this node creates while it leads shard 0.
     pub data_shards: u16,
+    /// The time after which this node, while it leads shard 0, replaces the replicas of a silent node.
+    pub replace_after: Option<Duration>,
 }
 
 /// Omits the secrets.
@@ -156,6 +160,19 @@ impl Node {
         if let Some(own) = lock(&self.state.replicas).get_mut(&shard) {
             own.load = load;
         }
+    }
+
+    /// Sets the state of the service to clients that this node reports.
+    pub fn set_serving(&self, serving: ServingState) {
+        let before = std::mem::replace(&mut *lock(&self.state.serving), serving);
+        if before != serving {
+            self.state.refresh.notify_waiters();
+        }
+    }
+
+    /// Returns the timeouts of this node.
+    pub fn timing(&self) -> Timing {
+        self.state.timing
     }
 
     /// Returns the state of the cluster, which is replaced several times per second.
@@ -267,6 +284,7 @@ async fn start_tasks(
         id: shard.as_ref().map(Shard::id),
         address: advertise,
         roles,
+        zone: options.zone,
         version: options.version,
         level: LEVEL,
         endpoints: options.endpoints,
@@ -293,6 +311,9 @@ async fn start_tasks(
         planning: tokio::sync::Mutex::default(),
         replicas: Mutex::default(),
         shard_leaderships: Mutex::default(),
+        unreachable: Mutex::default(),
+        serving: Mutex::default(),
+        loss_timer: Mutex::new(LossTimer::new(options.replace_after)),
     });
     if let Some(storage) = options.shard_storage {
         // An unreadable copy is replaced by that of another node.
@@ -305,6 +326,7 @@ async fn start_tasks(
     state.publish_own_view();
     tokio::spawn(listener::run(state.clone(), listener, tls.server.into()));
     tokio::spawn(discovery::run(state.clone()));
+    tokio::spawn(reachability::run(state.clone()));
     if state.shard.is_some() {
         tokio::spawn(membership::run(state.clone()));
         tokio::spawn(balancer::run(state.clone()));

@@ -13,10 +13,13 @@ pub enum Operation {
         /// The cluster address of any node, as `host:port`.
         address: String,
     },
-    /// Makes a node give up its leadership and its clients, until it is resumed or restarted.
+    /// Makes a node give up its leadership and its clients, until it is resumed or restarted. It
+    /// first waits until the node can be stopped without losing a quorum.
     Drain {
         /// The node.
         node: String,
+        /// Skips that wait.
+        force: bool,
     },
     /// Ends [`Operation::Drain`], and an incomplete [`Operation::Remove`].
     Resume {
@@ -63,6 +66,9 @@ pub enum OperationError {
     /// The operation is not allowed in the current state. Nothing has changed.
     #[error("{0}")]
     Refused(String),
+    /// The operation waits for a condition. Repeating it continues the wait.
+    #[error("{0}")]
+    Pending(String),
     /// The operation was interrupted, and can still take effect.
     #[error("{0}")]
     Failed(String),

@@ -4,17 +4,24 @@ use std::time::{Duration, Instant};
 
 use consensus::{MemberStatus, Shard, ShardStatus};
 
-use crate::balancer;
+use crate::balancer::{self, SETTLE_TIMEOUT};
+use crate::health::check_stoppable;
 use crate::membership::successors;
 use crate::message::{ControlRequest, OperationResult, ReportAnswer, Service};
 use crate::operation::{Operation, OperationError};
 use crate::state::{NodeState, lock, member_of};
 use crate::stream::within;
+use crate::view::{ClusterView, ReplicaRole};
+use crate::zones::SAFE_VOTERS;
 
-/// The longest time that an operation waits for a leader.
+/// The time for which an operation waits for a leader, unless elections take longer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time that a forwarded operation waits for its result.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+
+fn leader_timeout(state: &NodeState) -> Duration {
+    LEADER_TIMEOUT.max(state.timing.lease() * 5)
+}
 
 fn refused<T>(reason: impl Into<String>) -> Result<T, OperationError> {
     Err(OperationError::Refused(reason.into()))
@@ -42,7 +49,7 @@ pub(crate) async fn execute(state: &NodeState, operation: Operation) -> Operatio
             forward(state, &operation).await
         };
         // This error means that nothing has changed, so the operation can be repeated.
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + LEADER_TIMEOUT);
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + leader_timeout(state));
         if result != Err(OperationError::NoLeader) || Instant::now() >= deadline {
             state.refresh.notify_waiters();
             return result;
@@ -70,7 +77,7 @@ async fn check_peers(state: &NodeState) -> OperationResult {
     let mut silent = lock(&state.seeds).clone();
     silent.remove(&state.own.address);
     let has_data = state.replica.as_ref().is_some_and(|replica| replica.state().has_data);
-    let (mut answers, deadline) = (1, Instant::now() + LEADER_TIMEOUT);
+    let (mut answers, deadline) = (1, Instant::now() + leader_timeout(state));
     loop {
         for address in silent.clone() {
             let Ok(answer) = ask(state, &address).await else { continue };
@@ -116,7 +123,7 @@ async fn initialize(state: &NodeState) -> OperationResult {
     await_leader(state).await?;
     // A stream that is created before the first data shards exist stays on shard 0.
     let mut view = state.view.subscribe();
-    let formed = tokio::time::timeout(LEADER_TIMEOUT, view.wait_for(|view| !view.is_forming));
+    let formed = tokio::time::timeout(SETTLE_TIMEOUT, view.wait_for(|view| !view.is_forming));
     drop(formed.await);
     Ok(())
 }
@@ -141,7 +148,8 @@ async fn join(state: &NodeState, address: String) -> OperationResult {
 
 async fn await_leader(state: &NodeState) -> OperationResult {
     let mut view = state.view.subscribe();
-    let waiting = tokio::time::timeout(LEADER_TIMEOUT, view.wait_for(|view| view.leader.is_some()));
+    let waiting =
+        tokio::time::timeout(leader_timeout(state), view.wait_for(|view| view.leader.is_some()));
     waiting.await.map(drop).map_err(|_| failed("no leader has answered yet; the node keeps trying"))
 }
 
@@ -161,9 +169,9 @@ pub(crate) async fn execute_as_leader(state: &NodeState, operation: &Operation) 
             balancer::end_evacuation(state, node).await?;
             change_meta(state, operation).await
         }
+        Operation::Drain { .. } => drain_when_safe(state, operation).await,
         Operation::Initialize
         | Operation::Join { .. }
-        | Operation::Drain { .. }
         | Operation::TransferLeadership { .. }
         | Operation::TransferShard { .. } => change_meta(state, operation).await,
     }?;
@@ -175,6 +183,18 @@ fn check_known(state: &NodeState, name: &str) -> OperationResult {
     state.epoch().ok_or(OperationError::NoLeader)?;
     let is_known = state.publish_own_view().node(name).is_some();
     is_known.then_some(()).ok_or_else(|| OperationError::NotFound(name.to_owned()))
+}
+
+/// Repeats a drain while it waits for other nodes, which can change the members in between.
+async fn drain_when_safe(state: &NodeState, operation: &Operation) -> OperationResult {
+    let began = Instant::now();
+    loop {
+        let result = change_meta(state, operation).await;
+        if !matches!(result, Err(OperationError::Pending(_))) || began.elapsed() >= SETTLE_TIMEOUT {
+            return result;
+        }
+        tokio::time::sleep(state.timing.election_timeout).await;
+    }
 }
 
 /// Moves the data shards away from a node, and then executes the operation that removes it.
@@ -199,7 +219,7 @@ async fn change_meta(state: &NodeState, operation: &Operation) -> OperationResul
             refused("the operation does not concern shard 0")
         }
         Operation::Initialize | Operation::Join { .. } => refused("the cluster exists already"),
-        Operation::Drain { node } => leader.set_draining(node, true).await,
+        Operation::Drain { node, force } => leader.drain(node, *force).await,
         Operation::Resume { node } => leader.set_draining(node, false).await,
         Operation::Remove { node } => leader.remove(node).await,
         Operation::Replace { old, new } => leader.replace(old, new).await,
@@ -227,6 +247,41 @@ impl Leader<'_> {
 
     fn check_known(&self, name: &str) -> OperationResult {
         check_known(self.state, name)
+    }
+
+    async fn drain(&self, name: &str, force: bool) -> OperationResult {
+        self.check_known(name)?;
+        if !force {
+            self.check_stoppable(name).await?;
+        }
+        self.set_draining(name, true).await?;
+        // The next drain must not count on this node.
+        self.state.report_soon();
+        let mut view = self.state.view.subscribe();
+        let is_reported = view.wait_for(|view| view.node(name).is_some_and(|it| it.is_draining));
+        drop(tokio::time::timeout(self.state.timing.lease(), is_reported).await);
+        Ok(())
+    }
+
+    async fn check_stoppable(&self, name: &str) -> OperationResult {
+        // A node that has just failed still counts as in sync, so the others must answer anew.
+        let interval = self.state.timing.heartbeat * 3;
+        tokio::time::sleep(interval).await;
+        self.check_known(name)?;
+        let (status, mut view) =
+            (self.shard.status(), ClusterView::clone(&self.state.current_view()));
+        for node in view.nodes.iter_mut().filter(|node| node.replica != ReplicaRole::None) {
+            let silence = node.id.and_then(|id| status.member(id)?.silence);
+            node.is_online &= silence.is_some_and(|silence| silence <= interval);
+        }
+        let Err(risk) = check_stoppable(&view, name) else { return Ok(()) };
+        let text = format!("node \"{name}\" cannot be stopped without losing a quorum: {risk}");
+        Err(match risk.voters < SAFE_VOTERS {
+            true => OperationError::Refused(format!("{text}; add nodes, or force the drain")),
+            false => {
+                OperationError::Pending(format!("{text}; restore the others, or force the drain"))
+            }
+        })
     }
 
     async fn set_draining(&self, name: &str, is_draining: bool) -> OperationResult {

@@ -123,6 +123,7 @@ impl Registry {
                     number: number_of(&member.member.name),
                     id: Some(member.id),
                     address: member.member.address.clone(),
+                    zone: member.member.zone.clone(),
                     roles: Roles {
                         broker: false,
                         meta: member.is_voter,
@@ -136,6 +137,33 @@ impl Registry {
             });
         }
         nodes.into_values().collect()
+    }
+}
+
+/// Decides which nodes are lost. Only the silence within one epoch of the leader counts, because a
+/// node that was itself cut off has old reports of all others.
+#[derive(Debug)]
+pub(crate) struct LossTimer {
+    delay: Option<Duration>,
+    /// The last epoch of this node, and its start.
+    epoch: Option<(u64, Instant)>,
+}
+
+impl LossTimer {
+    pub(crate) fn new(delay: Option<Duration>) -> Self {
+        Self { delay, epoch: None }
+    }
+
+    /// Sets [`NodeView::is_lost`]. `epoch` is `None` unless this node leads.
+    pub(crate) fn mark(&mut self, nodes: &mut [NodeView], epoch: Option<u64>, now: Instant) {
+        let current = self.epoch.filter(|(known, _)| Some(*known) == epoch);
+        self.epoch = current.or(epoch.map(|epoch| (epoch, now)));
+        let led_for = self.epoch.map(|(_, since)| now - since);
+        for node in nodes {
+            let silence = led_for.map(|led_for| led_for.min(Duration::from_millis(node.silent_ms)));
+            let is_due = silence.zip(self.delay).is_some_and(|(silence, delay)| silence >= delay);
+            node.is_lost = is_due && !node.is_online && node.replica != ReplicaRole::None;
+        }
     }
 }
 
@@ -224,6 +252,19 @@ mod tests {
         assert!(registry.record(with_id("b", "two:1"), start).is_err());
         assert_eq!(registry.record(with_id("b", "two:1"), later), Ok(()));
         assert_eq!(registry.nodes(None, later).len(), 1);
+    }
+
+    #[test]
+    fn each_leader_waits_for_the_whole_delay_before_a_node_is_lost() {
+        let (start, mut timer) = (Instant::now(), LossTimer::new(Some(Duration::from_secs(60))));
+        let silent = NodeView { replica: ReplicaRole::Voter, silent_ms: 900_000, ..<_>::default() };
+        let mut nodes = [silent];
+        let rounds = [(Some(1), 0), (Some(1), 60), (None, 61), (Some(2), 62), (Some(2), 122)];
+        let lost = rounds.map(|(epoch, seconds)| {
+            timer.mark(&mut nodes, epoch, start + Duration::from_secs(seconds));
+            nodes[0].is_lost
+        });
+        assert_eq!(lost, [false, true, false, false, true]);
     }
 
     #[test]

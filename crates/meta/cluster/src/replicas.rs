@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use consensus::{MemberStatus, Shard, ShardError, ShardOptions, ShardStatus};
 use storage::replica::Replica;
@@ -15,6 +15,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use crate::dialer::Dialer;
+use crate::health::Isolation;
 use crate::membership::{Step, next_step};
 use crate::message::{OperationResult, Report};
 use crate::operation::OperationError;
@@ -177,14 +178,14 @@ impl ReplicaTask {
         let state = &*self.state;
         // The epoch and the version of a plan that is carried out once this entry is committed.
         let mut pending = None;
+        let mut connected_at = Instant::now();
         loop {
             sleep(state.timing.heartbeat.min(Duration::from_millis(100))).await;
             let (table, view) = (state.table.borrow().clone(), state.current_view());
             let epoch = state.shard_epoch(self.id);
-            if epoch.is_some()
-                && *state.is_draining.borrow()
-                && transfer(state, self.id, None).await.is_ok()
-            {
+            if epoch.is_none() {
+                connected_at = Instant::now();
+            } else if self.hand_over(shard, &view, &mut connected_at).await {
                 continue;
             }
             // Without the leader of shard 0, the table and the reports can be outdated.
@@ -223,6 +224,32 @@ impl ReplicaTask {
                 }
             }
         }
+    }
+
+    /// Hands the leadership over if this node is draining, or if another voter has been better
+    /// connected for two leases. Returns `true` if it has.
+    async fn hand_over(&self, shard: &Shard, view: &ClusterView, best_at: &mut Instant) -> bool {
+        let (state, id) = (&*self.state, self.id);
+        let own = Isolation::of(view, &state.own.name);
+        let is_better = |to: &MemberStatus| Isolation::of(view, &to.member.name) < own;
+        let better = (own > Isolation::default()).then(|| successor(shard, view, id, None));
+        let better = better.flatten().filter(is_better);
+        if better.is_none() {
+            *best_at = Instant::now();
+        }
+        if let Some(to) = better.filter(|_| best_at.elapsed() >= state.timing.lease() * 2) {
+            tracing::warn!(
+                shard = id,
+                to = to.member.name,
+                "transferring the leadership: connections between this node and others fail; \
+                 `robust-ctl cluster status -o wide` lists them"
+            );
+        } else if !*state.is_draining.borrow() {
+            return false;
+        }
+        let result = transfer(state, id, None).await;
+        *best_at = Instant::now();
+        result.is_ok()
     }
 
     /// Makes one change of the members. Returns `true` if they are as planned.
@@ -299,14 +326,13 @@ fn steps(status: &ShardStatus, plan: &ShardPlan, view: &ClusterView) -> Vec<Step
     steps
 }
 
-/// Hands the leadership of a data shard to a node, or else to the voter that leads the fewest.
-pub(crate) async fn transfer(state: &NodeState, id: u16, node: Option<&str>) -> OperationResult {
-    let shard = state.shard_epoch(id).and_then(|_| state.data_shard(id));
-    let shard = shard.ok_or(OperationError::NoLeader)?;
-    if node == Some(&state.own.name) {
-        return Ok(());
-    }
-    let (status, view) = (shard.status(), state.current_view());
+/// Returns the named voter if it can lead, or else the best connected one that leads the fewest.
+fn successor(
+    shard: &Shard,
+    view: &ClusterView,
+    id: u16,
+    node: Option<&str>,
+) -> Option<MemberStatus> {
     let can_lead = |it: &&MemberStatus| {
         let name = &*it.member.name;
         let is_draining = view.node(name).is_some_and(|node| node.is_draining);
@@ -317,9 +343,19 @@ pub(crate) async fn transfer(state: &NodeState, id: u16, node: Option<&str>) -> 
         let name = &it.member.name;
         let is_planned = view.shard(id).is_some_and(|shard| shard.planned.contains(name));
         let led = view.shards.iter().filter(|shard| shard.leader.as_ref() == Some(name));
-        (!is_planned, led.count())
+        (Isolation::of(view, name), !is_planned, led.count())
     };
-    let Some(successor) = status.members.iter().filter(can_lead).min_by_key(cost) else {
+    shard.status().members.iter().filter(can_lead).min_by_key(cost).cloned()
+}
+
+/// Hands the leadership of a data shard to its [`successor`].
+pub(crate) async fn transfer(state: &NodeState, id: u16, node: Option<&str>) -> OperationResult {
+    let shard = state.shard_epoch(id).and_then(|_| state.data_shard(id));
+    let shard = shard.ok_or(OperationError::NoLeader)?;
+    if node == Some(&state.own.name) {
+        return Ok(());
+    }
+    let Some(successor) = successor(&shard, &state.current_view(), id, node) else {
         let subject = node.map_or("no other node can".to_owned(), |it| format!("\"{it}\" cannot"));
         return Err(OperationError::Refused(format!(
             "{subject} lead shard {id}: a leader must be one of its voters that is in sync, has \

@@ -6,18 +6,18 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use consensus::{Leadership, Member, MemberStatus, Shard, Timing};
+use consensus::{Leadership, Member, MemberStatus, Shard, ShardStatus, Timing};
 use storage::replica::{Replica, ReplicaHealth};
 use tokio::sync::{Notify, watch};
 
 use crate::balance::is_healthy_engine;
 use crate::dialer::Dialer;
 use crate::message::{LEVEL, Purpose, Report, Service};
-use crate::registry::{Registry, shard_view};
+use crate::registry::{LossTimer, Registry, shard_view};
 use crate::shard_view::{ReplicaReport, ShardLoad, ShardMember};
 use crate::stream::PeerStream;
 use crate::table::ShardTable;
-use crate::view::{ClusterState, ClusterView, NodeView, ReplicaRole};
+use crate::view::{ClusterState, ClusterView, NodeView, ReplicaRole, ServingState};
 
 pub(crate) type Handler = Arc<dyn Fn(PeerStream) + Send + Sync>;
 
@@ -38,16 +38,7 @@ impl LocalReplica {
             ReplicaReport { shard: id, fault: self.fault.clone(), ..ReplicaReport::default() };
         let Some((shard, replica)) = &self.open else { return report };
         let (status, epoch) = (shard.status(), epoch_with_quorum(&shard.leadership()));
-        let count = |index: Option<u64>| index.map_or(0, |index| index + 1);
-        let member = |member: &MemberStatus| ShardMember {
-            node: member.member.name.clone(),
-            is_voter: member.is_voter,
-            is_in_sync: member.is_in_sync,
-            lag_entries: epoch
-                .map_or(0, |_| count(status.committed).saturating_sub(count(member.matched))),
-        };
-        report.members = status.members.iter().map(member).collect();
-        report.members.sort_by(|one, other| one.node.cmp(&other.node));
+        report.members = members_of(&status, epoch.is_some());
         let is_full = replica.health() == ReplicaHealth::Full;
         let failure = status.failure.or_else(|| is_full.then(|| "the disk is full".to_owned()));
         let failure = failure.or(status.repair);
@@ -63,6 +54,21 @@ impl LocalReplica {
             ..report
         }
     }
+}
+
+/// Returns the members of a shard, ordered by name. Only a leader knows their lag.
+fn members_of(status: &ShardStatus, leads: bool) -> Vec<ShardMember> {
+    let count = |index: Option<u64>| index.map_or(0, |index| index + 1);
+    let lag = |member: &MemberStatus| count(status.committed).saturating_sub(count(member.matched));
+    let member = |member: &MemberStatus| ShardMember {
+        node: member.member.name.clone(),
+        is_voter: member.is_voter,
+        is_in_sync: member.is_in_sync,
+        lag_entries: if leads { lag(member) } else { 0 },
+    };
+    let mut members: Vec<_> = status.members.iter().map(member).collect();
+    members.sort_by(|one, other| one.node.cmp(&other.node));
+    members
 }
 
 /// The state that the tasks of a node share.
@@ -97,6 +103,10 @@ pub(crate) struct NodeState {
     pub(crate) replicas: Mutex<BTreeMap<u16, LocalReplica>>,
     /// The epochs of this node in the data shards. A channel outlives the replica.
     pub(crate) shard_leaderships: Mutex<BTreeMap<u16, watch::Sender<Option<Leadership>>>>,
+    /// See [`NodeView::unreachable`].
+    pub(crate) unreachable: Mutex<Vec<String>>,
+    pub(crate) serving: Mutex<ServingState>,
+    pub(crate) loss_timer: Mutex<LossTimer>,
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -110,7 +120,12 @@ fn epoch_with_quorum(leadership: &watch::Receiver<Option<Leadership>>) -> Option
 }
 
 pub(crate) fn member_of(node: &NodeView) -> Member {
-    Member { name: node.name.clone(), address: node.address.clone(), is_engine: node.roles.engine }
+    Member {
+        name: node.name.clone(),
+        address: node.address.clone(),
+        is_engine: node.roles.engine,
+        zone: node.zone.clone(),
+    }
 }
 
 impl NodeState {
@@ -177,10 +192,12 @@ impl NodeState {
             .or(repair);
         let is_draining = *self.is_draining.borrow();
         let replicas = lock(&self.replicas).iter().map(|(id, own)| own.report(*id)).collect();
-        Report {
-            node: NodeView { is_draining, fault, replicas, ..self.own.clone() },
-            wants_to_join,
-        }
+        let has_leader = self.current_view().leader.is_some();
+        let (unreachable, serving) = (lock(&self.unreachable).clone(), *lock(&self.serving));
+        let own = self.own.clone();
+        let node =
+            NodeView { has_leader, unreachable, serving, is_draining, fault, replicas, ..own };
+        Report { node, wants_to_join }
     }
 
     /// Sets the reason why this node is not accepted, and logs it once.
@@ -196,12 +213,14 @@ impl NodeState {
     pub(crate) fn publish_own_view(&self) -> Arc<ClusterView> {
         let (now, report, epoch) = (Instant::now(), self.report(), self.epoch());
         let status = self.shard.as_ref().map(Shard::status);
-        let nodes = {
+        let mut nodes = {
             let mut registry = lock(&self.registry);
             // The entry of a node with the same name expires when that node is refused.
             let _ = registry.record(report, now);
             registry.nodes(status.as_ref(), now)
         };
+        lock(&self.loss_timer).mark(&mut nodes, epoch, now);
+        let members = status.iter().flat_map(|it| members_of(it, epoch.is_some())).collect();
         let (before, id) = (self.current_view(), self.dialer.cluster_id.get());
         let has_log = status.as_ref().is_some_and(|status| status.last.is_some());
         let state = match (epoch, id) {
@@ -231,6 +250,7 @@ impl NodeState {
             commit_index,
             level: level.unwrap_or(LEVEL),
             nodes,
+            members,
         })
     }
 
@@ -246,6 +266,14 @@ impl NodeState {
                 tracing::info!(leader, epoch = view.epoch, "the cluster has a leader");
             }
             _ => {}
+        }
+        let was_lost = |name: &str| before.node(name).is_some_and(|node| node.is_lost);
+        for node in view.nodes.iter().filter(|node| node.is_lost && !was_lost(&node.name)) {
+            tracing::warn!(
+                node = node.name,
+                "a node has been offline for longer than cluster.replace_after; spare nodes take \
+                 over its replicas, if there are any"
+            );
         }
         for shard in view.shards.iter().filter(|shard| shard.is_active) {
             let known = before.shard(shard.id).map_or(0, |known| known.epoch);

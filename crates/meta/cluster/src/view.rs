@@ -2,7 +2,7 @@
 
 use wire::Wire;
 
-use crate::shard_view::{ReplicaReport, ShardView};
+use crate::shard_view::{ReplicaReport, ShardMember, ShardView};
 
 /// The components that a node runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
@@ -13,6 +13,15 @@ pub struct Roles {
     pub meta: bool,
     /// The node holds data shards and a replica of shard 0, which it prefers to lead if it votes.
     pub engine: bool,
+}
+
+/// The state of a node's service to clients, as its server reports it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
+pub struct ServingState {
+    /// The server has failed to reach the leader of a data shard for longer than a failover takes.
+    pub is_cut_off: bool,
+    /// The server is shutting down.
+    pub is_stopping: bool,
 }
 
 /// The relation of a node to its cluster.
@@ -60,6 +69,8 @@ pub struct ClusterView {
     pub level: u32,
     /// The nodes, ordered by name.
     pub nodes: Vec<NodeView>,
+    /// The members of shard 0, ordered by name. A node has two while it replaces a lost replica.
+    pub members: Vec<ShardMember>,
     /// The data shards, ordered by id. They stay current without a leader of shard 0.
     pub shards: Vec<ShardView>,
     /// `true` while a new cluster founds its first data shards.
@@ -94,6 +105,8 @@ pub struct NodeView {
     pub id: Option<u64>,
     /// The address of its cluster port, as `host:port`.
     pub address: String,
+    /// Its zone, or empty if it has none.
+    pub zone: String,
     /// Its roles.
     pub roles: Roles,
     /// The version of its server, or empty if it has not reported yet.
@@ -106,6 +119,14 @@ pub struct NodeView {
     pub replica: ReplicaRole,
     /// `true` if it has reported recently.
     pub is_online: bool,
+    /// `true` if it has a replica, and has been offline for so long that other nodes take over.
+    pub is_lost: bool,
+    /// `true` if it leads shard 0 or reaches that leader.
+    pub has_leader: bool,
+    /// The nodes with data shards that it cannot connect to.
+    pub unreachable: Vec<String>,
+    /// The state of its service to clients.
+    pub serving: ServingState,
     /// `true` if it is being drained.
     pub is_draining: bool,
     /// `true` if its replica follows the leader closely.

@@ -61,6 +61,8 @@ fn start_on(
         replica: replica.clone().map(|replica| replica as _),
         shard_storage: None,
         data_shards: 0,
+        zone: String::new(),
+        replace_after: None,
     };
     TestNode { node: Node::start(options).expect("the node starts"), address, replica }
 }

@@ -93,6 +93,8 @@ impl TestNode {
             replica: replica.clone(),
             shard_storage: replica.is_some().then(|| self.disks.clone() as _),
             data_shards: 1,
+            zone: String::new(),
+            replace_after: None,
         };
         self.running = Some((Node::start(options).expect("the node starts"), replica));
     }

@@ -21,6 +21,8 @@ pub struct Member {
     pub address: String,
     /// `true` if the node has the `engine` role. Other voters lead only if none of these can.
     pub is_engine: bool,
+    /// The zone of the node, or empty if it has none.
+    pub zone: String,
 }
 
 /// The kind of traffic on a connection. Each has its own, so that no heartbeat waits behind data.

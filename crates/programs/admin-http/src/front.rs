@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::api::RequestLimits;
 use super::api::cluster_access::{self, Approvals};
+use super::health::NotReady;
 use super::{NodeServices, ServerStatus};
 use node::cluster::messages::{AdminRequest, AdminStream, Announcement, receive, send};
 use node::cluster::shards::Shards;
@@ -28,6 +29,8 @@ use node::registry::object_storage;
 
 /// The time for which a request waits for a leader. A failover takes less.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// The time for which a node stays available without a leader, unless elections take longer.
+const FAILOVER_GRACE: Duration = Duration::from_secs(8);
 /// The time within which a leader must accept a request.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time within which a leader must answer a question.
@@ -63,6 +66,8 @@ pub struct ClusterFront {
     pub announcement: watch::Sender<Option<Announcement>>,
     pub(super) approvals: Approvals,
     serves_clients: bool,
+    /// The last time at which the node has reached all leaders.
+    reached_at: Mutex<Option<Instant>>,
     handshakes: Semaphore,
     /// The digests of the accepted secrets.
     secrets: Vec<[u8; 32]>,
@@ -94,6 +99,7 @@ impl ClusterFront {
             announcement: watch::Sender::new(None),
             approvals: Approvals::default(),
             serves_clients,
+            reached_at: Mutex::default(),
             handshakes: Semaphore::new(HANDSHAKES_MAX),
             secrets: secrets.iter().map(|secret| Sha256::digest(secret).into()).collect(),
             kernels: Mutex::default(),
@@ -172,38 +178,73 @@ impl ClusterFront {
         self.secrets.contains(&Sha256::digest(given).into())
     }
 
-    /// Checks that the node reaches a kernel and is not drained.
+    /// Returns the time for which a node stays available without a leader, which covers a failover.
+    pub fn failover_grace(&self) -> Duration {
+        FAILOVER_GRACE.max(self.node.timing().lease() * 5 / 2)
+    }
+
+    /// Checks that the node now reaches the kernel of shard 0, and that of each data shard that has a
+    /// leader. No other node could serve a shard without one.
+    pub(super) fn check_leaders(&self) -> Result<(), String> {
+        let view = self.node.view().borrow().clone();
+        let has_settings = !self.services.config.node().topology.is_pending();
+        let has_shard_conns = !self.serves_clients || self.shard_conns.is_available();
+        if has_settings && has_shard_conns && self.announcement.borrow().is_some() {
+            let unreached = self.shards.unreached(&view);
+            return unreached
+                .map_or(Ok(()), |id| Err(format!("the leader of shard {id} is not reachable")));
+        }
+        let reason = match view.state {
+            ClusterState::Available if view.is_forming => "the cluster is founding its data shards",
+            ClusterState::Uninitialized => "the node belongs to no cluster yet",
+            ClusterState::Joining => "the node is joining the cluster",
+            ClusterState::NoLeader => "the cluster has no leader that this node can reach",
+            ClusterState::Available => "the leader is not reachable",
+        };
+        Err(reason.to_owned())
+    }
+
+    fn check_not_draining(&self) -> Result<(), String> {
+        if *self.node.draining().borrow() { Err("draining".to_owned()) } else { Ok(()) }
+    }
+
+    /// Checks that the node is not drained, and has reached all leaders within
+    /// [`Self::failover_grace`]. It must be called regularly, because it records each success.
     ///
     /// # Errors
     ///
     /// Returns the reason why the node is not available.
-    pub fn availability(&self) -> Result<(), &'static str> {
-        if *self.node.draining().borrow() {
-            return Err("draining");
+    pub fn availability(&self) -> Result<(), String> {
+        let checked = self.check_leaders();
+        let mut reached_at = self.reached_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if checked.is_ok() {
+            *reached_at = Some(Instant::now());
         }
-        let has_settings = !self.services.config.node().topology.is_pending();
-        let has_shard_conns = !self.serves_clients || self.shard_conns.is_available();
-        let reaches_meta = self.announcement.borrow().is_some() && has_shard_conns;
-        if has_settings && (reaches_meta || self.shards.reaches_data_shard()) {
-            return Ok(());
-        }
-        let view = self.node.view().borrow().clone();
-        Err(match view.state {
-            ClusterState::Available if view.is_forming => "the cluster is founding its data shards",
-            ClusterState::Uninitialized => "the node belongs to no cluster yet",
-            ClusterState::Joining => "the node is joining the cluster",
-            ClusterState::NoLeader => "the cluster has no leader",
-            ClusterState::Available => "the leader is not reachable",
-        })
+        let is_recent = reached_at.is_some_and(|at| at.elapsed() < self.failover_grace());
+        drop(reached_at);
+        self.check_not_draining()?;
+        if is_recent { Ok(()) } else { checked }
     }
 
-    /// Like [`Self::availability`], but also fails while publishing is blocked.
-    pub(super) fn readiness(&self) -> Result<(), &'static str> {
-        self.availability()?;
-        match self.announcement.borrow().as_ref().is_some_and(|last| last.is_blocked) {
-            true => Err("the disks of the cluster or the memory of the leader are full"),
-            false => Ok(()),
+    /// Checks that the node serves all shards now, that clients can publish, and that it holds the
+    /// data that the cluster counts on.
+    pub(super) fn readiness(&self) -> Result<(), NotReady> {
+        self.check_not_draining().and_then(|()| self.check_leaders()).map_err(NotReady::Other)?;
+        if self.announcement.borrow().as_ref().is_some_and(|last| last.is_blocked) {
+            let reason = "the disks of the cluster or the memory of the leader are full";
+            return Err(NotReady::PublishingBlocked(reason));
         }
+        let view = self.node.view().borrow().clone();
+        if let Some(shard) = view.shards.iter().find(|it| it.is_active && it.leader.is_none()) {
+            return Err(NotReady::Other(format!("shard {} has no leader", shard.id)));
+        }
+        cluster::check_replicas(&view, self.node.name()).map_err(NotReady::Other)
+    }
+
+    /// Checks that every shard keeps its quorum if this node stops now.
+    pub(super) fn check_stoppable(&self) -> Result<(), cluster::QuorumRisk> {
+        let view = self.node.view().borrow().clone();
+        cluster::check_stoppable(&view, self.node.name())
     }
 
     /// Makes one attempt to have the leader of a shard accept a request. After an error, it has had no

@@ -1,11 +1,13 @@
-//! Health probes. `live` reports that the server makes progress, `ready` that it serves clients,
-//! and `startup` that it has started.
+//! Health probes. `live` reports that the server makes progress, `startup` that it has started,
+//! `available` that it serves clients, `ready` that it also accepts and stores their messages, and
+//! `stoppable` that no quorum depends on it (ADR 117).
 //!
 //! Liveness fails only if an I/O worker or the WAL writer is stalled, which a restart fixes. A full
 //! disk, exhausted memory or a failed fsync does not fail it: stored data is still readable, and an
 //! operator should decide about a restart. Those conditions fail readiness and raise alarms.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::Json;
@@ -14,7 +16,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use super::ServerStatus;
+use super::{ServerStatus, Stage};
 
 /// The path of the liveness probe. Its handler runs on the thread of the sockets, and takes no lock.
 pub(super) const LIVE_PATH: &str = "/health/live";
@@ -24,6 +26,23 @@ const WORKER_STALL_MAX: Duration = Duration::from_secs(30);
 /// Storage that has pending writes and has committed none for this long is stalled.
 const STORAGE_STALL_MAX: Duration = Duration::from_secs(120);
 
+/// The reason why the server is not ready.
+#[derive(Debug)]
+pub(super) enum NotReady {
+    /// Consumers can still read and acknowledge.
+    PublishingBlocked(&'static str),
+    Other(String),
+}
+
+impl NotReady {
+    pub(super) fn into_reason(self) -> String {
+        match self {
+            Self::PublishingBlocked(reason) => reason.to_owned(),
+            Self::Other(reason) => reason,
+        }
+    }
+}
+
 pub(super) async fn live(State(status): State<Arc<ServerStatus>>) -> Response {
     match status.stall_reason() {
         None => Json(json!({ "status": "live" })).into_response(),
@@ -32,13 +51,51 @@ pub(super) async fn live(State(status): State<Arc<ServerStatus>>) -> Response {
 }
 
 impl ServerStatus {
-    /// Returns `false` if this is a cluster node that does not reach a kernel, or is drained.
-    fn has_kernel(&self) -> bool {
+    /// Checks that the server has started and is not shutting down.
+    pub(super) fn check_stage(&self) -> Result<(), String> {
+        match self.stage.load(Ordering::Acquire) {
+            stage if stage == Stage::Ready as u8 => Ok(()),
+            stage if stage == Stage::Draining as u8 => Err("draining".to_owned()),
+            _ => Err("starting".to_owned()),
+        }
+    }
+
+    /// Checks that clients are served, or will be after a failover.
+    fn availability(&self) -> Result<(), String> {
+        self.check_stage()?;
         #[cfg(feature = "standard")]
         if let Some(front) = self.cluster.get() {
-            return front.availability().is_ok();
+            return front.availability();
         }
-        true
+        Ok(())
+    }
+
+    /// Checks that clients are served and can publish, and that the server can store its data.
+    pub(super) fn readiness(&self) -> Result<(), NotReady> {
+        self.check_stage().map_err(NotReady::Other)?;
+        self.check_publishing()?;
+        if self.node().is_some_and(|node| node.monitor.is_full_since_start()) {
+            return Err(NotReady::Other("the disk of the data directory is full".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn check_publishing(&self) -> Result<(), NotReady> {
+        #[cfg(feature = "standard")]
+        if let Some(front) = self.cluster.get() {
+            return front.readiness();
+        }
+        let services = self.services().ok_or_else(|| NotReady::Other("starting".to_owned()))?;
+        services.broker.blocked_reason().map_or(Ok(()), |it| Err(NotReady::PublishingBlocked(it)))
+    }
+
+    /// A node that is still starting does not know its shards.
+    fn check_stoppable(&self) -> Result<(), String> {
+        #[cfg(feature = "standard")]
+        if let Some(front) = self.cluster.get() {
+            return front.check_stoppable().map_err(|risk| risk.to_string());
+        }
+        self.node().map(drop).ok_or_else(|| "starting".to_owned())
     }
 
     /// Describes the stalled component, or returns `None` if all make progress.
@@ -59,22 +116,26 @@ fn stall_reason(worker_stall: Duration, storage_stall: Duration) -> Option<Strin
 pub(super) async fn ready(State(status): State<Arc<ServerStatus>>) -> Response {
     match status.readiness() {
         Ok(()) => Json(json!({ "status": "ready" })).into_response(),
-        // Consumers can still read and acknowledge.
-        Err(reason) if status.is_serving() && status.has_kernel() => {
-            unavailable("publishing blocked", reason)
-        }
-        Err(reason) => unavailable("not ready", reason),
+        Err(NotReady::PublishingBlocked(reason)) => unavailable("publishing blocked", reason),
+        Err(NotReady::Other(reason)) => unavailable("not ready", &reason),
     }
 }
 
-/// Like [`ready`], but also succeeds while publishing is blocked, so that a load balancer still
-/// sends consumers to the server.
+/// The probe for load balancers. It succeeds during a failover, and while publishing is blocked or
+/// the node's replicas are behind, because clients are served all the same.
 pub(super) async fn available(State(status): State<Arc<ServerStatus>>) -> Response {
-    match status.readiness() {
-        Err(reason) if !(status.is_serving() && status.has_kernel()) => {
-            unavailable("not ready", reason)
-        }
-        Ok(()) | Err(_) => Json(json!({ "status": "available" })).into_response(),
+    match status.availability() {
+        Ok(()) => Json(json!({ "status": "available" })).into_response(),
+        Err(reason) => unavailable("not ready", &reason),
+    }
+}
+
+/// The probe for maintenance. It must not route clients: when one of three nodes is down, it fails on
+/// both others.
+pub(super) async fn stoppable(State(status): State<Arc<ServerStatus>>) -> Response {
+    match status.check_stoppable() {
+        Ok(()) => Json(json!({ "status": "stoppable" })).into_response(),
+        Err(reason) => unavailable("not stoppable", &reason),
     }
 }
 

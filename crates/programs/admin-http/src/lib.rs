@@ -11,7 +11,7 @@
 //! console         the files of the web console; small builds omit it
 //! login_sessions  the login sessions of browsers
 //! metrics         the Prometheus endpoint
-//! health          liveness, readiness and startup probes
+//! health          the health probes
 //! usage           adds up the usage of a tenant on several shards
 //! listener        serves connections, and passes their requests to the handlers
 //! connections     limits the number and the memory of the connections
@@ -285,23 +285,6 @@ impl ServerStatus {
     pub fn is_serving(&self) -> bool {
         self.stage.load(Ordering::Acquire) == Stage::Ready as u8
     }
-
-    /// Returns `Ok` if clients are served and can publish, and otherwise the reason.
-    fn readiness(&self) -> Result<(), &'static str> {
-        match self.stage.load(Ordering::Acquire) {
-            stage if stage == Stage::Ready as u8 => {}
-            stage if stage == Stage::Draining as u8 => return Err("draining"),
-            _ => return Err("starting"),
-        }
-        #[cfg(feature = "standard")]
-        if let Some(front) = self.cluster.get() {
-            return front.readiness();
-        }
-        match self.services.get() {
-            Some(services) => services.broker.blocked_reason().map_or(Ok(()), Err),
-            None => Err("starting"),
-        }
-    }
 }
 
 /// Serves HTTP on listening sockets until the process exits. A socket with a certificate store uses
@@ -353,6 +336,7 @@ fn router(status: Arc<ServerStatus>) -> Router {
         .route(health::LIVE_PATH, get(health::live))
         .route("/health/ready", get(health::ready))
         .route("/health/available", get(health::available))
+        .route("/health/stoppable", get(health::stoppable))
         .route("/health/startup", get(health::startup))
         .route("/metrics", get(serve_metrics).layer(Extension(registries)))
         .merge(api::router(&status))

@@ -7,7 +7,7 @@ mod limit_log;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -33,6 +33,8 @@ const MEMORY: f64 = 0.9;
 const FILES: f64 = 0.8;
 /// The fraction of a small disk that is enough free space, regardless of the configured threshold.
 const DISK: f64 = 0.1;
+/// The free space below which a disk counts as full when the server starts.
+const FULL_DISK_BYTES: u64 = 1 << 20;
 /// The fraction of the disk space available to backlogs that raises an alarm, regardless of the
 /// configured threshold.
 const BACKLOG: f64 = 0.25;
@@ -130,6 +132,7 @@ pub struct HealthMonitor {
     kernel: Mutex<Option<KernelSources>>,
     disk_free: AtomicU64,
     disk_size: AtomicU64,
+    is_full_since_start: AtomicBool,
     /// Milliseconds for which the WAL writer has had pending writes without committing one.
     stalled: AtomicU64,
 }
@@ -143,6 +146,7 @@ impl Default for HealthMonitor {
             kernel: Mutex::default(),
             disk_free: AtomicU64::new(0),
             disk_size: AtomicU64::new(0),
+            is_full_since_start: AtomicBool::new(false),
             stalled: AtomicU64::new(0),
         }
     }
@@ -173,6 +177,12 @@ impl HealthMonitor {
         (self.disk_free.load(Ordering::Relaxed), self.disk_size.load(Ordering::Relaxed))
     }
 
+    /// Returns `true` if the disk has been full since the server started. The storage engine notices
+    /// that only when a write fails.
+    pub fn is_full_since_start(&self) -> bool {
+        self.is_full_since_start.load(Ordering::Relaxed)
+    }
+
     /// Returns the time for which the WAL writer has had pending writes without committing one.
     pub fn stalled(&self) -> Duration {
         Duration::from_millis(self.stalled.load(Ordering::Relaxed))
@@ -186,6 +196,8 @@ impl HealthMonitor {
 /// Returns the I/O error if the thread cannot be started.
 pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Result<()> {
     monitor.set_thresholds(sources.thresholds);
+    let is_full = sources.data_dir.as_deref().and_then(process::disk).is_some_and(is_disk_full);
+    monitor.is_full_since_start.store(is_full, Ordering::Relaxed);
     let seen = monitor.clone();
     std::thread::Builder::new().name("watch".to_owned()).spawn(move || {
         let mut progress = WriterProgress::new(Instant::now(), &sources.storage.stats());
@@ -198,6 +210,11 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
         }
     })?;
     Ok(())
+}
+
+/// Some file systems report no size, and then no free space either.
+fn is_disk_full((free, size): (u64, u64)) -> bool {
+    free < FULL_DISK_BYTES && size > 0
 }
 
 fn sync_samples() -> [AlarmSample; 2] {
@@ -240,6 +257,7 @@ fn poll(
     if let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) {
         monitor.disk_free.store(free, Ordering::Relaxed);
         monitor.disk_size.store(size, Ordering::Relaxed);
+        monitor.is_full_since_start.fetch_and(is_disk_full((free, size)), Ordering::Relaxed);
         samples.push(disk_sample(free, size, disk_free, stats.health));
         let pinned = kernel.as_ref().map_or(0, |kernel| kernel.tenants.pinned_bytes());
         let mut sample = backlog_sample(pinned, free, backlog);

@@ -101,8 +101,7 @@ pub(crate) fn health(state: &ServerState, check: &[&str]) -> ApiResult<Response>
         ["protocol-listener", "amqp091"] => listens(&|protocol, _| protocol == "amqp"),
         ["protocol-listener", wanted] => listens(&|protocol, _| protocol == *wanted),
         ["node-is-quorum-critical"] => state.node.topology.get().and_then(|cluster| {
-            let online = cluster.voters().filter(|voter| voter.is_online).count();
-            (cluster.quorum() > 1 && online <= cluster.quorum())
+            (cluster.quorum() > 1 && cluster.nodes.iter().any(|node| node.is_quorum_critical))
                 .then_some("the cluster would lose its quorum if a voter stopped")
         }),
         _ => return Err(ApiError::not_found()),

@@ -1,7 +1,7 @@
 //! The nodes of a cluster, and operations on them.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 /// The header with which a caller proves that it has the cluster secret.
 pub const CLUSTER_SECRET_HEADER: &str = "cluster-secret";
@@ -57,6 +57,9 @@ pub struct Cluster {
     /// The data shards, ordered by id. The other fields describe shard 0.
     #[serde(default)]
     pub shards: Vec<ClusterShard>,
+    /// The zones whose loss would leave a shard without a majority of its voters.
+    #[serde(default)]
+    pub critical_zones: Vec<String>,
 }
 
 /// One data shard of a cluster.
@@ -112,6 +115,8 @@ pub struct ClusterNode {
     pub number: i32,
     /// The address of its cluster port.
     pub address: String,
+    /// Its zone.
+    pub zone: Option<String>,
     /// Any of `broker`, `meta` and `engine`.
     pub roles: Vec<String>,
     /// The version of the server.
@@ -124,6 +129,12 @@ pub struct ClusterNode {
     pub online: bool,
     /// Whether it is being drained.
     pub draining: bool,
+    /// Whether every shard keeps its quorum if the node stops now.
+    #[serde(default)]
+    pub stoppable: bool,
+    /// The nodes with data shards that it cannot connect to.
+    #[serde(default)]
+    pub unreachable: Vec<String>,
     /// Whether its replica keeps up with the leader.
     pub in_sync: bool,
     /// The number of committed log entries that its replica lacks.
@@ -140,6 +151,15 @@ pub struct ClusterNode {
 pub struct ClusterJoin {
     /// The `host:port` of the cluster port of any member.
     pub address: String,
+}
+
+/// The options of a drain.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterDrainQuery {
+    /// Drains the node even if stopping it would lose a quorum.
+    pub force: bool,
 }
 
 /// The successor of a node.

@@ -46,6 +46,8 @@ pub enum Code {
     Internal,
     /// 503: the server is temporarily unavailable; retry later.
     Unavailable,
+    /// 503: the operation waits for a condition; repeat the request to continue.
+    Pending,
     /// 500: the request may or may not have taken effect; check before repeating it.
     UnknownOutcome,
 }
@@ -63,7 +65,7 @@ impl Code {
             Self::TooLarge => 413,
             Self::Limit => 429,
             Self::Internal | Self::UnknownOutcome => 500,
-            Self::Unavailable => 503,
+            Self::Unavailable | Self::Pending => 503,
         }
     }
 }

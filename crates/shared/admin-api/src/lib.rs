@@ -87,8 +87,8 @@ pub use alarm::{Alarm, AlarmFilter};
 pub use audit::{AuditEvent, AuditFilter};
 pub use backup::{Backup, BackupOperation, BackupOperationState, NewBackup};
 pub use cluster::{
-    CLUSTER_SECRET_HEADER, Cluster, ClusterJoin, ClusterNode, ClusterReplace, ClusterReplica,
-    ClusterShard, ClusterState, ClusterTransfer, ShardReplica,
+    CLUSTER_SECRET_HEADER, Cluster, ClusterDrainQuery, ClusterJoin, ClusterNode, ClusterReplace,
+    ClusterReplica, ClusterShard, ClusterState, ClusterTransfer, ShardReplica,
 };
 pub use config::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues};
 pub use connection::{

@@ -46,10 +46,14 @@ pub struct ClusterNode {
     pub id: i32,
     /// The name that the operator gave the node.
     pub name: String,
+    /// The zone of the node, if it has one.
+    pub zone: Option<String>,
     /// `true` if the leader hears from the node.
     pub is_online: bool,
-    /// `true` if the node is an online broker that is not draining.
+    /// `true` if the node is an online broker that is neither draining nor cut off from a shard.
     pub is_serving: bool,
+    /// `true` if a shard would lose its quorum if the node stopped now.
+    pub is_quorum_critical: bool,
     /// The part that the node takes in replication.
     pub replica: ReplicaKind,
     /// `true` if the node's replica keeps up with the leader.

@@ -12,7 +12,7 @@ use crate::world::{NODES, REPLICAS, World, node_name};
 const CLUSTER_ID: u128 = 1;
 
 fn member(node: usize) -> Member {
-    Member { name: node_name(node), address: node_name(node), is_engine: true }
+    Member { name: node_name(node), address: node_name(node), is_engine: true, zone: String::new() }
 }
 
 /// Publishes the leaders and the replicas of the data shards to the kernels and the sessions.

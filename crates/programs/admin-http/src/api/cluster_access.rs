@@ -115,7 +115,7 @@ pub(crate) fn client(front: &ClusterFront, parts: &Parts) -> Result<HttpClient, 
 
 /// Returns the error for a request that has not reached a leader.
 pub(crate) fn no_leader(front: &ClusterFront, error: &io::Error) -> HttpError {
-    let reason = front.availability().err().map_or_else(|| error.to_string(), str::to_owned);
+    let reason = front.check_leaders().err().unwrap_or_else(|| error.to_string());
     HttpError::new(Code::Unavailable, format!("failed to reach the leader: {reason}")).hint(
         "`robust-ctl cluster status` works without a leader, on the node itself or with \
          ROBUST_CLUSTER_SECRET; a new cluster needs `robust-ctl cluster init`",

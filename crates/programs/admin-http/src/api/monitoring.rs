@@ -361,8 +361,7 @@ async fn connz(cx: ApiContext, PlainQuery(query): PlainQuery<ConnzQuery>) -> Api
 /// Succeeds while the server accepts clients and makes progress. Charts for nats-server also use
 /// this path as a liveness probe, so a full disk does not fail it.
 async fn healthz(State(status): State<Arc<ServerStatus>>) -> Response {
-    let not_serving = status.readiness().err().filter(|_| !status.is_serving());
-    let Some(error) = not_serving.map(str::to_owned).or_else(|| status.stall_reason()) else {
+    let Some(error) = status.check_stage().err().or_else(|| status.stall_reason()) else {
         return Json(json!({ "status": "ok" })).into_response();
     };
     let code = StatusCode::SERVICE_UNAVAILABLE;

@@ -14,6 +14,12 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     let is_leader =
         front.node.leadership().borrow().as_ref().is_some_and(cluster::Leadership::has_quorum);
     out.gauge("cluster_is_leader", "1 while this node is the leader.", is_leader)?;
+    let help = "1 while this node can serve clients.";
+    out.gauge("cluster_available", help, front.availability().is_ok())?;
+    let help = "1 while every shard would keep its quorum without this node.";
+    out.gauge("cluster_stoppable", help, front.check_stoppable().is_ok())?;
+    let help = "Zones whose loss would leave a shard without a majority of its voters.";
+    out.gauge("cluster_critical_zones", help, cluster::critical_zones(&view).len() as u64)?;
     out.gauge("cluster_term", "The Raft term.", view.term)?;
     out.gauge("cluster_commit_index", "Index of the last committed log entry.", view.commit_index)?;
     let mut family =

@@ -13,6 +13,8 @@ const ROLES: [&str; 3] = ["broker", "meta", "engine"];
 /// Minimum length of a secret in bytes.
 const SECRET_BYTES_MIN: usize = 32;
 
+/// Maximum length of the name of a zone in bytes.
+const ZONE_BYTES_MAX: usize = 255;
 /// Maximum number of data shards, as in the crate `cluster`.
 const DATA_SHARDS_MAX: u64 = 64;
 
@@ -31,6 +33,9 @@ section! {
         /// (stores a replica and data shards, and is preferred as the leader). A node with only
         /// `broker` needs no disk.
         pub roles: Vec<String> = ROLES.map(str::to_owned).into(),
+        /// The zone of this node, such as an availability zone or a rack. With three or more zones,
+        /// every shard survives the loss of one. Kafka clients get it as the rack of the broker.
+        pub zone: String = String::new(),
         /// The secret that all nodes share, of at least 32 characters. It authenticates and
         /// encrypts their traffic. Whoever has it controls the cluster and its data.
         pub secret: Secret = Secret::default(),
@@ -54,6 +59,10 @@ section! {
         /// cannot be removed. A cluster that has any makes no backups, so `backup.url` must be
         /// empty.
         pub data_shards: u32 = 0,
+        /// Time after which spare nodes take over the replicas and the vote of a node that is
+        /// offline. `none` waits for the node or for an operator.
+        pub replace_after: OptionalLimit<ConfigDuration> =
+            OptionalLimit(Some(ConfigDuration(600_000))),
         /// Whether the live MQTT and NATS messages of busy publishers go straight from broker to
         /// broker, instead of through the leader of their tenant's home. It needs data shards, and
         /// applies to the publishers and subscribers on this node.
@@ -104,34 +113,42 @@ impl ClusterConfig {
 }
 
 impl LoadedConfig {
+    /// Checks that a single node has no settings in `[cluster]`.
+    fn check_unused_cluster(&self) -> Result<(), ConfigError> {
+        let cluster = &self.config.cluster;
+        // The output of `config show` contains the defaults, and must be valid.
+        let default = ClusterConfig::default();
+        let changed = [
+            ("cluster.advertise", cluster.advertise != default.advertise),
+            ("cluster.peers", cluster.peers != default.peers),
+            ("cluster.roles", cluster.roles != default.roles),
+            ("cluster.zone", cluster.zone != default.zone),
+            ("cluster.replace_after", cluster.replace_after != default.replace_after),
+            ("cluster.secret", cluster.secret != default.secret),
+            ("cluster.previous_secret", cluster.previous_secret != default.previous_secret),
+            ("cluster.client_host", cluster.client_host != default.client_host),
+            (
+                "cluster.heartbeat_interval",
+                cluster.heartbeat_interval != default.heartbeat_interval,
+            ),
+            ("cluster.election_timeout", cluster.election_timeout != default.election_timeout),
+            (
+                "cluster.retained_log_bytes",
+                cluster.retained_log_bytes != default.retained_log_bytes,
+            ),
+            ("cluster.data_shards", cluster.data_shards != default.data_shards),
+            ("cluster.direct_routes", cluster.direct_routes != default.direct_routes),
+        ];
+        let message = "has no effect on a single node; set cluster.listen, or remove it";
+        let first = changed.into_iter().find(|(_, is_changed)| *is_changed);
+        first.map_or(Ok(()), |(key, _)| Err(self.invalid(key, message)))
+    }
+
     /// Validates `[cluster]`.
     pub(crate) fn check_cluster(&self) -> Result<(), ConfigError> {
         let cluster = &self.config.cluster;
         if !cluster.is_enabled() {
-            // The output of `config show` contains the defaults, and must be valid.
-            let default = ClusterConfig::default();
-            let changed = [
-                ("cluster.advertise", cluster.advertise != default.advertise),
-                ("cluster.peers", cluster.peers != default.peers),
-                ("cluster.roles", cluster.roles != default.roles),
-                ("cluster.secret", cluster.secret != default.secret),
-                ("cluster.previous_secret", cluster.previous_secret != default.previous_secret),
-                ("cluster.client_host", cluster.client_host != default.client_host),
-                (
-                    "cluster.heartbeat_interval",
-                    cluster.heartbeat_interval != default.heartbeat_interval,
-                ),
-                ("cluster.election_timeout", cluster.election_timeout != default.election_timeout),
-                (
-                    "cluster.retained_log_bytes",
-                    cluster.retained_log_bytes != default.retained_log_bytes,
-                ),
-                ("cluster.data_shards", cluster.data_shards != default.data_shards),
-                ("cluster.direct_routes", cluster.direct_routes != default.direct_routes),
-            ];
-            let message = "has no effect on a single node; set cluster.listen, or remove it";
-            let first = changed.into_iter().find(|(_, is_changed)| *is_changed);
-            return first.map_or(Ok(()), |(key, _)| Err(self.invalid(key, message)));
+            return self.check_unused_cluster();
         }
         let Ok(listen) = cluster.listen.parse::<SocketAddr>() else {
             let message =
@@ -152,6 +169,10 @@ impl LoadedConfig {
             return Err(
                 self.invalid("cluster.roles", "expected one or more of broker, meta and engine")
             );
+        }
+        if cluster.zone.len() > ZONE_BYTES_MAX || cluster.zone.contains(char::is_whitespace) {
+            let message = format!("expected a name of up to {ZONE_BYTES_MAX} bytes without spaces");
+            return Err(self.invalid("cluster.zone", &message));
         }
         if cluster.peers.is_empty() && !cluster.has_storage() {
             return Err(

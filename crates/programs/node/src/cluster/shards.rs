@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use broker::Tenants;
-use cluster::ShardLoad;
+use cluster::{ClusterView, ShardLoad};
 use driver::ShardConnections;
 use storage::Engine;
 
@@ -47,9 +47,11 @@ impl Shards {
         replace(&self.shard_conns, shard, Some(shard_conns));
     }
 
-    /// Returns `true` if every worker reaches the kernel of some data shard.
-    pub fn reaches_data_shard(&self) -> bool {
-        read(&self.shard_conns).range(1..).any(|(_, shard_conns)| shard_conns.is_available())
+    /// Returns an active data shard that has a leader, whose kernel not every worker reaches.
+    pub fn unreached(&self, view: &ClusterView) -> Option<u16> {
+        let led = view.shards.iter().filter(|shard| shard.is_active && shard.leader.is_some());
+        let is_unreached = |id: &u16| self.shard_conns(*id).is_none_or(|it| !it.is_available());
+        led.map(|shard| shard.id).find(is_unreached)
     }
 
     /// Sets the engine of a shard that this node leads, or `None` at the end of its epoch.

@@ -16,7 +16,15 @@ pub const TLS_SUFFIX: &str = "+tls";
 const ALARM_DELAY: Duration = Duration::from_secs(5);
 
 fn is_serving(node: &NodeView) -> bool {
-    node.roles.broker && node.is_online && !node.is_draining
+    node.roles.broker && node.is_online && !node.is_draining && !node.serving.is_cut_off
+}
+
+fn zone_of(node: &NodeView) -> Option<String> {
+    Some(node.zone.clone()).filter(|zone| !zone.is_empty())
+}
+
+fn is_stoppable(view: &ClusterView, node: &NodeView) -> bool {
+    node.replica == ReplicaRole::None || cluster::check_stoppable(view, &node.name).is_ok()
 }
 
 /// Returns the numbers of the nodes that clients are sent to while `leader` leads.
@@ -62,7 +70,9 @@ pub fn topology(
         id: node.number,
         name: node.name.clone(),
         is_online: node.is_online,
+        zone: zone_of(node),
         is_serving: is_serving(node),
+        is_quorum_critical: !is_stoppable(view, node),
         replica: match node.replica {
             ReplicaRole::None => ReplicaKind::None,
             ReplicaRole::Learner => ReplicaKind::Learner,
@@ -108,6 +118,7 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
             name: node.name.clone(),
             number: node.number,
             address: node.address.clone(),
+            zone: zone_of(node),
             roles: roles
                 .iter()
                 .filter(|(_, has)| *has)
@@ -122,6 +133,8 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
             leader: Some(&node.name) == view.leader.as_ref(),
             online: node.is_online,
             draining: node.is_draining,
+            stoppable: is_stoppable(view, node),
+            unreachable: node.unreachable.clone(),
             in_sync: node.is_in_sync,
             lag_entries: node.lag_entries,
             silent_ms: node.silent_ms,
@@ -146,6 +159,7 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
         commit_index: view.commit_index,
         nodes,
         shards: view.shards.iter().map(|shard| describe_shard(view, shard)).collect(),
+        critical_zones: cluster::critical_zones(view),
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use broker::BrokerHost;
 use broker_api::{CurrentTopology, Node, NodeEndpoint};
 use bytes::Bytes;
-use cluster::{ClusterView, NodeOptions, Roles};
+use cluster::{ClusterView, NodeOptions, Roles, ServingState};
 use driver::{DataShard, Driver, LocalClients, read_clocks};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -201,6 +201,8 @@ fn start_node(
             meta: keys.has_role("meta"),
             engine: keys.has_role("engine"),
         },
+        zone: keys.zone.clone(),
+        replace_after: keys.replace_after.0.map(|delay| Duration::from_millis(delay.0)),
         version: VERSION.to_owned(),
         timing: timing(config),
         replica,
@@ -261,6 +263,8 @@ struct Follower<'a, C: Send + 'static> {
     /// The start and the schedule of the disconnects while the node is drained.
     drain: Option<(Instant, Schedule)>,
     has_been_ready: bool,
+    /// The time since which the workers have not reached the leader of some data shard.
+    unreached_since: Option<Instant>,
 }
 
 impl<'a, C: Send + 'static> Follower<'a, C> {
@@ -283,6 +287,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             alarms,
             drain: None,
             has_been_ready: false,
+            unreached_since: None,
         }
     }
 
@@ -308,10 +313,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             }
             self.front.services.monitor.alarms.update(read_clocks().unix_ms, samples);
             let is_draining = self.continue_drain();
-            if !self.has_been_ready && self.front.availability().is_ok() {
-                self.has_been_ready = true;
-                self.process.log_ready();
-            }
+            self.report_health(&current);
             let tick =
                 if is_draining || !self.has_been_ready { lame_duck::TICK } else { IDLE_TICK };
             let is_stopped = self.process.runtime.block_on(async {
@@ -326,6 +328,20 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
                 return;
             }
         }
+    }
+
+    /// Keeps the availability of this node current, and tells the others if they cannot rely on it.
+    fn report_health(&mut self, view: &ClusterView) {
+        if self.front.availability().is_ok() && !std::mem::replace(&mut self.has_been_ready, true) {
+            self.process.log_ready();
+        }
+        let unreached = self.front.shards.unreached(view);
+        self.unreached_since = unreached.map(|_| self.unreached_since.unwrap_or_else(Instant::now));
+        let grace = self.front.failover_grace();
+        self.front.node.set_serving(ServingState {
+            is_cut_off: self.unreached_since.is_some_and(|since| since.elapsed() >= grace),
+            is_stopping: !self.process.status.is_serving(),
+        });
     }
 
     fn apply_settings(&self, announcement: &Announcement) {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use admin_api::{Cluster, ClusterJoin, ClusterReplace, ClusterTransfer, Code};
+use admin_api::{Cluster, ClusterDrainQuery, ClusterJoin, ClusterReplace, ClusterTransfer, Code};
 use axum::Json;
 use axum::extract::{DefaultBodyLimit, FromRequestParts, Path, State};
 use axum::http::StatusCode;
@@ -13,7 +13,7 @@ use cluster::{Operation, OperationError};
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::ServerStatus;
 use crate::api::cluster_access::{AREA, authorize_change, authorize_read};
-use crate::api::extract::Body;
+use crate::api::extract::{Body, PlainQuery};
 use node::cluster::view::describe;
 
 /// Maximum size of a request, which is read before the caller is authenticated.
@@ -78,6 +78,7 @@ async fn execute(
             OperationError::NoLeader => Code::Unavailable,
             OperationError::NotFound(_) => Code::NotFound,
             OperationError::Refused(_) => Code::Conflict,
+            OperationError::Pending(_) => Code::Pending,
             OperationError::Failed(_) => Code::UnknownOutcome,
         };
         HttpError::new(code, error.to_string())
@@ -117,21 +118,23 @@ async fn join(
     execute(&status, parts, change, Operation::Join { address }).await
 }
 
-/// Moves the clients, the leaders and the data shards away from a node. It becomes not ready.
+/// Moves the clients, the leaders and the data shards away from a node. It becomes not ready. The
+/// request first waits until the node can be stopped without losing a quorum.
 #[utoipa::path(
     post,
     path = "/cluster/nodes/{name}/drain",
     tag = "cluster",
-    params(("name" = String, Path, description = "The node's name.")),
+    params(("name" = String, Path, description = "The node's name."), ClusterDrainQuery),
     responses((status = 204))
 )]
 async fn drain(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
     Path(node): Path<String>,
+    PlainQuery(ClusterDrainQuery { force }): PlainQuery<ClusterDrainQuery>,
 ) -> ApiResult<StatusCode> {
-    let change = format!("drain node {node}");
-    execute(&status, parts, change, Operation::Drain { node }).await
+    let change = format!("drain node {node}{}", if force { " by force" } else { "" });
+    execute(&status, parts, change, Operation::Drain { node, force }).await
 }
 
 /// Ends the draining of a node.

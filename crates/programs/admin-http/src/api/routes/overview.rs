@@ -57,7 +57,7 @@ async fn show(
     protocols.push(traffic("http", services.local_clients.totals()));
     let (stats, storage) = (tenants.stats, services.storage.stats());
     let (disk_free_bytes, disk_size_bytes) = services.monitor.disk();
-    let not_ready_reason = status.readiness().err().map(str::to_owned);
+    let not_ready_reason = status.readiness().err().map(crate::health::NotReady::into_reason);
     let alarms = AlarmKind::ALL.iter().filter(|(kind, _)| services.monitor.alarms.is_raised(*kind));
     let slow_clients: u64 = totals.iter().map(|totals| read(&totals.dropped_deliveries)).sum();
     let sent = |one: &ProtocolTraffic| one.from_live + one.from_streams + one.from_queues;

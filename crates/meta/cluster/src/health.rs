@@ -1,0 +1,201 @@
+//! Judgments about the nodes that depend only on a view of the cluster (ADR 117).
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use crate::shard_view::ShardMember;
+use crate::view::{ClusterView, NodeView, ReplicaRole};
+
+/// The reason why a node cannot be stopped: a shard would be left without a majority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QuorumRisk {
+    /// The id of the shard.
+    pub shard: u16,
+    /// The number of its voters, including the node.
+    pub voters: usize,
+    /// The number of its other voters that are in sync, have no fault and are not about to stop.
+    pub remaining: usize,
+}
+
+impl fmt::Display for QuorumRisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self { shard, voters, remaining }, needed) = (self, self.voters / 2 + 1);
+        write!(
+            f,
+            "shard {shard} needs {needed} of its {voters} voters, and would keep {remaining} that \
+             are in sync, have no fault and are not about to stop"
+        )
+    }
+}
+
+/// Returns the id and the voters of shard 0 and of each active data shard.
+fn voters_by_shard(view: &ClusterView) -> impl Iterator<Item = (u16, Vec<&ShardMember>)> {
+    let active = view.shards.iter().filter(|shard| shard.is_active);
+    let all = [(0, &view.members)].into_iter().chain(active.map(|it| (it.id, &it.members)));
+    all.map(|(id, members)| (id, members.iter().filter(|member| member.is_voter).collect()))
+}
+
+/// Checks that every shard keeps a quorum if a node stops now.
+///
+/// # Errors
+///
+/// Returns the first shard that would not. No voter of a shard without a leader counts as in sync.
+pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk> {
+    let stays = |node: &NodeView| node.is_online && !node.is_draining && !node.serving.is_stopping;
+    for (shard, voters) in voters_by_shard(view) {
+        let has_fault = |node: &NodeView| match shard {
+            0 => node.fault.is_some(),
+            _ => node.replica_of(shard).is_some_and(|replica| replica.fault.is_some()),
+        };
+        let others = voters.iter().filter(|voter| voter.node != name && voter.is_in_sync);
+        let nodes = others.filter_map(|voter| view.node(&voter.node));
+        let remaining = nodes.filter(|node| stays(node) && !has_fault(node)).count();
+        if remaining * 2 <= voters.len() && voters.iter().any(|voter| voter.node == name) {
+            return Err(QuorumRisk { shard, voters: voters.len(), remaining });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a node holds the data that the cluster counts on.
+///
+/// # Errors
+///
+/// Describes a replica that is missing or behind, or has a fault. The text has no names or paths,
+/// because anybody can read a health check.
+pub fn check_replicas(view: &ClusterView, name: &str) -> Result<(), String> {
+    let node = view.node(name).ok_or("the leader does not know this node yet")?;
+    if node.fault.is_some() || node.replicas.iter().any(|replica| replica.fault.is_some()) {
+        return Err("a replica of this node has a full disk or another fault; see `robust-ctl \
+                    cluster status`"
+            .to_owned());
+    }
+    let is_copying = node.id.is_some() && (node.replica == ReplicaRole::None || !node.is_in_sync);
+    // The leader of a data shard notices only after a lease that a replica has lost its data.
+    let is_empty = |id| id != 0 && node.replica_of(id).is_none_or(|own| own.members.is_empty());
+    let is_behind = |(id, voters): &(u16, Vec<&ShardMember>)| {
+        voters.iter().any(|voter| voter.node == name && (!voter.is_in_sync || is_empty(*id)))
+    };
+    match is_copying.then_some(0).or_else(|| Some(voters_by_shard(view).find(is_behind)?.0)) {
+        Some(shard) => Err(format!("this node's replica of shard {shard} is not in sync")),
+        None => Ok(()),
+    }
+}
+
+/// Returns the zones whose loss would leave a shard without a majority of its voters.
+pub fn critical_zones(view: &ClusterView) -> Vec<String> {
+    let mut critical = BTreeSet::new();
+    for (_, voters) in voters_by_shard(view) {
+        let zones = || voters.iter().filter_map(|voter| Some(&view.node(&voter.node)?.zone));
+        let is_critical = |zone: &&String| {
+            !zone.is_empty() && zones().filter(|other| other == zone).count() * 2 >= voters.len()
+        };
+        critical.extend(zones().filter(is_critical).cloned());
+    }
+    critical.into_iter().collect()
+}
+
+/// How badly a node is connected. The node with the lowest value is the best leader of a data shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Isolation {
+    /// The node and the leader of shard 0 cannot connect to each other, in either direction.
+    lacks_meta_leader: bool,
+    /// The number of nodes that it cannot connect to, or that cannot connect to it.
+    broken_links: usize,
+}
+
+impl Isolation {
+    pub(crate) fn of(view: &ClusterView, name: &str) -> Self {
+        let Some(node) = view.node(name).filter(|node| node.is_online) else {
+            return Self { lacks_meta_leader: true, broken_links: usize::MAX };
+        };
+        let fails_to_connect = |other: &NodeView| other.unreachable.contains(&node.name);
+        let is_broken = |other: &&NodeView| {
+            node.unreachable.contains(&other.name) || (other.is_online && fails_to_connect(other))
+        };
+        let leader = view.leader.as_ref().and_then(|leader| view.node(leader));
+        Self {
+            lacks_meta_leader: !node.has_leader || leader.is_some_and(fails_to_connect),
+            broken_links: view.nodes.iter().filter(is_broken).count(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard_view::{ReplicaReport, ShardView};
+
+    fn voters(names: &str) -> Vec<ShardMember> {
+        let voter = |node| ShardMember { node, is_voter: true, is_in_sync: true, lag_entries: 0 };
+        names.chars().map(String::from).map(voter).collect()
+    }
+
+    /// Five voters of shard 0, of which "a" leads, and a data shard on "c", "d" and "e".
+    fn cluster() -> ClusterView {
+        let replica = ReplicaReport { shard: 1, members: voters("cde"), ..<_>::default() };
+        let node = |name| NodeView {
+            name,
+            id: Some(1),
+            replica: ReplicaRole::Voter,
+            is_online: true,
+            is_in_sync: true,
+            has_leader: true,
+            replicas: vec![replica.clone()],
+            ..NodeView::default()
+        };
+        let shard = ShardView { id: 1, is_active: true, members: voters("cde"), ..<_>::default() };
+        ClusterView {
+            leader: Some("a".to_owned()),
+            nodes: "abcde".chars().map(String::from).map(node).collect(),
+            members: voters("abcde"),
+            shards: vec![shard],
+            ..ClusterView::default()
+        }
+    }
+
+    #[test]
+    fn data_shard_that_needs_a_node_prevents_its_stop() {
+        let mut view = cluster();
+        assert_eq!(check_stoppable(&view, "c"), Ok(()));
+        view.shards[0].members[2].is_in_sync = false;
+        let risk = QuorumRisk { shard: 1, voters: 3, remaining: 1 };
+        let checked = ["a", "c", "e"].map(|name| check_stoppable(&view, name));
+        assert_eq!(checked, [Ok(()), Err(risk), Ok(())]);
+    }
+
+    #[test]
+    fn nodes_that_are_about_to_stop_do_not_count_for_a_quorum() {
+        let mut view = cluster();
+        (view.nodes[0].is_draining, view.nodes[1].serving.is_stopping) = (true, true);
+        assert_eq!(check_stoppable(&view, "c").map_err(|risk| risk.shard), Err(0));
+    }
+
+    #[test]
+    fn node_that_has_lost_a_replica_lacks_its_data() {
+        let mut view = cluster();
+        assert_eq!(check_replicas(&view, "c"), Ok(()));
+        view.nodes[2].replicas[0].members.clear();
+        assert!(check_replicas(&view, "c").is_err_and(|reason| reason.contains("shard 1")));
+        // The new replica of "a" has caught up, but the former one still has the vote.
+        view.members[0].is_in_sync = false;
+        assert!(check_replicas(&view, "a").is_err_and(|reason| reason.contains("shard 0")));
+    }
+
+    #[test]
+    fn zone_with_two_of_three_voters_is_critical() {
+        let mut view = cluster();
+        assert!(critical_zones(&view).is_empty());
+        view.nodes.iter_mut().zip("xxyyz".chars()).for_each(|(node, zone)| node.zone = zone.into());
+        assert_eq!(critical_zones(&view), ["y"]);
+    }
+
+    #[test]
+    fn link_to_the_leader_of_shard_0_outweighs_the_others() {
+        let mut view = cluster();
+        view.nodes[0].unreachable = vec!["c".to_owned()];
+        view.nodes[3].unreachable = vec!["b".to_owned(), "e".to_owned()];
+        let [c, d, e] = ["c", "d", "e"].map(|name| Isolation::of(&view, name));
+        assert!(e < d && d < c, "{c:?} {d:?} {e:?}");
+    }
+}
