@@ -45,6 +45,7 @@ pub(crate) fn describe(
         broker_id: broker.id,
         host: broker.host.into(),
         port: broker.port,
+        rack: broker.rack.map(Into::into),
         ..Default::default()
     });
     response.brokers = brokers.collect();

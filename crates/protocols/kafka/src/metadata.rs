@@ -55,7 +55,7 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Metadat
         node_id: broker.id,
         host: broker.host.as_str().into(),
         port: broker.port,
-        rack: None,
+        rack: broker.rack.as_deref().map(Text::from),
     });
     MetadataResponse {
         brokers: brokers.collect(),

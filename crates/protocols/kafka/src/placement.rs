@@ -13,6 +13,7 @@ pub(crate) struct Broker {
     pub(crate) id: i32,
     pub(crate) host: String,
     pub(crate) port: i32,
+    pub(crate) rack: Option<String>,
 }
 
 /// The nodes of one partition. The leader is the first replica, and it is in sync.
@@ -49,15 +50,17 @@ impl Placement {
     /// Returns the current placement for the client of a request.
     pub(crate) fn of(peer: &Peer) -> Self {
         let (host, port) = advertised_address(peer);
-        let own = Broker { id: peer.node.id, host, port };
-        Self::new(peer.node.topology.get(), own, peer.encrypted)
+        let (id, topology) = (peer.node.id, peer.node.topology.get());
+        let rack = topology.as_ref().and_then(|topology| topology.node(id)?.zone.clone());
+        Self::new(topology, Broker { id, host, port, rack }, peer.encrypted)
     }
 
     fn new(topology: Option<Arc<Topology>>, own: Broker, is_encrypted: bool) -> Self {
         let serving = topology.iter().flat_map(|topology| topology.brokers());
         let reachable = serving.filter_map(|node| {
             let endpoint = node.endpoint("kafka", is_encrypted)?;
-            Some(Broker { id: node.id, host: endpoint.host.clone(), port: endpoint.port.into() })
+            let (host, port) = (endpoint.host.clone(), endpoint.port.into());
+            Some(Broker { id: node.id, host, port, rack: node.zone.clone() })
         });
         let mut brokers: Vec<Broker> = reachable.collect();
         if brokers.is_empty() {
@@ -160,7 +163,7 @@ mod tests {
     fn placement(preferred: Vec<i32>, nodes: Vec<ClusterNode>) -> Placement {
         let topology =
             Topology { leader: Some(2), leader_epoch: 7, preferred, nodes, ..Topology::default() };
-        let own = Broker { id: 1, host: "own".to_owned(), port: 1 };
+        let own = Broker { id: 1, host: "own".to_owned(), port: 1, rack: None };
         Placement::new(Some(Arc::new(topology)), own, false)
     }
 
