@@ -242,7 +242,10 @@ pub fn command() -> clap::Command {
 
 /// Runs the program with the arguments of the process.
 pub fn main() -> ExitCode {
-    let Cli { options, command } = Cli::parse();
+    let Cli { mut options, command } = Cli::parse();
+    if let Command::Remote(RemoteCommand::Cluster(command)) = &command {
+        options.timeout = options.timeout.or(command.default_timeout());
+    }
     let outcome = match command {
         Command::Local(local) => local.run(&options),
         // `top` has its own refresh loop.

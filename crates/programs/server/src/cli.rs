@@ -39,9 +39,8 @@ enum Command {
     Start(ConfigArgs),
     /// Check the health of the local server; exits with 0 if it is live.
     Healthcheck {
-        /// Check readiness instead of liveness.
-        #[arg(long)]
-        ready: bool,
+        #[command(flatten)]
+        probe: healthcheck::ProbeArgs,
         #[command(flatten)]
         args: ConfigArgs,
     },
@@ -149,10 +148,10 @@ pub fn run() -> ExitCode {
         #[cfg(feature = "standard")]
         Command::Storage(verb) => return storage::run(verb, &sections),
         Command::Start(args) => start_server(args, &sections, began),
-        Command::Healthcheck { ready, args } => args
+        Command::Healthcheck { probe, args } => args
             .load(&sections)
             .map_err(one_line)
-            .and_then(|(loaded, _)| healthcheck::run(&loaded, ready)),
+            .and_then(|(loaded, _)| healthcheck::run(&loaded, &probe)),
         Command::Init(args) => init::run(args, &sections),
         #[cfg(feature = "standard")]
         Command::InitCluster(args) => init_cluster::run(&args),

@@ -45,6 +45,8 @@ Exit codes:
 pub(crate) struct CliError {
     /// The class, which determines the exit code.
     pub(crate) kind: ErrorClass,
+    /// `true` if the operation waits for a condition, and can be repeated.
+    pub(crate) is_pending: bool,
     message: String,
     hint: Option<String>,
 }
@@ -52,7 +54,7 @@ pub(crate) struct CliError {
 impl CliError {
     /// Creates an error with a one-line message.
     pub(crate) fn new(kind: ErrorClass, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), hint: None }
+        Self { kind, is_pending: false, message: message.into(), hint: None }
     }
 
     /// Creates an error for invalid arguments.
@@ -70,6 +72,11 @@ impl CliError {
         Self { hint: Some(hint.into()), ..self }
     }
 
+    /// Returns the message without the hint.
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
     /// Formats the message, with the hint on its own line. Returns an empty string for a broken
     /// pipe.
     pub(crate) fn to_text(&self) -> String {
@@ -85,7 +92,7 @@ impl CliError {
         if self.kind == ErrorClass::BrokenPipe {
             return String::new();
         }
-        let Self { kind, message, hint } = self;
+        let Self { kind, message, hint, .. } = self;
         json!({ "error": { "exit_code": *kind as u8, "message": message, "hint": hint } })
             .to_string()
     }

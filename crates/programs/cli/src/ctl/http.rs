@@ -371,7 +371,8 @@ fn error_from_response(status: u16, text: &str) -> CliError {
         |field: &str| response.pointer(field).and_then(Value::as_str).map(str::to_owned);
     let message = field_text("/error/message")
         .unwrap_or_else(|| format!("the server returned HTTP {status}"));
-    let failure = CliError::new(kind, message);
+    let mut failure = CliError::new(kind, message);
+    failure.is_pending = field_text("/error/code").is_some_and(|code| code == "pending");
     let is_about_first_user = |hint: &str| hint.contains("robust-ctl setup");
     match field_text("/error/hint").filter(|hint| status != 401 || is_about_first_user(hint)) {
         Some(hint) => failure.hint(hint),

@@ -14,6 +14,8 @@ use super::units::time;
 
 /// The server URL if no option or context gives one.
 const DEFAULT_URL: &str = "http://127.0.0.1:8088";
+/// The timeout of a request without `--timeout`.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options that every command accepts.
 #[derive(Clone, Debug, Args)]
@@ -40,9 +42,9 @@ pub(crate) struct Options {
         num_args = 0..=1, require_equals = true, default_missing_value = "2s"
     )]
     pub(crate) watch: Option<Duration>,
-    /// Request timeout.
-    #[arg(long, global = true, value_name = "TIME", value_parser = time, default_value = "10s")]
-    pub(crate) timeout: Duration,
+    /// Request timeout [default: 10s, or 10m for a change of the cluster].
+    #[arg(long, global = true, value_name = "TIME", value_parser = time)]
+    pub(crate) timeout: Option<Duration>,
     /// Do not ask for confirmation.
     #[arg(short, long, global = true)]
     pub(crate) yes: bool,
@@ -80,7 +82,7 @@ impl Options {
         let server = Server {
             url: self.url.as_deref().or(known).unwrap_or(DEFAULT_URL).to_owned(),
             ca: self.ca.clone().or_else(|| context?.ca.clone()),
-            timeout: self.timeout,
+            timeout: self.timeout.unwrap_or(DEFAULT_TIMEOUT),
             tenant: self.tenant_in.clone(),
             read_only: self.watch.is_some(),
         };

@@ -50,7 +50,9 @@ impl NodeApi<'_> {
             let resolved = address.to_socket_addrs().and_then(|mut all| {
                 all.next().ok_or_else(|| std::io::ErrorKind::AddrNotAvailable.into())
             });
-            let failure = match resolved.and_then(|resolved| http_request(resolved, &head, body)) {
+            let failure = match resolved
+                .and_then(|resolved| http_request(resolved, &head, body, WAIT))
+            {
                 Ok((200..300, text)) => return Ok(serde_json::from_str(&text).unwrap_or_default()),
                 Ok((503, text)) => text,
                 Ok((_, text)) => return Err(format!("{address}: {text}")),

@@ -1,24 +1,34 @@
 //! `robust-ctl cluster`.
 
+use std::time::{Duration, Instant};
+
 use clap::Subcommand;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
 use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::CliError;
+use crate::ctl::error::{CliError, ErrorClass};
 use crate::ctl::http::Resource;
 use crate::ctl::output::table::{Column, bytes, count, span, text};
+
+/// The time for which a change is awaited without `--timeout`. It can include copying replicas.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The pause before a pending step is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 const NODES: &[Column] = &[
     text("name"),
     text("number").wide(),
     text("address"),
+    text("zone"),
     text("roles"),
     text("replica"),
     text("leader"),
     text("online"),
     text("draining"),
+    text("stoppable"),
     text("in_sync").wide(),
+    text("unreachable").wide(),
     count("lag_entries"),
     span("silent_ms").wide(),
     text("version"),
@@ -56,10 +66,13 @@ pub(crate) enum ClusterCommand {
         /// The cluster port of any member, as HOST:PORT.
         address: String,
     },
-    /// Move the clients, the leaders and the data shards away from a node.
+    /// Move the clients, the leaders and the data shards away from a node, once it can be stopped.
     Drain {
         /// The node name.
         node: String,
+        /// Do not wait until the node can be stopped without losing a quorum.
+        #[arg(long)]
+        force: bool,
     },
     /// End the draining of a node.
     Resume {
@@ -92,11 +105,16 @@ pub(crate) enum ClusterCommand {
 }
 
 impl ClusterCommand {
+    /// Returns the timeout without `--timeout`, if it is not the usual one.
+    pub(crate) fn default_timeout(&self) -> Option<Duration> {
+        (!matches!(self, Self::Status)).then_some(CHANGE_TIMEOUT)
+    }
+
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let post = |path: &[&str], body: Value, done: &str| {
             let resource = Resource::new(["cluster"].iter().chain(path).copied());
-            cx.change(Method::POST, &resource, Some(&body), done)
+            wait(cx, || cx.change(Method::POST, &resource, Some(&body), done))
         };
         let status = Resource::new(["cluster"]);
         match self {
@@ -106,15 +124,20 @@ impl ClusterCommand {
                 if *if_needed && cx.api.get(&status)?["state"] != "uninitialized" {
                     return cx.printer.done("the server already belongs to a cluster");
                 }
-                post(&["init"], json!({}), "founded the cluster")
+                cx.api.send(Method::POST, &Resource::new(["cluster", "init"]), Some(&json!({})))?;
+                wait(cx, || check_available(cx))?;
+                cx.printer.done("founded the cluster")
             }
             Self::Join { address } => post(
                 &["join"],
                 json!({ "address": address }),
                 &format!("joining through {address}"),
             ),
-            Self::Drain { node } => {
-                post(&["nodes", node, "drain"], json!({}), &format!("draining node {node}"))
+            Self::Drain { node, force } => {
+                let resource = Resource::new(["cluster", "nodes", node, "drain"]);
+                let resource = resource.with("force", force.then_some(true));
+                let done = format!("draining node {node}");
+                wait(cx, || cx.change(Method::POST, &resource, Some(&json!({})), &done))
             }
             Self::Resume { node } => {
                 post(&["nodes", node, "resume"], json!({}), &format!("resumed node {node}"))
@@ -122,7 +145,8 @@ impl ClusterCommand {
             Self::Remove { node } => {
                 cx.confirm(&format!("remove node {node}"))?;
                 let resource = Resource::new(["cluster", "nodes", node]);
-                cx.change(Method::DELETE, &resource, None::<&()>, &format!("removed node {node}"))
+                let done = format!("removed node {node}");
+                wait(cx, || cx.change(Method::DELETE, &resource, None::<&()>, &done))
             }
             Self::Replace { old, new } => {
                 cx.confirm(&format!("replace node {old} with {new}"))?;
@@ -136,6 +160,39 @@ impl ClusterCommand {
             ),
         }
     }
+}
+
+/// Repeats a step while it is pending, until the timeout. It prints each new reason.
+fn wait(cx: &CommandContext, step: impl Fn() -> Result<(), CliError>) -> Result<(), CliError> {
+    let (began, mut reason) = (Instant::now(), String::new());
+    loop {
+        match step() {
+            Err(error) if error.is_pending && began.elapsed() >= cx.api.timeout() => {
+                return Err(error.hint("repeat the command, or use --timeout to wait longer"));
+            }
+            Err(error) if error.is_pending && reason != error.message() => {
+                error.message().clone_into(&mut reason);
+                cx.printer.note(&format!("waiting: {reason}"))?;
+            }
+            Err(error) if error.is_pending => {}
+            result => return result,
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+}
+
+/// Is pending until the server of a new cluster serves clients.
+fn check_available(cx: &CommandContext) -> Result<(), CliError> {
+    let (status, body) = cx.api.page(&Resource::page("/health/available"))?;
+    if status == 200 {
+        return Ok(());
+    }
+    let health: Value = serde_json::from_str(&body).unwrap_or_default();
+    let reason = health["reason"].as_str().unwrap_or("the health check has failed");
+    let text = format!("the cluster is founded, but does not serve clients yet: {reason}");
+    let mut error = CliError::new(ErrorClass::Unreachable, text);
+    error.is_pending = status == 503;
+    Err(error)
 }
 
 /// Prints the cluster, followed by the tables of its nodes and its data shards.
