@@ -35,6 +35,7 @@ ALL_OPTIONS = (
     "extraVolumes[0].name=more,extraVolumes[0].secret.secretName=more",
     "extraVolumeMounts[0].name=more,extraVolumeMounts[0].mountPath=/more",
 )
+CLUSTER_OPTIONS = ("cluster.brokers.autoscaling.enabled=true", "cluster.zones=true")
 
 
 def helm(*arguments):
@@ -186,7 +187,7 @@ def cluster(*values):
     return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout) if one}
 
 
-@pytest.mark.parametrize("values", [(), (*ALL_OPTIONS, "cluster.brokers.autoscaling.enabled=true")], ids=["few", "all"])
+@pytest.mark.parametrize("values", [(), (*ALL_OPTIONS, *CLUSTER_OPTIONS)], ids=["few", "all"])
 def test_cluster_resources_are_valid(values):
     documents = cluster(*values)
     assert {("StatefulSet", "mq-storage"), ("Deployment", "mq-broker"), ("Job", "mq-init")} <= documents.keys()
@@ -195,6 +196,19 @@ def test_cluster_resources_are_valid(values):
     for (kind, _), document in documents.items():
         if kind != "ServiceMonitor":
             kubernetes_validate.validate(document, KUBERNETES, strict=True)
+
+
+def test_only_storage_pods_wait_until_they_can_be_stopped():
+    documents = cluster()
+    storage = documents["StatefulSet", "mq-storage"]["spec"]["template"]["spec"]
+    (server,) = storage["containers"]
+    assert server["lifecycle"]["preStop"]["exec"]["command"][-2:] == ["--stoppable", "--wait=600"]
+    assert storage["terminationGracePeriodSeconds"] == 660
+    assert server["readinessProbe"]["httpGet"]["path"] == "/health/ready"
+    (broker,) = documents["Deployment", "mq-broker"]["spec"]["template"]["spec"]["containers"]
+    assert "lifecycle" not in broker and broker["readinessProbe"]["httpGet"]["path"] == "/health/available"
+    alone = cluster("cluster.replicas=1")["StatefulSet", "mq-storage"]["spec"]["template"]["spec"]
+    assert "lifecycle" not in alone["containers"][0]
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,11 @@ cluster:
   # removed, and each needs about 700 MiB of disk and 32 to 96 MiB of memory on three nodes. A cluster with data shards
   # makes no backups, so `config` must not have [backup].
   dataShards: 0
+  # Spreads the pods evenly over the zones, and passes their label topology.kubernetes.io/zone to the servers. Kubernetes
+  # copies that label from the node to the pod since version 1.35.
+  zones: false
+  # The longest time for which a storage pod delays its stop while a quorum depends on it.
+  stopWaitSeconds: 600
   port: 7400
   # A Secret with at least 32 random characters under the key `secret`. Empty = generate one.
   existingSecret: ""

@@ -49,6 +49,11 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 - name: ROBUST_SERVER_CLUSTER_DATA_SHARDS
   value: {{ . | quote }}
 {{- end }}
+{{- if .Values.cluster.zones }}
+- name: ROBUST_SERVER_CLUSTER_ZONE
+  valueFrom:
+    fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
+{{- end }}
 - name: ROBUST_SERVER_CLUSTER_PEERS
   value: {{ join "," $peers | quote }}
 - name: ROBUST_SERVER_CLUSTER_SECRET
@@ -67,11 +72,20 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- end }}
 
+{{- /* The seconds for which a pod waits until it can be stopped. Fewer than three nodes never can. */ -}}
+{{- define "robustmq.stopWait" -}}
+{{- if and (eq (.component | default "") "storage") (ge (int .Values.cluster.replicas) 3) -}}
+{{ int .Values.cluster.stopWaitSeconds }}
+{{- else -}}
+0
+{{- end }}
+{{- end }}
+
 {{- /* The settings of every pod. */ -}}
 {{- define "robustmq.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-terminationGracePeriodSeconds: 60
+terminationGracePeriodSeconds: {{ add 60 (include "robustmq.stopWait" .) }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -113,6 +127,14 @@ spec:
       labelSelector:
         matchLabels: {{- include "robustmq.selector" . | nindent 10 }}
           app.kubernetes.io/component: {{ .component }}
+    {{- if .Values.cluster.zones }}
+    - maxSkew: 1
+      topologyKey: topology.kubernetes.io/zone
+      whenUnsatisfiable: {{ eq .component "storage" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+      labelSelector:
+        matchLabels: {{- include "robustmq.selector" . | nindent 10 }}
+          app.kubernetes.io/component: {{ .component }}
+    {{- end }}
   containers:
     - name: robust-server
       args: [start, --config, /etc/robust/robust.toml]
@@ -129,9 +151,20 @@ spec:
         httpGet: { path: /health/startup, port: http }
         periodSeconds: 2
         failureThreshold: 300
-      # The pod stays ready during a failover, and while the disks are full.
+      {{- with int (include "robustmq.stopWait" .) }}
+      lifecycle:
+        preStop:
+          exec:
+            command: [/robust-server, healthcheck, --config, /etc/robust/robust.toml, --stoppable, "--wait={{ . }}"]
+      {{- end }}
       readinessProbe:
+        {{- if eq .component "storage" }}
+        # No client is routed to this pod. An update or an eviction continues when its replicas are in sync.
+        httpGet: { path: /health/ready, port: http }
+        {{- else }}
+        # The pod stays ready during a failover, and while the disks are full.
         httpGet: { path: /health/available, port: http }
+        {{- end }}
         periodSeconds: 2
         failureThreshold: 4
       livenessProbe:

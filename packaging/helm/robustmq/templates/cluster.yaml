@@ -40,7 +40,7 @@ spec:
   serviceName: {{ $storage }}
   # No node is ready until a majority runs.
   podManagementPolicy: Parallel
-  # A restarted node gets time to catch up before the next one stops.
+  # A restarted node must have been in sync for this long before the next one stops.
   minReadySeconds: 10
   selector:
     matchLabels: {{- include "robustmq.selector" . | nindent 6 }}
