@@ -859,6 +859,8 @@ export const en = {
     unavailable: "The cluster has no leader, so it serves no clients. The list shows the last known state.",
     node: "Node",
     leader: "Leader",
+    neededForQuorum: "Needed for a quorum",
+    zone: "Zone",
     roles: "Roles",
     replica: "Replica",
     replicas: { voter: "Voter", learner: "Learner" },

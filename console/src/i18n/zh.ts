@@ -831,6 +831,8 @@ export const zh: typeof en = {
     unavailable: "集群没有主节点，无法为客户端提供服务。列表显示的是最后已知的状态。",
     node: "节点",
     leader: "主节点",
+    neededForQuorum: "法定人数所必需",
+    zone: "可用区",
     roles: "角色",
     replica: "副本",
     replicas: { voter: "投票者", learner: "学习者" },

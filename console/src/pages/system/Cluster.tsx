@@ -24,14 +24,16 @@ function stateOf({ online, fault, draining, replica, in_sync }: Schema<"ClusterN
 const columns: Column<Row>[] = [
   {
     header: text.node,
-    cell: ({ name, leader }) => (
+    cell: ({ name, leader, stoppable }) => (
       <span className="inline">
         {name}
         {leader && <Badge tone="good">{text.leader}</Badge>}
+        {!stoppable && <Badge tone="warning">{text.neededForQuorum}</Badge>}
       </span>
     ),
   },
   { header: t.common.address, cell: ({ address }) => <code>{address}</code>, secondary: true },
+  { header: text.zone, cell: ({ zone }) => zone ?? NONE, secondary: true },
   { header: text.roles, cell: ({ roles }) => <Badges values={roles} /> },
   { header: text.replica, cell: ({ replica }) => (replica === "none" ? NONE : text.replicas[replica]) },
   stateColumn<NodeState>(text.states, {
