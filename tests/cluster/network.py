@@ -73,6 +73,12 @@ class Network:
         run(f"ip neighbor replace {receiver.host} lladdr {UNUSED_MAC} dev eth0 nud permanent", sender.namespace)
         self.repairs.append((f"ip neighbor delete {receiver.host} dev eth0", sender.namespace))
 
+    def block(self, sender, receiver):
+        """Keeps one node from connecting to another, as a firewall does. The opposite direction works."""
+        rule = f"to {receiver.host} ipproto tcp dport {receiver.ports['cluster']} blackhole"
+        run(f"ip rule add {rule}", sender.namespace)
+        self.repairs.append((f"ip rule delete {rule}", sender.namespace))
+
     def delay(self, node, milliseconds):
         """Delays the packets of a node. A kernel without netem queues them behind a low rate limit instead."""
         if not run(f"tc qdisc add dev eth0 root netem delay {milliseconds}ms loss 2%", node.namespace, check=False):

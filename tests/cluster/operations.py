@@ -7,7 +7,7 @@ import queue
 
 import pika
 
-from harness import kafka, mqtt, nats
+from harness import kafka, mqtt, nats, rocketmq
 
 # pika logs every lost connection as an error.
 logging.getLogger("pika").setLevel(logging.CRITICAL)
@@ -115,3 +115,26 @@ def write_amqp(node):
 
 # Each connects, stores one message and waits for its acknowledgement.
 PROBES = {"mqtt": write_mqtt, "kafka": write_kafka, "nats": write_nats, "amqp": write_amqp}
+SPREAD_PARTITIONS = 6
+
+
+def prepare_all_protocols(node):
+    prepare_probes(node)
+    with kafka.RawClient(node.address("kafka")) as wire:
+        kafka.create_topic(wire, "spread", SPREAD_PARTITIONS)
+    with rocketmq.RemotingClient(node.address("rocketmq_remoting")) as client:
+        client.create_topic("orders")
+
+
+def use_all_protocols(node):
+    """Stores a message with each protocol and on each data shard, and passes a live message to a subscriber."""
+    for probe in PROBES.values():
+        probe(node)
+    with kafka.RawClient(node.address("kafka")) as wire:
+        for partition in range(SPREAD_PARTITIONS):
+            assert kafka.produce(wire, "spread", kafka.batch([(None, b"x", [])]), partition=partition).error_code == 0
+    with rocketmq.RemotingClient(node.address("rocketmq_remoting")) as client:
+        assert client.send("orders", b"x")["code"] == 0
+    with nats_client(node) as client:
+        client.send(f"SUB live.{node} 1\r\nPUB live.{node} 1\r\nx\r\n")
+        assert client.message()

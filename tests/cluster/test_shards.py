@@ -267,7 +267,7 @@ def test_data_shards_fail_over_while_shard_0_is_down(tmp_path):
                     return all(replica["in_sync"] for shard in shards for replica in shard["replicas"])
 
                 wait_until(is_in_sync, f"{node} is in sync", SETTLE_TIMEOUT, interval=0.1)
-            assert broker.is_ready() and broker.status()["leader"] is None
+            assert not broker.is_ready() and broker.status()["leader"] is None
             engines[0].kill()
             engines[1].kill()
             alarm = 'robust_alarm{alarm="shard_leader"}'

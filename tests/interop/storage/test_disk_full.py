@@ -127,6 +127,25 @@ def test_disk_space_alarm_clears_when_threshold_is_lowered(small_disk):
     assert_alarm_clears(small_disk, "disk_space", lower_threshold)
 
 
+def test_server_that_starts_on_a_full_disk_is_not_ready(small_disk):
+    assert small_disk.stop() == 0
+    other = small_disk.directory / "other"
+    with other.open("wb") as file:
+        # The configuration and the log are on the same disk.
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(small_disk.directory).free - (64 << 10))
+    small_disk.launch(SMALL)
+
+    def is_available():
+        with contextlib.suppress(OSError):
+            return small_disk.http("/health/available")[0] == 200
+
+    wait_until(is_available, "the server has started")
+    status, body = small_disk.http("/health/ready")
+    assert status == 503 and "disk" in body, body
+    other.unlink()
+    wait_until(small_disk.is_ready, "the server is ready")
+
+
 def test_transaction_that_stops_retention_is_aborted_on_a_full_disk(small_disk):
     topic(small_disk, "big.topic")
     producer, api = transactional_producer(small_disk, "big.topic"), Api(small_disk)

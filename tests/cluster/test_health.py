@@ -1,0 +1,167 @@
+"""The health checks of cluster nodes, and the commands that wait for them (ADR 117)."""
+
+import contextlib
+import itertools
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import operations
+from harness.cluster import SECRET, SETTLE_TIMEOUT, Cluster
+from harness.ctl import Ctl
+from harness.server import run_cli
+from harness.waiting import let_time_pass, wait_until
+from network import REMOTE_CLIENTS
+
+pytestmark = pytest.mark.slow
+
+# In seconds. After a cut, the checks have until the first time to tell the truth, and the clients until the second.
+DETECTION, LIMIT = 12, 15
+
+
+def passes(node, check):
+    with contextlib.suppress(OSError):
+        return node.http(f"/health/{check}")[0] == 200
+    return False
+
+
+@pytest.fixture
+def ctl(tmp_path, monkeypatch):
+    monkeypatch.setenv("ROBUST_CLUSTER_SECRET", SECRET)
+    return lambda node: Ctl(tmp_path, node)
+
+
+@pytest.fixture
+def spread(network, tmp_path):
+    """Three voters in their own network namespaces, with three data shards."""
+    with contextlib.closing(Cluster(tmp_path, network, data_shards=3, more=REMOTE_CLIENTS)) as cluster:
+        operations.prepare_all_protocols(cluster.found().settle())
+        try:
+            yield cluster
+        finally:
+            print(cluster.log())
+
+
+def spread_leaders(cluster):
+    """Makes each node lead a data shard, and returns the leader of shard 0."""
+    cluster.settle()
+    wait_until(lambda: not any(one["unreachable"] for one in cluster.nodes[0].status()["nodes"]), "all links work")
+    for shard, node in enumerate(cluster.nodes, 1):
+        node.operate("/transfer-leader", {"node": node.name, "shard": shard})
+    wait_until(lambda: len({one["leader"] for one in cluster.shards()} - {None}) == 3, "even leaders", 40, 0.2)
+    return cluster.settle()
+
+
+def serving_nodes(cluster):
+    """Returns the nodes that are available after a fault that has just begun, once each has served all protocols."""
+    began = time.monotonic()
+    let_time_pass(DETECTION, "a node stays available for as long as a failover can take")
+    available = [node for node in cluster.nodes if passes(node, "available")]
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(operations.use_all_protocols, available))
+    assert time.monotonic() - began < LIMIT
+    return set(available)
+
+
+@pytest.mark.parametrize("fault", ["drop", "block"])
+def test_available_nodes_serve_all_protocols_with_any_link_cut(spread, fault):
+    for sender, receiver in itertools.permutations(spread.nodes, 2):
+        leader = spread_leaders(spread)
+        print(f"{fault} from {sender} to {receiver}; {leader} leads")
+        getattr(spread.network, fault)(sender, receiver)
+        # Without packets in one direction, TCP works in neither.
+        is_cut_off = receiver is leader or (sender is leader and fault == "drop")
+        cut_off = {sender, receiver} - {leader} if is_cut_off else set()
+        assert serving_nodes(spread) == set(spread.nodes) - cut_off
+        spread.network.heal()
+
+
+def test_leader_that_nobody_can_connect_to_hands_over(spread):
+    leader = spread.settle()
+    for node in spread.others(leader):
+        spread.network.block(node, leader)
+    assert serving_nodes(spread) == set(spread.nodes)
+
+
+def test_nodes_stay_available_during_a_failover(sharded):
+    old = sharded.settle()
+    others = sharded.others(old)
+    old.kill()
+
+    def has_failed_over():
+        assert all(passes(node, "available") for node in others)
+        return all(node.status()["leader"] not in (None, old.name) and node.is_ready() for node in others)
+
+    wait_until(has_failed_over, "the others have a leader", SETTLE_TIMEOUT, interval=0.05)
+    assert not any(passes(node, "stoppable") for node in others)
+
+
+def test_node_that_gets_no_entries_is_available_but_not_ready(bridged):
+    leader = bridged.settle()
+    behind, other = bridged.others(leader)
+    bridged.network.block(leader, behind)
+    wait_until(lambda: not behind.is_ready() and not passes(other, "stoppable"), "the replica is not in sync")
+    assert "shard 0 is not in sync" in behind.http("/health/ready")[1]
+    assert passes(behind, "available") and passes(behind, "stoppable")
+    operations.write_mqtt(behind)
+
+
+def test_drain_and_healthcheck_wait_until_a_node_can_be_stopped(sharded, ctl):
+    leader = sharded.settle()
+    node, absent = sharded.others(leader)
+    absent.kill()
+    drain = ctl(leader).start("cluster", "drain", node.name)
+    wait_until(lambda: not passes(node, "stoppable"), "the node is needed")
+    refused = run_cli("healthcheck", "--config", node.config, "--stoppable")
+    assert refused.returncode == 1 and "needs 2 of its 3 voters" in refused.stderr, refused
+    with ThreadPoolExecutor() as pool:
+        check = pool.submit(run_cli, "healthcheck", "--config", node.config, "--stoppable", "--wait=60", timeout=70)
+        let_time_pass(17, "the wait outlasts a request to the server")
+        assert drain.poll() is None and not check.done() and passes(node, "available")
+        absent.start()
+        assert check.result().returncode == 0
+    assert drain.wait(SETTLE_TIMEOUT) == 0 and not passes(node, "available")
+    # The drained node is about to stop, so no second one can.
+    wait_until(lambda: not passes(absent, "stoppable"), "the third node is needed")
+    ctl(leader).run("cluster", "drain", absent.name, "--force")
+    assert not passes(absent, "available")
+
+
+def test_init_returns_when_the_cluster_serves_clients(tmp_path, ctl):
+    with contextlib.closing(Cluster(tmp_path, data_shards=12)) as cluster:
+        for node in [cluster.add() for _ in range(3)]:
+            node.start()
+        wait_until(lambda: all(node.status() for node in cluster.nodes), "the nodes have started", SETTLE_TIMEOUT)
+        first = cluster.nodes[0]
+        assert ctl(first).start("cluster", "init").wait(120) == 0
+        assert passes(first, "available") and [shard["active"] for shard in first.status()["shards"]] == [True] * 12
+
+
+def test_remove_waits_until_the_replicas_have_moved(sharded, ctl):
+    sharded.add().start()
+    leader = sharded.settle()
+    old, paused, _ = sharded.others(leader)
+    paused.pause()
+    remove = ctl(leader).start("cluster", "remove", old.name, "--yes")
+    let_time_pass(17, "the wait outlasts a request to the server")
+    assert remove.poll() is None
+    paused.resume()
+    assert remove.wait(60) == 0
+    assert all(replica["node"] != old.name for shard in sharded.shards() for replica in shard["replicas"])
+
+
+def test_lost_leadership_is_not_logged_as_a_disk_failure(sharded):
+    leader = sharded.settle()
+    operations.prepare_all_protocols(leader)
+    with ThreadPoolExecutor() as pool:
+        for node in sharded.others(leader):
+            node.pause()
+        for probe in operations.PROBES.values():
+            pool.submit(probe, leader)
+        wait_until(lambda: "closing the kernel" in leader.log(), "the leader has given up", SETTLE_TIMEOUT)
+        for node in sharded.others(leader):
+            node.resume()
+    sharded.settle()
+    lines = [line for line in leader.log().splitlines() if "slow_syncs" not in line]
+    assert not [line for line in lines if "fsync" in line or "restart the server" in line]
