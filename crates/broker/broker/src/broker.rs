@@ -260,6 +260,11 @@ impl Broker {
         self.lock().queues.transient_messages()
     }
 
+    /// Returns a worker's connections that consume a queue or messages that are not stored.
+    pub(crate) fn consumers_of_transient_state(&self, worker: u16) -> Vec<broker_api::ConnId> {
+        self.lock().queues.consumers_of_transient_state(worker)
+    }
+
     /// Submits the buffered cursors, settlements and audit events at shutdown.
     pub(crate) fn flush(&self, now: Now) {
         let mut sink = NullSink;

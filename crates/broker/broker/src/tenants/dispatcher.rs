@@ -516,9 +516,8 @@ impl TenantDispatcher {
     /// non-persistent messages wait. They would miss messages if they continued with other brokers.
     pub fn consumers_of_transient_state(&self) -> Vec<ConnId> {
         let others = self.others.values().map(|other| &other.handle);
-        let of_tenant = |handle: &BrokerHandle| {
-            handle.broker.lock().queues.consumers_of_transient_state(self.worker)
-        };
+        let of_tenant =
+            |handle: &BrokerHandle| handle.broker.consumers_of_transient_state(self.worker);
         let mut conns: Vec<_> = others.chain([&self.first]).flat_map(of_tenant).collect();
         conns.sort_unstable();
         conns.dedup();
