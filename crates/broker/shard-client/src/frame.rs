@@ -10,7 +10,8 @@ use wire::Wire;
 use crate::client::{Client, ConnectionDetails};
 use crate::framing::Target;
 
-/// The version of the protocol. It changes only if older nodes cannot ignore a change.
+/// The version of the protocol. It no longer changes, because nodes with different versions could
+/// not run together. A change that older nodes cannot ignore needs a feature level (ADR 121).
 pub(crate) const VERSION: u32 = 3;
 
 /// The cost of the requests that one connection can have on the way to their execution.

@@ -21,6 +21,7 @@
 //! table         the durable list of data shards
 //! stream        frames on a TLS connection; socket is below it
 //! message       the handshake and the control messages
+//! level         the feature levels, which define the builds that can run together
 //! tls           certificates that are derived from the cluster secret
 //! ```
 //!
@@ -32,6 +33,7 @@ mod balancer;
 mod dialer;
 mod discovery;
 mod health;
+mod level;
 mod listener;
 mod membership;
 mod message;

@@ -11,8 +11,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
+use crate::level::{check_common, check_supports};
 use crate::message::{
-    ControlRequest, Hello, OperationResult, Purpose, Report, ReportAnswer, Service, Welcome,
+    Acceptance, ControlRequest, Hello, OperationResult, Purpose, Report, ReportAnswer, Service,
+    Welcome,
 };
 use crate::socket::Socket;
 use crate::state::{NodeState, lock};
@@ -91,6 +93,10 @@ impl Acceptor {
         let handshake = Box::pin(async {
             let mut stream = PeerStream::new(self.tls.accept(Socket::new(tcp)?).await?);
             let hello: Hello = stream.receive().await?;
+            if let Err(reason) = check_levels(&self.state, &hello) {
+                stream.send(&Welcome::Err(reason.clone())).await?;
+                return Err(io::Error::other(reason));
+            }
             let welcome = welcome(&self.state, &hello);
             stream.send(&welcome).await?;
             stream.peer_name = hello.name;
@@ -122,6 +128,13 @@ impl Acceptor {
     }
 }
 
+fn check_levels(state: &NodeState, hello: &Hello) -> Result<(), String> {
+    let (name, levels) = (&*state.own.name, state.dialer.levels);
+    check_common((&hello.name, hello.levels.unwrap_or_default()), (name, levels))?;
+    let Service::Handler(purpose, _) = hello.service else { return Ok(()) };
+    check_supports(name, levels.highest, purpose.level())
+}
+
 fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
     let own_id = state.dialer.cluster_id.get().copied();
     let is_same_cluster = own_id.is_some() && own_id == hello.cluster_id;
@@ -142,7 +155,7 @@ fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
     };
     match refusal {
         Some(reason) => Err(format!("node \"{}\" {reason}", state.own.name)),
-        None => Ok(state.own.name.clone()),
+        None => Ok(Acceptance { name: state.own.name.clone(), levels: state.dialer.levels }),
     }
 }
 

@@ -3,13 +3,10 @@
 use consensus::NodeId;
 use wire::Wire;
 
+use crate::level::{LEVEL_MIN, Levels};
 use crate::operation::{Operation, OperationError};
 use crate::table::ShardTable;
 use crate::view::{ClusterView, NodeView};
-
-/// The level of the protocol between nodes that this version supports. A new kind of entry or
-/// request raises it, and may be used only when [`ClusterView::level`] has reached it.
-pub(crate) const LEVEL: u32 = 1;
 
 pub(crate) type ClusterId = [u8; 16];
 
@@ -23,6 +20,21 @@ pub enum Purpose {
     /// A peer connection for direct routes. The number that follows it is that of a worker instead
     /// of a shard.
     Direct,
+    /// The steps of a backup, with the leader of the shard.
+    Backup,
+    /// A request for the metrics of the node.
+    Metrics,
+}
+
+impl Purpose {
+    /// The purposes that not every node knows, each with the feature level that has added it.
+    const ADDED: [(Self, u32); 2] = [(Self::Backup, 4), (Self::Metrics, 4)];
+
+    /// Returns the feature level that both ends of such a connection need.
+    pub(crate) fn level(self) -> u32 {
+        let added = Self::ADDED.iter().find(|(purpose, _)| *purpose == self);
+        added.map_or(LEVEL_MIN, |(_, level)| *level)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
@@ -34,15 +46,33 @@ pub(crate) enum Service {
     Handler(Purpose, u16),
 }
 
-/// The first frame of a connection. The answer is the name of the node, or the reason for a refusal.
+/// The first frame of a connection. The answer is a [`Welcome`].
 #[derive(Debug, Wire)]
 pub(crate) struct Hello {
     pub(crate) name: String,
     pub(crate) cluster_id: Option<ClusterId>,
     pub(crate) service: Service,
+    /// A build from before feature level 3 sends none.
+    pub(crate) levels: Option<Levels>,
 }
 
-pub(crate) type Welcome = Result<String, String>;
+/// The node that has accepted a connection.
+#[derive(Debug, Wire)]
+pub(crate) struct Acceptance {
+    pub(crate) name: String,
+    pub(crate) levels: Levels,
+}
+
+/// The answer to a [`Hello`]. The error is the reason for a refusal, which every build can read.
+pub(crate) type Welcome = Result<Acceptance, String>;
+
+/// Decodes a [`Welcome`]. A build from before feature level 3 answers with its name alone.
+pub(crate) fn decode_welcome(frame: &bytes::Bytes) -> wire::Result<Welcome> {
+    wire::decode(frame).or_else(|_| {
+        let name: Result<String, String> = wire::decode(frame)?;
+        Ok(name.map(|name| Acceptance { name, levels: Levels::default() }))
+    })
+}
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Wire)]
@@ -89,7 +119,7 @@ pub(crate) struct ReportAnswer {
 
 /// Decodes arbitrary bytes as each message, for the fuzz target.
 pub fn fuzz_frame(frame: &bytes::Bytes) {
-    let _ = (wire::decode::<Hello>(frame), wire::decode::<Welcome>(frame));
+    let _ = (wire::decode::<Hello>(frame), decode_welcome(frame));
     let _ = (wire::decode::<ControlRequest>(frame), wire::decode::<ReportAnswer>(frame));
     let _ = (wire::decode::<OperationResult>(frame), ShardTable::decode(frame));
 }

@@ -12,7 +12,8 @@ use tokio::sync::{Notify, watch};
 
 use crate::balance::is_healthy_engine;
 use crate::dialer::Dialer;
-use crate::message::{LEVEL, Purpose, Report, Service};
+use crate::level::{LEVEL_MIN, check_supports};
+use crate::message::{Purpose, Report, Service};
 use crate::registry::{LossTimer, Registry, shard_view};
 use crate::shard_view::{ReplicaReport, ShardLoad, ShardMember};
 use crate::stream::PeerStream;
@@ -230,8 +231,8 @@ impl NodeState {
             (None, Some(_)) => ClusterState::Joining,
         };
         let counts = |node: &&NodeView| node.is_online || node.replica != ReplicaRole::None;
-        // A member that has never reported has the first level.
-        let level = nodes.iter().filter(counts).map(|node| node.level.max(1)).min();
+        // A member that has never reported has the lowest level.
+        let level = nodes.iter().filter(counts).map(|node| node.level.max(LEVEL_MIN)).min();
         let (term, committed) = status.map_or((0, None), |status| (status.term, status.committed));
         // A replica reports its own progress, by which an operator selects the best one.
         let commit_index =
@@ -248,7 +249,7 @@ impl NodeState {
             term: term.max(before.term),
             epoch: epoch.unwrap_or(0).max(before.epoch),
             commit_index,
-            level: level.unwrap_or(LEVEL),
+            level: level.unwrap_or(self.own.level),
             nodes,
             members,
         })
@@ -284,12 +285,24 @@ impl NodeState {
         view
     }
 
-    /// Connects to a node of the current view.
+    /// Checks that this node and another one have the feature level for a kind of connection.
+    pub(crate) fn check_level(&self, other: &NodeView, purpose: Purpose) -> Result<(), String> {
+        let check = |node: &NodeView| {
+            check_supports(&node.name, node.level.max(LEVEL_MIN), purpose.level())
+        };
+        check(&self.own).and_then(|()| check(other))
+    }
+
+    /// Connects to a node of the current view. An older node is not sent what it cannot decode.
     pub(crate) async fn dial(&self, name: &str, service: Service) -> io::Result<PeerStream> {
         let view = self.current_view();
         let unknown =
             || io::Error::new(io::ErrorKind::NotFound, format!("node \"{name}\" is unknown"));
-        let dialed = self.dialer.dial(&view.node(name).ok_or_else(unknown)?.address, service).await;
+        let node = view.node(name).ok_or_else(unknown)?;
+        if let Service::Handler(purpose, _) = service {
+            self.check_level(node, purpose).map_err(io::Error::other)?;
+        }
+        let dialed = self.dialer.dial(&node.address, service).await;
         let mut leaders = view.shards.iter().map(|shard| &shard.leader).chain([&view.leader]);
         if dialed.is_err() && leaders.any(|leader| leader.as_deref() == Some(name)) {
             self.refresh.notify_waiters();

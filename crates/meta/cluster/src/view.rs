@@ -65,7 +65,7 @@ pub struct ClusterView {
     pub epoch: u64,
     /// The index of the last committed entry.
     pub commit_index: u64,
-    /// The level of the protocol between nodes that all listed nodes support.
+    /// The feature level that all members and all nodes that are online support.
     pub level: u32,
     /// The nodes, ordered by name.
     pub nodes: Vec<NodeView>,
@@ -111,7 +111,7 @@ pub struct NodeView {
     pub roles: Roles,
     /// The version of its server, or empty if it has not reported yet.
     pub version: String,
-    /// The highest level of the protocol between nodes that it supports.
+    /// The highest feature level that it supports, or 0 if it has not reported yet.
     pub level: u32,
     /// The addresses for clients, each with the name of its listener.
     pub endpoints: Vec<(String, String)>,

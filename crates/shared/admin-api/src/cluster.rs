@@ -52,6 +52,9 @@ pub struct Cluster {
     pub epoch: u64,
     /// The index of the last committed log entry.
     pub commit_index: u64,
+    /// The feature level that all nodes support, or 0 on a single node.
+    #[serde(default)]
+    pub feature_level: u32,
     /// The nodes, ordered by name.
     pub nodes: Vec<ClusterNode>,
     /// The data shards, ordered by id. The other fields describe shard 0.
@@ -121,6 +124,9 @@ pub struct ClusterNode {
     pub roles: Vec<String>,
     /// The version of the server.
     pub version: String,
+    /// The highest feature level that it supports, or 0 if it has not reported yet.
+    #[serde(default)]
+    pub feature_level: u32,
     /// The part that it takes in replication.
     pub replica: ClusterReplica,
     /// Whether it is the leader.

@@ -125,6 +125,7 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
                 .map(|(name, _)| (*name).to_owned())
                 .collect(),
             version: node.version.clone(),
+            feature_level: node.level,
             replica: match node.replica {
                 ReplicaRole::None => ClusterReplica::None,
                 ReplicaRole::Learner => ClusterReplica::Learner,
@@ -157,6 +158,7 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
         term: view.term,
         epoch: view.epoch,
         commit_index: view.commit_index,
+        feature_level: view.level,
         nodes,
         shards: view.shards.iter().map(|shard| describe_shard(view, shard)).collect(),
         critical_zones: cluster::critical_zones(view),
