@@ -20,7 +20,7 @@ use storage::{
 
 use crate::file_set::{FilePins, FileSet};
 use crate::fs::vfs::{Lock, Vfs};
-use crate::leader::Leader;
+use crate::leader::{Leader, WritePause};
 use crate::maintenance::Maintenance;
 use crate::metrics::{MetricsSnapshot, QueueStats};
 use crate::open::{OpenError, OpenedDir, open};
@@ -162,6 +162,13 @@ impl JournalEngine {
     /// Pins the files that contain all writes that are visible now. It performs no I/O.
     pub fn pin_files(&self) -> FileSet {
         self.pins.pin()
+    }
+
+    /// Holds back the writes of a shard's leader for at most `limit`, and blocks until those in
+    /// flight are applied. Returns `None` if that fails, or if this is not the engine of a leader.
+    pub fn pause_writes(&self, limit: Duration) -> Option<WritePause> {
+        let WriterMode::Replicated { leader, .. } = &self.writer else { return None };
+        WritePause::start(leader.as_ref()?, limit)
     }
 
     fn leader(&self) -> Option<&Leader> {

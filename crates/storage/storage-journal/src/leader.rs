@@ -81,9 +81,46 @@ struct Flight {
     count: usize,
     finished: FinishedWrites,
     commit_delay: Option<Duration>,
+    /// No group is proposed before this time.
+    paused_until: Option<Instant>,
     is_resigned: bool,
     /// `true` once the thread has completed all writes.
     is_stopped: bool,
+}
+
+/// Keeps a leader from proposing writes until it is dropped or its time limit has passed. The writes
+/// wait in the queue.
+#[derive(Debug)]
+pub struct WritePause {
+    leader: Arc<Leader>,
+    until: Instant,
+}
+
+impl WritePause {
+    /// Starts a pause and waits for the groups in flight. Returns `None` if they take longer than
+    /// `limit`, if another pause is active, or if the leader has no thread that could wait.
+    pub(crate) fn start(leader: &Arc<Leader>, limit: Duration) -> Option<Self> {
+        let (now, mut flight) = (Instant::now(), leader.flight());
+        if leader.start.is_inline || flight.paused_until.is_some_and(|until| now < until) {
+            return None;
+        }
+        flight.paused_until = Some(now + limit);
+        let waited = leader.flight_changed.wait_timeout_while(flight, limit, |it| it.count > 0);
+        let is_drained = !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
+        Some(Self { leader: leader.clone(), until: now + limit }).filter(|_| is_drained)
+    }
+
+    /// Ends the pause. Returns `true` if it has lasted until now, so that nothing was proposed.
+    pub fn end(self) -> bool {
+        Instant::now() < self.until
+    }
+}
+
+impl Drop for WritePause {
+    fn drop(&mut self) {
+        self.leader.flight().paused_until.take_if(|until| *until == self.until);
+        self.leader.flight_changed.notify_all();
+    }
 }
 
 struct ProposedGroup {
@@ -135,6 +172,18 @@ impl Leader {
     fn wait_while(&self, condition: impl FnMut(&mut Flight) -> bool) -> MutexGuard<'_, Flight> {
         let waited = self.flight_changed.wait_while(self.flight(), condition);
         waited.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the flight as soon as no [`WritePause`] is active.
+    fn await_resume(&self) -> MutexGuard<'_, Flight> {
+        let mut flight = self.flight();
+        while let Some(until) = flight.paused_until.filter(|_| !flight.is_resigned)
+            && let Some(left) = until.checked_duration_since(Instant::now())
+        {
+            let waited = self.flight_changed.wait_timeout(flight, left);
+            flight = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        flight
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -229,7 +278,7 @@ impl Leader {
         let fits = encode::encode_steps(&mut content, steps, &mut encoded).is_ok()
             && content.length() <= CONTENT_BYTES_MAX;
         group.steps = Some(encoded);
-        let mut flight = self.flight();
+        let mut flight = self.await_resume();
         flight.count += 1;
         if flight.is_resigned {
             drop(flight);
@@ -333,6 +382,7 @@ impl Leader {
         flight.is_resigned = true;
         let groups = std::mem::take(&mut flight.groups);
         drop(flight);
+        self.flight_changed.notify_all();
         self.queue.close();
         groups.into_iter().for_each(|group| self.finish(group, Some(&SubmitError::InDoubt)));
         self.plan_inline();
