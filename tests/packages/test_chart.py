@@ -216,7 +216,6 @@ def test_only_storage_pods_wait_until_they_can_be_stopped():
     [
         ("cluster.dataShards=3", "needs cluster.enabled"),
         ("cluster.enabled=true,cluster.dataShards=13", "at most 12 shards"),
-        ("cluster.enabled=true,cluster.dataShards=3,config=[backup]", "cannot make backups"),
     ],
 )
 def test_unusable_data_shards_are_rejected(values, reason):

@@ -1,6 +1,7 @@
 //! The parts of a cluster node that depend on neither HTTP nor a kernel (ADR 67).
 //!
 //! ```text
+//!  backup    backs up all shards at one point in time
 //!  shard_connections
 //!            connects the I/O workers to the leaders
 //!  messages  the messages on an admin connection to the leader
@@ -8,6 +9,7 @@
 //!  view      converts the view of the cluster for sessions, the admin API and the alarms
 //! ```
 
+pub mod backup;
 pub mod messages;
 pub mod shard_connections;
 pub mod shards;

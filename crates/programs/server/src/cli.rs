@@ -83,7 +83,7 @@ enum ConfigCommand {
     Reference,
 }
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 struct ConfigArgs {
     /// Start from the defaults of a built-in profile.
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(profiles()))]

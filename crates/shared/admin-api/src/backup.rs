@@ -18,6 +18,8 @@ pub struct Backup {
     pub uploaded_bytes: Option<u64>,
     /// Number of objects of the object tier that the backup lacks, because they were lost.
     pub lost_objects: Option<u64>,
+    /// Number of data shards. The sizes include them.
+    pub data_shards: Option<u64>,
     /// The reason why the backup cannot be read. The time and the sizes are then `null`.
     pub error: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Online backups of a data directory and of its objects in the object tier (ADR 70).
+//! Online backups of a data directory and of its objects in the object tier (ADR 70), and of all
+//! shards of a cluster (ADR 120).
 //!
 //! ```text
 //!  backups/manifests/<id>  the files and objects of one backup, as JSON; written last
@@ -13,6 +14,7 @@ mod manifest;
 mod operations;
 mod repository;
 mod restore;
+mod source;
 
 use std::io;
 
@@ -21,10 +23,11 @@ use storage_journal::format::tier_rows::TierRowError;
 use storage_journal::objects::ObjectError;
 
 pub use self::catalog::{CatalogWriter, RedactRow, StoredCatalog};
-pub use self::manifest::BackupSummary;
+pub use self::manifest::{BackupSummary, ShardCopy};
 pub use self::operations::{BackupRequest, Backups, OperationState, OperationStatus};
-pub use self::repository::Repository;
-pub use self::restore::{RESTORE_MARKER, Restored, restore};
+pub use self::repository::{Repository, UploadOptions};
+pub use self::restore::{RESTORE_MARKER, RestoreTarget, Restored, RestoredEngines, restore};
+pub use self::source::{BackupSource, PausedShard, PinnedShard, ShardSource, SingleShard};
 
 /// The reason why an operation on backups has failed.
 #[derive(Debug, thiserror::Error)]

@@ -4,8 +4,6 @@
 {{- fail "cluster.dataShards needs cluster.enabled=true" }}
 {{- else if gt (mul . (min $nodes 3)) (mul $nodes 12) }}
 {{- fail "cluster.dataShards is too large: a storage node holds at most 12 shards, so raise cluster.replicas" }}
-{{- else if regexMatch `(?m)^\s*(\[backup\]|backup\.url)` $.Values.config }}
-{{- fail "a cluster with data shards cannot make backups: remove [backup] from config, or set cluster.dataShards=0" }}
 {{- end }}
 {{- end }}
 {{- if .Values.cluster.enabled }}

@@ -58,8 +58,7 @@ section! {
         pub retained_log_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
         /// Smallest number of data shards, over which the partitions of new streams are spread.
         /// From three on, the cluster also adds one for each node with the role `engine`. Shards
-        /// cannot be removed. A cluster that has any makes no backups, so `backup.url` must be
-        /// empty.
+        /// cannot be removed.
         pub data_shards: u32 = 0,
         /// Time after which spare nodes take over the replicas and the vote of a node that is
         /// offline. `none` waits for the node or for an operator.
@@ -194,12 +193,6 @@ impl LoadedConfig {
         }
         if cluster.has_storage() && self.config.storage.engine != EngineKind::Journal {
             return Err(self.invalid("storage.engine", "a cluster needs the engine \"journal\""));
-        }
-        #[cfg(feature = "standard")]
-        if cluster.data_shards > 0 && !self.config.backup.url.is_empty() {
-            let message = "a cluster with data shards cannot make backups; remove this key, or set \
-                           cluster.data_shards to 0 before the first shard is created";
-            return Err(self.invalid("backup.url", message));
         }
         if (1..FEATURE_LEVEL_MIN).contains(&cluster.max_feature_level) {
             let message = format!("expected 0, or a level of at least {FEATURE_LEVEL_MIN}");

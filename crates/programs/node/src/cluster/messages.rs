@@ -150,8 +150,16 @@ pub async fn send(stream: &mut AdminStream, message: &(impl Serialize + Sync)) -
 ///
 /// Fails if the stream ends, or if the frame is too large or not the expected JSON.
 pub async fn receive<T: DeserializeOwned>(stream: &mut AdminStream) -> io::Result<T> {
+    receive_up_to(stream, FRAME_BYTES_MAX).await
+}
+
+/// Like [`receive`], for a frame of at most `max_bytes`.
+pub(super) async fn receive_up_to<T: DeserializeOwned>(
+    stream: &mut AdminStream,
+    max_bytes: usize,
+) -> io::Result<T> {
     let length = stream.read_u32().await?;
-    if length as usize > FRAME_BYTES_MAX {
+    if length as usize > max_bytes {
         return Err(io::Error::other(format!("an admin message of {length} bytes is too large")));
     }
     let mut json = Vec::new();

@@ -59,6 +59,11 @@ impl Shards {
         replace(&self.engines, shard, engine);
     }
 
+    /// Returns the engine of a shard that this node leads.
+    pub fn engine(&self, shard: u16) -> Option<Arc<dyn Engine>> {
+        read(&self.engines).get(&shard).cloned()
+    }
+
     /// Returns the time that the storage of the lowest shard that this node leads trusts (ADR 41).
     pub fn wall_ms(&self) -> Option<i64> {
         read(&self.engines).values().next()?.wall_ms()

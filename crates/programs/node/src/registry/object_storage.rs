@@ -123,8 +123,7 @@ pub fn open(config: &Config) -> Result<(), ObjectStorageError> {
         let tier: &ObjectTier = Box::leak(Box::new(ObjectTier::new(store.clone(), options)));
         (tier, store)
     });
-    let leaked = tier.as_ref().map(|(tier, _)| *tier);
-    let backups = backup_store.map(|store| Arc::new(Backups::new(Repository::new(store), leaked)));
+    let backups = backup_store.map(|store| Arc::new(Backups::new(Repository::new(store))));
     if let Some(backups) = backups.as_ref().filter(|_| is_available) {
         backups.load_last_success();
     }

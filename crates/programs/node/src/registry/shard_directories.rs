@@ -5,6 +5,7 @@
 //!  <data_dir>/shards/<id>/        the replica of a data shard
 //!  <data_dir>/shards/table        this node's copy of the list of shards
 //!  <data_dir>/shards/settings     its copy of the settings that were changed at run time
+//!  <data_dir>/shards/init         present from `restore --init` until the next start
 //! ```
 
 use std::fs::{self, File};
@@ -23,6 +24,8 @@ const DIRECTORY: &str = "shards";
 const TABLE_FILE: &str = "table";
 /// The file with the last announcement of shard 0.
 pub const SETTINGS_FILE: &str = "settings";
+/// The file with which a restore asks the node to found a cluster at its next start.
+pub const INIT_FILE: &str = "init";
 /// The extension of a replica's directory while it is being deleted.
 const REMOVED: &str = "removed";
 
@@ -49,6 +52,33 @@ impl ShardDirectories {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         File::open(&self.root)?.sync_all()?;
         File::open(&self.config.data_dir)?.sync_all()
+    }
+
+    /// Creates the directory of a shard's replica durably, and returns it.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the file system.
+    pub fn create_shard(&self, shard: u16) -> io::Result<PathBuf> {
+        let path = self.path(shard);
+        self.create(&path).map(|()| path)
+    }
+
+    /// Returns the directory that contains the data shards and the small files.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// Removes a small file durably. Returns `false` if it did not exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the file system.
+    pub fn take(&self, name: &str) -> io::Result<bool> {
+        match fs::remove_file(self.root.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            removed => removed.and_then(|()| File::open(&self.root)?.sync_all()).map(|()| true),
+        }
     }
 
     /// Returns the content of a small file, if it is readable.
@@ -97,8 +127,7 @@ impl cluster::ShardStorage for ShardDirectories {
     }
 
     fn open(&self, shard: u16) -> io::Result<Arc<dyn Replica>> {
-        let path = self.path(shard);
-        self.create(&path)?;
+        let path = self.create_shard(shard)?;
         engines::open_replica(&self.config, shard, &path).map_err(|error| {
             match error.is_damaged_replica {
                 true => io::Error::new(io::ErrorKind::InvalidData, error),

@@ -2,20 +2,23 @@
 
 use std::sync::Arc;
 
+use broker_api::ShardId;
 use clap::Args;
 use security::{ADMIN, User};
 use storage::Engine;
-use storage_journal::JournalEngine;
 use storage_journal::objects::ObjectStore;
 use storage_journal::vfs::RealFs;
 use storage_object::RemoteStore;
-use storage_object::backup::{self, Repository, Restored, StoredCatalog};
+use storage_object::backup::{
+    self, RESTORE_MARKER, Repository, RestoreTarget, Restored, RestoredEngines, StoredCatalog,
+};
 
 use super::{ConfigArgs, one_line, print};
 use config::{Config, ProtocolSection};
 use node::auth;
 use node::registry::engines::journal_options;
 use node::registry::object_storage::{open_store, random_id};
+use node::registry::shard_directories::{INIT_FILE, ShardDirectories};
 
 /// The administrator that is created if the passwords were not recovered.
 const RECOVERY_USER: &str = "recovery-admin";
@@ -31,18 +34,29 @@ pub(super) struct RestoreArgs {
     /// List the backups instead of restoring one.
     #[arg(long, conflicts_with = "id")]
     list: bool,
+    /// Make this node found a cluster with the restored data when it starts. Use it on one node only.
+    #[arg(long, conflicts_with_all = ["list", "from_tier"])]
+    init: bool,
     #[command(flatten)]
     config: ConfigArgs,
 }
 
 pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(), String> {
-    let (loaded, _) = args.config.load(sections).map_err(one_line)?;
+    let (loaded, _) = args.config.clone().load(sections).map_err(one_line)?;
     let config = &loaded.config;
+    let roles = ["meta", "engine"].map(|role| config.cluster.has_role(role));
+    if args.init && (!config.cluster.is_enabled() || roles.contains(&false)) {
+        return Err(
+            "--init needs a cluster node with the roles meta and engine; set cluster.listen \
+                    and cluster.roles"
+                .to_owned(),
+        );
+    }
     let open = |key, url| open_store(key, url, &config.object_store).map_err(one_line);
     let tier = open("tier.url", &config.tier.url)?;
     if args.from_tier {
         let store = tier.ok_or("tier.url is not set; set it to the store of the lost server")?;
-        return recover(config, &store, args.id.as_deref(), args.list);
+        return recover(config, &store, &args);
     }
     let unset = "backup.url is not set; set it to the backups, or use --from-tier";
     let repository = Repository::new(open("backup.url", &config.backup.url)?.ok_or(unset)?);
@@ -57,27 +71,22 @@ pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(),
         });
         return print(&lines.collect::<String>());
     }
-    restore(config, &repository, args.id.as_deref(), tier.as_deref(), "backup")
+    restore(config, &args, &repository, tier.as_deref())
 }
 
 /// Lists the catalogs in the object tier, or restores one.
-fn recover(
-    config: &Config,
-    store: &Arc<RemoteStore>,
-    id: Option<&str>,
-    list: bool,
-) -> Result<(), String> {
+fn recover(config: &Config, store: &Arc<RemoteStore>, args: &RestoreArgs) -> Result<(), String> {
     let (url, mut catalogs) = (store.url(), StoredCatalog::list(store).map_err(one_line)?);
-    catalogs.retain(|catalog| id.is_none_or(|id| id == catalog.namespace));
+    catalogs.retain(|catalog| args.id.as_ref().is_none_or(|id| *id == catalog.namespace));
     let line = |catalog: &StoredCatalog| {
         format!("{}  {}\n", catalog.namespace, catalog.describe().unwrap_or_else(one_line))
     };
     match &catalogs[..] {
         [] => Err(format!("no catalog was found in {url}; check tier.url and the id")),
-        all if list => print(&all.iter().map(line).collect::<String>()),
+        all if args.list => print(&all.iter().map(line).collect::<String>()),
         [catalog] => {
             let repository = catalog.intact_repository().map_err(one_line)?;
-            restore(config, repository, None, Some(store), "catalog")
+            restore(config, args, repository, Some(store))
         }
         _ => Err(format!("{url} has several catalogs; give one of the ids that --list shows")),
     }
@@ -85,28 +94,68 @@ fn recover(
 
 fn restore(
     config: &Config,
+    args: &RestoreArgs,
     repository: &Repository,
-    id: Option<&str>,
     tier: Option<&RemoteStore>,
-    kind: &str,
 ) -> Result<(), String> {
-    let namespace = random_id().map_err(one_line)?;
-    let tier = tier.map(|store| (store as &dyn ObjectStore, namespace));
-    let name = config.data_dir.display();
+    let (name, directories) = (config.data_dir.display(), ShardDirectories::new(config));
     let failed = |reason: String| format!("failed to restore into {name}: {reason}");
-    let files = RealFs::open(&config.data_dir).map_err(|error| failed(one_line(error)))?;
-    let options = journal_options(&config.storage)?;
-    let restored = backup::restore(repository, id, Arc::new(files), options, tier, finish)
-        .map_err(|error| failed(one_line(error)))?;
-    print(&format!("restored {kind} {} into {name}\n", restored.summary.id))
+    if directories.root().exists() {
+        if !config.data_dir.join(RESTORE_MARKER).exists() {
+            return Err(failed("the data directory is not empty; restore into a new one".into()));
+        }
+        // An interrupted restore can have been that of another backup, with other shards.
+        std::fs::remove_dir_all(directories.root()).map_err(|error| failed(one_line(error)))?;
+    }
+    let target = |shard| -> Result<_, String> {
+        let path = match shard {
+            0 => config.data_dir.clone(),
+            _ => directories.create_shard(shard).map_err(one_line)?,
+        };
+        let namespace = random_id().map_err(one_line)?;
+        Ok(RestoreTarget {
+            vfs: Arc::new(RealFs::open(path).map_err(one_line)?),
+            options: journal_options(&config.storage)?,
+            tier: tier.map(|store| (store as &dyn ObjectStore, namespace)),
+        })
+    };
+    let complete = |engines: &RestoredEngines, restored: &Restored| {
+        reconcile(engines)?;
+        finish(engines, restored)?;
+        if args.init { directories.write(INIT_FILE, b"").map_err(one_line) } else { Ok(()) }
+    };
+    let (kind, id) =
+        if args.from_tier { ("catalog", None) } else { ("backup", args.id.as_deref()) };
+    let restored = backup::restore(repository, id, target, complete);
+    let summary = restored.map_err(|error| failed(one_line(error)))?.summary;
+    print(&format!("restored {kind} {} into {name}\n", summary.id))?;
+    let founding = match (args.init, summary.data_shards) {
+        (true, _) => "it founds the cluster",
+        (false, 0) => return Ok(()),
+        (false, _) => "run `robust-ctl cluster init` on it",
+    };
+    print(&format!(
+        "start this node with the roles meta and engine; {founding}, and the other nodes join with \
+         empty data directories\n"
+    ))
+}
+
+/// Prepares the data shards for a new cluster, whose epochs and producer ids differ (ADR 93).
+fn reconcile(engines: &RestoredEngines) -> Result<(), String> {
+    if engines.len() == 1 {
+        return Ok(());
+    }
+    let engines = engines.iter().map(|(id, journal)| (ShardId(*id), journal.clone() as _));
+    let notes = broker::reconcile_shards(&engines.collect()).map_err(one_line)?;
+    notes.iter().try_for_each(|note| print(&format!("{note}\n")))
 }
 
 /// Prints what the restored data lacks, and creates an administrator if credentials are missing.
-fn finish(engine: &JournalEngine, restored: &Restored) -> Result<(), String> {
+fn finish(engines: &RestoredEngines, restored: &Restored) -> Result<(), String> {
     for error in &restored.lost {
         print(&format!("{error}; the alarm object_tier will name its records\n"))?;
     }
-    if !engine.damage().is_empty() {
+    if engines.values().any(|engine| !engine.damage().is_empty()) {
         print(
             "some records had not been uploaded; `robust-ctl damage list` will name them\n\
              a mirror, source, site or pipeline that had written any of them does not write them \
@@ -122,7 +171,7 @@ fn finish(engine: &JournalEngine, restored: &Restored) -> Result<(), String> {
     let password = auth::random_password().map_err(one_line)?;
     let credentials = auth::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(RECOVERY_USER) };
-    broker::put_user(engine, &user).map_err(one_line)?;
+    broker::put_user(&*engines[&0], &user).map_err(one_line)?;
     print(&format!(
         "set them as this new administrator, and then delete it:\n\
          user      {RECOVERY_USER}\npassword  {password}\n"

@@ -29,13 +29,14 @@ use crate::lame_duck::{self, Schedule};
 use admin_http::ClusterFront;
 use config::{Config, ConfigHistory, Endpoint, Transport};
 use node::auth::AuthService;
+use node::cluster::backup;
 use node::cluster::messages::Announcement;
 use node::cluster::shard_connections;
 use node::cluster::view::{self, AlarmSampler, TLS_SUFFIX};
 use node::monitor::LocalStorage;
 use node::net::bind;
 use node::os::{VERSION, systemd};
-use node::registry::shard_directories::{SETTINGS_FILE, ShardDirectories};
+use node::registry::shard_directories::{INIT_FILE, SETTINGS_FILE, ShardDirectories};
 use node::registry::{engines, protocols};
 use node::reload;
 
@@ -107,6 +108,10 @@ pub(super) fn run(
     }
     let front = ClusterFront::new(node.clone(), meta_shard_conns, services, &secrets, is_broker);
     shard_connections::accept(&node, front.shards.clone());
+    backup::accept(&node, front.shards.clone());
+    if let Some(directories) = &directories {
+        found_restored_cluster(process, &node, directories)?;
+    }
     process.runtime.spawn(front.clone().watch_leader());
     process.status.set_cluster(front.clone());
     let workers = driver.injector();
@@ -170,6 +175,27 @@ fn open_or_replace_replica(
     tracing::warn!("replacing the damaged replica with a copy from the leader");
     engines::set_replica_aside(config, &config.data_dir)?;
     Ok(open()?)
+}
+
+/// Founds a cluster if `restore --init` has asked for it. The request is removed first, so that it
+/// cannot found a second cluster later.
+fn found_restored_cluster(
+    process: &Process<'_>,
+    node: &cluster::Node,
+    directories: &ShardDirectories,
+) -> Result<(), StartError> {
+    if directories.take(INIT_FILE).map_err(system("failed to remove the file shards/init"))? {
+        let node = node.clone();
+        process.runtime.spawn(async move {
+            if let Err(error) = node.execute(cluster::Operation::Initialize).await {
+                tracing::error!(
+                    "failed to found a cluster with the restored data: {error}; if \
+                     `robust-ctl cluster status` shows none, run `robust-ctl cluster init`"
+                );
+            }
+        });
+    }
+    Ok(())
 }
 
 /// Opens the cluster port and starts to look for the leader.

@@ -90,6 +90,7 @@ impl CatalogWriter {
                     files: Vec::new(),
                     objects: Vec::new(),
                     catalog: Some(CatalogEntry { shard, engine_ms, wall_ms, omitted, parts }),
+                    shards: Vec::new(),
                 })?;
             }
             // Rows can have payloads, such as retained messages, so no older catalog is kept.

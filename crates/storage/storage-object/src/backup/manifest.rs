@@ -10,6 +10,9 @@ use crate::envelope::hex;
 
 /// The version of the manifest's format.
 pub(super) const VERSION: u32 = 1;
+/// The version of a manifest with data shards. An earlier build must not read it, because it would
+/// restore only shard 0, and would delete the parts of the others as unused.
+pub(super) const VERSION_WITH_SHARDS: u32 = 2;
 
 /// The identity and the size of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +30,9 @@ pub struct BackupSummary {
     /// The number of objects of the object tier that were missing or corrupt.
     #[serde(default)]
     pub lost_objects: u64,
+    /// The number of data shards.
+    #[serde(default)]
+    pub data_shards: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,6 +44,19 @@ pub(super) struct Manifest {
     /// The catalog, which the manifests in the object tier have instead of files and objects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) catalog: Option<CatalogEntry>,
+    /// The data shards. The fields above describe shard 0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) shards: Vec<ShardCopy>,
+}
+
+/// The uploaded files and objects of one shard.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ShardCopy {
+    pub(super) shard: u16,
+    pub(super) files: Vec<FileEntry>,
+    pub(super) objects: Vec<ObjectEntry>,
+    pub(super) uploaded_bytes: u64,
+    pub(super) lost_objects: u64,
 }
 
 /// The state of an engine whose records are in the object tier.
@@ -52,10 +71,34 @@ pub(super) struct CatalogEntry {
 }
 
 impl Manifest {
+    /// Describes the copies of all shards. Returns `None` if shard 0 is not among them.
+    pub(super) fn of_copies(summary: BackupSummary, mut shards: Vec<ShardCopy>) -> Option<Self> {
+        let files = shards.iter().flat_map(|copy| &copy.files);
+        let objects = shards.iter().flat_map(|copy| &copy.objects);
+        let summary = BackupSummary {
+            local_bytes: files.flat_map(|file| &file.parts).map(|part| part.length).sum(),
+            object_bytes: objects.map(|object| object.part.length).sum(),
+            uploaded_bytes: shards.iter().map(|copy| copy.uploaded_bytes).sum(),
+            lost_objects: shards.iter().map(|copy| copy.lost_objects).sum(),
+            data_shards: shards.iter().filter(|copy| copy.shard > 0).count() as u64,
+            ..summary
+        };
+        let meta = shards.iter().position(|copy| copy.shard == 0)?;
+        let ShardCopy { files, objects, .. } = shards.remove(meta);
+        let version = if shards.is_empty() { VERSION } else { VERSION_WITH_SHARDS };
+        Some(Self { version, summary, files, objects, catalog: None, shards })
+    }
+
+    /// Returns the objects of all shards.
+    pub(super) fn all_objects(&self) -> impl Iterator<Item = &ObjectEntry> {
+        self.objects.iter().chain(self.shards.iter().flat_map(|copy| &copy.objects))
+    }
+
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {
-        let of_files = self.files.iter().flat_map(|file| &file.parts);
+        let files = self.files.iter().chain(self.shards.iter().flat_map(|copy| &copy.files));
+        let of_files = files.flat_map(|file| &file.parts);
         let of_catalog = self.catalog.iter().flat_map(|catalog| &catalog.parts);
-        of_files.chain(of_catalog).chain(self.objects.iter().map(|object| &object.part))
+        of_files.chain(of_catalog).chain(self.all_objects().map(|object| &object.part))
     }
 }
 

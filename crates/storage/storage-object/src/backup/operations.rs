@@ -4,18 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-use storage_journal::JournalEngine;
-use storage_journal::tier::ObjectTier;
-
-use super::{BackupError, BackupSummary, Repository};
+use super::{BackupError, BackupSource, BackupSummary, Repository};
 
 /// An operation to run.
 #[derive(Debug)]
 pub enum BackupRequest {
     /// Creates a backup.
     Create {
-        /// The engine of a single node or of a leader.
-        journal: Arc<JournalEngine>,
+        /// The data to back up.
+        source: Box<dyn BackupSource>,
         /// `true` to upload also the data that earlier backups contain.
         is_full: bool,
     },
@@ -57,7 +54,6 @@ pub struct OperationStatus {
 #[derive(Debug)]
 pub struct Backups {
     repository: Repository,
-    tier: Option<&'static ObjectTier>,
     latest: Mutex<Option<OperationStatus>>,
     progress: AtomicU64,
     failures: AtomicU64,
@@ -66,9 +62,9 @@ pub struct Backups {
 
 impl Backups {
     /// Creates the service. It has a thread only while an operation runs.
-    pub fn new(repository: Repository, tier: Option<&'static ObjectTier>) -> Self {
+    pub fn new(repository: Repository) -> Self {
         let (latest, progress, failures, last_success_ms) = Default::default();
-        Self { repository, tier, latest, progress, failures, last_success_ms }
+        Self { repository, latest, progress, failures, last_success_ms }
     }
 
     /// Returns the repository.
@@ -144,13 +140,13 @@ impl Backups {
         let (repository, progress) = (&self.repository, &self.progress);
         let OperationStatus { kind, backup, started_ms, .. } = &status.clone();
         let result = match request {
-            BackupRequest::Create { journal, is_full } => {
+            BackupRequest::Create { source, is_full } => {
                 let summary = BackupSummary {
                     id: backup.clone(),
                     created_ms: *started_ms,
                     ..Default::default()
                 };
-                let created = repository.create(&journal, self.tier, summary, is_full, progress);
+                let created = repository.create(&*source, summary, is_full, progress);
                 created.map(|lost_objects| {
                     status.lost_objects = lost_objects;
                     self.last_success_ms.store(started_ms.unsigned_abs(), Ordering::Relaxed);

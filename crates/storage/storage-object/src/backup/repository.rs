@@ -5,23 +5,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use storage::Op;
-use storage_journal::JournalEngine;
+use serde::{Deserialize, Serialize};
+use storage_journal::FileSet;
 use storage_journal::format::tier_rows::{ObjectRow, TierEpoch};
 use storage_journal::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest, UnknownKeys};
 use storage_journal::tier::ObjectTier;
 
 use super::manifest::{self, BackupSummary, FileEntry, Manifest, ObjectEntry, Part};
-use super::{BackupError, commit};
+use super::{BackupError, BackupSource, PinnedShard, ShardCopy, ShardSource};
 use crate::RemoteStore;
 
 /// The id of a backup, and its summary or the reason why that cannot be read.
 type ListedBackup = (String, Result<BackupSummary, BackupError>);
 
+/// Receives the number of bytes that have been processed since its last call. An error ends the upload.
+type ReportProgress<'a> = dyn Fn(u64) -> Result<(), BackupError> + 'a;
+
 /// The size of the parts of a file.
 const PART_BYTES: usize = 16 << 20;
 /// The number of requests that are in progress at the same time.
 const REQUESTS_MAX: usize = 3;
+
+/// The parts that a backup uploads even though an earlier one contains them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct UploadOptions {
+    is_full: bool,
+    /// The parts that have failed a check on the node that has started the backup.
+    damaged: HashSet<String>,
+}
 
 /// The backups in one store. Only one operation that writes may run at a time.
 #[derive(Debug)]
@@ -103,7 +114,10 @@ impl Repository {
 
     /// Returns the parts that need no upload: those of the newest backup that are still intact. A
     /// part without a manifest may never have passed a check.
-    fn reusable_parts(&self) -> Result<HashSet<(String, u64)>, BackupError> {
+    fn reusable_parts(
+        &self,
+        options: &UploadOptions,
+    ) -> Result<HashSet<(String, u64)>, BackupError> {
         let newest = match self.newest() {
             Err(BackupError::Store(error @ ObjectError::WrongKey { .. })) => {
                 let text = format!("{error}, or use --full to start again with the current key");
@@ -112,7 +126,8 @@ impl Repository {
             Err(BackupError::Store(error)) if error.is_permanent() => None,
             newest => newest?,
         };
-        let (stored, damaged) = (self.stored_parts()?, self.damaged());
+        let (stored, mut damaged) = (self.stored_parts()?, self.damaged().clone());
+        damaged.extend(options.damaged.iter().cloned());
         let parts = newest.iter().flat_map(Manifest::parts);
         let parts = parts.map(|part| (part.name.clone(), part.length));
         Ok(parts.filter(|part| stored.contains(part) && !damaged.contains(&part.0)).collect())
@@ -125,7 +140,8 @@ impl Repository {
 
     fn read_manifest(&self, object: &ObjectInfo) -> Result<Manifest, BackupError> {
         let parsed = serde_json::from_slice::<Manifest>(&get(&*self.store, object).wait()?);
-        parsed.ok().filter(|manifest| manifest.version == manifest::VERSION).ok_or_else(|| {
+        let known = [manifest::VERSION, manifest::VERSION_WITH_SHARDS];
+        parsed.ok().filter(|manifest| known.contains(&manifest.version)).ok_or_else(|| {
             let reason = "it is not a backup of this server version".to_owned();
             ObjectError::Corrupt { name: object.name.clone(), reason }.into()
         })
@@ -157,50 +173,52 @@ impl Repository {
         Ok(())
     }
 
-    /// Backs up everything that the journal has acknowledged, and reads the new data back. With
-    /// `is_full`, it also uploads the data that the store has already. Returns the number of lost
-    /// objects that the backup lacks.
+    /// Backs up everything that the source has acknowledged. With `is_full`, it also uploads the
+    /// data that the store has already. Returns the number of lost objects that the backup lacks.
     pub(super) fn create(
         &self,
-        journal: &JournalEngine,
-        tier: Option<&ObjectTier>,
+        source: &dyn BackupSource,
         summary: BackupSummary,
         is_full: bool,
         progress: &AtomicU64,
     ) -> Result<u64, BackupError> {
-        let stored = if is_full { HashSet::new() } else { self.reusable_parts()? };
+        let options = UploadOptions { is_full, damaged: self.damaged().clone() };
+        let manifest = Manifest::of_copies(summary, source.upload(self, &options, progress)?);
+        let manifest = manifest.ok_or_else(|| BackupError::Refused("it lacks shard 0".into()))?;
+        self.finish(&manifest)?;
+        // The damaged parts that this backup contains were uploaded again, possibly by other nodes.
+        for part in manifest.parts().filter(|part| options.damaged.contains(&part.name)) {
+            self.damaged().remove(&part.name);
+        }
+        Ok(manifest.summary.lost_objects)
+    }
+
+    /// Uploads one shard of a backup, and reads the new data back.
+    ///
+    /// # Errors
+    ///
+    /// Returns the failure of a store or of the disk, or the error of `report`.
+    pub fn upload(
+        &self,
+        pinned: &PinnedShard,
+        options: &UploadOptions,
+        report: &ReportProgress<'_>,
+    ) -> Result<ShardCopy, BackupError> {
+        let ShardSource { shard, journal, tier, released, .. } = &pinned.source;
+        let stored = if options.is_full { HashSet::new() } else { self.reusable_parts(options)? };
         let mut upload = Upload::new(self, stored);
-        // Only a current leader can commit, so the copy cannot be outdated.
-        commit(journal, Op::Remove { table: "backup", key: Bytes::new() })?;
-        let _hold = tier.map(ObjectTier::hold_deletions);
-        let released =
-            ObjectRow::all(journal)?.into_iter().filter(|row| row.delete_at_ms.is_some());
-        let released: HashSet<u64> = released.map(|row| row.id).collect();
-        let files = upload.files(journal, progress)?;
+        let files = upload.files(&pinned.files, report)?;
         // The files can refer to every object that was not released before they were pinned.
-        let mut rows = ObjectRow::all(journal)?;
+        let mut rows = ObjectRow::all(&**journal)?;
         rows.retain(|row| !released.contains(&row.id));
-        let objects = match (TierEpoch::of(journal)?, tier) {
-            (Some(epoch), Some(tier)) => upload.objects(tier, epoch, &rows, progress)?,
+        let objects = match (TierEpoch::of(&**journal)?, tier) {
+            (Some(epoch), Some(tier)) => upload.objects(tier, epoch, &rows, report)?,
             (_, _) if rows.is_empty() => Vec::new(),
             (_, _) => return Err(BackupError::Refused("the object tier is not configured".into())),
         };
-        let lost_objects = (rows.len() - objects.len()) as u64;
-        let summary = BackupSummary {
-            local_bytes: files.iter().flat_map(|file| &file.parts).map(|part| part.length).sum(),
-            object_bytes: objects.iter().map(|object| object.part.length).sum(),
-            uploaded_bytes: upload.finish()?,
-            lost_objects,
-            ..summary
-        };
-        self.finish(&Manifest {
-            version: manifest::VERSION,
-            summary,
-            files,
-            objects,
-            catalog: None,
-        })?;
-        Ok(lost_objects)
+        let (lost_objects, uploaded_bytes) =
+            ((rows.len() - objects.len()) as u64, upload.finish()?);
+        Ok(ShardCopy { shard: *shard, files, objects, uploaded_bytes, lost_objects })
     }
 
     /// Writes the manifest, unless a deletion on another node has removed a part meanwhile.
@@ -282,10 +300,10 @@ impl<'a> Upload<'a> {
 
     fn files(
         &mut self,
-        journal: &JournalEngine,
-        progress: &AtomicU64,
+        set: &FileSet,
+        report: &ReportProgress<'_>,
     ) -> Result<Vec<FileEntry>, BackupError> {
-        let (set, mut files) = (journal.pin_files(), Vec::new());
+        let mut files = Vec::new();
         for file in set.files()? {
             let (reader, mut parts, mut position) = (set.open(&file)?, Vec::new(), 0);
             while position < file.length {
@@ -296,7 +314,7 @@ impl<'a> Upload<'a> {
                 let length = content.len() as u64;
                 parts.push(self.part(content)?);
                 position += length;
-                progress.fetch_add(length, Ordering::Relaxed);
+                report(length)?;
             }
             files.push(FileEntry { name: file.name.clone(), parts });
         }
@@ -308,7 +326,7 @@ impl<'a> Upload<'a> {
         tier: &ObjectTier,
         epoch: TierEpoch,
         rows: &[ObjectRow],
-        progress: &AtomicU64,
+        report: &ReportProgress<'_>,
     ) -> Result<Vec<ObjectEntry>, BackupError> {
         let (mut objects, mut unknown_keys) = (Vec::new(), UnknownKeys::default());
         for ObjectRow { id, length, .. } in rows {
@@ -325,7 +343,7 @@ impl<'a> Upload<'a> {
                 }
             }
             objects.push(ObjectEntry { id: *id, part });
-            progress.fetch_add(*length, Ordering::Relaxed);
+            report(*length)?;
         }
         Ok(objects)
     }

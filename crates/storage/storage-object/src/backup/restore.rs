@@ -1,9 +1,10 @@
-//! Restores a backup, or a catalog of the object tier, into an empty data directory, as a single node.
+//! Restores a backup, or a catalog of the object tier, into an empty data directory that belongs to
+//! no cluster.
 //!
 //! The objects of the object tier are copied to a new directory of its store, so the restored node
 //! can run beside the original, and neither deletes the objects of the other.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use storage::Engine;
@@ -13,7 +14,7 @@ use storage_journal::vfs::{self, Vfs};
 use storage_journal::wal::Clocks;
 use storage_journal::{JournalEngine, OpenError, Options};
 
-use super::manifest::Manifest;
+use super::manifest::{CatalogEntry, FileEntry, Manifest, ObjectEntry};
 use super::{BackupError, BackupSummary, Repository, commit};
 
 /// The file that marks a data directory as incomplete. A server must not start with it.
@@ -34,21 +35,40 @@ pub struct Restored {
     pub lost: Vec<ObjectError>,
 }
 
-/// Restores the backup with an id, or else the newest one. `tier` is the store of the object tier
-/// and a random name for the new directory in it. An interrupted restore can be repeated.
-/// `finish` can change the data before the directory becomes usable.
+/// The directory into which one shard is restored.
+#[derive(Debug)]
+pub struct RestoreTarget<'a> {
+    /// The directory.
+    pub vfs: Arc<dyn Vfs>,
+    /// The options of its engine.
+    pub options: Options,
+    /// The store of the object tier, and a random name for the shard's new directory in it.
+    pub tier: Option<(&'a dyn ObjectStore, u128)>,
+}
+
+/// The open engines of a restore. That of the data directory itself has the key 0.
+pub type RestoredEngines = BTreeMap<u16, Arc<JournalEngine>>;
+
+/// The content of one directory.
+struct Content<'a> {
+    files: &'a [FileEntry],
+    objects: &'a [ObjectEntry],
+    catalog: Option<&'a CatalogEntry>,
+}
+
+/// Restores the backup with an id, or else the newest one. `target` creates the directory of a data
+/// shard, or returns the data directory for 0. An interrupted restore can be repeated. `finish` can
+/// change the data before the data directory becomes usable.
 ///
 /// # Errors
 ///
-/// Returns [`BackupError`] if the directory contains data, the backup is missing or corrupt, or it
-/// has objects and there is no `tier`.
-pub fn restore(
+/// Returns [`BackupError`] if a directory contains data, the backup is missing or corrupt, or it
+/// has objects and there is no tier.
+pub fn restore<'a>(
     repository: &Repository,
     id: Option<&str>,
-    vfs: Arc<dyn Vfs>,
-    options: Options,
-    tier: Option<(&dyn ObjectStore, u128)>,
-    finish: impl FnOnce(&JournalEngine, &Restored) -> Result<(), String>,
+    target: impl Fn(u16) -> Result<RestoreTarget<'a>, String>,
+    finish: impl FnOnce(&RestoredEngines, &Restored) -> Result<(), String>,
 ) -> Result<Restored, BackupError> {
     let manifest = match id {
         Some(id) => repository.manifest(id)?,
@@ -57,40 +77,66 @@ pub fn restore(
             repository.newest()?.ok_or_else(empty)?
         }
     };
-    if tier.is_none() && !manifest.objects.is_empty() {
-        let text = "the backup contains records of the object tier; set tier.url";
-        return Err(BackupError::Refused(text.to_owned()));
+    let Manifest { files, objects, catalog, shards, .. } = &manifest;
+    let of_shards = shards.iter().map(|copy| {
+        (copy.shard, Content { files: &copy.files, objects: &copy.objects, catalog: None })
+    });
+    let root = (0, Content { files, objects, catalog: catalog.as_ref() });
+    let (mut engines, mut directories, mut lost) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for (shard, content) in [root].into_iter().chain(of_shards) {
+        let target = target(shard).map_err(BackupError::Refused)?;
+        if target.tier.is_none() && manifest.all_objects().next().is_some() {
+            let text = "the backup contains records of the object tier; set tier.url";
+            return Err(BackupError::Refused(text.to_owned()));
+        }
+        directories.push(target.vfs.clone());
+        engines
+            .insert(shard, Arc::new(restore_directory(repository, &content, target, &mut lost)?));
     }
-    write_files(repository, &manifest, &vfs, &options)?;
+    let (shard, omitted) = manifest.catalog.map(|it| (it.shard, it.omitted)).unwrap_or_default();
+    let restored = Restored { summary: manifest.summary, shard, omitted, lost };
+    finish(&engines, &restored).map_err(BackupError::Refused)?;
+    engines.values().for_each(|journal| journal.close());
+    // The marker of the data directory is removed last, because only that one stops a server.
+    for vfs in directories.iter().rev() {
+        vfs.remove(RESTORE_MARKER)?;
+        vfs.fsync_dir("")?;
+    }
+    Ok(restored)
+}
+
+/// Fills one directory and opens it. Adds the objects that cannot be restored to `lost`.
+fn restore_directory(
+    repository: &Repository,
+    content: &Content<'_>,
+    RestoreTarget { vfs, options, tier }: RestoreTarget<'_>,
+    lost: &mut Vec<ObjectError>,
+) -> Result<JournalEngine, BackupError> {
+    write_files(repository, content, &vfs, &options)?;
     let unusable = |error: OpenError| BackupError::Refused(format!("failed to open it: {error}"));
     let options = Options { tier: None, ..options };
     storage_journal::detach(vfs.clone(), options).map_err(unusable)?;
     let options = Options { seed: options.seed.wrapping_add(1), ..options };
-    let journal = JournalEngine::open(vfs.clone(), options).map_err(unusable)?;
-    let mut lost = Vec::new();
+    let journal = JournalEngine::open(vfs, options).map_err(unusable)?;
     if let Some(old) = TierEpoch::of(&journal)? {
         let namespace = tier.map_or(options.seed, |(_, namespace)| namespace);
         let (new, rows) = (TierEpoch { namespace, ..old }, ObjectRow::all(&journal)?);
         if let Some((store, _)) = tier {
-            restore_objects(repository, &manifest, &rows, store, new)?;
+            restore_objects(repository, content.objects, &rows, store, new)?;
             // An object that a backup lacks can have come back.
-            lost = storage_journal::copy_objects::<ObjectError>(store, &rows, old, new, || Ok(()))?;
+            let copied =
+                storage_journal::copy_objects::<ObjectError>(store, &rows, old, new, || Ok(()));
+            lost.extend(copied?);
         }
         commit(&journal, old.put_as_origin())?;
         commit(&journal, new.put())?;
     }
-    let (shard, omitted) = manifest.catalog.map(|it| (it.shard, it.omitted)).unwrap_or_default();
-    let restored = Restored { summary: manifest.summary, shard, omitted, lost };
-    finish(&journal, &restored).map_err(BackupError::Refused)?;
-    journal.close();
-    vfs.remove(RESTORE_MARKER)?;
-    vfs.fsync_dir("")?;
-    Ok(restored)
+    Ok(journal)
 }
 
 fn write_files(
     repository: &Repository,
-    manifest: &Manifest,
+    content: &Content<'_>,
     vfs: &Arc<dyn Vfs>,
     options: &Options,
 ) -> Result<(), BackupError> {
@@ -110,7 +156,7 @@ fn write_files(
         vfs.fsync_dir("")?;
     }
     names.iter().try_for_each(|name| vfs.remove(name))?;
-    for entry in &manifest.files {
+    for entry in content.files {
         if entry.name.contains('/') {
             return Err(BackupError::Refused(format!("invalid file name {:?}", entry.name)));
         }
@@ -122,7 +168,7 @@ fn write_files(
         })?;
         file.fdatasync()?;
     }
-    if let Some(catalog) = &manifest.catalog {
+    if let Some(catalog) = content.catalog {
         let mut parts = Vec::new();
         repository.read_parts(&catalog.parts, |content| {
             parts.push(content);
@@ -138,12 +184,12 @@ fn write_files(
 /// Copies the objects of a backup that the restored state refers to.
 fn restore_objects(
     repository: &Repository,
-    manifest: &Manifest,
+    objects: &[ObjectEntry],
     rows: &[ObjectRow],
     store: &dyn ObjectStore,
     epoch: TierEpoch,
 ) -> Result<(), BackupError> {
-    let copies: HashMap<_, _> = manifest.objects.iter().map(|one| (one.id, &one.part)).collect();
+    let copies: HashMap<_, _> = objects.iter().map(|one| (one.id, &one.part)).collect();
     let rows = rows.iter().filter(|row| row.delete_at_ms.is_none() && copies.contains_key(&row.id));
     let mut names = rows.clone().map(|row| epoch.object(row.id, row.length).name);
     repository.read_parts(rows.map(|row| copies[&row.id]), |content| {

@@ -6,13 +6,15 @@ use admin_api::{Backup, BackupOperation, BackupOperationState, Code, NewBackup, 
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use cluster::Purpose;
 use storage_object::backup::{
-    BackupError, BackupRequest, Backups, OperationState, OperationStatus,
+    BackupError, BackupRequest, BackupSource, Backups, OperationState, OperationStatus, SingleShard,
 };
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::pagination::Paginator;
+use node::cluster::backup::ClusterSource;
 use node::registry::object_storage;
 
 /// The area of `admin` grants.
@@ -53,6 +55,7 @@ async fn all() -> ApiResult<Vec<Backup>> {
             object_bytes: known.map(|summary| summary.object_bytes),
             uploaded_bytes: known.map(|summary| summary.uploaded_bytes),
             lost_objects: known.map(|summary| summary.lost_objects),
+            data_shards: known.map(|summary| summary.data_shards),
             error: summary.err().map(|error| error.to_string()),
         }
     });
@@ -84,15 +87,18 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 )]
 async fn create(cx: ApiContext, Body(options): Body<NewBackup>) -> Started {
     let engine = &cx.require_alter(AREA)?.engine;
-    #[cfg(feature = "standard")]
-    if cluster::has_data_shards(&**engine) {
-        let text =
-            "cannot back up a cluster with data shards: the backup would lack their partitions";
-        return Err(HttpError::new(Code::Conflict, text)
-            .hint("copy the streams to another cluster with a mirror or a connector instead"));
-    }
     let journal = object_storage::journal(engine).ok_or_else(not_configured)?;
-    start(&cx, BackupRequest::Create { journal, is_full: options.full }).await
+    let front = cx.status().cluster.get().filter(|_| cluster::has_data_shards(&**engine));
+    let source: Box<dyn BackupSource> = match front {
+        Some(front) => {
+            front.node.check_level(Purpose::Backup).map_err(|reason| {
+                HttpError::new(Code::Conflict, format!("cannot back up data shards: {reason}"))
+            })?;
+            Box::new(ClusterSource { node: front.node.clone(), shards: front.shards.clone() })
+        }
+        None => Box::new(SingleShard { journal, tier: object_storage::tier() }),
+    };
+    start(&cx, BackupRequest::Create { source, is_full: options.full }).await
 }
 
 /// Starts to read all data of a backup and to verify its checksums.

@@ -65,14 +65,6 @@ async fn execute(
     };
     let is_bootstrap = matches!(operation, Operation::Initialize | Operation::Join { .. });
     authorize_change(front, &parts, change, is_bootstrap).await?;
-    #[cfg(feature = "standard")]
-    if matches!(operation, Operation::AddShard)
-        && !front.services.config.current().config.backup.url.is_empty()
-    {
-        let text = "cannot add a shard: backups are configured, and data shards would end them";
-        return Err(HttpError::new(Code::Conflict, text)
-            .hint("remove backup.url from the configuration and restart the nodes"));
-    }
     front.node.execute(operation).await.map_err(|error| {
         let code = match error {
             OperationError::NoLeader => Code::Unavailable,

@@ -21,6 +21,7 @@ const BACKUPS: &[Column] = &[
     bytes("object_bytes"),
     bytes("uploaded_bytes"),
     text("lost_objects"),
+    text("data_shards").wide(),
     text("error"),
 ];
 
