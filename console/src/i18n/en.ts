@@ -141,7 +141,10 @@ export const en = {
   },
   overview: {
     title: "Overview",
-    description: "Health and traffic of the whole server, updated every second.",
+    description: "Health and traffic of the whole server or cluster, updated every second.",
+    missingNode: (name: string, reason: string) => `The figures lack node ${name}: ${reason}`,
+    missingShard: (id: number) => `Shard ${id} did not answer, so its figures are not current.`,
+    nodeAlarms: (name: string, kinds: string) => `Alarms on node ${name}: ${kinds}`,
     status: "Status",
     health: {
       good: "Healthy",

@@ -137,7 +137,10 @@ export const zh: typeof en = {
   },
   overview: {
     title: "概览",
-    description: "整个服务器的健康状况与流量，每秒更新。",
+    description: "整个服务器或集群的健康状况与流量，每秒更新。",
+    missingNode: (name, reason) => `统计数据缺少节点 ${name}：${reason}`,
+    missingShard: (id) => `分片 ${id} 没有响应，其数据不是最新的。`,
+    nodeAlarms: (name, kinds) => `节点 ${name} 的告警：${kinds}`,
     status: "状态",
     health: {
       good: "健康",

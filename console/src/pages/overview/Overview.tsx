@@ -2,7 +2,7 @@ import { t } from "@/i18n";
 import { format, NONE } from "@/lib/format";
 import { Dot } from "@/ui/Badge";
 import { Card, Facts } from "@/ui/layout";
-import { Loaded } from "@/ui/states";
+import { Loaded, Notice } from "@/ui/states";
 import { GuidedStart, useStartedEmpty } from "../messages/GuidedStart";
 import { ActiveAlarms } from "../system/ActiveAlarms";
 import { Charts } from "./Charts";
@@ -18,6 +18,7 @@ export function Overview() {
       <Loaded query={samples}>
         {(samples) => (
           <>
+            <NodeNotices {...samples.latest} />
             <Summary {...samples} />
             <Card title={t.overview.flow.title} aside={<span className="muted">{t.overview.flow.hint}</span>}>
               <FlowDiagram {...samples} />
@@ -28,6 +29,20 @@ export function Overview() {
       </Loaded>
     </>
   );
+}
+
+/** Names the nodes and shards that the figures lack, and the alarms of each node of a cluster. */
+function NodeNotices({ nodes = [], missing_shards = [] }: Sample) {
+  const text = t.overview;
+  const notices = nodes.flatMap(({ name, error, alarms }) => {
+    if (error) return [text.missingNode(name, error)];
+    return nodes.length > 1 && alarms.length > 0 ? [text.nodeAlarms(name, alarms.join(", "))] : [];
+  });
+  return [...notices, ...missing_shards.map(text.missingShard)].map((notice) => (
+    <Notice key={notice} tone="warning">
+      {notice}
+    </Notice>
+  ));
 }
 
 function Health({ ready, alarms }: Sample) {

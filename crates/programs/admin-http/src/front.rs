@@ -42,7 +42,8 @@ const TIER_FAULT_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The size of the buffers of a connection to a kernel.
 const BUFFER_BYTES: usize = 64 * 1024;
-/// Maximum number of connections to shard 0 that are being opened for HTTP clients at the same time.
+/// Maximum number of connections to shard 0 that are being opened for HTTP clients at the same time,
+/// and of those for the metrics of other nodes.
 const HANDSHAKES_MAX: usize = 32;
 
 /// A kernel that is open on this node.
@@ -69,9 +70,13 @@ pub struct ClusterFront {
     /// The last time at which the node has reached all leaders.
     reached_at: Mutex<Option<Instant>>,
     handshakes: Semaphore,
+    /// A silent node must not delay the connections to shard 0, so these are counted separately.
+    node_handshakes: Semaphore,
     /// The digests of the accepted secrets.
     secrets: Vec<[u8; 32]>,
     kernels: Mutex<BTreeMap<u16, LocalKernel>>,
+    /// The local clients of the data shards that this node has led. They outlive their kernels.
+    data_shard_clients: Mutex<BTreeMap<u16, Arc<driver::LocalClients>>>,
 }
 
 impl std::fmt::Debug for ClusterFront {
@@ -101,8 +106,10 @@ impl ClusterFront {
             serves_clients,
             reached_at: Mutex::default(),
             handshakes: Semaphore::new(HANDSHAKES_MAX),
+            node_handshakes: Semaphore::new(HANDSHAKES_MAX),
             secrets: secrets.iter().map(|secret| Sha256::digest(secret).into()).collect(),
             kernels: Mutex::default(),
+            data_shard_clients: Mutex::default(),
         });
         let weak = Arc::downgrade(&front);
         let accept = move |stream: cluster::PeerStream| {
@@ -136,6 +143,11 @@ impl ClusterFront {
     ) {
         let previous = match kernel {
             Some((status, streams)) => {
+                if let Some(services) = status.services().filter(|_| shard > 0) {
+                    let clients = self.data_shard_clients.lock();
+                    let mut clients = clients.unwrap_or_else(PoisonError::into_inner);
+                    clients.insert(shard, services.local_clients.clone());
+                }
                 self.kernels().insert(shard, LocalKernel { status, streams })
             }
             None => self.kernels().remove(&shard),
@@ -171,6 +183,12 @@ impl ClusterFront {
     /// Returns the status of each open kernel, ordered by shard.
     pub(super) fn kernel_statuses(&self) -> Vec<Arc<ServerStatus>> {
         self.kernels().values().map(|kernel| kernel.status.clone()).collect()
+    }
+
+    /// Returns the local clients of the data shards that this node has led.
+    pub(super) fn data_shard_clients(&self) -> Vec<Arc<driver::LocalClients>> {
+        let clients = self.data_shard_clients.lock().unwrap_or_else(PoisonError::into_inner);
+        clients.values().cloned().collect()
     }
 
     /// Returns `true` if this is a cluster secret. Comparing digests reveals nothing about it.
@@ -279,6 +297,16 @@ impl ClusterFront {
             Ok(stream)
         };
         timeout(ATTEMPT_TIMEOUT, attempt).await?
+    }
+
+    /// Makes one attempt to connect to another node for an HTTP client.
+    pub(super) async fn connect_to_node(
+        &self,
+        name: &str,
+        purpose: Purpose,
+    ) -> io::Result<AdminStream> {
+        let _permit = self.node_handshakes.acquire().await;
+        Ok(Box::new(self.node.connect(name, purpose, 0).await?))
     }
 
     /// Like [`Self::connect`], but waits for the end of a failover.

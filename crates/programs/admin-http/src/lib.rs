@@ -65,6 +65,8 @@ use listener::{HttpServer, Peer};
 use login_sessions::LoginSessions;
 use metrics::Registries;
 pub use metrics::SYS_TOPICS;
+#[cfg(feature = "standard")]
+pub use metrics::collection::serve_node_metrics;
 pub use metrics::sys_topic_values;
 use node::auth::AuthService;
 use node::monitor::{HealthMonitor, LocalStorage};
@@ -174,6 +176,8 @@ pub struct ServerStatus {
     /// The value of `http.max_connections`.
     max_connections: usize,
     other_shards: metrics::totals::OtherShards,
+    /// The last metrics of each node, from which the totals of the cluster are computed.
+    nodes: metrics::nodes::NodeHistory,
     sandbox: node::os::sandbox::Sandbox,
     #[cfg(feature = "standard")]
     objects: metrics::ObjectCounters,
@@ -207,6 +211,7 @@ impl ServerStatus {
             connections: Connections::new(budget),
             max_connections,
             other_shards: metrics::totals::OtherShards::new(started_ms),
+            nodes: metrics::nodes::NodeHistory::default(),
             sandbox: node::os::sandbox::Sandbox::new(budget),
             #[cfg(feature = "standard")]
             objects: metrics::ObjectCounters::default(),
@@ -251,6 +256,15 @@ impl ServerStatus {
             return front.kernel_statuses();
         }
         vec![self.clone()]
+    }
+
+    /// Returns the local clients of this process that do not belong to shard 0.
+    fn data_shard_clients(&self) -> Vec<Arc<LocalClients>> {
+        #[cfg(feature = "standard")]
+        if let Some(front) = self.cluster.get() {
+            return front.data_shard_clients();
+        }
+        Vec::new()
     }
 
     /// Makes the server a cluster node. Only the first call has an effect.
@@ -346,7 +360,8 @@ fn router(status: Arc<ServerStatus>) -> Router {
         .with_state(status)
 }
 
-/// Serves `/metrics`. `?compat=SYSTEM` selects the metric names of another system.
+/// Serves `/metrics`. `?compat=SYSTEM` selects the metric names of another system, and
+/// `?scope=cluster` the metrics of all nodes.
 async fn serve_metrics(
     State(status): State<Arc<ServerStatus>>,
     Extension(registries): Extension<Arc<Registries>>,
@@ -356,24 +371,23 @@ async fn serve_metrics(
     if let Err(error) = api::authorize_metrics(&mut parts, &status).await {
         return error.into_response();
     }
-    // The leader of a cluster adds the metrics of its kernel.
-    #[cfg(feature = "standard")]
-    let (registries, status) = match status.cluster.get().and_then(|front| front.kernel_status()) {
-        Some(kernel) => (Arc::new(Registries::new(&kernel)), kernel),
-        None => (registries, status),
-    };
-    for kernel in status.kernels() {
-        for monitor in kernel.services().map(|all| all.running.task_monitors()).unwrap_or_default()
-        {
-            monitor.measure().await;
+    let query = parts.uri.query().unwrap_or_default();
+    let parameter = |prefix| query.split('&').find_map(|part| part.strip_prefix(prefix));
+    let system = parameter("compat=");
+    match (parameter("scope="), system) {
+        #[cfg(feature = "standard")]
+        (Some("cluster"), None) if status.is_cluster_node() => {
+            let text = metrics::collection::page(&status).await;
+            return ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response();
+        }
+        (None, _) | (Some("cluster"), None) => {}
+        (Some(_), _) => {
+            return api::invalid("scope: expected the value cluster, without compat".to_owned());
         }
     }
-    if let Some(services) = status.services() {
-        shards::refresh(&services.broker).await;
-        metrics::totals::refresh(&status).await;
-    }
-    let query = parts.uri.query().unwrap_or_default();
-    let system = query.split('&').find_map(|part| part.strip_prefix("compat="));
+    let measured = metrics::prepare(&status).await;
+    let is_own = Arc::ptr_eq(&measured, &status);
+    let registries = if is_own { registries } else { Arc::new(Registries::new(&measured)) };
     match registries.encode(system) {
         Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
         Err(message) => api::invalid(message),

@@ -8,6 +8,8 @@
 mod agents;
 #[cfg(feature = "standard")]
 mod cluster;
+#[cfg(feature = "standard")]
+pub(super) mod collection;
 mod compat;
 mod encoder;
 #[cfg(feature = "standard")]
@@ -17,6 +19,7 @@ mod leaf_links;
 mod mailboxes;
 #[cfg(feature = "standard")]
 mod management;
+pub(super) mod nodes;
 #[cfg(feature = "standard")]
 mod object_storage;
 #[cfg(feature = "standard")]
@@ -39,7 +42,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{BrokerStats, ConsumerLag, ConsumerLoads, PerTenant, StatEntry, TenantStats};
-use driver::{Direction, LABELED_COUNTERS, PROTOCOL_COUNTERS};
+use driver::{Direction, LABELED_COUNTERS, PROTOCOL_COUNTERS, ProtocolTotals};
 use model::budget::MemoryClass;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
@@ -57,6 +60,7 @@ use node::os::process;
 #[cfg(feature = "standard")]
 pub(super) use objects::ObjectCounters;
 pub(super) use prometheus_text::CONTENT_TYPE;
+pub(super) use recording::Recording;
 
 /// Maximum number of queues, group partitions or consumers that one metric names.
 const TOP_COUNT: usize = 50;
@@ -108,13 +112,39 @@ impl Registries {
     }
 }
 
+/// Updates the figures that the metrics of this node need from elsewhere. Returns the status that has
+/// these metrics, which on the leader of a cluster is that of its kernel.
+pub(super) async fn prepare(status: &Arc<ServerStatus>) -> Arc<ServerStatus> {
+    #[cfg(feature = "standard")]
+    let kernel = status.cluster.get().and_then(|front| front.kernel_status());
+    #[cfg(feature = "standard")]
+    let status = kernel.as_ref().unwrap_or(status);
+    for kernel in status.kernels() {
+        for monitor in kernel.services().map(|all| all.running.task_monitors()).unwrap_or_default()
+        {
+            monitor.measure().await;
+        }
+    }
+    if let Some(services) = status.services() {
+        crate::shards::refresh(&services.broker).await;
+        totals::refresh(status).await;
+    }
+    status.clone()
+}
+
 /// Reads the native metrics from the server's components at each scrape.
 #[derive(Debug)]
 struct ServerCollector(Arc<ServerStatus>);
 
 impl Collector for ServerCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (status, out) = (&self.0, &mut MetricsEncoder::new(encoder));
+        self.emit(&mut MetricsEncoder::new(encoder))
+    }
+}
+
+impl ServerCollector {
+    fn emit(&self, out: &mut MetricsEncoder<'_>) -> fmt::Result {
+        let status = &self.0;
         out.gauges("build_info", "Always 1, with the server version as a label.")?
             .sample(&[("version", status.version)], 1_u64)?;
         let help = "1 if the server serves clients and accepts publishes.";
@@ -142,7 +172,7 @@ impl Collector for ServerCollector {
         let help = "Logins that were refused because their address or user had failed too often.";
         out.counter("logins_throttled_total", help, node::auth::throttled_logins())?;
         certificates(out, node)?;
-        protocols(out, node)?;
+        protocols(out, &protocol_totals(node))?;
         topics(out, node)?;
         leaf_links::encode(out)?;
         #[cfg(feature = "standard")]
@@ -229,11 +259,15 @@ fn merge(mut all: TenantStats, other: TenantStats) -> TenantStats {
     all
 }
 
-fn process_usage(out: &mut MetricsEncoder<'_>) -> fmt::Result {
+fn process_load(out: &mut MetricsEncoder<'_>) -> fmt::Result {
     let help = "Resident memory of the process.";
     out.gauge("process_resident_memory_bytes", help, process::resident_bytes())?;
     let help = "User and system CPU time of the process.";
-    out.counter("process_cpu_seconds_total", help, process::cpu_seconds())?;
+    out.counter("process_cpu_seconds_total", help, process::cpu_seconds())
+}
+
+fn process_usage(out: &mut MetricsEncoder<'_>) -> fmt::Result {
+    process_load(out)?;
     let help = "Start time of the process in seconds since the Unix epoch.";
     out.gauge("process_start_time_seconds", help, process::start_seconds())?;
     let help = "Open file descriptors, including sockets.";
@@ -258,8 +292,12 @@ fn certificates(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::R
     out.counter("connections_revoked_total", help, revoked)
 }
 
-fn protocols(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result {
-    let protocols = || services.protocols.iter().zip(&services.counters.protocols);
+fn protocol_totals(services: &NodeServices) -> Vec<(&str, &ProtocolTotals)> {
+    services.protocols.iter().copied().zip(&services.counters.protocols).collect()
+}
+
+fn protocols(out: &mut MetricsEncoder<'_>, all: &[(&str, &ProtocolTotals)]) -> fmt::Result {
+    let protocols = || all.iter().copied();
     let mut family = out.gauges("connections", "Open connections.")?;
     for (protocol, totals) in protocols() {
         family.sample(&[("protocol", protocol)], totals.open())?;

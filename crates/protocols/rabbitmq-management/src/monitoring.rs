@@ -70,21 +70,28 @@ pub(crate) async fn overview(admin: Admin<'_>) -> ApiResult<Value> {
     }))
 }
 
-/// Only the node that answers reports its memory and its disk. In a cluster, that is the leader.
+/// Lists the node that answers first. In a cluster, that is the leader.
 pub(crate) async fn nodes(admin: Admin<'_>) -> ApiResult<Vec<Value>> {
     let all: Overview = admin.get(GLOBAL, "overview".to_owned()).await?;
     let ServerState { node, not_ready, .. } = admin.0.state();
     let is_full = |resource| not_ready.is_some_and(|reason| reason.contains(resource));
     let mut nodes = vec![json!({
         "name": node_name(&node.name), "type": "disc", "running": true, "partitions": [],
-        "uptime": all.time_ms - all.started_ms, "mem_used": all.memory_resident_bytes,
-        "mem_limit": all.memory_budget_bytes, "mem_alarm": is_full("memory"),
-        "disk_free": all.disk_free_bytes, "disk_free_alarm": is_full("disk"),
+        "uptime": all.time_ms - all.started_ms, "mem_alarm": is_full("memory"),
+        "disk_free_alarm": is_full("disk"),
     })];
     let topology = node.topology.get().unwrap_or_default();
     nodes.extend(topology.nodes.iter().filter(|other| other.name != node.name).map(|other| {
         json!({ "name": node_name(&other.name), "type": "disc", "running": other.is_online, "partitions": [] })
     }));
+    for measured in all.nodes.iter().filter(|measured| measured.error.is_none()) {
+        let name = node_name(&measured.name);
+        if let Some(listed) = nodes.iter_mut().find(|listed| listed["name"] == name) {
+            listed["mem_used"] = measured.memory_resident_bytes.into();
+            listed["mem_limit"] = measured.memory_budget_bytes.into();
+            listed["disk_free"] = measured.disk_free_bytes.into();
+        }
+    }
     Ok(nodes)
 }
 

@@ -5,6 +5,8 @@ use utoipa::{IntoParams, ToSchema};
 
 /// The header with which a caller proves that it has the cluster secret.
 pub const CLUSTER_SECRET_HEADER: &str = "cluster-secret";
+/// The label with which `/metrics?scope=cluster` names the node of a sample.
+pub const NODE_LABEL: &str = "cluster_node";
 
 /// The state of a cluster as one node sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -64,8 +64,8 @@ pub enum Event {
         /// Number of dropped messages.
         messages: u64,
     },
-    /// Server metrics, summed over all protocols. The names are those of `/metrics` without the
-    /// `robust_` prefix.
+    /// Server metrics, summed over all protocols and nodes. The names are those of `/metrics` without
+    /// the `robust_` prefix. `missing_nodes` and `missing_shards` count those that have not answered.
     Metrics {
         /// Sample time in milliseconds since the Unix epoch.
         time_ms: i64,

@@ -88,7 +88,7 @@ pub use audit::{AuditEvent, AuditFilter};
 pub use backup::{Backup, BackupOperation, BackupOperationState, NewBackup};
 pub use cluster::{
     CLUSTER_SECRET_HEADER, Cluster, ClusterDrainQuery, ClusterJoin, ClusterNode, ClusterReplace,
-    ClusterReplica, ClusterShard, ClusterState, ClusterTransfer, ShardReplica,
+    ClusterReplica, ClusterShard, ClusterState, ClusterTransfer, NODE_LABEL, ShardReplica,
 };
 pub use config::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues};
 pub use connection::{
@@ -108,7 +108,7 @@ pub use mailbox::{
 pub use message::{Content, Message, Publish, Published, Subject, SubjectFilter, SubscribeQuery};
 pub use node::{Version, WhoAmI};
 pub use object::{Bucket, BucketSpec, StoredObject, UploadQuery};
-pub use overview::{Overview, ProtocolTraffic};
+pub use overview::{NodeOverview, Overview, ProtocolTraffic};
 pub use page::{LIMIT, LIMIT_MAX, Page, PageQuery};
 pub use policy::{
     AppliedPolicies, DEFINITION_SECTIONS, ImportProblem, ImportReport, Policy, PolicySpec,

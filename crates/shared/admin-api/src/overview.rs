@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The load and health of the server, over all tenants. Counters start at 0 when the server starts;
-/// a rate is the difference between two samples.
+/// a rate is the difference between two samples. In a cluster, the figures are the sums of all nodes
+/// and shards, and the start time and the readiness are those of the leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Overview {
     /// Sample time in milliseconds since the Unix epoch.
@@ -17,7 +18,7 @@ pub struct Overview {
     pub not_ready_reason: Option<String>,
     /// The state of the storage engine: `good`, `full` or `poisoned`.
     pub storage_health: String,
-    /// Number of active alarms.
+    /// Number of kinds of alarms that are active on any node.
     pub alarms: u64,
     /// Counter of messages that clients have published.
     pub messages_in: u64,
@@ -67,6 +68,34 @@ pub struct Overview {
     pub cpu_seconds: f64,
     /// The traffic of each protocol, followed by that of the admin API (`http`).
     pub protocols: Vec<ProtocolTraffic>,
+    /// The nodes, ordered by name. A single node lists itself.
+    #[serde(default)]
+    pub nodes: Vec<NodeOverview>,
+    /// The nodes that have not answered. The sums have their last counters, and nothing else of them.
+    #[serde(default)]
+    pub missing_nodes: Vec<String>,
+    /// The shards that have not answered. The sums have their last figures.
+    #[serde(default)]
+    pub missing_shards: Vec<u16>,
+}
+
+/// The part of one node in the overview.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeOverview {
+    /// The name.
+    pub name: String,
+    /// The reason why it has not answered. Its figures are then 0.
+    pub error: Option<String>,
+    /// The kinds of its active alarms.
+    pub alarms: Vec<String>,
+    /// Number of its open connections.
+    pub connections: u64,
+    /// Resident memory of its process in bytes.
+    pub memory_resident_bytes: u64,
+    /// Its memory budget in bytes.
+    pub memory_budget_bytes: u64,
+    /// Free space on the disk of its data directory in bytes.
+    pub disk_free_bytes: u64,
 }
 
 /// The messages that the clients of one protocol have sent and received.

@@ -7,7 +7,6 @@
 mod jsz;
 mod leafz;
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -18,7 +17,7 @@ use axum::routing::get;
 use axum::{Extension, Json, Router};
 use broker::{ClientInfo, PerTenant};
 use broker_api::SessionStats;
-use driver::{CloseLabel, ConnectionSnapshot, GuaranteeLabel, read_clocks};
+use driver::{ConnectionSnapshot, read_clocks};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -27,7 +26,6 @@ use super::routes::{ConnectionScan, client_infos};
 use super::{ApiContext, ApiResult, HttpError, authorize_metrics};
 use crate::metrics::totals;
 use crate::{ServerStatus, Services};
-use node::os::process;
 use node::registry::protocols;
 
 /// The number of connections in a response without `limit`, as in nats-server.
@@ -41,7 +39,7 @@ pub(super) fn router() -> Router<Arc<ServerStatus>> {
     let router = Router::new();
     let router = router.route("/leafz", get(leafz::show));
     router
-        .route("/varz", get(varz).layer(Extension(Arc::new(Mutex::new(CpuUse::new())))))
+        .route("/varz", get(varz).layer(Extension(Arc::new(Mutex::new(CpuUse::default())))))
         .route("/connz", get(connz))
         .route("/jsz", get(jsz::show))
         .route("/healthz", get(healthz))
@@ -72,32 +70,28 @@ fn uptime(ms: i64) -> String {
     larger.chain([(seconds % 60, 's')]).map(|(count, unit)| format!("{count}{unit}")).collect()
 }
 
-/// The CPU use of the process between two requests.
-#[derive(Debug)]
+/// The CPU use of all nodes between two requests.
+#[derive(Debug, Default)]
 struct CpuUse {
-    since: Instant,
-    cpu_seconds: f64,
+    /// The time of the last measurement, and the CPU time then.
+    last: Option<(Instant, f64)>,
     percent: f64,
 }
 
 impl CpuUse {
-    fn new() -> Self {
-        Self { since: Instant::now(), cpu_seconds: process::cpu_seconds(), percent: 0.0 }
-    }
-
-    /// Returns the use in percent of one core.
-    fn percent(&mut self) -> f64 {
-        let elapsed = self.since.elapsed();
-        if elapsed >= CPU_INTERVAL {
-            let now = Self::new();
-            let cores = (now.cpu_seconds - self.cpu_seconds) / elapsed.as_secs_f64();
-            *self = Self { percent: (cores * 1000.0).round() / 10.0, ..now };
+    /// Returns the use in percent of one core, given the current CPU time.
+    fn percent(&mut self, cpu_seconds: f64) -> f64 {
+        let now = (Instant::now(), cpu_seconds);
+        let (since, before) = *self.last.get_or_insert(now);
+        if now.0 - since >= CPU_INTERVAL {
+            let cores = (cpu_seconds - before).max(0.0) / (now.0 - since).as_secs_f64();
+            *self = Self { percent: (cores * 1000.0).round() / 10.0, last: Some(now) };
         }
         self.percent
     }
 }
 
-/// The fields of `/varz`.
+/// The fields of `/varz`. In a cluster, the figures are the sums of all nodes.
 #[derive(Debug, Serialize)]
 struct Varz {
     /// The identity and the settings, which the protocol describes.
@@ -110,7 +104,7 @@ struct Varz {
     now: String,
     uptime: String,
     mem: u64,
-    cores: usize,
+    cores: u64,
     cpu: f64,
     connections: u64,
     total_connections: u64,
@@ -124,6 +118,11 @@ struct Varz {
     slow_consumers: u64,
     stale_connections: u64,
     subscriptions: u64,
+    /// The nodes and the shards that have not answered. nats-server has no such fields.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_nodes: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_shards: Vec<u16>,
 }
 
 async fn varz(
@@ -134,11 +133,15 @@ async fn varz(
     // Authorization is skipped during startup, so this check must come first.
     let services = status.services().ok_or_else(HttpError::not_ready)?;
     authorize_metrics(&mut request.into_parts().0, &status).await?;
-    let subscriptions = totals::current(&status, services).await.stats.subscriptions;
-    let index = protocol_index(services);
-    let (totals, now_ms) = (&services.counters.protocols[index], read_clocks().unix_ms);
-    let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    let cpu = cpu.lock().expect("no panic under this lock").percent();
+    let totals = totals::current(&status, services).await;
+    let (index, now_ms) = (protocol_index(services), read_clocks().unix_ms);
+    let read = |name| totals.of_protocol(name, protocols::MONITORED);
+    let closed = |reason| {
+        let labels = [("protocol", protocols::MONITORED), ("reason", reason)];
+        totals.load.count("connections_closed_total", &labels)
+    };
+    let cpu_seconds = totals.load.sum("process_cpu_seconds_total", &[]);
+    let cpu = cpu.lock().expect("no panic under this lock").percent(cpu_seconds);
     Ok(Json(Varz {
         server: protocols::monitored_server(&services.config.node()),
         port: services.ports[index].unwrap_or_default(),
@@ -147,21 +150,23 @@ async fn varz(
         start: timestamp(status.started_ms),
         now: timestamp(now_ms),
         uptime: uptime(now_ms - status.started_ms),
-        mem: process::resident_bytes(),
-        cores: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
+        mem: totals.load.value("process_resident_memory_bytes"),
+        cores: totals.load.value("process_cores"),
         cpu,
-        connections: totals.open(),
-        total_connections: read(&totals.connections_accepted),
+        connections: read("connections"),
+        total_connections: read("connections_accepted_total"),
         routes: 0,
         remotes: 0,
         leafnodes: 0,
-        in_msgs: GuaranteeLabel::ALL.iter().map(|(label, _)| totals.published(*label)).sum(),
-        out_msgs: read(&totals.deliveries),
-        in_bytes: read(&totals.received_bytes),
-        out_bytes: read(&totals.sent_bytes),
-        slow_consumers: totals.closed(CloseLabel::Slow),
-        stale_connections: totals.closed(CloseLabel::Timeout),
-        subscriptions,
+        in_msgs: read("published_messages_total"),
+        out_msgs: read("deliveries_total"),
+        in_bytes: read("received_bytes_total"),
+        out_bytes: read("sent_bytes_total"),
+        slow_consumers: closed("slow"),
+        stale_connections: closed("timeout"),
+        subscriptions: totals.tenants.stats.subscriptions,
+        missing_nodes: totals.missing_nodes(),
+        missing_shards: totals.missing_shards.clone(),
     }))
 }
 

@@ -41,7 +41,7 @@ impl From<f64> for Value {
 /// Emits the metric families of one collector. Names are given in full, including `_total`.
 pub(super) enum MetricsEncoder<'a> {
     Text(DescriptorEncoder<'a>),
-    /// Keeps counters and gauges in memory. It takes only integers, and no histograms.
+    /// Keeps the metrics in memory. A histogram becomes one family for each of its parts.
     Recording(&'a mut Recording),
 }
 
@@ -91,16 +91,28 @@ impl<'a> MetricsEncoder<'a> {
 
     /// Emits a histogram without labels.
     pub(super) fn histogram(&mut self, name: &str, histogram: &HistogramSnapshot) -> fmt::Result {
+        let Self::Text(encoder) = self else { return self.histogram_parts(name, histogram) };
         // The snapshot's buckets are cumulative, but the library expects the count of each bucket.
         let mut previous = 0;
         let per_bucket = |&(bound, total): &(f64, u64)| {
             (bound, total.saturating_sub(std::mem::replace(&mut previous, total)))
         };
         let buckets: Vec<_> = histogram.buckets.iter().map(per_bucket).collect();
-        let Self::Text(encoder) = self else { return Err(fmt::Error) };
         encoder
             .encode_descriptor(name, histogram.help, None, MetricType::Histogram)?
             .encode_histogram::<NoLabelSet>(histogram.sum, histogram.count, &buckets, None)
+    }
+
+    fn histogram_parts(&mut self, name: &str, histogram: &HistogramSnapshot) -> fmt::Result {
+        let HistogramSnapshot { help, buckets, count, sum, .. } = histogram;
+        let bucket = format!("{name}_bucket");
+        let mut family = self.counters(&bucket, help)?;
+        for (bound, total) in buckets {
+            family.sample(&[("le", &bound.to_string())], *total)?;
+        }
+        family.sample(&[("le", "+Inf")], *count)?;
+        self.counter(&format!("{name}_sum"), help, *sum)?;
+        self.counter(&format!("{name}_count"), help, *count)
     }
 
     fn family<'s>(
@@ -153,7 +165,12 @@ impl Family<'_> {
         let (mut encoder, is_counter) = match self {
             Self::Text { encoder, is_counter } => (encoder.encode_family(&labels)?, *is_counter),
             Self::Recording(family) => {
-                let Value::Integer(value) = value.into() else { return Err(fmt::Error) };
+                let value = match value.into() {
+                    Value::Integer(value) => value as f64,
+                    Value::Float(value) if value.is_finite() => value,
+                    // JSON has no other numbers.
+                    Value::Float(_) => return Ok(()),
+                };
                 let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
                 family.add(labels.iter().map(owned).collect(), value);
                 return Ok(());

@@ -12,14 +12,14 @@ pub(super) struct RecordedFamily {
     pub(super) name: String,
     pub(super) help: String,
     pub(super) is_counter: bool,
-    pub(super) samples: Vec<(Labels, u64)>,
+    pub(super) samples: Vec<(Labels, f64)>,
 }
 
 impl RecordedFamily {
     /// Adds a value to the sample with these labels.
-    pub(super) fn add(&mut self, labels: Labels, value: u64) {
+    pub(super) fn add(&mut self, labels: Labels, value: f64) {
         match self.samples.iter_mut().find(|(own, _)| *own == labels) {
-            Some((_, sum)) => *sum = sum.saturating_add(value),
+            Some((_, sum)) => *sum += value,
             None => self.samples.push((labels, value)),
         }
     }
@@ -27,7 +27,7 @@ impl RecordedFamily {
 
 /// Counters and gauges, in the order of their first use.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Recording(Vec<RecordedFamily>);
+pub(crate) struct Recording(Vec<RecordedFamily>);
 
 impl Recording {
     pub(super) fn families(&self) -> &[RecordedFamily] {
@@ -57,9 +57,37 @@ impl Recording {
         }
     }
 
-    /// Returns the sum of the samples of a metric.
-    pub(super) fn value(&self, name: &str) -> u64 {
-        let family = self.0.iter().find(|family| family.name == name);
-        family.map_or(0, |family| family.samples.iter().map(|(_, value)| value).sum())
+    /// Adds the samples of another recording as series of their own, with one more label.
+    #[cfg(feature = "standard")]
+    pub(super) fn add_labeled(&mut self, other: &Self, (label, text): (&str, &str)) {
+        for RecordedFamily { name, help, is_counter, samples } in &other.0 {
+            let labeled = samples.iter().map(|(labels, value)| {
+                ([&[(label.to_owned(), text.to_owned())], &labels[..]].concat(), *value)
+            });
+            self.family(name, help, *is_counter).samples.extend(labeled);
+        }
+    }
+
+    fn samples(&self, name: &str) -> &[(Labels, f64)] {
+        self.0.iter().find(|family| family.name == name).map_or(&[], |family| &family.samples)
+    }
+
+    /// Returns the sum of the samples of a metric that have all these labels.
+    pub(crate) fn sum(&self, name: &str, wanted: &[(&str, &str)]) -> f64 {
+        let has_all = |labels: &Labels| {
+            wanted.iter().all(|pair| labels.iter().any(|(name, text)| (&**name, &**text) == *pair))
+        };
+        let matching = self.samples(name).iter().filter(|(labels, _)| has_all(labels));
+        matching.fold(0.0, |sum, (_, value)| sum + value)
+    }
+
+    /// Like [`Self::sum`], for a metric that counts. Counts below 2^53 are exact.
+    pub(crate) fn count(&self, name: &str, wanted: &[(&str, &str)]) -> u64 {
+        self.sum(name, wanted) as u64
+    }
+
+    /// Returns the count of all samples of a metric.
+    pub(crate) fn value(&self, name: &str) -> u64 {
+        self.count(name, &[])
     }
 }

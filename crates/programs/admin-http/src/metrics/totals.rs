@@ -1,4 +1,5 @@
-//! The statistics of all shards together (ADR 89). On a single node, they are those of its kernel.
+//! The statistics of all shards and all nodes together (ADR 89, 121). On a single node, they are those
+//! of its kernel and its process.
 //!
 //! A kernel asks the leaders of the other shards. One that does not answer keeps its last figures.
 
@@ -11,6 +12,7 @@ use broker::{BrokerStats, TenantStats};
 use serde::{Deserialize, Serialize};
 
 use super::encoder::MetricsEncoder;
+use super::nodes::{LOCAL_PROTOCOL, NodeAnswers, measure_load};
 use super::recording::Recording;
 use super::{broker_metric_name, summed};
 use crate::{ServerStatus, Services};
@@ -80,16 +82,19 @@ pub(crate) fn of_kernel(status: &ServerStatus, services: &Services) -> KernelTot
         services.tenants.overview(0);
     let (opened_ms, mut metrics) = (status.other_shards.opened_ms, Recording::default());
     let result = summed(&mut MetricsEncoder::Recording(&mut metrics), status, services, &exclusive);
-    debug_assert!(result.is_ok(), "the summed metrics are integers");
+    debug_assert!(result.is_ok(), "a recording accepts all metrics");
     KernelTotals { opened_ms, metrics, ready, pending, consumers, lag_records }
 }
 
-/// Asks the other shards for their current figures, and waits at most a second.
+/// Asks the other shards for their current figures, and waits at most a second. Returns the shards
+/// that have not answered.
 #[cfg(feature = "standard")]
-pub(crate) async fn refresh(status: &ServerStatus) {
+pub(crate) async fn refresh(status: &ServerStatus) -> Vec<u16> {
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
-    let Some((front, services)) = status.cluster.get().zip(status.services()) else { return };
+    let Some((front, services)) = status.cluster.get().zip(status.services()) else {
+        return Vec::new();
+    };
     let view = front.node.view().borrow().clone();
     let shards =
         view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id).chain([0]);
@@ -98,27 +103,70 @@ pub(crate) async fn refresh(status: &ServerStatus) {
     for shard in shards.filter(|shard| *shard != own) {
         questions.push(async move {
             let answer = front.ask(shard, &node::cluster::messages::AdminRequest::Totals);
-            match tokio::time::timeout(TIMEOUT, answer).await {
-                Ok(Ok(totals)) => status.other_shards.lock().store(shard, asked, totals),
-                outcome => tracing::debug!(shard, ?outcome, "failed to read the totals of a shard"),
-            }
+            let outcome = tokio::time::timeout(TIMEOUT, answer).await;
+            let Ok(Ok(totals)) = outcome else {
+                tracing::debug!(shard, ?outcome, "failed to read the totals of a shard");
+                return Some(shard);
+            };
+            status.other_shards.lock().store(shard, asked, totals);
+            None
         });
     }
-    futures_util::future::join_all(questions).await;
+    futures_util::future::join_all(questions).await.into_iter().flatten().collect()
 }
 
 #[cfg(not(feature = "standard"))]
-pub(crate) fn refresh(_: &ServerStatus) -> std::future::Ready<()> {
-    std::future::ready(())
+pub(crate) fn refresh(_: &ServerStatus) -> std::future::Ready<Vec<u16>> {
+    std::future::ready(Vec::new())
 }
 
-/// Returns the current statistics of all tenants on all shards, without the ranked lists.
-pub(crate) async fn current(status: &ServerStatus, services: &Services) -> TenantStats {
-    refresh(status).await;
-    last(status, services)
+/// The figures of the whole cluster, or of a single node.
+#[derive(Debug)]
+pub(crate) struct Totals {
+    /// The statistics of all tenants on all shards, without the ranked lists.
+    pub(crate) tenants: TenantStats,
+    /// The shards that count with their last figures, because they have not answered.
+    pub(crate) missing_shards: Vec<u16>,
+    /// The sums of the traffic and the resources of all nodes.
+    pub(crate) load: Recording,
+    /// The parts of these sums.
+    pub(crate) nodes: NodeAnswers,
 }
 
-/// Like [`current`], with the figures of the last [`refresh`].
+impl Totals {
+    /// Returns the names of the nodes that have not answered.
+    pub(crate) fn missing_nodes(&self) -> Vec<String> {
+        self.nodes.iter().filter(|(_, it)| it.is_err()).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the sum of a metric for one protocol.
+    pub(crate) fn of_protocol(&self, name: &str, protocol: &str) -> u64 {
+        self.load.count(name, &[("protocol", protocol)])
+    }
+
+    /// Returns the sum of a metric for all protocols whose clients are outside the process.
+    pub(crate) fn of_clients(&self, name: &str) -> u64 {
+        self.load.value(name).saturating_sub(self.of_protocol(name, LOCAL_PROTOCOL))
+    }
+}
+
+/// Asks all shards and all nodes for their current figures, and waits at most a second.
+pub(crate) async fn current(status: &ServerStatus, services: &Services) -> Totals {
+    let asked = Instant::now();
+    let other_nodes = async {
+        #[cfg(feature = "standard")]
+        if let Some(front) = status.cluster.get() {
+            return super::collection::ask_others(front, super::collection::Detail::Load).await;
+        }
+        NodeAnswers::new()
+    };
+    let (missing_shards, mut nodes) = tokio::join!(refresh(status), other_nodes);
+    nodes.insert(services.config.node().name.clone(), Ok(measure_load(status, services)));
+    let load = status.nodes.sum(asked, &nodes);
+    Totals { tenants: last(status, services), missing_shards, load, nodes }
+}
+
+/// Returns the statistics of all tenants on all shards, with the figures of the last [`refresh`].
 pub(super) fn last(status: &ServerStatus, services: &Services) -> TenantStats {
     let mut all = services.tenants.overview(0);
     let answers = status.other_shards.lock();

@@ -186,19 +186,30 @@ impl CommandContext {
         field: &str,
         columns: &[Column],
     ) -> Result<(), CliError> {
+        self.show_with_lists(resource, &[(field, columns)])
+    }
+
+    /// Like [`Self::show_with`], with a table for each of several fields.
+    pub(crate) fn show_with_lists(
+        &self,
+        resource: &Resource,
+        lists: &[(&str, &[Column])],
+    ) -> Result<(), CliError> {
         let mut item = self.api.get(resource)?;
         if !self.printer.is_table() {
             return self.printer.one(&item);
         }
-        let list = item.as_object_mut().and_then(|fields| fields.remove(field));
+        let mut take = |field| item.as_object_mut().and_then(|fields| fields.remove(field));
+        let lists: Vec<_> = lists.iter().map(|(field, columns)| (take(*field), columns)).collect();
         self.printer.one(&item)?;
-        match list {
-            Some(Value::Array(list)) if !list.is_empty() => {
+        for (list, columns) in lists {
+            if let Some(list) = list.as_ref().and_then(Value::as_array).filter(|it| !it.is_empty())
+            {
                 self.printer.text("\n")?;
-                self.printer.list(&list, columns)
+                self.printer.list(list, columns)?;
             }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
     /// Sends a purge request and prints the number of removed items. `object` is a singular noun.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::NODE_LABEL;
+
 use super::command_context::CommandContext;
 use super::error::{CliError, ErrorClass};
 use super::http::Resource;
@@ -40,12 +42,59 @@ pub(crate) struct MetricsSnapshot(String);
 impl MetricsSnapshot {
     /// Fetches the metrics from the server.
     pub(crate) fn fetch(cx: &CommandContext) -> Result<Self, CliError> {
-        let (status, page) = cx.api.page(&Resource::page("/metrics"))?;
+        Self::fetch_page(cx, "/metrics")
+    }
+
+    /// Fetches the metrics of all nodes of the server's cluster, or those of a single node.
+    pub(crate) fn fetch_cluster(cx: &CommandContext) -> Result<Self, CliError> {
+        Self::fetch_page(cx, "/metrics?scope=cluster")
+    }
+
+    fn fetch_page(cx: &CommandContext, path: &str) -> Result<Self, CliError> {
+        let (status, page) = cx.api.page(&Resource::page(path))?;
         if status != 200 {
             let text = format!("failed to fetch {}/metrics: HTTP {status}", cx.api.url());
             return Err(CliError::new(ErrorClass::Failed, text));
         }
         Ok(Self(page))
+    }
+
+    /// Returns the name and the metrics of each node that has answered. A single node has no name.
+    pub(crate) fn nodes(&self) -> Vec<(Option<String>, Self)> {
+        let answered = self.by_label("cluster_node_answered", NODE_LABEL);
+        if answered.is_empty() {
+            return vec![(None, self.clone())];
+        }
+        let of_node = |(name, _): (String, f64)| {
+            let own = self.samples().filter(|sample| sample.label(NODE_LABEL) == Some(&name));
+            let page = own.map(|sample| sample.line).collect::<Vec<_>>().join("\n");
+            (Some(name), Self(page))
+        };
+        answered.into_iter().filter(|(_, value)| *value > 0.0).map(of_node).collect()
+    }
+
+    /// Returns the name of each node that has not answered, with the reason.
+    pub(crate) fn missing_nodes(&self) -> Vec<String> {
+        let missing = self.family("cluster_node_answered").filter(|sample| sample.value == 0.0);
+        let describe = |sample: Sample<'_>| {
+            let [name, error] =
+                [NODE_LABEL, "error"].map(|it| sample.label(it).unwrap_or_default());
+            format!("{name} ({})", error.replace("\\\"", "\""))
+        };
+        missing.map(describe).collect()
+    }
+
+    /// Returns the increase of a counter since an earlier snapshot, grouped by the value of a label.
+    /// A series that is new or has been reset adds nothing, as after the restart of a node.
+    pub(crate) fn increase(&self, before: &Self, name: &str, label: &str) -> BTreeMap<String, f64> {
+        let before: BTreeMap<_, _> = before.family(name).map(|it| (it.series, it.value)).collect();
+        let mut sums = BTreeMap::new();
+        for sample in self.family(name) {
+            let Some(group) = sample.label(label) else { continue };
+            let earlier = before.get(sample.series).copied().unwrap_or(sample.value);
+            *sums.entry(group.to_owned()).or_default() += (sample.value - earlier).max(0.0);
+        }
+        sums
     }
 
     /// Returns all samples in page order.

@@ -114,6 +114,7 @@ pub(super) fn run(
     }
     process.runtime.spawn(front.clone().watch_leader());
     process.status.set_cluster(front.clone());
+    admin_http::serve_node_metrics(&process.status, process.runtime.clone());
     let workers = driver.injector();
     let leaders = ShardLeaders::new(LeaderParts { process, front: &front, settings, workers });
     process.announce_started()?;

@@ -4,7 +4,6 @@
 //! messages were dropped.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use admin_api::{Event, EventQuery, RATE, RATE_MAX};
@@ -13,7 +12,6 @@ use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broker::TenantStats;
 use broker_api::{Delivery, Notice, Request, SendRetained, SessionRequest, ShardId, Subscribe};
 use bytes::Bytes;
 use driver::{PROTOCOL_COUNTERS, read_clocks};
@@ -23,10 +21,10 @@ use tokio::time::MissedTickBehavior;
 
 use super::connections::id_of;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::Services;
 use crate::api::encoding::{content_type_of, filter, headers_of, spelled, to_content};
 use crate::api::extract::PlainQuery;
-use crate::metrics::{broker_metric_name, totals};
+use crate::metrics::broker_metric_name;
+use crate::metrics::totals::{self, Totals};
 
 /// Maximum number of payload bytes in an event.
 const PAYLOAD_MAX: usize = 64 * 1024;
@@ -213,7 +211,7 @@ impl EventStream {
         }
         if self.metrics {
             let services = self.cx.require_describe("metrics").ok()?;
-            frames.push(metrics(services, &totals::current(self.cx.status(), services).await));
+            frames.push(metrics(&totals::current(self.cx.status(), services).await));
         }
         if self.cx.is_watching_connections() {
             self.cx.require_describe("connections").ok()?;
@@ -241,22 +239,20 @@ fn message(delivery: &Delivery) -> Option<Event> {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "JSON numbers are floating point")]
-fn metrics(services: &Services, tenants: &TenantStats) -> Event {
-    let totals = &services.counters.protocols;
+fn metrics(totals: &Totals) -> Event {
     let mut values = BTreeMap::new();
-    let open: u64 = totals.iter().map(|totals| totals.open()).sum();
-    values.insert("connections".to_owned(), open as f64);
-    for (name, _, read) in PROTOCOL_COUNTERS {
-        let sum: u64 = totals.iter().map(read).sum();
-        values.insert(format!("{name}_total"), sum as f64);
+    let counters = PROTOCOL_COUNTERS.iter().map(|(name, ..)| format!("{name}_total"));
+    for name in counters.chain(["connections".to_owned()]) {
+        let sum = totals.of_clients(&name);
+        values.insert(name, sum as f64);
     }
-    let rejected = services.counters.rejected.load(Ordering::Relaxed);
-    values.insert("connections_rejected_total".to_owned(), rejected as f64);
-    values.insert("memory_budget_bytes".to_owned(), services.budget.limit() as f64);
-    let stats = services.storage.stats();
-    values.insert("storage_disk_bytes".to_owned(), stats.disk_bytes as f64);
-    for entry in tenants.stats.entries() {
+    for name in ["connections_rejected_total", "memory_budget_bytes", "storage_disk_bytes"] {
+        values.insert(name.to_owned(), totals.load.sum(name, &[]));
+    }
+    for entry in totals.tenants.stats.entries() {
         values.insert(broker_metric_name(&entry), entry.value as f64);
     }
+    values.insert("missing_nodes".to_owned(), totals.missing_nodes().len() as f64);
+    values.insert("missing_shards".to_owned(), totals.missing_shards.len() as f64);
     Event::Metrics { time_ms: read_clocks().unix_ms, values }
 }

@@ -1,4 +1,4 @@
-//! `robust-ctl doctor`: checks a server for conditions that commonly lead to outages.
+//! `robust-ctl doctor`: checks a server, or each node of its cluster, for conditions that commonly lead to outages.
 
 use std::time::SystemTime;
 
@@ -56,21 +56,51 @@ impl Finding {
 pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
     let mut findings = vec![version(cx)?, readiness(cx)?, address(cx.api.url())];
     findings.extend(cx.api.server_time()?.map(clock));
-    let metrics = MetricsSnapshot::fetch(cx)?;
-    findings.extend(open_files(&metrics));
-    findings.push(memory(&metrics));
-    findings.extend(alarms(&metrics));
-    findings.push(storage(&metrics));
-    findings.push(damage(cx, &metrics));
-    findings.extend(disk(&metrics));
-    findings.extend(fsync(&metrics));
-    findings.extend(certificates(&metrics));
+    let metrics = MetricsSnapshot::fetch_cluster(cx)?;
+    let (nodes, missing) = (metrics.nodes(), metrics.missing_nodes());
+    if nodes.iter().any(|(name, _)| name.is_some()) {
+        findings.push(answers(nodes.len(), &missing));
+    }
+    for (name, metrics) in &nodes {
+        findings.extend(check_node(cx, name.as_deref(), metrics));
+    }
     findings.extend(users(cx));
     cx.printer.list(&findings.iter().map(Finding::to_json).collect::<Vec<_>>(), COLUMNS)?;
     match findings.iter().filter(|finding| !finding.is_ok).count() {
         0 => Ok(()),
         1 => Err(CliError::new(ErrorClass::CheckFailed, "1 problem found")),
         count => Err(CliError::new(ErrorClass::CheckFailed, format!("{count} problems found"))),
+    }
+}
+
+/// Runs the checks of one node. In a cluster, each finding starts with its name.
+fn check_node(cx: &CommandContext, name: Option<&str>, metrics: &MetricsSnapshot) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(open_files(metrics));
+    findings.push(memory(metrics));
+    findings.extend(alarms(metrics));
+    findings.push(storage(metrics));
+    // The admin API lists the damage of the leader.
+    let has_list = name.is_none() || metrics.count("cluster_is_leader") > 0;
+    findings.push(damage(has_list.then_some(cx), metrics));
+    findings.extend(disk(metrics));
+    findings.extend(fsync(metrics));
+    findings.extend(certificates(metrics));
+    if let Some(name) = name {
+        findings.iter_mut().for_each(|finding| finding.found.insert_str(0, &format!("{name}: ")));
+    }
+    findings
+}
+
+fn answers(answered: usize, missing: &[String]) -> Finding {
+    Finding {
+        check: "nodes",
+        is_ok: missing.is_empty(),
+        found: match missing {
+            [] => format!("{answered} answered"),
+            _ => format!("no answer from {}", missing.join(", ")),
+        },
+        target: "all nodes answer".to_owned(),
+        advice: "run `robust-ctl cluster status`; the other checks leave these nodes out",
     }
 }
 
@@ -180,10 +210,10 @@ fn storage(metrics: &MetricsSnapshot) -> Finding {
 }
 
 /// Checks for damaged storage, and names the first loss if the list of damage is accessible.
-fn damage(cx: &CommandContext, metrics: &MetricsSnapshot) -> Finding {
+fn damage(cx: Option<&CommandContext>, metrics: &MetricsSnapshot) -> Finding {
     let ranges = metrics.count("storage_damaged_ranges");
     let first_loss = || {
-        let list = cx.api.get(&Resource::new(["storage", "damage"])).ok()?;
+        let list = cx?.api.get(&Resource::new(["storage", "damage"])).ok()?;
         list.get("items")?.as_array()?.iter().find_map(|item| {
             let (first, last) = (item.get("first_offset")?.as_u64()?, item.get("last_offset")?);
             Some(format!(

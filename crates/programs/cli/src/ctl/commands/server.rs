@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::ctl::command_context::{CommandContext, ListArgs};
 use crate::ctl::error::{CliError, ErrorClass};
 use crate::ctl::http::Resource;
-use crate::ctl::output::table::{Column, count, text, time};
+use crate::ctl::output::table::{Column, bytes, count, text, time};
 use crate::ctl::prometheus::MetricsSnapshot;
 
 const ALARMS: &[Column] =
@@ -21,6 +21,15 @@ const TRAFFIC: &[Column] = &[
     count("from_live"),
     count("from_streams"),
     count("from_queues"),
+];
+
+const NODES: &[Column] = &[
+    text("name"),
+    count("connections"),
+    bytes("memory_resident_bytes"),
+    bytes("disk_free_bytes"),
+    text("alarms"),
+    text("error"),
 ];
 
 /// Arguments of `alarms`.
@@ -59,8 +68,8 @@ pub(crate) fn status(cx: &CommandContext) -> Result<(), CliError> {
     let (code, health) = cx.api.page(&Resource::page("/health/ready"))?;
     let health: Value = serde_json::from_str(&health).unwrap_or_default();
     let version = cx.api.get(&Resource::new(["version"]))?;
-    let metrics = MetricsSnapshot::fetch(cx)?;
-    let summary = json!({
+    let metrics = MetricsSnapshot::fetch_cluster(cx)?;
+    let mut summary = json!({
         "server": cx.api.url(),
         "version": version.get("version"),
         "status": health.get("status"),
@@ -72,6 +81,10 @@ pub(crate) fn status(cx: &CommandContext) -> Result<(), CliError> {
         "memory_bytes": metrics.count("process_resident_memory_bytes"),
         "disk_bytes": metrics.count("storage_disk_bytes"),
     });
+    let missing = metrics.missing_nodes();
+    if !missing.is_empty() {
+        summary["missing_nodes"] = missing.into();
+    }
     cx.printer.one_ordered(&summary, &["status", "reason", "server", "version"])?;
     if code == 200 {
         return Ok(());
@@ -82,7 +95,7 @@ pub(crate) fn status(cx: &CommandContext) -> Result<(), CliError> {
 
 /// Prints the load of the server and the traffic of each protocol.
 pub(crate) fn overview(cx: &CommandContext) -> Result<(), CliError> {
-    cx.show_with(&Resource::new(["overview"]), "protocols", TRAFFIC)
+    cx.show_with_lists(&Resource::new(["overview"]), &[("protocols", TRAFFIC), ("nodes", NODES)])
 }
 
 impl AlarmsArgs {

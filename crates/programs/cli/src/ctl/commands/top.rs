@@ -44,7 +44,7 @@ pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
     }
     let interval = cx.watch_interval().unwrap_or(DEFAULT_INTERVAL);
     // Fetch once before switching screens, so that an early error stays visible.
-    let metrics = MetricsSnapshot::fetch(cx)?;
+    let metrics = MetricsSnapshot::fetch_cluster(cx)?;
     let mut view = Dashboard { at: Instant::now(), metrics, before: None, error: None };
     let mut terminal = ratatui::init();
     let outcome = loop {
@@ -78,7 +78,7 @@ fn wait_for_quit(next: Instant) -> io::Result<bool> {
 impl Dashboard {
     fn refresh(&mut self, cx: &CommandContext) {
         let now = Instant::now();
-        match MetricsSnapshot::fetch(cx) {
+        match MetricsSnapshot::fetch_cluster(cx) {
             Ok(metrics) => {
                 let before = std::mem::replace(&mut self.metrics, metrics);
                 self.before = Some((self.at, before));
@@ -91,14 +91,10 @@ impl Dashboard {
 
     /// Returns the per-second rate of a counter family, grouped by a label.
     fn rates(&self, family: &str, label: &str) -> BTreeMap<String, f64> {
-        let mut rates = self.metrics.by_label(family, label);
         let Some((at, before)) = &self.before else { return BTreeMap::new() };
-        let before = before.by_label(family, label);
+        let mut rates = self.metrics.increase(before, family, label);
         let seconds = self.at.duration_since(*at).as_secs_f64().max(0.001);
-        for (name, rate) in &mut rates {
-            // Counters drop to zero when the server restarts.
-            *rate = (*rate - before.get(name).copied().unwrap_or(0.0)).max(0.0) / seconds;
-        }
+        rates.values_mut().for_each(|increase| *increase /= seconds);
         rates
     }
 
@@ -119,11 +115,16 @@ impl Dashboard {
     fn head(&self, url: &str) -> Vec<Line<'static>> {
         let metrics = &self.metrics;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let up = now.as_secs().saturating_sub(metrics.count("process_start_time_seconds"));
+        let (nodes, missing) = (metrics.nodes(), metrics.missing_nodes());
+        let started = nodes.iter().map(|(_, node)| node.count("process_start_time_seconds")).min();
+        let up = now.as_secs().saturating_sub(started.unwrap_or_default());
+        let count = nodes.len() + missing.len();
         let state = match (&self.error, metrics.count("ready")) {
             (Some(failure), _) => escape(failure).red(),
             (None, 0) => "not ready".to_owned().yellow(),
-            (None, _) => "ready".to_owned().green(),
+            (None, _) if count == 1 => "ready".to_owned().green(),
+            (None, ready) if ready == count as u64 => format!("{count} nodes ready").green(),
+            (None, ready) => format!("{ready} of {count} nodes ready").yellow(),
         };
         let alarms: Vec<_> =
             metrics.by_label("alarm", "alarm").into_iter().filter(|a| a.1 > 0.0).collect();
@@ -133,6 +134,10 @@ impl Dashboard {
                 format!("{url}  ").bold(),
                 state,
                 format!("  up {}", duration(up * 1000)).into(),
+                match missing.is_empty() {
+                    true => "".into(),
+                    false => format!("  no answer from {}", escape(&missing.join(", "))).red(),
+                },
             ]),
             Line::from(format!(
                 "connections {}  sessions {}  streams {}  queues {}  memory {}  disk {}",

@@ -1,0 +1,131 @@
+//! Collects the metrics of all nodes of a cluster (ADR 121). Any node can ask, also without a leader.
+//!
+//! A connection has one frame in each direction: the [`Detail`], and then the node's metrics.
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use admin_api::NODE_LABEL;
+use cluster::{NodeView, PeerStream, Purpose};
+use futures_util::future::join_all;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
+use prometheus_client::registry::Registry;
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use super::encoder::MetricsEncoder;
+use super::nodes::{NodeAnswers, NodeMetrics, measure_load};
+use super::recording::Recording;
+use super::{ServerCollector, prepare};
+use crate::{ClusterFront, ServerStatus};
+use node::cluster::messages::{AdminStream, receive, send};
+
+/// The metrics that a node is asked for.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) enum Detail {
+    /// Its traffic and its resources.
+    Load,
+    /// All of its `/metrics`.
+    All,
+}
+
+impl Detail {
+    /// Returns the time within which a node must answer. For all metrics, a leader asks the shards.
+    fn timeout(self) -> Duration {
+        match self {
+            Self::Load => Duration::from_secs(1),
+            Self::All => Duration::from_secs(3),
+        }
+    }
+}
+
+/// Makes a cluster node answer the requests of other nodes for its metrics, on a runtime.
+pub fn serve_node_metrics(status: &Arc<ServerStatus>, runtime: Handle) {
+    let (Some(front), status) = (status.cluster.get(), Arc::downgrade(status)) else { return };
+    let accept = move |stream: PeerStream| {
+        let Some(status) = status.upgrade() else { return };
+        runtime.spawn(async move {
+            let mut stream: AdminStream = Box::new(stream);
+            let answered = timeout(Detail::All.timeout(), async {
+                let metrics = match receive(&mut stream).await? {
+                    Detail::Load => own_load(&status)?,
+                    Detail::All => own_metrics(&status).await,
+                };
+                send(&mut stream, &metrics).await
+            });
+            if let outcome @ (Err(_) | Ok(Err(_))) = answered.await {
+                tracing::debug!(?outcome, "failed to send the metrics to another node");
+            }
+        });
+    };
+    front.node.set_handler(Purpose::Metrics, Arc::new(accept));
+}
+
+fn own_load(status: &ServerStatus) -> io::Result<NodeMetrics> {
+    Ok(measure_load(status, status.node().ok_or(io::ErrorKind::NotConnected)?))
+}
+
+async fn own_metrics(status: &Arc<ServerStatus>) -> NodeMetrics {
+    let (collector, mut metrics) = (ServerCollector(prepare(status).await), Recording::default());
+    let result = collector.emit(&mut MetricsEncoder::Recording(&mut metrics));
+    debug_assert!(result.is_ok(), "a recording accepts all metrics");
+    NodeMetrics { started_ms: status.started_ms, metrics }
+}
+
+/// Asks all nodes but this one at the same time.
+pub(super) async fn ask_others(front: &ClusterFront, detail: Detail) -> NodeAnswers {
+    let view = front.node.view().borrow().clone();
+    let others = view.nodes.iter().filter(|node| node.name != front.node.name());
+    let questions = others.map(|node| async move {
+        let answer = match timeout(detail.timeout(), ask(front, node, detail)).await {
+            Ok(answer) => answer.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("it did not answer within {:?}", detail.timeout())),
+        };
+        (node.name.clone(), answer)
+    });
+    join_all(questions).await.into_iter().collect()
+}
+
+async fn ask(front: &ClusterFront, node: &NodeView, detail: Detail) -> io::Result<NodeMetrics> {
+    if !node.is_online {
+        return Err(io::Error::other("it is offline"));
+    }
+    let mut stream = front.connect_to_node(&node.name, Purpose::Metrics).await?;
+    send(&mut stream, &detail).await?;
+    receive(&mut stream).await
+}
+
+/// Returns the metrics of all nodes in the Prometheus text format, each with the label of its node.
+pub(crate) async fn page(status: &Arc<ServerStatus>) -> String {
+    let Some(front) = status.cluster.get() else { return String::new() };
+    let (mut answers, own) = tokio::join!(ask_others(front, Detail::All), own_metrics(status));
+    answers.insert(front.node.name().to_owned(), Ok(own));
+    let mut all = Recording::default();
+    for (name, answer) in &answers {
+        let help = "1 if this page contains the metrics of the node.";
+        let mut labels = vec![(NODE_LABEL.to_owned(), name.clone())];
+        labels.extend(answer.as_ref().err().map(|error| ("error".to_owned(), error.clone())));
+        all.family("cluster_node_answered", help, false)
+            .add(labels, u8::from(answer.is_ok()).into());
+        if let Ok(answer) = answer {
+            all.add_labeled(&answer.metrics, (NODE_LABEL, name));
+        }
+    }
+    let (mut registry, mut text) = (Registry::with_prefix("robust"), String::new());
+    registry.register_collector(Box::new(Replay(all)));
+    prometheus_text::encode(&mut text, &registry).expect("writing to a string does not fail");
+    text
+}
+
+/// Serves a recording as a page.
+#[derive(Debug)]
+struct Replay(Recording);
+
+impl Collector for Replay {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        MetricsEncoder::new(encoder).replay(&self.0)
+    }
+}
