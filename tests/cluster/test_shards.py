@@ -301,11 +301,10 @@ def test_detached_shards_found_a_new_cluster(sharded):
     load.check()
 
 
-def test_moved_replica_copies_only_hot_data_and_backups_are_refused(tmp_path):
+def test_moved_replica_copies_only_hot_data_and_a_backup_restores_the_tier(tmp_path):
     (tmp_path / "s3").mkdir()
     with contextlib.closing(S3(tmp_path / "s3")) as s3:
         prefix, settings = s3.settings()
-        del settings["backup.url"]
         with contextlib.closing(Cluster(tmp_path, data_shards=2, more=to_toml(settings | tier.SMALL))) as cluster:
             first, count = cluster.found().settle(), 512
             for topic in ("one", "two"):
@@ -345,18 +344,15 @@ def test_moved_replica_copies_only_hot_data_and_backups_are_refused(tmp_path):
 
             ctl = Ctl(tmp_path, first)
             ctl.run("setup", "--password-stdin", text="admin-password\n")
-            assert "cannot back up a cluster with data shards" in ctl.run("backup", "create", code=6)
-
-
-def test_backups_and_data_shards_exclude_each_other(tmp_path):
-    more = f'[backup]\nurl = "file://{tmp_path}/backups"\n'
-    (tmp_path / "backups").mkdir()
-    with contextlib.closing(Cluster(tmp_path, more=more)) as cluster:
-        node = cluster.found(1).settle()
-        status, body = node.request("POST", "/shards", {})
-        assert status == 409 and "backups are configured" in body["error"]["message"]
-        assert node.stop() == 0
-        node.settings = {"data_shards": 1}
-        node.start()
-        assert node.process.wait(SETTLE_TIMEOUT) != 0
-        assert "a cluster with data shards cannot make backups" in node.log()
+            ctl.run("backup", "create")
+            assert first.stop() == 0
+            first.wipe()
+            originals = set(s3.packs(f"{prefix}/tier"))
+            done = run_cli("restore", "--init", "--config", first.config, timeout=60)
+            assert done.returncode == 0, done.stderr
+            copies = set(s3.packs(f"{prefix}/tier")) - originals
+            assert len({key.rsplit("/", 1)[0] for key in copies}) == 2, "one new directory per shard"
+            first.start()
+            cluster.settle()
+            for topic in ("one", "two"):
+                tier.check_kafka(first, topic, count)

@@ -99,6 +99,8 @@ class Server:
     host = HOST
     # Further arguments of the command `start`.
     arguments = ()
+    # The path of another build to run instead of the one under test.
+    program = None
 
     def __init__(self, directory, workers=WORKERS, more="", tls=False, sections=None):
         self.directory = Path(directory)
@@ -127,11 +129,12 @@ class Server:
     def launch(self, more, env=None, prefix=()):
         """Writes the configuration and starts the process, through the program in `prefix` if there is one."""
         reserved = {name: holder.getsockname()[1] for name, holder in self._reserved.items()}
-        options = (self.tls, self.sections, self.host, optional_protocols(binary()))
+        program = self.program or binary()
+        options = (self.tls, self.sections, self.host, optional_protocols(program))
         self.config.write_text(render(self.data, reserved | self.ports, self.workers, more, *options))
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                [*prefix, binary(), "start", "--config", self.config, *self.arguments],
+                [*prefix, program, "start", "--config", self.config, *self.arguments],
                 cwd=self.directory,
                 env=plain_environment() | (env or {}),
                 stdin=subprocess.DEVNULL,

@@ -123,3 +123,22 @@ pub fn fuzz_frame(frame: &bytes::Bytes) {
     let _ = (wire::decode::<ControlRequest>(frame), wire::decode::<ReportAnswer>(frame));
     let _ = (wire::decode::<OperationResult>(frame), ShardTable::decode(frame));
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn handshake_of_an_earlier_build_has_no_levels() {
+        #[derive(Wire)]
+        struct EarlierHello {
+            name: String,
+            service: Service,
+        }
+        let hello = wire::encode(&EarlierHello { name: "a".into(), service: Service::Control });
+        assert_eq!(wire::decode::<Hello>(&hello).unwrap().levels, None);
+        let welcome = decode_welcome(&wire::encode(&Ok::<_, String>("a".to_owned())));
+        let Acceptance { name, levels } = welcome.unwrap().unwrap();
+        assert_eq!((&*name, levels), ("a", Levels::default()));
+    }
+}

@@ -135,6 +135,25 @@ async fn data_of_a_single_node_reaches_the_next_leader() {
 }
 
 #[tokio::test]
+async fn pause_holds_back_writes_until_it_ends_or_expires() {
+    let [a, _b, _c] = three_nodes(SimFs::new(1)).await;
+    let engine: Arc<dyn std::any::Any + Send + Sync> = a.engine().await;
+    let journal = engine.downcast::<JournalEngine>().expect("the engine is a journal");
+    let pause = journal.pause_writes(Duration::from_secs(60)).expect("the writes pause");
+    assert!(journal.pause_writes(Duration::from_secs(60)).is_none());
+    let (sender, result) = mpsc::channel();
+    let write = WriteBatch { ops: Vec::new(), mode: WriteMode::Durable };
+    journal.submit(write, Box::new(move |result| sender.send(result.is_ok()).unwrap_or_default()));
+    assert!(result.recv_timeout(Duration::from_millis(300)).is_err());
+    assert!(pause.end());
+    assert_eq!(result.recv_timeout(Duration::from_secs(20)), Ok(true));
+
+    let pause = journal.pause_writes(Duration::from_secs(1)).expect("the writes pause");
+    assert_eq!(put(&*journal, "late"), Ok(()));
+    assert!(!pause.end());
+}
+
+#[tokio::test]
 async fn leader_without_quorum_confirms_and_commits_nothing() {
     let [a, b, c] = three_nodes(SimFs::new(1)).await;
     let leadership = a.node.leadership().borrow().clone().expect("the founder leads");

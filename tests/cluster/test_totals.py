@@ -1,0 +1,68 @@
+"""Every node shows the totals of the whole cluster, and names the nodes that have not answered (ADR 121)."""
+
+import contextlib
+import json
+import subprocess
+
+from harness import mqtt
+from harness.api import Api
+from harness.ctl import Ctl
+from harness.terminal import Terminal
+from harness.waiting import wait_until
+from operations import nats_client
+
+
+def traffic(overview, protocol):
+    return next(one for one in overview["protocols"] if one["protocol"] == protocol)
+
+
+def doctor(ctl):
+    done = subprocess.run(ctl.command(["doctor", "-o", "json"]), env=ctl.environment(), capture_output=True, text=True)
+    return json.loads(done.stdout)
+
+
+def found(findings, check):
+    return [(finding["result"], finding["found"]) for finding in findings if finding["check"] == check]
+
+
+def complete_overview(node):
+    def overview():
+        page = Api(node).get("overview")
+        return None if page["missing_nodes"] or page["missing_shards"] else page
+
+    return wait_until(overview, "all nodes and shards answer", interval=0.1)
+
+
+def test_each_view_counts_all_nodes_and_names_a_silent_one(sharded, tmp_path):
+    broker = sharded.add(("broker",))
+    broker.start()
+    follower = sharded.others(sharded.settle(), broker)[0]
+    ctl = Ctl(tmp_path, follower)
+    with contextlib.ExitStack() as stack:
+        # Node N has N connections, so that a sum of the wrong nodes differs.
+        for count, node in enumerate(sharded.nodes, 1):
+            stack.enter_context(nats_client(node))
+            for _ in range(count):
+                stack.enter_context(mqtt.Client(node.address("mqtt"))).publish("plant/1", "x", 1)
+        for node in sharded.nodes:
+            overview = complete_overview(node)
+            assert [traffic(overview, "mqtt")[name] for name in ("connections", "published")] == [10, 10]
+            assert overview["memory_resident_bytes"] == sum(one["memory_resident_bytes"] for one in overview["nodes"])
+            assert json.loads(node.http("/varz")[1])["connections"] == 4
+        assert ctl.json("status")["connections"] == 14
+        findings = doctor(ctl)
+        assert found(findings, "nodes") == [("ok", "4 answered")]
+        assert found(findings, "storage") == [("ok", f"{node}: writable") for node in sharded.nodes]
+        assert len(found(findings, "fsync")) == 3
+
+        with Terminal(ctl.command(["top", "--watch=200ms"]), ctl.environment()) as terminal:
+            terminal.wait_for("4 nodes ready")
+            terminal.wait_for("connections 14")
+            broker.pause()
+            stack.callback(broker.resume)
+            terminal.wait_for("no answer from n4")
+        overview, varz = Api(follower).get("overview"), json.loads(follower.http("/varz")[1])
+        assert overview["missing_nodes"] == varz["missing_nodes"] == ["n4"] and overview["nodes"][3]["error"]
+        assert [traffic(overview, "mqtt")[name] for name in ("connections", "published")] == [6, 10]
+        ((result, text),) = found(doctor(ctl), "nodes")
+        assert result == "problem" and text.startswith("no answer from n4")
