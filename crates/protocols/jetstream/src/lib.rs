@@ -66,6 +66,6 @@ pub use streams::mapping::republished;
 /// The level of the JetStream API that is reported to clients (NATS ADR-44).
 pub const API_LEVEL: u32 = 4;
 /// The request header that adds the fields `epochs` and `lost_offsets` to stream info (ADRs 111 and
-/// 116). nats-server ignores an
+/// 122). nats-server ignores an
 /// unknown header, whereas it rejects an unknown field of the body.
 pub const EPOCHS_HEADER: &str = "Robust-Epochs";

@@ -1,4 +1,4 @@
-//! The copy loop and its parts (ADRs 62, 111 and 116). Mirrors, sources, edge sync, pipelines and
+//! The copy loop and its parts (ADRs 62, 111 and 122). Mirrors, sources, edge sync, pipelines and
 //! connectors are tasks: they move records and keep their position in a checkpoint.
 //!
 //! ```text

@@ -17,7 +17,6 @@ pub struct AtomicPublish {
     pub queues: Vec<Option<Vec<bytes::Bytes>>>,
     /// The settlements. Acknowledgements are part of the write, and the other outcomes follow it.
     /// The request fails with `OutOfRange` if one of their deliveries is not outstanding.
-    /// Unknown tags are ignored.
     pub settlements: Vec<Settle>,
 }
 

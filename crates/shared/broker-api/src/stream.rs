@@ -417,7 +417,7 @@ pub struct PartitionContents {
     /// for [`StreamSelector::One`].
     pub epochs: Vec<(u64, u64)>,
     /// The ascending offsets whose records were lost in a repair or in a recovery from the object tier
-    /// (ADR 116). They are listed only for [`StreamSelector::One`].
+    /// (ADR 122). They are listed only for [`StreamSelector::One`].
     pub lost: Vec<Range<u64>>,
     /// The timestamp of the first record.
     pub first_timestamp_ms: Option<i64>,

@@ -946,7 +946,7 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     }
 
     /// Returns the ascending offsets of `log` whose records were lost in a repair or in a recovery from
-    /// the object tier (ADR 116).
+    /// the object tier (ADR 122).
     fn repair_losses(&self, log: LogId) -> Vec<Range<Offset>> {
         let row = self.get(crate::repair_losses::TABLE, &log.0.to_be_bytes());
         crate::repair_losses::decode(&row.unwrap_or_default())

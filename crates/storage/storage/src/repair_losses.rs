@@ -1,4 +1,4 @@
-//! The offsets that a log has lost in a repair or in a recovery from the object tier (ADR 116).
+//! The offsets that a log has lost in a repair or in a recovery from the object tier (ADR 122).
 //!
 //! Copiers count them, possibly long after an operator has cleared the list of damage. They are
 //! therefore a table row, like the [epochs](crate::epochs):

@@ -1,4 +1,4 @@
-"""Records that are deleted before their copy, or lost in a repair, are counted (ADR 116)."""
+"""Records that are deleted before their copy, or lost in a repair, are counted (ADR 122)."""
 
 import pytest
 from test_jetstream_sources import Streams

@@ -93,7 +93,7 @@ impl CheckpointSlot {
     }
 
     /// Counts the records that the partition has lost in a repair or a recovery, although this
-    /// checkpoint has passed them (ADR 116). Call it before the first write. The count is an upper bound
+    /// checkpoint has passed them (ADR 122). Call it before the first write. The count is an upper bound
     /// if the partition has other writers.
     ///
     /// # Errors

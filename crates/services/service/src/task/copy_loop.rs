@@ -1,4 +1,4 @@
-//! The loop that every mirror, source, upload, download, pipeline and connector runs (ADR 116).
+//! The loop that every mirror, source, upload, download, pipeline and connector runs (ADR 122).
 //!
 //! ```text
 //! read a batch -> write it -> commit the position -> acknowledge it

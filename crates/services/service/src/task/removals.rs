@@ -1,5 +1,5 @@
 //! Counts the removed records for a copier that wants every record of its subjects, which is the buffer
-//! of a site (ADR 116).
+//! of a site (ADR 122).
 //!
 //! The origin knows the offsets that it has removed for any reason, but not their subjects. A copier with
 //! a filter therefore notes the subjects as the records are appended, also while it cannot copy them:
