@@ -51,6 +51,7 @@ fn repair(node: &Node, peers: &[&Node]) {
 
 fn assert_intact(node: Node, expected: (Option<u64>, u64)) {
     assert_eq!((node.replica.damage(), node.digest()), (Vec::new(), expected));
+    node.replica.close();
     let node = node.crash(CrashModel::Kill);
     node.replica.scan_files();
     assert_eq!((node.replica.damage(), node.digest().1), (Vec::new(), expected.1));
@@ -117,11 +118,13 @@ fn damaged_records_fail_the_read_until_they_are_fetched() {
 fn missing_file_is_fetched_from_peers_that_are_damaged_in_other_places() {
     let [node, one, other] = replicas();
     let expected = node.digest();
-    node.replica.idle();
-    node.disk.remove(&node.files(".pack")[0]).expect("exists");
+    let size = |name: &String| node.disk.contents(name).map(|contents| contents.len());
+    let pack = node.files(".pack").into_iter().max_by_key(size).expect("exists");
+    node.replica.close();
+    node.disk.remove(&pack).expect("exists");
     let node = node.crash(CrashModel::Kill);
-    assert!(one.disk.flip_bit(&one.files(".pack")[0], 1_000, 0));
-    assert!(other.disk.flip_bit(&other.files(".pack")[0], 100_000, 0));
+    assert!(one.disk.flip_bit(&pack, 1_000, 0));
+    assert!(other.disk.flip_bit(&pack, 70_000, 0));
     repair(&node, &[&one, &other]);
     repair(&one, &[&other, &node]);
     repair(&other, &[&node]);
@@ -137,8 +140,8 @@ fn damage_is_remembered_across_a_restart_and_is_not_sent_in_a_snapshot() {
     while let Ok(chunk) = wait(|done| source.next_chunk(done)) {
         assert!(chunk.is_some(), "the damage was sent");
     }
-    node.replica.idle();
     node.maintain();
+    node.replica.close();
     let node = node.crash(CrashModel::Kill);
     assert_eq!(node.replica.damage().len(), 1);
     assert!(wait(|done| node.replica.export(done)).is_err());

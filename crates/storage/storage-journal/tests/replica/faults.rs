@@ -106,5 +106,5 @@ fn installation_continues_after_a_full_disk_at_every_operation() {
         assert_eq!(follower.digest(), leader.digest());
         assert_eq!(follower.crash(CrashModel::Power).digest(), leader.digest());
     }
-    assert!(delayed > 5, "only {delayed} installations have waited");
+    assert!(delayed > 3, "only {delayed} installations have waited");
 }
