@@ -190,6 +190,15 @@ def roll_back_followers(cluster):
     return leader, followers
 
 
+def test_older_copies_are_reported_while_the_leader_runs(found):
+    cluster = found()
+    _, followers = roll_back_followers(cluster)
+    for node in followers:
+        node.start()
+    assert_readable(cluster.settle(), 10)
+    assert any("older copy" in node.log() for node in cluster.nodes)
+
+
 def test_older_copies_follow_the_node_that_knows_better(found):
     cluster = found()
     leader, followers = roll_back_followers(cluster)

@@ -56,10 +56,11 @@ impl<C: Runtime> Backend for RaftBackend<C> {
         let failure = match self.local.replica.health() {
             ReplicaHealth::Failed(reason) => Some(reason),
             ReplicaHealth::Good | ReplicaHealth::Full => {
-                metrics.running_state.as_ref().err().map(ToString::to_string)
+                metrics.running_state.as_ref().err().map(|it| format!("{it}; restart the node"))
             }
         };
-        let failure = failure.or_else(|| self.local.failure.get().cloned());
+        // A shard that stops by itself also stops the Raft node, whose error does not say why.
+        let failure = self.local.failure.get().cloned().or(failure);
         let members = metrics.membership_config.nodes();
         ShardStatus {
             term: metrics.current_term,
