@@ -497,8 +497,8 @@ impl Tenant {
         }
     }
 
-    /// Returns the summary of a site's checkpoint, and `true` if it has got further drops. A repair or a
-    /// recovery needs a restart, so their losses are counted here.
+    /// Returns the summary of a site's checkpoint, and `true` if it has got further drops. The records
+    /// that its stream has lost in a repair or a recovery are counted here, once per start of the hub.
     async fn load(
         &self,
         site: &str,

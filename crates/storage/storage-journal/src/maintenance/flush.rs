@@ -41,10 +41,19 @@ pub(crate) struct FlushRange {
 /// The damaged records that a flush or merge has left out.
 pub(crate) type Skipped = Vec<(LogId, Range<Offset>)>;
 
-/// Removes the records that a flush or merge has left out from the index.
+/// Removes the records that a flush or merge has left out from the index, and notes their loss.
 pub(crate) fn discard(read_state: &ReadState, skipped: &Skipped) {
     for (log, offsets) in skipped {
-        read_state.state_mut().discard(*log, offsets);
+        // The rows of a replica must equal those of the others, from which it gets the records instead.
+        let is_replica = read_state.repairs().is_some();
+        let mut state = read_state.state_mut();
+        if !is_replica
+            && !offsets.is_empty()
+            && state.live_in(*log, offsets.start, offsets.end - 1) > 0
+        {
+            state.note_repair_loss(*log, offsets.clone());
+        }
+        state.discard(*log, offsets);
     }
 }
 
