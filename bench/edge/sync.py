@@ -127,10 +127,12 @@ def drain(directory, system, options, is_sourced=False):
     assert system == "robustmq", "pass --systems robustmq"
     records, limit = options.backlog_mb * 1_000_000 // options.record_bytes, f"{2 * options.backlog_mb}MiB"
     with Network(directory) as network:
+        # The proxy of the tests would limit the rate.
+        url = f"nats-leaf://127.0.0.1:{network.port}"
         if is_sourced:
-            site = network.site(discard="new", more='[[stream]]\nname = "store"\nfilters = ["store/#"]\n')
+            site = network.site(hub=url, discard="new", more='[[stream]]\nname = "store"\nfilters = ["store/#"]\n')
         else:
-            site = network.site(buffer_bytes=limit)
+            site = network.site(hub=url, buffer_bytes=limit)
         site.stop()
         site.arguments, site.workers = ("--profile", "edge"), 1
         site.start()
