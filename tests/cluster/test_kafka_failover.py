@@ -13,7 +13,7 @@ from harness.waiting import wait_until
 
 NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT = 6, 7
 TOPIC, PARTITIONS = "orders", 2
-CLASSIC = {"group.protocol": "classic", "heartbeat.interval.ms": 100}
+CLASSIC = {"group.protocol": "classic", "heartbeat.interval.ms": 300}
 # The subscription and the settings of each group's members.
 GROUPS = {
     "eager": (TOPIC, CLASSIC),
@@ -35,12 +35,19 @@ class Member:
             {"bootstrap.servers": kafka.bootstrap(*cluster.nodes)} | FAST | options
         )
         self.changes, self.committed, self.errors, self.stopping = [], [], [], threading.Event()
-        self.consumer.subscribe([subscription], on_assign=self.on_change, on_revoke=self.on_change)
+        # `Consumer.assignment` would deadlock with the callbacks, which run on another thread.
+        self.owned = set()
+        self.consumer.subscribe([subscription], on_assign=self.on_assign, on_revoke=self.on_revoke)
         self.thread = threading.Thread(target=self.run)
         self.thread.start()
 
-    def on_change(self, _consumer, partitions):
+    def on_assign(self, _consumer, partitions):
         self.changes.append([one.partition for one in partitions])
+        self.owned |= set(self.changes[-1])
+
+    def on_revoke(self, _consumer, partitions):
+        self.changes.append([one.partition for one in partitions])
+        self.owned -= set(self.changes[-1])
 
     def run(self):
         while not self.stopping.is_set():
@@ -64,13 +71,13 @@ def test_rolling_restart_and_failover_cause_no_rebalance(request, kind):
     cluster = request.getfixturevalue(kind)
     new_topic(cluster.settle(), TOPIC, PARTITIONS)
     for group in ("consumer", "pattern"):
-        configure_group(cluster.settle(), group, {"consumer.heartbeat.interval.ms": "100"})
+        configure_group(cluster.settle(), group, {"consumer.heartbeat.interval.ms": "300"})
     with contextlib.ExitStack() as stack:
         started = (Member(cluster, group, number) for group in GROUPS for number in range(PARTITIONS))
         members, values = [stack.enter_context(contextlib.closing(member)) for member in started], []
 
         def is_balanced():
-            return all(len(member.consumer.assignment()) == 1 for member in members)
+            return all(len(member.owned) == 1 for member in members)
 
         def assert_unchanged():
             """Each member commits a new record, and has seen no rebalance."""
