@@ -81,6 +81,10 @@ def test_leader_that_nobody_can_connect_to_hands_over(spread):
     leader = spread.settle()
     for node in spread.others(leader):
         spread.network.block(node, leader)
+    for node in spread.nodes:
+        wait_until(
+            lambda node=node: node.status()["leader"] not in (None, leader.name), "a new leader", SETTLE_TIMEOUT, 0.2
+        )
     assert serving_nodes(spread) == set(spread.nodes)
 
 
@@ -163,5 +167,5 @@ def test_lost_leadership_is_not_logged_as_a_disk_failure(sharded):
         for node in sharded.others(leader):
             node.resume()
     sharded.settle()
-    lines = [line for line in leader.log().splitlines() if "slow_syncs" not in line]
-    assert not [line for line in lines if "fsync" in line or "restart the server" in line]
+    advice = ("fsync failure", "fsync failed", "restart the server", "check the disk")
+    assert not [line for line in leader.log().splitlines() if any(text in line for text in advice)]

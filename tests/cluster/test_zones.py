@@ -12,6 +12,9 @@ from test_shards import Load, create_topic
 
 pytestmark = pytest.mark.slow
 
+# Five nodes with five shards can saturate a small machine, which must not cause elections.
+TIMING = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
+
 
 def await_view(node, condition, what):
     def check():
@@ -39,7 +42,7 @@ def holders(shard):
 
 @pytest.mark.parametrize(("zones", "voter_count"), [("aabbc", 5), ("aaabc", 3)])
 def test_five_nodes_survive_the_loss_of_any_zone(tmp_path, zones, voter_count):
-    with contextlib.closing(Cluster(tmp_path, data_shards=5)) as cluster:
+    with contextlib.closing(Cluster(tmp_path, data_shards=5, settings=TIMING)) as cluster:
         for zone in zones:
             node = cluster.add()
             node.settings = node.settings | {"zone": zone}
