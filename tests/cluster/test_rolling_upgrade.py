@@ -54,10 +54,6 @@ def levels(cluster):
     return view["feature_level"], [node["feature_level"] for node in view["nodes"]]
 
 
-def assert_nothing_was_rejected(cluster):
-    assert [node.metric("robust_cluster_rejected_connections_total") for node in cluster.nodes] == [0, 0, 0]
-
-
 def test_rolling_upgrade_with_a_rollback_loses_nothing(tmp_path):
     program = os.environ.get("OLD_SERVER_BIN")
     old = (program, 0 if program else OLD_LEVEL)
@@ -92,8 +88,8 @@ def test_new_features_wait_for_the_last_node(tmp_path):
         assert levels(cluster) == (3, [4, 4, 3])
 
         assert 'node "n3" has feature level 3' in ctl.run("backup", "create", code=6)
-        assert "has feature level 3" in api.get("overview")["nodes"][2]["error"]
-        assert_nothing_was_rejected(cluster)
+        # The old node is not even asked. Its own refusal would start with "failed to connect".
+        assert api.get("overview")["nodes"][2]["error"].startswith('node "n3" has feature level 3')
 
         restart(cluster, old)
         assert levels(cluster) == (4, [4, 4, 4])
