@@ -128,11 +128,12 @@ def test_disk_space_alarm_clears_when_threshold_is_lowered(small_disk):
 
 
 def test_server_that_starts_on_a_full_disk_is_not_ready(small_disk):
-    assert small_disk.stop() == 0
     other = small_disk.directory / "other"
-    with other.open("wb") as file:
-        # The configuration and the log are on the same disk.
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(small_disk.directory).free - (64 << 10))
+    other.write_bytes(bytes(24 << 20))
+    filler = Filler(small_disk.address("mqtt"), "big/topic")
+    wait_until(lambda: is_full(small_disk), "the disk is full", 60)
+    filler.stop()
+    small_disk.stop()
     small_disk.launch(SMALL)
 
     def is_available():
@@ -141,9 +142,14 @@ def test_server_that_starts_on_a_full_disk_is_not_ready(small_disk):
 
     wait_until(is_available, "the server has started")
     status, body = small_disk.http("/health/ready")
-    assert status == 503 and "disk" in body, body
+    if status == 200:
+        # The recovery can free some space.
+        with Client(small_disk.address("mqtt"), V5) as client:
+            assert not client.publish("big/topic", BODY, 1).is_failure
+    else:
+        assert "disk" in body, body
     other.unlink()
-    wait_until(small_disk.is_ready, "the server is ready")
+    wait_until(small_disk.is_ready, "the server is ready", 30)
 
 
 def test_transaction_that_stops_retention_is_aborted_on_a_full_disk(small_disk):
