@@ -117,11 +117,11 @@ def test_hub_counts_the_uploads_that_a_repair_has_lost(network):
     hub, site = network.hub(), network.site()
     copy_one_by_one(site, "store.a", hub, "sites")
     lose(hub, "a lost record")
-    await_site(Api(hub), dropped_records=1)
+    await_site(Api(hub), dropped_records=1, seconds=30)
     Streams(network.site("s2")).publish("store.a", "of a later site")
     await_last(hub, "sites", "of a later site")
     hub.kill_and_restart()
-    await_site(Api(hub), dropped_records=1, possibly_dropped_records=0)
+    await_site(Api(hub), dropped_records=1, possibly_dropped_records=0, seconds=30)
     await_site(Api(hub), "s2", dropped_records=0, possibly_dropped_records=0, seconds=30)
 
 

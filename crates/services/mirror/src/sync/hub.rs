@@ -497,8 +497,7 @@ impl Tenant {
         }
     }
 
-    /// Returns the summary of a site's checkpoint, and `true` if it has got further drops. The records
-    /// that its stream has lost in a repair or a recovery are counted here, once per start of the hub.
+    /// Returns the summary of a site's checkpoint, and the result of [`Self::count_losses`].
     async fn load(
         &self,
         site: &str,
@@ -507,13 +506,25 @@ impl Tenant {
         let (client, target) = (&self.client, target_of(&self.client, site).await?);
         let found = Location::read(client, site).await?.find::<SiteCheckpoint>(&target).await?;
         let Some(mut stored) = found else { return Ok(Default::default()) };
-        let lost = stored.count_lost_copies(client).await?.new;
+        let has_new_drops = self.count_losses(site, &mut stored, has_other_sites).await?;
+        Ok((summary_of(&stored.value), has_new_drops))
+    }
+
+    /// Counts the records of a site that its stream has lost in a repair or a recovery. Returns `true`
+    /// if the site has got further drops.
+    async fn count_losses(
+        &self,
+        site: &str,
+        stored: &mut Stored<SiteCheckpoint>,
+        has_other_sites: bool,
+    ) -> Result<bool, CopyError> {
+        let lost = stored.count_lost_copies(&self.client).await?.new;
         if lost > 0 {
             let mut checkpoint = stored.value.clone();
             checkpoint.count_lost(site, lost, has_other_sites);
-            stored.save(client, checkpoint).await?;
+            stored.save(&self.client, checkpoint).await?;
         }
-        Ok((summary_of(&stored.value), lost > 0 && !has_other_sites))
+        Ok(lost > 0 && !has_other_sites)
     }
 
     /// Records the report of a site, and returns the progress of its installation.
@@ -526,6 +537,11 @@ impl Tenant {
         former: &[String],
     ) -> Result<Progress, CopyError> {
         let (mut slot, was_deleted) = self.checkpoint_of(site).await?;
+        // The stored list of the sites can lack this one, and a running hub can lose records too.
+        let has_other_sites = lock(&self.directory.sites).len() > 1;
+        if Box::pin(self.count_losses(site, &mut slot, has_other_sites)).await? {
+            self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
+        }
         let mut stored = slot.value.clone();
         let own = stored.recent.iter_mut().find(|(id, _)| id == installation);
         if own.zip(history.as_ref()).is_some_and(|((_, own), history)| own.adopt(history)) {
