@@ -85,7 +85,8 @@ def test_added_filter_of_the_same_stream_repeats_no_records(network, retention):
 def lose(server, payload):
     """Damages the last write of a payload in the WAL, and repairs the server."""
     server.stop()
-    (path,) = [path for path in server.data.iterdir() if path.is_file() and payload.encode() in path.read_bytes()]
+    files = [path for path in server.data.iterdir() if path.is_file() and path.suffix != ".damaged"]
+    (path,) = [path for path in files if payload.encode() in path.read_bytes()]
     before, _, after = path.read_bytes().rpartition(payload.encode())
     path.write_bytes(before + bytes(len(payload)) + after)
     done = run_cli("storage", "repair", "--config", server.config, timeout=60)
@@ -110,6 +111,21 @@ def test_mirror_counts_the_copies_that_a_repair_has_lost_once(network):
         assert "a lost record" not in await_last(hub, "copy", payload)
         assert Streams(hub).info("copy")["mirror"]["dropped"] == 1
         hub.kill_and_restart()
+
+
+@needs_repair
+def test_mirror_counts_a_second_loss_below_the_first_one(network):
+    hub = network.hub(stream("S"))
+    Streams(hub).add("copy", mirror={"name": "S"})
+    for payload in ("first", "an older record", "between", "a newer record", "last"):
+        Streams(hub).publish("S.a", payload)
+        await_last(hub, "copy", payload)
+    for count, payload in enumerate(("a newer record", "an older record"), 1):
+        lose(hub, payload)
+        Streams(hub).publish("S.a", f"after repair {count}")
+        copies = await_last(hub, "copy", f"after repair {count}")
+        assert payload not in copies
+        assert Streams(hub).info("copy")["mirror"]["dropped"] == 5 + count - len(copies)
 
 
 @needs_repair

@@ -1,11 +1,14 @@
 //! The stored position of a task (ADR 54).
 
+use std::ops::Range;
+
 use broker_api::{
     Checkpoint, CopyOrigin, NewRecord, PartitionRef, ReadCheckpoint, Reply, Request, RequestError,
     StreamRef, WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use storage::ranges;
 
 use crate::task::TaskError;
 use crate::{LocalClient, calls};
@@ -105,7 +108,9 @@ impl CheckpointSlot {
     ) -> Result<LostCopies, RequestError> {
         let PartitionRef { stream, partition } = self.partition.clone();
         let lost = calls::inspect_partition(client, stream, partition).await?.contents.lost;
-        let Some(end) = lost.last().map(|last| last.end) else { return Ok(LostCopies::default()) };
+        if lost.is_empty() {
+            return Ok(LostCopies::default());
+        }
         let key = [&b"lost/"[..], &self.key[..]].concat().into();
         let (mut slot, value) = Self::read(client, self.partition.clone(), key).await?;
         let before: CountedLosses =
@@ -113,12 +118,11 @@ impl CheckpointSlot {
         let mut count = LostCopies::default();
         // A task that begins after a loss has not written the lost records.
         if self.exists() {
-            let new =
-                lost.iter().map(|range| range.end.saturating_sub(range.start.max(before.end)));
-            count.new = new.sum();
+            let new = ranges::subtract(&lost, &before.offsets);
+            count.new = new.iter().map(|range| range.end - range.start).sum();
             count.total = before.records + count.new;
         }
-        let after = CountedLosses { end, records: count.total };
+        let after = CountedLosses { offsets: lost, records: count.total };
         if after != before {
             slot.write(client, None, Vec::new(), encode_position(&after).ok()).await?;
         }
@@ -138,8 +142,8 @@ pub struct LostCopies {
 /// The losses of a partition that a task has counted. Only a partition with losses has this checkpoint.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 struct CountedLosses {
-    /// The offset below which all losses are counted.
-    end: u64,
+    /// The ascending offsets that are counted. A later repair can lose lower ones.
+    offsets: Vec<Range<u64>>,
     records: u64,
 }
 
