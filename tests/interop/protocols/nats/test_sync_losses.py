@@ -82,6 +82,20 @@ def test_added_filter_of_the_same_stream_repeats_no_records(network, retention):
     await_site(Api(hub), dropped_records=0)
 
 
+def test_return_to_an_earlier_filter_counts_no_uploaded_records_as_lost(network):
+    hub, site = network.hub(), site_with_stream(network, up=["store/a"])
+    Streams(site).publish("store.a", "a1")
+    await_last(hub, "sites", "a1")
+    reconfigure(site, '"store/a"', '"store/a", "store/b"')
+    Streams(site).publish("store.a", "a2", "a3")
+    await_last(hub, "sites", "a3")
+    Streams(site).ok("STREAM.PURGE.own", {})
+    reconfigure(site, '"store/a", "store/b"', '"store/a"')
+    Streams(site).publish("store.a", "a4")
+    assert await_last(hub, "sites", "a4") == ["a1", "a2", "a3", "a4"]
+    await_site(Api(hub), uploaded_records=4, dropped_records=0, possibly_dropped_records=0)
+
+
 def lose(server, payload):
     """Damages the last write of a payload in the WAL, and repairs the server."""
     server.stop()

@@ -165,6 +165,15 @@ impl<'a> Writer<'a> {
         Ok(source.filters.iter().filter_map(end_of).min().or(is_added.then_some(origin.start)))
     }
 
+    /// Returns the offset below which former sources have copied or counted the records of all filters.
+    fn inherited_end(&self) -> u64 {
+        let end_of = |own: &Filter| {
+            let same = self.former.iter().filter(|(filter, _)| filter == own);
+            same.map(|(_, end)| *end).max().unwrap_or(0)
+        };
+        self.plan.source.filters.iter().map(end_of).min().unwrap_or(0)
+    }
+
     /// Moves the position to the first record of the origin that is not copied yet.
     pub(super) async fn resume(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let (plan, history) = (self.plan, &origin.history);
@@ -192,7 +201,8 @@ impl<'a> Writer<'a> {
         let wanted_from = wanted_from.filter(|_| !is_known);
         let was_wanted = wanted_from.is_some() || (is_known && !is_shorter);
         let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
-        self.gaps.exclude(0..unwanted_end.min(history.first));
+        let excluded_end = unwanted_end.min(history.first).max(self.inherited_end());
+        self.gaps.exclude(0..excluded_end);
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);
         let missed = self.skip(&mut position, origin, history.first, counts_gaps).await?;
