@@ -4,12 +4,12 @@
 //! A replica is opened because its directory exists, so it needs neither the table nor shard 0 to
 //! take part in elections. It is deleted only after its shard has committed members without it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use consensus::{MemberStatus, Shard, ShardError, ShardOptions, ShardStatus};
+use consensus::{MemberStatus, NodeId, Shard, ShardError, ShardOptions, ShardStatus};
 use storage::replica::Replica;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -312,6 +312,11 @@ fn steps(status: &ShardStatus, plan: &ShardPlan, view: &ClusterView) -> Vec<Step
         next_step(status, &Report { node, wants_to_join: true })
     };
     let mut steps: Vec<Step> = plan.nodes.iter().filter_map(join).collect();
+    for step in &mut steps {
+        if let Step::SetVoters(voters) = step {
+            drop_replaced_voters(voters, status, plan);
+        }
+    }
     let voter = |name: &String| {
         status.members.iter().find(|member| member.is_voter && member.member.name == *name)
     };
@@ -324,6 +329,19 @@ fn steps(status: &ShardStatus, plan: &ShardPlan, view: &ClusterView) -> Vec<Step
     };
     steps.extend(status.members.iter().filter(can_go).map(|member| Step::Remove(member.id)));
     steps
+}
+
+/// Takes the votes of the replaced followers in the change that completes the planned voters. A
+/// separate change would first leave four voters, of which two can be in one zone.
+fn drop_replaced_voters(voters: &mut BTreeSet<NodeId>, status: &ShardStatus, plan: &ShardPlan) {
+    let will_vote = |name: &String| {
+        let mut working = status.members.iter().filter(|it| it.is_in_sync);
+        working.any(|it| it.member.name == *name && voters.contains(&it.id))
+    };
+    if plan.nodes.iter().all(will_vote) {
+        let is_planned = |id| status.member(id).is_some_and(|it| plan.includes(&it.member.name));
+        voters.retain(|id| is_planned(*id) || status.leader == Some(*id));
+    }
 }
 
 /// Returns the named voter if it can lead, or else the best connected one that leads the fewest.
