@@ -170,7 +170,7 @@ pub(super) struct Position {
     pub(super) possibly_dropped: u64,
     /// For the buffer of a site, the records of `dropped` by epoch.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
-    drops: DropCounts,
+    pub(super) drops: DropCounts,
     /// For the buffer of a site, the offset after the last copied record.
     #[serde(default)]
     record_end: u64,

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::plan::{Plan, Position};
 use super::reader::{Origin, OriginRecord};
 use crate::error::CopyError;
+use crate::ledger::DropCounts;
 use crate::requests::{Stored, find_partition, former_filters, lock};
 
 /// The [`Position::origin`] of a source that has never found its origin.
@@ -141,7 +142,12 @@ impl<'a> Writer<'a> {
 
     /// Reads the positions that the buffer of a site has reached with former filters. Returns the
     /// offset from which it has wanted the records of the origin, if they were wanted before this source.
-    async fn read_predecessors(&mut self, origin: &Origin) -> Result<Option<u64>, CopyError> {
+    /// `drops` receives their drops, which the hub may not know yet.
+    async fn read_predecessors(
+        &mut self,
+        origin: &Origin,
+        drops: &mut DropCounts,
+    ) -> Result<Option<u64>, CopyError> {
         let Plan { source, target, .. } = self.plan;
         if !self.plan.is_upload() || source.filters.is_empty() {
             return Ok(None);
@@ -149,6 +155,7 @@ impl<'a> Writer<'a> {
         for filters in former_filters(&self.client, target, &source.filters).await? {
             let former = StreamSource { filters, ..source.clone() };
             let position = Position::read(&self.client, target, &former).await?.value;
+            drops.merge(&position.drops);
             if position.origin == origin.identity {
                 let end = position.copied.common_end(&origin.history);
                 self.former_consumers.push(self.plan.stored_consumer(&former));
@@ -166,7 +173,11 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns the offset below which former sources have copied or counted the records of all filters.
-    fn inherited_end(&self) -> u64 {
+    fn inherited_end(&self, origin: &Origin) -> u64 {
+        // On such an origin, the position of a quiet filter stays behind the records of the others.
+        if origin.needs_acks {
+            return self.former.iter().map(|(_, end)| *end).max().unwrap_or(0);
+        }
         let end_of = |own: &Filter| {
             let same = self.former.iter().filter(|(filter, _)| filter == own);
             same.map(|(_, end)| *end).max().unwrap_or(0)
@@ -177,7 +188,8 @@ impl<'a> Writer<'a> {
     /// Moves the position to the first record of the origin that is not copied yet.
     pub(super) async fn resume(&mut self, origin: &Origin) -> Result<(), CopyError> {
         let (plan, history) = (self.plan, &origin.history);
-        let mut wanted_from = self.read_predecessors(origin).await?;
+        let mut former_drops = DropCounts::default();
+        let mut wanted_from = self.read_predecessors(origin, &mut former_drops).await?;
         let is_known = self.stored.value.origin == origin.identity;
         let is_replaced = !is_known && !self.stored.value.origin.is_empty();
         if is_replaced {
@@ -185,6 +197,8 @@ impl<'a> Writer<'a> {
             self.drop_backlog().await?;
         }
         let mut position = self.stored.value.clone();
+        position.drops.merge(&former_drops);
+        position.drops.shorten();
         // Without epochs, a restore shows only while the origin is shorter than the position.
         let is_shorter = !(is_known && origin.has_epochs) && position.copied.next > history.end;
         if is_replaced || is_shorter {
@@ -201,7 +215,7 @@ impl<'a> Writer<'a> {
         let wanted_from = wanted_from.filter(|_| !is_known);
         let was_wanted = wanted_from.is_some() || (is_known && !is_shorter);
         let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
-        let excluded_end = unwanted_end.min(history.first).max(self.inherited_end());
+        let excluded_end = unwanted_end.min(history.first).max(self.inherited_end(origin));
         self.gaps.exclude(0..excluded_end);
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);

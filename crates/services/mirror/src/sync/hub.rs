@@ -36,6 +36,7 @@ use super::parts::{self, PartWriter};
 use super::position::Drops;
 use super::received::Received;
 use crate::error::CopyError;
+use crate::ledger::DropCounts;
 use crate::requests::{Stored, header, lock, stream_id};
 
 /// The first token of the subjects of all sites, and the name of their default stream.
@@ -72,6 +73,9 @@ struct SiteCheckpoint {
     /// The records that a stream of several sites has lost in repairs and recoveries.
     #[serde(default)]
     possibly_lost: u64,
+    /// The losses of each stream that `dropped` and `possibly_lost` include.
+    #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
+    counted_losses: DropCounts,
     /// The report of the last upload, and its time.
     report: Report,
     seen_ms: Option<i64>,
@@ -85,8 +89,10 @@ impl SiteCheckpoint {
 
     /// Counts records that a stream has lost although the position has passed them. If the hub has other
     /// sites, the records can be theirs.
-    fn count_lost(&mut self, site: &str, records: u64, has_other_sites: bool) {
-        let records = records.min(self.uploaded);
+    fn count_lost(&mut self, site: &str, totals: &DropCounts, has_other_sites: bool) {
+        let records = totals.beyond(&self.counted_losses).min(self.uploaded);
+        self.counted_losses.merge(totals);
+        self.counted_losses.shorten();
         if records > 0 && WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(
                 "up to {records} records of site {site} were lost in a repair or a recovery"
@@ -421,12 +427,18 @@ impl Hub {
             let last = parts.remove(stored.slot.partition()).unwrap_or_default();
             let last: Vec<Entry> = last.into_iter().map(|(_, entry)| entry).collect();
             let (reader, upload, received) = (&tenant.client, &upload, &received);
-            let mut writer =
-                PartWriter { reader, publisher: client, site, upload, received, lost_copies: 0 };
+            let mut writer = PartWriter {
+                reader,
+                publisher: client,
+                site,
+                upload,
+                received,
+                lost_copies: DropCounts::default(),
+            };
             for (partition, part) in parts {
                 skipped += writer.write(partition, part).await?;
             }
-            before.count_lost(site, writer.lost_copies, lock(&tenant.directory.sites).len() > 1);
+            before.count_lost(site, &writer.lost_copies, lock(&tenant.directory.sites).len() > 1);
             let after = |more| before.after(upload, total, skipped + more);
             let client = if last.is_empty() { reader } else { client };
             written = publish_fitting(client, &mut stored, &last, after).await;
@@ -518,10 +530,11 @@ impl Tenant {
         stored: &mut Stored<SiteCheckpoint>,
         has_other_sites: bool,
     ) -> Result<bool, CopyError> {
-        let lost = stored.count_lost_copies(&self.client).await?.new;
+        let totals = stored.total_lost_copies(&self.client, "site").await?;
+        let lost = totals.beyond(&stored.value.counted_losses);
         if lost > 0 {
             let mut checkpoint = stored.value.clone();
-            checkpoint.count_lost(site, lost, has_other_sites);
+            checkpoint.count_lost(site, &totals, has_other_sites);
             stored.save(&self.client, checkpoint).await?;
         }
         Ok(lost > 0 && !has_other_sites)
@@ -714,7 +727,8 @@ async fn store_index_later(context: ServiceContext, tenant: Arc<str>, directory:
 }
 
 fn summary_of(checkpoint: &SiteCheckpoint) -> SiteCheckpoint {
-    SiteCheckpoint { recent: Vec::new(), dropped: checkpoint.dropped.clone(), ..*checkpoint }
+    let (dropped, counted_losses) = (checkpoint.dropped.clone(), DropCounts::default());
+    SiteCheckpoint { recent: Vec::new(), dropped, counted_losses, ..*checkpoint }
 }
 
 fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {

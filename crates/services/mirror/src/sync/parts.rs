@@ -15,6 +15,7 @@ use super::fitting::publish_fitting;
 use super::frame::{Entry, Upload};
 use super::received::Received;
 use crate::error::CopyError;
+use crate::ledger::DropCounts;
 use crate::requests::Stored;
 
 /// Maximum number of spans that a stream remembers per site.
@@ -71,8 +72,8 @@ pub(super) struct PartWriter<'a> {
     pub(super) upload: &'a Upload,
     /// The state before the upload.
     pub(super) received: &'a Received,
-    /// The number of earlier records that the streams have lost in a repair or a recovery.
-    pub(super) lost_copies: u64,
+    /// The numbers of earlier records that the streams have lost in repairs and recoveries.
+    pub(super) lost_copies: DropCounts,
 }
 
 impl PartWriter<'_> {
@@ -86,7 +87,7 @@ impl PartWriter<'_> {
         let Upload { installation, lineage, after, .. } = self.upload;
         let key = Bytes::from(format!("sync/part/{}", self.site));
         let mut stored = Stored::<PartCheckpoint>::read(self.reader, partition, key).await?;
-        self.lost_copies += stored.count_lost_copies(self.reader).await?.new;
+        self.lost_copies.merge(&stored.total_lost_copies(self.reader, "part").await?);
         let PartCheckpoint { mut spans, skipped } = std::mem::take(&mut stored.value);
         let (count, is_complete) = (part.len(), self.received.completeness());
         spans.retain(|(id, span)| id != installation || !is_complete(span));
