@@ -57,8 +57,11 @@ pub(crate) enum CleanupTask {
 #[derive(Debug)]
 pub(crate) enum Unbinding {
     Binding(Box<Binding>),
-    /// The named exchange with all of its bindings.
-    Exchange(Bytes),
+    /// An exchange with all of its bindings, or with `if_unused` only if it has none.
+    Exchange {
+        name: Bytes,
+        if_unused: bool,
+    },
 }
 
 /// A deleted durable queue whose log stays until its dead letters are written.

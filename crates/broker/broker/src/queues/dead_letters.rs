@@ -100,6 +100,8 @@ pub(crate) struct DeadLetterBuffer {
     in_flight_bytes: usize,
     /// No dead letter is published before this time, because a write failed.
     paused_until: Option<Instant>,
+    /// The end of the last pause that a full disk has caused.
+    disk_full_until: Option<Instant>,
     /// The number of running loads. No dead letter is published meanwhile, which keeps their order.
     loads: usize,
     /// The kept dead letters that no destination has accepted, by queue. No list is empty.
@@ -298,16 +300,17 @@ impl Queues {
         (id.is_durable() && self.is_dead_letter_waiting(cx, id, last)).then_some(last)
     }
 
-    /// Returns `true` until the dead letter `number` of a queue is written, or storage has failed.
+    /// Returns `true` until the dead letter `number` of a queue is written, or the disk is full. The
+    /// deletion of the queue must free its space then.
     pub(crate) fn is_dead_letter_waiting(
         &self,
         cx: &impl Context,
         id: QueueId,
         number: u64,
     ) -> bool {
-        let (buffer, busy_until) = (&self.dead_letters, cx.now().instant + BUSY_RETRY_INTERVAL);
+        let buffer = &self.dead_letters;
         let waiting = buffer.waiting.get(usize::from(cx.worker_of(id.log())));
-        buffer.paused_until.is_none_or(|until| until <= busy_until)
+        buffer.disk_full_until.is_none_or(|until| until <= cx.now().instant)
             && (waiting
                 .and_then(|waiting| waiting.keys().next())
                 .is_some_and(|first| *first <= number)
@@ -511,6 +514,9 @@ impl Queues {
         dead: PendingDeadLetter,
         error: &SubmitError,
     ) {
+        if matches!(error, SubmitError::Full) {
+            self.dead_letters.disk_full_until = Some(cx.now().instant + FAILURE_RETRY_INTERVAL);
+        }
         match error {
             SubmitError::Busy => self.delay_dead_letter(cx, timers, dead, BUSY_RETRY_INTERVAL),
             SubmitError::Full

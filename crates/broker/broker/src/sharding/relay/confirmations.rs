@@ -15,10 +15,17 @@ const BYTES_MAX: usize = 16 << 20;
 /// The estimated memory of a waiting connection, and of each of its confirmations.
 const ENTRY_BYTES: usize = 256;
 
+/// A relay that a connection waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct AwaitedRelay {
+    pub(crate) log: LogId,
+    /// The number of a drain, or `None` if only the start of the relay must be durable.
+    pub(crate) drain: Option<u64>,
+}
+
 #[derive(Debug)]
 struct Waiter<T> {
-    /// The relay logs whose start was not durable when they were added.
-    logs: Vec<LogId>,
+    logs: Vec<AwaitedRelay>,
     confirmations: Vec<(ReplyTo, T)>,
     deadline: Instant,
     /// A log was left out for lack of memory, so nothing can be confirmed.
@@ -63,7 +70,7 @@ impl<T> Confirmations<T> {
     }
 
     /// Makes the next confirmations of a connection wait for the relays of these logs.
-    pub(crate) fn wait_for(&mut self, now: Instant, conn: ConnId, logs: Vec<LogId>) {
+    pub(crate) fn wait_for(&mut self, now: Instant, conn: ConnId, logs: Vec<AwaitedRelay>) {
         let waiter = self.waiters.entry(conn).or_insert_with(|| {
             self.bytes += ENTRY_BYTES;
             let (logs, confirmations) = Default::default();
@@ -97,12 +104,12 @@ impl<T> Confirmations<T> {
     pub(crate) fn take_due(
         &mut self,
         now: Instant,
-        is_starting: impl Fn(LogId) -> bool,
+        is_awaited: impl Fn(AwaitedRelay) -> bool,
     ) -> Vec<(ReplyTo, Option<T>)> {
         let mut due = Vec::new();
         self.waiters.retain(|_, waiter| {
             self.bytes -= waiter.memory();
-            while waiter.logs.pop_if(|log| !is_starting(*log)).is_some() {}
+            while waiter.logs.pop_if(|relay| !is_awaited(*relay)).is_some() {}
             let is_started = waiter.logs.is_empty() && !waiter.is_incomplete;
             if !is_started && now < waiter.deadline {
                 self.bytes += waiter.memory();

@@ -91,8 +91,10 @@ pub(crate) struct RelayEnd {
     /// The number of sweeps that have seen a lower demand.
     lower_sweeps: u8,
     pub(crate) start: StartState,
-    /// At home, the drain for which requests wait, and the number of the last one.
+    /// At home, the running drain, the one for the requests that have arrived since, and the number of
+    /// the last one.
     pub(crate) drain: Option<Drain>,
+    pub(crate) next_drain: Option<Drain>,
     last_drain: u64,
     /// At home, the end of the records that a transaction has withheld at the last drain.
     pub(crate) withheld_end: u64,
@@ -142,6 +144,7 @@ impl RelayEnd {
             demand,
             lower_sweeps: 0,
             drain: None,
+            next_drain: None,
             last_drain: 0,
             withheld_end: 0,
             drain_end: None,
@@ -220,11 +223,27 @@ impl RelayEnd {
         self.waiting_sweeps >= STALLED_SWEEPS
     }
 
-    /// Begins a drain, which also covers the requests that wait for an earlier one.
-    pub(crate) fn begin_drain(&mut self, is_for_queues: bool) {
-        self.last_drain += 1;
-        let is_for_queues = is_for_queues || self.drain.is_some_and(|drain| drain.is_for_queues);
-        self.drain = Some(Drain { number: self.last_drain, is_for_queues });
+    /// Returns the number of a drain that begins now, or else after the running one.
+    pub(crate) fn begin_drain(&mut self, is_for_queues: bool) -> u64 {
+        let slot = if self.drain.is_none() { &mut self.drain } else { &mut self.next_drain };
+        let drain = slot.get_or_insert_with(|| {
+            self.last_drain += 1;
+            Drain { number: self.last_drain, is_for_queues }
+        });
+        drain.is_for_queues |= is_for_queues;
+        drain.number
+    }
+
+    /// Returns `true` until a drain has ended.
+    pub(crate) fn is_draining(&self, number: u64) -> bool {
+        self.drain.iter().chain(&self.next_drain).any(|drain| drain.number == number)
+    }
+
+    /// Ends the drains that do not outlast the channel to the partition.
+    pub(crate) fn abandon_drains(&mut self) {
+        let all = self.drain.take().into_iter().chain(self.next_drain.take());
+        let mut kept = all.filter(|drain| drain.is_for_queues);
+        (self.drain, self.next_drain, self.drain_end) = (kept.next(), kept.next(), None);
     }
 
     /// Returns `true` until the records have arrived that were withheld at the last drain.

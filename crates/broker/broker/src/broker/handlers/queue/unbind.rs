@@ -14,6 +14,7 @@ use model::subject::Subject;
 use storage::{LogId, Op, WriteMode};
 
 use crate::broker::borrow::TopologyHandler;
+use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
 use crate::broker::handlers::queue::stream_queue::is_unrouted;
 use crate::broker::handlers::sharding::relay::demand::wait_for_relays;
 use crate::cleanup::{CleanupTask, Unbinding};
@@ -69,11 +70,8 @@ impl TopologyHandler<'_> {
         if exchange.builtin {
             return cx.reject(reply_to, RequestError::Reserved);
         }
-        if if_unused && self.catalog.bindings_from(exchange_named(&name)).next().is_some() {
-            return cx.reject(reply_to, RequestError::InUse);
-        }
         let streams = self.spread_inputs(cx, &name);
-        self.unbind_after_relays(cx, reply_to, &streams, Unbinding::Exchange(name));
+        self.unbind_after_relays(cx, reply_to, &streams, Unbinding::Exchange { name, if_unused });
     }
 
     /// Returns the spread streams whose records may reach a declared exchange.
@@ -111,12 +109,15 @@ impl TopologyHandler<'_> {
         unbinding: Unbinding,
     ) {
         let withheld = self.withheld_subjects(cx);
+        if let Err(error) = self.check_unbinding(cx, &unbinding, &withheld) {
+            return cx.reject(reply_to, error);
+        }
         let mut queues = self.queue_handler();
         let (mut ops, reply) = match &unbinding {
             Unbinding::Binding(binding) => {
                 (queues.unbind(cx, std::slice::from_ref(&**binding)), Some(Reply::Done))
             }
-            Unbinding::Exchange(name) => {
+            Unbinding::Exchange { name, .. } => {
                 match queues.shed_bindings(cx, &BindTarget::Exchange(name.clone())) {
                     Some(ops) => (ops, None),
                     None => (queues.remove_exchange(cx, name), Some(Reply::Deleted(0))),
@@ -129,6 +130,30 @@ impl TopologyHandler<'_> {
         }
         cx.submit_detached(ops, WriteMode::Async);
         self.cleanup.push(cx, CleanupTask::Unbind(reply_to, unbinding));
+    }
+
+    /// Checks that an exchange is unused if it must be, and that there is memory to keep all queues
+    /// bound that a removal can affect.
+    fn check_unbinding(
+        &self,
+        cx: &RequestContext<'_>,
+        unbinding: &Unbinding,
+        withheld: &BTreeMap<Subject, WithheldSubject>,
+    ) -> Result<(), RequestError> {
+        match unbinding {
+            // One queue adds at most one row per partition, and its binding was admitted.
+            Unbinding::Binding(binding) if matches!(binding.target, BindTarget::Queue(_)) => Ok(()),
+            Unbinding::Exchange { name, if_unused: true } => {
+                let is_used = self.catalog.bindings_from(exchange_named(name)).next().is_some();
+                if is_used { Err(RequestError::InUse) } else { Ok(()) }
+            }
+            Unbinding::Binding(_) | Unbinding::Exchange { .. } => {
+                match withheld.values().map(|it| it.logs.len() * it.queues.len()).sum::<usize>() {
+                    0 => Ok(()),
+                    rows => self.admission().admit(cx, Lifetime::Shared, 2 * rows * ROW_BYTES),
+                }
+            }
+        }
     }
 
     /// Returns the subjects whose records wait for the end of a transaction.

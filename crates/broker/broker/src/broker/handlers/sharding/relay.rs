@@ -48,7 +48,7 @@ impl BrokerHandle {
             state.relays.congested.remove(&log);
             let Some(end) = state.relays.ends.get_mut(&log) else { continue };
             (end.sends_on, end.sending, end.parked) = (None, None, None);
-            (end.drain, end.drain_end) = (end.drain.filter(|drain| drain.is_for_queues), None);
+            end.abandon_drains();
             send::report_progress(cx, log, end, false);
         }
         state.transaction_handler().fail_remote_appends(cx, channel);

@@ -17,7 +17,7 @@ use crate::event::EventKind;
 use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
 use crate::routing::spread_demand::Demand;
-use crate::sharding::relay::confirmations::{Confirmation, Confirmations};
+use crate::sharding::relay::confirmations::{AwaitedRelay, Confirmation, Confirmations};
 use crate::sharding::relay::end::{RelayEnd, StartState};
 use crate::sharding::relay::rows::position_op;
 use crate::sharding::shards::TenantChannel;
@@ -39,7 +39,8 @@ impl RelayHandler<'_> {
         let streams = cx.shared.router.read().spread.overlapping(exchange, filter);
         let mut starting = Vec::new();
         for stream in streams {
-            starting.extend(self.raise_demand(cx, stream));
+            let logs = self.raise_demand(cx, stream).into_iter();
+            starting.extend(logs.map(|log| AwaitedRelay { log, drain: None }));
         }
         if !starting.is_empty() {
             self.confirmations.wait_for(cx.now.instant, conn, starting);
@@ -66,12 +67,14 @@ impl RelayHandler<'_> {
 
     /// Continues the requests whose relays have started, and fails those that have waited too long.
     pub(super) fn confirm_started(&mut self, cx: &mut RequestContext<'_>) {
-        let is_awaited = |end: &RelayEnd| {
-            end.drain.is_some() || matches!(end.start, StartState::Starting { .. })
+        let is_awaited = |AwaitedRelay { log, drain }| {
+            self.relays.ends.get(&log).is_some_and(|end| {
+                matches!(end.start, StartState::Starting { .. })
+                    || drain.is_some_and(|number| end.is_draining(number))
+            })
         };
-        let is_starting = |log| self.relays.ends.get(&log).is_some_and(is_awaited);
         let mut failed = 0;
-        for (reply_to, event) in self.confirmations.take_due(cx.now.instant, is_starting) {
+        for (reply_to, event) in self.confirmations.take_due(cx.now.instant, is_awaited) {
             if let Some(event) = event {
                 cx.post(reply_to.conn.worker, event);
             } else {
@@ -136,7 +139,7 @@ impl RelayHandler<'_> {
     /// and neither is space on a full disk, which the deletion may free.
     pub(crate) fn drain_relays(&mut self, cx: &RequestContext<'_>, conn: ConnId, logs: &[u64]) {
         let has_space = cx.shared.resources.storage_error().is_none();
-        let logs = logs.iter().filter(|_| has_space).map(|log| LogId(*log)).collect();
+        let logs = logs.iter().filter(|_| has_space).map(|log| LogId(*log));
         self.drain(cx, conn, logs, false);
     }
 
@@ -148,27 +151,30 @@ impl RelayHandler<'_> {
         streams: &[u64],
     ) {
         let logs = streams.iter().filter_map(|stream| self.relays.streams.get(stream));
-        self.drain(cx, conn, logs.flatten().copied().collect(), true);
+        let logs: Vec<LogId> = logs.flatten().copied().collect();
+        self.drain(cx, conn, logs.into_iter(), true);
     }
 
     fn drain(
         &mut self,
         cx: &RequestContext<'_>,
         conn: ConnId,
-        mut logs: Vec<LogId>,
+        logs: impl Iterator<Item = LogId>,
         is_for_queues: bool,
     ) {
-        logs.retain(|log| {
-            let is_awaited = |end: &&mut RelayEnd| {
+        let mut awaited = Vec::new();
+        for log in logs {
+            let is_needed = |end: &&mut RelayEnd| {
                 end.demand > Demand::None && (is_for_queues || end.sends_on.is_some())
             };
-            let Some(end) = self.relays.ends.get_mut(log).filter(is_awaited) else { return false };
-            end.begin_drain(is_for_queues);
-            request_drain(cx, *log, end);
-            true
-        });
-        if !logs.is_empty() {
-            self.confirmations.wait_for(cx.now.instant, conn, logs);
+            let Some(end) = self.relays.ends.get_mut(&log).filter(is_needed) else { continue };
+            awaited.push(AwaitedRelay { log, drain: Some(end.begin_drain(is_for_queues)) });
+            if end.next_drain.is_none() {
+                request_drain(cx, log, end);
+            }
+        }
+        if !awaited.is_empty() {
+            self.confirmations.wait_for(cx.now.instant, conn, awaited);
         }
     }
 
@@ -197,7 +203,8 @@ impl RelayHandler<'_> {
         if let Some(end) = self.relays.ends.get_mut(&log)
             && end.drain.take_if(|drain| drain.number == number).is_some()
         {
-            end.withheld_end = withheld_end;
+            (end.withheld_end, end.drain) = (withheld_end, end.next_drain.take());
+            request_drain(cx, log, end);
             self.confirm_started(cx);
         }
     }
