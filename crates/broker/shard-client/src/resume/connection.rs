@@ -247,8 +247,12 @@ impl ResumableConnection {
     }
 
     /// Keeps a request of the session until the connection is restored.
-    pub(super) fn hold(&mut self, id: Option<RequestId>, request: Request) {
+    pub(super) fn hold(&mut self, id: Option<RequestId>, mut request: Request) {
         self.forget_cancelled(&request);
+        // The session can have made the request before it learned of the interruption.
+        if self.phase == Phase::Waiting {
+            remove_transient_tags(&mut request);
+        }
         let bytes = request_memory(&request);
         self.queued_bytes += bytes;
         self.held.push_back(HeldRequest { id, request, is_repeat: false, bytes });
@@ -472,12 +476,7 @@ impl ResumableConnection {
         }
         repeated.into_iter().rev().for_each(|(id, request)| self.hold_first(id, *request));
         for held in &mut self.held {
-            if let Request::Write(WriteRequest::PublishAtomic(atomic)) = &mut held.request {
-                // The transient messages are gone, and their tags will name others.
-                for settle in &mut atomic.settlements {
-                    settle.tags.retain(|tag| tag.is_stable());
-                }
-            }
+            remove_transient_tags(&mut held.request);
         }
         // The acknowledgements go first, because the writes that make them durable rely on them.
         let mut in_doubt = Vec::new();
@@ -609,6 +608,39 @@ impl ResumableConnection {
     }
 }
 
+/// Removes the transient messages of a lost leader from a request. Their tags will name others.
+fn remove_transient_tags(request: &mut Request) {
+    if let Request::Session(SessionRequest::Settle(settle)) = request {
+        settle.tags.retain(|tag| tag.is_stable());
+    } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
+        for settle in &mut atomic.settlements {
+            settle.tags.retain(|tag| tag.is_stable());
+        }
+    }
+}
+
 fn subscription_memory(encoded: Option<&EncodedRequest>) -> usize {
     SUBSCRIPTION_BYTES + encoded.map_or(0, EncodedRequest::len)
+}
+
+#[cfg(test)]
+mod tests {
+    use broker_api::DeliveryTag;
+
+    use super::*;
+
+    #[test]
+    fn transient_message_of_a_lost_leader_is_not_settled_with_the_next_one() {
+        let client = Client::new(([10, 0, 0, 1], 5).into(), 1);
+        let mut connection = ResumableConnection::new(client, 0);
+        assert!(connection.interrupt(true, &mut |_: Output| {}).is_ok());
+        let [stored, transient] = [0, u64::MAX].map(|offset| DeliveryTag { source: 1, offset });
+        let settle = Settle { tags: vec![stored, transient], outcome: Settlement::Ack };
+        connection.hold(None, Request::Session(SessionRequest::Settle(settle)));
+        let Some(Request::Session(SessionRequest::Settle(held))) = connection.take_held().next()
+        else {
+            panic!("the settlement is not held");
+        };
+        assert_eq!(held.tags, [stored]);
+    }
 }
