@@ -132,8 +132,8 @@ impl Fixture {
         self.router.consume(shard_conn, bytes.len());
         let (mut reader, mut input, mut sent) = (FrameReader::default(), &bytes[..], Vec::new());
         while let Some((target, body)) = reader.next(&mut input).unwrap() {
-            if let ToLeader::Request(id, request) = decode(body).unwrap()
-                && target == Target::of(self.conn)
+            if target == Target::of(self.conn)
+                && let ToLeader::Request(id, request) = decode(body).unwrap()
                 && !matches!(&request, Request::Shard(shard_request)
                     if matches!(**shard_request, ShardRequest::Adopt(_) | ShardRequest::PublishDirectly))
             {

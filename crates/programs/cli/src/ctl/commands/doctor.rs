@@ -73,7 +73,7 @@ pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
     }
 }
 
-/// Runs the checks of one node. In a cluster, each finding starts with its name.
+/// Runs the checks of one node, whose name starts each finding in a cluster.
 fn check_node(cx: &CommandContext, name: Option<&str>, metrics: &MetricsSnapshot) -> Vec<Finding> {
     let mut findings = Vec::from_iter(open_files(metrics));
     findings.push(memory(metrics));
