@@ -618,9 +618,9 @@ def test_acknowledged_records_and_commits_survive_kill_9(own_server, token):
     consumer.subscribe([token])
     take(consumer, 100)
     consumer.commit(offsets=[confluent_kafka.TopicPartition(token, p, 30 + p) for p in (0, 1)], asynchronous=False)
-    own_server.kill()
+    # A member that has not left would keep its partitions after the restart, until its session ends.
     consumer.close()
-    own_server.start()
+    own_server.kill_and_restart()
     consumer = reader(address, token)
     committed = consumer.committed([confluent_kafka.TopicPartition(token, p) for p in (0, 1)], TIMEOUT)
     assert [c.offset for c in committed] == [30, 31]
