@@ -73,7 +73,7 @@ pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
     }
 }
 
-/// Runs the checks of one node, whose name starts each finding in a cluster.
+/// Runs the checks of one node, and starts each finding with its name if it has one.
 fn check_node(cx: &CommandContext, name: Option<&str>, metrics: &MetricsSnapshot) -> Vec<Finding> {
     let mut findings = Vec::from_iter(open_files(metrics));
     findings.push(memory(metrics));
