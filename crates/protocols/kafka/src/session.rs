@@ -10,7 +10,8 @@
 //! Handlers start in the order in which requests arrive, so the produce requests of a connection
 //! reach the broker in order. Only [`crate::producer_order`] can hold a batch back. A response that is
 //! queued behind a long poll is buffered in encoded form. OffsetCommit first looks up its topics, and
-//! later requests are not read until the commit has been submitted.
+//! later requests are not read until the commit has been submitted. A request for the end of a log
+//! is not read until all earlier requests have been answered.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -75,6 +76,8 @@ pub struct KafkaSession {
     active_at: Instant,
     received_request: bool,
     draining: bool,
+    /// The next request in the buffer waits until `pending` is empty.
+    is_next_deferred: bool,
     sasl: SaslState,
     shares: Option<ShareSessionsHandle>,
     /// The time until which the client is throttled.
@@ -122,6 +125,7 @@ impl KafkaSession {
             active_at: now.instant,
             received_request: false,
             draining: false,
+            is_next_deferred: false,
             sasl: SaslState::default(),
             shares: None,
             throttled_until: None,
@@ -136,6 +140,7 @@ impl KafkaSession {
             self.sasl,
             SaslState::Verifying(_) | SaslState::VerifyingCertificate | SaslState::Failed
         ) || self.pending.back().is_some_and(InflightRequest::blocks_later_requests)
+            || (self.is_next_deferred && !self.pending.is_empty())
             || self.pending.len() >= PENDING_MAX
             || self.client_throttle.paused_until.is_some()
             || self.queries >= QUERIES_MAX
@@ -340,6 +345,10 @@ impl KafkaSession {
                     return Ok(());
                 }
             }
+            self.is_next_deferred = !self.pending.is_empty() && asks_for_log_end(buffer);
+            if self.is_next_deferred {
+                return Ok(());
+            }
             let Some(frame) = self.next_frame(buffer)? else { return Ok(()) };
             self.active_at = now.instant;
             self.received_request = true;
@@ -350,6 +359,13 @@ impl KafkaSession {
         }
         Ok(())
     }
+}
+
+/// Returns `true` if the next request in the buffer reports the end of a log. That end must include
+/// the records of all earlier responses, or the client concludes that the log was truncated (KIP-320).
+fn asks_for_log_end(buffer: &[u8]) -> bool {
+    let api = peek_header(buffer).and_then(|(key, _)| ApiKey::from_number(key));
+    matches!(api, Some(ApiKey::OffsetForLeaderEpoch | ApiKey::ListOffsets))
 }
 
 impl ResponseState {

@@ -4,8 +4,12 @@ use std::time::Duration;
 
 use broker_api::{Close, Notice, Reply, Session};
 use kafka_codec::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_codec::messages::offset_for_leader_epoch_request::{
+    OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
 use kafka_codec::messages::{
     ApiVersionsRequest, FetchRequest, HeartbeatRequest, InitProducerIdRequest, MetadataRequest,
+    OffsetForLeaderEpochRequest,
 };
 use kafka_codec::{AnyResponse, ApiKey};
 
@@ -33,6 +37,22 @@ fn responses_are_sent_in_request_order() {
         std::iter::from_fn(|| client.receive()).map(|(id, it)| (id, it.key())).collect();
     let expected = [(0, ApiKey::Fetch), (1, ApiKey::ApiVersions), (2, ApiKey::InitProducerId)];
     assert_eq!(keys, expected);
+}
+
+#[test]
+fn end_of_an_epoch_is_looked_up_after_an_earlier_fetch_has_completed() {
+    let mut client = TestClient::new();
+    client.send(fetch(), 11).unwrap();
+    let partitions = vec![OffsetForLeaderPartition::default()];
+    let topics = vec![OffsetForLeaderTopic { topic: "t".into(), partitions }];
+    client.send(OffsetForLeaderEpochRequest { topics, ..Default::default() }, 2).unwrap();
+    assert_eq!(client.requests.len(), 1, "the fetch can still return later records");
+    assert!(client.paused);
+    let (fetching, _) = client.take_request();
+    client.reply(fetching, Reply::Read(Vec::new())).unwrap();
+    assert!(!client.paused);
+    client.feed_again().unwrap();
+    assert_eq!(client.requests.len(), 1);
 }
 
 #[test]
