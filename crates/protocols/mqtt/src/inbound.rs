@@ -390,8 +390,7 @@ fn reply_action(reply: &Reply, version: Version) -> ReplyAction {
         ErrorClass::Name => (ReasonCode::TopicNameInvalid, "publish rejected: invalid topic name"),
         ErrorClass::Other => (ReasonCode::ImplementationSpecific, "refused"),
     };
-    // A quota can stay exhausted, and a disconnected client would resend the message forever.
-    if version.is_v5() || matches!(reply, Reply::Error(RequestError::OverQuota)) {
+    if version.is_v5() {
         ReplyAction::Ack(code)
     } else {
         // Older versions cannot reject a message, and a PUBACK would falsely confirm it

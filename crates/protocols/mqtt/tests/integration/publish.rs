@@ -106,15 +106,16 @@ fn rejected_publish_is_reported_per_version() {
             assert_eq!(retried, format!("publish a {qos:?} stored"), "the identifier is free");
         }
         for version in [V31, V311] {
-            let mut script = Script::open(version);
-            script.send_packet(publish("a", qos, 1));
-            let output = script.reply(Reply::Error(RequestError::StorageUnavailable));
-            assert_eq!(output, "close rejected", "older versions cannot reject a publish");
-            for error in [RequestError::PermissionDenied, RequestError::OverQuota] {
+            for error in [RequestError::StorageUnavailable, RequestError::OverQuota] {
                 let mut script = Script::open(version);
                 script.send_packet(publish("a", qos, 1));
-                assert_eq!(script.reply(Reply::Error(error)), format!("{name} #1"));
+                let output = script.reply(Reply::Error(error));
+                assert_eq!(output, "close rejected", "older versions cannot reject a publish");
             }
+            let mut script = Script::open(version);
+            script.send_packet(publish("a", qos, 1));
+            let output = script.reply(Reply::Error(RequestError::PermissionDenied));
+            assert_eq!(output, format!("{name} #1"));
         }
     }
 }
