@@ -2,6 +2,7 @@
 //! index of open transactions.
 
 mod clients;
+mod locks;
 mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,10 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use self::clients::{Clients, ENTRY_BYTES};
-use self::rows::{GROUP, OFFSET, ROW_BYTES, Rows, STREAM, TRANSACTION, key, offset_key, offset_of};
+use self::locks::Locks;
+use self::rows::{
+    GROUP, LOCK, OFFSET, ROW_BYTES, Rows, STREAM, TRANSACTION, key, offset_key, offset_of,
+};
 use crate::commands::{
     COORDINATOR, Command, Event, GroupSettings, GroupState, Queue, Rejection, Transaction, json,
 };
@@ -40,6 +44,7 @@ fn transaction_key(id: u64) -> Bytes {
 pub(crate) struct GroupCoordinator {
     rows: Rows,
     clients: Clients,
+    locks: Locks,
     /// The open transactions with the number of their checks since the start.
     transactions: BTreeMap<u64, (Transaction, u32)>,
     /// The Unix time of each transaction's next check, unless it waits for a producer.
@@ -58,6 +63,7 @@ impl Default for GroupCoordinator {
         Self {
             rows: Rows::default(),
             clients: Clients::default(),
+            locks: Locks::default(),
             transactions: BTreeMap::new(),
             due: BTreeSet::new(),
             parked: BTreeSet::new(),
@@ -200,10 +206,10 @@ impl GroupCoordinator {
                 return ok(&row.and_then(|row| row[..].try_into().ok()).map(u64::from_be_bytes));
             }
             Command::Lock { client, queues } => {
-                self.admit(self.clients.unlocked(group, &queues))?;
-                return ok(&self.clients.lock(now.instant, group, &client, queues));
+                self.admit(self.locks.unlocked(group, &queues))?;
+                return ok(&self.locks.lock(now.unix_ms, group, &client, queues, out));
             }
-            Command::Unlock { client, queues } => self.clients.unlock(group, &client, queues),
+            Command::Unlock { client, queues } => self.locks.unlock(group, &client, &queues, out),
             Command::List => {
                 let names = self.rows.with_prefix(GROUP.into());
                 return ok(&names
@@ -243,6 +249,9 @@ impl Coordinator for GroupCoordinator {
     }
 
     fn restore(&mut self, key: &[u8], value: &[u8]) {
+        if key.starts_with(LOCK) {
+            return self.locks.restore(key, value);
+        }
         self.rows.apply(Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
         self.index(key);
     }
@@ -322,7 +331,9 @@ impl Coordinator for GroupCoordinator {
     }
 
     fn memory_bytes(&self) -> usize {
-        self.rows.len() * ROW_BYTES + self.transactions.len() * ENTRY_BYTES + self.clients.memory()
+        self.rows.len() * ROW_BYTES
+            + (self.transactions.len() + self.locks.len()) * ENTRY_BYTES
+            + self.clients.memory()
     }
 
     fn set_available_memory(&mut self, bytes: usize) {
@@ -330,6 +341,10 @@ impl Coordinator for GroupCoordinator {
     }
 
     fn revert(&mut self, _: Now, key: &[u8], stored: Option<&[u8]>) {
+        if key.starts_with(LOCK) {
+            // The client has been granted the lock, and its next renewal writes the row again.
+            return;
+        }
         self.rows.apply(Bytes::copy_from_slice(key), stored.map(Bytes::copy_from_slice));
         self.index(key);
     }
@@ -391,6 +406,24 @@ mod tests {
         assert_eq!(fixture.send(1, &lock("b")), [r#"{"Ok":[]}"#]);
         fixture.advance(60_000);
         assert_eq!(fixture.send(1, &lock("b")), granted);
+    }
+
+    #[test]
+    fn lock_is_restored_from_its_row_and_survives_a_refused_write() {
+        let lock = |client: &str| Command::Lock {
+            client: client.to_owned(),
+            queues: vec![Queue::new(b"s", 0)],
+        };
+        let (mut old, mut new, mut out) = (Fixture::new(), Fixture::new(), Effects::default());
+        let conn = ConnId { worker: 0, slot: 0, generation: 0 };
+        old.0.execute(old.1, conn, "g", lock("a"), &mut out).unwrap();
+        for (key, row) in out.best_effort_rows {
+            old.0.revert(old.1, &key, None);
+            new.0.restore(&key, &row.unwrap());
+        }
+        for fixture in [&mut old, &mut new] {
+            assert_eq!(fixture.send(1, &lock("b")), [r#"{"Ok":[]}"#]);
+        }
     }
 
     #[test]

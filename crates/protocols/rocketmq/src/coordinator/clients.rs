@@ -1,20 +1,16 @@
-//! The state of the coordinator that ends with a connection or a timeout: members, locks, producers
-//! and their events.
+//! The state of the coordinator that ends with a connection: members, producers and their events.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
 use broker_api::{ConnId, Effects, Requester};
 use model::reached_limits::exceeds;
 
-use crate::commands::{Event, Queue, Rejection, json};
+use crate::commands::{Event, Rejection, json};
 
 /// Maximum number of memberships, and of producer registrations, of one connection.
 const REGISTRATIONS_MAX: usize = 4096;
 /// Maximum number of transaction checks that wait for one connection.
 const CHECKS_MAX: usize = 256;
-/// The time after which a lock expires. Clients renew it every 20 seconds and trust it for 30.
-const LOCK_TIME: Duration = Duration::from_secs(60);
 /// The approximate memory of a membership, a registration, a lock or an event, in bytes.
 pub(super) const ENTRY_BYTES: usize = 768;
 
@@ -33,16 +29,13 @@ pub(super) struct Clients {
     /// The client ids and connections of each group, and whether they divide the queues.
     members: BTreeMap<String, BTreeMap<(String, ConnId), bool>>,
     producers: BTreeMap<String, BTreeSet<ConnId>>,
-    /// The holder of each locked queue of a group, and the end of the lock.
-    locks: BTreeMap<(String, Queue), (String, Instant)>,
-    next_sweep: Option<Instant>,
     /// The number of memberships, registrations and events.
     entries: usize,
 }
 
 impl Clients {
     pub(super) fn memory(&self) -> usize {
-        (self.connections.len() + self.entries + self.locks.len()) * ENTRY_BYTES
+        (self.connections.len() + self.entries) * ENTRY_BYTES
     }
 
     pub(super) fn is_member(&self, conn: ConnId, group: &str, client: &str) -> bool {
@@ -156,49 +149,7 @@ impl Clients {
         Some((conn, self.connections.get(&conn)?.events.len() < CHECKS_MAX))
     }
 
-    /// Locks the queues that no other client holds, and returns them.
-    pub(super) fn lock(
-        &mut self,
-        now: Instant,
-        group: &str,
-        client: &str,
-        mut queues: Vec<Queue>,
-    ) -> Vec<Queue> {
-        if self.next_sweep.is_none_or(|at| at <= now) {
-            self.locks.retain(|_, (_, until)| now < *until);
-            self.next_sweep = Some(now + LOCK_TIME);
-        }
-        queues.retain(|queue| {
-            let key = (group.to_owned(), queue.clone());
-            let is_free = self
-                .locks
-                .get(&key)
-                .is_none_or(|(holder, until)| holder == client || *until <= now);
-            if is_free {
-                self.locks.insert(key, (client.to_owned(), now + LOCK_TIME));
-            }
-            is_free
-        });
-        queues
-    }
-
-    /// Returns the number of these queues that have no lock yet.
-    pub(super) fn unlocked(&self, group: &str, queues: &[Queue]) -> usize {
-        queues
-            .iter()
-            .filter(|queue| !self.locks.contains_key(&(group.to_owned(), (*queue).clone())))
-            .count()
-    }
-
-    pub(super) fn unlock(&mut self, group: &str, client: &str, queues: Vec<Queue>) {
-        for key in queues.into_iter().map(|queue| (group.to_owned(), queue)) {
-            if self.locks.get(&key).is_some_and(|(holder, _)| holder == client) {
-                self.locks.remove(&key);
-            }
-        }
-    }
-
-    /// Removes a connection. Its locks stay, because its client can still be processing messages.
+    /// Removes a connection.
     pub(super) fn on_disconnect(&mut self, conn: ConnId, out: &mut Effects) {
         let Some(own) = self.connections.remove(&conn) else { return };
         self.entries -= own.events.len();

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! g [group]                          -> settings as JSON
+//! l [group] 0 [stream] 0 [queue u32] -> [Unix time of the renewal in ms: i64][client id]
 //! o [group] 0 [stream] 0 [queue u32] -> offset u64
 //! s [group] 0 [stream]               -> empty; the group has shared consumers on the stream
 //! t [id u64]                         -> transaction as JSON
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use crate::commands::Queue;
 
 pub(super) const GROUP: &[u8] = b"g";
+pub(super) const LOCK: &[u8] = b"l";
 pub(super) const OFFSET: &[u8] = b"o";
 pub(super) const STREAM: &[u8] = b"s";
 pub(super) const TRANSACTION: &[u8] = b"t";
@@ -33,8 +35,12 @@ pub(super) fn key(parts: &[&[u8]]) -> Bytes {
     parts.concat().into()
 }
 
-pub(super) fn offset_key(group: &str, Queue { stream, queue }: &Queue) -> Bytes {
-    key(&[OFFSET, group.as_bytes(), b"\0", stream.as_bytes(), b"\0", &queue.to_be_bytes()])
+pub(super) fn offset_key(group: &str, queue: &Queue) -> Bytes {
+    queue_key(OFFSET, group, queue)
+}
+
+pub(super) fn queue_key(kind: &[u8], group: &str, Queue { stream, queue }: &Queue) -> Bytes {
+    key(&[kind, group.as_bytes(), b"\0", stream.as_bytes(), b"\0", &queue.to_be_bytes()])
 }
 
 /// Decodes a row of a committed offset.
