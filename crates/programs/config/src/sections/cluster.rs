@@ -61,7 +61,7 @@ section! {
         /// cannot be removed.
         pub data_shards: u32 = 0,
         /// Time after which spare nodes take over the replicas and the vote of a node that is
-        /// offline. `none` waits for the node or for an operator.
+        /// offline, or a replica that is stuck. `none` waits for the node or for an operator.
         pub replace_after: OptionalLimit<ConfigDuration> =
             OptionalLimit(Some(ConfigDuration(600_000))),
         /// Whether the live MQTT and NATS messages of busy publishers go straight from broker to

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use storage::replica::Replica;
 
 use super::engines;
-use config::Config;
+use config::{Config, checksum};
 
 const DIRECTORY: &str = "shards";
 const TABLE_FILE: &str = "table";
@@ -81,9 +81,14 @@ impl ShardDirectories {
         }
     }
 
-    /// Returns the content of a small file, if it is readable.
+    /// Returns the content of a small file, if it is readable and intact.
     pub fn read(&self, name: &str) -> Option<Bytes> {
-        fs::read(self.root.join(name)).ok().map(Bytes::from)
+        let path = self.root.join(name);
+        let file = fs::read(&path).ok()?;
+        let content = checksum::verify(&file).inspect_err(|error| {
+            tracing::warn!("replacing {} with the copy of another node: {error}", path.display());
+        });
+        content.ok().map(Bytes::copy_from_slice)
     }
 
     /// Replaces a small file atomically.
@@ -97,7 +102,7 @@ impl ShardDirectories {
         let temporary = path.with_extension("new");
         let mut file =
             File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(content)?;
+        file.write_all(&checksum::add(content))?;
         file.sync_all()?;
         fs::rename(temporary, path)?;
         File::open(&self.root)?.sync_all()
