@@ -429,7 +429,10 @@ impl Engine for JournalEngine {
     }
 
     fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
-        self.read_state.tier().map(|tier| tier.lost_offsets()).unwrap_or_default()
+        let mut all = self.read_state.tier().map(|tier| tier.lost_offsets()).unwrap_or_default();
+        all.extend(self.read_state.repairs().into_iter().flat_map(|repairs| repairs.lost()));
+        all.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
+        all
     }
 
     fn purge_lost(&self, log: LogId, below: Offset) -> Result<u64, SubmitError> {
@@ -438,6 +441,10 @@ impl Engine for JournalEngine {
 
     fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
         self.read_state.state().deleted(log, range, limit)
+    }
+
+    fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        self.read_state.state().excluded(log, range, limit)
     }
 
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {

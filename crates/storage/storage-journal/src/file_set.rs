@@ -4,6 +4,7 @@
 //! fixed group. Maintenance continues meanwhile. It defers the removal of pinned data files and
 //! state tables, and a pinned segment is never recycled, because the set holds its open file.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +17,7 @@ use crate::manifest::{self, ManifestState};
 use crate::read_state::ReadState;
 use crate::wal::Segments;
 use crate::wal::recovery::{self, GroupRead};
-use crate::wal::segment::{self, FIRST_GROUP, Segment};
+use crate::wal::segment::{self, FIRST_GROUP, Segment, SegmentHeader};
 
 /// Creates file sets, and removes the files that neither the manifest nor a set needs.
 #[derive(Debug)]
@@ -37,6 +38,8 @@ struct PinState {
     pinned: Vec<Arc<ManifestState>>,
     /// The files that only sets still need.
     obsolete: Vec<String>,
+    /// See [`FilePins::take_damaged`].
+    damaged: BTreeMap<String, String>,
     /// `true` after a snapshot has replaced the directory, whose names now refer to other files.
     is_replaced: bool,
 }
@@ -85,6 +88,12 @@ impl FilePins {
     /// Returns `true` if a set pins files.
     pub(crate) fn has_sets(&self) -> bool {
         !self.state().pinned.is_empty()
+    }
+
+    /// Returns the files that the sets of a single node have found damaged since the last call, each
+    /// with its problem. Maintenance can have replaced some of them already.
+    pub(crate) fn take_damaged(&self) -> BTreeMap<String, String> {
+        std::mem::take(&mut self.state().damaged)
     }
 
     /// Makes all sets unreadable, because their files are about to be replaced.
@@ -228,17 +237,30 @@ impl FileSet {
         Err(error)
     }
 
-    /// Has a replica repair a file, if the error shows that it is damaged.
+    /// Has maintenance replace a file, if the error shows that it is damaged.
     fn report(&self, name: &str, error: &io::Error) {
         let is_damage = vfs::is_damage(error) || error.kind() == io::ErrorKind::InvalidData;
-        if is_damage && self.pins.read_state.is_replica() && !self.pins.is_replaced() {
-            self.pins.read_state.report_damage(name, &error.to_string(), None);
+        if !is_damage || self.pins.is_replaced() {
+            return;
+        }
+        let read_state = &self.pins.read_state;
+        if read_state.is_replica() {
+            read_state.report_damage(name, &error.to_string(), None);
+        } else {
+            self.pins.state().damaged.insert(name.to_owned(), error.to_string());
+            read_state.maintenance_signal.notify();
         }
     }
 
     fn find_damage(&self, file: &PinnedFile) -> Option<String> {
         let vfs = &self.pins.vfs;
         if let Some(Source::Segment(segment)) = &file.source {
+            let header = vfs::read_bytes(segment.file(), 0, FIRST_GROUP as usize);
+            match header.map(|bytes| SegmentHeader::bad_copies(&bytes).next()) {
+                Ok(None) => {}
+                Ok(Some(at)) => return Some(format!("the header at byte {at} is corrupt")),
+                Err(error) => return Some(error.to_string()),
+            }
             let (mut position, mut lsn) = (FIRST_GROUP, segment.header.first_lsn);
             while position < file.length {
                 match recovery::read_group(segment, position, lsn) {

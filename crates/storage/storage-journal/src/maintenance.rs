@@ -237,6 +237,7 @@ impl Maintenance {
     /// Runs the most urgent step. Returns `true` if it did any work.
     pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
         self.scan_if_due(sync_barrier);
+        self.report_pinned_damage(sync_barrier);
         let has_requested_seal = self.track_repairs();
         // A failure is reported by the next checkpoint, which requires the saved list.
         let _ = self.read_state.damage_list().save(self.vfs.as_ref());

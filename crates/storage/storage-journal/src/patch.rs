@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::{BufMut, Bytes};
 use model::subject::Subject;
 use storage::replica::RecordRange;
-use storage::{LogId, Offset, Subjects};
+use storage::{LogId, Offset, Subjects, ranges};
 
 use crate::files::FileId;
 use crate::files::data_file::FlushedBatch;
@@ -27,6 +27,10 @@ use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length};
 use crate::format::frame::put;
 use crate::fs::vfs::{self, Vfs, VfsFile};
 use crate::quarantine::Quarantine;
+
+/// The number of rounds after which a missing range counts as lost. The first one can have begun
+/// before the request, and a connection can fail in the second.
+const LOST_ROUNDS: u8 = 3;
 
 /// Receives batches in offset order.
 pub(crate) type BatchSink<'a> = &'a mut dyn FnMut(&FlushedBatch) -> io::Result<()>;
@@ -131,8 +135,7 @@ impl Repairs {
         });
         let create = || Patch::create(&self.vfs, target).map(Arc::new);
         let patch = self.patch(target).map_or_else(create, Ok)?;
-        let missing = all.into_iter().map(|it| ((it.log, it.offsets.start), it.offsets.end));
-        lock(&patch.state).missing = missing.collect();
+        lock(&patch.state).missing = all.into_iter().map(Missing::entry).collect();
         lock(&self.patches).insert(target, patch);
         Ok(())
     }
@@ -143,15 +146,30 @@ impl Repairs {
 
     /// Returns the requested ranges that have not arrived.
     pub(crate) fn missing(&self) -> Vec<RecordRange> {
+        self.missing_for(0)
+    }
+
+    /// Returns the missing ranges that the other replicas have repeatedly failed to send.
+    pub(crate) fn lost(&self) -> impl Iterator<Item = (LogId, Range<Offset>)> + use<> {
+        self.missing_for(LOST_ROUNDS).into_iter().map(|range| (range.log, range.offsets))
+    }
+
+    fn missing_for(&self, rounds: u8) -> Vec<RecordRange> {
         let mut all = Vec::new();
         for patch in self.all() {
             let state = lock(&patch.state);
-            let ranges = state.missing.iter();
-            all.extend(
-                ranges.map(|(&(log, start), &end)| RecordRange { log, offsets: start..end }),
-            );
+            let due = state.missing.values().filter(|missing| missing.rounds >= rounds);
+            all.extend(due.map(|missing| missing.range.clone()));
         }
         all
+    }
+
+    /// Notes that every other replica has been asked for the missing ranges.
+    pub(crate) fn end_round(&self) {
+        for patch in self.all() {
+            let missing = &mut lock(&patch.state).missing;
+            missing.values_mut().for_each(|it| it.rounds = it.rounds.saturating_add(1));
+        }
     }
 
     /// Drops the patches of repaired targets, and the requests for records that have been deleted.
@@ -164,22 +182,22 @@ impl Repairs {
         let all = self.all();
         lock(&self.patches).retain(|target, _| is_damaged(*target));
         for patch in &all {
-            let missing = &mut lock(&patch.state).missing;
-            missing
-                .retain(|&(log, start), end| is_needed(&RecordRange { log, offsets: start..*end }));
+            lock(&patch.state).missing.retain(|_, missing| is_needed(&missing.range));
         }
     }
 
-    /// Stores a chunk that begins a missing range, and returns the offset at which it ends.
+    /// Stores a chunk that begins in a missing range, and returns the offset at which it ends.
     pub(crate) fn import(&self, bytes: &Bytes) -> io::Result<Offset> {
         let RecordRange { log, offsets } =
             Chunk::decode(bytes.clone()).map_err(io::Error::other)?.range;
         let key = (log, offsets.start);
         for patch in self.all() {
             let mut state = lock(&patch.state);
-            if !state.missing.contains_key(&key) {
+            let nearest = state.missing.range((log, 0)..=key).next_back();
+            let Some((&begin, _)) = nearest.filter(|(_, it)| offsets.start < it.range.offsets.end)
+            else {
                 continue;
-            }
+            };
             let stored =
                 StoredChunk { end: offsets.end, position: state.length, length: bytes.len() };
             drop(state);
@@ -188,8 +206,11 @@ impl Repairs {
             state = lock(&patch.state);
             state.length += bytes.len() as u64;
             state.chunks.insert(key, stored);
-            if let Some(end) = state.missing.remove(&key).filter(|end| offsets.end < *end) {
-                state.missing.insert((log, offsets.end), end);
+            if let Some(Missing { range, .. }) = state.missing.remove(&begin) {
+                let rest = ranges::gaps(&range.offsets, std::slice::from_ref(&offsets)).into_iter();
+                state
+                    .missing
+                    .extend(rest.map(|offsets| Missing::entry(RecordRange { log, offsets })));
             }
         }
         Ok(offsets.end)
@@ -207,13 +228,26 @@ pub(crate) struct Patch {
 
 #[derive(Debug, Default)]
 struct PatchState {
-    /// The end of each missing range, by its log and start.
-    missing: BTreeMap<(LogId, Offset), Offset>,
+    /// The missing ranges, by their log and start.
+    missing: BTreeMap<(LogId, Offset), Missing>,
     chunks: BTreeMap<(LogId, Offset), StoredChunk>,
     /// The length of the file.
     length: u64,
     /// The chunk that was read last, with its position. A flush asks for one batch at a time.
     recent: Option<(u64, Arc<Chunk>)>,
+}
+
+#[derive(Debug)]
+struct Missing {
+    range: RecordRange,
+    /// The number of rounds that have ended since the request, or since a part of it has arrived.
+    rounds: u8,
+}
+
+impl Missing {
+    fn entry(range: RecordRange) -> ((LogId, Offset), Self) {
+        ((range.log, range.offsets.start), Self { range, rounds: 0 })
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -234,22 +268,28 @@ impl Patch {
         Ok(Self { vfs: vfs.clone(), file: vfs.create(&name)?, name, state: Mutex::default() })
     }
 
-    /// Passes on the fetched batches from the start of a range. Returns the rest of the range.
+    /// Passes on the fetched batches of a range. Returns the parts that have not been fetched.
     pub(crate) fn read(
         &self,
         log: LogId,
         mut offsets: Range<Offset>,
         take: BatchSink<'_>,
-    ) -> io::Result<Range<Offset>> {
-        while !offsets.is_empty()
-            && let Some(chunk) = self.chunk_at(log, offsets.start)
-        {
+    ) -> io::Result<Vec<Range<Offset>>> {
+        let mut gaps = Vec::new();
+        while !offsets.is_empty() {
+            let Some(chunk) = self.chunk_at(log, offsets.start) else {
+                let later = (log, offsets.start + 1)..(log, offsets.end);
+                let next = lock(&self.state).chunks.range(later).next().map(|(key, _)| key.1);
+                let end = next.unwrap_or(offsets.end);
+                gaps.push(std::mem::replace(&mut offsets.start, end)..end);
+                continue;
+            };
             let first = chunk.batches.partition_point(|batch| batch.base < offsets.start);
             let batches = chunk.batches.iter().skip(first);
             batches.take_while(|batch| batch.base < offsets.end).try_for_each(&mut *take)?;
             offsets.start = chunk.range.offsets.end;
         }
-        Ok(offsets)
+        Ok(gaps)
     }
 
     /// Returns the chunk with an offset. One that cannot be read back counts as missing again.

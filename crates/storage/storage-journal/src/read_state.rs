@@ -245,9 +245,9 @@ impl ReadState {
         self.repairs().map_or(&self.quarantine, |repairs| &repairs.files)
     }
 
-    /// Returns `true` if a record of the range is visible or pinned.
+    /// Returns `true` if a record of the range is visible or pinned, and has not been given up.
     pub(crate) fn is_needed(&self, RecordRange { log, offsets }: &RecordRange) -> bool {
-        !offsets.is_empty() && self.state().needed_in(*log, offsets.start, offsets.end - 1) > 0
+        !offsets.is_empty() && self.state().needs_repair(*log, offsets)
     }
 
     pub(crate) fn state(&self) -> RwLockReadGuard<'_, State<BatchLocation>> {

@@ -255,6 +255,12 @@ impl Replica for JournalReplica {
         self.shared.read_state().repairs().map(Repairs::missing).unwrap_or_default()
     }
 
+    fn end_fetch_round(&self) {
+        if let Some(repairs) = self.shared.read_state().repairs() {
+            repairs.end_round();
+        }
+    }
+
     fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>) {
         let parts = self.shared.lock().parts.clone();
         self.shared.spawn(move || done(records::export(&parts, &range).map_err(ReplicaError)));

@@ -608,6 +608,10 @@ fn assert_purges_only(node: &mut Node, damaged: &[u64]) {
     }
     node.offsets(LOG).unwrap_err();
     let purged = LOGS.map(|log| node.journal.purge_lost(log, u64::MAX).unwrap());
+    for (log, offsets) in &lost {
+        let noted = node.journal.repair_losses(*log);
+        assert!(storage::ranges::gaps(offsets, &noted).is_empty(), "copiers count {offsets:?}");
+    }
     assert_eq!(purged, [1_000 - kept.len() as u64, 0, 0]);
     node.settle();
     check_queries(node, LOG, &kept, &mut Random::new(1));

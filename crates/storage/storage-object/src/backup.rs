@@ -26,7 +26,9 @@ pub use self::catalog::{CatalogWriter, RedactRow, StoredCatalog};
 pub use self::manifest::{BackupSummary, ShardCopy};
 pub use self::operations::{BackupRequest, Backups, OperationState, OperationStatus};
 pub use self::repository::{Repository, UploadOptions};
-pub use self::restore::{RESTORE_MARKER, RestoreTarget, Restored, RestoredEngines, restore};
+pub use self::restore::{
+    LOCK_FILE, RESTORE_MARKER, RestoreTarget, Restored, RestoredEngines, restore,
+};
 pub use self::source::{BackupSource, PausedShard, PinnedShard, ShardSource, SingleShard};
 
 /// The reason why an operation on backups has failed.
@@ -38,6 +40,12 @@ pub enum BackupError {
     /// A file of the data directory cannot be read or written.
     #[error("failed to access the data directory: {0}")]
     Io(#[from] io::Error),
+    /// A file of the data directory does not have its checksums. Its repair has been started.
+    #[error(
+        "the data directory has a damaged file: {0}; the server is replacing it, so create the \
+         backup again, and run `robust-ctl doctor` if it fails again"
+    )]
+    Damaged(io::Error),
     /// The engine has rejected a write.
     #[error(transparent)]
     Write(#[from] SubmitError),

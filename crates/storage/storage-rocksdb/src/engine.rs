@@ -168,6 +168,10 @@ impl Engine for RocksDbEngine {
         self.shared.state().deleted(log, range, limit)
     }
 
+    fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        self.shared.state().excluded(log, range, limit)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.shared.state().retention(log)
     }

@@ -924,7 +924,8 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     }
 
     /// Returns the offsets whose only copy is in an object that is known to be missing or
-    /// unreadable, in order. Reads of them fail, because the object can come back (ADR 113).
+    /// unreadable (ADR 113), and the damaged ones that no other replica has sent (ADR 116), in order.
+    /// Reads of them fail, because the object or a replica can come back.
     fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
         Vec::new()
     }
@@ -956,6 +957,11 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// individually. Offsets below the log start, aborted records, the markers of transactions and the
     /// unused offsets of a lease are not among them.
     fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
+
+    /// Like [`Engine::deleted`], for the aborted records and the markers that are still stored.
+    fn excluded(&self, _log: LogId, _range: Range<Offset>, _limit: usize) -> Vec<Range<Offset>> {
+        Vec::new()
+    }
 
     /// Returns the retention policy of `log`, or `None` if it does not exist.
     fn retention(&self, log: LogId) -> Option<RetentionPolicy>;

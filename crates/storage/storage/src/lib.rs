@@ -48,7 +48,9 @@ pub use downloads::{DownloadGuard, Downloads};
 pub use engine::*;
 pub use format::{batch, compression, record};
 pub use measure::measure;
-pub use namespace::{CHECKPOINTS_TABLE, checkpoints_of_log, row_in_tenant, tenant_of_log};
+pub use namespace::{
+    CHECKPOINTS_TABLE, ROWS as TENANT_ROWS_TABLE, checkpoints_of_log, row_in_tenant, tenant_of_log,
+};
 pub use removals::{RemovalCounters, RemovalCounts, RemovalReason};
 pub use tenant::TenantEngine;
 pub use transaction::{BatchKind, Isolation, ProducerStatus};

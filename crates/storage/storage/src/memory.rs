@@ -208,6 +208,10 @@ impl Engine for MemoryEngine {
         self.state().deleted(log, range, limit)
     }
 
+    fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        self.state().excluded(log, range, limit)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.state().retention(log)
     }

@@ -8,7 +8,7 @@ use crate::engine::{LogId, Table};
 /// big-endian id under which the tenant knows the log.
 pub const CHECKPOINTS_TABLE: Table = "checkpoints";
 /// The table that stores the rows of all tenants.
-pub(crate) const ROWS: Table = "parts";
+pub const ROWS: Table = "parts";
 /// The number of bits of a log id that are local to the tenant.
 pub(crate) const LOG_BITS: u32 = 40;
 

@@ -207,8 +207,12 @@ pub trait Replica: Send + Sync + fmt::Debug {
     /// Returns the records that a repair needs from another replica.
     fn missing_records(&self) -> Vec<RecordRange>;
 
-    /// Reads about 1 MiB from the start of a range that another replica misses. This replica must
-    /// have applied the entries that the other one has.
+    /// Notes that every other replica has been asked for the missing records. Those that stay missing
+    /// for several rounds become [`Engine::lost_offsets`].
+    fn end_fetch_round(&self);
+
+    /// Reads about 1 MiB of a range that another replica misses, from the first record that this
+    /// replica can read. The result ends at the latest with the records that it has applied.
     fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>);
 
     /// Verifies and stores a result of [`Replica::export_records`], and completes with the offset at

@@ -281,6 +281,10 @@ impl Engine for TenantEngine {
         self.engine.deleted(self.log(log), range, limit)
     }
 
+    fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        self.engine.excluded(self.log(log), range, limit)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.engine.retention(self.log(log))
     }

@@ -222,6 +222,10 @@ impl Replica for SimulatedReplica {
         self.inner.missing_records()
     }
 
+    fn end_fetch_round(&self) {
+        self.inner.end_fetch_round();
+    }
+
     fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>) {
         self.journal().export_records(range, done);
     }

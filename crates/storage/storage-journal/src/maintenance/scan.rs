@@ -83,6 +83,27 @@ impl Maintenance {
         self.scanner.next_pass = now + pause.clamp(PAUSE_MIN, PAUSE_MAX);
     }
 
+    /// Treats the damage that a backup has found like that of the scan, if its file is still in use.
+    pub(super) fn report_pinned_damage(&mut self, sync: SyncBarrier<'_>) {
+        for (name, problem) in self.pins.take_damaged() {
+            if let Some((id, _)) = data_file::parse_name(&name) {
+                if self
+                    .manifest
+                    .as_ref()
+                    .is_some_and(|it| it.content().data_files.contains_key(&id))
+                {
+                    self.read_state.report_damage(&name, &problem, None);
+                }
+            } else if let Some(sequence) = segment::parse_name(&name) {
+                if self.segments.get(sequence).is_some() {
+                    self.report_segment(sequence, &problem, sync);
+                }
+            } else if self.checkpoint.files().iter().any(|it| state_table::name(it.id) == name) {
+                self.report_table(&name, &problem);
+            }
+        }
+    }
+
     /// Runs a whole pass now.
     pub(crate) fn scan(&mut self, sync: SyncBarrier<'_>) {
         self.begin_scan();
@@ -138,16 +159,16 @@ impl Maintenance {
             state_table::verify(self.vfs.as_ref(), id).into_iter().find(|error| error.is_damage())
         };
         match find().and_then(|_| find()) {
-            Some(error) => {
-                let name = state_table::name(id);
-                let reason =
-                    format!("{error}; the checkpoint is written again, so nothing is lost");
-                self.read_state.report_damage(&name, &reason, None);
-                self.checkpoint.set_damaged(&name, &reason);
-            }
+            Some(error) => self.report_table(&state_table::name(id), &error.to_string()),
             None => self.copies.recheck(id),
         }
         Some(2 * table.bytes)
+    }
+
+    fn report_table(&mut self, name: &str, problem: &str) {
+        let reason = format!("{problem}; the checkpoint is written again, so nothing is lost");
+        self.read_state.report_damage(name, &reason, None);
+        self.checkpoint.set_damaged(name, &reason);
     }
 
     fn scan_segment_header(&mut self, sequence: u64, sync: SyncBarrier<'_>) -> Option<u64> {

@@ -102,8 +102,8 @@ impl<'a> LogReader<'a> {
     pub(crate) fn patch_skipped(&self, take: BatchSink<'_>) -> io::Result<()> {
         let (Some(patch), Some(log)) = (&self.patch, self.log) else { return Ok(()) };
         for offsets in self.unpatched.take() {
-            let rest = patch.read(log, offsets, take)?;
-            self.skipped.borrow_mut().extend(Some(rest).filter(|rest| !rest.is_empty()));
+            let gaps = patch.read(log, offsets, take)?;
+            self.skipped.borrow_mut().extend(gaps);
         }
         Ok(())
     }

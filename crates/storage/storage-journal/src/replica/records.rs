@@ -18,44 +18,54 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// The number of WAL batches that are looked up per lock acquisition.
 const LOOKUP_BATCHES: usize = 100;
 
-/// Reads a chunk from the start of a range. It ends before damage of this replica.
+/// Reads a chunk from the first readable record of a range. It ends before further damage, and
+/// before the records that this replica has not applied.
 pub(super) fn export(parts: &EngineParts, range: &RecordRange) -> Result<Bytes, String> {
-    let RecordRange { log, offsets } = range;
-    let (mut batches, mut next, mut bytes) = (Vec::new(), offsets.start, 0);
-    while next < offsets.end && bytes < CHUNK_BYTES {
-        let known = batches.len();
-        match read(&parts.read_state, *log, next..offsets.end, &mut batches) {
-            Ok(end) => next = end.min(offsets.end),
-            Err(_) if next > offsets.start => break,
-            Err(FetchError::Failed(error)) => return Err(error.to_string()),
-            Err(FetchError::Moved | FetchError::Lost) => {
-                return Err("the records were moved while they were read".to_owned());
-            }
+    let (read_state, log) = (&*parts.read_state, range.log);
+    let end = range.offsets.end.min(read_state.state().end_of(log));
+    let (mut start, mut next) = (range.offsets.start, range.offsets.start);
+    let (mut batches, mut bytes) = (Vec::new(), 0);
+    while next < end && bytes < CHUNK_BYTES {
+        let (known, reader) = (batches.len(), read_state.reader(log));
+        match read(read_state, &reader, log, next..end, &mut batches) {
+            Ok(read_end) => next = read_end.min(end),
+            Err(_) if next > start => break,
+            Err(error) => match (reader.into_skipped().map(|(_, it)| it.end).max(), error) {
+                (Some(after), _) if after > next => (start, next) = (after, after),
+                (_, FetchError::Failed(error)) => return Err(error.to_string()),
+                (_, FetchError::Moved | FetchError::Lost) => {
+                    return Err("the records were moved while they were read".to_owned());
+                }
+            },
         }
         bytes += batches.iter().skip(known).map(|batch| batch.bytes.len()).sum::<usize>();
     }
     if parts.pins.is_replaced() {
         return Err("a snapshot has replaced the data directory".to_owned());
     }
-    let offsets = offsets.start..next;
+    let offsets = start..next;
+    if offsets.is_empty() {
+        return Err("the records are damaged or have not been applied".to_owned());
+    }
     batches.retain(|batch| offsets.contains(&batch.base));
-    Ok(Chunk { range: RecordRange { log: *log, offsets }, batches }.encode())
+    Ok(Chunk { range: RecordRange { log, offsets }, batches }.encode())
 }
 
 /// Adds the first batches of a range, and returns the offset up to which none is missing.
 fn read(
     read_state: &ReadState,
+    reader: &LogReader<'_>,
     log: LogId,
     offsets: Range<Offset>,
     batches: &mut Vec<FlushedBatch>,
 ) -> Result<Offset, FetchError> {
-    let (reader, state) = (read_state.reader(log), read_state.state());
+    let state = read_state.state();
     if let Some(extent) = state.extents(log).into_iter().find(|it| it.last >= offsets.start) {
         drop(state);
         if extent.base >= offsets.end {
             return Ok(offsets.end);
         }
-        let found = read_extent(&reader, &extent, offsets.start)?;
+        let found = read_extent(reader, &extent, offsets.start)?;
         let last = found.last().map_or(extent.last, |batch| batch.last);
         batches.extend(found);
         return Ok(last + 1);

@@ -1,20 +1,54 @@
-//! Gives up the records of lost objects (ADR 113).
+//! Gives up the records of lost objects (ADR 113), and those that no replica can read (ADR 116).
 //!
-//! One write deletes the records and removes their extent from the index of the tier. Queues and
-//! sessions then find a gap, which they skip like the records of a damaged file.
+//! One write deletes the records, and removes their extent from the index of the tier or lets the
+//! repair leave them out. Queues and sessions then find a gap, which they skip.
 
 use std::sync::atomic::Ordering;
 
-use storage::{Engine, LogId, Offset, Op, SubmitError};
+use storage::{Engine, LogId, Offset, SubmitError};
 
 use super::commit;
 use super::salvage::DamagedObject;
 use crate::format::tier_rows::TierEpoch;
 use crate::read_state::{ReadState, object_extents};
 
-/// See [`Engine::purge_lost`]. An extent is purged only as a whole, and only if another attempt
-/// to read it finds no record.
+/// See [`Engine::purge_lost`].
 pub(crate) fn purge_lost(
+    read_state: &ReadState,
+    engine: &dyn Engine,
+    log: LogId,
+    below: Offset,
+) -> Result<u64, SubmitError> {
+    let unrepaired = purge_unrepaired(read_state, engine, log, below)?;
+    Ok(unrepaired + purge_objects(read_state, engine, log, below)?)
+}
+
+fn purge_unrepaired(
+    read_state: &ReadState,
+    engine: &dyn Engine,
+    log: LogId,
+    below: Offset,
+) -> Result<u64, SubmitError> {
+    let lost = read_state.repairs().into_iter().flat_map(|repairs| repairs.lost());
+    let ranges: Vec<_> = lost
+        .filter(|(other, offsets)| *other == log && offsets.end <= below)
+        .map(|it| it.1)
+        .collect();
+    if ranges.is_empty() {
+        return Ok(0);
+    }
+    let state = read_state.state();
+    let records = ranges.iter().map(|it| state.live_in(log, it.start, it.end - 1)).sum();
+    let ops = state.give_up_ops(log, ranges.clone());
+    drop(state);
+    commit(engine, ops)?;
+    tracing::warn!(log = log.0, ?ranges, "purged {records} records that no replica can read");
+    read_state.maintenance_signal.notify();
+    Ok(records)
+}
+
+/// An extent is purged only as a whole, and only if another attempt to read it finds no record.
+fn purge_objects(
     read_state: &ReadState,
     engine: &dyn Engine,
     log: LogId,
@@ -39,12 +73,9 @@ pub(crate) fn purge_lost(
         }
         let state = read_state.state();
         let (first, last) = (found.extent.base, found.extent.last);
-        let (records, mut ops) = (state.live_in(log, first, last), vec![found.remove()]);
-        // Queues can pin the records of a deleted log.
-        if state.row(log).is_some() {
-            let ranges = Vec::from_iter(Some(first..last + 1));
-            ops.extend([Op::Unpin { log, ranges: ranges.clone() }, Op::Delete { log, ranges }]);
-        }
+        let records = state.live_in(log, first, last);
+        let mut ops = state.give_up_ops(log, Vec::from_iter(Some(first..last + 1)));
+        ops.push(found.remove());
         drop(state);
         commit(engine, ops)?;
         tracing::warn!(log = log.0, "purged {records} lost records at offsets {first} to {last}");

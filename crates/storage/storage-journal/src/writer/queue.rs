@@ -343,7 +343,8 @@ impl WriteQueue {
                 queues.shrink();
                 return NextAction::Idle;
             }
-            let until = [deadline, ready_at].into_iter().flatten().min();
+            // A data write that arrives during a pause does not wake this thread.
+            let until = [deadline, ready_at, pause].into_iter().flatten().min();
             queues.wake_condition = Some(match (wait.in_flight, ready_at) {
                 _ if pause.is_some() => WakeCondition::Control,
                 (true, _) => WakeCondition::Pipeline,

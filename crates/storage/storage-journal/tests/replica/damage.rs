@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use storage::replica::{EntryPayload, Replica, ReplicaHealth};
-use storage::{Engine, Op, ReadError, ReadLimits, WriteMode};
+use storage::replica::{EntryPayload, RecordRange, Replica, ReplicaHealth};
+use storage::{Engine, LogId, Op, ReadError, ReadLimits, RefTarget, WriteMode};
 use storage_journal::inspect::DataDir;
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::vfs::Vfs;
@@ -42,6 +42,7 @@ fn repair(node: &Node, peers: &[&Node]) {
                 }
             }
         }
+        node.replica.end_fetch_round();
         if let Some(index) = node.replica.purgeable(0) {
             let id = entry(1, index, EntryPayload::Blank).id;
             wait(|done| node.replica.purge(id, done)).expect("purges");
@@ -118,11 +119,7 @@ fn damaged_records_fail_the_read_until_they_are_fetched() {
 fn missing_file_is_fetched_from_peers_that_are_damaged_in_other_places() {
     let [node, one, other] = replicas();
     let expected = node.digest();
-    let size = |name: &String| node.disk.contents(name).map(|contents| contents.len());
-    let pack = node.files(".pack").into_iter().max_by_key(size).expect("exists");
-    node.replica.close();
-    node.disk.remove(&pack).expect("exists");
-    let node = node.crash(CrashModel::Kill);
+    let (node, pack) = lose_pack(node);
     assert!(one.disk.flip_bit(&pack, 1_000, 0));
     assert!(other.disk.flip_bit(&pack, 70_000, 0));
     repair(&node, &[&one, &other]);
@@ -159,6 +156,84 @@ fn deleting_the_damaged_records_ends_a_repair_without_a_peer() {
     node.commit(node.lead().as_ref(), write(Op::Trim { log: LOG, first: 100 })).expect("trims");
     repair(&node, &[]);
     assert_eq!((node.replica.damage(), node.replica.missing_records()), (Vec::new(), Vec::new()));
+}
+
+/// Removes the largest pack of a replica, and returns its name.
+fn lose_pack(node: Node) -> (Node, String) {
+    let size = |name: &String| node.disk.contents(name).map(|contents| contents.len());
+    let pack = node.files(".pack").into_iter().max_by_key(size).expect("exists");
+    node.replica.close();
+    node.disk.remove(&pack).expect("exists");
+    (node.crash(CrashModel::Kill), pack)
+}
+
+#[test]
+fn only_the_records_that_no_peer_can_read_are_lost() {
+    let [node, peer] = replicas();
+    let (node, pack) = lose_pack(node);
+    assert!(peer.disk.flip_bit(&pack, 1_000, 0));
+    node.maintain();
+    let engine = node.lead();
+    let [requested] = &node.replica.missing_records()[..] else { panic!("one range") };
+    assert_eq!(engine.lost_offsets(), [], "no peer has been asked");
+    repair(&node, &[&peer]);
+    let [(LOG, lost)] = &engine.lost_offsets()[..] else { panic!("one range") };
+    assert!(lost.start == requested.offsets.start && lost.end < requested.offsets.end, "{lost:?}");
+}
+
+#[test]
+fn purge_of_lost_records_ends_the_repair_although_a_queue_pins_them() {
+    const QUEUE: LogId = LogId(2);
+    for (suffix, skipped, byte) in [(".pack", 0, 9_000), (".seg", 1, 8192 + 1_000)] {
+        let node = Node::new(1);
+        let engine = node.fill(0);
+        let queue = Op::CreateLog { log: QUEUE, mode: WriteMode::Durable, first: 0 };
+        node.commit(engine.as_ref(), write(queue)).expect("creates");
+        for _ in 0..100 {
+            let mut queued = record(3_000);
+            let [Op::Append(append)] = &mut queued.ops[..] else { panic!("one append") };
+            append.targets.push(RefTarget { record: 0, queue: QUEUE, priority: 0 });
+            node.commit(engine.as_ref(), queued).expect("appends");
+        }
+        node.maintain();
+        flip(&node, suffix, skipped, byte);
+        node.replica.scan_files();
+        repair(&node, &[]);
+        let [(LOG, lost)] = &engine.lost_offsets()[..] else { panic!("{suffix}: one range") };
+        let purged = std::thread::scope(|scope| {
+            let purge = scope.spawn(|| engine.purge_lost(LOG, u64::MAX));
+            while !purge.is_finished() {
+                node.follow(node.proposal().as_slice());
+            }
+            purge.join().expect("no panic")
+        });
+        assert_eq!(purged, Ok(lost.end - lost.start));
+        repair(&node, &[]);
+        assert_eq!((node.replica.damage(), engine.lost_offsets()), (Vec::new(), Vec::new()));
+        let copy = Node::new(2);
+        install(&copy.replica, &export(&node.replica)).expect("installs");
+        let records = copy.replica.reader().bounds(LOG).map(|bounds| bounds.records);
+        assert_eq!(records, Some(100 - (lost.end - lost.start)));
+    }
+}
+
+#[test]
+fn peer_that_lags_sends_only_the_records_that_it_has_applied() {
+    let ([node], lagging) = (replicas(), Node::new(5));
+    let (entries, expected) = (node.entries(), node.digest());
+    let (node, _) = lose_pack(node);
+    node.maintain();
+    let [requested] = &node.replica.missing_records()[..] else { panic!("one range") };
+    // An epoch and the creation of the log precede the records.
+    let end = requested.offsets.start + 5;
+    let (applied, later) = entries.split_at(2 + end as usize);
+    lagging.follow(applied);
+    repair(&node, &[&lagging]);
+    let rest = RecordRange { log: LOG, offsets: end..requested.offsets.end };
+    assert_eq!(node.replica.missing_records(), [rest]);
+    lagging.follow(later);
+    repair(&node, &[&lagging]);
+    assert_intact(node, expected);
 }
 
 #[test]

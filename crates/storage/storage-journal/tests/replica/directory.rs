@@ -102,6 +102,39 @@ fn pinned_files_of_a_single_node_form_a_directory() {
 }
 
 #[test]
+fn single_node_replaces_a_pinned_file_that_fails_its_verification() {
+    let verify = |set: &FileSet| set.files()?.iter().try_for_each(|file| set.verify(file));
+    for (suffix, is_header) in
+        [(".pack", false), (".state", false), (".seg", false), (".seg", true)]
+    {
+        let disk = SimFs::new(1);
+        let engine = single(&disk).expect("opens");
+        let maintain = || (0..3).for_each(|_| while engine.maintain() {});
+        suite::commit(&engine, create(WriteMode::Durable)).expect("creates");
+        for _ in 0..100 {
+            suite::commit(&engine, record(3_000)).expect("appends");
+            maintain();
+        }
+        let set = engine.pin_files();
+        verify(&set).expect("is intact");
+        let files = set.files().expect("lists");
+        let file = files.iter().rfind(|file| file.name.ends_with(suffix)).expect(suffix);
+        let byte = match suffix {
+            ".seg" if is_header => 10,
+            ".seg" => 8192 + 100,
+            _ => file.length as usize / 2,
+        };
+        assert!(disk.flip_bit(&file.name, byte, 0));
+        let error = verify(&set).expect_err(suffix);
+        assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
+        drop(set);
+        maintain();
+        assert!(engine.damage().iter().any(|damage| damage.file == file.name), "{suffix}");
+        verify(&engine.pin_files()).expect(suffix);
+    }
+}
+
+#[test]
 fn copy_of_a_replica_becomes_a_single_node_despite_crashes() {
     let node = Node::open(SimFs::new(1), Options { wall_clock: || 1 << 40, ..options() });
     node.fill(70);

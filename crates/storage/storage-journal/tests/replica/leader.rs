@@ -55,6 +55,26 @@ fn leader_passes_conformance_suite() {
 }
 
 #[test]
+fn write_that_arrives_during_a_throttling_pause_is_committed_at_its_end() {
+    let options = Options { flush_bytes_per_second: 256 << 10, ..options() };
+    let replica = Arc::new(JournalReplica::open(Arc::new(SimFs::new(1)), options).expect("opens"));
+    let engine = lead_alone(&replica);
+    suite::commit(engine.as_ref(), create(WriteMode::Async)).expect("creates");
+    let mut throttled = 0;
+    while throttled < 5 {
+        let outcome = submit(engine.as_ref(), record(20_000));
+        outcome.recv_timeout(Duration::from_secs(20)).expect("completes").expect("commits");
+        let metrics = replica.stats().metrics;
+        let has_backlog =
+            metrics.iter().any(|it| it.name == "flush_backlog_bytes" && it.value > 0.0);
+        throttled += usize::from(has_backlog);
+        // The leader must find its queue empty before the next write arrives.
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    replica.close();
+}
+
+#[test]
 fn threaded_replicas_agree_after_pipelined_writes_and_a_snapshot() {
     let open =
         |disk: SimFs| Arc::new(JournalReplica::open(Arc::new(disk), options()).expect("opens"));

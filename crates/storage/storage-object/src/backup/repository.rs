@@ -1,6 +1,7 @@
 //! Creates, lists, verifies and deletes the backups in one store. All methods block.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -228,7 +229,7 @@ impl Repository {
         {
             return Err(ObjectError::NotFound(part.name.clone()).into());
         }
-        let content = serde_json::to_vec(manifest).map_err(std::io::Error::other)?;
+        let content = serde_json::to_vec(manifest).map_err(io::Error::other)?;
         let name = format!("{}/{}", self.manifests, manifest.summary.id);
         Ok(PendingRequest::start(|done| self.store.put(&name, content.into(), done)).wait()?)
     }
@@ -304,7 +305,13 @@ impl<'a> Upload<'a> {
         report: &ReportProgress<'_>,
     ) -> Result<Vec<FileEntry>, BackupError> {
         let mut files = Vec::new();
-        for file in set.files()? {
+        let unreadable = |error: io::Error| match error.kind() == io::ErrorKind::InvalidData {
+            true => BackupError::Damaged(error),
+            false => BackupError::Io(error),
+        };
+        for file in set.files().map_err(unreadable)? {
+            // The checksums of the parts would only preserve the damage.
+            set.verify(&file).map_err(unreadable)?;
             let (reader, mut parts, mut position) = (set.open(&file)?, Vec::new(), 0);
             while position < file.length {
                 let content = reader.read(position, PART_BYTES)?;

@@ -20,7 +20,7 @@ use super::{BackupError, BackupSummary, Repository, commit};
 /// The file that marks a data directory as incomplete. A server must not start with it.
 pub const RESTORE_MARKER: &str = "restore.incomplete";
 /// The lock file of a data directory.
-const LOCK_FILE: &str = "lock";
+pub const LOCK_FILE: &str = "lock";
 
 /// The result of a restore.
 #[derive(Debug)]

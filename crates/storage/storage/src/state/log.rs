@@ -199,7 +199,7 @@ pub(super) struct Extra {
     /// The unsettled references, if the log is a queue.
     pub(super) refs: References,
     /// The number of queue references to each record of this log.
-    ref_counts: ReferenceCounts,
+    pub(super) ref_counts: ReferenceCounts,
     pub(super) producers: HashMap<i64, ProducerState>,
     /// The floors of the log's cursors, with the number of cursors at each.
     floors: BTreeMap<Offset, u32>,

@@ -761,12 +761,16 @@ impl<P: Location> Log<P> {
         let hidden = self.hidden_from_search();
         let from = range.start.max(self.row.first);
         let end = range.end.min(hidden.stable_limit.unwrap_or(Offset::MAX));
+        let literal = filter.as_literal().map(|subject| self.subjects.find(&subject));
         let batches = self.index.from(from).take_while(move |batch| batch.base < end);
+        // Searching a column for one slot is much faster than visiting its records.
+        let batches = batches.filter(move |batch| {
+            literal.is_none_or(|slot| slot.is_some_and(|slot| batch.column.contains(slot)))
+        });
         let records = batches.flat_map(move |batch| {
             (from.max(batch.base)..end.min(batch.last + 1))
                 .map(move |offset| (offset, batch.column.of(batch.index(offset))))
         });
-        let literal = filter.as_literal().map(|subject| self.subjects.find(&subject));
         // Subjects repeat, so the results for the most recent slots are kept.
         let mut recent = [(REMOVED_SLOT, false); RECENT_SLOTS];
         let mut matches = move |slot: u32| {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::log::RowStatus;
 use super::memory_usage::EntryKind;
 use super::{Extent, Location, RowKey, State};
-use crate::engine::{LogId, Offset};
-use crate::repair_losses;
+use crate::engine::{LogId, Offset, Op};
+use crate::{ranges, repair_losses};
 
 impl<P: Location> State<P> {
     /// Deletes lost records, and removes their WAL batches even if they are pinned.
@@ -38,6 +38,34 @@ impl<P: Location> State<P> {
             let row = repair_losses::add(&self.get(table, &key).unwrap_or_default(), offsets);
             self.apply_row(table, &key, Some(&row));
         }
+    }
+
+    /// Returns the write with which all replicas give up lost records. No operation takes a record
+    /// from its queues, so the write also notes the loss, for [`Self::needs_repair`].
+    pub fn give_up_ops(&self, log: LogId, ranges: Vec<Range<Offset>>) -> Vec<Op> {
+        let (table, key) = (repair_losses::TABLE, log.0.to_be_bytes());
+        let row = self.get(table, &key).unwrap_or_default();
+        let value = ranges.iter().cloned().fold(row, |row, lost| repair_losses::add(&row, lost));
+        let mut ops = vec![Op::UseReserve, Op::Put { table, key: key.to_vec().into(), value }];
+        // Queues can pin the records of a deleted log.
+        if self.existing(log).is_some() {
+            ops.extend([Op::Unpin { log, ranges: ranges.clone() }, Op::Delete { log, ranges }]);
+        }
+        ops
+    }
+
+    /// Returns `true` if a record of the range is visible, or is pinned and has not been given up.
+    pub fn needs_repair(&self, log: LogId, offsets: &Range<Offset>) -> bool {
+        let row = self.get(repair_losses::TABLE, &log.0.to_be_bytes()).unwrap_or_default();
+        let is_needed = |kept: &Range<Offset>| self.needed_in(log, kept.start, kept.end - 1) > 0;
+        self.visible_in(log, offsets.clone()) > 0
+            || ranges::gaps(offsets, &repair_losses::decode(&row)).iter().any(is_needed)
+    }
+
+    /// Returns the offset after the last record of a log, also of a deleted one that queues pin. It
+    /// is 0 for an unknown log.
+    pub fn end_of(&self, id: LogId) -> Offset {
+        self.logs.get(id).map_or(0, |log| log.row.next)
     }
 
     /// Returns the extents in a data file. This visits all logs, so the directory of the file is

@@ -117,9 +117,10 @@ impl<P: Location> State<P> {
         self.note_held_subjects(id);
     }
 
-    /// Records the memory of a log's subjects that have no record, if a cursor can hold them.
+    /// Records the memory of a log's subjects that have no record, if a cursor or a queue can hold them.
     pub(super) fn note_held_subjects(&mut self, id: LogId) {
-        let log = self.logs.get(id).filter(|log| log.floor().is_some());
+        let is_pinned = |log: &&Log<P>| log.floor().is_some() || !log.extra().ref_counts.is_empty();
+        let log = self.logs.get(id).filter(is_pinned);
         let bytes = log.map_or(0, |log| log.subjects.removed_weight() as u64 * SUBJECT);
         if bytes > HELD_BYTES_MIN {
             self.held_subjects.insert(id, bytes);
@@ -128,7 +129,7 @@ impl<P: Location> State<P> {
         }
     }
 
-    /// Returns `true` once if the engine should flush its WAL, because cursors pin so many removed
+    /// Returns `true` once if the engine should flush its WAL, because readers pin so many removed
     /// records there that their subjects take much memory. A data file has its own list of subjects.
     pub fn take_flush_request(&mut self) -> bool {
         let is_due = self.held_subjects.values().sum::<u64>() > HELD_BYTES_MAX;

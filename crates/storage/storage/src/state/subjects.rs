@@ -59,6 +59,14 @@ impl Column {
             Self::Each(slots) => slots.get(index).copied().unwrap_or(u32::MAX),
         }
     }
+
+    /// Returns `true` if any record has this slot.
+    pub(super) fn contains(&self, slot: u32) -> bool {
+        match self {
+            Self::One(only) => *only == slot,
+            Self::Each(slots) => slots.contains(&slot),
+        }
+    }
 }
 
 /// The subjects of one log.

@@ -129,6 +129,16 @@ impl<P: Location> State<P> {
         all
     }
 
+    /// See [`Engine::excluded`](crate::Engine::excluded).
+    pub fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
+        let Some(Transactions { excluded, .. }) = self.transactions(log) else { return Vec::new() };
+        let run_from = |from| {
+            let start = excluded.next(from).filter(|start| *start < range.end)?;
+            Some(start..excluded.next_absent(start).min(range.end))
+        };
+        std::iter::successors(run_from(range.start), |run| run_from(run.end)).take(limit).collect()
+    }
+
     pub(super) fn transactions(&self, log: LogId) -> Option<&Transactions> {
         self.logs.get(log)?.extra().transactions.as_deref()
     }
