@@ -2,14 +2,18 @@
 
 import contextlib
 import os
+import re
+import shlex
 import shutil
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from harness.cluster import SETTLE_TIMEOUT, Cluster
+from harness.ctl import Ctl
 from harness.erasure import write_topic
-from harness.waiting import wait_until
+from harness.servers import ADMIN_PASSWORD
+from harness.waiting import let_time_pass, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -28,11 +32,11 @@ def found(tmp_path):
     """Returns a function that founds a cluster with the topic `orders`."""
     with contextlib.ExitStack() as stack:
 
-        def found(more="", data_shards=0):
-            cluster = Cluster(tmp_path, more=SMALL_FILES + more, data_shards=data_shards, settings=PATIENT)
+        def found(more="", data_shards=0, count=3, **settings):
+            cluster = Cluster(tmp_path, more=SMALL_FILES + more, data_shards=data_shards, settings=PATIENT | settings)
             stack.enter_context(contextlib.closing(cluster))
             stack.callback(lambda: print(cluster.log()))
-            write_topic(cluster.found().settle(), "orders", {})
+            write_topic(cluster.found(count).settle(), "orders", {})
             return cluster
 
         yield found
@@ -53,17 +57,17 @@ def produce(node, numbers):
     assert producer.flush(60) == 0 and not errors
 
 
-def assert_readable(node, count):
-    values = []
+def assert_readable(node, count, lost=()):
+    values, expected = [], [value(number) for number in range(count) if number not in lost]
     with contextlib.closing(Consumer(options(node) | {"group.id": "check", "enable.auto.commit": False})) as consumer:
         consumer.assign([TopicPartition("orders", 0, 0)])
 
         def has_all():
             values.extend(message.value() for message in consumer.consume(count, 0.2) if not message.error())
-            return len(values) >= count
+            return len(values) >= len(expected)
 
         wait_until(has_all, f"{node} serves {count} records", SETTLE_TIMEOUT)
-    assert values == [value(number) for number in range(count)]
+    assert values == expected
 
 
 def flip(node, pattern, number, bits=b"\x01"):
@@ -81,10 +85,10 @@ def flip(node, pattern, number, bits=b"\x01"):
     return wait_until(attempt, f"{node} has record {number} in a file {pattern}", SETTLE_TIMEOUT, interval=0.2)
 
 
-def has_record(node, number):
-    """Returns whether the WAL of a node has an intact copy of a record."""
+def has_record(node, number, pattern="*.seg"):
+    """Returns whether a node has an intact copy of a record, by default in its WAL."""
     with contextlib.suppress(FileNotFoundError):
-        return any(value(number) in path.read_bytes() for path in node.data.rglob("*.seg"))
+        return any(value(number) in path.read_bytes() for path in node.data.rglob(pattern))
     return False
 
 
@@ -156,6 +160,44 @@ def test_follower_gets_a_snapshot_instead_of_a_damaged_entry(found):
     assert_readable(leader, 3 * COUNT)
 
 
+def test_damaged_leader_is_repaired_by_a_follower_that_needs_a_snapshot(found):
+    cluster = found(retained_log_bytes="1MiB")
+    leader = cluster.settle()
+    lagging, other = cluster.others(leader)
+    produce(leader, range(COUNT))
+    lagging.stop()
+    produce(leader, range(COUNT, 2 * COUNT))
+    paths = [flip(node, "*.log", 10) for node in (leader, other)]
+    wait_until(lambda: {leader.name, other.name} <= faults(leader).keys(), "the damage is found", 60, interval=0.2)
+    lagging.start()
+    await_repair(leader, paths[0])
+    assert_readable(cluster.settle(), 2 * COUNT)
+    assert lagging.metric("robust_cluster_snapshots_received_total") >= 1
+
+
+@pytest.mark.parametrize(
+    ("count", "data_shards", "pattern", "number"), [(1, 0, "*.seg", COUNT - 1), (3, 1, "*.log", 10)]
+)
+def test_command_in_the_fault_gives_up_what_no_replica_can_read(found, tmp_path, count, data_shards, pattern, number):
+    cluster = found(data_shards=data_shards, count=count)
+    leader = cluster.settle()
+    produce(leader, range(COUNT))
+    for node in cluster.nodes:
+        flip(node, pattern, number)
+    advice = r"offsets (\d+) to (\d+) of stream orders partition 0;.*?`robust-ctl (.*?)`"
+    named = wait_until(lambda: re.search(advice, str(faults(leader))), "the fault names the records", 60, interval=0.2)
+    lost = range(int(named[1]), int(named[2]) + 1)
+    assert number in lost and len(lost) < 5
+    ctl = Ctl(tmp_path, leader)
+    ctl.run("setup", "--password-stdin", text=ADMIN_PASSWORD + "\n")
+    ctl.run(*shlex.split(named[3]), "-y")
+    produce(cluster.settle(), range(COUNT, 2 * COUNT))
+    # Only a flush creates this file, and a new node votes in shard 0 only after a snapshot.
+    wait_until(lambda: has_record(leader, COUNT + 10, "*.log"), "flushes continue", SETTLE_TIMEOUT, interval=0.2)
+    cluster.add().start()
+    assert_readable(cluster.settle(), 2 * COUNT, lost)
+
+
 @pytest.mark.parametrize("data_shards", [0, 1])
 def test_replica_that_cannot_open_is_copied_again(found, data_shards):
     cluster = found(NO_SCAN, data_shards)
@@ -225,3 +267,97 @@ def test_dropped_data_raises_an_alarm_and_its_last_copy_is_kept(found):
         old.stop()
     assert has_record(old, 9)
     assert_readable(cluster.settle(followers), 5)
+
+
+def test_replaced_replica_with_dropped_data_raises_an_alarm_and_is_kept(found):
+    cluster = found(data_shards=1, replace_after="5s")
+    old, followers = cluster.nodes[0], cluster.nodes[1:]
+    produce(cluster.settle(), range(5))
+    # Only the data shard is rolled back, so shard 0 has no reason for an alarm.
+    for node in followers:
+        node.stop()
+        shutil.copytree(node.data / "shards", node.directory / "older")
+        node.start()
+        cluster.settle()
+    produce(cluster.settle(), range(5, 10))
+    wait_until(lambda: has_record(old, 9), f"{old} has all records")
+    let_time_pass(2, "the replicas record what is committed")
+    for node in cluster.nodes:
+        node.kill()
+    for node in followers:
+        shutil.rmtree(node.data / "shards")
+        (node.directory / "older").rename(node.data / "shards")
+    spare = cluster.add()
+    for node in [*followers, spare]:
+        node.start()
+    leader = cluster.settle()
+
+    def is_replaced():
+        shard = cluster.shards()[0]
+        return not shard["moving"] and old.name not in [replica["node"] for replica in shard["replicas"]]
+
+    wait_until(is_replaced, "the spare node has the replica", SETTLE_TIMEOUT, interval=0.2)
+    old.start()
+    fault = "shard 1: the cluster has dropped acknowledged data"
+    wait_until(lambda: fault in faults(leader).get(old.name, ""), "the fault is shown", 20, interval=0.2)
+    let_time_pass(1, "the node has time to delete the replica")
+    assert has_record(old, 9)
+
+
+def test_damaged_copies_of_the_shard_list_and_the_settings_are_replaced(found):
+    cluster = found(data_shards=1)
+    node = cluster.others(cluster.settle())[0]
+    # Each flip changes the number after the word, and leaves a file that can be decoded.
+    words = {node.data / "shards/table": (b"version", 0x10), node.data / "shards/settings": (b'epoch":', 0x04)}
+    wait_until(lambda: all(path.exists() for path in words), "the node has its copies")
+    node.stop()
+    damaged = {}
+    for path, (word, bit) in words.items():
+        content = damaged[path] = bytearray(path.read_bytes())
+        content[content.index(word) + len(word)] ^= bit
+        path.write_bytes(content)
+    node.start()
+    cluster.settle()
+    assert node.log().count("with the copy of another node") == 2
+    wait_until(lambda: all(path.read_bytes() != content for path, content in damaged.items()), "both are replaced")
+
+
+@pytest.mark.parametrize("data_shards", [0, 1])
+def test_backup_of_a_damaged_file_fails_and_starts_its_repair(found, tmp_path, data_shards):
+    cluster = found(f'{NO_SCAN}[backup]\nurl = "file://{tmp_path}/backups"\n', data_shards)
+    ctl = Ctl(tmp_path, cluster.settle())
+    ctl.run("setup", "--password-stdin", text=f"{ADMIN_PASSWORD}\n")
+    produce(cluster.settle(), range(COUNT))
+    leader = cluster.shard_leader(1) if data_shards else cluster.settle()
+    path = flip(leader, "*.log", 10)
+    assert f"has a damaged file: {path.name}" in ctl.run("backup", "create", code=1)
+    await_repair(leader, path)
+    ctl.run("backup", "verify", ctl.json("backup", "create")["backup"])
+    assert_readable(leader, COUNT)
+
+
+def test_crashed_leader_reports_the_last_writes_that_older_copies_drop(found):
+    cluster = found()
+    old = cluster.settle()
+    followers, producer = cluster.others(old), Producer(options(old))
+    # The first record needs several entries, and the leader would know that the earlier ones are committed.
+    producer.produce("orders", value(0))
+    assert producer.flush(30) == 0
+    for node in followers:
+        node.stop()
+        shutil.copytree(node.data, node.directory / "older")
+        node.start()
+        assert cluster.settle() is old
+    producer.produce("orders", value(1))
+    assert producer.flush(30) == 0
+    for node in [old, *followers]:
+        node.kill()
+    for node in followers:
+        shutil.rmtree(node.data)
+        (node.directory / "older").rename(node.data)
+        node.start()
+    cluster.settle(followers)
+    old.start()
+    # The second report needs the record of the commit, which is rarely written before the crash.
+    reports = ("discarding the last writes", "dropped acknowledged data")
+    wait_until(lambda: any(report in old.log() for report in reports), "the loss is reported", SETTLE_TIMEOUT)

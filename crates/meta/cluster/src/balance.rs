@@ -158,12 +158,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Gives the replicas of lost nodes to spare nodes. A shard without a leader cannot copy its
-    /// data, and waits for its own nodes.
+    /// Gives lost replicas, and those of lost nodes, to spare nodes. A shard without a leader cannot
+    /// copy its data, and waits for its own nodes.
     fn replace_lost_nodes(&self, plan: &mut ShardPlan, shard: &ShardView) {
         for slot in 0..plan.nodes.len() {
             let is_lost = self.view.node(&plan.nodes[slot]).is_some_and(|node| node.is_lost);
-            if is_lost
+            let is_stuck = shard.members.iter().any(|it| it.is_lost && it.node == plan.nodes[slot]);
+            if (is_lost || is_stuck)
                 && shard.leader.is_some()
                 && let Some(spare) = self.best_spare(&plan.nodes, &other_nodes(plan, slot))
             {
@@ -298,7 +299,7 @@ mod tests {
         view.nodes = names(nodes).into_iter().map(node).collect();
         for (id, nodes) in (1..).zip(shards.iter().map(|letters| names(letters))) {
             let member =
-                |node| ShardMember { node, is_voter: true, is_in_sync: true, lag_entries: 0 };
+                |node| ShardMember { node, is_voter: true, is_in_sync: true, ..<_>::default() };
             view.shards.push(ShardView {
                 id,
                 is_active: true,

@@ -35,12 +35,15 @@ async fn update<T>(
         .zip(state.dialer.cluster_id.get().copied())
         .ok_or(OperationError::NoLeader)?;
     let failed = |error| OperationError::Failed(format!("the list of shards: {error}"));
-    let before = ShardTable::load(&*engine, cluster_id).map_err(failed)?;
+    let mut before = ShardTable::load(&*engine, cluster_id).map_err(failed)?;
     let mut table = before.clone();
     if table.cluster_id != cluster_id {
         table.recover(cluster_id);
     }
     state.adopt_table(&before);
+    // The nodes know a later version if shard 0 has dropped entries. They would ignore all changes,
+    // so the committed table is stored again with a version above theirs.
+    before.version = before.version.max(state.table.borrow().version);
     let view = state.publish_own_view();
     let mut planner = Planner::new(table, &view);
     let output = change(&mut planner, &view).map_err(OperationError::Refused)?;

@@ -86,9 +86,10 @@ pub fn check_replicas(view: &ClusterView, name: &str) -> Result<(), String> {
 pub fn critical_zones(view: &ClusterView) -> Vec<String> {
     let mut critical = BTreeSet::new();
     for (_, voters) in voters_by_shard(view) {
-        let zones = || voters.iter().filter_map(|voter| Some(&view.node(&voter.node)?.zone));
+        let nodes = || voters.iter().filter_map(|voter| view.node(&voter.node));
+        let zones = || nodes().filter(|node| node.is_online).map(|node| &node.zone);
         let is_critical = |zone: &&String| {
-            !zone.is_empty() && zones().filter(|other| other == zone).count() * 2 >= voters.len()
+            !zone.is_empty() && zones().filter(|other| other != zone).count() * 2 <= voters.len()
         };
         critical.extend(zones().filter(is_critical).cloned());
     }
@@ -127,7 +128,7 @@ mod tests {
     use crate::shard_view::{ReplicaReport, ShardView};
 
     fn voters(names: &str) -> Vec<ShardMember> {
-        let voter = |node| ShardMember { node, is_voter: true, is_in_sync: true, lag_entries: 0 };
+        let voter = |node| ShardMember { node, is_voter: true, is_in_sync: true, ..<_>::default() };
         names.chars().map(String::from).map(voter).collect()
     }
 
@@ -188,6 +189,15 @@ mod tests {
         assert!(critical_zones(&view).is_empty());
         view.nodes.iter_mut().zip("xxyyz".chars()).for_each(|(node, zone)| node.zone = zone.into());
         assert_eq!(critical_zones(&view), ["y"]);
+    }
+
+    #[test]
+    fn remaining_zones_are_critical_while_one_is_offline() {
+        let mut view = cluster();
+        view.nodes.iter_mut().zip("xyxyz".chars()).for_each(|(node, zone)| node.zone = zone.into());
+        assert!(critical_zones(&view).is_empty());
+        view.nodes[4].is_online = false;
+        assert_eq!(critical_zones(&view), ["x", "y"]);
     }
 
     #[test]

@@ -65,7 +65,10 @@ fn wanted_voters(status: &ShardStatus, view: &ClusterView, own: NodeId) -> BTree
         };
         member.is_in_sync && node.is_some_and(is_able) && !has_vote(status, &member.member.name)
     };
-    let is_lost = |it: &MemberStatus| view.node(&it.member.name).is_some_and(|node| node.is_lost);
+    let is_lost = |it: &MemberStatus| {
+        view.node(&it.member.name).is_some_and(|node| node.is_lost)
+            || view.members.iter().any(|own| own.is_lost && own.node == it.member.name)
+    };
     let mut candidates: Vec<_> = status.members.iter().filter(is_candidate).collect();
     candidates.sort_by_key(|it| (it.id != own, is_lost(it), !it.is_voter, !it.is_in_sync));
     // Two voters are no safer than three of which one is lost.

@@ -59,7 +59,8 @@ pub struct NodeOptions {
     pub shard_storage: Option<Arc<dyn ShardStorage>>,
     /// The smallest number of data shards, which this node creates while it leads shard 0.
     pub data_shards: u16,
-    /// The time after which this node, while it leads shard 0, replaces the replicas of a silent node.
+    /// The time after which this node, while it leads shard 0, replaces the replicas of a silent node,
+    /// and a replica that is stuck.
     pub replace_after: Option<Duration>,
 }
 
@@ -76,7 +77,7 @@ pub enum StartError {
     /// No certificate can be derived from the secrets.
     #[error("invalid cluster secret: {0}")]
     Secret(String),
-    /// The replica cannot be read or written, or the timing is invalid.
+    /// The replica cannot be read or written or belongs to another node, or the timing is invalid.
     #[error("failed to start the replica: {0}")]
     Shard(#[from] ShardError),
     /// A system call has failed.
@@ -162,6 +163,14 @@ impl Node {
     pub fn set_load(&self, shard: u16, load: ShardLoad) {
         if let Some(own) = lock(&self.state.replicas).get_mut(&shard) {
             own.load = load;
+        }
+    }
+
+    /// Describes the records of a shard that no replica can read, in the fault that this node reports
+    /// while it leads the shard.
+    pub fn set_lost_records(&self, shard: u16, description: Option<String>) {
+        if let Some(shard) = self.state.any_shard(shard) {
+            shard.set_lost_records(description);
         }
     }
 
@@ -288,6 +297,10 @@ async fn start_tasks(
         let new_id = getrandom::u64().map_err(io::Error::other)?;
         let transport = Arc::new(dialer.clone());
         let started = Shard::start(ShardOptions { replica, transport, timing, new_id }).await?;
+        if let Err(error) = started.check_owner(&name) {
+            started.shutdown().await;
+            return Err(error.into());
+        }
         if let Some(cluster_id) = started.cluster_id() {
             dialer.cluster_id.get_or_init(|| cluster_id.to_be_bytes());
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use consensus::{MemberStatus, ShardStatus};
 
 use crate::message::Report;
-use crate::shard_view::{ReplicaReport, ShardView};
+use crate::shard_view::{ReplicaReport, ShardMember, ShardView};
 use crate::table::{Phase, ShardPlan};
 use crate::view::{ClusterView, NodeView, ReplicaRole, Roles, number_of};
 
@@ -47,7 +47,8 @@ impl Registry {
             |other: &NodeView| new.id.is_some() && other.id == new.id && other.name != new.name;
         if let Some(other) = self.online(now).find(|other| is_copy(&other.node)) {
             return Err(format!(
-                "its data directory is a copy of that of node \"{}\"; empty it to join",
+                "its data directory has the replica of node \"{}\"; if that node runs on its own \
+                 directory and is in sync, move this copy away to join",
                 other.node.name
             ));
         }
@@ -140,29 +141,86 @@ impl Registry {
     }
 }
 
-/// Decides which nodes are lost. Only the silence within one epoch of the leader counts, because a
-/// node that was itself cut off has old reports of all others.
+/// Decides which nodes and replicas are lost. Only the time within one epoch of the leader counts,
+/// because a node that was itself cut off has old reports of all others.
 #[derive(Debug)]
 pub(crate) struct LossTimer {
     delay: Option<Duration>,
     /// The last epoch of this node, and its start.
     epoch: Option<(u64, Instant)>,
+    /// The voters that are not in sync, by shard and node.
+    stuck: BTreeMap<(u16, String), StuckVoter>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct StuckVoter {
+    /// The number of entries that it has.
+    entries: u64,
+    since: Instant,
+    is_lost: bool,
 }
 
 impl LossTimer {
     pub(crate) fn new(delay: Option<Duration>) -> Self {
-        Self { delay, epoch: None }
+        Self { delay, epoch: None, stuck: BTreeMap::new() }
     }
 
     /// Sets [`NodeView::is_lost`]. `epoch` is `None` unless this node leads.
     pub(crate) fn mark(&mut self, nodes: &mut [NodeView], epoch: Option<u64>, now: Instant) {
         let current = self.epoch.filter(|(known, _)| Some(*known) == epoch);
+        if current.is_none() {
+            self.stuck.clear();
+        }
         self.epoch = current.or(epoch.map(|epoch| (epoch, now)));
         let led_for = self.epoch.map(|(_, since)| now - since);
         for node in nodes {
             let silence = led_for.map(|led_for| led_for.min(Duration::from_millis(node.silent_ms)));
             let is_due = silence.zip(self.delay).is_some_and(|(silence, delay)| silence >= delay);
             node.is_lost = is_due && !node.is_online && node.replica != ReplicaRole::None;
+        }
+    }
+
+    /// Sets [`ShardMember::is_lost`] for the voters that are not in sync and get no further entries.
+    /// This must follow [`Self::mark`].
+    pub(crate) fn mark_replicas(&mut self, view: &mut ClusterView, now: Instant) {
+        let before = std::mem::take(&mut self.stuck);
+        let delay = self.delay.filter(|_| self.epoch.is_some());
+        let data =
+            view.shards.iter_mut().map(|it| (it.id, &it.leader, it.commit_index, &mut it.members));
+        let meta = (0, &view.leader, view.commit_index, &mut view.members);
+        for (shard, leader, commit_index, members) in data.chain([meta]) {
+            let learners = members.iter().filter(|member| !member.is_voter);
+            let learners: Vec<_> = learners.map(|member| member.node.clone()).collect();
+            for member in members {
+                member.is_lost = false;
+                let ShardMember { is_voter: true, is_in_sync: false, .. } = member else {
+                    continue;
+                };
+                let node = view.nodes.iter().find(|node| node.name == member.node);
+                let (Some(node), Some(delay), Some(_)) = (node, delay, leader) else { continue };
+                let fault = match shard {
+                    0 => node.fault.as_ref(),
+                    _ => node.replica_of(shard).and_then(|replica| replica.fault.as_ref()),
+                };
+                // A node that has lost its disk is copying the shard already.
+                if fault.is_none() && learners.contains(&node.name) {
+                    continue;
+                }
+                let key = (shard, node.name.clone());
+                let entries = (commit_index + 1).saturating_sub(member.lag_entries);
+                let known = before.get(&key).filter(|known| known.entries == entries);
+                let since = known.map_or(now, |known| known.since);
+                member.is_lost = now - since >= delay;
+                if member.is_lost && node.is_online && known.is_none_or(|known| !known.is_lost) {
+                    tracing::warn!(
+                        shard,
+                        node = node.name,
+                        "a replica has been stuck for longer than cluster.replace_after; a spare \
+                         node takes over, if there is one"
+                    );
+                }
+                self.stuck.insert(key, StuckVoter { entries, since, is_lost: member.is_lost });
+            }
         }
     }
 }
@@ -265,6 +323,32 @@ mod tests {
             nodes[0].is_lost
         });
         assert_eq!(lost, [false, true, false, false, true]);
+    }
+
+    #[test]
+    fn voter_is_lost_only_after_the_whole_delay_without_progress() {
+        let (start, mut timer) = (Instant::now(), LossTimer::new(Some(Duration::from_secs(60))));
+        let voter = ShardMember { node: "a".to_owned(), is_voter: true, ..<_>::default() };
+        let mut view = ClusterView {
+            leader: Some("b".to_owned()),
+            commit_index: 100,
+            nodes: vec![report("a", "one:1").node],
+            members: vec![voter.clone()],
+            ..ClusterView::default()
+        };
+        let mut is_lost = |view: &mut ClusterView, seconds, lag_entries| {
+            let now = start + Duration::from_secs(seconds);
+            view.members[0].lag_entries = lag_entries;
+            timer.mark(&mut view.nodes, Some(1), now);
+            timer.mark_replicas(view, now);
+            view.members[0].is_lost
+        };
+        let rounds = [(0, 9), (60, 8), (119, 8), (120, 8)];
+        let lost = rounds.map(|(seconds, lag)| is_lost(&mut view, seconds, lag));
+        assert_eq!(lost, [false, false, false, true]);
+        // The node copies the shard to a new disk.
+        view.members.push(ShardMember { is_voter: false, ..voter });
+        assert!(!is_lost(&mut view, 121, 8) && !is_lost(&mut view, 900, 8));
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //! moves the shards that it leads to their planned nodes.
 //!
 //! A replica is opened because its directory exists, so it needs neither the table nor shard 0 to
-//! take part in elections. It is deleted only after its shard has committed members without it.
+//! take part in elections. It is deleted only after its shard has committed members without it, and
+//! only if the leader has all its entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,6 +25,7 @@ use crate::shard_storage::ShardStorage;
 use crate::state::{NodeState, lock, member_of};
 use crate::table::{Phase, ShardPlan};
 use crate::view::{ClusterState, ClusterView, NodeView, Roles};
+use crate::zones::is_same_zone;
 
 /// The pause after a failure to open a replica. An operator may remove its directory meanwhile.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -38,7 +40,8 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
         }
     };
     let (mut tables, mut tasks) = (state.table.subscribe(), BTreeMap::<u16, JoinHandle<()>>::new());
-    let mut saved = tables.borrow().version;
+    // Each start writes the copy again, because that of an earlier build has no checksum.
+    let mut saved = 0;
     loop {
         let table = tables.borrow_and_update().clone();
         ids.extend(table.plans().filter(|plan| plan.includes(&state.own.name)).map(|plan| plan.id));
@@ -165,7 +168,7 @@ impl ReplicaTask {
             Some(group) if group != self.group => Err(io::Error::other(
                 "its directory belongs to another cluster or another shard; move it away",
             )),
-            Some(_) | None => Ok(()),
+            Some(_) | None => shard.check_owner(&self.state.own.name).map_err(io::Error::other),
         };
         if joined.is_err() {
             shard.shutdown().await;
@@ -207,7 +210,12 @@ impl ReplicaTask {
                               move the directory away";
                 self.set_fault((!is_candidate).then(|| reason.to_owned()));
             } else if is_obsolete(plan, &view, &state.own.name) {
-                return;
+                match can_delete(shard, plan, &view).await {
+                    Some(true) => return,
+                    // The replica has stopped, and reports its failure until an operator removes it.
+                    Some(false) => std::future::pending().await,
+                    None => {}
+                }
             } else if let Some(epoch) = epoch {
                 let is_done = self.lead(shard, &status, plan, &view).await;
                 let goal = (epoch, plan.version);
@@ -260,14 +268,24 @@ impl ReplicaTask {
         plan: &ShardPlan,
         view: &ClusterView,
     ) -> bool {
-        for step in steps(status, plan, view) {
+        // A successor that is being replaced too could hand the leadership back.
+        let can_hand_over = !plan.includes(&self.state.own.name)
+            && successor(shard, view, self.id, None)
+                .is_some_and(|to| plan.includes(&to.member.name));
+        for step in steps(status, plan, view, can_hand_over) {
+            let removes_own_vote = match &step {
+                Step::AddOrUpdate(..) => false,
+                Step::SetVoters(voters) => !voters.contains(&shard.id()),
+                Step::Remove(id) => *id == shard.id(),
+            };
+            if removes_own_vote {
+                // The next leader makes the change.
+                let _ = transfer(&self.state, self.id, None).await;
+                return false;
+            }
             let changed = match step {
                 Step::AddOrUpdate(id, member) => shard.add_learner(id, member).await,
                 Step::SetVoters(voters) => shard.set_voters(voters).await,
-                Step::Remove(id) if id == shard.id() => {
-                    let _ = transfer(&self.state, self.id, None).await;
-                    return false;
-                }
                 Step::Remove(id) => shard.remove(id).await,
             };
             match changed {
@@ -297,9 +315,24 @@ fn is_obsolete(plan: &ShardPlan, view: &ClusterView, own: &str) -> bool {
     !plan.includes(own) && (plan.phase == Phase::Abandoned || has_moved)
 }
 
+/// Returns whether an obsolete replica has no entry that its shard lacks, or `None` if the leader
+/// cannot tell now.
+async fn can_delete(shard: &Shard, plan: &ShardPlan, view: &ClusterView) -> Option<bool> {
+    if plan.phase == Phase::Abandoned {
+        return Some(true);
+    }
+    let leader = view.node(view.leader_of(plan.id)?)?;
+    shard.is_contained_in(leader.replica_of(plan.id)?.id?, &member_of(leader)).await.ok()
+}
+
 /// Returns the changes that bring the members closer to the plan. Each depends on the current
-/// members, so only one can be made.
-fn steps(status: &ShardStatus, plan: &ShardPlan, view: &ClusterView) -> Vec<Step> {
+/// members, so only one can be made. The leader is replaced like a follower if it `can_hand_over`.
+fn steps(
+    status: &ShardStatus,
+    plan: &ShardPlan,
+    view: &ClusterView,
+    can_hand_over: bool,
+) -> Vec<Step> {
     let join = |name: &String| {
         let node = view.node(name).filter(|node| node.is_online)?;
         let replica = node.replica_of(plan.id).filter(|replica| !replica.is_detached)?;
@@ -314,7 +347,7 @@ fn steps(status: &ShardStatus, plan: &ShardPlan, view: &ClusterView) -> Vec<Step
     let mut steps: Vec<Step> = plan.nodes.iter().filter_map(join).collect();
     for step in &mut steps {
         if let Step::SetVoters(voters) = step {
-            drop_replaced_voters(voters, status, plan);
+            drop_replaced_voters(voters, status, plan, status.leader.filter(|_| !can_hand_over));
         }
     }
     let voter = |name: &String| {
@@ -331,17 +364,29 @@ fn steps(status: &ShardStatus, plan: &ShardPlan, view: &ClusterView) -> Vec<Step
     steps
 }
 
-/// Takes the votes of the replaced followers in the change that completes the planned voters. A
+/// Takes the votes of the replaced replicas, except `kept`, in the change that adds a voter. A
 /// separate change would first leave four voters, of which two can be in one zone.
-fn drop_replaced_voters(voters: &mut BTreeSet<NodeId>, status: &ShardStatus, plan: &ShardPlan) {
+fn drop_replaced_voters(
+    voters: &mut BTreeSet<NodeId>,
+    status: &ShardStatus,
+    plan: &ShardPlan,
+    kept: Option<NodeId>,
+) {
     let will_vote = |name: &String| {
         let mut working = status.members.iter().filter(|it| it.is_in_sync);
         working.any(|it| it.member.name == *name && voters.contains(&it.id))
     };
-    if plan.nodes.iter().all(will_vote) {
-        let is_planned = |id| status.member(id).is_some_and(|it| plan.includes(&it.member.name));
-        voters.retain(|id| is_planned(*id) || status.leader == Some(*id));
+    let next = || status.members.iter().filter(|it| voters.contains(&it.id));
+    let mut replaced: Vec<_> =
+        next().filter(|it| !plan.includes(&it.member.name) && kept != Some(it.id)).collect();
+    if !plan.nodes.iter().all(will_vote) {
+        // While a planned replica does not work, only a voter in the zone of the new one is replaced.
+        let added = next().find(|it| !it.is_voter).filter(|_| voters.len() > plan.nodes.len());
+        replaced
+            .retain(|it| added.is_some_and(|new| is_same_zone(&new.member.zone, &it.member.zone)));
+        replaced.truncate(1);
     }
+    voters.retain(|id| replaced.iter().all(|it| it.id != *id));
 }
 
 /// Returns the named voter if it can lead, or else the best connected one that leads the fewest.
@@ -381,4 +426,42 @@ pub(crate) async fn transfer(state: &NodeState, id: u16, node: Option<&str>) -> 
         )));
     };
     Ok(shard.transfer_leadership(successor.id).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the voters of the change that gives "d" its vote in place of "a", in the same zone.
+    fn next_voters(lagging: &str, kept: Option<NodeId>) -> Vec<NodeId> {
+        let member = |(id, name, zone): (NodeId, &str, &str)| {
+            let node = NodeView { name: name.into(), zone: zone.into(), ..NodeView::default() };
+            MemberStatus {
+                id,
+                member: member_of(&node),
+                is_voter: name != "d",
+                matched: None,
+                silence: None,
+                is_in_sync: name != lagging,
+                is_full: false,
+            }
+        };
+        let members = [(1, "a", "x"), (2, "b", "y"), (3, "c", "z"), (4, "d", "x")].map(member);
+        let status = ShardStatus { members: members.into(), ..ShardStatus::default() };
+        let nodes = ["d", "b", "c"].map(String::from).into();
+        let plan = ShardPlan { id: 1, phase: Phase::Active, founder: None, nodes, version: 1 };
+        let mut voters = BTreeSet::from([1, 2, 3, 4]);
+        drop_replaced_voters(&mut voters, &status, &plan, kept);
+        Vec::from_iter(voters)
+    }
+
+    #[test]
+    fn zone_gets_no_second_voter_when_another_replica_lags() {
+        assert_eq!(next_voters("b", None), [2, 3, 4]);
+    }
+
+    #[test]
+    fn leader_keeps_its_vote_when_it_cannot_hand_over() {
+        assert_eq!(next_voters("", Some(1)), [1, 2, 3, 4]);
+    }
 }

@@ -38,7 +38,8 @@ pub trait ShardStorage: Send + Sync {
     /// Returns the I/O error.
     fn remove(&self, shard: u16) -> io::Result<()>;
 
-    /// Returns the value of the last [`Self::save_table`], if it is readable.
+    /// Returns the value of the last [`Self::save_table`], if it is readable and intact. The
+    /// other nodes adopt it if its version is newer, so it must have been stored with a checksum.
     fn load_table(&self) -> Option<Bytes>;
 
     /// Stores this node's copy of the list of shards.

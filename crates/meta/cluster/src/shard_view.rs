@@ -24,6 +24,9 @@ pub struct ShardMember {
     pub is_in_sync: bool,
     /// The number of committed entries that the replica lacks.
     pub lag_entries: u64,
+    /// `true` if it votes, and has been stuck for so long that another node takes over. Only the
+    /// leader of shard 0 sets this.
+    pub(crate) is_lost: bool,
 }
 
 /// A node's description of its replica of one data shard.

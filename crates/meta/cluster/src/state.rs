@@ -20,6 +20,9 @@ use crate::stream::PeerStream;
 use crate::table::ShardTable;
 use crate::view::{ClusterState, ClusterView, NodeView, ReplicaRole, ServingState};
 
+/// The fault of a replica whose writes fail.
+const DISK_FULL: &str = "the disk is full or not writable";
+
 pub(crate) type Handler = Arc<dyn Fn(PeerStream) + Send + Sync>;
 
 /// This node's replica of a data shard.
@@ -41,7 +44,7 @@ impl LocalReplica {
         let (status, epoch) = (shard.status(), epoch_with_quorum(&shard.leadership()));
         report.members = members_of(&status, epoch.is_some());
         let is_full = replica.health() == ReplicaHealth::Full;
-        let failure = status.failure.or_else(|| is_full.then(|| "the disk is full".to_owned()));
+        let failure = status.failure.or_else(|| is_full.then(|| DISK_FULL.to_owned()));
         let failure = failure.or(status.repair);
         ReplicaReport {
             fault: report.fault.or(failure),
@@ -66,6 +69,7 @@ fn members_of(status: &ShardStatus, leads: bool) -> Vec<ShardMember> {
         is_voter: member.is_voter,
         is_in_sync: member.is_in_sync,
         lag_entries: if leads { lag(member) } else { 0 },
+        is_lost: false,
     };
     let mut members: Vec<_> = status.members.iter().map(member).collect();
     members.sort_by(|one, other| one.node.cmp(&other.node));
@@ -188,7 +192,7 @@ impl NodeState {
         let has_joined = self.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_some());
         let wants_to_join = has_joined && status.is_some_and(|status| status.last.is_none());
         let fault = failure
-            .or_else(|| is_full.then(|| "the disk is full".to_owned()))
+            .or_else(|| is_full.then(|| DISK_FULL.to_owned()))
             .or_else(|| lock(&self.refusal).clone())
             .or(repair);
         let is_draining = *self.is_draining.borrow();
@@ -240,7 +244,7 @@ impl NodeState {
         let table = self.table.borrow().clone();
         let shards = table.plans().map(|plan| shard_view(plan, &nodes, before.shard(plan.id)));
         let expects_shards = self.data_shards > 0 || !table.shards.is_empty();
-        self.publish(ClusterView {
+        let mut view = ClusterView {
             shards: shards.collect(),
             is_forming: expects_shards && !table.is_formed && nodes.iter().any(is_healthy_engine),
             id: id.map(|id| format!("{:032x}", u128::from_be_bytes(*id))),
@@ -252,7 +256,9 @@ impl NodeState {
             level: level.unwrap_or(self.own.level),
             nodes,
             members,
-        })
+        };
+        lock(&self.loss_timer).mark_replicas(&mut view, now);
+        self.publish(view)
     }
 
     pub(crate) fn publish(&self, view: ClusterView) -> Arc<ClusterView> {

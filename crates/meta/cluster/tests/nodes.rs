@@ -265,3 +265,27 @@ async fn idle_connections_do_not_keep_a_node_out() {
     let _idle: Vec<_> = (0..300).map(connect).collect();
     assert_eq!(b.node.execute(Operation::Join { address: a.address.clone() }).await, Ok(()));
 }
+
+#[tokio::test]
+async fn replica_reports_a_fault_until_its_disk_has_room_for_the_snapshot() {
+    let (large, small) = (SimFs::new(1), SimFs::new(2));
+    let engine = JournalEngine::open(Arc::new(large.clone()), journal_options()).expect("it opens");
+    for number in 0..128 {
+        let (key, value) = (format!("{number}").into(), vec![7; 256 << 10].into());
+        let ops = vec![Op::Put { table: TABLE, key, value }];
+        let (sender, result) = mpsc::channel();
+        let write = WriteBatch { ops, mode: WriteMode::Durable };
+        engine.submit(write, Box::new(move |result| drop(sender.send(result))));
+        assert!(result.recv().is_ok_and(|result| result.is_ok()));
+    }
+    drop(engine);
+    let a = start_on(large, "a", ALL, &[SECRET], &[]);
+    let _b = start_on(small.clone(), "b", ALL, &[SECRET], &[&a]);
+    small.set_capacity(Some(small.used_bytes() + (24 << 20)));
+    assert_eq!(a.node.execute(Operation::Initialize).await, Ok(()));
+    let fault = |view: &ClusterView| view.node("b").and_then(|node| node.fault.clone());
+    a.wait("a fault", |view| fault(view).is_some_and(|it| it.contains("copy of the shard"))).await;
+    small.set_capacity(None);
+    a.wait_for_voters(&["a", "b"]).await;
+    a.wait("no fault", |view| fault(view).is_none()).await;
+}

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cluster::{ClusterView, Node, NodeOptions, Operation, Roles, ShardStorage, ShardView, Timing};
+use cluster::{
+    ClusterView, Node, NodeOptions, Operation, Roles, ShardStorage, ShardView, StartError, Timing,
+};
 use storage::replica::Replica;
 use storage::{Engine, Op, WriteBatch, WriteMode};
 use storage_journal::sim::SimFs;
@@ -62,6 +64,7 @@ struct TestNode {
     listener: TcpListener,
     peers: Vec<String>,
     disks: Arc<Disks>,
+    replace_after: Option<Duration>,
     running: Option<(Node, Option<Arc<dyn Replica>>)>,
 }
 
@@ -69,7 +72,8 @@ impl TestNode {
     fn new(name: &'static str, roles: Roles, peer: Option<&Self>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let peers = peer.map(Self::address).into_iter().collect();
-        let mut node = Self { name, roles, listener, peers, disks: Arc::default(), running: None };
+        let (disks, replace_after, running) = Default::default();
+        let mut node = Self { name, roles, listener, peers, disks, replace_after, running };
         node.start();
         node
     }
@@ -79,6 +83,10 @@ impl TestNode {
     }
 
     fn start(&mut self) {
+        self.try_start().expect("the node starts");
+    }
+
+    fn try_start(&mut self) -> Result<(), StartError> {
         let replica = (self.roles != BROKER).then(|| self.disks.open(0).expect("the disk opens"));
         let options = NodeOptions {
             name: self.name.to_owned(),
@@ -95,9 +103,12 @@ impl TestNode {
             shard_storage: replica.is_some().then(|| self.disks.clone() as _),
             data_shards: 1,
             zone: String::new(),
-            replace_after: None,
+            replace_after: self.replace_after,
         };
-        self.running = Some((Node::start(options).expect("the node starts"), replica));
+        let node =
+            Node::start(options).inspect_err(|_| replica.iter().for_each(|it| it.close()))?;
+        self.running = Some((node, replica));
+        Ok(())
     }
 
     fn stop(&mut self) {
@@ -204,6 +215,21 @@ async fn removed_node_hands_its_replica_over_and_deletes_it() {
 }
 
 #[tokio::test]
+async fn leader_hands_over_before_its_replacement_votes() {
+    let (meta, mut engines) = cluster().await;
+    assert_eq!(meta.wait_for_voters(&["a", "b", "c"]).await.leader.as_deref(), Some("a"));
+    engines.push(TestNode::new("d", ENGINE, Some(&meta)));
+    let is_member = |view: &ClusterView| view.node("d").is_some_and(|node| node.is_in_sync);
+    assert!(meta.node().view().wait_for(|view| is_member(view)).await.is_ok());
+    let (removed, moved) = tokio::join!(
+        meta.node().execute(Operation::Remove { node: "a".to_owned() }),
+        meta.wait("d votes", |shard| shard.has_voter("d") && shard.leader.is_some()),
+    );
+    assert_eq!(removed, Ok(()));
+    assert_ne!(moved.leader.as_deref(), Some("a"), "{moved:?}");
+}
+
+#[tokio::test]
 async fn wiped_founder_copies_the_shard_instead_of_founding_it() {
     let (meta, mut engines) = cluster().await;
     let before = meta.wait_for_voters(&["a", "b", "c"]).await;
@@ -218,4 +244,77 @@ async fn wiped_founder_copies_the_shard_instead_of_founding_it() {
     let leads = |shard: &ShardView| shard.epoch > before.epoch && shard.leader == before.leader;
     let after = meta.wait("a leads", leads).await;
     assert!(engine_of(&engines, &after).get("rows", b"key").is_some());
+}
+
+/// Makes the writes of a replica fail while its node continues to run.
+fn make_read_only(node: &TestNode, shard: u16) {
+    node.disks.shards.lock().expect("no panic")[&shard].set_read_only(true);
+}
+
+#[tokio::test]
+async fn spare_node_replaces_a_dead_replica_of_a_running_node() {
+    let (mut meta, mut engines) = cluster().await;
+    meta.stop();
+    meta.replace_after = Some(Duration::from_secs(1));
+    meta.start();
+    engines.push(TestNode::new("d", ENGINE, Some(&meta)));
+    let before = meta.wait_for_voters(&["a", "b", "c"]).await;
+    make_read_only(&engines[2], 1);
+    put_row(&*engine_of(&engines, &before));
+    meta.wait_for_voters(&["a", "b", "d"]).await;
+}
+
+#[tokio::test]
+async fn dead_replica_of_shard_0_loses_its_vote() {
+    let mut leader = TestNode::new("a", META, None);
+    leader.stop();
+    leader.replace_after = Some(Duration::from_secs(1));
+    leader.start();
+    let others = ["b", "c", "d"].map(|name| TestNode::new(name, META, Some(&leader)));
+    assert_eq!(leader.node().execute(Operation::Initialize).await, Ok(()));
+    let wait_for_voters = async |names: &[&str]| {
+        let mut view = leader.node().view();
+        let waiting = view.wait_for(|view| {
+            let voters = view.members.iter().filter(|member| member.is_voter);
+            voters.map(|member| &*member.node).eq(names.iter().copied())
+        });
+        assert!(tokio::time::timeout(Duration::from_secs(40), waiting).await.is_ok(), "{names:?}");
+    };
+    wait_for_voters(&["a", "b", "c", "d"]).await;
+    make_read_only(&others[1], 0);
+    let engine = leader.node().leadership().borrow().as_ref().expect("the node leads").engine();
+    put_row(&*engine);
+    wait_for_voters(&["a", "b", "d"]).await;
+}
+
+#[tokio::test]
+async fn nodes_refuse_to_start_on_swapped_disks() {
+    let (meta, mut engines) = cluster().await;
+    let [_, b, c] = &mut engines[..] else { panic!("the shard has three nodes") };
+    b.stop();
+    c.stop();
+    std::mem::swap(&mut b.disks, &mut c.disks);
+    let error = b.try_start().expect_err("the disk is that of c").to_string();
+    assert!(error.contains("belongs to node \"c\""), "{error}");
+    assert!(c.try_start().is_err());
+    std::mem::swap(&mut b.disks, &mut c.disks);
+    b.start();
+    c.start();
+    meta.wait_for_voters(&["a", "b", "c"]).await;
+}
+
+#[tokio::test]
+async fn plans_change_although_the_leader_knows_a_later_version() {
+    let (mut meta, mut engines) = cluster().await;
+    meta.stop();
+    let mut table = meta.disks.load_table().expect("the node has a copy").to_vec();
+    let name = table.windows(7).position(|bytes| bytes == b"version").expect("it has a version");
+    table[name + 7] = 23;
+    assert!(meta.disks.save_table(&table).is_ok());
+    meta.replace_after = Some(Duration::from_secs(1));
+    meta.start();
+    engines.push(TestNode::new("d", ENGINE, Some(&meta)));
+    meta.wait_for_voters(&["a", "b", "c"]).await;
+    engines[2].stop();
+    meta.wait_for_voters(&["a", "b", "d"]).await;
 }

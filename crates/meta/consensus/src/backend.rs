@@ -1,6 +1,7 @@
 //! The status and the operations of a shard, behind a trait that hides the runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,13 +14,14 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{ChangeMembers, Instant, RaftMetrics};
 use storage::replica::ReplicaHealth;
 
+use crate::client::Target;
 use crate::error::ShardError;
 use crate::leadership::leader_with_quorum;
 use crate::local::{Local, lock};
 use crate::raft_types::Runtime;
 use crate::state_machine::Raft;
 use crate::status::{MemberStatus, ShardStatus};
-use crate::transport::{Connection, Member, NodeId};
+use crate::transport::{Connection, Member, NodeId, Transport};
 use crate::{repair, rollback, server};
 
 /// The longest time that an operation waits for its result.
@@ -39,12 +41,14 @@ pub(crate) trait Backend: Send + Sync {
     fn status(&self) -> ShardStatus;
     fn serve(&self, connection: Connection) -> BoxFuture<'_, ()>;
     fn change(&self, change: Change) -> BoxFuture<'_, Result<(), ShardError>>;
+    fn is_contained_in(&self, id: NodeId, member: &Member) -> BoxFuture<'_, io::Result<bool>>;
     fn shutdown(&self) -> BoxFuture<'_, ()>;
 }
 
 pub(crate) struct RaftBackend<C: Runtime> {
     pub(crate) raft: Raft<C>,
     pub(crate) local: Arc<Local>,
+    pub(crate) transport: Arc<dyn Transport>,
     /// Held during a change, which can consist of several entries.
     pub(crate) changing: tokio::sync::Mutex<()>,
 }
@@ -71,7 +75,8 @@ impl<C: Runtime> Backend for RaftBackend<C> {
             members: members.map(|(id, member)| self.member(&metrics, *id, member)).collect(),
             failure,
             repair: rollback::describe(&self.local)
-                .or_else(|| repair::describe(&*self.local.replica)),
+                .or_else(|| repair::describe(&self.local))
+                .or_else(|| server::describe_import(&self.local)),
             snapshots_sent: self.local.snapshots_sent.load(Ordering::Relaxed),
             snapshots_received: self.local.snapshots_received.load(Ordering::Relaxed),
         }
@@ -101,6 +106,11 @@ impl<C: Runtime> Backend for RaftBackend<C> {
         let timed_out = "the change was not committed in time, and can still take effect";
         let limited = C::timeout(OPERATION_TIMEOUT, changing.boxed());
         limited.map(move |result| result.map_err(|_| ShardError::failed(timed_out))?).boxed()
+    }
+
+    fn is_contained_in(&self, id: NodeId, member: &Member) -> BoxFuture<'_, io::Result<bool>> {
+        let leader = Target::new(&self.local, &self.transport, id, member);
+        async move { rollback::is_contained_in::<C>(&self.local, &leader).await }.boxed()
     }
 
     fn shutdown(&self) -> BoxFuture<'_, ()> {

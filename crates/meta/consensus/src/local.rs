@@ -5,7 +5,7 @@ use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use storage::replica::{Replica, ReplicaCallback};
+use storage::replica::{EntryId, Replica, ReplicaCallback};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::history::PeerHistory;
@@ -40,6 +40,8 @@ pub(crate) struct Local {
     pub(crate) has_asked_peers: watch::Sender<bool>,
     /// The indexes at which a read of entries for a follower has just failed.
     pub(crate) unreadable: Mutex<BTreeSet<u64>>,
+    /// See [`crate::Shard::set_lost_records`].
+    pub(crate) lost_records: Mutex<Option<String>>,
     /// An index that was committed about a lease ago. A replica that lacks it is not in sync.
     pub(crate) in_sync_index: AtomicU64,
     pub(crate) appends_started: AtomicU64,
@@ -48,6 +50,8 @@ pub(crate) struct Local {
     pub(crate) snapshots_received: AtomicU64,
     /// Present during an epoch, which hands the leadership to the first node that it gets here.
     pub(crate) successors: Mutex<Option<mpsc::Sender<NodeId>>>,
+    /// The reason why the last snapshot could not be stored, and the entry that was applied then.
+    pub(crate) import_failure: Mutex<Option<(String, Option<EntryId>)>>,
     /// Held while a snapshot is received.
     pub(crate) importing: tokio::sync::Mutex<()>,
     /// The reason why the shard has stopped by itself.
@@ -78,12 +82,14 @@ impl Local {
             peers: Mutex::default(),
             has_asked_peers: watch::Sender::new(false),
             unreadable: Mutex::default(),
+            lost_records: Mutex::default(),
             in_sync_index: AtomicU64::new(0),
             appends_started: AtomicU64::new(0),
             appends_synced: Arc::default(),
             snapshots_sent: AtomicU64::new(0),
             snapshots_received: AtomicU64::new(0),
             successors: Mutex::default(),
+            import_failure: Mutex::default(),
             importing: tokio::sync::Mutex::new(()),
             failure: OnceLock::new(),
             is_stopped: watch::Sender::new(false),

@@ -64,7 +64,8 @@ pub(crate) enum WirePayload {
     Group(u64, u64, Bytes),
 }
 
-/// The offsets `start..end` of a log, from a replica that has applied the entry `applied`.
+/// The offsets `start..end` of a log, from a replica that has applied the entry `applied`. Only
+/// earlier builds read `applied`: they answer once they have applied that entry too.
 #[derive(Debug, Wire)]
 pub(crate) struct RecordsRequest {
     pub(crate) log: u64,
@@ -132,7 +133,7 @@ pub(crate) enum Response {
         history: History,
         acknowledged: Option<WireLogId>,
     },
-    /// `records` is `None` if this replica cannot read the first of them.
+    /// `records` is `None` if this replica cannot read any of them.
     Records {
         records: Option<Bytes>,
         applied: Option<u64>,

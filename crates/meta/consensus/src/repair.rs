@@ -1,8 +1,8 @@
 //! Fetches the records that this replica has lost to damage from the other replicas (ADR 116).
 //!
-//! Any replica can send them, because all have the same records at the same applied index. Each side
-//! waits until it has applied what the other one has. The sender then has every record that was
-//! appended, and the receiver needs none that the sender has deleted.
+//! Any replica can send them, because all have the same records at the same applied index. A sender
+//! that lags sends the part of a range that it has applied. A receiver that lags waits until it has
+//! applied what the sender has, so that it needs no record that the sender has deleted.
 
 use std::io;
 use std::sync::Arc;
@@ -10,14 +10,16 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
-use storage::replica::{RecordRange, Replica};
+use storage::replica::RecordRange;
 use storage::{Damage, LogId};
 
 use crate::client::{Target, within};
-use crate::local::{Local, call};
+use crate::history::History;
+use crate::local::{Local, call, lock};
 use crate::message::{RecordsRequest, Request, Response, decode};
 use crate::network::CHUNK_TIMEOUT;
 use crate::raft_types::Runtime;
+use crate::rollback;
 use crate::state_machine::Raft;
 use crate::transport::{Channel, Connection, Transport};
 
@@ -25,8 +27,12 @@ use crate::transport::{Channel, Connection, Transport};
 const APPLIED_POLL: Duration = Duration::from_millis(5);
 
 /// Describes the damage of a replica for the operator.
-pub(crate) fn describe(replica: &dyn Replica) -> Option<String> {
-    let Damage { file, reason, .. } = replica.damage().into_iter().next()?;
+pub(crate) fn describe(local: &Local) -> Option<String> {
+    let Damage { file, reason, .. } = local.replica.damage().into_iter().next()?;
+    let lost = lock(&local.lost_records).clone();
+    if let Some(lost) = lost.filter(|_| local.has_epoch()) {
+        return Some(format!("{file} is damaged ({reason}), and {lost}"));
+    }
     Some(format!(
         "{file} is damaged ({reason}), and the replica repairs it with records from the others; if \
          this lasts, start the nodes that are offline and free disk space, but keep every data \
@@ -47,6 +53,7 @@ pub(crate) async fn run<C: Runtime>(raft: &Raft<C>, local: &Local, transport: &A
                 tracing::debug!(node = target.member.name, %error, "failed to fetch records");
             }
         }
+        local.replica.end_fetch_round();
     }
 }
 
@@ -55,6 +62,11 @@ async fn fetch<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
     let (missing, applied) = (local.replica.missing_records(), applied_index(local));
     if missing.is_empty() {
         return Ok(());
+    }
+    // A replica that waits for a snapshot has not compared its entries with those of the leader.
+    let (history, _) = rollback::ask_history::<C>(local, target).await?;
+    if History::of(&*local.replica).diverges_from(&history) {
+        return Err(io::Error::other("the replica has applied other entries"));
     }
     let Connection { mut sender, mut receiver } = target.connect::<C>(Channel::Snapshot).await?;
     for RecordRange { log, mut offsets } in missing {
@@ -76,15 +88,11 @@ async fn fetch<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
 }
 
 /// Answers [`Request::Records`].
-pub(crate) async fn answer<C: Runtime>(
-    local: &Local,
-    request: RecordsRequest,
-) -> io::Result<Response> {
-    await_applied::<C>(local, request.applied).await?;
+pub(crate) async fn answer(local: &Local, request: RecordsRequest) -> Response {
     let range = RecordRange { log: LogId(request.log), offsets: request.start..request.end };
     let records = call(|done| local.replica.export_records(range, done)).await;
     let records = records.inspect_err(|error| tracing::debug!(%error, "failed to send records"));
-    Ok(Response::Records { records: records.ok(), applied: applied_index(local) })
+    Response::Records { records: records.ok(), applied: applied_index(local) }
 }
 
 fn applied_index(local: &Local) -> Option<u64> {

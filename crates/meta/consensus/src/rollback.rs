@@ -6,6 +6,7 @@
 //!
 //! - A replica asks the others what they have applied, and supports no candidate that lacks it.
 //! - A replica whose applied entries contradict those of the leader stops, and keeps its files.
+//!   One that is no longer a member gets no entries, so it asks the leader before it is deleted.
 
 use std::io;
 use std::sync::Arc;
@@ -53,13 +54,22 @@ pub(crate) async fn ask_peers<C: Runtime>(local: &Local, transport: &Arc<dyn Tra
     }
 }
 
-async fn ask<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
+/// Returns the history of another replica, and the last entry that this one has acknowledged to it.
+pub(crate) async fn ask_history<C: Runtime>(
+    local: &Local,
+    target: &Target,
+) -> io::Result<(History, Option<LogId>)> {
     let client = Client::new::<C>(target.clone(), Channel::Control);
     let response = client.call(&Request::History { asker: local.id });
     let response = within::<C, _>(local.timing.lease(), response).await?;
     let Response::History { history, acknowledged } = response else {
         return Err(response.unexpected());
     };
+    Ok((history, acknowledged.map(LogId::from)))
+}
+
+async fn ask<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
+    let (history, acknowledged) = ask_history::<C>(local, target).await?;
     let own = History::of(&*local.replica);
     lock(&local.peers).record(&own, &history);
     // A leader has stored its vote before it creates an entry.
@@ -68,7 +78,7 @@ async fn ask<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
         .leaders()
         .filter(|id| id.leader_id.node_id == local.id && Some(id.leader_id) > voted);
     // A later leader can have replaced an acknowledged entry unless it was committed.
-    let had = created.max().max(acknowledged.map(LogId::from).min(history.last()));
+    let had = created.max().max(acknowledged.min(history.last()));
     if let Some(entry) = had.filter(|entry| local.replica.state().last.map(log_id) < Some(*entry)) {
         lock(&local.peers).forgotten = Some((entry, target.member.name.clone()));
         if let Some(condition) = describe(local) {
@@ -118,11 +128,35 @@ pub(crate) fn check_snapshot(local: &Local, leader: Vote, history: &History) -> 
     if own.diverges_from(history) { stop_for(local, leader, &own) } else { Ok(()) }
 }
 
+/// See [`crate::Shard::is_contained_in`].
+pub(crate) async fn is_contained_in<C: Runtime>(
+    local: &Local,
+    leader: &Target,
+) -> io::Result<bool> {
+    let (history, _) = ask_history::<C>(local, leader).await?;
+    let own = History::of(&*local.replica);
+    if own.diverges_from(&history) {
+        stop(local, &own);
+        return Ok(false);
+    }
+    match own.last() <= history.last() {
+        true => Ok(true),
+        false => {
+            Err(io::Error::other("the leader has not applied the entries of this replica yet"))
+        }
+    }
+}
+
 fn stop_for(local: &Local, leader: Vote, own: &History) -> io::Result<()> {
     // A deposed leader can have entries that were never committed. Raft rejects its requests.
     if local.metadata().vote.is_some_and(|vote| Vote::from(vote).leader_id > leader.leader_id) {
         return Ok(());
     }
+    Err(io::Error::other(stop(local, own)))
+}
+
+/// Makes the replica fail because it has entries that the cluster has dropped. Returns the reason.
+fn stop(local: &Local, own: &History) -> String {
     let reason = format!(
         "the cluster has dropped acknowledged data: its leader lacks committed entries, up to entry \
          {} of this replica, because nodes were started on older copies of their directories; this \
@@ -130,5 +164,5 @@ fn stop_for(local: &Local, leader: Vote, own: &History) -> io::Result<()> {
          detach` before you let the replica join again with an empty directory",
         own.last().map_or(0, |id| id.index)
     );
-    Err(io::Error::other(local.failure.get_or_init(|| reason).clone()))
+    local.failure.get_or_init(|| reason).clone()
 }

@@ -12,7 +12,7 @@ use openraft::raft::{
 use storage::replica::ReplicaHealth;
 
 use crate::client::within;
-use crate::local::{Local, call};
+use crate::local::{Local, call, lock};
 use crate::message::{Request, Response, decode, from_wire, snapshot_meta};
 use crate::network::{CHUNK_TIMEOUT, PIPELINE_DEPTH};
 use crate::raft_types::{Runtime, SnapshotMeta, Vote, entry_id};
@@ -99,7 +99,7 @@ fn answer<'a, C: Runtime>(
                 Ok(Response::Transferred { is_accepted: result.is_ok() })
             }
             Request::History { asker } => Ok(rollback::answer(local, asker)),
-            Request::Records(request) => repair::answer::<C>(local, request).await,
+            Request::Records(request) => Ok(repair::answer(local, request).await),
             Request::Snapshot { .. } => {
                 Err(io::Error::other("a snapshot needs its own connection"))
             }
@@ -137,6 +137,17 @@ async fn append<C: Runtime>(
     }
 }
 
+/// Describes the failure to store a snapshot, until the replica has made progress.
+pub(crate) fn describe_import(local: &Local) -> Option<String> {
+    let (error, applied) = lock(&local.import_failure).clone()?;
+    (local.replica.state().applied == applied).then(|| {
+        format!(
+            "the replica has failed to store a copy of the shard ({error}), and the leader sends it \
+             again; check that the disk has room for it"
+        )
+    })
+}
+
 async fn receive_snapshot<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,
@@ -156,7 +167,10 @@ async fn receive_snapshot<C: Runtime>(
         if chunk.is_empty() {
             break;
         }
-        call(|done| sink.write_chunk(chunk, done)).await?;
+        call(|done| sink.write_chunk(chunk, done)).await.inspect_err(|error| {
+            let applied = local.replica.state().applied;
+            *lock(&local.import_failure) = Some((error.to_string(), applied));
+        })?;
     }
     let index = meta.last_log_id.map(|id| id.index);
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(sink) };

@@ -13,8 +13,9 @@ use tokio::sync::watch;
 use crate::backend::{Backend, Change, RaftBackend};
 use crate::error::ShardError;
 use crate::leadership::{self, Leadership};
-use crate::local::{Local, call};
+use crate::local::{Local, call, lock};
 use crate::log_store::LogStore;
+use crate::message::snapshot_meta;
 use crate::network::Network;
 use crate::raft_types::{Runtime, Tokio};
 use crate::state_machine::{Raft, StateMachine};
@@ -103,10 +104,14 @@ impl Shard {
             raft = start().await;
         }
         let raft = raft.map_err(ShardError::failed)?;
-        let backend =
-            Arc::new(RaftBackend { raft, local: local.clone(), changing: <_>::default() });
+        let backend = Arc::new(RaftBackend {
+            raft,
+            local: local.clone(),
+            transport,
+            changing: <_>::default(),
+        });
         let (current, leadership) = watch::channel(None);
-        drop(C::spawn(repair_from_peers(backend.clone(), transport)));
+        drop(C::spawn(repair_from_peers(backend.clone())));
         drop(C::spawn(supervise(backend.clone(), current)));
         Ok(Self { backend, local, leadership })
     }
@@ -119,6 +124,27 @@ impl Shard {
     /// Returns the id of the cluster that this replica has founded or joined.
     pub fn cluster_id(&self) -> Option<u128> {
         self.local.metadata().cluster_id.map(u128::from_be_bytes)
+    }
+
+    /// Checks that this is not the replica of one member on the node of another, as after two nodes
+    /// have swapped their volumes. A name that no member has is a renaming.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError::Refused`] with a message for the operator.
+    pub fn check_owner(&self, name: &str) -> Result<(), ShardError> {
+        let state = self.local.replica.state();
+        let stored = snapshot_meta(state.applied, state.membership).map_err(ShardError::failed)?;
+        let members = || stored.last_membership.nodes();
+        let owner = members().find(|(id, it)| **id == self.local.id && it.name != name);
+        match owner.filter(|_| members().any(|(_, member)| member.name == name)) {
+            Some((_, Member { name: owner, .. })) => Err(ShardError::Refused(format!(
+                "its directory belongs to node \"{owner}\", and this node is \"{name}\"; give each \
+                 node its own volume or correct node.name, and do not delete the directory, because \
+                 the quorum can depend on it"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Returns the state of the shard.
@@ -198,6 +224,27 @@ impl Shard {
         self.backend.change(Change::TransferLeadership(id)).await
     }
 
+    /// Returns `true` if the leader has applied every entry that this replica has, so that it can be
+    /// deleted. Otherwise the shard has dropped acknowledged data, and this replica stops with that
+    /// failure.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ShardError::Failed`] if the leader does not answer, or if it is too early to tell.
+    pub async fn is_contained_in(
+        &self,
+        leader: NodeId,
+        member: &Member,
+    ) -> Result<bool, ShardError> {
+        self.backend.is_contained_in(leader, member).await.map_err(ShardError::failed)
+    }
+
+    /// Sets the description of the records that no replica can read, with the remedy. It is part of
+    /// [`ShardStatus::repair`] while this node leads, because only a leader knows their streams.
+    pub fn set_lost_records(&self, description: Option<String>) {
+        *lock(&self.local.lost_records) = description;
+    }
+
     /// Ends the current epoch and stops the tasks of the shard. The replica stays open.
     pub async fn shutdown(&self) {
         self.backend.shutdown().await;
@@ -205,13 +252,10 @@ impl Shard {
 }
 
 /// Compares the history of this replica with those of the others, and fetches damaged records.
-async fn repair_from_peers<C: Runtime>(
-    backend: Arc<RaftBackend<C>>,
-    transport: Arc<dyn Transport>,
-) {
-    let (raft, local) = (&backend.raft, &backend.local);
-    let asking = Box::pin(rollback::ask_peers::<C>(local, &transport));
-    let repairing = Box::pin(repair::run(raft, local, &transport));
+async fn repair_from_peers<C: Runtime>(backend: Arc<RaftBackend<C>>) {
+    let RaftBackend { raft, local, transport, .. } = &*backend;
+    let asking = Box::pin(rollback::ask_peers::<C>(local, transport));
+    let repairing = Box::pin(repair::run(raft, local, transport));
     local.until_stopped(futures_util::future::join(asking, repairing)).await;
     // No vote request may wait for an answer that will not come.
     local.has_asked_peers.send_replace(true);

@@ -23,7 +23,7 @@ pub use alarms::{Alarm, AlarmKind, AlarmSample, Alarms};
 use damage::DamageSampler;
 pub use damage::damage_owners;
 #[cfg(feature = "standard")]
-pub use damage::shard_tier_fault;
+pub use damage::{shard_tier_fault, unrepaired_records};
 
 /// Interval between samples.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

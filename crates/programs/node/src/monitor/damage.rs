@@ -1,6 +1,7 @@
 //! The alarm for damaged storage, which names the streams and queues that have lost records.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use broker::{Broker, LogOwner, Tenants};
 use storage::{Damage, LogId};
@@ -9,13 +10,47 @@ use super::{AlarmKind, AlarmSample};
 
 /// The number of entries that the message of the alarm names.
 const NAMED_MAX: usize = 5;
-/// The number of lost ranges of the object tier that its alarm names.
+/// The number of lost ranges that an alarm names.
 #[cfg(feature = "standard")]
 const LOST_NAMED_MAX: usize = 50;
 
+/// An entry of [`storage::Engine::lost_offsets`].
+#[cfg(feature = "standard")]
+type LostRange = (LogId, std::ops::Range<u64>);
+
 /// Returns a description of the stream partition or queue of each damaged log.
 pub fn damage_owners(tenants: &Tenants) -> BTreeMap<LogId, String> {
-    describe_owners(tenants, Broker::damaged_logs)
+    let owners = find_owners(tenants, Broker::damaged_logs);
+    owners.into_iter().map(|(log, owner)| (log, owner.to_string())).collect()
+}
+
+/// Describes the damaged records that no replica can read, and the remedy. It reads the catalogs.
+#[cfg(feature = "standard")]
+pub fn unrepaired_records(records: &[LostRange], tenants: &Tenants) -> Option<String> {
+    let remedy = "start the nodes that are offline";
+    (!records.is_empty()).then(|| {
+        format!("no replica that is online can read {}", describe_lost(records, tenants, remedy))
+    })
+}
+
+/// Names lost records, and the commands that give them up if `remedy` does not bring them back.
+#[cfg(feature = "standard")]
+fn describe_lost(records: &[LostRange], tenants: &Tenants, remedy: &str) -> String {
+    let owners = find_owners(tenants, Broker::lost_logs);
+    let (mut named, mut commands) = (Vec::new(), std::collections::BTreeSet::new());
+    for (log, offsets) in records.iter().take(LOST_NAMED_MAX) {
+        let owner = owners.get(log);
+        commands.extend(owner.and_then(TenantLog::purge_command));
+        let owner = owner.map_or("a deleted stream".to_owned(), TenantLog::to_string);
+        named.push(format!("offsets {} to {} of {owner}", offsets.start, offsets.end - 1));
+    }
+    let more = if records.len() > LOST_NAMED_MAX { ", and more" } else { "" };
+    let mut text = format!("{}{more}; {remedy}", named.join(", "));
+    if !commands.is_empty() {
+        text += ", or give the records up with ";
+        text += &Vec::from_iter(commands).join(" and ");
+    }
+    text
 }
 
 /// Describes the fault of the object tier of a data shard that this node leads. Blocks.
@@ -25,17 +60,55 @@ pub fn shard_tier_fault(tenants: &Tenants) -> Option<String> {
     DamageSampler::default().tier_fault(tier, Some(tenants))
 }
 
-fn describe_owners(
+/// The owner of a log, with its tenant.
+struct TenantLog {
+    /// Empty for the default tenant.
+    tenant: String,
+    owner: LogOwner,
+}
+
+impl fmt::Display for TenantLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &*self.tenant {
+            "" => write!(f, "{}", self.owner),
+            tenant => write!(f, "{} of tenant {tenant}", self.owner),
+        }
+    }
+}
+
+#[cfg(feature = "standard")]
+impl TenantLog {
+    /// Returns the command that purges the lost records of a stream. The log of a queue has none.
+    fn purge_command(&self) -> Option<String> {
+        let LogOwner::Stream(name, _) = &self.owner else { return None };
+        let tenant = match &*self.tenant {
+            "" => String::new(),
+            tenant => format!(" --in {}", shell_word(tenant)),
+        };
+        let name = shell_word(&String::from_utf8_lossy(name));
+        Some(format!("`robust-ctl{tenant} stream purge {name} --lost`"))
+    }
+}
+
+/// Quotes a name unless a shell passes it on unchanged.
+#[cfg(feature = "standard")]
+fn shell_word(name: &str) -> String {
+    match name.chars().all(|it| it.is_ascii_alphanumeric() || "._-/".contains(it)) {
+        true => name.to_owned(),
+        false => format!("'{}'", name.replace('\'', r"'\''")),
+    }
+}
+
+fn find_owners(
     tenants: &Tenants,
     logs_of: impl Fn(&Broker) -> Vec<(LogId, LogOwner)>,
-) -> BTreeMap<LogId, String> {
+) -> BTreeMap<LogId, TenantLog> {
     let mut owners = BTreeMap::new();
     for tenant in std::iter::once("".into()).chain(tenants.names("", usize::MAX)) {
         let logs = tenants.broker(&tenant).map(|broker| logs_of(&broker));
-        owners.extend(logs.into_iter().flatten().map(|(log, owner)| match &*tenant {
-            "" => (log, owner.to_string()),
-            tenant => (log, format!("{owner} of tenant {tenant}")),
-        }));
+        for (log, owner) in logs.into_iter().flatten() {
+            owners.insert(log, TenantLog { tenant: String::from(&*tenant), owner });
+        }
     }
     owners
 }
@@ -47,7 +120,7 @@ pub(super) struct DamageSampler {
     message: String,
     /// The records of the lost objects of the object tier, and their description.
     #[cfg(feature = "standard")]
-    lost: (Vec<(LogId, std::ops::Range<u64>)>, String),
+    lost: (Vec<LostRange>, String),
 }
 
 impl DamageSampler {
@@ -61,20 +134,10 @@ impl DamageSampler {
         let (fault, records) = (tier.fault()?, tier.lost_offsets());
         let Some(tenants) = tenants.filter(|_| !records.is_empty()) else { return Some(fault) };
         if records != self.lost.0 {
-            let owners = describe_owners(tenants, Broker::lost_logs);
-            let named = records.iter().take(LOST_NAMED_MAX).map(|(log, offsets)| {
-                let owner = owners.get(log).map_or("a deleted stream", String::as_str);
-                format!("offsets {} to {} of {owner}", offsets.start, offsets.end - 1)
-            });
-            let more = if records.len() > LOST_NAMED_MAX { ", and more" } else { "" };
-            let text = named.collect::<Vec<_>>().join(", ") + more;
+            let text = describe_lost(&records, tenants, "put the objects back");
             self.lost = (records, text);
         }
-        Some(format!(
-            "{fault}; readers wait for {}; put the objects back, or give the records up with \
-             `robust-ctl stream purge NAME --lost`",
-            self.lost.1
-        ))
+        Some(format!("{fault}; readers wait for {}", self.lost.1))
     }
 
     pub(super) fn sample(&mut self, damage: Vec<Damage>, tenants: &Tenants) -> AlarmSample {
