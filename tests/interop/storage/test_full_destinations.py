@@ -1,6 +1,7 @@
 """A message without room is rejected, waits or is counted as dropped, and removed messages take no room."""
 
 import contextlib
+import time
 
 import pika
 import pytest
@@ -111,3 +112,64 @@ def test_stream_queue_drops_a_message_that_cannot_fit_its_stream(own_server, cha
     assert publish(own_server, "in", 2_000)
     wait_for_metric(own_server, "dead_letters_lost_total", 1)
     wait_until(lambda: "max_bytes of the stream" in own_server.log(), "the log names the limit")
+
+
+def test_delayed_messages_and_dead_letters_respect_the_limit_of_memory_streams(configured):
+    server = configured('[jetstream]\nmax_memory_bytes = "1KiB"\n')
+    jetstream(server, lambda js: js.add_stream(name="cache", storage="memory"))
+    assert publish(server, "$delayed/4/cache")
+    wait_until(lambda: not publish(server, "cache", 2_000), "the stream is full")
+    with amqp.connect(server.address("amqp")) as connection:
+        channel = connection.channel()
+        route = {"x-dead-letter-exchange": "amq.topic", "x-dead-letter-routing-key": "cache"}
+        channel.queue_declare("expiring", durable=True, arguments={"x-message-ttl": 1, **route})
+        channel.basic_publish("", "expiring", b"x")
+        wait_for_metric(server, "dead_letters_lost_total", 1)
+    wait_until(lambda: metric(server, "broker_delayed_messages_retried_total"), "the first attempt")
+    jetstream(server, lambda js: js.purge_stream("cache"))
+    wait_for_metric(server, "delayed_messages", 0)
+    assert metric(server, "broker_delayed_messages_dropped_total") == 0
+
+
+def test_dead_letters_that_are_not_persistent_move_to_the_disk_when_memory_is_short(configured):
+    server = configured('[memory]\nbudget = "64MiB"\n')
+    with amqp.connect(server.address("amqp")) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.queue_declare("dead", durable=True)
+        route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+        channel.queue_declare("jobs", durable=True, arguments={"x-queue-type": "quorum", "x-message-ttl": 1, **route})
+        for _ in range(300):
+            channel.basic_publish("", "jobs", b"x" * 100_000)
+        wait_until(lambda: channel.queue_declare("dead", passive=True).method.message_count == 300, "all have moved")
+
+
+def test_delayed_messages_wait_for_the_memory_of_a_transient_queue(configured):
+    server = configured('[memory]\nbudget = "64MiB"\n')
+    with amqp.connect(server.address("amqp")) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.exchange_declare("later", "x-delayed-message", arguments={"x-delayed-type": "fanout"})
+        channel.queue_declare("transient")
+        channel.queue_bind("transient", "later")
+        for _ in range(300):
+            channel.basic_publish("later", "", b"x" * 100_000, pika.BasicProperties(headers={"x-delay": 1}))
+
+        def accounted():
+            queued = channel.queue_declare("transient", passive=True).method.message_count
+            return 0 < queued < 300 and queued + metric(server, "broker_delayed_messages") == 300
+
+        wait_until(lambda: metric(server, "broker_delayed_messages_retried_total"), "the memory is full")
+        wait_until(accounted, "each message is in the queue or waits")
+
+
+def test_delayed_message_gets_the_time_of_its_publication(own_server):
+    jetstream(own_server, lambda js: js.add_stream(name="late"))
+    due = time.time() + 2
+    assert publish(own_server, "$delayed/2/late")
+
+    async def check(js):
+        subscription = await js.subscribe("late")
+        assert (await subscription.next_msg(timeout=10)).metadata.timestamp.timestamp() > due - 0.5
+
+    jetstream(own_server, check)

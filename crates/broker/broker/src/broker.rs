@@ -53,6 +53,7 @@ use crate::publish::order::PublishOrder;
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
 use crate::retained::store::RetainedStore;
+use crate::routing::bindings::transiently_bound_queues;
 use crate::routing::cache::RouteCache;
 use crate::routing::large::SliceSize;
 use crate::routing::member_limits::MemberLimits;
@@ -255,14 +256,15 @@ impl Broker {
         state.queues.withdraw_all_assigned();
     }
 
-    /// Returns the number of non-persistent messages that wait in queues.
+    /// Returns the number of non-persistent messages in queues, including unacknowledged ones.
     pub(crate) fn transient_messages(&self) -> usize {
         self.lock().queues.transient_messages()
     }
 
-    /// Returns a worker's connections that consume a queue or messages that are not stored.
+    /// Returns a worker's connections that rely on a queue, a binding or messages that are not stored.
     pub(crate) fn consumers_of_transient_state(&self, worker: u16) -> Vec<broker_api::ConnId> {
-        self.lock().queues.consumers_of_transient_state(worker)
+        let state = self.lock();
+        state.queues.consumers_of_transient_state(worker, &transiently_bound_queues(&state.catalog))
     }
 
     /// Submits the buffered cursors, settlements and audit events at shutdown.
@@ -277,15 +279,33 @@ impl Broker {
         self.shared.audit.flush(&cx);
     }
 
-    /// Records that the flush has stored all deliveries. It blocks, but without the state lock.
-    pub(crate) fn record_clean_shutdown(&self) {
-        let engine = &*self.shared.engine;
-        let unacknowledged = self.lock().sessions.unacknowledged_row();
-        crate::sessions::shutdown::store_unacknowledged(engine, unacknowledged);
-        let Some(row) = self.lock().queues.clean_shutdown_row(engine) else { return };
-        crate::queues::shutdown::CleanShutdown::store(engine, row, || {
-            self.lock().queues.is_flushed()
-        });
+    /// Records that the flushes of these brokers of one engine have stored all deliveries. It blocks
+    /// without a state lock, and for two commits, however many brokers there are.
+    pub(crate) fn record_clean_shutdown(
+        engine: &dyn Engine,
+        brokers: &[Arc<Self>],
+        is_handover: bool,
+    ) {
+        let (mut of_sessions, mut rows) = (Vec::new(), Vec::new());
+        for broker in brokers {
+            let own = &*broker.shared.engine;
+            let unacknowledged = broker.lock().sessions.unacknowledged_row();
+            of_sessions.push(crate::sessions::shutdown::store_unacknowledged(own, unacknowledged));
+            rows.extend(
+                broker.lock().queues.clean_shutdown_row(own, is_handover).map(|row| (broker, row)),
+            );
+        }
+        // The empty write completes after the flushes.
+        let is_written =
+            !rows.is_empty() && crate::context::tables::write_blocking(engine, Vec::new()).is_ok();
+        let mut of_queues = Vec::new();
+        for (broker, row) in rows {
+            let is_flushed = is_written && broker.lock().queues.is_flushed();
+            let own = &*broker.shared.engine;
+            of_queues.push(crate::queues::shutdown::CleanShutdown::store(own, row, is_flushed));
+        }
+        of_sessions.into_iter().for_each(|wait| wait());
+        of_queues.into_iter().for_each(|wait| wait());
     }
 
     /// Returns the tenant name, which is empty for the default tenant.

@@ -70,8 +70,8 @@ pub(crate) struct QueueDeletion {
     pub(crate) id: QueueId,
     /// The sequence number of the queue's last dead letter.
     pub(crate) last_dead_letter: u64,
-    /// The request that waits for the deletion, and the number of messages in its reply.
-    pub(crate) reply: (ReplyTo, u64),
+    /// The queue offset from which the log can still have other messages than dead letters.
+    pub(crate) unsettled_from: Option<u64>,
 }
 
 /// Continues the waiting tasks.

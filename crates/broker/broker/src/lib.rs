@@ -75,7 +75,7 @@ pub use context::sink::ConnectionSink;
 pub use context::tables::OpenError;
 pub use event::{BrokerEvent, EventSender};
 pub use log_owners::{CATALOG_TABLE, LogOwner, log_owners};
-pub use node::{cluster_id, node_secret, put_server_value, server_value};
+pub use node::{cluster_id, node_secret, put_server_value, rewrite_rows, server_value};
 pub use pins::{ConsumerBacklog, DroppedRecords};
 pub use redaction::redact_row;
 pub use retained::store::RetainedLimits;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use storage::{Engine, Op};
 
-use crate::context::tables::{OpenError, table, write_blocking};
+use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, each_row, table, write_blocking};
 
 /// Returns the cluster id, generating it from `fresh` and storing it on first use. Blocks.
 ///
@@ -54,6 +54,29 @@ pub fn server_value(engine: &dyn Engine, name: &str) -> Option<Bytes> {
 /// Returns [`OpenError`] if the write fails.
 pub fn put_server_value(engine: &dyn Engine, name: &str, value: Bytes) -> Result<(), OpenError> {
     write_blocking(engine, vec![Op::Put { table: table::NODE, key: server_key(name), value }])
+}
+
+/// Replaces the rows of a table in all tenants for which `change` returns a value. No kernel may be open
+/// on the engine. Blocks.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if a write fails.
+pub fn rewrite_rows(
+    engine: &dyn Engine,
+    name: storage::Table,
+    change: impl Fn(&[u8], &[u8]) -> Option<Bytes>,
+) -> Result<(), OpenError> {
+    let mut ops = Vec::new();
+    for table in [name, storage::TENANT_ROWS_TABLE] {
+        each_row(engine, table, |key, value| {
+            let (own_table, own_key) = storage::row_in_tenant(table, &key);
+            let value = (own_table == name).then(|| change(own_key, &value)).flatten();
+            ops.extend(value.map(|value| Op::Put { table, key, value }));
+            true
+        })?;
+    }
+    ops.chunks(SCAN_PAGE_ROWS).try_for_each(|page| write_blocking(engine, page.to_vec()))
 }
 
 fn server_key(name: &str) -> Bytes {

@@ -28,7 +28,7 @@ mod ready;
 pub(crate) mod shutdown;
 mod ttl_history;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -44,7 +44,7 @@ use self::assignments::WorkerAssignments;
 use self::backlog::Backlog;
 use self::clients::{QueueClients, UnackedDelivery};
 use self::consumers::QueueConsumers;
-use self::dead_letters::DeadLetterBuffer;
+use self::dead_letters::{DeadLetterBuffer, RetryBackoff};
 use self::entry::QueueEntry;
 use self::load::QueueLoads;
 use self::ttl_history::TtlHistory;
@@ -93,10 +93,14 @@ pub(crate) struct Queue {
     is_dispatch_scheduled: bool,
     /// A crash may have lost the delivery counts of the references below this queue offset.
     uncounted_below: u64,
+    /// The queue offsets of the ready messages that clients held at a handover (ADR 118). No limit
+    /// applies to them, and the messages behind them are not dropped or expired before their turn.
+    awaited: BTreeSet<u64>,
     /// The engine time before which no further drop at the length limit is logged.
     quiet_until_ms: i64,
     /// The sequence number of the queue's latest dead letter, or 0.
     last_dead_letter: u64,
+    backoff: RetryBackoff,
     /// The engine time of the last use.
     used_ms: i64,
     timer: Option<TimerId>,
@@ -132,8 +136,10 @@ impl Queue {
             assigned: 0,
             is_dispatch_scheduled: false,
             uncounted_below: 0,
+            awaited: BTreeSet::new(),
             quiet_until_ms: i64::MIN,
             last_dead_letter: 0,
+            backoff: RetryBackoff::default(),
             used_ms: clock_ms,
             timer: None,
         }
@@ -197,6 +203,7 @@ impl Queue {
             return self.backlog.ready() > 0;
         }
         self.declaration.options().overflow == Overflow::DropHead
+            && self.awaited.is_empty()
             && self.is_over(self.backlog.ready() as u64, self.backlog.bytes())
     }
 
@@ -225,6 +232,8 @@ pub(crate) struct Queues {
     released: HashMap<QueueId, HashMap<u64, RefState>>,
     failed_flushes: Arc<AtomicUsize>,
     next_transient: u64,
+    /// The number of messages that are not stored, including unacknowledged ones.
+    transient_entries: usize,
     transient_bytes: usize,
     /// The number of messages in all queues, including unacknowledged ones.
     entries: usize,
@@ -239,6 +248,8 @@ pub(crate) struct Queues {
     client_bytes: usize,
     budget: Arc<MemoryAccount>,
     dead_letters: DeadLetterBuffer,
+    /// The restored messages that full queues had rejected. They wait here until the workers exist.
+    restored_overflow: Vec<(QueueId, QueueEntry)>,
     former_bindings: former_bindings::FormerBindings,
     loads: QueueLoads,
     /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
@@ -435,6 +446,7 @@ impl Queues {
             }
             queue.transient_bytes += entry.cost();
             self.transient_bytes += entry.cost();
+            self.transient_entries += 1;
         }
         self.entries += 1;
         self.account();
@@ -446,6 +458,7 @@ impl Queues {
         self.entries = self.entries.saturating_sub(1);
         match entry.queue_offset() {
             None => {
+                self.transient_entries = self.transient_entries.saturating_sub(1);
                 self.transient_bytes = self.transient_bytes.saturating_sub(entry.cost());
                 if let Some(queue) = self.map.get_mut(&queue) {
                     queue.transient_bytes = queue.transient_bytes.saturating_sub(entry.cost());
@@ -522,8 +535,8 @@ pub(crate) enum QueueTimer {
     RetryDeadLetters,
     /// The deletions that wait for dead letters are tried again.
     RetryDeletions,
-    /// The deletions that a restart has interrupted are continued.
-    RestoreDeletions,
+    /// The dead letters of deleted and of full queues are continued after a restart.
+    RestoreDeadLetters,
 }
 
 /// Returns the operation that settles a delivery of a durable queue, for a write that must include

@@ -157,9 +157,16 @@ impl Scheduler {
         message: &DelayedMessage,
         publisher: Option<u64>,
     ) -> Result<Vec<Op>, RequestError> {
-        static THROTTLE: LogThrottle = LogThrottle::new(1);
         let value = message.encode(publisher).ok_or(RequestError::InvalidName)?;
-        let bytes = reserved_logs::bytes(cx.engine(), DELAYED) + value.len() as u64;
+        self.check_space(cx, value.len())?;
+        let create = reserved_logs::create_op(cx.engine(), DELAYED);
+        Ok(create.into_iter().chain([entry::insert_op(message.at_ms, value)]).collect())
+    }
+
+    /// Checks that the waiting messages can grow by `added` bytes.
+    pub(crate) fn check_space(&self, cx: &impl Context, added: usize) -> Result<(), RequestError> {
+        static THROTTLE: LogThrottle = LogThrottle::new(1);
+        let bytes = reserved_logs::bytes(cx.engine(), DELAYED) + added as u64;
         if let Some(limit) = self.bytes_max.filter(|limit| bytes > *limit) {
             add(&cx.counters().delayed_messages_rejected, 1);
             if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
@@ -171,8 +178,7 @@ impl Scheduler {
             }
             return Err(RequestError::Limit("bytes of delayed messages"));
         }
-        let create = reserved_logs::create_op(cx.engine(), DELAYED);
-        Ok(create.into_iter().chain([entry::insert_op(message.at_ms, value)]).collect())
+        Ok(())
     }
 
     /// Handles the commit of a message that is due at `at_ms`.

@@ -186,6 +186,8 @@ impl Tenants {
         if HAS_SHARDS && shard != ShardId::META {
             tenants.follow_meta()?;
         }
+        // The records of the last clean shutdown must be gone before the first delivery.
+        tenants.await_writes();
         Ok(Arc::new(tenants))
     }
 
@@ -469,7 +471,13 @@ impl Tenants {
     /// Records that the stored state tells which messages were delivered. Call it after
     /// [`Self::stop_deliveries`]. It can block.
     pub fn record_clean_shutdown(&self) {
-        self.brokers().iter().for_each(|broker| broker.record_clean_shutdown());
+        Broker::record_clean_shutdown(&*self.engine, &self.brokers(), false);
+    }
+
+    /// Like [`Self::record_clean_shutdown`], for clients that stay connected and can still acknowledge
+    /// their messages (ADR 118).
+    pub fn record_handover(&self) {
+        Broker::record_clean_shutdown(&*self.engine, &self.brokers(), true);
     }
 
     /// Blocks until the writes that were submitted so far have completed or failed.
@@ -478,8 +486,8 @@ impl Tenants {
         let _ = write_blocking(&*self.engine, Vec::new());
     }
 
-    /// Returns the number of non-persistent messages that wait in the queues of all tenants. They are
-    /// lost when the tenants close.
+    /// Returns the number of non-persistent messages in the queues of all tenants, including
+    /// unacknowledged ones. They are lost when the tenants close.
     pub fn transient_messages(&self) -> usize {
         self.brokers().iter().map(|broker| broker.transient_messages()).sum()
     }

@@ -181,7 +181,7 @@ pub struct StreamPurge {
     pub filter: Option<String>,
     /// Number of the newest matching records to keep in each partition. Requires `filter`.
     pub keep: u64,
-    /// Purge only the records in lost objects of the object tier.
+    /// Purge only the records that are in lost objects or that no replica can read.
     pub lost: bool,
 }
 

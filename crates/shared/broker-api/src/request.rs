@@ -588,7 +588,8 @@ pub enum PurgeSelector {
     },
     /// Individual offsets, at most [`OFFSETS_MAX`].
     Offsets(Vec<u64>),
-    /// The records in lost objects of the object tier, optionally only those below an offset.
+    /// The records in lost objects or in damaged files that no replica can repair, optionally only
+    /// those below an offset.
     /// Queues and sessions lose them too (ADR 113).
     Lost(Option<u64>),
 }

@@ -288,8 +288,9 @@ impl fmt::Display for StreamViolation {
             Self::SourceCycle => "detected cycle: the stream would copy records twice",
             Self::PermanentOption => "the retention policy and the deny options are permanent",
             Self::PermanentPartitions => {
-                "partitions can be added only to a stream that captures one subject, has no views \
-                 and was not created through the JetStream API; create a new stream"
+                "partitions can be added only to a stream that captures one subject, has no views, \
+                 was not created through the JetStream API, and has no JetStream consumer on its \
+                 only partition; delete such consumers, or create a new stream"
             }
             Self::Timestamp => "a timestamp is too far from the server's time for this stream",
             Self::TooFewReplicas => "fewer replicas are in sync than the stream requires",
@@ -431,6 +432,8 @@ pub struct PartitionContents {
     pub subjects: Vec<(Subject, u64)>,
     /// The offsets between `first` and `end` that have no record.
     pub deleted: Vec<Range<u64>>,
+    /// For [`StreamDetail::Deleted`], the first offsets of aborted records and of transaction markers.
+    pub excluded: Vec<Range<u64>>,
 }
 
 /// A request for individual records of a partition's own log.

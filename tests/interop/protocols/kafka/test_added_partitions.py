@@ -1,8 +1,12 @@
 """The readers of a whole stream get the first records of a partition that is added while they run."""
 
+import pytest
+from confluent_kafka import KafkaException
+
 from harness import mqtt
 from harness.api import Api
 from harness.librdkafka import add_partitions, new_topic, write
+from harness.nats import with_nats
 from harness.sync import Network
 from harness.tasks import payloads, stream, table
 from harness.waiting import wait_until
@@ -24,6 +28,18 @@ def test_replay_gains_the_partition_unless_it_has_named_one(robustmq, token):
         assert whole.next().payload == b"added"
         write(robustmq, token, b"first")
         assert (whole.next().payload, one.next().payload) == (b"first", b"first")
+
+
+def test_jetstream_consumer_prevents_a_second_partition(own_server):
+    def jetstream(call):
+        with_nats(own_server.address("nats"), lambda client: call(client.jetstream(timeout=10)))
+
+    new_topic(own_server, "jobs")
+    jetstream(lambda js: js.add_consumer("jobs", durable_name="worker"))
+    with pytest.raises(KafkaException, match="JetStream consumer"):
+        add_partitions(own_server, "jobs", 2)
+    jetstream(lambda js: js.delete_consumer("jobs", "worker"))
+    add_partitions(own_server, "jobs", 2)
 
 
 def test_pipeline_gains_the_partition(configured):

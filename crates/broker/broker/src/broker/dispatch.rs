@@ -491,8 +491,8 @@ impl BrokerHandle {
                 TimerEvent::Queue(QueueTimer::RetryDeadLetters) => {
                     broker.lock().queues.retry_dead_letters(cx)
                 }
-                TimerEvent::Queue(QueueTimer::RestoreDeletions) => {
-                    broker.lock().queue_handler().restore_deletions(cx)
+                TimerEvent::Queue(QueueTimer::RestoreDeadLetters) => {
+                    broker.lock().queue_handler().restore_dead_letters(cx)
                 }
                 TimerEvent::Queue(QueueTimer::RetryDeletions) => {
                     broker.lock().queue_handler().finish_deletions(cx)

@@ -100,8 +100,10 @@ impl BrokerState {
             }
         }
         // Dead letters are assigned to workers, which do not exist yet.
-        if !engine.scan(table::DELETED_QUEUES, &[], 1).is_empty() {
-            self.timers.add(now.instant, TimerEvent::Queue(QueueTimer::RestoreDeletions));
+        if self.queues.has_restored_overflow()
+            || !engine.scan(table::DELETED_QUEUES, &[], 1).is_empty()
+        {
+            self.timers.add(now.instant, TimerEvent::Queue(QueueTimer::RestoreDeadLetters));
         }
         let mut orphans = Vec::new();
         shared.router.update(|router| {

@@ -182,18 +182,33 @@ pub(crate) fn each_row(
 
 /// Writes durably and blocks until the write completes.
 pub(crate) fn write_blocking(engine: &dyn Engine, ops: Vec<Op>) -> Result<(), OpenError> {
+    start_write(engine, ops).wait()
+}
+
+/// A durable write that has been submitted.
+#[must_use]
+pub(crate) struct StartedWrite(std::sync::mpsc::Receiver<Result<(), SubmitError>>);
+
+impl StartedWrite {
+    /// Blocks until the write completes.
+    pub(crate) fn wait(self) -> Result<(), OpenError> {
+        Ok(self.0.recv().expect("the engine completes every write")?)
+    }
+}
+
+/// Submits a durable write for which the caller will block. Several such writes can share one commit.
+pub(crate) fn start_write(engine: &dyn Engine, ops: Vec<Op>) -> StartedWrite {
     // Only recovery and administration block, and both may change the catalog.
     assert_scope(&ops, Some(CrossScopeWrite::Catalog), |_| true);
     let (sender, receiver) = std::sync::mpsc::channel();
     engine.submit(
         WriteBatch { ops, mode: WriteMode::Durable },
         Box::new(move |result| {
-            // The send cannot fail, because the receiver waits below.
-            let _ = sender.send(result);
+            // The send cannot fail, because the caller waits for the result.
+            let _ = sender.send(result.map(drop));
         }),
     );
-    receiver.recv().expect("the engine completes every write")?;
-    Ok(())
+    StartedWrite(receiver)
 }
 
 /// Converts catalog changes to storage operations.

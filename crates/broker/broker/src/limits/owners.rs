@@ -155,9 +155,14 @@ impl ResourceOwners {
         !self.full_streams.is_empty()
     }
 
-    /// Checks that the owner of a stream is within its storage quota.
+    /// Returns `true` if a stream rejects records whoever owns it.
+    pub(crate) fn is_full(&self, stream: &[u8]) -> bool {
+        self.full_streams.contains(stream)
+    }
+
+    /// Checks that a stream is not full, and that its owner is within its storage quota.
     pub(crate) fn check_bytes(&self, stream: &[u8]) -> Result<(), RequestError> {
-        if self.full_streams.contains(stream) {
+        if self.is_full(stream) {
             return Err(RequestError::OverQuota);
         }
         if self.over_quota.is_empty() {

@@ -48,6 +48,25 @@ impl Queues {
         queue.backlog.put_back(entry);
     }
 
+    /// Acknowledges a message that has returned to its queue since its delivery, as all do when the
+    /// leader changes (ADR 118). Returns `false` if no such message waits.
+    pub(crate) fn acknowledge_waiting(
+        &mut self,
+        cx: &impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        tag: broker_api::DeliveryTag,
+    ) -> bool {
+        let id = QueueId(tag.source);
+        let queue = self.get_mut(id).filter(|_| tag.is_stable());
+        let Some(entry) = queue.and_then(|queue| queue.backlog.take_redelivered(tag.offset)) else {
+            return false;
+        };
+        self.acknowledge(id, &entry);
+        self.stop_awaiting(cx, timers, id, tag.offset);
+        timers.flush_soon(cx);
+        true
+    }
+
     /// Dispatches a queue and enforces its limits after messages were requeued.
     pub(crate) fn after_requeue(
         &mut self,
@@ -70,6 +89,7 @@ impl Queues {
         self.withdraw_and_resume(cx, id, &|_, _| true);
         let Some(queue) = self.get_mut(id) else { return 0 };
         let count = queue.len() as u64;
+        queue.awaited.clear();
         for entry in queue.backlog.take_all() {
             self.acknowledge(id, &entry);
         }

@@ -170,9 +170,28 @@ impl Backlog {
         Some(entry)
     }
 
+    /// Takes a stored message that waits for its redelivery near the head of a priority level.
+    pub(super) fn take_redelivered(&mut self, queue_offset: u64) -> Option<QueueEntry> {
+        let &QueueEntry { priority, order, .. } = self.levels().find_map(|level| {
+            let mut next = level.returned.values().chain(&level.ready.front).take(WINDOW_ENTRIES);
+            next.find(|entry| entry.redelivered && entry.queue_offset() == Some(queue_offset))
+        })?;
+        self.take_with(priority, |level| {
+            level.returned.remove(&order).or_else(|| level.ready.remove(order))
+        })
+    }
+
     fn take_of(&mut self, priority: u8) -> Option<QueueEntry> {
+        self.take_with(priority, PriorityLevel::take)
+    }
+
+    fn take_with(
+        &mut self,
+        priority: u8,
+        take: impl FnOnce(&mut PriorityLevel) -> Option<QueueEntry>,
+    ) -> Option<QueueEntry> {
         let level = self.level(priority);
-        let entry = level.take()?;
+        let entry = take(level)?;
         if level.is_empty() {
             self.raised.remove(&priority);
         }

@@ -94,6 +94,11 @@ impl QueueClients {
         self.0.get_mut(&conn).map(Box::as_mut)
     }
 
+    /// Returns the unacknowledged deliveries of all connections.
+    pub(super) fn unsettled(&self) -> impl Iterator<Item = &UnackedDelivery> {
+        self.0.values().flat_map(|client| client.unsettled.values())
+    }
+
     pub(super) fn entry(&mut self, conn: ConnId) -> &mut ConsumerState {
         self.0.entry(conn).or_default()
     }

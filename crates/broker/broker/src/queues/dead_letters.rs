@@ -2,14 +2,15 @@
 //!
 //! One worker publishes the dead letters of a queue, in order. The original is settled in the write
 //! that stores the copy. Until then its reference remains, so after a crash the message is back in
-//! its queue.
+//! its queue. The reference of a message that a full queue has rejected is marked with the next flush,
+//! so that a restart dead-letters it again.
 //!
 //! A dead letter that no destination accepts is dropped, unless its queue keeps dead letters. It
-//! then waits apart from the others and is retried periodically.
+//! then waits apart from the others and is retried at growing intervals.
 //!
 //! A stream queue moves the messages that were not appended directly to its stream in the same way.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ use model::log_throttle::LogThrottle;
 use model::record::DeadLetterReason;
 use storage::SubmitError;
 
-use super::entry::QueueEntry;
+use super::entry::{OVERFLOW_MARK, QueueEntry};
 use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::auth::creators::DeadLetterCreators;
@@ -43,6 +44,10 @@ const IN_FLIGHT_BYTES: usize = 4 << 20;
 /// Retry delays after storage was busy, and after it was full or failed.
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between the retries of a queue's unrouted dead letters starts at one maintenance
+/// tick. It doubles after this many retries without a success, and it does so this many times.
+const RETRIES_PER_DOUBLING: u8 = 4;
+const DOUBLINGS: u8 = 4;
 /// Minimum interval between two warnings about the same queue, in milliseconds.
 const LOG_INTERVAL_MS: i64 = 3_600_000;
 
@@ -87,6 +92,27 @@ impl PendingDeadLetter {
     }
 }
 
+/// The backoff of the retries of one queue's unrouted dead letters, which each retry must read.
+#[derive(Debug, Default)]
+pub(super) struct RetryBackoff {
+    /// The number of retries since a destination has accepted a dead letter of the queue.
+    retries: u8,
+    ticks_to_skip: u8,
+}
+
+impl RetryBackoff {
+    /// Counts a maintenance tick, and returns `true` if a retry is due.
+    fn tick(&mut self) -> bool {
+        if self.ticks_to_skip > 0 {
+            self.ticks_to_skip -= 1;
+            return false;
+        }
+        self.ticks_to_skip = (1 << (self.retries / RETRIES_PER_DOUBLING).min(DOUBLINGS)) - 1;
+        self.retries = self.retries.saturating_add(1);
+        true
+    }
+}
+
 /// The dead letters of all queues.
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterBuffer {
@@ -95,13 +121,11 @@ pub(crate) struct DeadLetterBuffer {
     count: usize,
     /// The last sequence number assigned.
     last: u64,
-    /// The dead letters whose writes are submitted, by sequence number.
+    /// The dead letters that a worker is routing or whose writes are submitted, by sequence number.
     in_flight: BTreeMap<u64, DeadReference>,
     in_flight_bytes: usize,
     /// No dead letter is published before this time, because a write failed.
     paused_until: Option<Instant>,
-    /// The end of the last pause that a full disk has caused.
-    disk_full_until: Option<Instant>,
     /// The number of running loads. No dead letter is published meanwhile, which keeps their order.
     loads: usize,
     /// The kept dead letters that no destination has accepted, by queue. No list is empty.
@@ -126,16 +150,16 @@ impl DeadLetterBuffer {
         (2 * self.count + self.unrouted_count) * size_of::<PendingDeadLetter>()
     }
 
-    /// Takes the next unrouted dead letter. The queues take turns.
-    fn next_unrouted(&mut self) -> Option<PendingDeadLetter> {
+    /// Takes the next unrouted dead letter of the `due` queues, which take turns.
+    fn next_unrouted(&mut self, due: &mut BTreeSet<QueueId>) -> Option<PendingDeadLetter> {
         let after = self.last_retried.map_or(Bound::Unbounded, Bound::Excluded);
-        let later = self.unrouted.range((after, Bound::Unbounded)).next();
-        let id = *later.or_else(|| self.unrouted.first_key_value())?.0;
+        let id = *due.range((after, Bound::Unbounded)).next().or_else(|| due.first())?;
         self.last_retried = Some(id);
         let of_queue = self.unrouted.get_mut(&id)?;
         let dead = of_queue.pop_front()?;
         if of_queue.is_empty() {
             self.unrouted.remove(&id);
+            due.remove(&id);
         }
         self.unrouted_count -= 1;
         Some(dead)
@@ -156,11 +180,14 @@ impl DeadLetterBuffer {
         }
         let (_, dead) = self.of_worker(worker).pop_first()?;
         self.count -= 1;
+        // Another worker can delete the queue before the write is submitted.
+        self.in_flight.insert(dead.number, dead.reference());
         Some(dead)
     }
 
     /// Adds a new or retried dead letter, and returns the number that now wait for the worker.
     fn put(&mut self, worker: u16, dead: PendingDeadLetter) -> usize {
+        self.in_flight.remove(&dead.number);
         self.count += 1;
         let pending = self.of_worker(worker);
         pending.insert(dead.number, dead);
@@ -293,6 +320,38 @@ impl Queues {
         }
     }
 
+    /// Dead-letters a message that a full queue has rejected, and marks its reference.
+    pub(super) fn dead_letter_overflow(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: QueueId,
+        mut entry: QueueEntry,
+    ) {
+        if entry.queue_offset().is_some() {
+            entry.deliveries = OVERFLOW_MARK;
+            self.record_state(id, &entry);
+            timers.flush_soon(cx);
+        }
+        self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+    }
+
+    /// Dead-letters the messages that full queues had rejected before the restart.
+    pub(crate) fn restore_overflow(
+        &mut self,
+        cx: &mut impl EventContext<QueueEvent>,
+        timers: &mut Timers<impl From<QueueTimer>>,
+    ) {
+        for (id, entry) in std::mem::take(&mut self.restored_overflow) {
+            self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+        }
+    }
+
+    /// Returns `true` if [`Self::restore_overflow`] has work to do.
+    pub(crate) fn has_restored_overflow(&self) -> bool {
+        !self.restored_overflow.is_empty()
+    }
+
     /// Returns the sequence number of a durable queue's last dead letter, if it may not be written
     /// yet. Dropping the queue's log would then release its record.
     pub(crate) fn last_waiting_dead_letter(&self, cx: &impl Context, id: QueueId) -> Option<u64> {
@@ -300,8 +359,7 @@ impl Queues {
         (id.is_durable() && self.is_dead_letter_waiting(cx, id, last)).then_some(last)
     }
 
-    /// Returns `true` until the dead letter `number` of a queue is written, or the disk is full. The
-    /// deletion of the queue must free its space then.
+    /// Returns `true` until the dead letter `number` of a queue is written.
     pub(crate) fn is_dead_letter_waiting(
         &self,
         cx: &impl Context,
@@ -310,11 +368,8 @@ impl Queues {
     ) -> bool {
         let buffer = &self.dead_letters;
         let waiting = buffer.waiting.get(usize::from(cx.worker_of(id.log())));
-        buffer.disk_full_until.is_none_or(|until| until <= cx.now().instant)
-            && (waiting
-                .and_then(|waiting| waiting.keys().next())
-                .is_some_and(|first| *first <= number)
-                || buffer.in_flight.range(..=number).any(|(_, dead)| dead.queue == id))
+        waiting.and_then(|waiting| waiting.keys().next()).is_some_and(|first| *first <= number)
+            || buffer.in_flight.range(..=number).any(|(_, dead)| dead.queue == id)
     }
 
     /// Sets the clients on whose behalf a queue publishes its dead letters.
@@ -347,6 +402,7 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         mut dead: PendingDeadLetter,
     ) {
+        self.dead_letters.in_flight.remove(&dead.number);
         let Some(queue) = self.map.get_mut(&dead.queue).filter(|_| dead.is_kept) else {
             return self.discard_dead_letter(cx, timers, &dead);
         };
@@ -371,11 +427,13 @@ impl Queues {
 
     /// Retries the next unrouted dead letters. It is called once per maintenance tick.
     pub(crate) fn retry_unrouted(&mut self, cx: &mut impl EventContext<QueueEvent>) {
+        let is_due = |id: &QueueId| self.map.get_mut(id).is_none_or(|queue| queue.backoff.tick());
+        let mut due = self.dead_letters.unrouted.keys().copied().filter(is_due).collect();
         let (mut count, mut bytes) = (0, 0);
         while count < IN_FLIGHT_MAX
             && bytes < IN_FLIGHT_BYTES as u64
             && !self.dead_letters.is_full()
-            && let Some(dead) = self.dead_letters.next_unrouted()
+            && let Some(dead) = self.dead_letters.next_unrouted(&mut due)
         {
             count += 1;
             bytes += dead.entry.bytes();
@@ -386,8 +444,16 @@ impl Queues {
         }
     }
 
+    /// Makes the next maintenance tick retry the unrouted dead letters of a queue.
+    pub(crate) fn reset_backoff(&mut self, id: QueueId) {
+        if let Some(queue) = self.get_mut(id) {
+            queue.backoff = RetryBackoff::default();
+        }
+    }
+
     /// Settles the unrouted dead letters of a queue that is purged or deleted.
     pub(super) fn drop_unrouted(&mut self, id: QueueId) {
+        self.reset_backoff(id);
         for dead in self.dead_letters.unrouted.remove(&id).unwrap_or_default() {
             self.dead_letters.unrouted_count -= 1;
             self.acknowledge(id, &dead.entry);
@@ -414,20 +480,20 @@ impl Queues {
         self.skip_dead_letter(cx, timers, dead);
     }
 
-    /// Settles a dead letter that needs no copy.
+    /// Settles a dead letter without a write of its own.
     pub(crate) fn skip_dead_letter(
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
         dead: &PendingDeadLetter,
     ) {
+        self.dead_letters.in_flight.remove(&dead.number);
         self.acknowledge(dead.queue, &dead.entry);
         timers.flush_soon(cx);
     }
 
     /// Accounts for a dead-letter write that was submitted.
-    pub(crate) fn begin_dead_letter_write(&mut self, dead: &PendingDeadLetter, bytes: usize) {
-        self.dead_letters.in_flight.insert(dead.number, dead.reference());
+    pub(crate) fn begin_dead_letter_write(&mut self, bytes: usize) {
         self.dead_letters.in_flight_bytes += bytes;
     }
 
@@ -451,8 +517,8 @@ impl Queues {
         dead: &PendingDeadLetter,
     ) {
         add(&cx.counters().dead_lettered, 1);
-        self.acknowledge(dead.queue, &dead.entry);
-        timers.flush_soon(cx);
+        self.reset_backoff(dead.queue);
+        self.skip_dead_letter(cx, timers, dead);
     }
 
     /// Puts back a dead letter whose record is not in memory, and loads it with the next ones.
@@ -514,9 +580,6 @@ impl Queues {
         dead: PendingDeadLetter,
         error: &SubmitError,
     ) {
-        if matches!(error, SubmitError::Full) {
-            self.dead_letters.disk_full_until = Some(cx.now().instant + FAILURE_RETRY_INTERVAL);
-        }
         match error {
             SubmitError::Busy => self.delay_dead_letter(cx, timers, dead, BUSY_RETRY_INTERVAL),
             SubmitError::Full

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use storage::{Engine, LogId, ReadLimits, allow_blocking, batch};
 
-use super::entry::QueueEntry;
+use super::entry::{OVERFLOW_MARK, QueueEntry};
 use super::shutdown::CleanShutdown;
 use super::ttl_history::TtlHistory;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
@@ -142,6 +142,7 @@ impl Queues {
         let mut queue = Queue::new(declaration, None, clock, config);
         let options = queue.declaration.options().clone();
         let mut sizes = options.max_bytes.map(|_| PayloadSizes::default());
+        let unacked_below = shutdown.map_or(0, |clean| clean.unacked_below(id));
         let mut from = 0;
         loop {
             let page = engine.refs(id.log(), from, PAGE);
@@ -150,11 +151,18 @@ impl Queues {
             queue.uncounted_below = shutdown.map_or(from, |clean| clean.uncounted_below(id));
             for reference in &page {
                 let mut entry = QueueEntry::restored(reference, queue.uncounted_below);
+                self.entries += 1;
+                if reference.deliveries == OVERFLOW_MARK {
+                    self.restored_overflow.push((id, entry));
+                    continue;
+                }
+                if reference.deliveries > 0 && reference.queue_offset < unacked_below {
+                    queue.awaited.insert(reference.queue_offset);
+                }
                 if let Some(sizes) = &mut sizes {
                     entry.set_bytes(sizes.of(engine, reference.log, reference.offset));
                 }
                 queue.backlog.push(entry);
-                self.entries += 1;
             }
         }
         queue.lacks_sizes = sizes.is_none() && !queue.is_empty();
@@ -162,7 +170,8 @@ impl Queues {
         queue.past_ttls = TtlHistory::read(engine, id);
         let has_ttl = options.message_ttl_ms.is_some() || !queue.past_ttls.is_empty();
         let waits = !queue.is_empty() && (has_ttl || options.dead_letter.is_some());
-        if waits || queue.must_drop_head() || options.unused_ms.is_some() {
+        let is_limited = queue.must_drop_head() || !queue.awaited.is_empty();
+        if waits || is_limited || options.unused_ms.is_some() {
             queue.timer = Some(timers.add(cx.now().instant, QueueTimer::Queue(id)));
         }
         self.saved_bytes += queue.backlog.saved_bytes();

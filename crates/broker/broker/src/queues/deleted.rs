@@ -16,7 +16,7 @@ use bytes::Bytes;
 use catalog::row::{Reader, Writer};
 use catalog::{read_destination, write_destination};
 use model::record::DeadLetterReason;
-use storage::Op;
+use storage::{Op, WriteMode};
 
 use super::dead_letters::PendingDeadLetter;
 use super::entry::QueueEntry;
@@ -58,6 +58,24 @@ fn key(id: QueueId) -> Bytes {
 pub(crate) fn drop_ops(cx: &impl Context, id: QueueId) -> Vec<Op> {
     let log = cx.engine().bounds(id.log()).map(|_| Op::DropLog(id.log()));
     log.into_iter().chain([Op::Remove { table: table::DELETED_QUEUES, key: key(id) }]).collect()
+}
+
+/// Settles one page of the references of a deleted queue, except those of its dead letters. Returns
+/// the queue offset at which to continue, or `None` at the end of the log.
+pub(crate) fn settle_other_messages(cx: &impl Context, id: QueueId, from: u64) -> Option<u64> {
+    // Until its row is stored, a crash would restore the queue.
+    let Some(row) = cx.engine().get(table::DELETED_QUEUES, &key(id)) else { return Some(from) };
+    let page = cx.engine().refs(id.log(), from, OFFSETS_PER_OP);
+    let next = page.last()?.queue_offset + 1;
+    let mut runs = DeletedQueue::decode(row)?.runs;
+    runs.sort_unstable_by_key(|(_, run)| run.start);
+    let is_other = |offset: &u64| {
+        let at = runs.partition_point(|(_, run)| run.end <= *offset);
+        runs.get(at).is_none_or(|(_, run)| !run.contains(offset))
+    };
+    let queue_offsets = page.iter().map(|it| it.queue_offset).filter(is_other).collect();
+    cx.submit_detached(vec![Op::Settle { queue: id.log(), queue_offsets }], WriteMode::Async);
+    Some(next)
 }
 
 impl Queues {

@@ -11,7 +11,7 @@ use model::record::DeadLetterReason;
 use super::assignments::{ASSIGNED_BYTES, ASSIGNED_BYTES_MAX, Assignment};
 use super::backlog::Backlog;
 use super::clients::UnackedDelivery;
-use super::entry::{QueueEntry, load_entry};
+use super::entry::{OVERFLOW_MARK, QueueEntry, load_entry};
 use super::expiry::EXPIRE_MAX;
 use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
@@ -170,10 +170,11 @@ impl Queues {
         for (queue, added) in growth.iter().filter_map(|(id, added)| Some((self.get(*id)?, added)))
         {
             let messages = queue.len() as u64 + added.messages;
-            let is_limited = match queue.declaration.options().overflow {
+            let options = queue.declaration.options();
+            let is_limited = match options.overflow {
                 Overflow::DropHead => false,
                 Overflow::RejectPublish => true,
-                Overflow::RejectPublishDlx => !can_dead_letter,
+                Overflow::RejectPublishDlx => !can_dead_letter || options.dead_letter.is_none(),
             };
             if is_limited && queue.is_over(messages, queue.ready_bytes() + added.payload_bytes) {
                 return Err(RequestError::Limit("messages per queue"));
@@ -230,7 +231,7 @@ impl Queues {
         }
         if rejected {
             if dead_letters {
-                self.dead_letter(cx, timers, id, entry, DeadLetterReason::MaxLength);
+                self.dead_letter_overflow(cx, timers, id, entry);
                 return PushResult::DeadLettered;
             }
             self.acknowledge(id, &entry);
@@ -369,11 +370,14 @@ impl Queues {
         mut entry: QueueEntry,
         windows: Option<Arc<[u32]>>,
     ) {
+        if let Some(queue_offset) = entry.queue_offset().filter(|_| entry.redelivered) {
+            self.stop_awaiting(cx, timers, id, queue_offset);
+        }
         let Some(windows) = windows else {
             self.acknowledge(id, &entry);
             return timers.flush_soon(cx);
         };
-        entry.deliveries = entry.deliveries.saturating_add(1);
+        entry.deliveries = entry.deliveries.saturating_add(1).min(OVERFLOW_MARK - 1);
         entry.evict();
         if entry.queue_offset().is_some() {
             self.record_state(id, &entry);
@@ -432,6 +436,9 @@ impl Queues {
                 queue.restore_expiry(&mut entry, &message);
             }
             let is_fresh = std::mem::take(&mut fresh);
+            if entry.queue_offset().is_some_and(|offset| queue.awaited.contains(&offset)) {
+                return Some((entry, message));
+            }
             let expired = entry.expires_ms().filter(|_| !is_fresh);
             if expired.is_some_and(|at| at <= cx.engine().clock_ms()) {
                 self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired);

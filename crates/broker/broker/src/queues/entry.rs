@@ -16,6 +16,8 @@ const NONE: u64 = u64::MAX;
 const UNKNOWN: i64 = i64::MIN;
 /// The message does not expire.
 const NEVER: i64 = i64::MAX;
+/// The stored delivery count of a message that its full queue has rejected. No other message has it.
+pub(super) const OVERFLOW_MARK: u32 = u32::MAX;
 /// Estimated size of a message without its data.
 const MESSAGE_OVERHEAD: usize = 256;
 

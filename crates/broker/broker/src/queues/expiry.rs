@@ -19,6 +19,9 @@ use crate::streams::single_records::LoadResult;
 pub(super) const EXPIRE_MAX: usize = 256;
 /// Delay before expiry or a deletion resumes while dead letters wait.
 pub(crate) const DEAD_LETTER_BACKOFF: Duration = Duration::from_millis(5);
+/// The time after a handover for which a queue awaits the clients that hold its messages. Their nodes
+/// wait as long for a leader.
+const HANDOVER_GRACE_MS: u64 = 15_000;
 /// Maximum duration of one timer.
 const WAIT_MAX_MS: i64 = 3_600_000;
 
@@ -69,6 +72,23 @@ impl Queues {
         }
     }
 
+    /// Notes that a message has been delivered or acknowledged. The limits of its queue apply again if
+    /// it was the last one that a client held at a handover.
+    pub(super) fn stop_awaiting(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl From<QueueTimer>>,
+        id: QueueId,
+        queue_offset: u64,
+    ) {
+        if let Some(queue) = self.get_mut(id)
+            && queue.awaited.remove(&queue_offset)
+            && queue.awaited.is_empty()
+        {
+            self.continue_expiry(cx, timers, id);
+        }
+    }
+
     /// Dead-letters the expired messages of a queue.
     fn expire_in_queue(
         &mut self,
@@ -80,7 +100,8 @@ impl Queues {
             if self.dead_letters.is_full() {
                 return ExpiryProgress::Blocked;
             }
-            let Some(queue) = self.map.get_mut(&id).filter(|q| q.timed) else {
+            let Some(queue) = self.map.get_mut(&id).filter(|q| q.timed && q.awaited.is_empty())
+            else {
                 return ExpiryProgress::All;
             };
             let clock = cx.engine().clock_ms();
@@ -137,7 +158,8 @@ impl Queues {
         let expiry = if queue.timed { queue.backlog.next_expiry() } else { None };
         let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
         let unused = unused.map(|after| add_ms(queue.used_ms, after));
-        let Some(due) = expiry.into_iter().chain(unused).min() else { return };
+        let grace = (!queue.awaited.is_empty()).then(|| add_ms(queue.opened_ms, HANDOVER_GRACE_MS));
+        let Some(due) = grace.or(expiry.into_iter().chain(unused).min()) else { return };
         let wait = due.saturating_sub(cx.engine().clock_ms()).clamp(0, WAIT_MAX_MS);
         let mut wait = Duration::from_millis(u64::try_from(wait).unwrap_or(0));
         if is_blocked {
@@ -168,10 +190,13 @@ impl Queues {
         }
         let unused = queue.declaration.options().unused_ms.filter(|_| queue.consumers.len() == 0);
         let clock = cx.engine().clock_ms();
+        if add_ms(queue.opened_ms, HANDOVER_GRACE_MS) <= clock {
+            queue.awaited.clear();
+        }
         let is_expiring = queue.timed
             && queue.declaration.options().dead_letter.is_some()
             && queue.backlog.next_expiry().is_some_and(|at| at <= clock);
         let is_unused = unused.is_some_and(|after| add_ms(queue.used_ms, after) <= clock);
-        Some(is_unused && !is_expiring)
+        Some(is_unused && !is_expiring && queue.awaited.is_empty())
     }
 }

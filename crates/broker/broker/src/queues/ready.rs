@@ -123,6 +123,14 @@ impl ReadyList {
         }
         self.front.pop_front()
     }
+
+    /// Takes the entry with this order, if it is in the front.
+    pub(super) fn remove(&mut self, order: u64) -> Option<QueueEntry> {
+        let entry = self.front.remove(self.front.iter().position(|entry| entry.order == order)?)?;
+        // Only `pop` refills the front.
+        self.front.push_front(entry);
+        self.pop()
+    }
 }
 
 #[cfg(test)]

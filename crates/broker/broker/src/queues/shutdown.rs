@@ -4,22 +4,25 @@
 //! Delivery counts are written lazily, so after a crash every stored message may have been
 //! delivered. A clean shutdown stops all deliveries, and writes all counts and then a row, which the
 //! next start removes. The row lists the queues that still have messages from before an earlier crash.
+//! After a handover, it also lists the queues with limits whose messages clients still hold (ADR 118).
 //!
 //! ```text
 //! row: ([queue id: u64][queue offset below which counts may be lost: u64])*
+//!      ([!queue id: u64][queue offset below which messages are unacknowledged: u64])*
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use broker_api::ConnId;
 use bytes::{BufMut, Bytes, BytesMut};
-use hashbrown::HashMap;
-use storage::{Engine, Op};
+use hashbrown::{HashMap, HashSet};
+use storage::{Engine, Op, WriteBatch, WriteMode};
 
 use super::Queues;
 use crate::context::ids::QueueId;
-use crate::context::tables::{table, write_blocking};
+use crate::context::tables::{start_write, table};
 use crate::routing::groups::is_shared_queue;
 
 /// The key of the row in the node table.
@@ -32,18 +35,22 @@ const ROW_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct CleanShutdown(HashMap<QueueId, u64>);
 
 impl CleanShutdown {
-    /// Reads and removes the row. Returns `None` unless the last shutdown was clean.
+    /// Reads the row and submits its removal. Returns `None` unless the last shutdown was clean. No
+    /// message may be delivered before that write has completed, which all tenants await together.
     pub(crate) fn take(engine: &dyn Engine) -> Option<Self> {
         let row = engine.get(table::NODE, &KEY)?;
-        if let Err(error) =
-            write_blocking(engine, vec![Op::Remove { table: table::NODE, key: KEY }])
-        {
-            tracing::warn!(
-                "failed to remove the record of the last clean shutdown: {error}; the redelivered \
-                 flag of queue messages is unreliable until the next clean shutdown"
-            );
-            return None;
-        }
+        let ops = vec![Op::Remove { table: table::NODE, key: KEY }];
+        engine.submit(
+            WriteBatch { ops, mode: WriteMode::Durable },
+            Box::new(|result| {
+                if let Err(error) = result {
+                    tracing::warn!(
+                        "failed to remove the record of the last clean shutdown: {error}; the \
+                         redelivered flag of queue messages is unreliable until the next clean shutdown"
+                    );
+                }
+            }),
+        );
         let (numbers, _) = row.as_chunks::<8>();
         let (pairs, _) = numbers.as_chunks::<2>();
         let entry = |[id, below]: &[[u8; 8]; 2]| {
@@ -52,26 +59,35 @@ impl CleanShutdown {
         Some(Self(pairs.iter().map(entry).collect()))
     }
 
-    /// Waits for the last flush, and stores the row if `is_flushed` confirms that all delivery counts
-    /// are on disk.
-    pub(crate) fn store(engine: &dyn Engine, row: Bytes, is_flushed: impl FnOnce() -> bool) {
-        let fits = row.len() <= ROW_BYTES_MAX;
-        let put = Op::Put { table: table::NODE, key: KEY, value: row };
-        let is_recorded = fits
-            && write_blocking(engine, Vec::new()).is_ok()
-            && is_flushed()
-            && write_blocking(engine, vec![put]).is_ok();
-        if !is_recorded {
-            tracing::warn!(
-                "failed to store the delivery counts of queues at shutdown; all of their messages \
-                 will be marked as redelivered"
-            );
+    /// Submits the row if all delivery counts are on disk. Returns a function that blocks until it is
+    /// stored.
+    pub(crate) fn store(
+        engine: &dyn Engine,
+        row: Bytes,
+        is_flushed: bool,
+    ) -> impl FnOnce() + use<> {
+        let write = (is_flushed && row.len() <= ROW_BYTES_MAX).then(|| {
+            start_write(engine, vec![Op::Put { table: table::NODE, key: KEY, value: row }])
+        });
+        move || {
+            if write.is_none_or(|write| write.wait().is_err()) {
+                tracing::warn!(
+                    "failed to store the delivery counts of queues at shutdown; all of their \
+                     messages will be marked as redelivered"
+                );
+            }
         }
     }
 
     /// Returns the queue offset below which an earlier crash may have lost delivery counts.
     pub(super) fn uncounted_below(&self, queue: QueueId) -> u64 {
         self.0.get(&queue).copied().unwrap_or(0)
+    }
+
+    /// Returns the queue offset below which connected clients can still hold the delivered messages.
+    pub(super) fn unacked_below(&self, queue: QueueId) -> u64 {
+        // No stored queue has the inverted id, so earlier versions ignore these entries.
+        self.0.get(&QueueId(!queue.0)).copied().unwrap_or(0)
     }
 }
 
@@ -82,17 +98,23 @@ impl Queues {
         &self.failed_flushes
     }
 
-    /// Returns the number of non-persistent messages that wait for a consumer.
+    /// Returns the number of non-persistent messages that wait for a consumer or an acknowledgement.
     pub(crate) fn transient_messages(&self) -> usize {
-        self.iter().map(|queue| queue.backlog.transient()).sum()
+        self.transient_entries
     }
 
-    /// Returns the connections of a worker that consume a queue which is not stored, or in which
-    /// non-persistent messages wait. Those of a shared subscription are delivered at most once anyway.
-    pub(crate) fn consumers_of_transient_state(&self, worker: u16) -> Vec<ConnId> {
+    /// Returns the connections of a worker that consume a queue which is not stored, in which
+    /// non-persistent messages wait, or which is named in `transiently_bound`. The messages of a shared
+    /// subscription are delivered at most once anyway.
+    pub(crate) fn consumers_of_transient_state(
+        &self,
+        worker: u16,
+        transiently_bound: &HashSet<&Bytes>,
+    ) -> Vec<ConnId> {
         let affected = self.map.iter().filter(|(id, queue)| {
-            (!id.is_durable() || queue.backlog.transient() > 0)
-                && !is_shared_queue(&queue.declaration.name)
+            let name = &queue.declaration.name;
+            (!id.is_durable() || queue.backlog.transient() > 0 || transiently_bound.contains(name))
+                && !is_shared_queue(name)
         });
         let consumers = affected.flat_map(|(id, _)| self.members_of(*id));
         consumers.map(|(conn, _)| conn).filter(|conn| conn.worker == worker).collect()
@@ -106,7 +128,11 @@ impl Queues {
     }
 
     /// Returns the row of a clean shutdown, or `None` if no queue has stored messages.
-    pub(crate) fn clean_shutdown_row(&self, engine: &dyn Engine) -> Option<Bytes> {
+    pub(crate) fn clean_shutdown_row(
+        &self,
+        engine: &dyn Engine,
+        is_handover: bool,
+    ) -> Option<Bytes> {
         let mut row = BytesMut::new();
         let mut has_messages = false;
         for (id, queue) in self.map.iter().filter(|(id, _)| id.is_durable()) {
@@ -117,6 +143,32 @@ impl Queues {
                 row.put_u64(queue.uncounted_below);
             }
         }
+        if is_handover {
+            for (id, below) in self.unacked_ends() {
+                row.put_u64(!id.0);
+                row.put_u64(below);
+            }
+        }
         has_messages.then(|| row.freeze())
+    }
+
+    /// Returns the queue offset after the last stored message that a client holds, for each queue that
+    /// could dead-letter such a message once it is restored.
+    fn unacked_ends(&self) -> BTreeMap<QueueId, u64> {
+        let delivered =
+            self.clients.unsettled().filter_map(|it| Some((it.queue, it.queue_offset()?)));
+        let awaited = self.map.iter().filter_map(|(id, queue)| Some((*id, *queue.awaited.last()?)));
+        let mut ends = BTreeMap::new();
+        for (id, offset) in delivered.chain(awaited) {
+            let end = ends.entry(id).or_insert(0);
+            *end = u64::max(*end, offset + 1);
+        }
+        ends.retain(|id, _| {
+            self.get(*id).is_some_and(|queue| {
+                (queue.has_limits() || queue.declaration.options().delivery_limit.is_some())
+                    && !is_shared_queue(&queue.declaration.name)
+            })
+        });
+        ends
     }
 }

@@ -12,7 +12,7 @@ use storage::{Engine, LogId, Op};
 
 use super::Sessions;
 use crate::context::ids::SessionId;
-use crate::context::tables::{table, write_blocking};
+use crate::context::tables::{StartedWrite, start_write, table};
 
 /// The key of the row in the node table.
 const KEY: Bytes = Bytes::from_static(b"unacknowledged-deliveries");
@@ -22,16 +22,18 @@ const ENTRY_BYTES: usize = 24;
 /// Further ones are repeated without the mark of a redelivery.
 const UNACKNOWLEDGED_MAX: usize = 100_000;
 
-/// Stores the result of [`Sessions::unacknowledged_row`], unless it is empty. It blocks.
-pub(crate) fn store_unacknowledged(engine: &dyn Engine, value: Bytes) {
-    if !value.is_empty()
-        && let Err(error) =
-            write_blocking(engine, vec![Op::Put { table: table::NODE, key: KEY, value }])
-    {
-        tracing::warn!(
-            "failed to store the unacknowledged deliveries of sessions at shutdown: {error}; they \
-             will be repeated without the DUP flag"
-        );
+/// Submits the result of [`Sessions::unacknowledged_row`], unless it is empty. Returns a function that
+/// blocks until it is stored.
+pub(crate) fn store_unacknowledged(engine: &dyn Engine, value: Bytes) -> impl FnOnce() + use<> {
+    let write = (!value.is_empty())
+        .then(|| start_write(engine, vec![Op::Put { table: table::NODE, key: KEY, value }]));
+    move || {
+        if let Some(Err(error)) = write.map(StartedWrite::wait) {
+            tracing::warn!(
+                "failed to store the unacknowledged deliveries of sessions at shutdown: {error}; \
+                 they will be repeated without the DUP flag"
+            );
+        }
     }
 }
 

@@ -263,7 +263,7 @@ enum PurgeStep {
     Offsets { log: LogId, offsets: Vec<u64> },
     /// All records of a log below an offset.
     Below { log: LogId, first: u64 },
-    /// The records of a log below an offset that are in lost objects.
+    /// The records of a log below an offset that [`Engine::lost_offsets`] lists.
     Lost { log: LogId, below: u64 },
 }
 
@@ -373,6 +373,16 @@ fn matching(
             }
         }
     };
+    if keep == 0 {
+        // Counting the records would search the log a second time.
+        let step =
+            |(log, filter, range)| PurgeStep::Matching { log, filter, range, left: u64::MAX };
+        return Ok(segments
+            .into_iter()
+            .filter(|(.., range)| !range.is_empty())
+            .map(step)
+            .collect());
+    }
     let mut counted = Vec::new();
     let mut total: u64 = 0;
     for (log, filter, range) in segments {

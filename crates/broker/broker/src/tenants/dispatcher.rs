@@ -512,8 +512,8 @@ impl TenantDispatcher {
         self.with_connection(conn, |handle| handle.delete_subscription(now, session, number, sink))
     }
 
-    /// Returns this worker's connections that consume a queue which is not stored, or in which
-    /// non-persistent messages wait. They would miss messages if they continued with other brokers.
+    /// Returns this worker's connections that consume a queue which is not stored, or which has
+    /// such messages or bindings. They would miss messages if they continued with other brokers.
     pub fn consumers_of_transient_state(&self) -> Vec<ConnId> {
         let others = self.others.values().map(|other| &other.handle);
         let of_tenant =

@@ -73,6 +73,13 @@ pub struct TenantUsage {
 }
 
 impl Tenants {
+    /// Returns [`TenantStats::exclusive`] without visiting the queues and the consumers.
+    pub fn exclusive_stats(&self) -> BrokerStats {
+        self.all().into_iter().fold(BrokerStats::default(), |sum, broker| {
+            sum.plus(if broker.is_home() { broker.stats() } else { broker.stats().of_host() })
+        })
+    }
+
     /// Returns the statistics of all tenants. Each ranked list has at most `limit` entries.
     pub fn overview(&self, limit: usize) -> TenantStats {
         let publishing_blocked = self.first().blocked_reason().is_some();

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use security::{AccessPolicy, AccessPolicyError, Credential, Grant, Grantee, Identity, Role, User};
-use storage::memory::MemoryEngine;
 
 use crate::harness::queues::queue;
 use crate::harness::{TestBroker, TestConfig, conn, memory, message, subscription};
@@ -61,7 +60,7 @@ pub fn setup() -> TestBroker {
     setup_on(Arc::new(memory()))
 }
 
-pub fn setup_on(engine: Arc<MemoryEngine>) -> TestBroker {
+pub fn setup_on(engine: Arc<impl storage::Engine + 'static>) -> TestBroker {
     TestBroker::with(
         engine,
         TestConfig { authenticator: Some(Arc::new(PlainAuthenticator)), ..TestConfig::default() },

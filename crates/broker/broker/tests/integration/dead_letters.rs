@@ -1,16 +1,20 @@
 //! Dead-lettering from queues: destinations, death history, cycles and crash safety.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    Binding, DeadLetter, Declare, Delivery, HeaderMatch, HeaderMatchMode, Overflow,
-    QueueDeclaration, QueueOptions, QueueRequest, Request, SessionRequest, Settle, Settlement,
+    Binding, DeadLetter, Declare, Delete, Delivery, HeaderMatch, HeaderMatchMode, Overflow,
+    QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, SessionRequest, Settle,
+    Settlement,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
 use model::record::{Address, DeadLetterReason, Death, DeliveryGuarantee, Exchange, Header};
 use model::render;
+use storage::{Engine, LogId};
 
+use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::queues::{
     binding, consume, create_queue, declare, drain, exchange, offer, pull, queue, ready, send,
     settle, take, with,
@@ -322,4 +326,67 @@ fn dead_letter_is_published_when_auto_delete_queue_is_deleted_first() {
         assert_eq!(ready(&mut broker, "own"), None);
         assert_eq!(drain(&mut broker, "dead"), ["x"], "{number} {durable}");
     }
+}
+
+/// Returns the number of references that the queue with this log has in storage.
+fn references(engine: &FaultyEngine, queue: LogId) -> usize {
+    engine.refs(queue, 0, 100).len()
+}
+
+#[test]
+fn deletion_keeps_dead_letters_and_frees_other_messages_when_disk_is_full() {
+    for restarts in [false, true] {
+        let engine = Arc::new(FaultyEngine::new());
+        let mut broker = TestBroker::on(engine.clone());
+        declare(&mut broker, 1, queue("dead", true));
+        create_queue(&mut broker, "q", to("dead"));
+        for body in ["1", "unacknowledged", "2", "ready"] {
+            send(&mut broker, "q", body, AtLeastOnce);
+        }
+        let [first, _, second] = [(); 3].map(|()| take(&mut broker, 1, "q").unwrap());
+        let log = LogId(first.tag.unwrap().source);
+        engine.set_full(true);
+        settle(&mut broker, 1, &[second], Settlement::Reject);
+        settle(&mut broker, 1, &[first], Settlement::Reject);
+        let delete = Delete::Queue { name: Bytes::from("q"), if_unused: false, if_empty: false };
+        let reply = broker.request(conn(1), QueueRequest::Delete(delete));
+        assert!(matches!(reply, Some(Reply::Deleted(1))), "{reply:?}");
+        (0..30).for_each(|_| broker.advance(ms(100)));
+        assert_eq!(references(&engine, log), 2);
+        engine.set_full(false);
+        if restarts {
+            broker = broker.restarted();
+        }
+        (0..30).for_each(|_| broker.advance(ms(100)));
+        assert_eq!(drain(&mut broker, "dead"), ["2", "1"]);
+        assert_eq!((ready(&mut broker, "q"), engine.bounds(log).is_some()), (None, false));
+    }
+}
+
+#[test]
+fn rejected_message_does_not_enter_its_full_queue_after_restart() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare(&mut broker, 1, queue("dead", true));
+    let options =
+        QueueOptions { max_messages: Some(1), overflow: Overflow::RejectPublishDlx, ..to("dead") };
+    create_queue(&mut broker, "q", options);
+    send(&mut broker, "q", "unacknowledged", AtLeastOnce);
+    take(&mut broker, 1, "q").unwrap();
+    send(&mut broker, "q", "ready", AtLeastOnce);
+    // The disk becomes full after the message is stored, and before its dead letter is.
+    let mut publish = message("unused", "rejected", AtLeastOnce);
+    publish.to = Address::Queue(Bytes::from_static(b"q"));
+    broker.start(conn(9), Request::Publish(publish));
+    engine.set_full(true);
+    broker.run_until_idle();
+    broker.advance(ms(50));
+    assert_eq!(ready(&mut broker, "dead"), Some(0));
+    engine.set_full(false);
+    let mut broker = broker.restarted();
+    broker.advance(ms(50));
+    assert_eq!(drain(&mut broker, "q"), ["unacknowledged", "ready"]);
+    let got = take(&mut broker, 1, "dead").unwrap();
+    assert_eq!(payload(&got), "rejected");
+    assert_eq!(deaths(&got), [("q", DeadLetterReason::MaxLength, 1)]);
 }

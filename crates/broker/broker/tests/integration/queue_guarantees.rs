@@ -160,6 +160,27 @@ fn clean_restart_marks_only_delivered_messages_as_redelivered() {
 }
 
 #[test]
+fn acknowledgement_applies_to_a_message_that_a_restart_has_returned_to_its_queue() {
+    let mut broker = with_one_delivery(Arc::new(FaultyEngine::new()));
+    send(&mut broker, "q", "last", AtLeastOnce);
+    let second = take(&mut broker, 1, "q").expect("a message is ready");
+    let mut broker = restarted_cleanly(broker);
+    settle(&mut broker, 1, &[second], Settlement::Ack);
+    assert_eq!(redelivered(&mut restarted_cleanly(broker)), [true, false]);
+}
+
+#[test]
+fn unacknowledged_message_counts_as_transient_until_it_is_settled() {
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("q", true));
+    send(&mut broker, "q", "delivered", AtMostOnce);
+    let delivery = take(&mut broker, 1, "q").expect("a message is ready");
+    assert_eq!(broker.tenants.transient_messages(), 1);
+    settle(&mut broker, 1, &[delivery], Settlement::Ack);
+    assert_eq!(broker.tenants.transient_messages(), 0);
+}
+
+#[test]
 fn nothing_is_delivered_after_a_clean_shutdown_was_recorded() {
     let mut broker = with_one_delivery(Arc::new(FaultyEngine::new()));
     broker.tenants.flush(broker.now);
@@ -193,7 +214,11 @@ fn shutdown_is_not_clean_when_delivery_counts_were_not_written() {
 
 /// Returns a broker whose queue `q` has dead-lettered three messages to the missing queue `dead`.
 fn with_kept_dead_letters() -> TestBroker {
-    let mut broker = TestBroker::new();
+    with_kept_dead_letters_on(Arc::new(FaultyEngine::new()))
+}
+
+fn with_kept_dead_letters_on(engine: Arc<FaultyEngine>) -> TestBroker {
+    let mut broker = TestBroker::on(engine);
     let dead_letter = Some(DeadLetter::To(Address::Queue(Bytes::from("dead"))));
     let options = QueueOptions { dead_letter, keep_dead_letters: true, ..QueueOptions::default() };
     create_queue(&mut broker, "q", options);
@@ -223,6 +248,31 @@ fn kept_dead_letters_wait_until_destination_exists_and_has_capacity() {
     assert_eq!(arrived, ["1", "2", "3"]);
     assert_eq!(broker.stats().dead_letters_lost, 0);
     assert_eq!(ready(&mut broker.restarted(), "q"), Some(0));
+}
+
+#[test]
+fn retries_of_kept_dead_letters_back_off_until_one_succeeds() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = with_kept_dead_letters_on(engine.clone());
+    let wait = |broker: &mut TestBroker, seconds: u32| {
+        (0..seconds).for_each(|_| broker.advance(Duration::from_secs(1)));
+    };
+    wait(&mut broker, 60);
+    engine.take_batches_read();
+    wait(&mut broker, 64);
+    let reads = engine.take_batches_read();
+    assert!((1..32).contains(&reads), "{reads} batches were read");
+    let overflow = Overflow::RejectPublish;
+    let options = QueueOptions { max_messages: Some(3), overflow, ..QueueOptions::default() };
+    create_queue(&mut broker, "dead", options);
+    wait(&mut broker, 16);
+    send(&mut broker, "q", "4", AtLeastOnce);
+    let got = take(&mut broker, 1, "q").expect("a message is ready");
+    settle(&mut broker, 1, &[got], Settlement::Reject);
+    wait(&mut broker, 1);
+    assert_eq!(drain(&mut broker, "dead"), ["1", "2", "3"]);
+    wait(&mut broker, 1);
+    assert_eq!(drain(&mut broker, "dead"), ["4"]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tenants: isolation, removal, and the assignment of connections to tenants.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use broker::{Ban, Change, TenantError};
 use broker_api::{
@@ -11,9 +11,9 @@ use broker_api::{
 use model::budget::{MemoryBudget, MemoryClass};
 use model::record::{Address, DeliveryGuarantee};
 use security::{Credential, Grantee, Identity, User};
-use storage::memory::MemoryEngine;
 
 use crate::authorization::{self, log_in};
+use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::queues::{queue, with};
 use crate::harness::{TestBroker, TestConfig, conn, memory, message};
 
@@ -34,7 +34,7 @@ fn setup() -> (TestBroker, [ConnId; 3]) {
     setup_on(Arc::new(memory()))
 }
 
-fn setup_on(engine: Arc<MemoryEngine>) -> (TestBroker, [ConnId; 3]) {
+fn setup_on(engine: Arc<impl storage::Engine + 'static>) -> (TestBroker, [ConnId; 3]) {
     let mut broker = authorization::setup_on(engine);
     broker.tenants.create("acme").unwrap();
     for (name, tenant) in [("ada", "acme"), ("ben", "acme"), ("eve", "")] {
@@ -298,4 +298,28 @@ fn batch_submits_the_publishes_of_every_tenant() {
     broker.run_until_idle();
     assert_eq!(broker.take(ben), ["1", "3"]);
     assert_eq!(broker.take(eve), ["2"]);
+}
+
+#[test]
+fn tenants_record_their_clean_shutdown_together() {
+    let engine = Arc::new(FaultyEngine::new());
+    let (mut broker, [ada, _, eve]) = setup_on(engine.clone());
+    for conn in [ada, eve] {
+        broker.request(conn, QueueRequest::Declare(Declare::Queue(queue("q", true))));
+        let stored = message("unused", "job", DeliveryGuarantee::AtLeastOnce);
+        broker
+            .request(conn, Request::Publish(Publish { to: Address::Queue("q".into()), ..stored }));
+    }
+    engine.hold_writes(true);
+    let (tenants, deadline) = (broker.tenants.clone(), Instant::now() + Duration::from_secs(10));
+    let shutdown = std::thread::spawn(move || tenants.record_clean_shutdown());
+    // One write waits for the flushes, and then both rows are in flight.
+    for count in [1, 2] {
+        while engine.pending_writes() < count {
+            assert!(Instant::now() < deadline, "{count} writes are not in flight");
+            std::thread::yield_now();
+        }
+        engine.release_all();
+    }
+    shutdown.join().unwrap();
 }

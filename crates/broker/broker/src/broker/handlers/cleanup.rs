@@ -1,5 +1,7 @@
 //! Divides large deletions into steps, so that they do not delay other clients.
 
+use std::time::Duration;
+
 use broker_api::{BindTarget, Binding, Reply};
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -14,7 +16,7 @@ use crate::context::ids::{QueueId, SessionId};
 use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::queues::QueueTimer;
-use crate::queues::deleted::drop_ops;
+use crate::queues::deleted::{drop_ops, settle_other_messages};
 use crate::queues::expiry::DEAD_LETTER_BACKOFF;
 use crate::request_context::RequestContext;
 use crate::routing::router::RouteTarget;
@@ -26,6 +28,8 @@ const BINDING_STEPS: usize = 1_024;
 const STEP_BYTES: usize = 64;
 /// The number of buffered dead letters whose examination counts as one step.
 const DEAD_LETTERS_PER_STEP: usize = 64;
+/// The interval at which deletions are tried again while storage rejects writes.
+const FULL_STORAGE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl BrokerState {
     /// Continues the waiting tasks until the work budget is used up.
@@ -62,8 +66,8 @@ impl QueueHandler<'_> {
         }
     }
 
-    /// Deletes a queue that has dead letters to write, and answers `reply_to` after they are. Its
-    /// name is free at once. Returns `false` without a change if the queue has none.
+    /// Deletes a queue that has dead letters to write, but keeps its log until they are written.
+    /// Returns `false` without a change if the queue has none.
     pub(crate) fn delete_after_dead_letters(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -80,41 +84,54 @@ impl QueueHandler<'_> {
         ops.retain(|op| !matches!(op, Op::DropLog(_)));
         // A deletion must be possible while the disk is full.
         ops.splice(0..0, [Op::UseReserve, row]);
-        cx.submit_detached(ops, WriteMode::Durable);
-        self.postpone(cx, QueueDeletion { id, last_dead_letter, reply: (reply_to, count) });
+        cx.reply_after(ops, reply_to, Reply::Deleted(count));
+        self.postpone(cx, QueueDeletion { id, last_dead_letter, unsettled_from: Some(0) });
         true
     }
 
-    /// Continues the deletions that a restart has interrupted.
-    pub(crate) fn restore_deletions(&mut self, cx: &mut RequestContext<'_>) {
+    /// Continues the dead letters of full queues, and the deletions, that a restart has interrupted.
+    pub(crate) fn restore_dead_letters(&mut self, cx: &mut RequestContext<'_>) {
+        self.queues.restore_overflow(cx, self.timers);
         let running: HashSet<QueueId> = self.cleanup.deletions.iter().map(|it| it.id).collect();
         for (key, row) in cx.engine().scan(table::DELETED_QUEUES, &[], usize::MAX) {
             let id = key.first_chunk().map(|id| QueueId(u64::from_be_bytes(*id)));
             let Some(id) = id.filter(|id| !running.contains(id)) else { continue };
             let last_dead_letter = self.queues.restore_deleted(cx, id, row);
-            self.postpone(cx, QueueDeletion { id, last_dead_letter, reply: (ReplyTo::NOBODY, 0) });
+            self.postpone(cx, QueueDeletion { id, last_dead_letter, unsettled_from: Some(0) });
         }
     }
 
     fn postpone(&mut self, cx: &RequestContext<'_>, deletion: QueueDeletion) {
         if self.cleanup.deletions.is_empty() {
-            let at = cx.now.instant + DEAD_LETTER_BACKOFF;
+            let is_full = cx.shared.resources.storage_error().is_some();
+            let at =
+                cx.now.instant + if is_full { FULL_STORAGE_INTERVAL } else { DEAD_LETTER_BACKOFF };
             self.timers.schedule(cx, at, QueueTimer::RetryDeletions);
         }
         self.cleanup.deletions.push(deletion);
     }
 
-    /// Removes the deleted queues from storage whose dead letters are written.
+    /// Removes the deleted queues from storage whose dead letters are written. While storage is
+    /// full, the others release their remaining messages, because the dead letters need that space.
     pub(crate) fn finish_deletions(&mut self, cx: &mut RequestContext<'_>) {
-        for deletion in std::mem::take(&mut self.cleanup.deletions) {
-            if self.queues.is_dead_letter_waiting(cx, deletion.id, deletion.last_dead_letter)
-                || !cx.work.spend(RESOURCE_STEPS)
-            {
-                self.postpone(cx, deletion);
-            } else {
-                let (reply_to, count) = deletion.reply;
-                cx.reply_after(drop_ops(cx, deletion.id), reply_to, Reply::Deleted(count));
+        let is_full = cx.shared.resources.storage_error().is_some();
+        for mut deletion in std::mem::take(&mut self.cleanup.deletions) {
+            let id = deletion.id;
+            let is_waiting = self.queues.is_dead_letter_waiting(cx, id, deletion.last_dead_letter);
+            if !is_waiting && cx.work.spend(RESOURCE_STEPS) {
+                cx.submit_detached(drop_ops(cx, id), WriteMode::Durable);
+                continue;
             }
+            if let Some(from) = deletion.unsettled_from
+                && is_full
+                && cx.work.spend(RESOURCE_STEPS)
+            {
+                deletion.unsettled_from = settle_other_messages(cx, id, from);
+                let examined = deletion.unsettled_from.map_or(0, |next| next - from);
+                cx.work
+                    .spend(usize::try_from(examined).unwrap_or(usize::MAX) / DEAD_LETTERS_PER_STEP);
+            }
+            self.postpone(cx, deletion);
         }
     }
 

@@ -162,7 +162,7 @@ impl BrokerHandle {
     }
 }
 
-/// Checks the size limits and sets the timestamp.
+/// Checks the size limits and sets the timestamp. A delayed message gets it when it is due.
 fn admit(cx: &RequestContext<'_>, publish: &mut Publish) -> Result<(), RequestError> {
     let limits = cx.shared.node.get().limits;
     let payload = publish.record.value.as_ref().map_or(0, Bytes::len);
@@ -177,7 +177,7 @@ fn admit(cx: &RequestContext<'_>, publish: &mut Publish) -> Result<(), RequestEr
     }
     add(&cx.shared.counters.messages_in, 1);
     add(&cx.shared.counters.bytes_in, publish.record.size());
-    if publish.record.timestamp_ms == 0 {
+    if publish.record.timestamp_ms == 0 && publish.delay_ms == 0 {
         publish.record.timestamp_ms = cx.now.unix_ms;
     }
     Ok(())

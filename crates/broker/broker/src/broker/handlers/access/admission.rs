@@ -230,6 +230,16 @@ impl SessionHandler<'_> {
 }
 
 impl BrokerHandle {
+    /// Counts bytes that the engine can keep in memory, and measures that memory when enough have
+    /// been added.
+    pub(crate) fn count_unmeasured(&mut self, cx: &RequestContext<'_>, bytes: usize) {
+        self.unmeasured_bytes += bytes;
+        if self.unmeasured_bytes > UNMEASURED_BYTES_MAX {
+            self.unmeasured_bytes = 0;
+            cx.shared.resources.measure_index(cx.engine());
+        }
+    }
+
     /// Checks that the engine's index has memory for the entries of a publish: a subject that is
     /// new in `log` or has a long history, and a row of session state. It takes no lock unless
     /// memory is short.
@@ -244,11 +254,7 @@ impl BrokerHandle {
         // Retained messages and the records of memory streams stay in memory.
         let size = message.record.size();
         let subject = message.subject().map_or(0, |subject| subject.as_bytes().len());
-        self.unmeasured_bytes += ROW_BYTES + 2 * subject + size;
-        if self.unmeasured_bytes > UNMEASURED_BYTES_MAX {
-            self.unmeasured_bytes = 0;
-            resources.measure_index(cx.engine());
-        }
+        self.count_unmeasured(cx, ROW_BYTES + 2 * subject + size);
         let needs_memory = |(log, subject)| {
             let limit = cx.engine().retention(log).and_then(|policy| policy.max_per_subject);
             limit > Some(SHORT_HISTORY_MAX) || !views::has_subject(cx.engine(), log, subject)

@@ -156,6 +156,9 @@ impl BrokerHandle {
         let mut pending = PendingAtomic::new(reply_to);
         let mut state = self.broker.lock();
         state.queues.check_growth(&plan.growth(), false)?;
+        if delayed.len() > 1 {
+            state.scheduler.check_space(cx, delayed.iter().map(|it| it.record.size()).sum())?;
+        }
         for publish in delayed {
             let (ops, at_ms) = accept_delayed(
                 &state.connections,

@@ -10,6 +10,7 @@ use model::record::Address;
 use storage::WriteMode;
 
 use super::admit;
+use super::builder::is_stored_in;
 use super::records::check_publish_address;
 use super::route::{RouteOutcome, RoutedPublish, shared_route};
 use crate::auth::permissions::resource_of;
@@ -30,7 +31,7 @@ use crate::scheduler::{self, DueEntry, DueSource, RETRY_MIN_MS, SchedulerEvent};
 use crate::will::DueWill;
 
 /// The messages of a round that are on their way into each queue.
-type RoundGrowth = HashMap<QueueId, QueueGrowth>;
+pub(crate) type RoundGrowth = HashMap<QueueId, QueueGrowth>;
 
 impl BrokerHandle {
     pub(crate) fn on_scheduler_timer(&self, cx: &RequestContext<'_>) {
@@ -89,6 +90,9 @@ impl BrokerHandle {
             entry.value = delayed.encode(publisher).unwrap_or(entry.value);
         }
         let DelayedMessage { mut publish, principal, at_ms, is_will } = delayed;
+        if publish.record.timestamp_ms == 0 {
+            publish.record.timestamp_ms = cx.now.unix_ms;
+        }
         // The stored form has neither the extra addresses nor the routing headers.
         let message = Message::new(publish.to.clone(), std::mem::take(&mut publish.record), None);
         publish.extra_addresses = extra_addresses_of(cx, &message);
@@ -147,24 +151,27 @@ impl BrokerHandle {
     }
 
     /// Checks that the queues of a message have room for it after the earlier messages of its round.
-    fn reserve_queues(
+    pub(crate) fn reserve_queues(
         &self,
         routed: &RoutedPublish,
         growth: &mut RoundGrowth,
     ) -> Result<(), RequestError> {
+        let RoutedPublish { message, targets, .. } = routed;
         let mut grown = RoundGrowth::new();
-        // A message that is not persistent usually enters its queues before the next one is routed.
-        for target in routed.targets.accepted.iter().filter(|_| routed.is_persistent()) {
+        for target in &targets.accepted {
             let earlier = growth.get(&target.queue).copied().unwrap_or_default();
-            grown
-                .entry(target.queue)
-                .or_insert(earlier)
-                .add(&routed.message, !target.queue.is_durable());
+            let is_transient = !is_stored_in(target, message.record.is_persistent());
+            grown.entry(target.queue).or_insert(earlier).add(message, is_transient);
         }
-        if grown.keys().any(|queue| growth.contains_key(queue)) {
+        // One full queue must not keep a message from its other receivers for long.
+        let has_one_receiver = grown.len() == 1 && routed.is_only_for_queues();
+        if has_one_receiver || grown.keys().any(|queue| growth.contains_key(queue)) {
             self.broker.lock().queues.check_growth(&grown, true)?;
         }
-        growth.extend(grown);
+        // A message that is not persistent usually enters its queues before the next one is routed.
+        if routed.is_persistent() {
+            growth.extend(grown);
+        }
         Ok(())
     }
 
@@ -199,7 +206,9 @@ impl BrokerHandle {
         let expiry = message.record.properties.as_ref().and_then(|all| all.expires_at_ms);
         let is_full = matches!(
             rejection,
-            RequestError::Limit(_) | RequestError::Stream(StreamViolation::SubjectLimit)
+            RequestError::Limit(_)
+                | RequestError::OverQuota
+                | RequestError::Stream(StreamViolation::SubjectLimit)
         );
         let can_wait = is_storage_failure(rejection)
             || (is_full && expiry.is_none_or(|at_ms| at_ms > cx.now.unix_ms));

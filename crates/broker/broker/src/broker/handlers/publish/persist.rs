@@ -45,8 +45,7 @@ impl BrokerHandle {
         routed: RoutedPublish,
         options: PublishOptions,
     ) {
-        // Dead letters skip admission control, because they replace a message that is already
-        // stored.
+        // Dead letters need no free disk space or memory, because they replace a stored message.
         if routed.dead_letter.is_none()
             && let Some(rejection) = self.capacity_error(cx, &routed, &options)
         {

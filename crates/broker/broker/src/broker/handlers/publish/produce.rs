@@ -141,6 +141,12 @@ impl BrokerHandle {
         }
         let (checked, mut partition) =
             self.validate_append(cx, reply_to.conn, &append, existing)?;
+        if partition.placement.is_volatile {
+            self.count_unmeasured(cx, append.batch.len());
+            if cx.shared.resources.are_memory_streams_full() {
+                return Err(RequestError::OverQuota);
+            }
+        }
         let mut batch = batch::with_max_timestamp(append.batch, checked.max_timestamp_ms);
         if let Some(rules) = &partition.record_rules {
             let limit = partition.max_batch_bytes;

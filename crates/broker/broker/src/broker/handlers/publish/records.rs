@@ -298,8 +298,11 @@ impl BrokerHandle {
             (WriteTarget::Publish(None), None) => return Err(WRONG_STREAM),
         };
         let count = records.len();
-        if count > 0 && cx.shared.resources.any_owner_over_quota() {
-            self.broker.lock().owners.check_bytes(&to.stream.name)?;
+        if to.stream.is_volatile {
+            self.count_unmeasured(cx, records.iter().map(|new| new.record.size()).sum());
+        }
+        if count > 0 && self.is_over_quota(cx, &to.stream, &PublishOptions::default()) {
+            return Err(RequestError::OverQuota);
         }
         let mode = if to.stream.is_volatile { LOG_DEFAULT_MODE } else { WriteMode::Durable };
         let mut write = WriteBuilder::new(Some(CrossScopeWrite::Records), mode);

@@ -19,6 +19,7 @@ use crate::limits::blocked::{BYTES_MAX, BlockedPublishes, SHARE};
 use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
+use crate::routing::target::TargetStream;
 
 /// Maximum number of publishes retried per event-loop iteration.
 const BURST: usize = 256;
@@ -107,19 +108,7 @@ impl BrokerHandle {
         if rejection.is_some() {
             return rejection;
         }
-        // Wills and delayed messages passed the quota check when they were accepted.
-        if let Some(stream) = &shared.stream
-            && options.due.is_none()
-            && resources.any_owner_over_quota()
-            && let Err(rejection) = self.broker.lock().owners.check_bytes(&stream.name)
-        {
-            return Some(rejection);
-        }
-        // The sweep alone would let a fast publisher fill the whole budget.
-        if resources.are_memory_streams_full()
-            && options.due.is_none()
-            && shared.stream.as_ref().is_some_and(|stream| stream.is_volatile)
-        {
+        if shared.stream.as_ref().is_some_and(|stream| self.is_over_quota(cx, stream, options)) {
             return Some(RequestError::OverQuota);
         }
         if cx.shared.forwarding.has_rejections() && options.due.is_none() {
@@ -137,6 +126,28 @@ impl BrokerHandle {
             && cx.shared.counters.publishes_blocked.load(Ordering::Relaxed) > 0
             && routed.reply_to.is_some_and(|to| self.broker.lock().blocked.contains(to.conn));
         has_blocked_predecessor.then_some(RequestError::ResourceExhausted)
+    }
+
+    /// Returns `true` if a limit of the tenant or the quota of its owner keeps a message out of a stream.
+    pub(crate) fn is_over_quota(
+        &self,
+        cx: &RequestContext<'_>,
+        stream: &TargetStream,
+        options: &PublishOptions,
+    ) -> bool {
+        let resources = &cx.shared.resources;
+        // The sweep alone would let a fast publisher fill the whole budget.
+        if stream.is_volatile && resources.are_memory_streams_full() {
+            return true;
+        }
+        resources.any_owner_over_quota() && {
+            let owners = &self.broker.lock().owners;
+            match options.due {
+                // Wills and delayed messages passed the owner's quota when they were accepted.
+                Some(_) => owners.is_full(&stream.name),
+                None => owners.check_bytes(&stream.name).is_err(),
+            }
+        }
     }
 
     /// Handles a publish that cannot be stored or buffered: it is blocked or rejected. A

@@ -118,9 +118,24 @@ impl DeliveryHandler<'_> {
         if is_received && !pending.report_queue_drops && pending.reply_to.is_some() {
             pending.rejected = false;
         }
-        if is_dropped && !(pending.rejected && pending.request_id().is_some()) {
+        let is_reported = pending.rejected && pending.request_id().is_some();
+        if is_dropped && !is_reported {
             count_unreported_drop(cx);
+        } else if full && !is_reported {
+            log_drop_for_memory(cx);
         }
+    }
+}
+
+/// Logs a message that a queue has dropped and counted, because its memory is used up.
+fn log_drop_for_memory(cx: &RequestContext<'_>) {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
+    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+        tracing::warn!(
+            suppressed,
+            "a queue has dropped a message, because its memory for transient messages is used up; \
+             consume faster, use a durable queue, or raise memory.budget"
+        );
     }
 }
 

@@ -17,10 +17,11 @@ use model::render;
 use storage::SubmitError;
 
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::publish::due::RoundGrowth;
 use crate::broker::handlers::publish::route::{
     RoutedPublish, resolve_header_bindings, shared_route,
 };
-use crate::broker::handlers::queue::select_queues;
+use crate::broker::handlers::queue::select_or_spill;
 use crate::context::EventContext;
 use crate::context::message::detach;
 use crate::context::metrics::add;
@@ -100,8 +101,12 @@ impl BrokerHandle {
         let routing_headers = routing_headers_of(cx, &route, &copy);
         let (mut queues, chained_routes) =
             resolve_header_bindings(&route, &routing_headers, Some(&copy.record));
-        let has_destination = count_receivers(&route, &chained_routes, queues.len()) > 0
-            || shared_route(&route, &chained_routes).stream.is_some();
+        let (stream, options) =
+            (&shared_route(&route, &chained_routes).stream, PublishOptions::stored());
+        let has_destination =
+            count_receivers(&route, &chained_routes, queues.len()) > 0 || stream.is_some();
+        let is_over_quota =
+            stream.as_ref().is_some_and(|stream| self.is_over_quota(cx, stream, &options));
         let targets = {
             let state = self.broker.lock();
             if dead.reason != DeadLetterReason::Rejected {
@@ -110,7 +115,8 @@ impl BrokerHandle {
                     !name.is_some_and(|name| is_automatic_cycle(deaths(&copy.record), name))
                 });
             }
-            select_queues(&state.queues, &state.reorder, cx, &queues, &mut copy)
+            let can_spill = !copy.record.is_persistent();
+            select_or_spill(&state.queues, &state.reorder, cx, &queues, &mut copy, can_spill)
         };
         let Ok(targets) = targets else {
             let state = &mut *self.broker.lock();
@@ -121,26 +127,29 @@ impl BrokerHandle {
                 &SubmitError::Busy,
             );
         };
-        if dead.is_kept && (targets.rejected || targets.overflows || !has_destination) {
-            let state = &mut *self.broker.lock();
-            return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
-        }
+        let is_refused = targets.rejected || targets.overflows || !has_destination;
         detach(&mut copy);
-        let routed = RoutedPublish {
+        let mut routed = RoutedPublish {
             reply_to: None,
             message: Arc::new(copy),
             route,
             targets,
             chained_routes,
-            dead_letter: Some(Box::new(dead)),
+            dead_letter: None,
         };
-        self.persist(cx, routed, PublishOptions::stored());
+        let lacks_memory = || self.reserve_queues(&routed, &mut RoundGrowth::new()).is_err();
+        if is_over_quota || (dead.is_kept && (is_refused || lacks_memory())) {
+            let state = &mut *self.broker.lock();
+            return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
+        }
+        routed.dead_letter = Some(Box::new(dead));
+        self.persist(cx, routed, options);
     }
 
     /// Accounts for a dead letter whose write has been submitted.
     pub(crate) fn on_dead_letter_submitted(&mut self, pending: &PendingPublish) {
-        if let Some(dead) = &pending.dead_letter {
-            self.broker.lock().queues.begin_dead_letter_write(dead, pending.message.record.size());
+        if pending.dead_letter.is_some() {
+            self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
         }
     }
 
@@ -157,6 +166,7 @@ impl BrokerHandle {
         match result {
             Ok(()) => {
                 add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));
+                state.queues.reset_backoff(dead.queue);
                 state.queues.release(dead.queue, &dead.entry);
             }
             Err(_) if pending.delivered => {

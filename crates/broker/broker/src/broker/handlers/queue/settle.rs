@@ -28,6 +28,11 @@ impl DeliveryHandler<'_> {
                     touched.push(unacked.queue);
                     self.queues.settle_one(cx, self.timers, unacked, settle.outcome);
                 }
+                None if settle.outcome == Settlement::Ack
+                    && self.queues.acknowledge_waiting(cx, self.timers, tag) =>
+                {
+                    touched.push(QueueId(tag.source));
+                }
                 None => session_tags.push(tag),
             }
         }

@@ -249,8 +249,8 @@ impl BrokerHandle {
         self.apply_record_rules(cx, &stream, &mut record)?;
         let address = Address::shared(subject);
         check_can_fit(cx, &stream, &address, &record)?;
-        if cx.shared.resources.any_owner_over_quota() {
-            self.broker.lock().owners.check_bytes(&stream.name)?;
+        if self.is_over_quota(cx, &stream, &PublishOptions::default()) {
+            return Err(RequestError::OverQuota);
         }
         Ok(Some(RoutedPublish {
             reply_to: None,

@@ -130,6 +130,8 @@ impl ReadHandler<'_> {
                     if is_one && let StreamDetail::Deleted(range) = &detail {
                         details.contents.deleted =
                             cx.engine().deleted(log, range.clone(), DELETED_RANGES_MAX);
+                        details.contents.excluded =
+                            cx.engine().excluded(log, range.clone(), DELETED_RANGES_MAX);
                     }
                     fill_bounds(cx.engine(), log, &mut details.contents);
                     if is_one {
