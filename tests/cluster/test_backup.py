@@ -2,6 +2,9 @@
 
 import contextlib
 import itertools
+import os
+import shutil
+import subprocess
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +16,7 @@ from harness import mqtt
 from harness.api import Api
 from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
-from harness.server import run_cli
+from harness.server import binary, plain_environment, run_cli
 from harness.waiting import wait_until
 from test_shard_recovery import PARTITIONS, PASSWORD, USER, channel_of, create_stream, settings, write
 
@@ -230,6 +233,16 @@ def test_interrupted_restore_starts_no_node_and_can_be_repeated(live, store, tmp
     assert "is missing" in run().stderr
     node.start()
     assert node.process.wait(SETTLE_TIMEOUT) != 0 and "its restore is incomplete" in node.log()
+    # A restore waits for a part that is a pipe, and a second one must not disturb it meanwhile.
+    os.mkfifo(part)
+    shutil.rmtree(node.data / "shards" / "3")
+    with subprocess.Popen([binary(), "restore", "--config", node.config], env=plain_environment()) as first:
+        try:
+            wait_until((node.data / "shards" / "3").exists, "the restore reaches the last shard", SETTLE_TIMEOUT)
+            refusal = run().stderr
+            assert (node.data / "shards" / "1").exists() and "another process" in refusal
+        finally:
+            first.kill()
     (tmp_path / "part").rename(part)
     assert run().returncode == 0
     for each in live.nodes:

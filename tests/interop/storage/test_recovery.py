@@ -8,10 +8,10 @@ import shutil
 
 import pika
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness import kafka
+from harness import kafka, librdkafka
 from harness.amqp import Consumer, connect
 from harness.api import Api
 from harness.cluster import Cluster
@@ -20,6 +20,7 @@ from harness.mqtt import Client
 from harness.populated import uses_other_engine
 from harness.s3 import to_toml
 from harness.server import Server, run_cli, shifted_clock
+from harness.tasks import table
 from harness.tier import MARKER, SMALL, metric, value, with_jetstream
 from harness.waiting import let_time_pass, wait_until
 
@@ -32,6 +33,7 @@ SESSION = {"client_id": "uplink", "clean": False, "expiry": 86_400}
 # The streams of two topics, of the queue and of the session. Each record's number is its offset.
 STREAMS = ("cold", "hot", "_spool", "_default")
 STORAGE_ERROR, OUT_OF_RANGE = 56, 1
+WITHOUT_UPLOADS = {"tier.local_max_age": "1d", "object_store.encryption_key": "k" * 32}
 
 
 class Site(Server):
@@ -82,6 +84,12 @@ class Site(Server):
         done = run_cli(*arguments, "--config", self.config, timeout=60)
         assert done.returncode == 0, done
         return done.stdout
+
+    def recover(self):
+        shutil.rmtree(self.data)
+        report = self.command("restore", "--from-tier")
+        self.start()
+        return report
 
     def objects_with(self, text):
         return [path for path in self.store.rglob("*") if path.is_file() and text in path.read_bytes()]
@@ -229,6 +237,22 @@ def test_purge_gives_up_lost_objects_for_all_readers(site, option):
     assert "is missing" in site.command("restore", "--data-dir", site.directory / f"restored{option}")
 
 
+def test_mirror_counts_the_records_that_a_purge_gives_up(site):
+    for path in site.objects_with(value(12)[:24]):
+        path.unlink()
+    site.start()
+    lost = wait_until(lambda: [one[2] for one in site.lost() if one[0] == "cold"], "the alarm names the records")
+    with_jetstream(site, lambda js: js.add_stream(name="copy", mirror={"name": "cold"}))
+    site.ctl.run("stream", "purge", "cold", "--lost", "-y")
+    count = sum(map(len, lost))
+    wait_until(lambda: site.api.get("streams/copy")["records"] == COUNT + 3 - count, "the others are copied", 60)
+
+    async def dropped(js):
+        return (await js._api_request("$JS.API.STREAM.INFO.copy"))["mirror"]["dropped"]
+
+    assert with_jetstream(site, dropped) == count
+
+
 @pytest.mark.parametrize("damage", ["first sector", "empty"])
 def test_damaged_objects_stop_neither_the_recovery_nor_uploads(site, tmp_path, damage):
     for path in site.store.rglob("*.pack"):
@@ -367,6 +391,65 @@ def test_recovery_has_a_key_that_changed_after_its_upload(tmp_path):
         site.command("restore", "--from-tier")
         site.start()
         assert with_jetstream(site, get) == [b"new", b"old"]
+
+
+@pytest.mark.parametrize("loss", ["not uploaded", "after the catalog", "repair"])
+def test_transaction_cannot_commit_without_its_lost_records(tmp_path, loss):
+    with contextlib.closing(Site(tmp_path, WITHOUT_UPLOADS)) as site:
+        for topic in ("debit", "credit"):
+            librdkafka.new_topic(site, topic)
+        producer = librdkafka.transactional_producer(site, "debit")
+        if loss == "after the catalog":
+            site.await_catalog()
+            shutil.copytree(site.store, tmp_path / "earlier")
+            site.start()
+        librdkafka.begin(producer, "debit", b"a lost record")
+        site.await_catalog()
+        if loss == "after the catalog":
+            shutil.rmtree(site.store)
+            (tmp_path / "earlier").rename(site.store)
+        if loss == "repair":
+            for path in site.data.glob("*.seg"):
+                path.write_bytes(path.read_bytes().replace(b"a lost record", bytes(13)))
+            site.command("storage", "repair")
+            site.start()
+        else:
+            assert ("counts them as dropped" in site.recover()) == (loss == "not uploaded")
+        with pytest.raises(KafkaException, match="(?i)fenced"):
+            producer.produce("credit", b"without its debit", partition=0)
+            producer.commit_transaction(30)
+        producer = librdkafka.transactional_producer(site, "debit")
+        librdkafka.begin(producer, "debit", b"new")
+        site.kill_and_restart()
+        producer.commit_transaction(30)
+        assert [librdkafka.read_all(site, topic) for topic in ("debit", "credit")] == [[b"new"], []]
+
+
+@pytest.mark.parametrize("loss", ["recovery", "repair"])
+def test_kafka_source_keeps_or_counts_the_records_before_its_position(tmp_path, loss):
+    (tmp_path / "remote").mkdir()
+    with contextlib.closing(Server(tmp_path / "remote")) as remote:
+        librdkafka.new_topic(remote, "prices")
+        url = "kafka://{}:{}".format(*remote.address("kafka"))
+        with contextlib.closing(Site(tmp_path, WITHOUT_UPLOADS)) as site:
+            site.stop()
+            site.more += table("stream", name="local", filters=["local"], partitions=1)
+            site.more += table("connector", name="c", type="source", url=url, from_="prices", to="local")
+            site.start()
+            wait_until(lambda: site.api.get("connectors/c")["state"] == "running", "the connector runs", 30)
+            for count, record in enumerate((b"first", b"a lost record", b"last"), 1):
+                librdkafka.write(remote, "prices", record)
+                wait_until(lambda sent=count: site.api.get("connectors/c")["sent"] == sent, "it is stored", 30)
+            site.await_catalog()
+            if loss == "recovery":
+                site.recover()
+                assert librdkafka.read_all(site, "local") == [b"first", b"a lost record", b"last"]
+                return
+            for path in site.data.glob("*.seg"):
+                path.write_bytes(path.read_bytes().replace(b"a lost record", bytes(13)))
+            site.command("storage", "repair")
+            site.start()
+            wait_until(lambda: site.api.get("connectors/c")["dropped"] == 1, "the loss is counted", 30)
 
 
 @pytest.mark.parametrize("kind", ["data", "manifests"])

@@ -407,6 +407,14 @@ fn wait_for_shutdown<C: Send>(
 fn open_engine(config: &Config) -> Result<Arc<dyn storage::Engine>, StartError> {
     let engine = engines::open(config)?;
     #[cfg(feature = "standard")]
+    if let Err(error) = protocols::fence_after_damage(&*engine) {
+        // The server must start on a full disk, so that an operator can delete data.
+        tracing::error!(
+            "failed to abort the transactions that can have lost records: {error}; abort them with \
+             `robust-ctl transaction abort`"
+        );
+    }
+    #[cfg(feature = "standard")]
     if cluster::has_data_shards(&*engine) {
         return Err(StartError::Cluster(format!(
             "data directory {}: it belongs to a cluster with data shards, which a single node \

@@ -69,6 +69,8 @@ use kafka_codec::messages::{
 };
 use kafka_codec::{AnyRequest, ErrorCode, Message, Text};
 
+pub use transaction::fence_transaction_row;
+
 use crate::GROUP_MODULE;
 use crate::metadata::text;
 use crate::settings::Settings;

@@ -1,13 +1,14 @@
 //! The steps of every source in the copy loop: receive a batch, store it locally, and then store the
 //! position or acknowledge the batch.
 
-use broker_api::{AckLevel, Publish, Request, RequestError};
+use broker_api::{AckLevel, PartitionRef, Publish, Request, RequestError};
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee, Record};
 use service::task::{
-    Commit, CopyTask, Rejected, SubjectTemplate, TaskError, copy, is_record_error, publish,
+    CheckpointSlot, Commit, CopyTask, Rejected, SubjectTemplate, TaskError, copy, is_record_error,
+    publish,
 };
-use service::{MemoryCharge, PendingReply};
+use service::{MemoryCharge, PendingReply, calls};
 
 use crate::connector_client::{ConnectorClient, commit_failed};
 
@@ -33,6 +34,11 @@ pub(crate) trait Source: Send {
         None
     }
 
+    /// Returns the [`Incoming::subject`] of all records, if the source has a [`Self::position`].
+    fn subject(&self) -> Option<String> {
+        None
+    }
+
     /// Returns the encoded position after the received records, unless the remote system keeps it.
     fn position(&self) -> Result<Option<Bytes>, TaskError> {
         Ok(None)
@@ -51,7 +57,7 @@ pub(crate) async fn run(
     source: impl Source,
     memory: Option<MemoryCharge>,
 ) -> Result<(), TaskError> {
-    let mut task = SourceTask { local, to, source };
+    let mut task = SourceTask { local, to, source, destination: None };
     let Err(error) = copy(&mut task, memory).await;
     Err(error)
 }
@@ -61,6 +67,37 @@ struct SourceTask<'a, S> {
     local: &'a mut ConnectorClient,
     to: &'a SubjectTemplate,
     source: S,
+    /// The id and the number of partitions of the stream that [`Self::mark_destination`] has marked.
+    destination: Option<([u8; 16], u32)>,
+}
+
+impl<S: Source> SourceTask<'_, S> {
+    /// Stores a checkpoint in each partition that gets the records, because the position is elsewhere.
+    /// The catalog of the object tier then has their newest records (ADR 113), and the connector can
+    /// count those that they lose (ADR 122).
+    async fn mark_destination(&mut self) -> Result<(), RequestError> {
+        let subject = self.source.subject().and_then(|subject| self.to.render(&subject, "").ok());
+        let Some(subject) = subject else { return Ok(()) };
+        let ConnectorClient { client, monitor, definition, .. } = &*self.local;
+        let target = calls::target_partition(client, subject).await?;
+        let destination = Some((target.id, target.partitions));
+        if target.is_default || destination == self.destination {
+            return Ok(());
+        }
+        let key = Bytes::from(format!("connector/{}/destination", definition.name));
+        for partition in 0..target.partitions {
+            let partition = PartitionRef { partition, ..target.reference() };
+            let (mut slot, _) = CheckpointSlot::read(client, partition, key.clone()).await?;
+            let lost = usize::try_from(slot.count_lost_copies(client).await?.new);
+            let reason = "its stream has lost them in a repair or a recovery";
+            monitor.count_dropped(lost.unwrap_or(usize::MAX), reason);
+            if !slot.exists() {
+                slot.write(client, None, Vec::new(), Some("{}".into())).await?;
+            }
+        }
+        self.destination = destination;
+        Ok(())
+    }
 }
 
 /// The records of one receive, and the numbers of those that were stored or skipped.
@@ -77,6 +114,8 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
 
     async fn read(&mut self) -> Result<SourceBatch, TaskError> {
         let records = self.source.receive().await?;
+        let marked = self.mark_destination().await;
+        marked.map_err(|error| TaskError::failed("examine the local stream", error))?;
         Ok(SourceBatch { received: records.len(), records, sent: 0, filtered: 0 })
     }
 
@@ -85,7 +124,7 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
     }
 
     async fn write(&mut self, batch: &mut SourceBatch) -> Result<Option<Commit<'_>>, TaskError> {
-        let Self { local, to, source } = self;
+        let Self { local, to, source, .. } = self;
         let (mut pending, mut rejected) = (Vec::new(), Vec::new());
         for mut incoming in std::mem::take(&mut batch.records) {
             if let Some(queue) = source.queue() {

@@ -4,15 +4,16 @@ import pytest
 from test_jetstream_sources import Streams
 from test_sync import await_site, numbers
 from test_sync_gaps import await_last, blocked_site, reconfigure, site_with_stream
-from test_sync_recovery import EXTERNAL
+from test_sync_recovery import EXTERNAL, await_alarm
 
+from harness import librdkafka
 from harness.api import Api
 from harness.populated import uses_other_engine
 from harness.server import run_cli
 from harness.sync import Network
 from harness.tasks import send, stream, table, wait_for_status
 from harness.tier import with_jetstream
-from harness.waiting import wait_until
+from harness.waiting import let_time_pass, wait_until
 
 FILTERS = {"whole": ["store/#"], "narrower": ["store/+"], "several": ["store/a", "store/b", "store/c"]}
 needs_repair = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has a repair")
@@ -52,6 +53,53 @@ def test_purge_of_the_last_records_is_counted(network):
     js.publish("store.b", *numbers(3))
     js.ok("STREAM.PURGE.own", {"filter": "store.b"})
     await_site(Api(network.hub()), uploaded_records=30, dropped_records=3, seconds=20)
+
+
+@pytest.mark.parametrize("then", ["nothing", "restart", "delete"])
+def test_offline_site_counts_the_removals_after_a_record_that_waits_for_the_buffer(network, then):
+    site = blocked_site(network)
+    js = Streams(site)
+    for sequence in (25, 27):
+        js.ok("STREAM.MSG.DELETE.own", {"seq": sequence})
+    await_site(Api(site), dropped_records=2, seconds=20)
+    await_alarm(site, "sync_drops")
+    buffered = js.count("sync-up")
+    if then == "restart":
+        site.kill_and_restart()
+    elif then == "delete":
+        js.ok("STREAM.DELETE.own", {})
+    uploaded = buffered if then == "delete" else 28
+    await_site(Api(network.hub()), uploaded_records=uploaded, dropped_records=30 - uploaded, seconds=60)
+
+
+def test_crash_of_a_site_drops_no_uploaded_records_of_a_memory_stream(network):
+    hub, site = network.hub(), site_with_stream(network, storage="memory")
+    Streams(site).publish("store.a", "first")
+    await_last(hub, "sites", "first")
+    site.kill_and_restart()
+    Streams(site).publish("store.a", "last")
+    await_last(hub, "sites", "last")
+    for server in (hub, site):
+        await_site(Api(server), uploaded_records=2, dropped_records=0)
+
+
+def test_crash_of_a_site_drops_the_waiting_records_of_a_memory_stream(network):
+    site = blocked_site(network, storage="memory")
+    let_time_pass(3, "the source has tried again, and has stored the end of the stream")
+    buffered = Streams(site).count("sync-up")
+    site.kill_and_restart()
+    await_site(Api(network.hub()), uploaded_records=buffered, dropped_records=30 - buffered, seconds=60)
+
+
+def test_markers_and_aborted_records_are_no_drops(network):
+    site = blocked_site(network, subjects=("store.>", "own"), up=("store/#", "own"))
+    producer, js = librdkafka.transactional_producer(site, "own"), Streams(site)
+    librdkafka.commit(producer, "own", b"committed")
+    librdkafka.abort(producer, "own", b"aborted")
+    let_time_pass(3, "the source has tried again, and has seen the markers")
+    buffered = js.count("sync-up")
+    js.ok("STREAM.PURGE.own", {})
+    await_site(Api(network.hub()), uploaded_records=buffered, dropped_records=31 - buffered, seconds=60)
 
 
 def test_replaced_values_of_other_keys_raise_no_alarm(network):
@@ -153,6 +201,16 @@ def test_hub_counts_the_uploads_that_a_repair_has_lost(network):
     hub.kill_and_restart()
     await_site(Api(hub), dropped_records=1, possibly_dropped_records=0, seconds=30)
     await_site(Api(hub), "s2", dropped_records=0, possibly_dropped_records=0, seconds=30)
+
+
+@needs_repair
+def test_hub_counts_the_losses_of_a_stream_for_one_kind_without_a_new_upload(network):
+    kinds = {"sales": "sites/+/store/sales", "sites": "sites/+/store/logs"}
+    hub = network.hub("".join(table("stream", name=name, filters=[one], partitions=1) for name, one in kinds.items()))
+    copy_one_by_one(network.site(), "store.sales", hub, "sales")
+    lose(hub, "a lost record")
+    await_site(Api(hub), dropped_records=1, seconds=30)
+    await_alarm(hub, "sync_drops")
 
 
 @needs_repair

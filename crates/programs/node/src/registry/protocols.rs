@@ -39,6 +39,35 @@ pub fn all() -> Vec<Box<dyn Protocol>> {
     ]
 }
 
+/// Aborts the open transactions of all tenants and fences their producers, after a loss of stored data.
+/// A commit would succeed without the lost records. No kernel may be open on the engine.
+///
+/// # Errors
+///
+/// Fails if a write fails.
+#[cfg(feature = "standard")]
+pub fn fence_transactions(engine: &dyn storage::Engine) -> Result<(), broker::OpenError> {
+    broker::rewrite_rows(engine, kafka::GROUP_MODULE, kafka::group::fence_transaction_row)
+}
+
+/// Runs [`fence_transactions`] once for the lost records in the list of damage.
+///
+/// # Errors
+///
+/// Fails if a write fails.
+#[cfg(feature = "standard")]
+pub fn fence_after_damage(engine: &dyn storage::Engine) -> Result<(), broker::OpenError> {
+    const KEY: &str = "fenced-loss";
+    let losses = engine.damage().into_iter().filter(|damage| damage.lost.is_some());
+    let Some(last_ms) = losses.map(|damage| damage.detected_ms).max() else { return Ok(()) };
+    let last = Bytes::copy_from_slice(&last_ms.to_be_bytes());
+    if broker::server_value(engine, KEY).as_ref() == Some(&last) {
+        return Ok(());
+    }
+    fence_transactions(engine)?;
+    broker::put_server_value(engine, KEY, last)
+}
+
 /// Returns the settings and counters that all RocketMQ sessions of the process share.
 #[cfg(feature = "standard")]
 pub fn rocketmq_shared() -> &'static Arc<rocketmq::Shared> {

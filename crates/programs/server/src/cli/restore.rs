@@ -1,5 +1,8 @@
 //! `robust-server restore`: restores a backup or the object tier into an empty data directory.
 
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 
 use broker_api::ShardId;
@@ -7,10 +10,11 @@ use clap::Args;
 use security::{ADMIN, User};
 use storage::Engine;
 use storage_journal::objects::ObjectStore;
-use storage_journal::vfs::RealFs;
+use storage_journal::vfs::{RealFs, Vfs};
 use storage_object::RemoteStore;
 use storage_object::backup::{
-    self, RESTORE_MARKER, Repository, RestoreTarget, Restored, RestoredEngines, StoredCatalog,
+    self, LOCK_FILE, RESTORE_MARKER, Repository, RestoreTarget, Restored, RestoredEngines,
+    StoredCatalog,
 };
 
 use super::{ConfigArgs, one_line, print};
@@ -100,13 +104,7 @@ fn restore(
 ) -> Result<(), String> {
     let (name, directories) = (config.data_dir.display(), ShardDirectories::new(config));
     let failed = |reason: String| format!("failed to restore into {name}: {reason}");
-    if directories.root().exists() {
-        if !config.data_dir.join(RESTORE_MARKER).exists() {
-            return Err(failed("the data directory is not empty; restore into a new one".into()));
-        }
-        // An interrupted restore can have been that of another backup, with other shards.
-        std::fs::remove_dir_all(directories.root()).map_err(|error| failed(one_line(error)))?;
-    }
+    let _lock = claim(&config.data_dir, directories.root()).map_err(failed)?;
     let target = |shard| -> Result<_, String> {
         let path = match shard {
             0 => config.data_dir.clone(),
@@ -121,6 +119,9 @@ fn restore(
     };
     let complete = |engines: &RestoredEngines, restored: &Restored| {
         reconcile(engines)?;
+        for engine in engines.values() {
+            node::registry::protocols::fence_transactions(&**engine).map_err(one_line)?;
+        }
         finish(engines, restored)?;
         if args.init { directories.write(INIT_FILE, b"").map_err(one_line) } else { Ok(()) }
     };
@@ -138,6 +139,30 @@ fn restore(
         "start this node with the roles meta and engine; {founding}, and the other nodes join with \
          empty data directories\n"
     ))
+}
+
+/// Excludes other restores until the result is dropped, and removes the data shards of an interrupted
+/// one, which can have been that of another backup.
+fn claim(data_dir: &Path, shards: &Path) -> Result<File, String> {
+    let in_use =
+        || "another process is using the data directory; wait until it has ended".to_owned();
+    let files = RealFs::open(data_dir).map_err(one_line)?;
+    // Each step of a restore takes and releases the lock file, so the directory itself is locked.
+    let directory = File::open(data_dir).map_err(one_line)?;
+    directory.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => in_use(),
+        TryLockError::Error(error) => one_line(error),
+    })?;
+    if shards.exists() {
+        if !data_dir.join(RESTORE_MARKER).exists() {
+            return Err("the data directory is not empty; restore into a new one".to_owned());
+        }
+        let _lock = files.lock(LOCK_FILE).map_err(|error| {
+            if error.kind() == ErrorKind::WouldBlock { in_use() } else { one_line(error) }
+        })?;
+        std::fs::remove_dir_all(shards).map_err(one_line)?;
+    }
+    Ok(directory)
 }
 
 /// Prepares the data shards for a new cluster, whose epochs and producer ids differ (ADR 93).
@@ -158,8 +183,8 @@ fn finish(engines: &RestoredEngines, restored: &Restored) -> Result<(), String> 
     if engines.values().any(|engine| !engine.damage().is_empty()) {
         print(
             "some records had not been uploaded; `robust-ctl damage list` will name them\n\
-             a mirror, source, site or pipeline that had written any of them does not write them \
-             again, and does not count them as dropped\n",
+             a mirror, source, site, pipeline or Kafka source connector that had written any of them \
+             does not write them again, and counts them as dropped\n",
         )?;
     }
     // A data shard gets its users from shard 0.

@@ -118,6 +118,25 @@ encoded! {
 }
 
 const FORMAT: i8 = 1;
+/// The epoch of an id that [`fence_transaction_row`] has fenced. No producer ever gets it.
+pub(super) const FENCED_EPOCH: i16 = i16::MAX;
+
+/// Returns the new value of a row of the group coordinator after a loss of stored data, or `None` if it
+/// does not change. The producer is fenced, and its transaction is aborted unless it was committed.
+///
+/// This applies to an idle id too, because the start of its transaction can have been lost.
+pub fn fence_transaction_row(key: &[u8], value: &[u8]) -> Option<Bytes> {
+    let mut row = key.starts_with(ROW_PREFIX).then(|| Transaction::from_row(value))??;
+    if row.producer.1 == FENCED_EPOCH {
+        return None;
+    }
+    // The markers of a commit can still be missing, so the row keeps the epoch of its records.
+    let is_commit = row.state == TransactionState::Ended(true);
+    let decided = if row.reuses_epoch { Some(row.producer) } else { row.previous };
+    (row.state, row.previous) = (TransactionState::Ended(is_commit), decided.filter(|_| is_commit));
+    (row.producer.1, row.reuses_epoch) = (FENCED_EPOCH, true);
+    Some(row.encode())
+}
 
 pub(super) fn row_key(id: &Text) -> Bytes {
     [ROW_PREFIX, id.as_bytes()].concat().into()
@@ -212,5 +231,46 @@ impl Transaction {
             transaction.add_offset((group, topic, partition), CommittedOffset::from_row(&value)?);
         }
         Some(transaction)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broker_api::{Effects, Now, Seed, TransactionPart};
+
+    use super::super::transactions::Transactions;
+    use super::*;
+
+    /// Fences a row, and returns the decision for the records that are open in an epoch.
+    fn commits_after_fence(row: &Transaction, epoch: i16) -> bool {
+        let (id, stream) = (Text::from_static("t"), Bytes::from_static(b"topic"));
+        let value = fence_transaction_row(&row_key(&id), &row.encode()).unwrap();
+        assert_eq!(fence_transaction_row(&row_key(&id), &value), None);
+        let mut transactions = Transactions::new(Seed([0; 32]), crate::Settings::default());
+        transactions.restore(id.clone(), Transaction::from_row(&value).unwrap());
+        let part = TransactionPart { producer_id: 7, epoch, stream: &stream, partition: 0 };
+        transactions.restore_open(part);
+        let mut out = Effects::default();
+        transactions.start(Now { instant: Instant::now(), unix_ms: 0 }, &mut out);
+        let code = transactions.check_ongoing(&id, row.producer, true).unwrap_err();
+        assert_eq!(code, kafka_codec::ErrorCode::ProducerFenced);
+        out.ends[0].is_commit
+    }
+
+    #[test]
+    fn fence_completes_only_a_decided_commit() {
+        let row = |state, previous, reuses_epoch| Transaction {
+            producer: (7, 3),
+            state,
+            previous,
+            reuses_epoch,
+            ..Transaction::default()
+        };
+        let committed = TransactionState::Ended(true);
+        assert!(commits_after_fence(&row(committed, None, true), 3));
+        assert!(commits_after_fence(&row(committed, Some((7, 2)), false), 2));
+        assert!(!commits_after_fence(&row(committed, Some((7, 2)), false), 3));
+        assert!(!commits_after_fence(&row(TransactionState::Ongoing, None, true), 3));
+        assert!(!commits_after_fence(&row(TransactionState::Empty, None, false), 3));
     }
 }

@@ -23,8 +23,8 @@ use super::limits::{
 };
 use super::offsets::{self, CommittedOffset};
 use super::transaction::{
-    ENTRY_BYTES, OffsetKey, ProducerEpoch, TRANSACTION_BYTES, Transaction, TransactionState,
-    row_key,
+    ENTRY_BYTES, FENCED_EPOCH, OffsetKey, ProducerEpoch, TRANSACTION_BYTES, Transaction,
+    TransactionState, row_key,
 };
 use crate::metadata::text;
 use crate::settings::Settings;
@@ -128,7 +128,11 @@ impl Transactions {
                     (transaction.state, transaction.started_ms) =
                         (TransactionState::Ongoing, now.unix_ms);
                 } else if !is_stored {
-                    let is_commit = transaction.state == TransactionState::Ended(true);
+                    // A fenced id can have begun another transaction after its last commit.
+                    let is_decided = transaction.producer.1 != FENCED_EPOCH
+                        || transaction.previous == Some((producer_id, epoch));
+                    let is_commit =
+                        is_decided && transaction.state == TransactionState::Ended(true);
                     let epoch = if is_current { epoch } else { epoch.saturating_add(1) };
                     transaction.state = TransactionState::Ending(is_commit);
                     self.ending.insert(producer_id, id.clone());
@@ -267,7 +271,7 @@ impl Transactions {
         let transaction = self.by_id.get_mut(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         if producer.0 != transaction.producer.0 && Some(producer) != transaction.previous {
             Err(ErrorCode::InvalidProducerIdMapping)
-        } else if producer != transaction.producer {
+        } else if producer != transaction.producer || producer.1 == FENCED_EPOCH {
             Err(ErrorCode::ProducerFenced)
         } else if matches!(transaction.state, TransactionState::Ending(_)) {
             Err(ErrorCode::ConcurrentTransactions)

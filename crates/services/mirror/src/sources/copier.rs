@@ -66,7 +66,7 @@ impl Default for Retries {
 
 impl Copier {
     pub(super) fn new(context: ServiceContext, plan: Plan, counters: Arc<Counters>) -> Self {
-        Self { context, plan, state: SourceState { counters, ..SourceState::default() } }
+        Self { context, plan, state: SourceState::new(counters) }
     }
 
     /// Copies records until the receiving stream is deleted.
@@ -242,6 +242,10 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let mut origin = described?;
         let is_new = writer.stored.value.origin.is_empty();
         Box::pin(writer.resume(&origin)).await?;
+        let has_failed = lock(&copier.state.progress).error.is_some();
+        if has_failed && copier.plan.counts_removals() {
+            Box::pin(writer.count_ahead(&origin)).await?;
+        }
         // A work queue rejects overlapping consumers. An interest stream would lose its records instead
         // if the former consumers went before the new one exists.
         if origin.is_work_queue {

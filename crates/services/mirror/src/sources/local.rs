@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use broker_api::{
     AckOutcome, AckPolicy, Acknowledgement, ConsumerConfig, ConsumerName, ConsumerOperation,
-    ConsumerOutput, ConsumerRequest, Consumption, Inbox, Message, PullEnd, PullRequest, PutMode,
-    Reply, Request, StreamRef,
+    ConsumerOutput, ConsumerRequest, Consumption, Durability, Inbox, Message, PullEnd, PullRequest,
+    PutMode, Reply, Request, StreamRef,
 };
 use bytes::Bytes;
 use model::record::Record;
@@ -90,6 +90,7 @@ impl Reader for LocalReader<'_> {
             partitions: details.declaration.partitions,
             is_work_queue: options.consumption == Consumption::WorkQueue,
             holes: history.end.saturating_sub(history.first).saturating_sub(records),
+            is_in_memory: details.declaration.durability == Durability::Memory,
             history,
             has_epochs: true,
             is_selected_whole: selects_all(&source.filters, &details.declaration),

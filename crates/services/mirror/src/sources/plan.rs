@@ -11,7 +11,7 @@ use model::subject::Subject;
 use model::transform::SubjectTransform;
 use serde::{Deserialize, Serialize};
 use service::LocalClient;
-use service::task::CopyPosition;
+use service::task::{CopyPosition, Missed, Span};
 
 use super::headers::{origin_text, rollup_of, set_origin};
 use super::reader::{Origin, OriginRecord};
@@ -187,6 +187,20 @@ pub(super) struct Position {
     /// For the buffer of a site, the number of partitions of the origin when the source first saw it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) initial_partitions: Option<u32>,
+    /// The drops at offsets that the position has not passed yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) counted_ahead: Vec<CountedAhead>,
+    /// The end of an origin in memory when the buffer of a site last failed to copy its records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) origin_end: Option<u64>,
+}
+
+/// The removed records of one epoch, between the position and `end`, that [`Position::dropped`] includes.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct CountedAhead {
+    epoch: Option<u64>,
+    end: u64,
+    records: u64,
 }
 
 impl Position {
@@ -218,6 +232,33 @@ impl Position {
         if plan.is_upload() {
             self.drops.add(plan.key_of(epoch), records);
         }
+    }
+
+    /// Counts the removed records of a span that reaches from the position, or from the start of its
+    /// epoch, to the end of that epoch. Returns the number of those that were not counted before.
+    pub(super) fn count_ahead(&mut self, plan: &Plan, span: &Span, records: u64) -> u64 {
+        let before = self.counted_ahead.iter().find(|counted| counted.epoch == span.epoch);
+        let new = records.saturating_sub(before.map_or(0, |counted| counted.records));
+        if new > 0 {
+            let Span { epoch, offsets } = span;
+            self.counted_ahead.retain(|counted| counted.epoch != *epoch);
+            self.counted_ahead.push(CountedAhead { epoch: *epoch, end: offsets.end, records });
+            self.count_drops(plan, *epoch, new);
+        }
+        new
+    }
+
+    /// Returns the removed records of a passed span without those that [`Self::count_ahead`] has counted.
+    pub(super) fn without_counted(&mut self, span: &Span, mut missed: Missed) -> Missed {
+        for counted in self.counted_ahead.iter_mut().filter(|counted| counted.epoch == span.epoch) {
+            // After a restart, the subject of a counted record is no longer known.
+            for records in [&mut missed.dropped, &mut missed.possibly_dropped] {
+                let known = counted.records.min(*records);
+                (*records, counted.records) = (*records - known, counted.records - known);
+            }
+        }
+        self.counted_ahead.retain(|counted| counted.end > span.offsets.end);
+        missed
     }
 
     /// Returns `true` if the source wants the records from the position on.

@@ -81,6 +81,8 @@ pub(super) struct Origin {
     pub(super) is_work_queue: bool,
     /// The number of offsets within the bounds of a local stream that have no record.
     pub(super) holes: u64,
+    /// `true` for a local stream that loses its records at a restart.
+    pub(super) is_in_memory: bool,
 }
 
 impl Origin {

@@ -206,6 +206,7 @@ impl Reader for RemoteReader<'_> {
             partitions: 1,
             is_work_queue: info["config"]["retention"] == "workqueue",
             holes: 0,
+            is_in_memory: false,
             history,
             is_selected_whole: self.0.source.filters.is_empty(),
             needs_acks,

@@ -1,13 +1,14 @@
 //! Moves the position of a source, and counts the records that it passes without a copy.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use broker_api::{CopyOrigin, NewRecord, StreamSource};
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
-use service::task::{CopyPosition, Gaps, RemovalRules, SeenOffsets, Span, count_removals};
+use service::task::{CopyPosition, Gaps, Missed, RemovalRules, SeenOffsets, Span, count_removals};
 use service::{LocalClient, calls, now_ms};
 use tokio::time::Instant;
 
@@ -20,6 +21,12 @@ use crate::requests::{Stored, find_partition, former_filters, lock};
 /// The [`Position::origin`] of a source that has never found its origin.
 const MISSING_ORIGIN: &str = "missing";
 const READ: &str = "read the origin";
+/// Maximum number of ranges of aborted records and markers that a source remembers. Further ones count as
+/// drops if they are removed from the start of the origin.
+const EXCLUDED_RANGES_MAX: usize = 4_096;
+/// The number of unexplained offsets from which a source assumes that its origin has skipped them. After
+/// a crash, a stream in memory continues at the end of a lease of about a million offsets.
+const UNUSED_OFFSETS_MIN: u64 = 4_096;
 
 static WARNINGS: LogThrottle = LogThrottle::new(10);
 
@@ -49,6 +56,18 @@ pub(super) struct SourceState {
     pub(super) dropped: AtomicU64,
     pub(super) counters: Arc<Counters>,
     pub(super) seen: SeenOffsets,
+    /// See [`RemovalRules::excluded`].
+    excluded: Mutex<Vec<Range<u64>>>,
+    /// The first offset and the holes of the origin at the last [`Writer::count_ahead`].
+    examined: Mutex<(u64, u64)>,
+    /// `true` once the position has passed the offsets that were removed before the source started.
+    has_resumed: AtomicBool,
+}
+
+impl SourceState {
+    pub(super) fn new(counters: Arc<Counters>) -> Self {
+        Self { counters, ..Self::default() }
+    }
 }
 
 /// The position of a source in the receiving stream.
@@ -207,7 +226,9 @@ impl<'a> Writer<'a> {
                 position.is_replacement = true;
             }
             (position.copied, position.initial_end) = (CopyPosition::default(), None);
-            position.initial_holes = None;
+            (position.initial_holes, position.origin_end) = (None, None);
+            position.counted_ahead.clear();
+            lock(&self.state.excluded).clear();
         }
         position.origin.clone_from(&origin.identity);
         position.copied.rewind(history, plan);
@@ -217,6 +238,9 @@ impl<'a> Writer<'a> {
         let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
         let excluded_end = unwanted_end.min(history.first).max(self.inherited_end(origin));
         self.gaps.exclude(0..excluded_end);
+        if plan.is_upload() && is_known && !self.state.has_resumed.load(Ordering::Relaxed) {
+            self.gaps.exclude(unused_offsets(&position, origin));
+        }
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);
         let missed = self.skip(&mut position, origin, history.first, counts_gaps).await?;
@@ -225,7 +249,63 @@ impl<'a> Writer<'a> {
             position.initial_holes =
                 position.initial_holes.or((!was_wanted).then_some(origin.holes));
         }
-        self.save(position, missed).await
+        self.save(position, missed).await?;
+        self.state.has_resumed.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Counts the records that a local origin has removed after the position. A full buffer does not reach
+    /// their offsets until the site is online, and the origin can be deleted before that.
+    pub(super) async fn count_ahead(&mut self, origin: &Origin) -> Result<(), CopyError> {
+        let (mut position, history, mut missed) = (self.stored.value.clone(), &origin.history, 0);
+        position.origin_end = origin.is_in_memory.then_some(history.end);
+        let (ahead, examined) = (position.copied.next..history.end, (history.first, origin.holes));
+        if origin.holes > 0 && *lock(&self.state.examined) != examined {
+            self.note_excluded(ahead.clone()).await?;
+            let mut unpassed = position.clone();
+            for span in history.spans(ahead).collect::<Vec<_>>() {
+                let (offsets, counts_gaps) = (span.offsets.clone(), self.can_count_gaps(origin));
+                let removed = self.count_removals(&mut unpassed, origin, offsets, &[], counts_gaps);
+                missed += position.count_ahead(self.plan, &span, removed.await?.dropped);
+            }
+        }
+        self.save(position, missed).await?;
+        *lock(&self.state.examined) = examined;
+        Ok(())
+    }
+
+    /// Notes the aborted records and the markers in a range, which the origin forgets when it removes them.
+    async fn note_excluded(&self, offsets: Range<u64>) -> Result<(), CopyError> {
+        let details = calls::inspect_deleted(&self.client, self.plan.origin(), offsets).await;
+        let found = details.map_err(CopyError::of(READ))?.contents.excluded;
+        let mut excluded = lock(&self.state.excluded);
+        let known = excluded.last().map_or(0, |last| last.end);
+        let new = found.into_iter().map(|range| range.start.max(known)..range.end);
+        excluded.extend(new.filter(|range| !range.is_empty()));
+        excluded.truncate(EXCLUDED_RANGES_MAX);
+        Ok(())
+    }
+
+    /// Runs [`count_removals`], which updates [`Position::initial_holes`].
+    async fn count_removals(
+        &self,
+        position: &mut Position,
+        origin: &Origin,
+        offsets: Range<u64>,
+        received: &[u64],
+        counts_gaps: bool,
+    ) -> Result<Missed, CopyError> {
+        let (at, excluded) = (self.plan.origin(), lock(&self.state.excluded).clone());
+        let mut rules = RemovalRules {
+            gaps: &self.gaps,
+            excluded: &excluded,
+            seen: (!origin.is_selected_whole).then_some(&self.state.seen),
+            can_be_overtaken: counts_gaps,
+            initial_end: position.initial_end.unwrap_or(0),
+            initial_holes: &mut position.initial_holes,
+        };
+        let missed = count_removals(&self.client, &at, offsets, received, &mut rules).await;
+        missed.map_err(CopyError::of(READ))
     }
 
     /// Advances a position to at least `end` without records, and stores it if it has changed.
@@ -291,20 +371,12 @@ impl<'a> Writer<'a> {
         let received: Vec<u64> = records.iter().map(|record| record.offset).collect();
         let start = if position.has_started(&plan.source) { position.copied.next } else { next };
         let spans: Vec<Span> = history.spans(start..next).collect();
-        for Span { epoch, offsets } in spans {
-            let mut dropped = 0;
+        for span in spans {
+            let (epoch, offsets, mut dropped) = (span.epoch, span.offsets.clone(), 0);
             if plan.counts_removals() {
-                let mut rules = RemovalRules {
-                    gaps: &self.gaps,
-                    seen: (!origin.is_selected_whole).then_some(&self.state.seen),
-                    can_be_overtaken: counts_gaps,
-                    initial_end: position.initial_end.unwrap_or(0),
-                    initial_holes: &mut position.initial_holes,
-                };
-                let at = plan.origin();
                 let missed =
-                    count_removals(&self.client, &at, offsets, &received, &mut rules).await;
-                let missed = missed.map_err(CopyError::of(READ))?;
+                    self.count_removals(position, origin, offsets, &received, counts_gaps).await?;
+                let missed = position.without_counted(&span, missed);
                 position.possibly_dropped += missed.possibly_dropped;
                 dropped = missed.dropped;
             } else {
@@ -348,8 +420,9 @@ impl<'a> Writer<'a> {
     /// Reports the stored position, which has passed `missed` removed records.
     pub(super) fn report_position(&self, missed: u64) {
         let (plan, position) = (self.plan, &self.stored.value);
-        let SourceState { dropped, counters, seen, .. } = self.state;
+        let SourceState { dropped, counters, seen, excluded, .. } = self.state;
         seen.forget_below(position.copied.next);
+        lock(excluded).retain(|range| range.end > position.copied.next);
         dropped.store(position.dropped.saturating_add(self.lost_copies), Ordering::Relaxed);
         counters.missed.fetch_add(missed, Ordering::Relaxed);
         if missed > 0 && WARNINGS.admit(now_ms()).is_some() {
@@ -359,4 +432,13 @@ impl<'a> Writer<'a> {
             );
         }
     }
+}
+
+/// Returns the offsets that an origin in memory has skipped at the last start of the server. Nothing has
+/// stored how many it had used, so they begin at the last end that the source has seen.
+fn unused_offsets(position: &Position, origin: &Origin) -> Range<u64> {
+    let start = position.copied.next.max(position.origin_end.unwrap_or(0));
+    let span = origin.history.spans(start..origin.history.first).next();
+    let is_unused = |offsets: &Range<u64>| offsets.end - offsets.start >= UNUSED_OFFSETS_MIN;
+    span.map(|span| span.offsets).filter(|it| origin.is_in_memory && is_unused(it)).unwrap_or(0..0)
 }

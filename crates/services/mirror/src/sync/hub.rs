@@ -396,7 +396,7 @@ impl Hub {
         records: Records,
     ) -> Result<Progress, CopyError> {
         let (mut stored, _) = tenant.checkpoint_of(site).await?;
-        let mut before = stored.value.clone();
+        let (mut before, dropped_before) = (stored.value.clone(), stored.value.dropped.records);
         let received = before.received(&upload.installation);
         if let Some(progress) = received.conflict(&upload) {
             return Ok(progress);
@@ -445,7 +445,7 @@ impl Hub {
         }
         skipped += written?;
         let has_drops = skipped > 0 || !upload.dropped.is_empty();
-        if has_drops {
+        if has_drops || before.dropped.records > dropped_before {
             tenant.update(site, |listed| listed.dropped_at = Some(Instant::now()));
         }
         if received.progress.uploads == 0 && before.installations > 0 {
@@ -522,7 +522,7 @@ impl Tenant {
         Ok((summary_of(&stored.value), has_new_drops))
     }
 
-    /// Counts the records of a site that its stream has lost in a repair or a recovery. Returns `true`
+    /// Counts the records of a site that its streams have lost in a repair or a recovery. Returns `true`
     /// if the site has got further drops.
     async fn count_losses(
         &self,
@@ -530,7 +530,10 @@ impl Tenant {
         stored: &mut Stored<SiteCheckpoint>,
         has_other_sites: bool,
     ) -> Result<bool, CopyError> {
-        let totals = stored.total_lost_copies(&self.client, "site").await?;
+        let mut totals = stored.total_lost_copies(&self.client, "site").await?;
+        let subjects =
+            Filter::mqtt(&format!("{PREFIX}/{site}/#").into()).map_err(CopyError::other)?;
+        totals.merge(&parts::lost_copies(&self.client, site, subjects).await?);
         let lost = totals.beyond(&stored.value.counted_losses);
         if lost > 0 {
             let mut checkpoint = stored.value.clone();

@@ -6,8 +6,9 @@
 
 use std::collections::HashMap;
 
-use broker_api::{PartitionRef, TargetPartition};
+use broker_api::{PartitionRef, StreamRef, StreamSelector, TargetPartition};
 use bytes::Bytes;
+use model::filter::Filter;
 use service::task::Span;
 use service::{LocalClient, calls};
 
@@ -16,7 +17,7 @@ use super::frame::{Entry, Upload};
 use super::received::Received;
 use crate::error::CopyError;
 use crate::ledger::DropCounts;
-use crate::requests::Stored;
+use crate::requests::{Stored, stream_id};
 
 /// Maximum number of spans that a stream remembers per site.
 const SPANS_MAX: usize = 512;
@@ -31,6 +32,37 @@ struct PartCheckpoint {
     spans: Vec<(String, Span)>,
     /// The number of records that did not fit, and the [`Upload::after`] of their batch.
     skipped: (u64, u64),
+}
+
+impl PartCheckpoint {
+    async fn read(
+        client: &LocalClient,
+        partition: PartitionRef,
+        site: &str,
+    ) -> Result<Stored<Self>, CopyError> {
+        Stored::read(client, partition, Bytes::from(format!("sync/part/{site}"))).await
+    }
+}
+
+/// Returns the numbers of a site's records that the streams for its `subjects` have lost in repairs and
+/// recoveries. [`PartWriter`] finds these losses only when it writes to such a stream again.
+pub(super) async fn lost_copies(
+    client: &LocalClient,
+    site: &str,
+    subjects: Filter,
+) -> Result<DropCounts, CopyError> {
+    let selector = StreamSelector::Page { overlapping: Some(subjects), skip: 0, limit: 1_024 };
+    let page = calls::inspect(client, selector).await.map_err(CopyError::of("list the streams"))?;
+    let mut totals = DropCounts::default();
+    for details in page.partitions.iter().filter(|details| details.declaration.partitions == 1) {
+        let stream = StreamRef::Id(stream_id(client, &details.declaration.name).await?);
+        let stored =
+            PartCheckpoint::read(client, PartitionRef { stream, partition: 0 }, site).await?;
+        if stored.exists() {
+            totals.merge(&stored.total_lost_copies(client, "part").await?);
+        }
+    }
+    Ok(totals)
 }
 
 /// Fails unless a stream can keep the order of a site's records.
@@ -85,8 +117,7 @@ impl PartWriter<'_> {
         mut part: Part,
     ) -> Result<u64, CopyError> {
         let Upload { installation, lineage, after, .. } = self.upload;
-        let key = Bytes::from(format!("sync/part/{}", self.site));
-        let mut stored = Stored::<PartCheckpoint>::read(self.reader, partition, key).await?;
+        let mut stored = PartCheckpoint::read(self.reader, partition, self.site).await?;
         self.lost_copies.merge(&stored.total_lost_copies(self.reader, "part").await?);
         let PartCheckpoint { mut spans, skipped } = std::mem::take(&mut stored.value);
         let (count, is_complete) = (part.len(), self.received.completeness());

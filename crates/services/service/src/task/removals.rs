@@ -98,6 +98,8 @@ impl SeenOffsets {
 pub struct RemovalRules<'a> {
     /// The offsets that the copier has excluded.
     pub gaps: &'a Gaps,
+    /// The ascending offsets that it knows to be aborted records or transaction markers.
+    pub excluded: &'a [Range<u64>],
     /// The offsets that it has seen, or `None` if its filters select every record.
     pub seen: Option<&'a SeenOffsets>,
     /// `true` if the oldest records can have been removed because the copier was behind.
@@ -127,6 +129,7 @@ impl RemovalRules<'_> {
             removed.retain(|range| !range.is_empty());
         }
         let removed = ranges::subtract(&removed, self.gaps.unselected());
+        let removed = ranges::subtract(&removed, self.excluded);
         let Some(seen) = self.seen.map(SeenOffsets::lock) else {
             return Missed { dropped: length(&removed), possibly_dropped: 0 };
         };

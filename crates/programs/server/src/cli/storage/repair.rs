@@ -108,8 +108,9 @@ fn detach_data_shards(config: &config::Config) -> Result<Vec<String>, String> {
         Ok(Arc::new(engine.map_err(|error| error.to_string())?))
     };
     let directories = node::registry::shard_directories::ShardDirectories::new(config);
-    let present = cluster::ShardStorage::list(&directories).map_err(one_line)?;
+    // The listing completes interrupted deletions, so it needs the lock that this engine holds.
     let meta = open(&config.data_dir)?;
+    let present = cluster::ShardStorage::list(&directories).map_err(one_line)?;
     let used = cluster::used_data_shards(&*meta).map_err(one_line)?;
     if let Some(shard) = used.into_iter().find(|shard| !present.contains(shard)) {
         meta.close();
