@@ -16,7 +16,7 @@ from operations import PERSISTENT
 from test_failover import PACE, await_resumed, traffic
 
 QUORUM = {"x-queue-type": "quorum"}
-HEARTBEAT, CONSUMER_LIST = 34, 38
+HEARTBEAT, CONSUMER_LIST, LOCK, UNLOCK = 34, 38, 41, 42
 DROPPED = "robust_cluster_failover_dropped_messages_total"
 
 
@@ -156,8 +156,8 @@ def test_amqp_connection_closes_only_if_it_relies_on_the_memory_of_the_leader(st
     for channel in (exclusive, transient, exchange, behind):
         with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
             channel.connection.sleep(SETTLE_TIMEOUT)
-    # The delivery to the closed consumer can return to the queue before the leader counts.
-    assert leader.metric(DROPPED) in (2, 3)
+    # The count includes the two messages that were delivered and not acknowledged.
+    assert leader.metric(DROPPED) == 4
     # The acknowledgement of the old leader's message must not settle the new one.
     tidy.basic_publish("", "current", b"new")
     new = consumer.next()[0]
@@ -165,6 +165,143 @@ def test_amqp_connection_closes_only_if_it_relies_on_the_memory_of_the_leader(st
     tidy.basic_nack(new.delivery_tag)
     method, _, body = consumer.next()
     assert (body, method.redelivered) == (b"new", True)
+
+
+def test_amqp_connection_closes_when_it_requeues_a_message_that_the_handover_has_dropped(steady):
+    node = steady.others(steady.settle())[1]
+    nacking, transactional = (amqp.connect(node.address("amqp")).channel() for _ in range(2))
+    for channel, queue in ((nacking, "one"), (transactional, "two")):
+        channel.queue_declare(queue, durable=True)
+        channel.basic_publish("", queue, b"transient")
+        amqp.Consumer(channel, queue).next()
+    transactional.tx_select()
+    transactional.basic_nack(1)
+    hand_over(steady)
+    nacking.basic_nack(1)
+    for step in (lambda: nacking.connection.sleep(5), transactional.tx_commit):
+        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
+            step()
+
+
+@without_shards
+def test_amqp_consumer_closes_when_its_queue_loses_a_binding_of_another_connection(steady):
+    node = steady.others(steady.settle())[1]
+    setup, direct, chained = (amqp.connect(node.address("amqp")).channel() for _ in range(3))
+    setup.exchange_declare("transient", "fanout")
+    setup.exchange_bind("amq.fanout", "transient")
+    for channel, queue, exchange in ((direct, "direct", "transient"), (chained, "chained", "amq.fanout")):
+        setup.queue_declare(queue, durable=True)
+        setup.queue_bind(queue, exchange)
+        amqp.Consumer(channel, queue)
+    hand_over(steady)
+    for channel in (direct, chained):
+        with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
+            channel.connection.sleep(5)
+
+
+def limited_queue(node, queue, limit):
+    """Returns a channel on which the queue has two messages. Its dead letters go to `dead`."""
+    channel = amqp.connect(node.address("amqp")).channel()
+    channel.confirm_delivery()
+    channel.queue_declare("dead", durable=True)
+    to_dead = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    channel.queue_declare(queue, durable=True, arguments=limit | to_dead)
+    [channel.basic_publish("", queue, queue.encode(), PERSISTENT) for _ in range(2)]
+    return channel
+
+
+@without_shards
+def test_handovers_dead_letter_no_message_that_a_consumer_holds(steady):
+    limits = {"ttl": {"x-message-ttl": 1000}, "tries": QUORUM | {"x-delivery-limit": 0}, "full": {"x-max-length": 2}}
+    channels = {}
+    for queue, limit in limits.items():
+        channels[queue] = channel = limited_queue(steady.nodes[2], queue, limit)
+        channel.basic_qos(prefetch_count=2)
+        amqp.Consumer(channel, queue).take(2)
+    [channel.basic_publish("", "full", b"waiting", PERSISTENT) for _ in range(2)]
+    let_time_pass(1, "the TTL of the held messages ends")
+    for _ in range(2):
+        hand_over(steady)
+    [each.basic_ack(2, multiple=True) for each in channels.values()]
+    # The limits apply again, and this is the first dead letter.
+    channels["tries"].basic_publish("", "tries", b"requeued", PERSISTENT)
+    dead = amqp.Consumer(channels["tries"], "dead")
+    channels["tries"].connection.sleep(0.5)
+    channels["tries"].basic_nack(3)
+    assert dead.next()[2] == b"requeued"
+
+
+@pytest.mark.slow
+@without_shards
+def test_held_message_expires_after_a_handover_unless_it_is_acknowledged_in_time(steady):
+    channel = limited_queue(steady.nodes[2], "jobs", {"x-message-ttl": 1000})
+    tags = [channel.basic_get("jobs")[0].delivery_tag for _ in range(2)]
+    let_time_pass(1, "the TTL of the held messages ends")
+    hand_over(steady)
+    channel.basic_ack(tags[0])
+
+    def count(queue):
+        return channel.queue_declare(queue, passive=True).method.message_count
+
+    assert count("dead") == 0
+    wait_until(lambda: (count("jobs"), count("dead")) == (0, 1), "the other message expires", 30, interval=0.5)
+
+
+@pytest.mark.slow
+def test_amqp_clients_stay_connected_when_a_handover_begins_while_the_kernel_opens(steady):
+    channels = [amqp.connect(node.address("amqp")).channel() for node in steady.nodes]
+    for channel in channels:
+        channel.queue_declare("jobs", durable=True)
+        amqp.Consumer(channel, "jobs")
+
+    def hand_over_twice():
+        leader = steady.settle()
+        successor, last = steady.others(leader)
+        with ThreadPoolExecutor(1) as pool:
+            seen = successor.log().count("this node is the leader")
+            pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
+            wait_until(lambda: successor.log().count("this node is the leader") > seen, "it leads", interval=0.001)
+            successor.operate("/transfer-leader", {"node": last.name})
+
+    [hand_over_twice() for _ in range(5)]
+    steady.settle()
+    [channel.queue_declare("jobs", passive=True) for channel in channels]
+
+
+def test_counters_of_the_overview_survive_a_handover(steady):
+    node = steady.nodes[2]
+    with mqtt.Client(node.address("mqtt")) as client:
+        [client.publish("plant", "x" * 1000, 1, retain=True) for _ in range(20)]
+    before = Api(node).get("overview")
+    hand_over(steady)
+    after = Api(node).get("overview")
+    for name in ("messages_in", "bytes_in", "messages_stored"):
+        assert 0 < before[name] <= after[name] < 2 * before[name], name
+
+
+@without_shards
+@pytest.mark.parametrize("is_on_leader", [False, True])
+def test_last_requests_of_a_connection_that_closes_during_a_handover_take_effect(steady, is_on_leader):
+    leader = steady.settle()
+    successor, slow = steady.others(leader)
+    connection = amqp.connect((leader if is_on_leader else successor).address("amqp"))
+    channel = connection.channel()
+    channel.queue_declare("jobs", durable=True)
+    channel.basic_publish("", "jobs", b"done", PERSISTENT)
+    tag = channel.basic_get("jobs")[0].delivery_tag
+    slow.pause()
+    with ThreadPoolExecutor(1) as pool:
+        transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
+        let_time_pass(0.7, "the handover waits for the paused node")
+        channel.basic_ack(tag)
+        channel.basic_publish("", "jobs", b"last")
+        connection.close()
+        transfer.result()
+    slow.resume()
+    assert steady.settle() is successor
+    await_resumed(steady.running())
+    channel = amqp.connect(successor.address("amqp")).channel()
+    assert [channel.basic_get("jobs", auto_ack=True)[2] for _ in range(2)] == [b"last", None]
 
 
 @without_shards
@@ -241,6 +378,26 @@ def test_rocketmq_connection_keeps_its_login_and_its_membership(steady):
         assert len(clients[0].pull("orders", "g")[1]) == 4
 
 
+def test_rocketmq_queue_stays_locked(steady):
+    key, secret = rocketmq.create_access_key(steady.nodes[0])
+    queues = [{"topic": "orders", "brokerName": "b", "queueId": 0}]
+    with rocketmq.RemotingClient(steady.nodes[2].address("rocketmq_remoting"), key, secret) as client:
+
+        def request(code, holder):
+            return client.request(code, {"consumerGroup": "g", "clientId": holder, "mqSet": queues})[1]
+
+        def lock(holder):
+            return json.loads(request(LOCK, holder))["lockOKMQSet"]
+
+        assert client.send("orders", b"first")["code"] == 0
+        assert lock("a") == queues
+        hand_over(steady)
+        assert lock("b") == []
+        request(UNLOCK, "a")
+        hand_over(steady)
+        assert lock("b") == queues
+
+
 @pytest.mark.slow
 def test_live_messages_on_the_link_to_a_lost_leader_are_counted(cluster):
     leader = cluster.settle()
@@ -253,3 +410,4 @@ def test_live_messages_on_the_link_to_a_lost_leader_are_counted(cluster):
         wait_until(lambda: node.metric(DROPPED), "the link ends", SETTLE_TIMEOUT, interval=0.1)
         leader.kill()
     assert node.metric(DROPPED) == 5
+    assert "has dropped up to 5 live messages" in node.log()

@@ -76,7 +76,7 @@ pub use local_client::{CallError, LocalClient, LocalClients, LocalEvent, Pending
 #[cfg(feature = "memory-transport")]
 pub use memory_network::{MemoryClient, MemoryNetwork};
 #[cfg(feature = "cluster")]
-pub use shard_client::HandoverStep;
+pub use shard_client::HandoverAction;
 #[cfg(feature = "cluster")]
 pub use shard_connection_state::{Confirm, PeerDial, Quorum, ShardConnectionStats};
 #[cfg(feature = "cluster")]

@@ -136,7 +136,7 @@ impl Downlink {
     ) -> Result<(), FrameTooLarge> {
         let follows_bulk = unsent.bulk_end > self.bulk.moved;
         let is_transient = output.transient().is_some();
-        if is_transient {
+        if output.is_at_most_once() {
             self.transport.count_live();
         }
         let frame = match output {

@@ -121,10 +121,10 @@ impl QuorumGate {
         released.into_iter().map(|held| (held.conn, held.output))
     }
 
-    /// Returns the number of waiting deliveries of live messages.
+    /// Returns the number of waiting deliveries that nobody repeats.
     pub(crate) fn live_messages(&self) -> usize {
         let all = self.current.iter().chain(&self.next);
-        all.filter(|held| held.output.transient().is_some()).count()
+        all.filter(|held| held.output.is_at_most_once()).count()
     }
 
     /// Drops all waiting output, because the epoch has ended. Returns its connections, which must

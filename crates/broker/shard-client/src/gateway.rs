@@ -9,7 +9,7 @@
 mod failover;
 mod handover;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,6 +17,7 @@ use broker::{BrokerEvent, HostedDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, ShardId};
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
 
+pub use self::handover::HandoverAction;
 use crate::client::Client;
 use crate::downlink::Downlink;
 use crate::error::ShardConnectionError;
@@ -25,7 +26,7 @@ use crate::framing::Target;
 use crate::host::{Host, Output};
 use crate::leader::Leader;
 use crate::messages::publisher_on_leader;
-use crate::resume::{FailoverStats, Resumption, is_unacknowledged};
+use crate::resume::{Departure, FailoverStats, Resumption, is_unacknowledged};
 use crate::transport::{ClosedShardConnection, ShardConnectionId};
 use crate::uplink::Uplink;
 
@@ -58,6 +59,8 @@ pub struct Gateway {
     uplink: Option<Uplink>,
     /// The connections of this worker that have yet to be told that their brokers are gone.
     lost: VecDeque<ConnId>,
+    /// The connections that have closed during a handover, and that its brokers still know.
+    departed: BTreeSet<ConnId>,
     resumption: Resumption,
     /// The round of the gate after which a handover of the local brokers finishes.
     last_round: Option<u64>,
@@ -79,6 +82,7 @@ impl Gateway {
             leader: Leader::new(worker, dispatcher),
             uplink: None,
             lost: VecDeque::new(),
+            departed: BTreeSet::new(),
             resumption: Resumption::new(),
             last_round: None,
             polled_at: None,
@@ -266,6 +270,9 @@ impl Gateway {
     /// Registers a connection of this worker. Returns `false` if no brokers are available or if the
     /// local ones refuse it. A refusal by another node arrives through [`Host::on_refused`].
     pub fn connect(&mut self, now: Now, conn: ConnId, client: Client) -> bool {
+        if self.departed.contains(&conn) {
+            return false;
+        }
         if let Some(uplink) = self.uplink.as_mut().filter(|uplink| uplink.transport.is_open) {
             uplink.connect(conn, client);
             return true;
@@ -301,7 +308,10 @@ impl Gateway {
     ) {
         let host = &mut self.resumption.intercept(host);
         if let Some(uplink) = &mut self.uplink {
-            return uplink.request(conn, id, request, host);
+            let is_live = is_unacknowledged(&request);
+            let is_sent = uplink.request(conn, id, request, host);
+            self.stats.failover.dropped_messages += u64::from(is_live && !is_sent);
+            return;
         }
         let is_served = self.leader.epoch().is_some() && self.leader.serves(conn);
         if !is_served || self.leader.is_closed() {
@@ -327,10 +337,13 @@ impl Gateway {
     /// Removes a connection after its last request, also after its brokers have closed.
     pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
         self.interrupt_if_lost(now, conn, host);
-        for request in self.resumption.close(conn, host) {
-            self.send(now, conn, None, request, host);
+        match self.resumption.close(now, conn, host) {
+            Departure::After(requests) => {
+                requests.into_iter().for_each(|request| self.send(now, conn, None, request, host));
+                self.unregister(now, conn, host);
+            }
+            Departure::WithBrokers => self.departed.extend([conn]),
         }
-        self.unregister(now, conn, host);
     }
 
     /// Removes a connection from the brokers or the shard connection that know it.

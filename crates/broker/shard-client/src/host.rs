@@ -118,4 +118,12 @@ impl Output {
         let Self::Delivery(delivery) = self else { return None };
         (delivery.is_live() && !delivery.retained).then_some(&*delivery.message)
     }
+
+    /// Returns `true` for a delivery that nobody repeats: a live message, or one that has left its
+    /// queue without an acknowledgement.
+    #[inline]
+    pub(crate) fn is_at_most_once(&self) -> bool {
+        self.transient().is_some()
+            || matches!(self, Self::Delivery(delivery) if delivery.queued && delivery.settled)
+    }
 }

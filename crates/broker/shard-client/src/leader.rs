@@ -121,7 +121,7 @@ impl Leader {
 
     /// Registers a connection of this node. Returns `false` if the brokers refuse it.
     pub(crate) fn connect(&mut self, now: Now, conn: ConnId, client: &Client) -> bool {
-        self.register(now, conn, client, None)
+        !self.connections.slots.is_taken(conn) && self.register(now, conn, client, None)
     }
 
     fn register(

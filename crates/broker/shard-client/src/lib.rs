@@ -57,7 +57,7 @@ pub use error::ShardConnectionError;
 pub use frame::HandoverStep;
 pub use framing::FRAME_BYTES_MAX;
 pub use gate::QuorumGate;
-pub use gateway::{Gateway, GatewayStats};
+pub use gateway::{Gateway, GatewayStats, HandoverAction};
 pub use host::{Activity, Host, Output};
 pub use resume::FailoverStats;
 pub use router::{ShardRouter, ShardRouterStats, copy_subscription};

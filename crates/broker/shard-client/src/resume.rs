@@ -78,6 +78,16 @@ pub(crate) enum ResumeStep {
     Disconnect,
 }
 
+/// The way in which a closed connection leaves its current brokers.
+#[derive(Debug)]
+pub(crate) enum Departure {
+    /// It disconnects after these requests.
+    After(Vec<Request>),
+    /// The brokers are being handed over, and keep it until they end. A disconnect would overtake its
+    /// last requests, and would publish a will that one of them discards.
+    WithBrokers,
+}
+
 /// The connections of one gateway that can survive a failover.
 #[derive(Debug)]
 pub(crate) struct Resumption {
@@ -218,7 +228,7 @@ impl Resumption {
 
     /// Makes a connection whose brokers are gone wait for the next ones, or closes it.
     pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
-        let handed_over = self.handed_over;
+        let (handed_over, mut requeues_lost) = (self.handed_over, false);
         let result = self.update(conn, |connection| {
             let is_planned = handed_over.is_some() && connection.generation == handed_over;
             (connection.generation, connection.is_suspended) = (None, false);
@@ -226,6 +236,7 @@ impl Resumption {
                 return Ok(None);
             }
             let is_closed = connection.is_closed;
+            requeues_lost = !is_closed && connection.holds_transient_requeue();
             connection
                 .interrupt(is_planned, &mut |output| pass_on(conn, is_closed, output, host))?;
             Ok(Some(*connection.deadline.get_or_insert(now.instant + WAIT_MAX)))
@@ -234,6 +245,9 @@ impl Resumption {
             Some(Ok(Some(deadline))) => {
                 self.waiting.insert((deadline, conn));
                 self.update_suspension(conn, host);
+                if requeues_lost {
+                    self.close_after_requeue(conn, host);
+                }
             }
             Some(Ok(None)) => self.finish_failed(conn, host),
             Some(Err(failure)) => self.fail(conn, failure, host),
@@ -245,6 +259,22 @@ impl Resumption {
     pub(crate) fn close_other(&mut self, conn: ConnId, host: &mut dyn Host) {
         self.stats.closed += u64::from(self.counts_others);
         host.notice(conn, Notice::BrokerClosed);
+    }
+
+    /// Closes a connection whose client would wait in vain for a message that it has requeued. Its
+    /// other requests still reach the leader.
+    fn close_after_requeue(&mut self, conn: ConnId, host: &mut dyn Host) {
+        host.notice(conn, Notice::BrokerClosed);
+        if let Some(connection) = self.connections.get(&conn)
+            && let Some(suppressed) = self.log.admit(self.unix_ms)
+        {
+            tracing::warn!(
+                peer = %connection.client.address,
+                suppressed,
+                "closing a connection: it has requeued a non-persistent message that was lost with \
+                 the previous leader; publish persistent messages or use quorum queues to keep them"
+            );
+        }
     }
 
     /// Closes a connection that cannot be restored.
@@ -297,8 +327,11 @@ impl Resumption {
         host: &mut dyn Host,
     ) -> Option<NumberedRequest> {
         let (mut is_dropped, is_handover) = (false, self.handover.is_some());
+        let mut requeues_lost = false;
         let sent = self.update(conn, |connection| {
+            requeues_lost = connection.requeues_lost(&request) && connection.phase != Phase::Failed;
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
+                settle.tags.retain(|tag| *tag != DeliveryTag::LOST);
                 connection.tags.on_settle(settle);
             }
             if connection.phase == Phase::Active && !is_handover {
@@ -313,6 +346,9 @@ impl Resumption {
             }
             None
         })?;
+        if requeues_lost {
+            self.close_after_requeue(conn, host);
+        }
         if sent.is_none() {
             self.stats.dropped_messages += u64::from(is_dropped);
             self.update_suspension(conn, host);
@@ -337,16 +373,24 @@ impl Resumption {
         })
     }
 
-    /// Removes a connection whose session has ended, and returns the requests to send before its
-    /// disconnect. If they cannot be sent yet, the connection continues to wait under another id.
-    pub(crate) fn close(&mut self, conn: ConnId, host: &mut dyn Host) -> Vec<Request> {
-        let Some(mut connection) = self.remove(conn) else { return Vec::new() };
-        if connection.phase == Phase::Active {
-            // Only a handover has held these, and its leader still executes requests.
-            return connection.take_held().collect();
+    /// Removes a connection whose session has ended. If its last requests cannot be sent yet, it
+    /// continues to wait under another id.
+    pub(crate) fn close(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) -> Departure {
+        let Some(mut connection) = self.remove(conn) else { return Departure::After(Vec::new()) };
+        let is_active = connection.phase == Phase::Active;
+        if is_active {
+            // Only a handover holds the requests of an active connection. Its leader still executes
+            // them, but may not store their effects, so it only gets those that the next one cannot.
+            let can_wait = connection.queued_bytes > 0
+                && connection.close()
+                && connection.interrupt(true, &mut |_| {}).is_ok();
+            if !can_wait {
+                return Departure::After(connection.take_held().collect());
+            }
+            connection.deadline = Some(now.instant + WAIT_MAX);
         }
         let Some(deadline) = connection.deadline.filter(|_| connection.close()) else {
-            return Vec::new();
+            return Departure::After(Vec::new());
         };
         match connection.phase {
             Phase::Waiting
@@ -358,7 +402,7 @@ impl Resumption {
                 let other = host.reserve();
                 self.insert(other, connection);
                 self.waiting.insert((deadline, other));
-                Vec::new()
+                if is_active { Departure::WithBrokers } else { Departure::After(Vec::new()) }
             }
             Phase::Attaching { is_sent: true }
             | Phase::LimitingPrefetch(_)
@@ -366,7 +410,7 @@ impl Resumption {
             | Phase::Delayed
             | Phase::Releasing
             | Phase::Active
-            | Phase::Failed => connection.take_held().collect(),
+            | Phase::Failed => Departure::After(connection.take_held().collect()),
         }
     }
 

@@ -108,7 +108,8 @@ pub struct ShardRouter {
     stats: ShardRouterStats,
     /// The number of connections that the loss of a shard has closed, and that no gateway counts.
     closed: u64,
-    /// The number of live messages that were in flight on the shard connections that have ended.
+    /// The number of live messages that were in flight on the shard connections that have ended, or
+    /// whose shard was unavailable.
     dropped_messages: u64,
 }
 

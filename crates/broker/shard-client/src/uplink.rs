@@ -88,31 +88,35 @@ impl Uplink {
         self.transport.send(Target::of(conn), &ToLeader::Connect(Box::new(client)));
     }
 
+    /// Returns `false` if the request is dropped, as that of a connection of an earlier leader is.
     pub(crate) fn request(
         &mut self,
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
         host: &mut dyn Host,
-    ) {
+    ) -> bool {
         let Some(linked) =
             self.connections.get_mut(&conn).filter(|connection| !connection.has_failed)
         else {
-            return;
+            return false;
         };
-        if is_unacknowledged(&request) {
-            self.transport.count_live();
-        }
+        let is_live = is_unacknowledged(&request);
         let frame = ToLeader::Request(id, request);
         let Ok(bytes) = write_frame(&mut self.transport.buffer, Target::of(conn), &frame) else {
-            return self.fail(conn, &"a request exceeds the size limit of a frame", host);
+            self.fail(conn, &"a request exceeds the size limit of a frame", host);
+            return false;
         };
+        if is_live {
+            self.transport.count_live();
+        }
         let had_credit = linked.owed < CONNECTION_WINDOW;
         linked.owed += request_cost(bytes);
         self.owed += request_cost(bytes);
         if had_credit && linked.owed >= CONNECTION_WINDOW {
             host.suspend_requests(conn, true);
         }
+        true
     }
 
     pub(crate) fn set_paused(&mut self, conn: ConnId, paused: bool) {

@@ -12,6 +12,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use broker::BrokerStats;
 use cluster::{ClusterState, Purpose};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
@@ -75,6 +76,8 @@ pub struct ClusterFront {
     /// The digests of the accepted secrets.
     secrets: Vec<[u8; 32]>,
     kernels: Mutex<BTreeMap<u16, LocalKernel>>,
+    /// The sums of the kernels that this node has closed. They change only while `kernels` is locked.
+    closed_kernels: Mutex<BrokerStats>,
     /// The local clients of the data shards that this node has led. They outlive their kernels.
     data_shard_clients: Mutex<BTreeMap<u16, Arc<driver::LocalClients>>>,
 }
@@ -109,6 +112,7 @@ impl ClusterFront {
             node_handshakes: Semaphore::new(HANDSHAKES_MAX),
             secrets: secrets.iter().map(|secret| Sha256::digest(secret).into()).collect(),
             kernels: Mutex::default(),
+            closed_kernels: Mutex::default(),
             data_shard_clients: Mutex::default(),
         });
         let weak = Arc::downgrade(&front);
@@ -124,6 +128,10 @@ impl ClusterFront {
 
     fn kernels(&self) -> MutexGuard<'_, BTreeMap<u16, LocalKernel>> {
         self.kernels.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn closed_kernels(&self) -> MutexGuard<'_, BrokerStats> {
+        self.closed_kernels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn kernel(&self, shard: u16) -> Option<LocalKernel> {
@@ -150,9 +158,23 @@ impl ClusterFront {
                 }
                 self.kernels().insert(shard, LocalKernel { status, streams })
             }
-            None => self.kernels().remove(&shard),
+            None => {
+                let last = self.kernel(shard).map(|kernel| kernel.status.kernel_stats());
+                let (mut kernels, mut closed) = (self.kernels(), self.closed_kernels());
+                *closed = closed.plus(last.unwrap_or_default());
+                kernels.remove(&shard)
+            }
         };
         drop(previous);
+    }
+
+    /// Returns the sums of all kernels that this process has opened. Only their counters are meaningful.
+    pub(super) fn kernel_counters(&self) -> BrokerStats {
+        let (open, closed) = {
+            let kernels = self.kernels();
+            (kernels.clone(), *self.closed_kernels())
+        };
+        open.values().fold(closed, |sum, kernel| sum.plus(kernel.status.kernel_stats()))
     }
 
     /// Keeps asking the data shards for the faults of the object tier, if one is configured. A shard

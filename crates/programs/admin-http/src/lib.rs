@@ -258,6 +258,12 @@ impl ServerStatus {
         vec![self.clone()]
     }
 
+    /// Returns what the kernel of this status adds to the totals.
+    #[cfg(feature = "standard")]
+    fn kernel_stats(&self) -> broker::BrokerStats {
+        self.services().map(|services| services.tenants.exclusive_stats()).unwrap_or_default()
+    }
+
     /// Returns the local clients of this process that do not belong to shard 0.
     fn data_shard_clients(&self) -> Vec<Arc<LocalClients>> {
         #[cfg(feature = "standard")]

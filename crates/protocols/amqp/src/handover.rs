@@ -9,7 +9,6 @@ use bytes::Bytes;
 use crate::channel::ChannelSlot;
 use crate::connection::OpenConnection;
 use crate::session::Context;
-use crate::settle::LOST_TAG;
 
 /// The number of queue names that a connection remembers. With more, it always closes at a handover.
 const REMEMBERED_QUEUES: usize = 16;
@@ -53,12 +52,12 @@ impl TransientTopology {
 }
 
 impl OpenConnection {
-    /// Prepares for the next leader. The client can still settle the transient messages that it has,
+    /// Prepares for the next leader. The client can still acknowledge the transient messages that it has,
     /// but the next leader uses their tags for other messages.
     pub(crate) fn on_handover(&mut self, cx: &mut Context<'_>) {
         let detach = |tag: &mut DeliveryTag| {
             if !tag.is_stable() {
-                *tag = LOST_TAG;
+                *tag = DeliveryTag::LOST;
             }
         };
         for slot in self.channels.values_mut() {

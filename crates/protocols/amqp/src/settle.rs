@@ -11,9 +11,7 @@ use crate::error::{AmqpError, not_implemented, unknown_delivery_tag};
 use crate::session::{Context, Termination};
 
 /// The source in the tags of stream deliveries, which the broker does not track.
-const STREAM_SOURCE: u64 = u64::MAX;
-/// The tag of a transient message of an earlier leader. It is like that of a stream without a consumer.
-pub(crate) const LOST_TAG: DeliveryTag = DeliveryTag { source: STREAM_SOURCE, offset: u64::MAX };
+const STREAM_SOURCE: u64 = DeliveryTag::LOST.source;
 /// The minimum time between two checks of the consumer timeouts, which visit every delivery.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -22,13 +20,20 @@ pub(crate) fn stream_tag(consumer: u32) -> DeliveryTag {
     DeliveryTag { source: STREAM_SOURCE, offset: consumer.into() }
 }
 
+/// Returns `true` for the tag of a stream delivery. [`DeliveryTag::LOST`] is like that of a stream
+/// without a consumer.
 pub(crate) fn is_of_stream(tag: &DeliveryTag) -> bool {
     tag.source == STREAM_SOURCE
 }
 
+/// Returns `true` if a request must contain this settlement.
+pub(crate) fn must_send(tag: &DeliveryTag, outcome: Settlement) -> bool {
+    !is_of_stream(tag) || (*tag == DeliveryTag::LOST && outcome == Settlement::Requeue)
+}
+
 /// Settles deliveries. Consecutive settlements of the same kind are merged into one request.
 pub(crate) fn settle(cx: &mut Context<'_>, mut tags: Vec<DeliveryTag>, outcome: Settlement) {
-    tags.retain(|tag| !is_of_stream(tag));
+    tags.retain(|tag| must_send(tag, outcome));
     if tags.is_empty() {
         return;
     }

@@ -18,7 +18,7 @@ use crate::dispatch::unimplemented_method;
 use crate::error::{AmqpError, Resource, unexpected_reply};
 use crate::publish::{exchange_resource, send_return};
 use crate::session::Context;
-use crate::settle::{is_of_stream, settle};
+use crate::settle::{must_send, settle};
 use crate::unacked::Entry;
 
 /// A message that waits for the commit.
@@ -92,7 +92,8 @@ impl Transaction {
         let same_outcome = self.settled.chunk_by(|one, next| one.1 == next.1);
         let settlements = same_outcome.map(|run| {
             let tags = run.iter().filter_map(|(entry, _)| entry.tag);
-            Settle { tags: tags.filter(|tag| !is_of_stream(tag)).collect(), outcome: run[0].1 }
+            let outcome = run[0].1;
+            Settle { tags: tags.filter(|tag| must_send(tag, outcome)).collect(), outcome }
         });
         let mut request =
             AtomicPublish { settlements: settlements.collect(), ..Default::default() };

@@ -9,7 +9,7 @@ use broker::{
 use broker_api::{Durability, Node, Protocol, Seed, ShardId};
 use consensus::simulation::sleep;
 use consensus::{Leadership, Shard};
-use shard_client::HandoverStep;
+use shard_client::{HandoverAction, HandoverStep};
 use storage::Engine;
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -21,8 +21,6 @@ use crate::world::{PlantedFault, Process, WorkerEvent, WorkerSenders, World};
 /// The port of all clients. In some runs it selects the tenant.
 pub(crate) const CLIENT_PORT: u16 = 1;
 const TENANT: &str = "acme";
-/// The time for which each step of a handover waits for the slowest node, as in the server.
-const HANDOVER_STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(crate) fn protocols() -> Arc<[Box<dyn Protocol>]> {
     Arc::new([
@@ -138,22 +136,27 @@ pub(crate) async fn supervise(
     }
 }
 
-/// Performs the steps of a planned handover, as the server does.
+/// Performs the actions of a planned handover.
 async fn finish_work(
     process: &Process,
     workers: &WorkerSenders,
     leadership: &Leadership,
     tenants: Arc<Tenants>,
 ) {
-    let shard = tenants.shard();
-    perform(process, workers, shard, HandoverStep::HoldRequests).await;
-    tenants.stop_deliveries(process.enter());
-    let record = move || {
-        tenants.record_clean_shutdown();
-        tenants.await_writes();
-    };
-    blocking::run(process, &*leadership.engine(), record).await;
-    if perform(process, workers, shard, HandoverStep::Finish).await {
+    let mut is_complete = false;
+    for action in HandoverAction::SEQUENCE {
+        match action {
+            HandoverAction::Call(call) => call(&tenants, process.enter()),
+            HandoverAction::CallBlocking(call) => {
+                let tenants = tenants.clone();
+                blocking::run(process, &*leadership.engine(), move || call(&tenants)).await;
+            }
+            HandoverAction::Exchange(step) => {
+                is_complete = perform(process, workers, tenants.shard(), step).await;
+            }
+        }
+    }
+    if is_complete {
         process.world.count("complete handovers");
     }
 }
@@ -171,7 +174,7 @@ async fn perform(
         workers.send(worker, WorkerEvent::Handover(shard, step, done.clone()));
     }
     drop(done);
-    let is_complete = timeout(HANDOVER_STEP_TIMEOUT, all_done.recv()).await.is_some();
+    let is_complete = timeout(HandoverAction::EXCHANGE_TIMEOUT, all_done.recv()).await.is_some();
     process.wait_while_paused().await;
     is_complete
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use broker_api::ShardId;
 use mio::Token;
 use mio::event::Event;
+use model::log_throttle::LogThrottle;
 use shard_client::{
     ClosedShardConnection, Gateway, Output, ShardConnectionError, ShardConnectionId, ShardRouter,
 };
@@ -74,6 +75,9 @@ pub(super) struct WorkerShardConnections {
     /// The receiver of the requests for shard connections to other workers.
     dialer: Option<mpsc::UnboundedSender<PeerDial>>,
     stats: ShardConnectionStats,
+    /// The number of dropped messages that the log has reported.
+    logged_drops: u64,
+    log: LogThrottle,
 }
 
 /// A worker's state of one shard outside its router.
@@ -112,6 +116,8 @@ impl WorkerShardConnections {
             waiting: VecDeque::new(),
             dialer: None,
             stats: ShardConnectionStats::default(),
+            logged_drops: 0,
+            log: LogThrottle::new(1),
         }
     }
 
@@ -171,8 +177,16 @@ impl WorkerShardConnections {
         }
     }
 
-    fn report(&mut self, worker: u16, router: &ShardRouter) {
+    fn report(&mut self, unix_ms: i64, worker: u16, router: &ShardRouter) {
         let (of_router, routing) = (router.stats(), router.routing_stats());
+        let dropped = of_router.failover.dropped_messages - self.logged_drops;
+        if dropped > 0 && self.log.admit(unix_ms).is_some() {
+            self.logged_drops += dropped;
+            tracing::warn!(
+                worker,
+                "a change of the leader or a broken link has dropped up to {dropped} live messages"
+            );
+        }
         let stats = ShardConnectionStats {
             moved_requests: routing.moved,
             unavailable_requests: routing.unavailable,
@@ -510,7 +524,7 @@ impl<R: BrokerApi> Worker<R> {
             let _ = dialer.send(PeerDial { to, worker: self.table.worker, shard_conn });
         }
         shard_conns.write(router);
-        shard_conns.report(self.table.worker, router);
+        shard_conns.report(self.now.unix_ms, self.table.worker, router);
         self.table.finish_queries(|conn| router.tenant(conn));
     }
 

@@ -58,7 +58,9 @@ impl Gateway {
     pub(super) fn continue_failover(&mut self, now: Now, host: &mut dyn Host) {
         for _ in 0..LOST_PER_POLL {
             let Some(conn) = self.lost.pop_front() else { break };
-            if !self.interrupt_if_lost(now, conn, host) {
+            if self.departed.remove(&conn) {
+                self.unregister(now, conn, host);
+            } else if !self.interrupt_if_lost(now, conn, host) {
                 self.resumption.close_other(conn, host);
             }
         }

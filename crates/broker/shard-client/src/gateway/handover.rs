@@ -10,8 +10,38 @@
 //!  ends the epoch                                continues as after a failover
 //! ```
 
+use std::time::Duration;
+
+use broker::Tenants;
+use broker_api::Now;
+
 use super::Gateway;
 use crate::frame::HandoverStep;
+
+/// One action of the leader in a planned handover.
+#[derive(Clone, Copy, Debug)]
+pub enum HandoverAction {
+    /// Starts the step on all workers, and waits up to [`Self::EXCHANGE_TIMEOUT`] for its completion.
+    Exchange(HandoverStep),
+    /// Calls a function that waits for no write.
+    Call(fn(&Tenants, Now)),
+    /// Calls a function that waits for writes.
+    CallBlocking(fn(&Tenants)),
+}
+
+impl HandoverAction {
+    /// The actions of a handover in order. They leave no request unanswered and no delivery unrecorded.
+    pub const SEQUENCE: [Self; 5] = [
+        Self::Exchange(HandoverStep::HoldRequests),
+        Self::Call(Tenants::stop_deliveries),
+        Self::CallBlocking(Tenants::record_handover),
+        Self::CallBlocking(Tenants::await_writes),
+        Self::Exchange(HandoverStep::Finish),
+    ];
+
+    /// The time for which each exchange waits for the slowest node.
+    pub const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
+}
 
 impl Gateway {
     /// Starts a step of the handover of the local brokers. Only the end of the epoch undoes it.

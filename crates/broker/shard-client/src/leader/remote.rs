@@ -149,6 +149,16 @@ impl Leader {
         Ok(())
     }
 
+    /// Reserves an id whose slot the brokers do not use.
+    fn reserve(&self, host: &mut dyn Host) -> ConnId {
+        let (mut conn, mut taken) = (host.reserve(), Vec::new());
+        while self.connections.slots.is_taken(conn) {
+            taken.push(std::mem::replace(&mut conn, host.reserve()));
+        }
+        taken.into_iter().for_each(|other| host.release(other));
+        conn
+    }
+
     /// Registers a remote connection with the brokers, or refuses it.
     fn accept(
         &mut self,
@@ -158,7 +168,7 @@ impl Leader {
         client: &Client,
         host: &mut dyn Host,
     ) {
-        let conn = host.reserve();
+        let conn = self.reserve(host);
         let is_allowed = self.dispatcher.get().is_some_and(|tenants| {
             client.is_internal()
                 || (tenants.is_address_allowed(client.address.ip(), now.unix_ms)

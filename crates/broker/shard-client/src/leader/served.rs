@@ -111,6 +111,12 @@ impl ConnectionSlots {
             .filter(|served| served.generation == conn.generation)
     }
 
+    /// Returns `true` if any connection has the slot of this id. One that has closed during a handover
+    /// keeps its slot, although the worker uses that again.
+    pub(super) fn is_taken(&self, conn: ConnId) -> bool {
+        self.0.get(conn.slot as usize).is_some_and(Option::is_some)
+    }
+
     pub(super) fn remote(&mut self, conn: ConnId) -> Option<&mut RemoteConnection> {
         self.get_mut(conn)?.remote.as_deref_mut()
     }
@@ -189,14 +195,16 @@ impl Connections {
     pub(super) fn send(&mut self, conn: ConnId, output: Output, host: &mut dyn Host) {
         if conn.worker != self.worker {
             // A deposed leader publishes the wills of clients that continue with the next one.
-            if !(self.is_deposed && output.transient().is_some()) {
+            if self.is_deposed && output.transient().is_some() {
+                self.dropped_messages += 1;
+            } else {
                 output.send(conn, host);
             }
             return;
         }
         if self.epoch.is_none() {
             // The connection is about to be disconnected.
-            self.dropped_messages += u64::from(output.transient().is_some());
+            self.dropped_messages += u64::from(output.is_at_most_once());
             return;
         }
         if matches!(output, Output::Notice(Notice::BrokerClosed)) {
@@ -221,7 +229,7 @@ impl Connections {
         let Some(served) = self.slots.get_mut(conn) else { return };
         let Some(remote) = served.remote.as_deref_mut() else { return output.send(conn, host) };
         let Some(shard_conn) = self.shard_conns.get_mut(&remote.shard_conn) else {
-            self.dropped_messages += u64::from(output.transient().is_some());
+            self.dropped_messages += u64::from(output.is_at_most_once());
             return;
         };
         if remote.is_closing {

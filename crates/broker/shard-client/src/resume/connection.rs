@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use broker_api::{
-    AccessRequest, AttachSession, Authenticate, Credentials, Notice, Published, QueueRequest,
-    Reply, Request, RequestError, RequestId, SendRetained, SessionClaim, SessionRequest, Settle,
-    Settlement, ShardRequest, WriteRequest,
+    AccessRequest, AttachSession, Authenticate, Credentials, DeliveryTag, Notice, Published,
+    QueueRequest, Reply, Request, RequestError, RequestId, SendRetained, SessionClaim,
+    SessionRequest, Settle, Settlement, ShardRequest, WriteRequest,
 };
 use bytes::Bytes;
 
@@ -244,6 +244,20 @@ impl ResumableConnection {
     /// Returns `true` while the restored login has yet to be followed by the choice of its tenant.
     pub(super) fn is_between_tenants(&self) -> bool {
         self.tenant.is_some() && matches!(self.phase, Phase::LoggingIn { .. })
+    }
+
+    /// Returns `true` if a new request requeues a message that has ended with an earlier leader.
+    #[inline]
+    pub(super) fn requeues_lost(&self, request: &Request) -> bool {
+        let is_waiting = self.phase == Phase::Waiting;
+        self.client.routing.needs_handover
+            && requeues(request, |tag| tag == DeliveryTag::LOST || (is_waiting && !tag.is_stable()))
+    }
+
+    /// Returns `true` if a held request requeues a message that ends with the current leader.
+    pub(super) fn holds_transient_requeue(&self) -> bool {
+        self.client.routing.needs_handover
+            && self.held.iter().any(|held| requeues(&held.request, |tag| !tag.is_stable()))
     }
 
     /// Keeps a request of the session until the connection is restored.
@@ -608,6 +622,19 @@ impl ResumableConnection {
     }
 }
 
+/// Returns `true` if a request returns a message with such a tag to its queue after the client has
+/// seen it.
+#[inline]
+fn requeues(request: &Request, matches: impl Fn(DeliveryTag) -> bool) -> bool {
+    let is_match = |settle: &Settle| {
+        settle.outcome == Settlement::Requeue && settle.tags.iter().any(|tag| matches(*tag))
+    };
+    if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
+        return atomic.settlements.iter().any(is_match);
+    }
+    matches!(request, Request::Session(SessionRequest::Settle(settle)) if is_match(settle))
+}
+
 /// Removes the transient messages of a lost leader from a request. Their tags will name others.
 fn remove_transient_tags(request: &mut Request) {
     if let Request::Session(SessionRequest::Settle(settle)) = request {
@@ -625,8 +652,6 @@ fn subscription_memory(encoded: Option<&EncodedRequest>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use broker_api::DeliveryTag;
-
     use super::*;
 
     #[test]

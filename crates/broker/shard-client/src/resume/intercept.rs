@@ -77,7 +77,7 @@ impl ConnectionSink for InterceptingHost<'_> {
             && self.resumption.handover.is_some()
             && self.resumption.connections.get(&conn).is_some_and(|it| it.phase == Phase::Active)
         {
-            let reason = "it consumes messages or a queue that only the leader has in memory";
+            let reason = "it consumes through a queue, a binding or messages that are not stored";
             return self.resumption.fail(conn, (reason, notice), self.host);
         }
         let is_last = matches!(notice, Notice::Kicked | Notice::BrokerClosed);

@@ -12,7 +12,7 @@ use super::connection::{Attachment, ConnectionKind, OutgoingRequest, PendingRequ
 use super::path::{Context, Event, WaitingRequest};
 use crate::destination::{can_be_split, is_query, request_bytes};
 use crate::host::Output;
-use crate::resume::repeatable_copy;
+use crate::resume::{is_unacknowledged, repeatable_copy};
 
 /// The time after the loss of a shard for which its requests wait. It covers an election.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -200,6 +200,7 @@ impl ShardRouter {
         outgoing: OutgoingRequest,
     ) {
         self.stats.unavailable += 1;
+        self.dropped_messages += u64::from(is_unacknowledged(&outgoing.request));
         if let Some(suppressed) = self.log.admit(cx.now.unix_ms) {
             tracing::warn!(%shard, suppressed, "failed to send a request: its shard is unavailable");
         }

@@ -241,6 +241,67 @@ fn handover_waits_for_replies_and_holds_later_requests_for_the_next_leader() {
 }
 
 #[test]
+fn connection_that_closes_during_a_handover_sends_its_messages_to_the_next_leader() {
+    let mut cluster = Cluster::new();
+    let [publisher, subscriber] = [(); 2].map(|()| cluster.resumable());
+    cluster.broker.request(cluster.now, subscriber, None, subscribe());
+    cluster.hand_over(HandoverStep::HoldRequests);
+    cluster.hand_over(HandoverStep::Finish);
+    cluster.broker.request(cluster.now, publisher, None, publish("a", 7));
+    cluster.broker.gateway.disconnect(cluster.now, publisher, &mut cluster.broker.worker);
+    cluster.lose_leader();
+    cluster.elect();
+    cluster.advance(1_000);
+    assert_eq!(cluster.delivered_sizes(), [7]);
+    assert!(cluster.broker.worker.reserved.is_empty());
+    assert_eq!(cluster.broker.gateway.stats().failover.closed, 0);
+}
+
+#[test]
+fn leader_keeps_a_connection_that_closes_during_its_handover_until_the_epoch_ends() {
+    let mut cluster = Cluster::new();
+    let (conn, client) =
+        (cluster.leader.worker.new_id(), Client::new(([10, 0, 0, 1], 5).into(), 1));
+    assert!(cluster.leader.gateway.connect_resumable(cluster.now, conn, client.clone()));
+    cluster.hand_over(HandoverStep::HoldRequests);
+    let Cluster { leader, now, .. } = &mut cluster;
+    leader.request(*now, conn, None, publish("a", 1));
+    leader.gateway.disconnect(*now, conn, &mut leader.worker);
+    let next = ConnId { generation: conn.generation + 1, ..conn };
+    assert!(!leader.gateway.connect(*now, next, client.clone()));
+    leader.gateway.set_epoch(None);
+    leader.gateway.step(*now, &mut leader.worker);
+    leader.gateway.set_epoch(Some(2));
+    assert!(leader.gateway.connect(*now, next, client));
+}
+
+#[test]
+fn message_of_a_lost_connection_is_counted_after_the_next_leader_was_reached() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.broker.connect(cluster.now, 1);
+    cluster.lose_leader();
+    cluster.elect();
+    cluster.broker.request(cluster.now, conn, None, publish("a", 1));
+    assert_eq!(cluster.broker.gateway.stats().failover.dropped_messages, 1);
+}
+
+#[test]
+fn queue_message_without_an_acknowledgement_is_counted_when_its_shard_conn_ends() {
+    let mut cluster = Cluster::new();
+    cluster.resumable();
+    cluster.run();
+    let Publish { to, record, .. } = message("a", 1);
+    let message = Arc::new(broker_api::Message::new(to, record, None));
+    let live = Delivery::live(message, broker_api::Matched::One(1));
+    let delivery = Output::Delivery(Delivery { queued: true, settled: true, ..live });
+    let leader = &mut cluster.leader;
+    let remote = leader.worker.reserved[0];
+    leader.gateway.forward(remote, delivery, &mut leader.worker);
+    leader.gateway.close_shard_conn(leader.shard_conn, ShardConnectionError::Ended);
+    assert_eq!(leader.gateway.take_closed()[0].dropped_messages, 1);
+}
+
+#[test]
 fn connection_that_needs_a_handover_survives_only_a_complete_one() {
     use HandoverStep::{Finish, HoldRequests};
     for (steps, notice) in
@@ -254,6 +315,29 @@ fn connection_that_needs_a_handover_survives_only_a_complete_one() {
         steps.iter().for_each(|step| assert_eq!(cluster.hand_over(*step), Some(*step)));
         cluster.lose_leader();
         assert_eq!(cluster.broker.worker.take(), [notice]);
+    }
+}
+
+#[test]
+fn connection_closes_when_a_transient_message_is_requeued_too_late_for_its_leader() {
+    for is_held in [true, false] {
+        let mut cluster = Cluster::new();
+        let (conn, mut client) =
+            (cluster.broker.worker.new_id(), Client::new(([10, 0, 0, 1], 5).into(), 1));
+        client.routing.needs_handover = true;
+        assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
+        cluster.hand_over(HandoverStep::HoldRequests);
+        cluster.hand_over(HandoverStep::Finish);
+        if !is_held {
+            cluster.lose_leader();
+        }
+        let tags = vec![DeliveryTag { source: 1, offset: u64::MAX }];
+        let settle = Settle { tags, outcome: Settlement::Requeue };
+        cluster.broker.request(cluster.now, conn, None, SessionRequest::Settle(settle).into());
+        if is_held {
+            cluster.lose_leader();
+        }
+        assert_eq!(cluster.broker.worker.take(), ["Interrupted", "BrokerClosed"]);
     }
 }
 

@@ -45,6 +45,12 @@ fn emit_load(
     traffic.push((LOCAL_PROTOCOL, node.local_clients.totals()));
     traffic.extend(local_clients.iter().map(|clients| (LOCAL_PROTOCOL, clients.totals())));
     protocols(out, &traffic)?;
+    #[cfg(feature = "standard")]
+    if let Some(front) = status.cluster.get() {
+        for entry in front.kernel_counters().entries().iter().filter(|entry| !entry.is_gauge) {
+            out.counter(&super::broker_metric_name(entry), &entry.help, entry.value)?;
+        }
+    }
     process_load(out)?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     out.gauge("process_cores", "Cores that the process can use.", cores as u64)?;

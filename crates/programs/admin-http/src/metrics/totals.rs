@@ -163,7 +163,16 @@ pub(crate) async fn current(status: &ServerStatus, services: &Services) -> Total
     let (missing_shards, mut nodes) = tokio::join!(refresh(status), other_nodes);
     nodes.insert(services.config.node().name.clone(), Ok(measure_load(status, services)));
     let load = status.nodes.sum(asked, &nodes);
-    Totals { tenants: last(status, services), missing_shards, load, nodes }
+    // Only the nodes know the counters of the kernels that closed before this one was opened. The sums
+    // of the shards still apply to the gauges, and while nodes of earlier versions report no counters.
+    let mut tenants = last(status, services);
+    let of_shards = tenants.stats.entries();
+    tenants.stats = BrokerStats::from_fn(|entry| {
+        let of_shards = of_shards.iter().find(|it| it.name == entry.name).map_or(0, |it| it.value);
+        let of_nodes = if entry.is_gauge { 0 } else { load.value(&broker_metric_name(entry)) };
+        of_shards.max(of_nodes)
+    });
+    Totals { tenants, missing_shards, load, nodes }
 }
 
 /// Returns the statistics of all tenants on all shards, with the figures of the last [`refresh`].

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use broker::{Broker, Tenants};
 use broker_api::{PeerInfo, ShardId};
 use cluster::{Leadership, Operation};
-use driver::{DataShard, HandoverStep, InjectConnection, Quorum, Settings, read_clocks};
+use driver::{DataShard, HandoverAction, InjectConnection, Quorum, Settings, read_clocks};
 use storage::Engine;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -22,15 +22,13 @@ use node::cluster::{shards, view};
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which the configured streams of a new cluster wait for its first data shards.
 const FORMING_TIMEOUT: Duration = Duration::from_secs(15);
-/// The interval at which the kernel of a data shard is measured.
+/// The interval at which a kernel is measured, and is checked for lost records.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause after a failure to open a kernel, if no other node takes over.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time that a shutdown waits for another node to take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The time for which each step of a handover waits for the slowest node.
-const HANDOVER_STEP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The time that a shutdown waits until this node's clients have reached the next leader.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which the kernel looks for changes to announce.
@@ -40,7 +38,7 @@ const LEADER_EPOCH: &str = "leader-epoch";
 
 /// The runtime is dropped first, because its tasks use the kernel.
 struct OpenKernel {
-    _runtime: KernelRuntime,
+    runtime: KernelRuntime,
     kernel: Kernel,
 }
 
@@ -91,7 +89,13 @@ impl<'a> Leader<'a> {
         while stop.has_changed().is_ok() {
             let current = leadership.borrow_and_update().clone();
             let epoch = current.as_ref().map(Leadership::epoch);
+            // Clients reach the kernel while it opens, so a transfer must wait from now on. One that has
+            // begun already does not wait, and the kernel then stays closed.
+            let handover = current.as_ref().map(Leadership::watch_handover);
+            let mut handover = handover.filter(|is_due| !*is_due.borrow());
+            let current = current.filter(|_| handover.is_some());
             if let Some(Err(error)) = current.as_ref().map(|current| self.open_kernel(current)) {
+                drop(handover);
                 self.close_kernel();
                 if leadership.borrow().as_ref().map(Leadership::epoch) == epoch {
                     tracing::error!(
@@ -103,7 +107,6 @@ impl<'a> Leader<'a> {
                 }
                 continue;
             }
-            let mut handover = current.as_ref().map(Leadership::watch_handover);
             drop(current);
             loop {
                 match runtime.block_on(next_event(&mut leadership, epoch, &mut handover, &mut stop))
@@ -128,24 +131,25 @@ impl<'a> Leader<'a> {
     /// Leaves no request unanswered and no delivery unrecorded before a transfer (ADR 118).
     fn finish_work(&self, has_epoch_ended: impl Fn() -> bool) {
         let (shard, shard_conns, began) = (self.shard, &self.place.shard_conns, Instant::now());
-        let perform = |step| {
-            shard_conns.start_handover_step(step);
-            let is_over = || shard_conns.has_completed(step) || has_epoch_ended();
-            if !wait_until(HANDOVER_STEP_TIMEOUT, is_over) {
-                tracing::warn!(
-                    shard,
-                    ?step,
-                    "not every node has completed a step of the handover within \
-                     {HANDOVER_STEP_TIMEOUT:?}; the clients of such a node see a failure of the leader"
-                );
+        let Some(tenants) = self.tenants() else { return };
+        for action in HandoverAction::SEQUENCE {
+            match action {
+                HandoverAction::Call(call) => call(&tenants, read_clocks()),
+                HandoverAction::CallBlocking(call) => call(&tenants),
+                HandoverAction::Exchange(step) => {
+                    shard_conns.start_handover_step(step);
+                    let limit = HandoverAction::EXCHANGE_TIMEOUT;
+                    if !wait_until(limit, || shard_conns.has_completed(step) || has_epoch_ended()) {
+                        tracing::warn!(
+                            shard,
+                            ?step,
+                            "not every node has completed a step of the handover within {limit:?}; \
+                             the clients of such a node see a failure of the leader"
+                        );
+                    }
+                }
             }
-        };
-        perform(HandoverStep::HoldRequests);
-        if let Some(tenants) = self.tenants() {
-            tenants.flush(read_clocks());
-            tenants.await_writes();
         }
-        perform(HandoverStep::Finish);
         tracing::info!(shard, "prepared the handover in {} ms", began.elapsed().as_millis());
     }
 
@@ -166,7 +170,14 @@ impl<'a> Leader<'a> {
             0 => self.open_meta(leadership)?,
             _ => self.open_data_shard(leadership)?,
         };
-        self.front.shards.set_kernel(shard, Some(open.kernel.tenants.clone()));
+        let (front, tenants) = (self.front.clone(), open.kernel.tenants.clone());
+        self.front.shards.set_kernel(shard, Some(tenants.clone()));
+        open.runtime.handle().spawn(report_lost_records(
+            front,
+            shard,
+            leadership.engine(),
+            tenants,
+        ));
         *self.lock() = Some(open);
         let (epoch, took_ms) = (leadership.epoch(), began.elapsed().as_millis());
         tracing::info!(shard, epoch, "opened the kernel in {took_ms} ms");
@@ -203,7 +214,7 @@ impl<'a> Leader<'a> {
         // Only shard 0 makes announcements.
         let streams = runtime.serve(status.clone(), watch::channel(None).1);
         self.front.set_kernel(self.shard, Some((status, streams)));
-        Ok(OpenKernel { _runtime: runtime, kernel })
+        Ok(OpenKernel { runtime, kernel })
     }
 
     /// Gives the kernel the list of data shards before it creates the configured streams.
@@ -252,7 +263,7 @@ impl<'a> Leader<'a> {
                 "no user exists, so clients that need a login are refused; `robust-ctl setup` creates one"
             );
         }
-        Ok(OpenKernel { _runtime: runtime, kernel })
+        Ok(OpenKernel { runtime, kernel })
     }
 
     /// Closes the kernel, or the parts of it that are open, and waits until it is freed.
@@ -369,6 +380,24 @@ async fn report_load(front: Arc<ClusterFront>, shard: u16, tenants: Arc<Tenants>
             tenants.first().set_quota(quota);
         }
         front.node.set_load(shard, shards::load_of(&tenants));
+        sleep(LOAD_INTERVAL).await;
+    }
+}
+
+/// Names the records that no replica can read in the fault of this node (ADR 116).
+async fn report_lost_records(
+    front: Arc<ClusterFront>,
+    shard: u16,
+    engine: Arc<dyn Engine>,
+    tenants: Arc<Tenants>,
+) {
+    let mut reported = None;
+    loop {
+        let lost = engine.lost_offsets();
+        if reported.as_ref() != Some(&lost) {
+            front.node.set_lost_records(shard, node::monitor::unrepaired_records(&lost, &tenants));
+            reported = Some(lost);
+        }
         sleep(LOAD_INTERVAL).await;
     }
 }

@@ -266,7 +266,8 @@ async fn purge(
         cx.require_alter("storage")?;
     }
     let (below, found) = (selector.below, find(&cx, &name));
-    let includes_lost = selector.filter.is_none() && has_tier() && cx.can_alter("storage");
+    let includes_lost =
+        selector.lost || (selector.filter.is_none() && has_tier() && cx.can_alter("storage"));
     if includes_lost
         && found.as_ref().map_or(true, |stream| stream.internal && selector.lost)
         && let Some(removed) = purge_lost_internal(&cx, &name, &selector).await?

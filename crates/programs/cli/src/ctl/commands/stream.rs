@@ -80,7 +80,7 @@ pub(crate) enum StreamCommand {
         /// Keep this many of the newest matching records in each partition.
         #[arg(long, value_name = "N", requires = "filter", default_value_t = 0)]
         keep: u64,
-        /// Purge only the records in lost objects of the object tier.
+        /// Purge only the records that are in lost objects or that no replica can read.
         #[arg(long, conflicts_with = "filter")]
         lost: bool,
     },
