@@ -305,6 +305,66 @@ def test_last_requests_of_a_connection_that_closes_during_a_handover_take_effect
 
 
 @without_shards
+def test_client_that_reconnects_during_a_handover_has_its_will_published_only_without_a_disconnect(steady):
+    leader = steady.settle()
+    successor, slow = steady.others(leader)
+
+    def connect(name):
+        client, text = mqtt.RawClient(successor.address("mqtt")), mqtt.text
+        client.socket.settimeout(SETTLE_TIMEOUT)
+        # These flags ask for a clean session and a will with QoS 1.
+        header = text("MQTT") + bytes([4, 0x0E, 1, 0])
+        client.send(mqtt.packet(0x10, header + text(name) + text("wills") + text(name)))
+        assert client.packet()[1][1] == 0
+        return client
+
+    def reconnect(name):
+        # A handshake that is in flight when the leader changes is closed.
+        for _ in range(5):
+            with contextlib.suppress(OSError, TypeError, AssertionError):
+                return connect(name)
+        return connect(name)
+
+    with mqtt.Client(successor.address("mqtt"), client_id="observer", clean=False, expiry=600) as observer:
+        observer.subscribe("wills", 1)
+        polite, dead = connect("polite"), connect("dead")
+        slow.pause()
+        with ThreadPoolExecutor(3) as pool:
+            transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
+            let_time_pass(0.7, "the handover waits for the paused node")
+            polite.send(b"\xe0\0")
+            polite.close(), dead.close()
+            let_time_pass(0.1, "the node sees the connections end")
+            clients = list(pool.map(reconnect, ["polite", "dead"]))
+            transfer.result()
+        slow.resume()
+        observer.publish("wills", "end", 1)
+        assert [observer.next().payload for _ in range(2)] == [b"dead", b"end"]
+        [client.close() for client in clients]
+
+
+@without_shards
+def test_held_message_can_be_rejected_after_a_handover(steady):
+    channel = limited_queue(steady.nodes[2], "jobs", QUORUM)
+    tag = channel.basic_get("jobs")[0].delivery_tag
+    hand_over(steady)
+    channel.basic_reject(tag, requeue=False)
+    assert amqp.Consumer(channel, "dead").next()[2] == b"jobs"
+    assert channel.queue_declare("jobs", passive=True).method.message_count == 1
+
+
+@without_shards
+def test_held_messages_do_not_fill_a_queue_that_rejects_publishes(steady):
+    limits = {"x-max-length": 2, "x-max-length-bytes": 8, "x-overflow": "reject-publish"}
+    channel = limited_queue(steady.nodes[2], "jobs", limits)
+    [channel.basic_get("jobs") for _ in range(2)]
+    hand_over(steady)
+    [channel.basic_publish("", "jobs", b"next", PERSISTENT) for _ in range(2)]
+    with pytest.raises(pika.exceptions.NackError):
+        channel.basic_publish("", "jobs", b"over", PERSISTENT)
+
+
+@without_shards
 def test_transaction_commits_unless_its_message_has_returned_to_the_queue(steady):
     connection = amqp.connect(steady.nodes[2].address("amqp"))
     consuming, getting, other = (connection.channel() for _ in range(3))

@@ -123,8 +123,11 @@ def test_delayed_messages_and_dead_letters_respect_the_limit_of_memory_streams(c
         channel = connection.channel()
         route = {"x-dead-letter-exchange": "amq.topic", "x-dead-letter-routing-key": "cache"}
         channel.queue_declare("expiring", durable=True, arguments={"x-message-ttl": 1, **route})
+        channel.queue_declare("dead", durable=True)
+        channel.queue_bind("dead", "amq.topic", "cache")
         channel.basic_publish("", "expiring", b"x")
         wait_for_metric(server, "dead_letters_lost_total", 1)
+        assert wait_until(lambda: channel.basic_get("dead", auto_ack=True)[2], "the queue has its copy") == b"x"
     wait_until(lambda: metric(server, "broker_delayed_messages_retried_total"), "the first attempt")
     jetstream(server, lambda js: js.purge_stream("cache"))
     wait_for_metric(server, "delayed_messages", 0)

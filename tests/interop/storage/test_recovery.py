@@ -237,6 +237,18 @@ def test_purge_gives_up_lost_objects_for_all_readers(site, option):
     assert "is missing" in site.command("restore", "--data-dir", site.directory / f"restored{option}")
 
 
+def test_purge_of_lost_records_needs_the_permission_for_their_stream(site):
+    for path in site.objects_with(value(12)[:24]):
+        path.unlink()
+    site.start()
+    wait_until(lambda: {"cold", "_spool"} <= {one[0] for one in site.lost()}, "the alarm names the records")
+    site.ctl.run("role", "set", "disks", "--grant", "allow alter admin storage", "--grant", "deny purge stream _spool")
+    site.ctl.run("user", "set", "eve", "--role", "disks")
+    site.ctl.run("user", "password", "eve", "--password-stdin", text=f"{PASSWORD}\n")
+    for stream in ("cold", "_spool"):
+        assert Api(site, "eve", PASSWORD).request("POST", f"streams/{stream}/purge", {"lost": True})[0] == 404
+
+
 def test_mirror_counts_the_records_that_a_purge_gives_up(site):
     for path in site.objects_with(value(12)[:24]):
         path.unlink()
@@ -423,6 +435,27 @@ def test_transaction_cannot_commit_without_its_lost_records(tmp_path, loss):
         site.kill_and_restart()
         producer.commit_transaction(30)
         assert [librdkafka.read_all(site, topic) for topic in ("debit", "credit")] == [[b"new"], []]
+
+
+def test_transaction_of_an_archived_id_cannot_commit_after_a_recovery(tmp_path):
+    with contextlib.closing(Site(tmp_path, WITHOUT_UPLOADS)) as site:
+        for topic in ("debit", "credit"):
+            librdkafka.new_topic(site, topic)
+        producer = librdkafka.transactional_producer(site, "debit")
+        site.kill_and_restart()
+        kafka.initialize_ids(site.address("kafka"), (f"job-{number}" for number in range(6_000)))
+        wait_until(lambda: site.api.get("transactions?limit=1")["items"][0]["id"].startswith("job"), "it is archived")
+        site.await_catalog()
+        shutil.copytree(site.store, tmp_path / "earlier")
+        site.start()
+        librdkafka.begin(producer, "debit", b"a lost record")
+        site.stop()
+        shutil.rmtree(site.store)
+        (tmp_path / "earlier").rename(site.store)
+        site.recover()
+        with pytest.raises(KafkaException):
+            producer.produce("credit", b"without its debit", partition=0)
+            producer.commit_transaction(30)
 
 
 @pytest.mark.parametrize("loss", ["recovery", "repair"])

@@ -1,6 +1,7 @@
 //! Work that is left over from a deletion that was too large for one event-loop iteration.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use broker_api::{Binding, Delete};
 use bytes::Bytes;
@@ -72,6 +73,14 @@ pub(crate) struct QueueDeletion {
     pub(crate) last_dead_letter: u64,
     /// The queue offset from which the log can still have other messages than dead letters.
     pub(crate) unsettled_from: Option<u64>,
+    /// The time since which storage has been full.
+    pub(crate) full_since: Option<Instant>,
+}
+
+impl QueueDeletion {
+    pub(crate) fn new(id: QueueId, last_dead_letter: u64) -> Self {
+        Self { id, last_dead_letter, unsettled_from: Some(0), full_since: None }
+    }
 }
 
 /// Continues the waiting tasks.

@@ -3,7 +3,7 @@
 //! Each component defines its own enums and schedules only those. The enums here wrap them, and add
 //! the events of handlers.
 
-use broker_api::{ConnId, Reply, RequestError, RequestId};
+use broker_api::{AttachSession, ConnId, Reply, RequestError, RequestId};
 use security::Identity;
 use storage::SubmitError;
 
@@ -183,6 +183,8 @@ pub(crate) enum OrderEvent {
     /// The wills of the named session are due. Its next connection waits for their delivery, which
     /// is tracked as that of messages from `conn`.
     PublishWills { conn: ConnId, session: Box<[u8]>, wills: Vec<DueWill> },
+    /// An attach has waited for the connection that had its session before a failover.
+    Attach(Box<(ReplyTo, AttachSession)>),
 }
 
 /// The events of messages that are delivered in slices.
@@ -210,6 +212,8 @@ pub(crate) enum TimerEvent {
     Consumer(ConsumerTimer),
     Coordinator(CoordinatorTimer),
     Pin(PinTimer),
+    /// A delayed attach continues on the worker of its connection.
+    Attach(Box<(ReplyTo, AttachSession)>),
     /// Changed cursors and acknowledgements are written.
     Flush,
     /// The periodic sweep runs.

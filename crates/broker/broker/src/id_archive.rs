@@ -18,11 +18,13 @@ use broker_api::{
     WriteRequest,
 };
 use bytes::Bytes;
-use storage::ReadError;
+use storage::{Engine, ReadError};
 
 use self::pages::{PAGE_BYTES, Page, Rewrite, STEP_PAGES};
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
+use crate::context::tables::{OpenError, table};
+use crate::node::rewrite_rows;
 
 /// Maximum number of ids that one step archives.
 const STEP_IDS: usize = 1_024;
@@ -67,6 +69,16 @@ pub(crate) enum ArchiveEvent {
     Merged(Box<Result<Rewrite, ReadError>>),
     /// A step has stored these ids, or has failed.
     Stored(Option<Vec<IdleId>>),
+}
+
+/// Makes the archived ids of all tenants expire, so that their producers must start again. No kernel
+/// may be open on the engine. Blocks.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if a write fails.
+pub fn forget_archived_ids(engine: &dyn Engine) -> Result<(), OpenError> {
+    rewrite_rows(engine, table::ID_ARCHIVE, |_, value| pages::forgotten(value))
 }
 
 /// Returns the transactional id that must be in memory for a request, if it exists.

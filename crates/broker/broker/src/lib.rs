@@ -74,6 +74,7 @@ pub use context::reserved_logs::RESERVED_LOGS;
 pub use context::sink::ConnectionSink;
 pub use context::tables::OpenError;
 pub use event::{BrokerEvent, EventSender};
+pub use id_archive::forget_archived_ids;
 pub use log_owners::{CATALOG_TABLE, LogOwner, log_owners};
 pub use node::{cluster_id, node_secret, put_server_value, rewrite_rows, server_value};
 pub use pins::{ConsumerBacklog, DroppedRecords};

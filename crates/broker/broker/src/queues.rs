@@ -12,6 +12,7 @@
 
 pub(crate) mod ack;
 mod assignments;
+mod awaited;
 pub(crate) mod backlog;
 pub(crate) mod clients;
 pub(crate) mod consumers;
@@ -28,7 +29,7 @@ mod ready;
 pub(crate) mod shutdown;
 mod ttl_history;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -41,6 +42,7 @@ use model::budget::{MemoryAccount, MemoryClass, slot_bytes};
 use storage::{LogId, Op, RefState};
 
 use self::assignments::WorkerAssignments;
+use self::awaited::AwaitedMessages;
 use self::backlog::Backlog;
 use self::clients::{QueueClients, UnackedDelivery};
 use self::consumers::QueueConsumers;
@@ -93,9 +95,9 @@ pub(crate) struct Queue {
     is_dispatch_scheduled: bool,
     /// A crash may have lost the delivery counts of the references below this queue offset.
     uncounted_below: u64,
-    /// The queue offsets of the ready messages that clients held at a handover (ADR 118). No limit
+    /// The ready messages that clients held at a handover (ADR 118). No limit
     /// applies to them, and the messages behind them are not dropped or expired before their turn.
-    awaited: BTreeSet<u64>,
+    awaited: AwaitedMessages,
     /// The engine time before which no further drop at the length limit is logged.
     quiet_until_ms: i64,
     /// The sequence number of the queue's latest dead letter, or 0.
@@ -136,7 +138,7 @@ impl Queue {
             assigned: 0,
             is_dispatch_scheduled: false,
             uncounted_below: 0,
-            awaited: BTreeSet::new(),
+            awaited: AwaitedMessages::default(),
             quiet_until_ms: i64::MIN,
             last_dead_letter: 0,
             backoff: RetryBackoff::default(),
@@ -188,7 +190,10 @@ impl Queue {
     /// Returns `true` if the queue rejects another message of this size.
     pub(crate) fn would_reject(&self, bytes: u64) -> bool {
         self.declaration.options().overflow != Overflow::DropHead
-            && self.is_over(self.backlog.ready() as u64 + 1, self.backlog.bytes() + bytes)
+            && self.is_over_without_awaited(
+                self.backlog.ready() as u64 + 1,
+                self.backlog.bytes() + bytes,
+            )
     }
 
     /// Returns `true` if the queue rejects another message of this size without dead-lettering it.
@@ -211,6 +216,12 @@ impl Queue {
     fn has_limits(&self) -> bool {
         let options = self.declaration.options();
         self.timed || options.max_messages.is_some() || options.max_bytes.is_some()
+    }
+
+    /// Like [`Self::is_over`], for totals that include the messages that clients still hold.
+    fn is_over_without_awaited(&self, messages: u64, bytes: u64) -> bool {
+        let (messages, bytes) = self.awaited.subtract_from(messages, bytes);
+        self.is_over(messages, bytes)
     }
 
     fn is_over(&self, messages: u64, bytes: u64) -> bool {

@@ -12,7 +12,6 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::checksum;
 use super::renamed::RENAMED_KEYS;
 
 /// The name of the file in the data directory.
@@ -68,15 +67,12 @@ impl ConfigHistory {
     ///
     /// # Errors
     ///
-    /// Returns a message that names the file if it cannot be read or is damaged.
+    /// Returns a message that names the file if it cannot be read or parsed.
     pub fn read(data_dir: &Path) -> Result<Self, String> {
         let path = data_dir.join(FILE);
         let describe = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         match std::fs::read(&path) {
-            Ok(file) => {
-                let text = checksum::verify(&file).map_err(|error| describe(&error))?;
-                Self::parse(text).map_err(|error| describe(&error))
-            }
+            Ok(text) => Self::parse(&text).map_err(|error| describe(&error)),
             // The storage engine reports an unusable data directory.
             Err(error)
                 if matches!(
@@ -114,7 +110,7 @@ impl ConfigHistory {
         let mut options = OpenOptions::new();
         let mut file =
             options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(&checksum::add(&serde_json::to_vec_pretty(self)?))?;
+        file.write_all(&serde_json::to_vec_pretty(self)?)?;
         file.sync_all()?;
         std::fs::rename(&temporary, data_dir.join(FILE))?;
         File::open(data_dir)?.sync_all()
@@ -190,20 +186,6 @@ mod tests {
         let expected =
             ConfigHistory::default().with(set(&[("node.log_level", Some("debug"))]), "ada", 5);
         assert_eq!(ConfigHistory::parse(stored.as_bytes()).unwrap(), expected);
-    }
-
-    #[test]
-    fn damaged_file_is_not_applied() {
-        let directory = std::env::temp_dir().join(format!("config-history-{}", std::process::id()));
-        std::fs::create_dir_all(&directory).unwrap();
-        let history = ConfigHistory::default().with(set(&[("a", Some("77"))]), "ada", 1);
-        history.write(&directory).unwrap();
-        assert_eq!(ConfigHistory::read(&directory), Ok(history));
-        let text = std::fs::read_to_string(directory.join(FILE)).unwrap();
-        std::fs::write(directory.join(FILE), text.replace("\"77\"", "\"76\"")).unwrap();
-        let read = ConfigHistory::read(&directory);
-        std::fs::remove_dir_all(directory).unwrap();
-        assert!(read.is_err_and(|error| error.contains("is damaged")));
     }
 
     #[test]

@@ -11,7 +11,6 @@
 //!  parse        reads the file and reports errors with line numbers
 //!  profile      built-in sets of defaults
 //!  load         merges profile, file, environment and flags, and records each value's source
-//!  checksum     protects the small files in the data directory
 //!  history      changes made through the admin API, which override the file
 //!  reload_mode  when a changed value takes effect
 //!  validate     range and consistency checks
@@ -19,7 +18,6 @@
 //!  spelling     parses subjects and filters in MQTT and NATS spelling
 //! ```
 
-pub mod checksum;
 mod history;
 mod load;
 mod parse;

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "standard")]
 mod agents;
+#[cfg(feature = "standard")]
+mod checksum;
 pub mod engines;
 pub mod leaf_links;
 #[cfg(feature = "standard")]

@@ -432,7 +432,8 @@ pub struct PartitionContents {
     pub subjects: Vec<(Subject, u64)>,
     /// The offsets between `first` and `end` that have no record.
     pub deleted: Vec<Range<u64>>,
-    /// For [`StreamDetail::Deleted`], the first offsets of aborted records and of transaction markers.
+    /// For [`StreamDetail::Deleted`], the first offsets of aborted records and of transaction markers,
+    /// and those that a stream in memory has skipped after a crash.
     pub excluded: Vec<Range<u64>>,
 }
 

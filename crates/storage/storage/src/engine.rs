@@ -958,7 +958,7 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// unused offsets of a lease are not among them.
     fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
 
-    /// Like [`Engine::deleted`], for the aborted records and the markers that are still stored.
+    /// Like [`Engine::deleted`], for stored markers and aborted records, and a lease skipped in memory.
     fn excluded(&self, _log: LogId, _range: Range<Offset>, _limit: usize) -> Vec<Range<Offset>> {
         Vec::new()
     }

@@ -133,6 +133,8 @@ pub struct State<P> {
     unresolved_logs: BTreeSet<LogId>,
     /// The logs in which cursors keep many removed subjects in memory, with their size in bytes.
     held_subjects: HashMap<LogId, u64>,
+    /// The leased offsets that each memory log has skipped at this start, because of a crash.
+    skipped_leases: HashMap<LogId, Range<Offset>>,
     dirty: Dirty,
     usage: MemoryUsage,
     /// The batches of memory logs.
@@ -166,6 +168,7 @@ impl<P: Location> State<P> {
             touched_files: HashSet::new(),
             unresolved_logs: BTreeSet::new(),
             held_subjects: HashMap::new(),
+            skipped_leases: HashMap::new(),
             dirty: Dirty::default(),
             usage: MemoryUsage::default(),
             volatile: <_>::default(),
@@ -728,6 +731,9 @@ impl<P: Location> State<P> {
         for id in &ids {
             let Some(log) = self.logs.get_mut(*id) else { continue };
             if log.row.lease > log.row.next {
+                if log.row.mode == WriteMode::Memory {
+                    self.skipped_leases.insert(*id, log.row.next..log.row.lease);
+                }
                 log.row.next = log.row.lease;
                 log.row.status = RowStatus::OffsetGap;
                 self.changed(*id);

@@ -91,6 +91,17 @@ def test_crash_of_a_site_drops_the_waiting_records_of_a_memory_stream(network):
     await_site(Api(network.hub()), uploaded_records=buffered, dropped_records=30 - buffered, seconds=60)
 
 
+def test_clean_stop_of_a_site_drops_all_waiting_records_of_a_memory_stream(network):
+    site = blocked_site(network, storage="memory")
+    send(site, [("store/a", number) for number in numbers(5_000)])
+    js = Streams(site)
+    js.publish("store.a", "last")
+    buffered = js.count("sync-up")
+    site.stop()
+    site.start()
+    await_site(Api(network.hub()), uploaded_records=buffered, dropped_records=5_031 - buffered, seconds=60)
+
+
 def test_markers_and_aborted_records_are_no_drops(network):
     site = blocked_site(network, subjects=("store.>", "own"), up=("store/#", "own"))
     producer, js = librdkafka.transactional_producer(site, "own"), Streams(site)

@@ -24,7 +24,7 @@ use crate::context::durable_timers::{DeadlineEvent, DeadlineTimer};
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
 use crate::coordinators::{CoordinatorEvent, CoordinatorTimer};
-use crate::event::{BrokerEvent, EventKind, TimerEvent};
+use crate::event::{BrokerEvent, EventKind, OrderEvent, TimerEvent};
 use crate::id_archive::transactional_id;
 use crate::limits::LimitEvent;
 use crate::pins::PinTimer;
@@ -504,6 +504,10 @@ impl BrokerHandle {
                 }
                 TimerEvent::Scheduler(_) => self.on_scheduler_timer(cx),
                 TimerEvent::Pin(PinTimer) => self.unpin_scan_step(cx),
+                TimerEvent::Attach(delayed) => {
+                    let worker = delayed.0.conn.worker;
+                    cx.shared.post(worker, OrderEvent::Attach(delayed));
+                }
                 TimerEvent::Flush => broker.lock().cursor_handler().flush(cx),
                 TimerEvent::SweepSessions => broker.lock().session_handler().sweep_sessions(cx),
                 TimerEvent::Sweep => {

@@ -10,6 +10,8 @@
 //!
 //! page = (id, row, time of the last change)*    as the fields of a catalog row
 //! ```
+//!
+//! A further byte after the offset marks a page whose ids are forgotten.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +35,12 @@ fn key_of(id: &[u8]) -> Bytes {
 }
 
 fn number(value: &[u8]) -> Option<u64> {
-    value.try_into().ok().map(u64::from_be_bytes)
+    value.first_chunk().copied().map(u64::from_be_bytes)
+}
+
+/// Returns the value that marks the ids of a page as forgotten, unless they are already.
+pub(super) fn forgotten(value: &[u8]) -> Option<Bytes> {
+    (value.len() == size_of::<u64>()).then(|| [value, &[1]].concat().into())
 }
 
 /// An entry of the directory.
@@ -41,14 +48,18 @@ fn number(value: &[u8]) -> Option<u64> {
 pub(crate) struct Page {
     pub(super) key: Bytes,
     offset: u64,
+    is_forgotten: bool,
 }
 
 impl Page {
     /// Returns up to `limit` pages, starting at a key.
     pub(super) fn list(engine: &dyn Engine, from: &[u8], limit: usize) -> Vec<Self> {
         let rows = engine.scan(ID_ARCHIVE, from, limit).into_iter();
-        rows.filter_map(|(key, end)| Some(Self { key, offset: number(&end)?.checked_sub(1)? }))
-            .collect()
+        let page = |(key, value): (Bytes, Bytes)| {
+            let is_forgotten = value.len() > size_of::<u64>();
+            Some(Self { key, offset: number(&value)?.checked_sub(1)?, is_forgotten })
+        };
+        rows.filter_map(page).collect()
     }
 
     /// Returns the only page that can contain an id.
@@ -56,8 +67,11 @@ impl Page {
         Self::list(engine, &key_of(id), 1).pop()
     }
 
-    /// Reads the ids. A page that was replaced, or that the engine has quarantined, has none.
+    /// Reads the ids. A page that was replaced, forgotten or quarantined has none.
     pub(crate) fn read(&self, engine: &dyn Engine) -> Result<Vec<IdleId>, ReadError> {
+        if self.is_forgotten {
+            return Ok(Vec::new());
+        }
         let mut records = reserved_logs::read(engine, ID_PAGES, self.offset..self.offset + 1)?;
         let Some(record) = records.pop() else { return Ok(Vec::new()) };
         record.value.and_then(|value| decode(value).ok()).ok_or_else(|| {
@@ -156,7 +170,7 @@ impl Rewrite {
     pub(crate) fn ops(&self, engine: &dyn Engine) -> Vec<Op> {
         let (log, table) = (ID_PAGES, ID_ARCHIVE);
         let mut ops = Vec::from_iter(reserved_logs::create_op(engine, log));
-        for Page { key, offset } in &self.old {
+        for Page { key, offset, .. } in &self.old {
             ops.push(Op::Remove { table, key: key.clone() });
             ops.push(reserved_logs::delete_op(log, *offset));
         }

@@ -48,22 +48,28 @@ impl Queues {
         queue.backlog.put_back(entry);
     }
 
-    /// Acknowledges a message that has returned to its queue since its delivery, as all do when the
-    /// leader changes (ADR 118). Returns `false` if no such message waits.
-    pub(crate) fn acknowledge_waiting(
+    /// Acknowledges or rejects a message that has returned to its queue since its delivery, as all do
+    /// when the leader changes (ADR 118). Returns `false` for other outcomes, or if no such message waits.
+    pub(crate) fn settle_waiting(
         &mut self,
-        cx: &impl EventContext<QueueEvent>,
+        cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
         tag: broker_api::DeliveryTag,
+        outcome: Settlement,
     ) -> bool {
         let id = QueueId(tag.source);
-        let queue = self.get_mut(id).filter(|_| tag.is_stable());
+        let is_final = matches!(outcome, Settlement::Ack | Settlement::Reject);
+        let queue = self.get_mut(id).filter(|_| is_final && tag.is_stable());
         let Some(entry) = queue.and_then(|queue| queue.backlog.take_redelivered(tag.offset)) else {
             return false;
         };
-        self.acknowledge(id, &entry);
+        if outcome == Settlement::Reject {
+            self.dead_letter(cx, timers, id, entry, DeadLetterReason::Rejected);
+        } else {
+            self.acknowledge(id, &entry);
+            timers.flush_soon(cx);
+        }
         self.stop_awaiting(cx, timers, id, tag.offset);
-        timers.flush_soon(cx);
         true
     }
 

@@ -260,6 +260,20 @@ impl Queue {
     }
 }
 
+/// Counts and logs a dead letter that one of its destinations does not get.
+pub(crate) fn count_lost_dead_letter(cx: &impl Context, dead: &PendingDeadLetter) {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
+    add(&cx.counters().dead_letters_lost, 1);
+    if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
+        tracing::warn!(
+            suppressed,
+            "dropped a dead letter of queue {}: its destination is missing, full or denied; a \
+             quorum queue keeps it with x-dead-letter-strategy=at-least-once",
+            String::from_utf8_lossy(&dead.name)
+        );
+    }
+}
+
 impl Queues {
     /// Removes an unconsumed message from its queue, and dead-letters it if the queue has a
     /// dead-letter destination.
@@ -467,16 +481,7 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         dead: &PendingDeadLetter,
     ) {
-        static THROTTLE: LogThrottle = LogThrottle::new(1);
-        add(&cx.counters().dead_letters_lost, 1);
-        if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
-            tracing::warn!(
-                suppressed,
-                "dropped a dead letter of queue {}: its destination is missing, full or denied; a \
-                 quorum queue keeps it with x-dead-letter-strategy=at-least-once",
-                String::from_utf8_lossy(&dead.name)
-            );
-        }
+        count_lost_dead_letter(cx, dead);
         self.skip_dead_letter(cx, timers, dead);
     }
 

@@ -156,11 +156,11 @@ impl Queues {
                     self.restored_overflow.push((id, entry));
                     continue;
                 }
-                if reference.deliveries > 0 && reference.queue_offset < unacked_below {
-                    queue.awaited.insert(reference.queue_offset);
-                }
                 if let Some(sizes) = &mut sizes {
                     entry.set_bytes(sizes.of(engine, reference.log, reference.offset));
+                }
+                if reference.deliveries > 0 && reference.queue_offset < unacked_below {
+                    queue.awaited.insert(reference.queue_offset, entry.bytes());
                 }
                 queue.backlog.push(entry);
             }

@@ -176,7 +176,10 @@ impl Queues {
                 Overflow::RejectPublish => true,
                 Overflow::RejectPublishDlx => !can_dead_letter || options.dead_letter.is_none(),
             };
-            if is_limited && queue.is_over(messages, queue.ready_bytes() + added.payload_bytes) {
+            if is_limited
+                && queue
+                    .is_over_without_awaited(messages, queue.ready_bytes() + added.payload_bytes)
+            {
                 return Err(RequestError::Limit("messages per queue"));
             }
             if added.transient_bytes > 0 && queue.transient_bytes + added.transient_bytes > free {
@@ -436,7 +439,7 @@ impl Queues {
                 queue.restore_expiry(&mut entry, &message);
             }
             let is_fresh = std::mem::take(&mut fresh);
-            if entry.queue_offset().is_some_and(|offset| queue.awaited.contains(&offset)) {
+            if entry.queue_offset().is_some_and(|offset| queue.awaited.contains(offset)) {
                 return Some((entry, message));
             }
             let expired = entry.expires_ms().filter(|_| !is_fresh);

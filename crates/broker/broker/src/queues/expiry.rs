@@ -82,7 +82,7 @@ impl Queues {
         queue_offset: u64,
     ) {
         if let Some(queue) = self.get_mut(id)
-            && queue.awaited.remove(&queue_offset)
+            && queue.awaited.remove(queue_offset)
             && queue.awaited.is_empty()
         {
             self.continue_expiry(cx, timers, id);

@@ -157,7 +157,7 @@ impl Queues {
     fn unacked_ends(&self) -> BTreeMap<QueueId, u64> {
         let delivered =
             self.clients.unsettled().filter_map(|it| Some((it.queue, it.queue_offset()?)));
-        let awaited = self.map.iter().filter_map(|(id, queue)| Some((*id, *queue.awaited.last()?)));
+        let awaited = self.map.iter().filter_map(|(id, queue)| Some((*id, queue.awaited.last()?)));
         let mut ends = BTreeMap::new();
         for (id, offset) in delivered.chain(awaited) {
             let end = ends.entry(id).or_insert(0);

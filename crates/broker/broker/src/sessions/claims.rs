@@ -22,6 +22,10 @@ use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, each_row, table};
 /// The time after a failover for which a claimed session and its will wait for their connection.
 pub(super) const CLAIM_GRACE_MS: u64 = 30_000;
 
+/// The time in which the earlier connections of sessions can send their last requests before new ones
+/// take over. It begins with the first attach, because opening all tenants can take longer.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
+
 /// Maximum length of the name of a session that can be claimed, in bytes.
 const NAME_BYTES_MAX: usize = 1_024;
 
@@ -40,6 +44,8 @@ pub(super) enum ClaimState {
 pub(super) struct RestoredClaims {
     by_name: BTreeMap<Box<[u8]>, u64>,
     expires_at: Option<Instant>,
+    /// The end of the [`TAKEOVER_DELAY`].
+    takeovers_from: Option<Instant>,
 }
 
 impl RestoredClaims {
@@ -68,6 +74,22 @@ impl Sessions {
         }
         let expired = std::iter::from_fn(|| claims.by_name.pop_first()).take(SCAN_PAGE_ROWS);
         cx.submit_detached(expired.map(|(name, _)| remove_op(&name)).collect(), WriteMode::Async);
+    }
+
+    /// Returns the time until which an attach must wait, because it would displace a connection of an
+    /// earlier broker. That one may have closed with requests that discard its will (ADR 118).
+    pub(crate) fn takeover_time(
+        &mut self,
+        now: Instant,
+        attach: &AttachSession,
+    ) -> Option<Instant> {
+        let from = *self.claims.takeovers_from.get_or_insert(now + TAKEOVER_DELAY);
+        if from <= now || matches!(attach.claim, Some(SessionClaim::Replay(_))) {
+            return None;
+        }
+        let session = self.id_of(&attach.name).and_then(|id| self.get(id));
+        let is_replayed = session.is_some_and(|session| session.claim == ClaimState::Replayed);
+        (is_replayed || self.claims.contains(&attach.name)).then_some(from)
     }
 
     /// Checks that a replayed claim is the last one of its session, and that nothing has happened

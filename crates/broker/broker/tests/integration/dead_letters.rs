@@ -364,6 +364,23 @@ fn deletion_keeps_dead_letters_and_frees_other_messages_when_disk_is_full() {
 }
 
 #[test]
+fn deletion_releases_dead_letters_that_keep_the_disk_full() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare(&mut broker, 1, queue("dead", true));
+    create_queue(&mut broker, "q", to("dead"));
+    send(&mut broker, "q", "1", AtLeastOnce);
+    let taken = take(&mut broker, 1, "q").unwrap();
+    let log = LogId(taken.tag.unwrap().source);
+    engine.set_full(true);
+    settle(&mut broker, 1, &[taken], Settlement::Reject);
+    let delete = Delete::Queue { name: Bytes::from("q"), if_unused: false, if_empty: false };
+    broker.request(conn(1), QueueRequest::Delete(delete));
+    (0..400).for_each(|_| broker.advance(ms(100)));
+    assert!(engine.bounds(log).is_none());
+}
+
+#[test]
 fn rejected_message_does_not_enter_its_full_queue_after_restart() {
     let engine = Arc::new(FaultyEngine::new());
     let mut broker = TestBroker::on(engine.clone());

@@ -502,7 +502,7 @@ impl ResumableConnection {
                 return true;
             };
             in_doubt.extend(settle.tags.iter().filter(|_| settle.outcome == Settlement::Ack));
-            held.id.is_some()
+            held.id.is_some() || settle.outcome == Settlement::Reject
         });
         let tags = self.tags.interrupt(in_doubt);
         if !tags.is_empty() {

@@ -66,7 +66,8 @@ impl Tags {
     }
 
     /// Records a settlement. A message that the session gives back to an earlier leader is removed
-    /// from it, because the current one may be delivering that message anew.
+    /// from it, because the current one may be delivering that message anew. A rejection stays, and
+    /// its redelivery is not suppressed, because an acknowledgement would lose the dead letter.
     pub(super) fn on_settle(&mut self, settle: &mut Settle) {
         let is_ack = settle.outcome == Settlement::Ack;
         settle.tags.retain(|tag| match self.states.remove(tag) {
@@ -75,7 +76,7 @@ impl Tags {
                 if is_ack {
                     self.states.insert(*tag, TagState::Acknowledged);
                 }
-                is_ack
+                is_ack || settle.outcome == Settlement::Reject
             }
         });
         if is_ack {
@@ -112,5 +113,23 @@ impl Tags {
         self.states.capacity() * slot_bytes::<(DeliveryTag, TagState)>()
             + self.received_below.capacity() * slot_bytes::<(u64, u64)>()
             + self.last_acknowledged.capacity() * size_of::<DeliveryTag>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_leader_gets_the_rejection_of_an_earlier_delivery_but_not_its_requeue() {
+        let tag = DeliveryTag { source: 1, offset: 0 };
+        for (outcome, count) in [(Settlement::Reject, 1), (Settlement::Requeue, 0)] {
+            let mut tags = Tags::default();
+            tags.states.insert(tag, TagState::Earlier);
+            let mut settle = Settle { tags: vec![tag], outcome };
+            tags.on_settle(&mut settle);
+            assert_eq!(settle.tags.len(), count);
+            assert!(tags.states.is_empty());
+        }
     }
 }

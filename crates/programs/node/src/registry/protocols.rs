@@ -47,6 +47,7 @@ pub fn all() -> Vec<Box<dyn Protocol>> {
 /// Fails if a write fails.
 #[cfg(feature = "standard")]
 pub fn fence_transactions(engine: &dyn storage::Engine) -> Result<(), broker::OpenError> {
+    broker::forget_archived_ids(engine)?;
     broker::rewrite_rows(engine, kafka::GROUP_MODULE, kafka::group::fence_transaction_row)
 }
 

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use storage::replica::Replica;
 
-use super::engines;
-use config::{Config, checksum};
+use super::{checksum, engines};
+use config::Config;
 
 const DIRECTORY: &str = "shards";
 const TABLE_FILE: &str = "table";

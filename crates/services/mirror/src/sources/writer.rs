@@ -1,7 +1,7 @@
 //! Moves the position of a source, and counts the records that it passes without a copy.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,9 +24,6 @@ const READ: &str = "read the origin";
 /// Maximum number of ranges of aborted records and markers that a source remembers. Further ones count as
 /// drops if they are removed from the start of the origin.
 const EXCLUDED_RANGES_MAX: usize = 4_096;
-/// The number of unexplained offsets from which a source assumes that its origin has skipped them. After
-/// a crash, a stream in memory continues at the end of a lease of about a million offsets.
-const UNUSED_OFFSETS_MIN: u64 = 4_096;
 
 static WARNINGS: LogThrottle = LogThrottle::new(10);
 
@@ -60,8 +57,6 @@ pub(super) struct SourceState {
     excluded: Mutex<Vec<Range<u64>>>,
     /// The first offset and the holes of the origin at the last [`Writer::count_ahead`].
     examined: Mutex<(u64, u64)>,
-    /// `true` once the position has passed the offsets that were removed before the source started.
-    has_resumed: AtomicBool,
 }
 
 impl SourceState {
@@ -238,8 +233,11 @@ impl<'a> Writer<'a> {
         let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
         let excluded_end = unwanted_end.min(history.first).max(self.inherited_end(origin));
         self.gaps.exclude(0..excluded_end);
-        if plan.is_upload() && is_known && !self.state.has_resumed.load(Ordering::Relaxed) {
-            self.gaps.exclude(unused_offsets(&position, origin));
+        // After a crash, a stream in memory continues at the end of its lease. Nothing has stored how
+        // many of these offsets it had used, so only those that the source has seen count.
+        let unseen = position.copied.next.max(position.origin_end.unwrap_or(0))..history.first;
+        if plan.is_upload() && is_known && origin.is_in_memory && !unseen.is_empty() {
+            self.note_excluded(unseen).await?;
         }
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);
@@ -249,9 +247,7 @@ impl<'a> Writer<'a> {
             position.initial_holes =
                 position.initial_holes.or((!was_wanted).then_some(origin.holes));
         }
-        self.save(position, missed).await?;
-        self.state.has_resumed.store(true, Ordering::Relaxed);
-        Ok(())
+        self.save(position, missed).await
     }
 
     /// Counts the records that a local origin has removed after the position. A full buffer does not reach
@@ -274,7 +270,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Notes the aborted records and the markers in a range, which the origin forgets when it removes them.
+    /// Notes the offsets in a range that have no record to copy. The origin forgets them later.
     async fn note_excluded(&self, offsets: Range<u64>) -> Result<(), CopyError> {
         let details = calls::inspect_deleted(&self.client, self.plan.origin(), offsets).await;
         let found = details.map_err(CopyError::of(READ))?.contents.excluded;
@@ -432,13 +428,4 @@ impl<'a> Writer<'a> {
             );
         }
     }
-}
-
-/// Returns the offsets that an origin in memory has skipped at the last start of the server. Nothing has
-/// stored how many it had used, so they begin at the last end that the source has seen.
-fn unused_offsets(position: &Position, origin: &Origin) -> Range<u64> {
-    let start = position.copied.next.max(position.origin_end.unwrap_or(0));
-    let span = origin.history.spans(start..origin.history.first).next();
-    let is_unused = |offsets: &Range<u64>| offsets.end - offsets.start >= UNUSED_OFFSETS_MIN;
-    span.map(|span| span.offsets).filter(|it| origin.is_in_memory && is_unused(it)).unwrap_or(0..0)
 }

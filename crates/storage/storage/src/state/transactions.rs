@@ -131,12 +131,15 @@ impl<P: Location> State<P> {
 
     /// See [`Engine::excluded`](crate::Engine::excluded).
     pub fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        let Some(Transactions { excluded, .. }) = self.transactions(log) else { return Vec::new() };
+        let lease = self.skipped_leases.get(&log);
+        let lease = lease.map(|lease| lease.start.max(range.start)..lease.end.min(range.end));
         let run_from = |from| {
+            let Transactions { excluded, .. } = self.transactions(log)?;
             let start = excluded.next(from).filter(|start| *start < range.end)?;
             Some(start..excluded.next_absent(start).min(range.end))
         };
-        std::iter::successors(run_from(range.start), |run| run_from(run.end)).take(limit).collect()
+        let runs = std::iter::successors(run_from(range.start), |run| run_from(run.end));
+        lease.filter(|lease| !lease.is_empty()).into_iter().chain(runs).take(limit).collect()
     }
 
     pub(super) fn transactions(&self, log: LogId) -> Option<&Transactions> {

@@ -143,6 +143,14 @@ impl BrokerHandle {
         Some(self.stream_summary(&permissions, found))
     }
 
+    /// Returns `true` if a name is not that of a client's stream, and no deny keeps the caller from
+    /// purging it. No grant applies to the server's own logs.
+    pub fn can_purge_internal(&mut self, conn: ConnId, name: &[u8]) -> bool {
+        let permissions = self.permissions.get(&self.broker.shared.authorizer, conn);
+        !permissions.denies(Action::Purge, ResourceKind::Stream, name)
+            && self.broker.lock().catalog.stream(name).is_none_or(|stream| stream.internal)
+    }
+
     fn stream_summary(&self, permissions: &Permissions, found: StreamOrView) -> StreamSummary {
         let (engine, shards) = (&*self.broker.shared.engine, &self.broker.shared.shards);
         match found {

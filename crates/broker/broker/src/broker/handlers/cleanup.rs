@@ -30,6 +30,9 @@ const STEP_BYTES: usize = 64;
 const DEAD_LETTERS_PER_STEP: usize = 64;
 /// The interval at which deletions are tried again while storage rejects writes.
 const FULL_STORAGE_INTERVAL: Duration = Duration::from_millis(100);
+/// The time for which the dead letters of a deleted queue wait for space. They are then dropped and
+/// counted, because they can be what fills the disk.
+const FULL_STORAGE_WAIT: Duration = Duration::from_secs(30);
 
 impl BrokerState {
     /// Continues the waiting tasks until the work budget is used up.
@@ -85,7 +88,7 @@ impl QueueHandler<'_> {
         // A deletion must be possible while the disk is full.
         ops.splice(0..0, [Op::UseReserve, row]);
         cx.reply_after(ops, reply_to, Reply::Deleted(count));
-        self.postpone(cx, QueueDeletion { id, last_dead_letter, unsettled_from: Some(0) });
+        self.postpone(cx, QueueDeletion::new(id, last_dead_letter));
         true
     }
 
@@ -97,7 +100,7 @@ impl QueueHandler<'_> {
             let id = key.first_chunk().map(|id| QueueId(u64::from_be_bytes(*id)));
             let Some(id) = id.filter(|id| !running.contains(id)) else { continue };
             let last_dead_letter = self.queues.restore_deleted(cx, id, row);
-            self.postpone(cx, QueueDeletion { id, last_dead_letter, unsettled_from: Some(0) });
+            self.postpone(cx, QueueDeletion::new(id, last_dead_letter));
         }
     }
 
@@ -118,7 +121,11 @@ impl QueueHandler<'_> {
         for mut deletion in std::mem::take(&mut self.cleanup.deletions) {
             let id = deletion.id;
             let is_waiting = self.queues.is_dead_letter_waiting(cx, id, deletion.last_dead_letter);
-            if !is_waiting && cx.work.spend(RESOURCE_STEPS) {
+            deletion.full_since = deletion.full_since.or(Some(cx.now.instant)).filter(|_| is_full);
+            let has_timed_out = deletion
+                .full_since
+                .is_some_and(|since| since + FULL_STORAGE_WAIT <= cx.now.instant);
+            if (!is_waiting || has_timed_out) && cx.work.spend(RESOURCE_STEPS) {
                 cx.submit_detached(drop_ops(cx, id), WriteMode::Durable);
                 continue;
             }

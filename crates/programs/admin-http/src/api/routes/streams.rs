@@ -270,6 +270,7 @@ async fn purge(
         selector.lost || (selector.filter.is_none() && has_tier() && cx.can_alter("storage"));
     if includes_lost
         && found.as_ref().map_or(true, |stream| stream.internal && selector.lost)
+        && cx.with_handle(|handle, conn| handle.can_purge_internal(conn, name.as_bytes()))
         && let Some(removed) = purge_lost_internal(&cx, &name, &selector).await?
     {
         return Ok(Json(Purged { removed }));

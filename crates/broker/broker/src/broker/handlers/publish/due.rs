@@ -21,7 +21,7 @@ use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::publish::pending::PublishOptions;
-use crate::queues::dispatch::QueueGrowth;
+use crate::queues::dispatch::{QueueGrowth, QueueTarget};
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::router::count_receivers;
@@ -31,7 +31,7 @@ use crate::scheduler::{self, DueEntry, DueSource, RETRY_MIN_MS, SchedulerEvent};
 use crate::will::DueWill;
 
 /// The messages of a round that are on their way into each queue.
-pub(crate) type RoundGrowth = HashMap<QueueId, QueueGrowth>;
+type RoundGrowth = HashMap<QueueId, QueueGrowth>;
 
 impl BrokerHandle {
     pub(crate) fn on_scheduler_timer(&self, cx: &RequestContext<'_>) {
@@ -151,28 +151,35 @@ impl BrokerHandle {
     }
 
     /// Checks that the queues of a message have room for it after the earlier messages of its round.
-    pub(crate) fn reserve_queues(
+    fn reserve_queues(
         &self,
         routed: &RoutedPublish,
         growth: &mut RoundGrowth,
     ) -> Result<(), RequestError> {
-        let RoutedPublish { message, targets, .. } = routed;
-        let mut grown = RoundGrowth::new();
-        for target in &targets.accepted {
-            let earlier = growth.get(&target.queue).copied().unwrap_or_default();
-            let is_transient = !is_stored_in(target, message.record.is_persistent());
-            grown.entry(target.queue).or_insert(earlier).add(message, is_transient);
-        }
-        // One full queue must not keep a message from its other receivers for long.
-        let has_one_receiver = grown.len() == 1 && routed.is_only_for_queues();
-        if has_one_receiver || grown.keys().any(|queue| growth.contains_key(queue)) {
+        let queues = &routed.targets.accepted;
+        let grown = growth_with(routed, queues, growth);
+        if grown.keys().any(|queue| growth.contains_key(queue)) {
             self.broker.lock().queues.check_growth(&grown, true)?;
+        } else if routed.is_only_for_queues() {
+            // One full queue must not keep a message from the others.
+            let each = queues.chunks(1).map(|queue| self.check_room(routed, queue));
+            each.reduce(Result::or).unwrap_or(Ok(()))?;
         }
         // A message that is not persistent usually enters its queues before the next one is routed.
         if routed.is_persistent() {
             growth.extend(grown);
         }
         Ok(())
+    }
+
+    /// Checks that all of these queues have room for a message.
+    pub(crate) fn check_room(
+        &self,
+        routed: &RoutedPublish,
+        queues: &[QueueTarget],
+    ) -> Result<(), RequestError> {
+        let grown = growth_with(routed, queues, &RoundGrowth::new());
+        self.broker.lock().queues.check_growth(&grown, true)
     }
 
     /// Checks the current permissions of a publisher. A will needs an allow. Any other message was
@@ -234,6 +241,21 @@ impl BrokerHandle {
             }
         }
     }
+}
+
+/// Returns the growth of some queues by a message and by the `earlier` ones.
+fn growth_with(
+    routed: &RoutedPublish,
+    queues: &[QueueTarget],
+    earlier: &RoundGrowth,
+) -> RoundGrowth {
+    let (message, mut grown) = (&routed.message, RoundGrowth::new());
+    for target in queues {
+        let before = earlier.get(&target.queue).copied().unwrap_or_default();
+        let is_transient = !is_stored_in(target, message.record.is_persistent());
+        grown.entry(target.queue).or_insert(before).add(message, is_transient);
+    }
+    grown
 }
 
 /// Returns `true` if an error means that no message can be stored at present.

@@ -15,7 +15,7 @@ use crate::broker::state::BrokerState;
 use crate::context::EventContext;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
-use crate::event::OrderEvent;
+use crate::event::{OrderEvent, TimerEvent};
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::PendingPublish;
 use crate::request_context::RequestContext;
@@ -131,6 +131,14 @@ impl BrokerHandle {
                 }
             }
             OrderEvent::Release(conn) => self.continue_release(cx, conn),
+            OrderEvent::Attach(delayed) => {
+                let (reply_to, attach) = *delayed;
+                let is_open = self.broker.lock().connections.get(reply_to.conn).is_some();
+                if is_open {
+                    self.attach_in_order(cx, reply_to, attach);
+                    self.run_deferred(cx);
+                }
+            }
             OrderEvent::PublishWills { conn, session, wills } => {
                 cx.requester = Some(conn);
                 wills.into_iter().for_each(|will| self.publish_will(cx, will));
@@ -188,6 +196,12 @@ impl BrokerHandle {
         attach: AttachSession,
     ) {
         let mut state = self.broker.lock();
+        if let Some(at) = state.sessions.takeover_time(cx.now.instant, &attach) {
+            // A disconnect removes this entry, which cancels the attach.
+            state.connections.register(reply_to.conn);
+            state.timers.schedule(cx, at, TimerEvent::Attach(Box::new((reply_to, attach))));
+            return;
+        }
         if !state.sessions.has_scheduled_will(&attach.name) {
             return state.session_handler().attach_session(cx, reply_to, attach);
         }

@@ -17,17 +17,16 @@ use model::render;
 use storage::SubmitError;
 
 use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::publish::due::RoundGrowth;
 use crate::broker::handlers::publish::route::{
     RoutedPublish, resolve_header_bindings, shared_route,
 };
-use crate::broker::handlers::queue::select_or_spill;
+use crate::broker::handlers::queue::select_queues;
 use crate::context::EventContext;
 use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::queues::QueueEvent;
-use crate::queues::dead_letters::PendingDeadLetter;
+use crate::queues::dead_letters::{PendingDeadLetter, count_lost_dead_letter};
 use crate::queues::entry::load_entry;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
@@ -105,8 +104,10 @@ impl BrokerHandle {
             (&shared_route(&route, &chained_routes).stream, PublishOptions::stored());
         let has_destination =
             count_receivers(&route, &chained_routes, queues.len()) > 0 || stream.is_some();
-        let is_over_quota =
-            stream.as_ref().is_some_and(|stream| self.is_over_quota(cx, stream, &options));
+        let is_over_quota = stream.as_ref().is_some_and(|stream| {
+            self.count_unmeasured(cx, copy.record.size());
+            self.is_over_quota(cx, stream, &options)
+        });
         let targets = {
             let state = self.broker.lock();
             if dead.reason != DeadLetterReason::Rejected {
@@ -115,8 +116,14 @@ impl BrokerHandle {
                     !name.is_some_and(|name| is_automatic_cycle(deaths(&copy.record), name))
                 });
             }
-            let can_spill = !copy.record.is_persistent();
-            select_or_spill(&state.queues, &state.reorder, cx, &queues, &mut copy, can_spill)
+            let mut targets = select_queues(&state.queues, &state.reorder, cx, &queues, &mut copy);
+            // Unlike a publish, a dead letter can wait for space on a full disk.
+            if let Ok(targets) = &mut targets
+                && !copy.record.is_persistent()
+            {
+                state.queues.spill(targets);
+            }
+            targets
         };
         let Ok(targets) = targets else {
             let state = &mut *self.broker.lock();
@@ -137,10 +144,19 @@ impl BrokerHandle {
             chained_routes,
             dead_letter: None,
         };
-        let lacks_memory = || self.reserve_queues(&routed, &mut RoundGrowth::new()).is_err();
-        if is_over_quota || (dead.is_kept && (is_refused || lacks_memory())) {
+        let queues = &routed.targets.accepted;
+        let is_unrouted = match dead.is_kept {
+            true => is_refused || is_over_quota || self.check_room(&routed, queues).is_err(),
+            false => is_over_quota && queues.is_empty(),
+        };
+        if is_unrouted {
             let state = &mut *self.broker.lock();
             return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
+        }
+        if is_over_quota {
+            // The queues still get their copies.
+            count_lost_dead_letter(cx, &dead);
+            (routed.route, routed.chained_routes) = (Arc::default(), Vec::new());
         }
         routed.dead_letter = Some(Box::new(dead));
         self.persist(cx, routed, options);

@@ -28,9 +28,7 @@ impl DeliveryHandler<'_> {
                     touched.push(unacked.queue);
                     self.queues.settle_one(cx, self.timers, unacked, settle.outcome);
                 }
-                None if settle.outcome == Settlement::Ack
-                    && self.queues.acknowledge_waiting(cx, self.timers, tag) =>
-                {
+                None if self.queues.settle_waiting(cx, self.timers, tag, settle.outcome) => {
                     touched.push(QueueId(tag.source));
                 }
                 None => session_tags.push(tag),

@@ -95,12 +95,13 @@ impl StreamHandler<'_> {
         Ok(stream)
     }
 
-    /// Returns `true` if a consumer reads a stream by its name alone, and would miss the records of a
-    /// second partition. The consumers of groups, which follow new partitions, have no metadata.
+    /// Returns `true` if a stored consumer reads a stream by its name alone, and would miss the records
+    /// of a second partition. Groups and copiers notice new partitions. The consumers of groups have no
+    /// metadata, and those of copiers are not stored.
     fn has_consumer_of_whole_stream(&self, stream: &Stream) -> bool {
         let first = ConsumerName { stream: stream.name.clone(), ..ConsumerName::default() };
-        stream.logs.len() == 1
-            && self.consumers.of_partition(&first).any(|(.., config)| !config.metadata.is_empty())
+        let mut configs = self.consumers.of_partition(&first).map(|(.., config)| config);
+        stream.logs.len() == 1 && configs.any(|it| it.is_stored && !it.metadata.is_empty())
     }
 
     /// Makes the new logs partitions of their stream, unless it has changed in the meantime.

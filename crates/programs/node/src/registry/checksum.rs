@@ -1,4 +1,4 @@
-//! The checksum of the small files that a server keeps beside its storage engine.
+//! The checksum of the small files that a node keeps beside its data shards.
 //!
 //! ```text
 //!  crc32c <8 hexadecimal digits>\n<content>
@@ -16,7 +16,7 @@ fn header(content: &[u8]) -> String {
 }
 
 /// Returns the bytes of a file with this content.
-pub fn add(content: &[u8]) -> Vec<u8> {
+pub(super) fn add(content: &[u8]) -> Vec<u8> {
     [header(content).as_bytes(), content].concat()
 }
 
@@ -25,7 +25,7 @@ pub fn add(content: &[u8]) -> Vec<u8> {
 /// # Errors
 ///
 /// Returns `InvalidData` if the content does not have its checksum.
-pub fn verify(file: &[u8]) -> io::Result<&[u8]> {
+pub(super) fn verify(file: &[u8]) -> io::Result<&[u8]> {
     if !file.starts_with(PREFIX.as_bytes()) {
         return Ok(file);
     }
