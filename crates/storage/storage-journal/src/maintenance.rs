@@ -120,6 +120,8 @@ pub(crate) struct Maintenance {
     not_before: Option<Instant>,
     /// The earliest time for a size-tiered merge after the disk was full.
     no_tiers_before: Option<Instant>,
+    /// The earliest time for the rewrite of a damaged data file after one has failed.
+    no_rewrite_before: Option<Instant>,
     /// `true` if the current step frees little space and must not use the reserve.
     optional: bool,
     /// `true` once the data files have been compared with their lengths in the manifest.
@@ -221,6 +223,7 @@ impl Maintenance {
             failed: false,
             not_before: None,
             no_tiers_before: None,
+            no_rewrite_before: None,
             optional: false,
             lengths_checked: false,
             failure_logged: false,

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hashbrown::HashSet;
 use storage::Damage;
@@ -13,12 +13,15 @@ use storage::replica::RecordRange;
 
 use super::flush::Skipped;
 use super::merge::FileInfo;
-use super::{Maintenance, MaintenanceError, SyncBarrier, TIERS_RETRY};
+use super::{Maintenance, MaintenanceError, SyncBarrier};
 use crate::files::{data_file, state_table};
 use crate::fs::vfs;
 use crate::patch::PatchTarget;
 use crate::read_state::Counters;
 use crate::wal::segment;
+
+/// How long damaged data files are not rewritten after a rewrite has failed, as on a full disk.
+const REWRITE_RETRY: Duration = Duration::from_secs(60);
 
 impl Maintenance {
     /// Quarantines the data files that are missing or do not have their recorded length.
@@ -59,14 +62,14 @@ impl Maintenance {
         self.optional = true;
         let merged = self.merge(&[damaged], &HashSet::new(), sync);
         let has_failed = !matches!(merged, Ok(()) | Err(MaintenanceError::MissingRecords));
-        self.no_tiers_before = has_failed.then(|| Instant::now() + TIERS_RETRY);
+        self.no_rewrite_before = has_failed.then(|| Instant::now() + REWRITE_RETRY);
         merged.map(|()| true)
     }
 
     /// Returns a damaged data file whose records can be copied to a new file now.
     fn damaged_file(&self) -> Option<FileInfo> {
         let listed = &self.manifest.as_ref()?.content().data_files;
-        let is_suspended = self.no_tiers_before.is_some_and(|time| Instant::now() < time);
+        let is_suspended = self.no_rewrite_before.is_some_and(|time| Instant::now() < time);
         if is_suspended || self.pool.reserve.is_released() {
             return None;
         }

@@ -147,6 +147,29 @@ fn damage_is_remembered_across_a_restart_and_is_not_sent_in_a_snapshot() {
 }
 
 #[test]
+fn merge_that_has_failed_on_a_full_disk_does_not_delay_a_repair() {
+    const TIER: usize = 8;
+    let (node, peer) = (Node::new(1), Node::new(2));
+    let engine = node.fill(0);
+    while node.files(".pack").len() < TIER {
+        node.commit(engine.as_ref(), record(3_000)).expect("appends");
+        node.replica.maintain();
+    }
+    peer.follow(&node.entries());
+    node.disk.set_capacity(Some(node.disk.used_bytes()));
+    node.maintain();
+    node.disk.set_capacity(None);
+    node.maintain();
+    assert!(node.files(".pack").len() >= TIER, "size-tiered merges are suspended");
+
+    flip(&node, ".pack", 0, 9_000);
+    node.replica.scan_files();
+    assert_eq!(node.replica.damage().len(), 1);
+    repair(&node, &[&peer]);
+    assert_eq!((node.replica.damage(), node.digest()), (Vec::new(), peer.digest()));
+}
+
+#[test]
 fn deleting_the_damaged_records_ends_a_repair_without_a_peer() {
     let [node] = replicas();
     flip(&node, ".pack", 0, 9_000);
