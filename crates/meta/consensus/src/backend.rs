@@ -66,6 +66,8 @@ impl<C: Runtime> Backend for RaftBackend<C> {
         // A shard that stops by itself also stops the Raft node, whose error does not say why.
         let failure = self.local.failure.get().cloned().or(failure);
         let members = metrics.membership_config.nodes();
+        let is_changing_voters = metrics.membership_config.get_joint_config().len() > 1
+            || metrics.committed_membership_config.get_joint_config().len() > 1;
         ShardStatus {
             term: metrics.current_term,
             leader: metrics.current_leader.filter(|_| failure.is_none()),
@@ -73,6 +75,7 @@ impl<C: Runtime> Backend for RaftBackend<C> {
             committed: metrics.local_committed.map(|id| id.index),
             applied: metrics.last_applied.map(|id| id.index),
             members: members.map(|(id, member)| self.member(&metrics, *id, member)).collect(),
+            is_changing_voters,
             failure,
             repair: rollback::describe(&self.local)
                 .or_else(|| repair::describe(&self.local))

@@ -20,6 +20,9 @@ pub struct ShardStatus {
     pub applied: Option<u64>,
     /// The voters and learners, ordered by id.
     pub members: Vec<MemberStatus>,
+    /// `true` until the second entry of a change of the voters is committed. Both the former and
+    /// the new voters are listed meanwhile, and an election can need a majority of each set.
+    pub is_changing_voters: bool,
     /// The reason why the replica has stopped, if it has.
     pub failure: Option<String>,
     /// A fault that the running replica is repairing by itself.

@@ -49,6 +49,8 @@ fn is_shard_complete(world: &World, shard: ShardId) -> bool {
     let disks = state.machines.iter().filter(|it| it.replicas[shard].disk.is_some()).count();
     [voters, status.members.len(), disks] == [REPLICAS; 3]
         && !state.shards[shard].is_changing_voters
+        // An interrupted change lasts until the leader completes it by itself.
+        && !status.is_changing_voters
 }
 
 /// Starts to move a replica of a data shard to the node that has none, unless one is missing.
