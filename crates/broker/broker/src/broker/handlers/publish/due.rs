@@ -86,7 +86,9 @@ impl BrokerHandle {
             && let Some(properties) = &mut delayed.publish.record.properties
             && let Some(expiry) = &mut properties.expires_at_ms
         {
-            *expiry = expiry.saturating_add(cx.engine().clock_ms().saturating_sub(delayed.at_ms));
+            // An expiry is a wall-clock time, and that clock can have been set forward.
+            let now_ms = cx.engine().clock_ms().max(cx.now.unix_ms);
+            *expiry = expiry.saturating_add(now_ms.saturating_sub(delayed.at_ms));
             entry.value = delayed.encode(publisher).unwrap_or(entry.value);
         }
         let DelayedMessage { mut publish, principal, at_ms, is_will } = delayed;
