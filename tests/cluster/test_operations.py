@@ -72,7 +72,7 @@ def test_copy_of_a_replica_is_refused(cluster):
     original.start()
     leader = cluster.settle()
     copy.start()
-    wait_until(lambda: "is a copy of" in copy.log(), "the copy is refused", 20)
+    wait_until(lambda: "has the replica of node" in copy.log(), "the copy is refused", 20)
     assert voters(leader) == {"n1", "n2", "n3"}
 
 
