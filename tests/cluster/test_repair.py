@@ -209,7 +209,12 @@ def test_replica_that_cannot_open_is_copied_again(found, data_shards):
     flip(follower, "*.seg", 1, b"\xff\xff")
     follower.start()
     wait_until(lambda: "the replica is damaged" in follower.log(), "the damage is found", SETTLE_TIMEOUT)
-    wait_until(lambda: has_record(follower, 1), "the replica is copied", SETTLE_TIMEOUT, interval=0.2)
+
+    def is_copied():
+        # The leader can have flushed the record before it sends its files.
+        return any(has_record(follower, 1, pattern) for pattern in ("*.seg", "*.pack", "*.log"))
+
+    wait_until(is_copied, "the replica is copied", SETTLE_TIMEOUT, interval=0.2)
     cluster.settle()
     assert not list(follower.data.rglob("*.damaged"))
 
