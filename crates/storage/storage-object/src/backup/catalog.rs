@@ -141,7 +141,9 @@ impl CatalogStore for CatalogWriter {
 pub struct StoredCatalog {
     /// The name of the directory of its objects.
     pub namespace: String,
-    repositories: [Repository; 2],
+    /// The repositories of all epochs, newest first. An older epoch remains until both copies of the
+    /// next one are complete, so it is the second copy if the server has stopped in between.
+    repositories: Vec<Repository>,
 }
 
 impl StoredCatalog {
@@ -156,33 +158,42 @@ impl StoredCatalog {
             is_backup_id(id)
                 .then_some((root.split('/').nth(1)?, root.trim_end_matches(COPY_SUFFIX)))
         }
-        let mut objects = PendingRequest::start(|done| store.list(ROOT, done)).wait()?;
-        objects.sort_unstable();
-        let mut newest = BTreeMap::new();
-        newest.extend(objects.iter().filter_map(parse));
-        let catalogs = newest.into_iter().map(|(namespace, root)| Self {
+        let objects = PendingRequest::start(|done| store.list(ROOT, done)).wait()?;
+        let mut epochs = BTreeMap::<_, BTreeSet<_>>::new();
+        for (namespace, root) in objects.iter().filter_map(parse) {
+            epochs.entry(namespace).or_default().insert(root);
+        }
+        let catalogs = epochs.into_iter().map(|(namespace, roots)| Self {
             namespace: namespace.to_owned(),
-            repositories: repositories(store, root),
+            repositories: roots.iter().rev().flat_map(|root| repositories(store, root)).collect(),
         });
         Ok(catalogs.collect())
     }
 
-    /// Calls `read` with the first repository and its manifest, and after a failure with the copy.
+    /// Calls `read` with each repository and its manifest until it succeeds. Returns the first error.
     fn read_any<'a, T>(
         &'a self,
         read: impl Fn(&'a Repository, Manifest) -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
         let missing = || BackupError::NotFound(self.namespace.clone());
         let attempt = |from: &'a Repository| read(from, from.newest()?.ok_or_else(missing)?);
-        let [first, copy] = &self.repositories;
-        attempt(first).or_else(|error| attempt(copy).map_err(|_| error))
+        let mut first_error = None;
+        for repository in &self.repositories {
+            match attempt(repository) {
+                Ok(found) => return Ok(found),
+                // An outage of the store must not lead to an older catalog.
+                Err(BackupError::Store(error)) if !error.is_permanent() => return Err(error.into()),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        Err(first_error.unwrap_or_else(missing))
     }
 
     /// Returns an intact repository, from which [`restore`](super::restore) recovers it. Blocks.
     ///
     /// # Errors
     ///
-    /// Fails if neither copy can be read.
+    /// Fails if no copy can be read.
     pub fn intact_repository(&self) -> Result<&Repository, BackupError> {
         self.read_any(|repository, manifest| {
             repository.read_parts(manifest.parts(), |_| Ok(())).map(|()| repository)
