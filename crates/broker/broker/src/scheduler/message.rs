@@ -5,6 +5,7 @@
 //! [exchange][subject][timestamp: number, Unix ms][encoded record][principal]
 //! then, in the scheduler's log, unless an earlier version has stored the message:
 //! [partition: optional number][hash of the publisher: optional number]
+//! then, if the message expires: [due time: number, Unix ms]
 //! ```
 
 use std::sync::Arc;
@@ -16,7 +17,9 @@ use model::record::{Address, Exchange};
 use model::subject::Subject;
 
 use crate::auth::principal::Principal;
+use crate::context::Context;
 use crate::context::message::record_of;
+use crate::context::timers::add_ms;
 
 /// A delayed message, a retry or a will.
 #[derive(Debug)]
@@ -25,17 +28,37 @@ pub(crate) struct DelayedMessage {
     pub(crate) principal: Option<Arc<Principal>>,
     /// The due time on the engine's clock.
     pub(crate) at_ms: i64,
+    /// The same time on the wall clock, from which the publisher has calculated the expiry. The two
+    /// clocks differ after the wall clock has been set.
+    pub(crate) due_unix_ms: i64,
     /// A will is authorized when it is published, and any other message when it is accepted.
     pub(crate) is_will: bool,
 }
 
 impl DelayedMessage {
+    /// Creates a message that is due after the delay of its publish.
+    pub(crate) fn new(
+        cx: &impl Context,
+        publish: Publish,
+        principal: Option<Arc<Principal>>,
+        is_will: bool,
+    ) -> Self {
+        let [at_ms, due_unix_ms] =
+            [cx.engine().clock_ms(), cx.now().unix_ms].map(|now| add_ms(now, publish.delay_ms));
+        Self { publish, principal, at_ms, due_unix_ms, is_will }
+    }
+
     /// Encodes the message for the scheduler's log. `publisher` is the hash that selects a partition.
     pub(crate) fn encode(&self, publisher: Option<u64>) -> Option<Bytes> {
         let principal = self.principal.as_ref().map(|principal| principal.encode_with_client());
         let row = self.write_fields(&principal.unwrap_or_default())?;
         let partition = self.publish.delayed_partition.map(u64::from);
-        Some(row.optional_number(partition).optional_number(publisher).finish())
+        let row = row.optional_number(partition).optional_number(publisher);
+        let properties = self.publish.record.properties.as_ref();
+        Some(match properties.and_then(|all| all.expires_at_ms) {
+            Some(_) => row.number(self.due_unix_ms.cast_unsigned()).finish(),
+            None => row.finish(),
+        })
     }
 
     /// Reverses [`Self::encode`].
@@ -47,7 +70,11 @@ impl DelayedMessage {
         }
         let partition = row.optional_number().ok()?;
         message.publish.delayed_partition = partition.map(u32::try_from).transpose().ok()?;
-        Some((message, row.optional_number().ok()?))
+        let publisher = row.optional_number().ok()?;
+        if !row.is_done() {
+            message.due_unix_ms = row.number().ok()?.cast_signed();
+        }
+        Some((message, publisher))
     }
 
     /// Writes the fields that the row of a will also has. Only a subject address can be stored.
@@ -84,6 +111,6 @@ impl DelayedMessage {
             false => Some(Arc::new(Principal::decode(encoded)?)),
         };
         let publish = Publish::new(Address::Subject(exchange, subject), record);
-        Some(Self { publish, principal, at_ms, is_will: !is_delayed })
+        Some(Self { publish, principal, at_ms, due_unix_ms: at_ms, is_will: !is_delayed })
     }
 }

@@ -25,6 +25,24 @@ fn publish_delayed(broker: &mut TestBroker, body: &str, delay_ms: u64) -> Option
     broker.request(conn(1), Request::Publish(publish))
 }
 
+#[test]
+fn lifetime_of_a_delayed_message_does_not_depend_on_steps_of_the_wall_clock() {
+    for (before, during) in [(3_600_000, 0), (0, 3_600_000), (-3_600_000, 0), (0, -3_600_000)] {
+        let mut broker = TestBroker::new();
+        broker.subscribe(conn(2), 1, "a", false);
+        broker.now.unix_ms += before;
+        let mut publish =
+            Publish { delay_ms: 1_000, ..message("a", "x", DeliveryGuarantee::AtLeastOnce) };
+        publish.record.properties_mut().expires_at_ms = Some(broker.now.unix_ms + 3_000);
+        broker.request(conn(1), Request::Publish(publish));
+        broker.now.unix_ms += during;
+        broker.advance(SECOND);
+        let [delivery] = &broker.take_deliveries(conn(2))[..] else { panic!("{before} {during}") };
+        let expiry = delivery.message.record.properties.as_ref().unwrap().expires_at_ms;
+        assert_eq!(expiry, Some(broker.now.unix_ms + 2_000), "{before} {during}");
+    }
+}
+
 fn received(broker: &mut TestBroker) -> Vec<String> {
     broker.take_deliveries(conn(2)).iter().map(payload).collect()
 }

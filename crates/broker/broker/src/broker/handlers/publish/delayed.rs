@@ -11,7 +11,6 @@ use crate::broker::handlers::queue::client_hash;
 use crate::connections::ConnectionStates;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table, write_error};
-use crate::context::timers::add_ms;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::limits::owners::ResourceOwners;
@@ -81,8 +80,8 @@ impl BrokerHandle {
     /// Moves a due will to the scheduler, where it waits for the delay of its publish.
     pub(super) fn postpone_will(&self, cx: &RequestContext<'_>, will: DueWill) {
         let DueWill { publish, principal, row, client } = will;
-        let at_ms = add_ms(cx.shared.engine.clock_ms(), publish.delay_ms);
-        let message = DelayedMessage { publish, principal, at_ms, is_will: true };
+        let message = DelayedMessage::new(cx, publish, principal, true);
+        let at_ms = message.at_ms;
         let ops = delay_ops(
             &self.broker.lock().scheduler,
             cx,
@@ -118,10 +117,9 @@ pub(super) fn accept_delayed(
     mut publish: Publish,
 ) -> Result<(Vec<Op>, i64), RequestError> {
     check_quotas(owners, cx, &publish.to)?;
-    let at_ms = add_ms(cx.shared.engine.clock_ms(), publish.delay_ms);
     let receipt = publish.session_state.take();
     let principal = cx.shared.authorizer.principal(conn);
-    let message = DelayedMessage { publish, principal, at_ms, is_will: false };
+    let message = DelayedMessage::new(cx, publish, principal, false);
     let publisher =
         client_hash(connections, sessions, conn).unwrap_or_else(|| connection_hash(conn));
     let mut ops = delay_ops(scheduler, cx, &message, Some(publisher))?;
@@ -130,7 +128,7 @@ pub(super) fn accept_delayed(
         let (table, key) = (table::SESSION_STATE, session_key(session, &key));
         ops.push(Op::Put { table, key, value });
     }
-    Ok((ops, at_ms))
+    Ok((ops, message.at_ms))
 }
 
 /// Returns the operations that add a message to the scheduler, if there is space for it.

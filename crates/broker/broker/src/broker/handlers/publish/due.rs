@@ -86,12 +86,11 @@ impl BrokerHandle {
             && let Some(properties) = &mut delayed.publish.record.properties
             && let Some(expiry) = &mut properties.expires_at_ms
         {
-            // An expiry is a wall-clock time, and that clock can have been set forward.
-            let now_ms = cx.engine().clock_ms().max(cx.now.unix_ms);
-            *expiry = expiry.saturating_add(now_ms.saturating_sub(delayed.at_ms));
+            *expiry = expiry.saturating_add(cx.now.unix_ms.saturating_sub(delayed.due_unix_ms));
+            delayed.due_unix_ms = cx.now.unix_ms;
             entry.value = delayed.encode(publisher).unwrap_or(entry.value);
         }
-        let DelayedMessage { mut publish, principal, at_ms, is_will } = delayed;
+        let DelayedMessage { mut publish, principal, at_ms, is_will, .. } = delayed;
         if publish.record.timestamp_ms == 0 {
             publish.record.timestamp_ms = cx.now.unix_ms;
         }

@@ -68,6 +68,7 @@ impl SessionHandler<'_> {
                 publish,
                 principal: cx.shared.authorizer.principal(conn),
                 at_ms: 0,
+                due_unix_ms: 0,
                 is_will: true,
             },
             row: can_store.then(|| self.sessions.allocate_id()),
