@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use broker_api::{AttachSession, RequestError, SessionClaim};
+use broker_api::{AttachSession, ConnId, RequestError, SessionClaim};
 use bytes::Bytes;
 use storage::{Op, WriteMode};
 
@@ -46,6 +46,8 @@ pub(super) struct RestoredClaims {
     expires_at: Option<Instant>,
     /// The end of the [`TAKEOVER_DELAY`].
     takeovers_from: Option<Instant>,
+    /// The connection whose attach waits for that time, by session. A later attach replaces it.
+    delayed: BTreeMap<Box<[u8]>, ConnId>,
 }
 
 impl RestoredClaims {
@@ -81,15 +83,29 @@ impl Sessions {
     pub(crate) fn takeover_time(
         &mut self,
         now: Instant,
+        conn: ConnId,
         attach: &AttachSession,
     ) -> Option<Instant> {
         let from = *self.claims.takeovers_from.get_or_insert(now + TAKEOVER_DELAY);
-        if from <= now || matches!(attach.claim, Some(SessionClaim::Replay(_))) {
+        if matches!(attach.claim, Some(SessionClaim::Replay(_))) {
+            return None;
+        }
+        self.claims.delayed.remove(&attach.name[..]);
+        if from <= now {
             return None;
         }
         let session = self.id_of(&attach.name).and_then(|id| self.get(id));
         let is_replayed = session.is_some_and(|session| session.claim == ClaimState::Replayed);
-        (is_replayed || self.claims.contains(&attach.name)).then_some(from)
+        (is_replayed || self.claims.contains(&attach.name)).then(|| {
+            self.claims.delayed.insert(Box::from(&attach.name[..]), conn);
+            from
+        })
+    }
+
+    /// Ends the wait of a delayed attach. Returns `false` if a later attach has replaced it, which it
+    /// must not displace.
+    pub(crate) fn end_takeover_delay(&mut self, conn: ConnId, name: &[u8]) -> bool {
+        self.claims.delayed.get(name) == Some(&conn) && self.claims.delayed.remove(name).is_some()
     }
 
     /// Checks that a replayed claim is the last one of its session, and that nothing has happened

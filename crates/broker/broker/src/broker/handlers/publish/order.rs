@@ -6,15 +6,15 @@
 
 use std::sync::MutexGuard;
 
-use broker_api::{AttachSession, ConnId, DetachSession, Message};
+use broker_api::{AttachSession, ConnId, DetachSession, Message, RequestError};
 use model::record::Address;
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::session::will::has_will;
 use crate::broker::state::BrokerState;
-use crate::context::EventContext;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
+use crate::context::{Context, EventContext};
 use crate::event::{OrderEvent, TimerEvent};
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::PendingPublish;
@@ -133,10 +133,15 @@ impl BrokerHandle {
             OrderEvent::Release(conn) => self.continue_release(cx, conn),
             OrderEvent::Attach(delayed) => {
                 let (reply_to, attach) = *delayed;
-                let is_open = self.broker.lock().connections.get(reply_to.conn).is_some();
-                if is_open {
+                let mut state = self.broker.lock();
+                let is_last = state.sessions.end_takeover_delay(reply_to.conn, &attach.name);
+                let is_open = state.connections.get(reply_to.conn).is_some();
+                drop(state);
+                if is_open && is_last {
                     self.attach_in_order(cx, reply_to, attach);
                     self.run_deferred(cx);
+                } else if is_open {
+                    cx.reject(reply_to, RequestError::Locked);
                 }
             }
             OrderEvent::PublishWills { conn, session, wills } => {
@@ -196,7 +201,7 @@ impl BrokerHandle {
         attach: AttachSession,
     ) {
         let mut state = self.broker.lock();
-        if let Some(at) = state.sessions.takeover_time(cx.now.instant, &attach) {
+        if let Some(at) = state.sessions.takeover_time(cx.now.instant, reply_to.conn, &attach) {
             // A disconnect removes this entry, which cancels the attach.
             state.connections.register(reply_to.conn);
             state.timers.schedule(cx, at, TimerEvent::Attach(Box::new((reply_to, attach))));
