@@ -23,6 +23,7 @@ use crate::publish::broadcast::Barrier;
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::{PendingCreate, PendingFlush, PendingPublish};
 use crate::publish::pending_relay::RelayEvent;
+use crate::publish::reorder::Publisher;
 use crate::publish::write::PendingWrite;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::retained::RetainedEvent;
@@ -106,7 +107,7 @@ pub(crate) enum EventKind {
     /// The next slice of a batch of this log can be delivered.
     ResumeFanOut(storage::LogId),
     /// More messages of this publisher are ready to enter their queues.
-    ResumeOrdered(ConnId),
+    ResumeOrdered(Publisher),
     /// A delayed message that is due at `at_ms` is durable.
     DelayedStored {
         reply_to: ReplyTo,

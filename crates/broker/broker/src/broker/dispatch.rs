@@ -284,8 +284,8 @@ impl BrokerHandle {
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
             EventKind::Order(event) => self.on_order_event(cx, event),
             EventKind::Broadcast(event) => self.on_broadcast_event(cx, event),
-            EventKind::ResumeOrdered(conn) => {
-                broker.lock().delivery_handler().release_in_order(cx, conn)
+            EventKind::ResumeOrdered(publisher) => {
+                broker.lock().delivery_handler().release_in_order(cx, publisher)
             }
             EventKind::DelayedStored { reply_to, at_ms } => {
                 let state = &mut *broker.lock();

@@ -17,6 +17,7 @@ use crate::context::message::stored_record;
 use crate::context::sink::ReplyTo;
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::{PendingPublish, PublishOptions};
+use crate::publish::reorder::SlotId;
 use crate::queues::dispatch::QueueTarget;
 use crate::routing::router::Route;
 
@@ -44,7 +45,7 @@ pub(crate) struct BatchedPublish {
     /// The queues that get a reference to the record. Only a record in a spool has any.
     pub(crate) queues: Vec<QueueTarget>,
     /// See [`PendingPublish::reorder_slot`].
-    pub(crate) reorder_slot: Option<u64>,
+    pub(crate) reorder_slot: Option<SlotId>,
     /// See [`PendingPublish::report_queue_drops`].
     pub(crate) report_queue_drops: bool,
 }

@@ -16,6 +16,7 @@ use crate::context::ids::SessionId;
 use crate::context::message::{detached, detached_address};
 use crate::context::sink::ReplyTo;
 use crate::publish::order::WriteTicket;
+use crate::publish::reorder::SlotId;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTarget;
 use crate::routing::router::{Route, count_receivers};
@@ -61,7 +62,7 @@ pub(crate) struct PendingPublish {
     pub(crate) principal: Option<Arc<Principal>>,
     /// The slot in the publisher's reorder buffer, if the message must keep its order on the way
     /// into queues.
-    pub(crate) reorder_slot: Option<u64>,
+    pub(crate) reorder_slot: Option<SlotId>,
     /// The write's entry in the publisher's order, if subscribers get the message on commit.
     pub(crate) ticket: Option<WriteTicket>,
     /// The message was delivered before the commit, so only the log's readers remain to be woken.

@@ -6,6 +6,7 @@ use broker_api::{AtomicPublished, DeliveryTag, Message, Settlement};
 
 use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
+use crate::publish::reorder::SlotId;
 use crate::queues::clients::UnackedDelivery;
 
 /// The part of an atomic write that the worker of its publisher completes.
@@ -19,7 +20,7 @@ pub(crate) struct PendingAtomic {
     pub(crate) first_due_ms: Option<i64>,
     /// The last slot in the publisher's reorder buffer and the reply that it sends, unless one of the
     /// publishes replies.
-    pub(crate) reply: Option<(u64, AtomicPublished)>,
+    pub(crate) reply: Option<(SlotId, AtomicPublished)>,
     /// The message and the options of a single publish, which can block if its write fails.
     pub(crate) retry: Option<(Arc<Message>, PublishOptions)>,
 }

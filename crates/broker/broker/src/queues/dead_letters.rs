@@ -474,6 +474,19 @@ impl Queues {
         }
     }
 
+    /// Drops and counts the stored dead letters of a deleted queue that still wait.
+    pub(crate) fn drop_dead_letters(&mut self, cx: &impl Context, id: QueueId) {
+        let waiting = self.dead_letters.of_worker(cx.worker_of(id.log()));
+        let is_own =
+            |dead: &PendingDeadLetter| dead.queue == id && dead.entry.queue_offset().is_some();
+        let dropped: Vec<_> = waiting.extract_if(.., |_, dead| is_own(dead)).collect();
+        self.dead_letters.count -= dropped.len();
+        for (_, dead) in dropped {
+            count_lost_dead_letter(cx, &dead);
+            self.release(id, &dead.entry);
+        }
+    }
+
     /// Settles a dead letter that has no destination, and counts it as lost.
     pub(crate) fn discard_dead_letter(
         &mut self,

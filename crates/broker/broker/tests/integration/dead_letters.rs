@@ -309,6 +309,26 @@ fn dead_letters_of_long_queue_arrive_in_order() {
 }
 
 #[test]
+fn transient_dead_letter_does_not_overtake_a_persistent_one() {
+    let mut broker = TestBroker::new();
+    declare(&mut broker, 1, queue("dead", true));
+    create_queue(&mut broker, "q", QueueOptions { message_ttl_ms: Some(1000), ..to("dead") });
+    // The last persistent message is followed by more transient ones than can be in flight.
+    for n in 0..3000 {
+        let guarantee = if n < 1500 && n % 2 == 0 { AtLeastOnce } else { AtMostOnce };
+        send(&mut broker, "q", &n.to_string(), guarantee);
+    }
+    broker.advance(ms(1000));
+    for _ in 0..20 {
+        broker.advance(ms(10));
+    }
+    assert_eq!(broker.stats().dead_lettered, 3000);
+    let expected: Vec<String> = (0..3000).map(|n| n.to_string()).collect();
+    assert_eq!(drain(&mut broker, "dead"), expected);
+    assert_eq!(pull(&mut broker.restarted(), 1, "q"), None);
+}
+
+#[test]
 fn dead_letter_is_published_when_auto_delete_queue_is_deleted_first() {
     for (number, durable) in [(2, false), (3, false), (2, true), (3, true)] {
         let mut broker = TestBroker::new();
@@ -378,6 +398,7 @@ fn deletion_releases_dead_letters_that_keep_the_disk_full() {
     broker.request(conn(1), QueueRequest::Delete(delete));
     (0..400).for_each(|_| broker.advance(ms(100)));
     assert!(engine.bounds(log).is_none());
+    assert_eq!(broker.stats().dead_letters_lost, 1);
 }
 
 #[test]

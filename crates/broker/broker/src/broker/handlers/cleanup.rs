@@ -126,6 +126,9 @@ impl QueueHandler<'_> {
                 .full_since
                 .is_some_and(|since| since + FULL_STORAGE_WAIT <= cx.now.instant);
             if (!is_waiting || has_timed_out) && cx.work.spend(RESOURCE_STEPS) {
+                if is_waiting {
+                    self.queues.drop_dead_letters(cx, id);
+                }
                 cx.submit_detached(drop_ops(cx, id), WriteMode::Durable);
                 continue;
             }

@@ -148,7 +148,7 @@ impl BrokerHandle {
             };
             if let Some(mut pending) = delivered {
                 reply_to_publisher(cx, &pending, pending.request_id());
-                self.on_dead_letter_written(cx, &mut pending, Ok(()));
+                self.finish_dead_letter(cx, &mut pending);
             }
         }
         if let Some((message, was_hidden)) = sets

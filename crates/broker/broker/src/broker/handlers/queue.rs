@@ -33,7 +33,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::{allocate_log, catalog_ops};
 use crate::limits::owners::OwnedKind;
 use crate::publish::pending::PendingPublish;
-use crate::publish::reorder::ReorderBuffers;
+use crate::publish::reorder::{Publisher, ReorderBuffers};
 use crate::queues::clients::WINDOW_BYTES;
 use crate::queues::dispatch::{PushResult, QueueTargets, start_queue_ttl};
 use crate::queues::entry::QueueEntry;
@@ -408,7 +408,8 @@ pub(crate) fn select_queues(
     message: &mut Message,
 ) -> Result<QueueTargets, RequestError> {
     let budget = cx.shared.resources.budget();
-    let must_wait = message.publisher.is_some_and(|conn| reorder.must_wait(conn, budget));
+    let publisher = message.publisher.map(Publisher::Client);
+    let must_wait = publisher.is_some_and(|client| reorder.must_wait(client, budget));
     let targets = queues.select_targets(routed, message)?;
     if targets.has_ttl {
         start_queue_ttl(cx, &mut message.record);

@@ -30,6 +30,7 @@ use crate::context::tables::write_error;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::publish::pending::{AtomicRole, PendingPublish, PublishOptions};
 use crate::publish::pending_atomic::PendingAtomic;
+use crate::publish::reorder::Publisher;
 use crate::publish::write::WriteEffect;
 use crate::queues::dispatch::{QueueGrowth, QueueTargets};
 use crate::queues::push_settles;
@@ -297,9 +298,9 @@ impl BrokerHandle {
     ) {
         let conn = pending.reply_to.conn;
         {
-            let reorder = &mut self.broker.lock().reorder;
-            write.publishes().for_each(|one| one.reorder_slot = Some(reorder.reserve(conn)));
-            pending.reply = reply.map(|reply| (reorder.reserve(conn), reply));
+            let (reorder, client) = (&mut self.broker.lock().reorder, Publisher::Client(conn));
+            write.publishes().for_each(|one| one.reorder_slot = Some(reorder.reserve(client)));
+            pending.reply = reply.map(|reply| (reorder.reserve(client), reply));
         }
         write.effect = WriteEffect::Atomic(Box::new(pending));
         self.submit_in_order(cx, Some(conn), write, cx.worker);
@@ -320,7 +321,7 @@ impl BrokerHandle {
             atomic: Some(AtomicRole::Reply(Box::new(result))),
             ..PendingPublish::unstored(Arc::new(message), Arc::default(), Vec::new())
         };
-        state.delivery_handler().complete_reorder_slot(cx, conn, slot, Some(Box::new(reply)));
+        state.delivery_handler().complete_reorder_slot(cx, slot, Some(Box::new(reply)));
     }
 
     /// Returns the deliveries of a failed write to their connection, and blocks or rejects it.
@@ -342,7 +343,7 @@ impl BrokerHandle {
                 orphans.into_iter().map(|orphan| (orphan, Settlement::Requeue)),
             );
             if let Some((slot, _)) = write.reply {
-                state.delivery_handler().complete_reorder_slot(cx, conn, slot, None);
+                state.delivery_handler().complete_reorder_slot(cx, slot, None);
             }
         }
         let (reply_to, rejection) = (Some(write.reply_to), write_error(error));

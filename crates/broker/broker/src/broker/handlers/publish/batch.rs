@@ -22,6 +22,7 @@ use crate::context::sink::{ConnectionSink, ReplyTo};
 use crate::publish::batch::{BatchedPublish, PendingBatch};
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::PublishOptions;
+use crate::publish::reorder::Publisher;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
 use crate::routing::target::LOG_DEFAULT_MODE;
@@ -167,7 +168,8 @@ impl BrokerHandle {
             retry_sequence,
             reports_position,
             queues,
-            reorder_slot: is_queued.then(|| self.broker.lock().reorder.reserve(conn)),
+            reorder_slot: is_queued
+                .then(|| self.broker.lock().reorder.reserve(Publisher::Client(conn))),
             report_queue_drops: options.report_queue_drops,
         };
         self.batch.push(log, subject, publish);

@@ -45,8 +45,8 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         pending: Box<PendingPublish>,
     ) {
-        if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
-            self.broker.lock().delivery_handler().complete_reorder_slot(cx, conn, slot, None);
+        if let Some(slot) = pending.reorder_slot {
+            self.broker.lock().delivery_handler().complete_reorder_slot(cx, slot, None);
         }
         if let Some((_, queued)) = pending.queued_record() {
             settle_duplicate(cx, &pending.durable, queued);

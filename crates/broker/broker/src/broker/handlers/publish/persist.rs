@@ -27,6 +27,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::publish::pending::{AtomicRole, PendingPublish, PublishOptions};
+use crate::publish::reorder::Publisher;
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
@@ -180,8 +181,9 @@ impl BrokerHandle {
         }
         let is_queued = pending.durable.len() + pending.transient.len() > 0;
         let needs_ordering = must_wait || (is_queued && !delivered && !ops.is_empty());
-        pending.reorder_slot =
-            conn.filter(|_| needs_ordering).map(|conn| self.broker.lock().reorder.reserve(conn));
+        let source = pending.dead_letter.as_ref().map(|dead| Publisher::Queue(dead.queue));
+        let source = source.or(conn.map(Publisher::Client)).filter(|_| needs_ordering);
+        pending.reorder_slot = source.map(|source| self.broker.lock().reorder.reserve(source));
         // A write for which other messages wait must not be a lazy one.
         if !persistent && !captured && (pending.reorder_slot.is_some() || !delivered) {
             write.mode = WriteMode::Durable;
@@ -216,7 +218,7 @@ impl BrokerHandle {
             reply_to_publisher(cx, &pending, request_id);
         }
         if !has_write {
-            return self.on_dead_letter_unstored(cx, &mut pending);
+            return self.finish_dead_letter(cx, &mut pending);
         }
         self.on_dead_letter_submitted(&pending);
         let publisher = publisher_of(cx, &pending.message);

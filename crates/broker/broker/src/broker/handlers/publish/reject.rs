@@ -213,7 +213,7 @@ impl BrokerHandle {
         };
         let (reply_to, rejection) = (pending.reply_to, write_error(&error));
         if pending.dead_letter.is_some() {
-            self.on_dead_letter_written(cx, &mut pending, Err(&error));
+            self.broker.lock().delivery_handler().on_dead_letter_failed(cx, &mut pending, &error);
         } else {
             if matches!(error, SubmitError::Limit(_)) && is_unconfirmed_upload(&pending) {
                 cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
@@ -242,8 +242,8 @@ impl BrokerHandle {
                 self.handle_no_capacity(cx, routed, options, rejection);
             }
         }
-        if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
-            self.broker.lock().delivery_handler().complete_reorder_slot(cx, conn, slot, None);
+        if let Some(slot) = pending.reorder_slot {
+            self.broker.lock().delivery_handler().complete_reorder_slot(cx, slot, None);
         }
     }
 

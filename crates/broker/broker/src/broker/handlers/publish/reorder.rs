@@ -1,6 +1,5 @@
 //! Puts messages into their queues in the order in which each publisher sent them.
 
-use broker_api::ConnId;
 use model::log_throttle::LogThrottle;
 
 use super::reply::reply_to_publisher;
@@ -9,6 +8,7 @@ use crate::context::EventContext;
 use crate::context::metrics::add;
 use crate::event::EventKind;
 use crate::publish::pending::{AtomicRole, PendingPublish};
+use crate::publish::reorder::{Publisher, SlotId};
 use crate::queues::dispatch::PushResult;
 use crate::queues::entry::QueueEntry;
 use crate::request_context::RequestContext;
@@ -25,8 +25,8 @@ impl DeliveryHandler<'_> {
         cx: &mut RequestContext<'_>,
         mut pending: Box<PendingPublish>,
     ) -> Option<Box<PendingPublish>> {
-        if let (Some(conn), Some(slot)) = (pending.conn(), pending.reorder_slot) {
-            self.complete_reorder_slot(cx, conn, slot, Some(pending));
+        if let Some(slot) = pending.reorder_slot {
+            self.complete_reorder_slot(cx, slot, Some(pending));
             return None;
         }
         self.fill_queues(cx, &mut pending);
@@ -38,28 +38,31 @@ impl DeliveryHandler<'_> {
     pub(super) fn complete_reorder_slot(
         &mut self,
         cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        slot: u64,
+        slot: SlotId,
         pending: Option<Box<PendingPublish>>,
     ) {
         let pending = pending.map(|pending| {
             let bytes = pending.size();
             (pending, bytes)
         });
-        self.reorder.complete(conn, slot, pending);
+        self.reorder.complete(slot, pending);
         self.queues.set_reorder_bytes(self.reorder.bytes());
-        self.release_in_order(cx, conn);
+        self.release_in_order(cx, slot.publisher);
     }
 
     /// Moves a publisher's in-order messages into their queues, up to the limit per iteration.
-    pub(crate) fn release_in_order(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+    pub(crate) fn release_in_order(&mut self, cx: &mut RequestContext<'_>, publisher: Publisher) {
         for _ in 0..REORDER_RELEASE_MAX {
-            let Some(mut pending) = self.reorder.next(conn) else { return };
+            let Some(mut pending) = self.reorder.next(publisher) else { return };
             self.queues.set_reorder_bytes(self.reorder.bytes());
             self.fill_queues(cx, &mut pending);
             reply_to_publisher(cx, &pending, pending.request_id());
+            if pending.dead_letter.is_some() {
+                self.finish_dead_letter(cx, &mut pending);
+                self.queues.retry_dead_letters(cx);
+            }
         }
-        cx.post(cx.worker, EventKind::ResumeOrdered(conn));
+        cx.post(cx.worker, EventKind::ResumeOrdered(publisher));
     }
 
     /// Puts a message into its queues now, and notes in it whether one of them rejected it.

@@ -202,8 +202,8 @@ impl BrokerHandle {
     /// Removes the records of a failed write from the order of their publisher.
     fn abandon(&mut self, cx: &mut RequestContext<'_>, mut records: Vec<PendingRecord>) {
         for publish in records.iter_mut().filter_map(|record| record.commit.as_publish()) {
-            if let Some((conn, slot)) = publish.conn().zip(publish.reorder_slot) {
-                self.broker.lock().delivery_handler().complete_reorder_slot(cx, conn, slot, None);
+            if let Some(slot) = publish.reorder_slot {
+                self.broker.lock().delivery_handler().complete_reorder_slot(cx, slot, None);
             }
             if let Some(ticket) = publish.ticket {
                 self.end_write(cx, ticket);

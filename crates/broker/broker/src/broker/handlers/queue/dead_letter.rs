@@ -16,6 +16,7 @@ use model::record::{Address, DEATHS_MAX, DeadLetterReason, Death, Record};
 use model::render;
 use storage::SubmitError;
 
+use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::route::{
     RoutedPublish, resolve_header_bindings, shared_route,
@@ -25,6 +26,7 @@ use crate::context::EventContext;
 use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::publish::pending::{PendingPublish, PublishOptions};
+use crate::publish::reorder::Publisher;
 use crate::queues::QueueEvent;
 use crate::queues::dead_letters::{PendingDeadLetter, count_lost_dead_letter};
 use crate::queues::entry::load_entry;
@@ -117,11 +119,13 @@ impl BrokerHandle {
                 });
             }
             let mut targets = select_queues(&state.queues, &state.reorder, cx, &queues, &mut copy);
-            // Unlike a publish, a dead letter can wait for space on a full disk.
-            if let Ok(targets) = &mut targets
-                && !copy.record.is_persistent()
-            {
-                state.queues.spill(targets);
+            if let Ok(targets) = &mut targets {
+                let budget = cx.shared.resources.budget();
+                targets.must_wait = state.reorder.must_wait(Publisher::Queue(dead.queue), budget);
+                // Unlike a publish, a dead letter can wait for space on a full disk.
+                if !copy.record.is_persistent() {
+                    state.queues.spill(targets);
+                }
             }
             targets
         };
@@ -169,40 +173,52 @@ impl BrokerHandle {
         }
     }
 
-    /// Handles the result of a dead letter's write.
-    pub(crate) fn on_dead_letter_written(
+    /// See [`DeliveryHandler::finish_dead_letter`].
+    pub(crate) fn finish_dead_letter(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &mut PendingPublish,
-        result: Result<(), &SubmitError>,
     ) {
-        let Some(dead) = pending.dead_letter.take().map(|dead| *dead) else { return };
-        let state = &mut *self.broker.lock();
-        state.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
-        match result {
-            Ok(()) => {
-                add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));
-                state.queues.reset_backoff(dead.queue);
-                state.queues.release(dead.queue, &dead.entry);
-            }
-            Err(_) if pending.delivered => {
-                state.queues.on_dead_letter_delivered(cx, &mut state.timers, &dead)
-            }
-            Err(error) => state.queues.on_dead_letter_failed(cx, &mut state.timers, dead, error),
+        if pending.dead_letter.is_some() {
+            self.broker.lock().delivery_handler().finish_dead_letter(cx, pending);
+        }
+    }
+}
+
+impl DeliveryHandler<'_> {
+    /// Releases the original of a dead letter whose copy has entered its queues, and is stored if it
+    /// needs a write.
+    pub(crate) fn finish_dead_letter(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: &mut PendingPublish,
+    ) {
+        let Some(dead) = pending.dead_letter.take() else { return };
+        if pending.appended().is_some() {
+            self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
+            add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));
+            self.queues.reset_backoff(dead.queue);
+            self.queues.release(dead.queue, &dead.entry);
+        } else if pending.is_unrouted() {
+            self.queues.discard_dead_letter(cx, self.timers, &dead);
+        } else {
+            self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
         }
     }
 
-    /// Finishes a dead letter whose copy needs no storage write.
-    pub(crate) fn on_dead_letter_unstored(
+    /// Retries a dead letter whose write has failed, unless its copy is already in its queues.
+    pub(crate) fn on_dead_letter_failed(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &mut PendingPublish,
+        error: &SubmitError,
     ) {
-        let Some(dead) = pending.dead_letter.take().map(|dead| *dead) else { return };
-        let state = &mut *self.broker.lock();
-        match pending.is_unrouted() {
-            true => state.queues.discard_dead_letter(cx, &mut state.timers, &dead),
-            false => state.queues.on_dead_letter_delivered(cx, &mut state.timers, &dead),
+        let Some(dead) = pending.dead_letter.take() else { return };
+        self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
+        if pending.delivered && pending.reorder_slot.is_none() {
+            self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
+        } else {
+            self.queues.on_dead_letter_failed(cx, self.timers, *dead, error);
         }
     }
 }
