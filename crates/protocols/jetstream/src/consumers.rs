@@ -232,6 +232,7 @@ pub(crate) async fn handle(
         ["INFO", stream, name] => {
             let target = Target::new(stream, name);
             let status = target.status(cx, ConsumerOperation::Describe).await?;
+            streams::check_name(&target.stream, status.partitions)?;
             Ok(info(&target.stream, &status, cx.unix_ms()))
         }
         ["DELETE", stream, name] => {
@@ -322,6 +323,9 @@ async fn list(cx: &mut TaskContext, stream: &str, names_only: bool, body: &[u8])
     let Reply::Consumers(page) = reply else {
         return Err(streams::failure(&stream, &reply, GENERAL));
     };
+    if let Some(first) = page.consumers.first() {
+        streams::check_name(&stream, first.partitions)?;
+    }
     let entry = |status: &ConsumerStatus| match names_only {
         true => String::from_utf8_lossy(&status.consumer.name).into(),
         false => info(&stream, status, cx.unix_ms()),

@@ -71,8 +71,14 @@ pub(crate) fn described(
         return Err(failure(name, &reply, ErrorCode::STREAM_GENERAL));
     };
     let details = page.partitions.pop().ok_or(ErrorCode::STREAM_NOT_FOUND)?;
-    match (name.suffix, details.declaration.partitions) {
-        (None, 1) | (Some(_), 2..) => Ok((StreamConfig::of(&details), details)),
+    check_name(name, details.declaration.partitions)?;
+    Ok((StreamConfig::of(&details), details))
+}
+
+/// Checks that a name has a partition if its stream has several, and only then.
+pub(crate) fn check_name(name: &StreamName, partitions: u32) -> Result<(), ApiError> {
+    match (name.suffix, partitions) {
+        (None, 1) | (Some(_), 2..) => Ok(()),
         (Some(_), _) => Err(ErrorCode::STREAM_NOT_FOUND.into()),
         (None, count) => Err(ErrorCode::STREAM_NOT_FOUND.with(format_args!(
             "stream not found: {name} has {count} partitions, which are the streams {name}:0 to \

@@ -179,6 +179,10 @@ pub struct ConsumerConfig {
     pub headers_only: bool,
     /// `true` if the consumer and its state survive a restart.
     pub is_stored: bool,
+    /// `true` if the clients take the partition for the whole stream. If the stream has several, the
+    /// consumer keeps its state and delivers nothing ([`PullEnd::PartitionsAdded`]), until a put clears
+    /// this setting. [`PutMode::Create`] can clear it too.
+    pub needs_single_partition: bool,
     /// The consumer is deleted after this many milliseconds without a subscriber, a pull request
     /// or an acknowledgement.
     pub inactive_ms: Option<u64>,
@@ -415,6 +419,8 @@ pub struct ConsumerPage {
 pub struct ConsumerStatus {
     /// The name.
     pub consumer: ConsumerName,
+    /// The number of partitions of its stream.
+    pub partitions: u32,
     /// The configuration.
     pub config: ConsumerConfig,
     /// The creation time as Unix time in milliseconds.
@@ -527,6 +533,9 @@ pub enum PullEnd {
     PinMismatch,
     /// The consumer was deleted.
     ConsumerDeleted,
+    /// See [`ConsumerConfig::needs_single_partition`]. The subscriber of a push consumer gets this
+    /// once, and no heartbeats afterward.
+    PartitionsAdded,
 }
 
 /// An event of a consumer that a protocol can publish ([`crate::Protocol::consumer_advisory`]).

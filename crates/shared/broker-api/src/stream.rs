@@ -289,8 +289,7 @@ impl fmt::Display for StreamViolation {
             Self::PermanentOption => "the retention policy and the deny options are permanent",
             Self::PermanentPartitions => {
                 "partitions can be added only to a stream that captures one subject, has no views, \
-                 was not created through the JetStream API, and has no JetStream consumer on its \
-                 only partition; delete such consumers, or create a new stream"
+                 and was not created through the JetStream API; create a new stream"
             }
             Self::Timestamp => "a timestamp is too far from the server's time for this stream",
             Self::TooFewReplicas => "fewer replicas are in sync than the stream requires",

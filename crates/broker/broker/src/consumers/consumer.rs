@@ -194,6 +194,12 @@ impl Consumer {
         }
     }
 
+    /// Returns `true` if the consumer delivers nothing, because its clients would miss the records of
+    /// the other partitions without noticing it.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.config.needs_single_partition && self.partitions > 1
+    }
+
     /// Returns `true` if a pull request or a subscriber wants records.
     pub(super) fn has_demand(&self) -> bool {
         !self.pulls.is_empty() || self.binding.is_some()
@@ -299,6 +305,10 @@ impl Consumer {
         }
         self.config_memory = consumer_memory(&self.name, &config);
         self.creator_check = None;
+        if self.is_stopped() {
+            // The next round binds the subscriber again, which restarts the heartbeats.
+            self.binding = None;
+        }
         let old = Arc::unwrap_or_clone(std::mem::replace(&mut self.config, Arc::new(config)));
         if !matches!(self.pull_selection(), PullSelection::Pinned(_)) {
             self.pin = None;
@@ -520,6 +530,7 @@ impl Consumer {
     pub(super) fn status(&self) -> ConsumerStatus {
         ConsumerStatus {
             consumer: self.name.clone(),
+            partitions: self.partitions,
             config: ConsumerConfig::clone(&self.config),
             created_ms: self.created_ms,
             delivered: ConsumerProgress {

@@ -17,6 +17,7 @@ use super::receivers::{ReceiverLookup, is_temporary};
 use super::{ConsumerEvent, ConsumerTimer, DeletedConsumer, SharedConsumers, StreamRules, rows};
 use crate::auth::principal::Principal;
 use crate::context::ids::ConsumerId;
+use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::timers::Timers;
@@ -120,7 +121,11 @@ impl SharedConsumers {
         match (existing, put.mode) {
             (Some(old), mode) => {
                 put.config.paused_until_ms = old.config.paused_until_ms;
-                if mode == PutMode::Create && *old.config != put.config {
+                let needs_single_partition = old.config.needs_single_partition;
+                if mode == PutMode::Create
+                    && *old.config
+                        != (ConsumerConfig { needs_single_partition, ..put.config.clone() })
+                {
                     return Err(RequestError::Exists);
                 }
                 old.check_update(&put.config)?;
@@ -393,16 +398,51 @@ impl SharedConsumers {
                 timers.schedule(cx, cx.now().instant, ConsumerTimer::Scan(log));
             }
             self.update_partition(log);
+            let name =
+                ConsumerName { stream: stream.name.clone(), partition: number, name: Bytes::new() };
+            if before.partitions != rules.partitions {
+                self.set_partitions(cx, &name, rules.partitions);
+            }
             if before.needs_cursors == rules.needs_cursors {
                 continue;
             }
-            let name =
-                ConsumerName { stream: stream.name.clone(), partition: number, name: Bytes::new() };
             let stored = self.of_partition(&name).filter(|(.., config)| config.is_stored);
             let consumers = stored.filter_map(|(id, ..)| Some((id, self.map.get(&id)?)));
             let ops =
                 consumers.map(|(id, consumer)| rows::cursor_op(id, consumer, rules.needs_cursors));
             cx.submit_detached(ops.collect(), WriteMode::Async);
+        }
+    }
+
+    /// Tells the consumers of a partition the new number of partitions of their stream, and stops
+    /// those that need a single one.
+    fn set_partitions(
+        &mut self,
+        cx: &impl EventContext<ConsumerEvent>,
+        partition: &ConsumerName,
+        partitions: u32,
+    ) {
+        let ids: Vec<ConsumerId> = self.of_partition(partition).map(|(id, ..)| id).collect();
+        let mut stopped = 0;
+        for id in ids {
+            let Some(consumer) = self.map.get_mut(&id) else { continue };
+            let was_stopped = consumer.is_stopped();
+            consumer.partitions = partitions;
+            if consumer.is_stopped() && !was_stopped {
+                // The round binds the subscriber again, and sends it the reason.
+                (consumer.binding, consumer.active_ms) = (None, cx.engine().clock_ms());
+                stopped += 1;
+                self.wake(cx, id);
+            }
+        }
+        if stopped > 0 {
+            add(&cx.counters().consumers_stopped, stopped);
+            tracing::warn!(
+                stream = ?String::from_utf8_lossy(&partition.stream),
+                consumers = stopped,
+                "stopped the consumers that would miss the records of an added partition; update \
+                 them as consumers of STREAM:0, and create consumers for the other partitions"
+            );
         }
     }
 

@@ -161,6 +161,7 @@ fn write_config(row: Writer, config: &ConsumerConfig) -> Writer {
             config.original_pace,
             matches!(config.mode, DeliveryMode::Push(_)),
             config.is_ordered_by_key,
+            config.needs_single_partition,
         ]);
     match &config.mode {
         DeliveryMode::Pull(pull) => {
@@ -206,7 +207,8 @@ fn read_config(row: &mut Reader) -> Result<ConsumerConfig, DecodeError> {
     let inactive_ms = row.optional_number()?;
     let paused_until_ms = row.optional_number()?.map(u64::cast_signed);
     let (max_rate, metadata) = (row.optional_number()?, row.bytes()?);
-    let [headers_only, original_pace, is_push, is_ordered_by_key] = row.flags()?;
+    let [headers_only, original_pace, is_push, is_ordered_by_key, needs_single_partition] =
+        row.flags()?;
     let mode = match is_push {
         true => DeliveryMode::Push(read_push(row)?),
         false => DeliveryMode::Pull(read_pull(row)?),
@@ -225,6 +227,7 @@ fn read_config(row: &mut Reader) -> Result<ConsumerConfig, DecodeError> {
         sample_percent,
         headers_only,
         is_stored: true,
+        needs_single_partition,
         inactive_ms,
         paused_until_ms,
         metadata,

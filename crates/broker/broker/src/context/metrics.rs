@@ -117,6 +117,8 @@ counters! {
     queue_length_dropped,
     /// Messages that exceeded a delivery limit.
     queue_delivery_limited,
+    /// JetStream consumers that have stopped because their stream got a second partition.
+    consumers_stopped,
     /// JetStream API requests that were answered with JSON.
     stream_api_calls,
     /// JetStream API requests that were answered with an error.

@@ -626,6 +626,8 @@ impl Config {
             sample_percent: self.sample_percent()?,
             headers_only: self.headers_only,
             is_stored: !self.mem_storage && !self.direct,
+            // Only such a stream has a name without a partition.
+            needs_single_partition: stream.partitions == 1,
             inactive_ms: nanos_to_ms(self.inactive_threshold),
             paused_until_ms: pause_time(self.pause_until.as_deref())?,
             metadata: compact(&stored, &["name"]),

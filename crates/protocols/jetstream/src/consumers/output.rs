@@ -82,7 +82,10 @@ pub fn output_headers(envelope: &ConsumerEnvelope, own: Bytes) -> Bytes {
             (100, "Idle Heartbeat")
         }
         ConsumerOutput::PullEnded { reason, records, bytes } => {
-            if !matches!(reason, PullEnd::NoRecords | PullEnd::ConsumerDeleted) {
+            if !matches!(
+                reason,
+                PullEnd::NoRecords | PullEnd::ConsumerDeleted | PullEnd::PartitionsAdded
+            ) {
                 fields.push(("Nats-Pending-Messages", text(*records)));
                 fields.push(("Nats-Pending-Bytes", text(*bytes)));
             }
@@ -93,6 +96,7 @@ pub fn output_headers(envelope: &ConsumerEnvelope, own: Bytes) -> Bytes {
                 PullEnd::Completed => (409, "Batch Completed"),
                 PullEnd::PinMismatch => (423, "Nats-Wrong-Pin-Id"),
                 PullEnd::ConsumerDeleted => (409, "Consumer Deleted"),
+                PullEnd::PartitionsAdded => (409, "Stream Has Several Partitions"),
             }
         }
     };

@@ -162,7 +162,8 @@ impl Reader for LocalReader<'_> {
                 PullEnd::TooLarge
                 | PullEnd::Completed
                 | PullEnd::PinMismatch
-                | PullEnd::ConsumerDeleted => Output::Failed(CopyError::Interrupted),
+                | PullEnd::ConsumerDeleted
+                | PullEnd::PartitionsAdded => Output::Failed(CopyError::Interrupted),
             },
         }
     }

@@ -11,7 +11,7 @@ use model::record::Record;
 
 use super::{Consumer, Effects, Phase, Pin, PushBinding};
 use crate::consumers::key_order::KeyHash;
-use crate::consumers::pending::PENDING_BYTES;
+use crate::consumers::pending::{NEVER, PENDING_BYTES};
 use crate::consumers::pulls::{FlowWindow, WaitingPull, next_heartbeat};
 use crate::consumers::reader::{ReadOutput, ReadPlan, ReadPosition, removals};
 use crate::consumers::receivers::{Receiver, ReceiverLookup, Receivers, address_of};
@@ -73,7 +73,9 @@ impl Consumer {
         if let Some(throttle) = &mut self.throttle {
             throttle.resume_ms.take_if(|resume_ms| *resume_ms <= clock_ms);
         }
-        if self.pulls.due_ms() <= clock_ms {
+        if self.is_stopped() {
+            self.end_all_pulls(round, PullEnd::PartitionsAdded);
+        } else if self.pulls.due_ms() <= clock_ms {
             self.handle_pull_deadlines(round);
         }
         let can_push = self.update_binding(round);
@@ -207,6 +209,15 @@ impl Consumer {
             }
             return false;
         };
+        if self.is_stopped() {
+            let binding = PushBinding { window: FlowWindow::default(), heartbeat_ms: NEVER };
+            if self.binding.replace(Box::new(binding)).is_none() {
+                let reason = PullEnd::PartitionsAdded;
+                let status = ConsumerOutput::PullEnded { reason, records: 0, bytes: 0 };
+                self.send_status(round.cx, &to, &receivers, status);
+            }
+            return false;
+        }
         let interval_ms = self.push_config().and_then(|push| push.heartbeat_ms);
         let heartbeat_ms = next_heartbeat(round.clock_ms, interval_ms);
         let new = || Box::new(PushBinding { window: FlowWindow::default(), heartbeat_ms });
@@ -597,11 +608,15 @@ impl Consumer {
         }
     }
 
+    fn end_all_pulls(&mut self, round: &mut Round<'_, impl Context>, reason: PullEnd) {
+        for pull in self.pulls.take_all() {
+            self.end_pull(round, pull, reason);
+        }
+    }
+
     /// Tells the receivers of a deleted consumer that it is gone.
     pub(in crate::consumers) fn announce_deletion(&mut self, round: &mut Round<'_, impl Context>) {
         self.round += 1;
-        for pull in self.pulls.take_all() {
-            self.end_pull(round, pull, PullEnd::ConsumerDeleted);
-        }
+        self.end_all_pulls(round, PullEnd::ConsumerDeleted);
     }
 }

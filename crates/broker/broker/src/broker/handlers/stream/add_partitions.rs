@@ -3,9 +3,7 @@
 //! Clients see the partitions only after their logs and the stream's row are durable, so a failed
 //! write loses no record and needs no rollback.
 
-use broker_api::{
-    AddPartitions, ConsumerName, Declared, Reply, RequestError, StreamRef, StreamViolation,
-};
+use broker_api::{AddPartitions, Declared, Reply, RequestError, StreamRef, StreamViolation};
 use catalog::Stream;
 use catalog::memory::stream_memory;
 use storage::{LogId, Op, WriteMode};
@@ -85,7 +83,6 @@ impl StreamHandler<'_> {
             || !options.metadata.is_empty()
             || security::is_service_stream(&stream.name)
             || !self.catalog.views_within(&stream.filters).is_empty()
-            || self.has_consumer_of_whole_stream(&stream)
         {
             return Err(PERMANENT);
         }
@@ -93,15 +90,6 @@ impl StreamHandler<'_> {
         let cursors = sessions * added * (CURSOR_BYTES + ROW_BYTES);
         self.admission().admit(cx, Lifetime::Shared, stream_memory(&[], added) + cursors)?;
         Ok(stream)
-    }
-
-    /// Returns `true` if a stored consumer reads a stream by its name alone, and would miss the records
-    /// of a second partition. Groups and copiers notice new partitions. The consumers of groups have no
-    /// metadata, and those of copiers are not stored.
-    fn has_consumer_of_whole_stream(&self, stream: &Stream) -> bool {
-        let first = ConsumerName { stream: stream.name.clone(), ..ConsumerName::default() };
-        let mut configs = self.consumers.of_partition(&first).map(|(.., config)| config);
-        stream.logs.len() == 1 && configs.any(|it| it.is_stored && !it.metadata.is_empty())
     }
 
     /// Makes the new logs partitions of their stream, unless it has changed in the meantime.
