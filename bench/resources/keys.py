@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Measures the memory of purged keys, and the time of requests to a large key-value bucket.
 
-    bench/resources/keys.py BINARY [--purged 10000000] [--keys 1000000] [--value-bytes 50]
+    bench/resources/keys.py BINARY [--purged 10000000] [--keys 1000000] [--value-bytes 50] [--values 1]
 
 The first part creates and purges keys while one older key stays, and prints the memory after each tenth. The second
 part fills a bucket, and prints the round-trip times of requests for random keys before and after a restart. The time of
-a purge includes one fsync, as that of a put does. A count of 0 skips its part.
+a purge includes one fsync, as that of a put does. A count of 0 skips its part. With more than one value per key, the
+stream of the second part has no limit per subject, and the values of a key lie far apart.
 """
 
 import argparse
@@ -56,14 +57,19 @@ def key(number):
     return f"{number % 1000}.{number}"
 
 
+def open_bucket(server, options):
+    return RawBucket(server, max_msgs_per_subject=1 if options.values == 1 else -1)
+
+
 def print_times(server, options, label):
     keys = [key(number) for number in random.sample(range(options.keys), min(REQUESTS, options.keys))]
-    with RawBucket(server) as bucket:
+    with open_bucket(server, options) as bucket:
         requests = {
             "info": lambda _: bucket.state()["num_subjects"] == options.keys,
             "watch": lambda name: len(bucket.watch(name)) == options.value_bytes,
-            "purge": lambda name: bucket.purge(name) == 1,
-            "put": lambda name: bucket.put([name], options.value_bytes) == 1,
+            "purge": lambda name: bucket.purge(name) == options.values,
+            "info after purges": lambda _: bucket.state()["num_subjects"] == options.keys - len(keys),
+            "put": lambda name: bucket.put([name] * options.values, options.value_bytes) == options.values,
         }
         for kind, request in requests.items():
             times = []
@@ -76,8 +82,8 @@ def print_times(server, options, label):
 
 def large_bucket(server, options):
     print(f"| Request with {options.keys:,} keys | Median ms | Maximum ms |\n|---|---|---|")
-    with RawBucket(server) as bucket:
-        bucket.put([key(number) for number in range(options.keys)], options.value_bytes)
+    with open_bucket(server, options) as bucket:
+        bucket.put([key(number) for number in range(options.keys)] * options.values, options.value_bytes)
     print_times(server, options, "")
     server.stop()
     server.start()
@@ -90,6 +96,7 @@ def main():
     parser.add_argument("--purged", type=int, default=10_000_000)
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--value-bytes", type=int, default=50)
+    parser.add_argument("--values", type=int, default=1)
     options = parser.parse_args()
     os.environ["ROBUST_SERVER_BIN"] = os.path.abspath(options.binary)
     for part, count in (purged_keys, options.purged), (large_bucket, options.keys):

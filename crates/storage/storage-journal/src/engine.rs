@@ -390,6 +390,10 @@ impl Engine for JournalEngine {
         self.read_state.reader(log).query().subject_count(log)
     }
 
+    fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
+        self.read_state.reader(log).query().note_purged(log, subject, range);
+    }
+
     fn subjects(
         &self,
         log: LogId,

@@ -134,6 +134,10 @@ impl Engine for RocksDbEngine {
         self.shared.query().subject_count(log)
     }
 
+    fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
+        self.shared.query().note_purged(log, subject, range);
+    }
+
     fn subjects(
         &self,
         log: LogId,

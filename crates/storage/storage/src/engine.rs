@@ -876,6 +876,10 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// Returns [`ReadError`] if a data file is unreadable.
     fn subject_count(&self, log: LogId) -> Result<u64, ReadError>;
 
+    /// Tells the engine that a committed write has deleted all records of a subject in `range`, which
+    /// ends with one of them. It saves later queries a search, and an engine can ignore it.
+    fn note_purged(&self, _log: LogId, _subject: &Subject, _range: Range<Offset>) {}
+
     /// Returns a lower bound on the offset of the first record appended at or after `clock_ms` on
     /// the engine clock, or the log end if there is none.
     ///

@@ -186,6 +186,10 @@ impl Engine for MemoryEngine {
         self.query().subject_count(log)
     }
 
+    fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
+        self.query().note_purged(log, subject, range);
+    }
+
     fn subjects(
         &self,
         log: LogId,

@@ -225,6 +225,10 @@ impl Engine for TenantEngine {
         self.engine.subject_count(self.log(log))
     }
 
+    fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
+        self.engine.note_purged(self.log(log), subject, range);
+    }
+
     fn subjects(
         &self,
         log: LogId,
@@ -294,16 +298,16 @@ impl Engine for TenantEngine {
     }
 
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
-        let prefix = self.key(table, b"");
-        let rows = self.engine.scan(ROWS, &self.key(table, from), limit);
-        let own = rows.into_iter().take_while(|(key, _)| key.starts_with(&prefix));
-        own.map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
+        let (prefix, from) = (self.key(table, b""), self.key(table, from));
+        let scan = |limit| self.engine.scan(ROWS, &from, limit);
+        let own = scan_while(limit, scan, |(key, _)| key.starts_with(&prefix));
+        own.into_iter().map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
     }
 
     fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
-        let prefix = self.cursor(b"");
-        let cursors = self.engine.cursors(&self.cursor(from), limit);
-        let own = cursors.into_iter().take_while(|(name, ..)| name.starts_with(&prefix));
+        let (prefix, from) = (self.cursor(b""), self.cursor(from));
+        let scan = |limit| self.engine.cursors(&from, limit);
+        let own = scan_while(limit, scan, |(name, ..)| name.starts_with(&prefix)).into_iter();
         own.map(|(name, log, state)| (name.slice(prefix.len()..), Self::own_log(log), state))
             .collect()
     }
@@ -337,6 +341,26 @@ impl Engine for TenantEngine {
     }
 }
 
+/// Returns up to `limit` items of a scan of the shared engine, until the first that is not `is_own`.
+///
+/// The scan is repeated with a growing limit. With the full one, every scan of a small table would
+/// copy the rows of the tenants behind it, and opening all tenants would take quadratic time.
+fn scan_while<T>(
+    limit: usize,
+    mut scan: impl FnMut(usize) -> Vec<T>,
+    is_own: impl Fn(&T) -> bool,
+) -> Vec<T> {
+    let mut attempt = limit.min(4);
+    loop {
+        let mut items = scan(attempt);
+        items.truncate(items.partition_point(&is_own));
+        if items.len() < attempt || attempt == limit {
+            return items;
+        }
+        attempt = attempt.saturating_mul(16).min(limit);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -365,6 +389,20 @@ mod tests {
     #[test]
     fn tenant_engine_passes_conformance_suite() {
         suite::run(tenant_between_others);
+    }
+
+    #[test]
+    fn scan_reads_few_items_of_other_tenants() {
+        for (own, limit) in [(0, 10_000), (4, 10_000), (100, 10_000), (100, 70), (100, 0)] {
+            let mut read = 0;
+            let scan = |limit| {
+                read += limit;
+                Vec::from_iter(0..limit)
+            };
+            let items = scan_while(limit, scan, |item| *item < own);
+            assert_eq!(items, Vec::from_iter(0..own.min(limit)));
+            assert!(read <= 4 + 18 * own, "{read} items were read for {own}");
+        }
     }
 
     #[test]

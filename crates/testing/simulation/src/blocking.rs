@@ -167,6 +167,7 @@ impl Engine for TurnTakingEngine {
         fn read_isolated(log: LogId, from: Offset, max_bytes: usize, isolation: storage::Isolation)
             -> Result<Vec<StoredBatch>, ReadError>;
         fn producers(log: LogId) -> Vec<storage::ProducerStatus>;
+        fn note_purged(log: LogId, subject: &Subject, range: Range<Offset>);
         fn bounds(log: LogId) -> Option<Bounds>;
         fn seek(log: LogId, timestamp_ms: i64) -> Result<Option<(Offset, i64)>, ReadError>;
         fn last(log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError>;

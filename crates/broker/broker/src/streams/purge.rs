@@ -31,6 +31,8 @@ pub(crate) struct PendingPurge {
     then: AfterPurge,
     steps: VecDeque<PurgeStep>,
     removed: u64,
+    /// The page that is being deleted, if it has a single subject, for [`Engine::note_purged`].
+    last_page: Option<PurgedRange>,
     /// The next action, or `None` if a load must find it.
     planned: Option<Result<PurgePage, RequestError>>,
 }
@@ -68,7 +70,14 @@ impl PendingPurge {
             })
         });
         let steps = steps.collect();
-        Self { reply_to, then: AfterPurge::Delete(id, subjects), steps, removed: 0, planned }
+        Self {
+            reply_to,
+            then: AfterPurge::Delete(id, subjects),
+            steps,
+            removed: 0,
+            last_page: None,
+            planned,
+        }
     }
 
     /// Creates a purge of the matching records below an offset, which ends with the given reply.
@@ -80,7 +89,14 @@ impl PendingPurge {
         reply: Reply,
     ) -> Self {
         let steps = [PurgeStep::Matching { log, filter, range: 0..below, left: u64::MAX }].into();
-        Self { reply_to, then: AfterPurge::Send(Box::new(reply)), steps, removed: 0, planned: None }
+        Self {
+            reply_to,
+            then: AfterPurge::Send(Box::new(reply)),
+            steps,
+            removed: 0,
+            last_page: None,
+            planned: None,
+        }
     }
 
     /// Creates a purge of a subject's records below an offset, for which no client waits.
@@ -92,6 +108,9 @@ impl PendingPurge {
     /// Returns the next operation and the number of records that it deletes.
     fn next(&mut self, engine: &dyn Engine) -> Result<Option<(Op, u64)>, RequestError> {
         let failed = |error| read_error(&error);
+        if let Some(PurgedRange { log, subject, range }) = self.last_page.take() {
+            engine.note_purged(log, &subject, range);
+        }
         while let Some(step) = self.steps.pop_front() {
             match step {
                 PurgeStep::Below { log, first } => {
@@ -134,6 +153,9 @@ impl PendingPurge {
                     };
                     let Some(last) = found.last() else { continue };
                     let removed = found.len() as u64;
+                    let range_of =
+                        |subject| PurgedRange { log, subject, range: range.start..last + 1 };
+                    self.last_page = filter.as_literal().map(range_of);
                     let (range, left) = (last + 1..range.end, left.saturating_sub(removed));
                     if left > 0 && !range.is_empty() {
                         self.steps.push_front(PurgeStep::Matching { log, filter, range, left });
@@ -154,7 +176,14 @@ impl PendingPurge {
         selector: PurgeSelector,
     ) -> Result<Self, RequestError> {
         let steps = plan_purge(engine, &source, selector)?;
-        Ok(Self { reply_to, then: AfterPurge::Reply(source), steps, removed: 0, planned: None })
+        Ok(Self {
+            reply_to,
+            then: AfterPurge::Reply(source),
+            steps,
+            removed: 0,
+            last_page: None,
+            planned: None,
+        })
     }
 
     /// Finds or submits the next page, or replies if the purge is complete or has failed.
@@ -189,6 +218,7 @@ impl PendingPurge {
                 self.removed += records;
                 add(&cx.counters().purged, usize::try_from(records).unwrap_or(usize::MAX));
                 cx.submit(vec![op], WriteMode::Durable, cx.worker(), move |result| {
+                    self.last_page.take_if(|_| result.is_err());
                     self.planned = result.err().map(|error| Err(write_error(&error)));
                     StreamEvent::Purge(Box::new(self))
                 });
@@ -232,6 +262,14 @@ impl PendingPurge {
         };
         Ok(PurgePage::Done { first })
     }
+}
+
+/// A range of a log in which a page has all records of a subject.
+#[derive(Debug)]
+struct PurgedRange {
+    log: LogId,
+    subject: Subject,
+    range: Range<u64>,
 }
 
 /// The next action of a purge.

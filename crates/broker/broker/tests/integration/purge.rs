@@ -8,6 +8,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::DeliveryGuarantee;
 
+use storage::LogId;
 use storage::batch::BatchHeader;
 
 use crate::harness::{TestBroker, conn};
@@ -79,6 +80,16 @@ fn purge_by_filter_keeps_requested_newest_records() {
     let which = PurgeSelector::Matching { filter: filter("#"), below: None, keep: 2 };
     assert_eq!(purge(&mut broker, "t", which).unwrap().records, 4);
     assert_eq!(visible(&mut broker, "t"), ["a3", "b3"]);
+}
+
+#[test]
+fn purge_of_one_subject_excludes_its_range_from_later_searches() {
+    let mut broker = filled(5_000);
+    let which = PurgeSelector::Matching { filter: filter("t/b"), below: None, keep: 2 };
+    assert_eq!(purge(&mut broker, "t", which).unwrap().records, 4_998);
+    let subject = filter("t/b").as_literal().unwrap();
+    let span = (1..100).find_map(|log| broker.engine.subject(LogId(log), &subject).unwrap());
+    assert_eq!(span.map(|span| (span.first, span.last)), Some((9_996, 9_999)));
 }
 
 #[test]

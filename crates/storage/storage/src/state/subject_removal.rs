@@ -45,6 +45,16 @@ impl<P: Location> Log<P> {
         Some(older.chain(last).filter(|offset| !self.is_removed(*offset)))
     }
 
+    /// Returns the slot of a subject whose offsets are unknown, if the removal of all its records in
+    /// `range` proves that its first record follows the range.
+    pub(super) fn slot_starting_in(&self, subject: &Subject, range: &Range<Offset>) -> Option<u32> {
+        let index = self.subjects.find(subject)?;
+        let slot = self.subjects.get(index)?;
+        let starts_in = range.contains(&slot.first.max(self.row.first));
+        (starts_in && self.is_removed(range.end - 1) && self.known_offsets(&slot).is_none())
+            .then_some(index)
+    }
+
     /// Makes the WAL batches forget the subjects of the deleted records in `range` that no reader
     /// can reach. Otherwise one remaining record would keep all subjects of its batch in memory.
     pub(super) fn release_deleted_subjects(&mut self, range: &Range<Offset>) {
@@ -156,6 +166,15 @@ impl<P: Location> State<P> {
             self.update_subject(id, slot);
             self.sweep_subjects(id);
         }
+    }
+
+    /// See [`Engine::note_purged`](crate::Engine::note_purged).
+    pub(super) fn note_purged(&mut self, id: LogId, subject: &Subject, range: &Range<Offset>) {
+        let Some(log) = self.logs.get_mut(id) else { return };
+        let Some(slot) = log.slot_starting_in(subject, range) else { return };
+        log.subjects.set_first(slot, range.end);
+        self.update_subject(id, slot);
+        self.sweep_subjects(id);
     }
 
     /// Returns a log that has so many unresolved subjects that the engine should call

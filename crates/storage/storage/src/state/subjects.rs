@@ -336,6 +336,15 @@ impl SubjectTable {
         }
     }
 
+    /// Replaces the lower bound on the first offset of a slot.
+    pub(super) fn set_first(&mut self, slot: u32, offset: Offset) {
+        match &mut self.0 {
+            Repr::Empty => {}
+            Repr::Single { first, .. } => *first = offset,
+            Repr::Map(map) => map.change(slot, |entry| entry.first = offset),
+        }
+    }
+
     /// Records that only a search can find the last record of a slot. Returns `true` if there are
     /// enough such slots to justify it.
     pub(super) fn mark_unresolved(&mut self, slot: u32) -> bool {

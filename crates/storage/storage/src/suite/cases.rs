@@ -24,6 +24,7 @@ pub(super) const ALL: &[Case] = &[
     producer_duplicate_returns_original_offsets,
     producer_is_rejected_when_out_of_order_or_fenced,
     read_omits_deleted_records,
+    note_of_purge_keeps_other_records_of_subject,
     read_returns_one_batch_and_respects_limit,
     rows_support_lookup_and_ordered_scan,
     oversized_operations_are_rejected,
@@ -106,6 +107,24 @@ fn read_returns_appended_records_with_subjects(engine: &dyn Engine) {
     let span = engine.subject(LOG, &subject("a/b"));
     assert_eq!(span.map(|span| span.map(|span| span.last)), Ok(Some(2)));
     assert_eq!(engine.subject(LOG, &subject("a")), Ok(None));
+}
+
+fn note_of_purge_keeps_other_records_of_subject(engine: &dyn Engine) {
+    let append = |name| Op::Append(record(LOG, name, "x"));
+    commit_ok(engine, [create(LOG)]);
+    commit_ok(engine, ["b", "a"].repeat(4).into_iter().map(append).collect::<Vec<_>>());
+    let (name, filter) = (subject("a"), Filter::literal(&subject("a")));
+    for (offset, start, left) in
+        [(7, 6, &[1, 3, 5][..]), (1, 0, &[3, 5]), (3, 2, &[5]), (5, 0, &[])]
+    {
+        commit_ok(engine, [Op::Delete { log: LOG, ranges: one(offset) }]);
+        engine.note_purged(LOG, &name, start..offset + 1);
+        assert_eq!(engine.offsets(LOG, &filter, 0..8, 8).as_deref(), Ok(left));
+        assert_eq!(engine.last(LOG, &filter), Ok(left.last().copied()));
+        assert_eq!(engine.subject_count(LOG), Ok(1 + u64::from(!left.is_empty())));
+    }
+    commit_ok(engine, [append("a")]);
+    assert_eq!(engine.offsets(LOG, &filter, 0..9, 8), Ok(vec![8]));
 }
 
 fn client_batch_is_unchanged_except_for_offset(engine: &dyn Engine) {

@@ -109,6 +109,15 @@ macro_rules! delegate_lookups {
             self.inner.subject_count(log)
         }
 
+        fn note_purged(
+            &self,
+            log: storage::LogId,
+            subject: &model::subject::Subject,
+            range: std::ops::Range<storage::Offset>,
+        ) {
+            self.inner.note_purged(log, subject, range);
+        }
+
         fn subjects(
             &self,
             log: storage::LogId,

@@ -3,6 +3,7 @@
 use storage::Offset;
 
 use super::extent_index::Block;
+use super::select::SubjectSelection;
 
 /// The offsets and times of one batch in a column part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,14 +47,21 @@ pub(super) fn put_subject(out: &mut Vec<u8>, records: u32, subject: u32) {
 #[derive(Debug)]
 pub(super) struct Columns {
     pub(super) entries: Vec<BatchEntry>,
-    /// Ascending; at least one for each batch.
+    /// Ascending. If all subjects are selected, each batch has at least one.
     pub(super) spans: Vec<Span>,
 }
 
 /// Decodes the column part of `block`. `subjects` is the size of the extent's dictionary.
 ///
+/// The spans of subjects outside `selection` can be left out.
+///
 /// The contents must match the block. Allocations are proportional to the length of `bytes`.
-pub(super) fn decode(bytes: &[u8], block: &Block, subjects: u32) -> Result<Columns, &'static str> {
+pub(super) fn decode(
+    bytes: &[u8],
+    block: &Block,
+    subjects: u32,
+    selection: &SubjectSelection,
+) -> Result<Columns, &'static str> {
     let mut fields = Varints { rest: bytes };
     let entries =
         read_entries(&mut fields, block).ok_or("the batches in a column do not match its block")?;
@@ -64,7 +72,7 @@ pub(super) fn decode(bytes: &[u8], block: &Block, subjects: u32) -> Result<Colum
             .map(|batch_entry| Span { first: batch_entry.base, last: batch_entry.last, subject: 0 })
             .collect()
     } else {
-        spans(&mut fields, &entries, subjects).ok_or(bad)?
+        spans(&mut fields, &entries, subjects, selection).ok_or(bad)?
     };
     if fields.rest.is_empty() { Ok(Columns { entries, spans }) } else { Err(bad) }
 }
@@ -96,7 +104,12 @@ fn read_entries(fields: &mut Varints<'_>, block: &Block) -> Option<Vec<BatchEntr
 }
 
 /// Decodes the runs of equal subjects and splits them at batch boundaries.
-fn spans(fields: &mut Varints<'_>, entries: &[BatchEntry], subjects: u32) -> Option<Vec<Span>> {
+fn spans(
+    fields: &mut Varints<'_>,
+    entries: &[BatchEntry],
+    subjects: u32,
+    selection: &SubjectSelection,
+) -> Option<Vec<Span>> {
     let mut spans = Vec::new();
     let (mut left, mut subject) = (0_u64, 0);
     for batch_entry in entries {
@@ -107,7 +120,9 @@ fn spans(fields: &mut Varints<'_>, entries: &[BatchEntry], subjects: u32) -> Opt
                 subject = u32::try_from(fields.next()?).ok().filter(|id| *id < subjects)?;
             }
             let last = batch_entry.last.min(first.saturating_add(left - 1));
-            spans.push(Span { first, last, subject });
+            if selection.contains(subject) {
+                spans.push(Span { first, last, subject });
+            }
             left -= last - first + 1;
             if last == batch_entry.last {
                 break;
@@ -198,7 +213,7 @@ mod tests {
         let block = block(&entries);
         let mut bytes = Vec::new();
         put_entries(&mut bytes, &block, &entries);
-        let read = decode(&bytes, &block, 1).expect("as written");
+        let read = decode(&bytes, &block, 1, &SubjectSelection::All).expect("as written");
         assert_eq!(read.entries, entries);
         assert_eq!(read.spans.len(), 4);
     }
@@ -213,10 +228,15 @@ mod tests {
         put_subject(&mut bytes, 3, 0);
         put_subject(&mut bytes, 1, 4);
         let span = |first, last, subject| Span { first, last, subject };
-        let read = decode(&bytes, &block, 5).expect("as written");
+        let read = decode(&bytes, &block, 5, &SubjectSelection::All).expect("as written");
         assert_eq!(read.spans, [span(0, 0, 4), span(1, 2, 0), span(7, 7, 0), span(8, 8, 4)]);
-        assert!(decode(&bytes, &block, 4).is_err(), "a subject that does not exist");
-        assert!(decode(&bytes, &block, 1).is_err(), "bytes are left over");
+        let read = decode(&bytes, &block, 5, &SubjectSelection::Range(0..1)).expect("as written");
+        assert_eq!(read.spans, [span(1, 2, 0), span(7, 7, 0)]);
+        assert!(
+            decode(&bytes, &block, 4, &SubjectSelection::All).is_err(),
+            "a subject that does not exist"
+        );
+        assert!(decode(&bytes, &block, 1, &SubjectSelection::All).is_err(), "bytes are left over");
     }
 
     proptest! {
@@ -228,7 +248,7 @@ mod tests {
             subjects in 0_u32..4,
         ) {
             let block = Block { base, batches, ..Block::default() };
-            let _ = decode(&bytes, &block, subjects);
+            let _ = decode(&bytes, &block, subjects, &SubjectSelection::All);
         }
 
         #[test]
@@ -245,7 +265,7 @@ mod tests {
             }
             let at = at % bytes.len();
             bytes[at] = to;
-            if let Ok(read) = decode(&bytes, &block, 3) {
+            if let Ok(read) = decode(&bytes, &block, 3, &SubjectSelection::All) {
                 prop_assert_eq!(read.entries.len(), 3);
                 let records: u64 = read.spans.iter().map(|span| span.last - span.first + 1).sum();
                 prop_assert_eq!(records, block.records);

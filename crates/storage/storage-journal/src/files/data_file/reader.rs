@@ -11,6 +11,7 @@ use storage::{Offset, Subjects};
 use super::column::{self, BatchEntry, Columns, Span};
 use super::extent_index::{Block, ColumnsLocation};
 use super::layout::seed;
+use super::select::SubjectSelection;
 use super::{DamageSink, DataFile, DataFileError, ExtentIndex, FlushedBatch};
 
 /// The maximum size of one read, regardless of the requested size.
@@ -116,7 +117,7 @@ impl ExtentReader<'_> {
 
     /// Reads and decodes the column part of one block.
     pub(super) fn column(&self, at: usize) -> Result<Columns, DataFileError> {
-        self.decoded(at, &self.columns(at..at + 1)?)
+        self.decoded(at, &self.columns(at..at + 1)?, &SubjectSelection::All)
     }
 
     fn read_blocks(
@@ -262,7 +263,12 @@ impl ExtentReader<'_> {
     }
 
     /// Validates and decodes the column part of a block.
-    pub(super) fn decoded(&self, at: usize, columns: &Chunk) -> Result<Columns, DataFileError> {
+    pub(super) fn decoded(
+        &self,
+        at: usize,
+        columns: &Chunk,
+        selection: &SubjectSelection,
+    ) -> Result<Columns, DataFileError> {
         let block = self.index.blocks.get(at).copied().unwrap_or_default();
         let part = self.data_file.index_file();
         let position = match self.index.columns {
@@ -275,7 +281,7 @@ impl ExtentReader<'_> {
         if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.column_crc {
             return Err(corrupt("column checksum mismatch"));
         }
-        column::decode(&bytes, &block, self.index.subject_count()).map_err(corrupt)
+        column::decode(&bytes, &block, self.index.subject_count(), selection).map_err(corrupt)
     }
 
     /// Returns the batches of a block, validated against its column part.
@@ -294,7 +300,7 @@ impl ExtentReader<'_> {
         if crc32c::crc32c_append(seed(self.index.id), &bytes) != block.crc {
             return Err(corrupt("block checksum mismatch"));
         }
-        let Columns { entries, spans } = self.decoded(at, columns)?;
+        let Columns { entries, spans } = self.decoded(at, columns, &SubjectSelection::All)?;
         let mut spans = spans.as_slice();
         let mut batches = Vec::with_capacity(entries.len());
         for batch_entry in entries {

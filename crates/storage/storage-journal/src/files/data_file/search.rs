@@ -297,7 +297,7 @@ impl Scan<'_> {
                 self.reader.columns(blocks)?
             }
         };
-        let columns = self.reader.decoded(at, &chunk);
+        let columns = self.reader.decoded(at, &chunk, &self.selection);
         self.chunk = Some(chunk);
         Ok(columns?.spans)
     }

@@ -20,6 +20,7 @@ pub(super) enum SubjectSelection {
 }
 
 impl SubjectSelection {
+    #[inline]
     pub(super) fn contains(&self, id: u32) -> bool {
         match self {
             Self::None => false,

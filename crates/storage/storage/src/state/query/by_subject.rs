@@ -184,6 +184,15 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         Ok(count as u64)
     }
 
+    /// See [`Engine::note_purged`](crate::Engine::note_purged).
+    pub fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
+        // The rollups of a bucket teach the table nothing, and must not take the write lock.
+        let slot = self.state().existing(log).and_then(|log| log.slot_starting_in(subject, &range));
+        if slot.is_some() {
+            self.state_mut().note_purged(log, subject, &range);
+        }
+    }
+
     /// Searches for the last records of the unresolved subjects of a log, and frees the subjects
     /// that have none.
     ///
@@ -244,8 +253,16 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
             if open.is_empty() || batch.last < start {
                 break;
             }
-            for offset in (batch.base..=batch.last).rev().filter(|at| !hidden.hides(*at)) {
-                if let Some(position) = open.remove(&batch.column.of(batch.index(offset))) {
+            // Searching a column for a few slots is much faster than visiting its records.
+            if open.len() <= SEARCHES_MAX && !open.keys().any(|slot| batch.column.contains(*slot)) {
+                continue;
+            }
+            for offset in (batch.base..=batch.last).rev() {
+                let slot = batch.column.of(batch.index(offset));
+                if open.contains_key(&slot)
+                    && !hidden.hides(offset)
+                    && let Some(position) = open.remove(&slot)
+                {
                     subjects[position].found = Some(offset);
                 }
             }
