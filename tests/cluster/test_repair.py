@@ -154,6 +154,8 @@ def test_follower_gets_a_snapshot_instead_of_a_damaged_entry(found):
     flip(leader, "*.seg", 10)
     # The entry must not be in memory.
     produce(leader, range(COUNT, 3 * COUNT))
+    # The leader reads the entries for its next attempt before it pauses, so it can still have an intact copy.
+    wait_until(lambda: "failed to read the entries" in leader.log(), "the leader reads the entry", SETTLE_TIMEOUT)
     follower.start()
     cluster.settle()
     assert follower.metric("robust_cluster_snapshots_received_total") >= 1
@@ -272,6 +274,33 @@ def test_dropped_data_raises_an_alarm_and_its_last_copy_is_kept(found):
         old.stop()
     assert has_record(old, 9)
     assert_readable(cluster.settle(followers), 5)
+
+
+def test_dropped_write_from_just_before_a_crash_raises_an_alarm(found):
+    cluster = found()
+    old = cluster.settle()
+    followers = cluster.others(old)
+    # A producer without idempotence makes no write before its record.
+    producer = Producer(options(old))
+    producer.list_topics("orders", SETTLE_TIMEOUT)
+    for node in followers:
+        node.stop()
+        shutil.copytree(node.data, node.directory / "older")
+        node.start()
+        assert cluster.settle() is old
+    let_time_pass(2, "the copies become older than the interval of the commit marker")
+    producer.produce("orders", value(0))
+    assert producer.flush(60) == 0
+    for node in [old, *followers]:
+        node.kill()
+    for node in followers:
+        node.wipe()
+        (node.directory / "older").rename(node.data)
+        node.start()
+    leader = cluster.settle(followers)
+    old.start()
+    wait_until(lambda: "dropped acknowledged data" in faults(leader).get(old.name, ""), "the fault is shown", 20)
+    assert has_record(old, 0)
 
 
 def test_replaced_replica_with_dropped_data_raises_an_alarm_and_is_kept(found):

@@ -130,7 +130,7 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let index = last.map_or(0, |last| last.index + 1);
-        // A leader that crashes forgets which of its newest entries were committed (ADR 116).
+        // A busy leader that crashes forgets which of its newest entries were committed (ADR 116).
         let own = self.0.replica.state().last.filter(|it| it.leader == self.0.id);
         if let Some(entries) = own.and_then(|own| (own.index + 1).checked_sub(index))
             && entries > 0
@@ -138,8 +138,9 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
             tracing::warn!(
                 entries,
                 "discarding the last writes of this former leader, which the new leader lacks; \
-                 that is normal after a failover, but if other nodes were started on older copies \
-                 of their directories, these writes can have been acknowledged"
+                 that is normal after a failover, but if other nodes were started on copies of \
+                 their directories from the last seconds before it, these writes can have been \
+                 acknowledged"
             );
         }
         call(|done| self.0.replica.truncate(index, done)).await
