@@ -304,6 +304,64 @@ def test_last_requests_of_a_connection_that_closes_during_a_handover_take_effect
     assert [channel.basic_get("jobs", auto_ack=True)[2] for _ in range(2)] == [b"last", None]
 
 
+@pytest.mark.parametrize("is_on_leader", [False, True])
+def test_unconfirmed_messages_of_a_connection_that_a_handover_closes_arrive_or_are_counted(steady, is_on_leader):
+    leader = steady.settle()
+    successor, slow = steady.others(leader)
+    node = leader if is_on_leader else successor
+    channel = amqp.connect(node.address("amqp")).channel()
+    channel.exchange_declare("transient", "fanout")
+    channel.queue_declare("jobs", durable=True)
+    channel.queue_bind("jobs", "transient")
+    slow.pause()
+    with ThreadPoolExecutor(1) as pool:
+        transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
+        let_time_pass(0.7, "the handover waits for the paused node")
+        for exchange in ("transient", ""):
+            for properties in (None, PERSISTENT):
+                channel.basic_publish(exchange, "jobs", b"last", properties)
+        transfer.result()
+    slow.resume()
+    assert steady.settle() is successor
+    await_resumed(steady.running())
+    channel = amqp.connect(successor.address("amqp")).channel()
+
+    def is_accounted_for():
+        dropped = sum(one.metric(DROPPED) for one in steady.nodes)
+        return channel.queue_declare("jobs", passive=True).method.message_count + dropped == 4
+
+    wait_until(is_accounted_for, "each message has arrived or is counted", SETTLE_TIMEOUT, interval=0.1)
+
+
+@without_shards
+def test_connect_that_a_handover_delays_does_not_erase_a_later_session(steady):
+    leader = steady.settle()
+    successor, other = steady.others(leader)
+
+    def dial():
+        client, text = mqtt.RawClient(other.address("mqtt")), mqtt.text
+        client.socket.settimeout(SETTLE_TIMEOUT)
+        # These flags ask for a clean start.
+        return client.send(mqtt.packet(0x10, text("MQTT") + bytes([4, 2, 1, 0]) + text("device")))
+
+    first = dial()
+    first.packet()
+    leader.operate("/transfer-leader", {"node": successor.name})
+    await_resumed(steady.running())
+    abandoned = dial()
+    let_time_pass(0.2, "the new leader delays the attach")
+    abandoned.close(), first.close()
+    let_time_pass(0.1, "the node sees the connections end")
+    session = {"client_id": "device", "clean": False, "expiry": 600}
+    with mqtt.Client(other.address("mqtt"), **session) as device:
+        device.subscribe("commands", 1)
+    with mqtt.Client(successor.address("mqtt")) as publisher:
+        publisher.publish("commands", b"stop", 1)
+    let_time_pass(1.5, "the delay ends")
+    with mqtt.Client(other.address("mqtt"), **session) as device:
+        assert device.next().payload == b"stop"
+
+
 @without_shards
 def test_client_that_reconnects_during_a_handover_has_its_will_published_only_without_a_disconnect(steady):
     leader = steady.settle()

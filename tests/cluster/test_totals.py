@@ -6,6 +6,7 @@ import subprocess
 
 from harness import mqtt
 from harness.api import Api
+from harness.cluster import Cluster
 from harness.ctl import Ctl
 from harness.terminal import Terminal
 from harness.waiting import wait_until
@@ -33,6 +34,17 @@ def complete_overview(node):
     return wait_until(overview, "all nodes and shards answer", interval=0.1)
 
 
+def test_follower_counts_a_node_that_has_just_joined(tmp_path):
+    # Followers ask for the leader's view once per election timeout.
+    with contextlib.closing(Cluster(tmp_path, settings={"election_timeout": "5s"})) as cluster:
+        leader = cluster.found().settle()
+        followers = cluster.others(leader)
+        cluster.add(("broker",)).start()
+        cluster.settle()
+        for node in followers:
+            assert 'robust_cluster_node_answered{cluster_node="n4"} 1' in node.http("/metrics?scope=cluster")[1]
+
+
 def test_each_view_counts_all_nodes_and_names_a_silent_one(sharded, tmp_path):
     broker = sharded.add(("broker",))
     broker.start()
@@ -49,7 +61,8 @@ def test_each_view_counts_all_nodes_and_names_a_silent_one(sharded, tmp_path):
             assert [traffic(overview, "mqtt")[name] for name in ("connections", "published")] == [10, 10]
             assert overview["memory_resident_bytes"] == sum(one["memory_resident_bytes"] for one in overview["nodes"])
             assert json.loads(node.http("/varz")[1])["connections"] == 4
-        assert ctl.json("status")["connections"] == 14
+        status = ctl.json("status")
+        assert (status["connections"], status.get("missing_nodes")) == (14, None)
         findings = doctor(ctl)
         assert found(findings, "nodes") == [("ok", "4 answered")]
         assert found(findings, "storage") == [("ok", f"{node}: writable") for node in sharded.nodes]

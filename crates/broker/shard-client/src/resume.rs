@@ -392,26 +392,26 @@ impl Resumption {
         let Some(deadline) = connection.deadline.filter(|_| connection.close()) else {
             return Departure::After(Vec::new());
         };
-        match connection.phase {
+        let must_wait = match connection.phase {
             Phase::Waiting
             | Phase::LoggingIn { .. }
             | Phase::SelectingTenant { .. }
-            | Phase::Attaching { is_sent: false } => {
-                (connection.phase, connection.generation) = (Phase::Waiting, None);
-                connection.forget_sent();
-                let other = host.reserve();
-                self.insert(other, connection);
-                self.waiting.insert((deadline, other));
-                if is_active { Departure::WithBrokers } else { Departure::After(Vec::new()) }
-            }
+            | Phase::Attaching { is_sent: false } => true,
             Phase::Attaching { is_sent: true }
             | Phase::LimitingPrefetch(_)
             | Phase::Subscribing(_)
-            | Phase::Delayed
-            | Phase::Releasing
-            | Phase::Active
-            | Phase::Failed => Departure::After(connection.take_held().collect()),
+            | Phase::Delayed => connection.holds_last_messages(),
+            Phase::Releasing | Phase::Active | Phase::Failed => false,
+        };
+        if !must_wait {
+            return Departure::After(connection.take_held().collect());
         }
+        (connection.phase, connection.generation) = (Phase::Waiting, None);
+        connection.forget_sent();
+        let other = host.reserve();
+        self.insert(other, connection);
+        self.waiting.insert((deadline, other));
+        if is_active { Departure::WithBrokers } else { Departure::After(Vec::new()) }
     }
 
     /// Ends the delays that are over and, unless brokers are available, the waits.
@@ -496,10 +496,26 @@ impl Resumption {
 
     /// Handles the reply to a request that [`Resumption::on_request`] or a step has returned.
     fn on_reply(&mut self, conn: ConnId, id: RequestId, reply: Reply, host: &mut dyn Host) {
+        if let Reply::Error(error) = &reply
+            && let Some(connection) = self.connections.get(&conn)
+            && connection.is_last_message(id)
+        {
+            self.stats.dropped_messages += 1;
+            if let Some(suppressed) = self.log.admit(self.unix_ms) {
+                tracing::warn!(
+                    peer = %connection.client.address,
+                    ?error,
+                    suppressed,
+                    "the new leader has rejected an unconfirmed message of a connection that closed \
+                     during the handover; use durable exchanges and queues, or publisher confirms"
+                );
+            }
+        }
         let result = self.update(conn, |connection| {
             let (phase, is_closed) = (connection.phase, connection.is_closed);
+            let was_waiting = connection.awaits_last_message();
             connection.on_reply(id, reply, &mut |output| pass_on(conn, is_closed, output, host))?;
-            Ok(connection.phase != phase)
+            Ok(connection.phase != phase || (was_waiting && !connection.awaits_last_message()))
         });
         match result {
             Some(Ok(true)) => self.ready.push_back(conn),

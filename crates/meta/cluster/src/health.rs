@@ -6,32 +6,45 @@ use std::fmt;
 use crate::shard_view::ShardMember;
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 
-/// The reason why a node cannot be stopped: a shard would be left without a majority.
+/// The reason why a node cannot be stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QuorumRisk {
-    /// The id of the shard.
-    pub shard: u16,
-    /// The number of its voters, including the node.
-    pub voters: usize,
-    /// The number of its other voters that are in sync, have no fault and are not about to stop.
-    pub remaining: usize,
+pub enum QuorumRisk {
+    /// A shard would be left without a majority.
+    NoMajority {
+        /// The id of the shard.
+        shard: u16,
+        /// The number of its voters, including the node.
+        voters: usize,
+        /// The number of its other voters that are in sync, have no fault and are not about to stop.
+        remaining: usize,
+    },
+    /// The shard with this id needs a majority of both its former and its new voters.
+    ChangingVoters(u16),
 }
 
 impl fmt::Display for QuorumRisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self { shard, voters, remaining }, needed) = (self, self.voters / 2 + 1);
-        write!(
-            f,
-            "shard {shard} needs {needed} of its {voters} voters, and would keep {remaining} that \
-             are in sync, have no fault and are not about to stop"
-        )
+        match self {
+            Self::NoMajority { shard, voters, remaining } => write!(
+                f,
+                "shard {shard} needs {} of its {voters} voters, and would keep {remaining} that are \
+                 in sync, have no fault and are not about to stop",
+                voters / 2 + 1
+            ),
+            Self::ChangingVoters(shard) => write!(f, "shard {shard} is changing its voters"),
+        }
     }
 }
 
-/// Returns the id and the voters of shard 0 and of each active data shard.
-fn voters_by_shard(view: &ClusterView) -> impl Iterator<Item = (u16, Vec<&ShardMember>)> {
+/// Returns the id and the members of shard 0 and of each active data shard.
+fn members_by_shard(view: &ClusterView) -> impl Iterator<Item = (u16, &Vec<ShardMember>)> {
     let active = view.shards.iter().filter(|shard| shard.is_active);
-    let all = [(0, &view.members)].into_iter().chain(active.map(|it| (it.id, &it.members)));
+    [(0, &view.members)].into_iter().chain(active.map(|it| (it.id, &it.members)))
+}
+
+/// Like [`members_by_shard`], without the learners.
+fn voters_by_shard(view: &ClusterView) -> impl Iterator<Item = (u16, Vec<&ShardMember>)> {
+    let all = members_by_shard(view);
     all.map(|(id, members)| (id, members.iter().filter(|member| member.is_voter).collect()))
 }
 
@@ -41,6 +54,11 @@ fn voters_by_shard(view: &ClusterView) -> impl Iterator<Item = (u16, Vec<&ShardM
 ///
 /// Returns the first shard that would not. No voter of a shard without a leader counts as in sync.
 pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk> {
+    // A former voter is listed as a learner before the change is committed.
+    let is_needed = |member: &ShardMember| member.node == name && member.is_changing_voters;
+    if let Some((shard, _)) = members_by_shard(view).find(|(_, all)| all.iter().any(is_needed)) {
+        return Err(QuorumRisk::ChangingVoters(shard));
+    }
     let stays = |node: &NodeView| node.is_online && !node.is_draining && !node.serving.is_stopping;
     for (shard, voters) in voters_by_shard(view) {
         let has_fault = |node: &NodeView| match shard {
@@ -51,7 +69,7 @@ pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk>
         let nodes = others.filter_map(|voter| view.node(&voter.node));
         let remaining = nodes.filter(|node| stays(node) && !has_fault(node)).count();
         if remaining * 2 <= voters.len() && voters.iter().any(|voter| voter.node == name) {
-            return Err(QuorumRisk { shard, voters: voters.len(), remaining });
+            return Err(QuorumRisk::NoMajority { shard, voters: voters.len(), remaining });
         }
     }
     Ok(())
@@ -160,7 +178,7 @@ mod tests {
         let mut view = cluster();
         assert_eq!(check_stoppable(&view, "c"), Ok(()));
         view.shards[0].members[2].is_in_sync = false;
-        let risk = QuorumRisk { shard: 1, voters: 3, remaining: 1 };
+        let risk = QuorumRisk::NoMajority { shard: 1, voters: 3, remaining: 1 };
         let checked = ["a", "c", "e"].map(|name| check_stoppable(&view, name));
         assert_eq!(checked, [Ok(()), Err(risk), Ok(())]);
     }
@@ -169,7 +187,19 @@ mod tests {
     fn nodes_that_are_about_to_stop_do_not_count_for_a_quorum() {
         let mut view = cluster();
         (view.nodes[0].is_draining, view.nodes[1].serving.is_stopping) = (true, true);
-        assert_eq!(check_stoppable(&view, "c").map_err(|risk| risk.shard), Err(0));
+        let risk = QuorumRisk::NoMajority { shard: 0, voters: 5, remaining: 2 };
+        assert_eq!(check_stoppable(&view, "c"), Err(risk));
+    }
+
+    #[test]
+    fn no_member_of_a_shard_that_changes_its_voters_can_stop() {
+        let mut view = cluster();
+        let members = &mut view.shards[0].members;
+        members.extend(voters("b"));
+        members[0].is_voter = false;
+        members.iter_mut().for_each(|member| member.is_changing_voters = true);
+        let risk = Err(QuorumRisk::ChangingVoters(1));
+        assert_eq!(["a", "b", "c"].map(|name| check_stoppable(&view, name)), [Ok(()), risk, risk]);
     }
 
     #[test]

@@ -182,6 +182,17 @@ impl Node {
         }
     }
 
+    /// Asks the leader for its view, which this node otherwise gets up to an election timeout later.
+    /// It waits at most a lease, and not at all if this node leads or knows no leader.
+    pub async fn refresh_view(&self) {
+        let mut view = self.state.view.subscribe();
+        let follows = view.borrow_and_update().leader.as_ref().is_some_and(|it| it != self.name());
+        if follows {
+            self.state.report_soon();
+            let _ = tokio::time::timeout(self.state.timing.lease(), view.changed()).await;
+        }
+    }
+
     /// Returns the timeouts of this node.
     pub fn timing(&self) -> Timing {
         self.state.timing

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use consensus::{MemberStatus, Shard, ShardStatus};
 
 use crate::balancer::{self, SETTLE_TIMEOUT};
-use crate::health::check_stoppable;
+use crate::health::{QuorumRisk, check_stoppable};
 use crate::membership::successors;
 use crate::message::{ControlRequest, OperationResult, ReportAnswer, Service};
 use crate::operation::{Operation, OperationError};
@@ -276,10 +276,15 @@ impl Leader<'_> {
         }
         let Err(risk) = check_stoppable(&view, name) else { return Ok(()) };
         let text = format!("node \"{name}\" cannot be stopped without losing a quorum: {risk}");
-        Err(match risk.voters < SAFE_VOTERS {
-            true => OperationError::Refused(format!("{text}; add nodes, or force the drain")),
-            false => {
+        Err(match risk {
+            QuorumRisk::NoMajority { voters, .. } if voters < SAFE_VOTERS => {
+                OperationError::Refused(format!("{text}; add nodes, or force the drain"))
+            }
+            QuorumRisk::NoMajority { .. } => {
                 OperationError::Pending(format!("{text}; restore the others, or force the drain"))
+            }
+            QuorumRisk::ChangingVoters(_) => {
+                OperationError::Pending(format!("{text}; wait, or force the drain"))
             }
         })
     }

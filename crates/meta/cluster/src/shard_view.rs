@@ -27,6 +27,8 @@ pub struct ShardMember {
     /// `true` if it votes, and has been stuck for so long that another node takes over. Only the
     /// leader of shard 0 sets this.
     pub(crate) is_lost: bool,
+    /// `true` while its shard changes the voters, so that `is_voter` does not describe the quorum.
+    pub(crate) is_changing_voters: bool,
 }
 
 /// A node's description of its replica of one data shard.

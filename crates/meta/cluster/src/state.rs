@@ -70,6 +70,7 @@ fn members_of(status: &ShardStatus, leads: bool) -> Vec<ShardMember> {
         is_in_sync: member.is_in_sync,
         lag_entries: if leads { lag(member) } else { 0 },
         is_lost: false,
+        is_changing_voters: status.is_changing_voters,
     };
     let mut members: Vec<_> = status.members.iter().map(member).collect();
     members.sort_by(|one, other| one.node.cmp(&other.node));

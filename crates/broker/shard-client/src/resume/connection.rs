@@ -20,7 +20,7 @@ use broker_api::{
 use bytes::Bytes;
 
 use super::requests::{
-    EncodedRequest, Recovery, is_answered_promptly, is_unacknowledged, needs_reply,
+    EncodedRequest, Recovery, is_answered_promptly, is_unconfirmed, needs_reply,
     outlives_connection, request_memory,
 };
 use super::tags::Tags;
@@ -87,6 +87,12 @@ struct SentRequest {
     /// A handover waits for the reply.
     is_prompt: bool,
     bytes: usize,
+}
+
+impl SentRequest {
+    fn is_last_message(&self) -> bool {
+        matches!(self.recovery, Recovery::LastMessage)
+    }
 }
 
 #[derive(Debug)]
@@ -314,7 +320,7 @@ impl ResumableConnection {
         }
         match recovery {
             Recovery::Repeat(request) => self.confirm(*request, &reply),
-            Recovery::Fail | Recovery::Close => {}
+            Recovery::Fail | Recovery::Close | Recovery::LastMessage => {}
             Recovery::Login(client) => self.on_login(client, &reply),
             Recovery::Attach(attach) => self.on_attached(*attach, &reply),
             Recovery::RestoreLogin => return self.on_login_restored(&reply),
@@ -584,12 +590,40 @@ impl ResumableConnection {
 
     /// Sends the first held request, or makes the connection active if there is none.
     fn release(&mut self) -> Option<NumberedRequest> {
+        if self.held.is_empty() && self.awaits_last_message() {
+            return None;
+        }
         let Some(HeldRequest { id, request, bytes, .. }) = self.held.pop_front() else {
             (self.phase, self.deadline, self.held) = (Phase::Active, None, VecDeque::new());
             return None;
         };
         self.queued_bytes -= bytes;
+        // The exchange of the message can have ended with the previous leader.
+        let routing = &self.client.routing;
+        if self.is_closed && routing.needs_handover && is_unconfirmed(&request, routing) {
+            return Some(self.number(None, Recovery::LastMessage, request));
+        }
         Some(self.send(id, request))
+    }
+
+    /// Returns `true` if held messages need [`Recovery::LastMessage`], and no held settlement needs
+    /// the consumers that have been restored.
+    pub(super) fn holds_last_messages(&self) -> bool {
+        let routing = &self.client.routing;
+        let is_settle = |it: &Request| matches!(it, Request::Session(SessionRequest::Settle(_)));
+        routing.needs_handover
+            && self.held.iter().any(|held| is_unconfirmed(&held.request, routing))
+            && !self.held.iter().any(|held| is_settle(&held.request))
+    }
+
+    /// Returns `true` while a closed connection waits for the reply to one of its messages.
+    pub(super) fn awaits_last_message(&self) -> bool {
+        self.is_closed && self.sent.iter().any(SentRequest::is_last_message)
+    }
+
+    /// Returns `true` if the request with this id is a message of a closed connection.
+    pub(super) fn is_last_message(&self, RequestId(number): RequestId) -> bool {
+        self.is_closed && self.sent.iter().any(|it| it.number == number && it.is_last_message())
     }
 
     /// Records that the session has ended. Returns `true` if the next leader must hear of it.
@@ -599,7 +633,8 @@ impl ResumableConnection {
         while let Some(&number) = self.subscriptions.keys().next() {
             self.remove_subscription(number);
         }
-        self.retain_held(|held| outlives_connection(&held.request, held.id.is_some()));
+        let routing = self.client.routing;
+        self.retain_held(|held| outlives_connection(&held.request, held.id.is_some(), &routing));
         !self.held.is_empty() || matches!(self.attachment, Attachment::Claimed(_))
     }
 
@@ -618,7 +653,7 @@ impl ResumableConnection {
     pub(super) fn fail(&mut self) -> usize {
         (self.phase, self.deadline) = (Phase::Failed, None);
         self.forget_sent();
-        self.take_held().filter(is_unacknowledged).count()
+        self.take_held().filter(|request| is_unconfirmed(request, &self.client.routing)).count()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use broker_api::{
     AccessRequest, AckLevel, ApiCall, AttachSession, ConsumerOperation, DetachSession, Publish,
-    QueueRequest, ReadRequest, Request, ServiceRequest, SessionRequest, ShardRequest,
+    QueueRequest, ReadRequest, Request, ServiceRequest, SessionRequest, ShardRequest, ShardRouting,
     StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
@@ -22,6 +22,8 @@ pub(super) enum Recovery {
     Login(Bytes),
     /// Like `Close`. Contains the request that restores the session.
     Attach(Box<AttachSession>),
+    /// A message of a closed connection, whose loss only the node can report.
+    LastMessage,
     /// The node's own request that restores the login.
     RestoreLogin,
     /// The node's own request that restores the choice of the tenant.
@@ -163,11 +165,23 @@ pub(crate) fn is_unacknowledged(request: &Request) -> bool {
         || matches!(request, Request::Write(WriteRequest::Append(append)) if append.ack_level == AckLevel::Routed)
 }
 
+/// Like [`is_unacknowledged`], but includes a persistent AMQP message without confirms. Its session
+/// waits for the reply, but its client does not.
+pub(super) fn is_unconfirmed(request: &Request, routing: &ShardRouting) -> bool {
+    is_unacknowledged(request)
+        || (routing.needs_handover
+            && matches!(request, Request::Publish(publish) if publish.block_when_full))
+}
+
 /// Returns `true` if a held request is still sent after its connection has closed. The client has
 /// given up the others, and they could undo what it has done since.
-pub(super) fn outlives_connection(request: &Request, awaits_reply: bool) -> bool {
+pub(super) fn outlives_connection(
+    request: &Request,
+    awaits_reply: bool,
+    routing: &ShardRouting,
+) -> bool {
     !awaits_reply
-        || is_unacknowledged(request)
+        || is_unconfirmed(request, routing)
         || matches!(
             request,
             Request::Session(SessionRequest::PutState(_) | SessionRequest::Detach(_))

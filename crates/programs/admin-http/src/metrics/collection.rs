@@ -101,6 +101,8 @@ async fn ask(front: &ClusterFront, node: &NodeView, detail: Detail) -> io::Resul
 /// Returns the metrics of all nodes in the Prometheus text format, each with the label of its node.
 pub(crate) async fn page(status: &Arc<ServerStatus>) -> String {
     let Some(front) = status.cluster.get() else { return String::new() };
+    // A node that has just joined would otherwise be neither counted nor named as missing.
+    front.node.refresh_view().await;
     let (mut answers, own) = tokio::join!(ask_others(front, Detail::All), own_metrics(status));
     answers.insert(front.node.name().to_owned(), Ok(own));
     let mut all = Recording::default();
