@@ -6,11 +6,16 @@
 //!
 //! mimalloc keeps freed memory resident for a second. The buffers of large messages have many
 //! different sizes and are rarely reused in that time, so their pages are returned at once.
+//!
+//! mimalloc also groups blocks of 80 to 512 KiB by thread and size class, in regions of 4 MiB that
+//! it returns only when all their blocks are free. Batches of records have these sizes, and their
+//! freed blocks would take half of a small budget. See [`use_small_budget`].
 
 #![expect(unsafe_code, reason = "an allocator works with raw memory")]
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_int, c_long};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use libmimalloc_sys::{
     mi_free, mi_malloc, mi_malloc_aligned, mi_option_get, mi_option_set, mi_realloc,
@@ -33,8 +38,15 @@ const DISCARD_BYTES: usize = 4 << 20;
 /// frees in a second would take a quarter of such a budget.
 pub const SMALL_BUDGET_BYTES: u64 = 64 << 20;
 
-/// A multiple of the page size of all supported targets.
-const PAGE_BYTES_MAX: usize = 64 << 10;
+/// With a small budget, the pages of any larger block are returned to the kernel when it is freed.
+/// This is mimalloc's largest size class below `MI_MEDIUM_MAX_OBJ_SIZE`.
+const MEDIUM_BLOCK_BYTES: usize = 80 << 10;
+
+static IS_BUDGET_SMALL: AtomicBool = AtomicBool::new(false);
+
+unsafe extern "C" {
+    safe fn getpagesize() -> c_int;
+}
 
 /// The allocator of the program (ADR 7).
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +66,17 @@ pub fn set_purge_delay(ms: c_long) -> c_long {
     }
 }
 
+/// Returns the pages of freed batches to the operating system from now on, at the cost of page faults
+/// for each new batch. This is for a budget of at most [`SMALL_BUDGET_BYTES`].
+pub fn use_small_budget() {
+    IS_BUDGET_SMALL.store(true, Ordering::Relaxed);
+}
+
+/// Returns `true` if the pages of a block of `size` bytes are returned when it is freed.
+fn is_discarded(size: usize) -> bool {
+    size > MEDIUM_BLOCK_BYTES && (size >= DISCARD_BYTES || IS_BUDGET_SMALL.load(Ordering::Relaxed))
+}
+
 /// Returns `true` if mimalloc aligns a block of `size` bytes to `align` by default.
 const fn is_naturally_aligned(size: usize, align: usize) -> bool {
     align <= NATURAL_ALIGN && align <= size
@@ -63,12 +86,12 @@ const fn is_naturally_aligned(size: usize, align: usize) -> bool {
 ///
 /// # Safety
 ///
-/// `block` must be an allocated block of `size` bytes, at least [`DISCARD_BYTES`], whose content is
-/// no longer needed.
+/// `block` must be an allocated block of `size` bytes whose content is no longer needed.
 #[cold]
 unsafe fn discard(block: *mut u8, size: usize) {
-    let skipped = block.addr().next_multiple_of(PAGE_BYTES_MAX) - block.addr();
-    let length = (size - skipped) / PAGE_BYTES_MAX * PAGE_BYTES_MAX;
+    let page = getpagesize() as usize;
+    let skipped = size.min(block.addr().next_multiple_of(page) - block.addr());
+    let length = (size - skipped) / page * page;
     // SAFETY: the range is inside the block, and the pages stay mapped. If the call fails, mimalloc
     // purges them later.
     let _ = unsafe { madvise(block.add(skipped).cast(), length, Advice::LinuxDontNeed) };
@@ -104,7 +127,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        if layout.size() >= DISCARD_BYTES {
+        if is_discarded(layout.size()) {
             // SAFETY: the caller guarantees that the block has this size and is no longer used.
             unsafe { discard(block, layout.size()) }
         }
@@ -114,7 +137,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let align = layout.align();
-        if layout.size() >= DISCARD_BYTES {
+        if is_discarded(layout.size()) {
             // SAFETY: the caller guarantees that the new layout is valid and that the block has the
             // old one. The two blocks are distinct.
             return unsafe {
@@ -143,6 +166,10 @@ unsafe impl GlobalAlloc for Allocator {
 mod tests {
     use super::*;
 
+    unsafe extern "C" {
+        fn mincore(start: *mut u8, length: usize, is_resident: *mut u8) -> c_int;
+    }
+
     #[test]
     fn purge_delay_option_round_trips() {
         let one_second = set_purge_delay(0);
@@ -164,6 +191,30 @@ mod tests {
                 assert!(std::slice::from_raw_parts(block, kept) == &content[..kept], "{size}");
             }
             Allocator.dealloc(block, layout);
+        }
+    }
+
+    #[test]
+    fn freed_batch_is_not_resident_when_the_budget_is_small() {
+        use_small_budget();
+        let (layout, page) = (Layout::array::<u8>(300_000).unwrap(), getpagesize() as usize);
+        // SAFETY: each block is used within its bounds, and `mincore` does not access the pages.
+        unsafe {
+            // The outer blocks keep mimalloc from returning the region.
+            let [before, freed, after] = [(); 3].map(|()| Allocator.alloc(layout));
+            for block in [before, freed, after] {
+                block.write_bytes(1, layout.size());
+            }
+            let middle = freed.add(layout.size() / 2).map_addr(|address| address / page * page);
+            Allocator.dealloc(freed, layout);
+            let mut resident = 0;
+            assert_eq!(mincore(middle, page, &raw mut resident), 0);
+            assert_eq!(resident & 1, 0);
+            for block in [before, after] {
+                let content = std::slice::from_raw_parts(block, layout.size());
+                assert!(content.iter().all(|&byte| byte == 1));
+                Allocator.dealloc(block, layout);
+            }
         }
     }
 
