@@ -805,6 +805,7 @@ export const en = {
     oldest: "Oldest unsent",
     uploaded: "Uploaded",
     possiblyDropped: "Possibly dropped",
+    unknownGaps: "Unknown gaps",
     deleteConsequence: "The hub forgets the site and its position. The records of the site stay.",
   },
   bans: {

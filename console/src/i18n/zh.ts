@@ -779,6 +779,7 @@ export const zh: typeof en = {
     oldest: "最早未发送",
     uploaded: "已上传",
     possiblyDropped: "可能丢弃",
+    unknownGaps: "未知缺口",
     deleteConsequence: "中心将删除该站点及其同步位置，已上传的记录会保留。",
   },
   bans: {

@@ -437,6 +437,29 @@ def test_transaction_cannot_commit_without_its_lost_records(tmp_path, loss):
         assert [librdkafka.read_all(site, topic) for topic in ("debit", "credit")] == [[b"new"], []]
 
 
+def test_transaction_cannot_commit_on_a_copy_of_the_data_directory(tmp_path):
+    with contextlib.closing(Server(tmp_path)) as server:
+        for topic in ("debit", "credit"):
+            librdkafka.new_topic(server, topic)
+        producer = librdkafka.transactional_producer(server, "debit")
+        server.stop()
+        shutil.copytree(server.data, tmp_path / "copy")
+        server.start()
+        librdkafka.begin(producer, "debit", b"a lost record")
+        server.stop()
+        shutil.rmtree(server.data)
+        (tmp_path / "copy").rename(server.data)
+        server.start()
+        with pytest.raises(KafkaException, match="(?i)fenced"):
+            producer.produce("credit", b"without its debit", partition=0)
+            producer.commit_transaction(30)
+        producer = librdkafka.transactional_producer(server, "debit")
+        librdkafka.begin(producer, "debit", b"new")
+        server.kill_and_restart()
+        producer.commit_transaction(30)
+        assert [librdkafka.read_all(server, topic) for topic in ("debit", "credit")] == [[b"new"], []]
+
+
 def test_transaction_of_an_archived_id_cannot_commit_after_a_recovery(tmp_path):
     with contextlib.closing(Site(tmp_path, WITHOUT_UPLOADS)) as site:
         for topic in ("debit", "credit"):
@@ -485,8 +508,13 @@ def test_kafka_source_keeps_or_counts_the_records_before_its_position(tmp_path, 
             wait_until(lambda: site.api.get("connectors/c")["dropped"] == 1, "the loss is counted", 30)
 
 
+@pytest.mark.parametrize("is_interrupted", [False, True])
 @pytest.mark.parametrize("kind", ["data", "manifests"])
-def test_recovery_needs_one_intact_copy_of_the_catalog(site, tmp_path, kind):
+def test_recovery_needs_one_intact_copy_of_the_catalog(site, tmp_path, kind, is_interrupted):
+    if is_interrupted:
+        # The server has stopped between the two copies of the first catalog after a start.
+        last = max(site.store.glob("catalogs/*/*/manifests/*Z")).parents[1]
+        shutil.copytree(last, last.with_name(f"{int(last.name) + 5:010}"), ignore=shutil.ignore_patterns("copy"))
     for path in site.store.glob(f"catalogs/*/*/{kind}/*"):
         path.write_bytes(bytes(path.stat().st_size))
     site.command("restore", "--from-tier", "--data-dir", tmp_path / "data")

@@ -40,8 +40,8 @@ use self::kernel::Kernel;
 use crate::lame_duck;
 use admin_http::{NodeServices, ServerStatus, Stage};
 use config::{
-    self, Config, Endpoints, EngineKind, LoadedConfig, SecurityConfig, TlsConfig, Transport,
-    ValidatedConfig, ValueSource,
+    self, Config, ConfigHistory, Endpoints, EngineKind, LoadedConfig, SecurityConfig, TlsConfig,
+    Transport, ValidatedConfig, ValueSource,
 };
 use node::auth;
 use node::monitor::{self, HealthMonitor, LocalStorage, MonitorSources};
@@ -93,6 +93,12 @@ pub enum StartError {
     /// The node cannot take part in a cluster. Contains the reason.
     #[error("{0}")]
     Cluster(String),
+    /// The settings that were changed through the admin API cannot be read. Contains the reason.
+    #[error(
+        "failed to read the changed settings in {0}; restore that file from a backup, or remove it \
+         and make the changes again"
+    )]
+    ChangedSettings(String),
     /// A system call failed.
     #[error("{context}: {error}")]
     System {
@@ -131,7 +137,11 @@ pub fn run(
     mut validated: ValidatedConfig,
     began: Instant,
 ) -> Result<(), StartError> {
-    let purge_delay_ms = allocator::set_purge_delay(0);
+    // A node of a cluster gets these settings from the leader.
+    if !loaded.config.cluster.is_enabled() {
+        ConfigHistory::read(&loaded.config.data_dir).map_err(StartError::ChangedSettings)?;
+    }
+    let mut purge_delay_ms = allocator::set_purge_delay(0);
     // Register the handlers before any other thread exists that could receive a signal.
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])
         .map_err(system("failed to register signal handlers"))?;
@@ -142,8 +152,10 @@ pub fn run(
     protocols::configure(&loaded.config);
     node::leaf_links::configure(&loaded.config);
     let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(&loaded.config)));
-    let purge_delay_ms =
-        if budget.limit() <= allocator::SMALL_BUDGET_BYTES { 0 } else { purge_delay_ms };
+    if budget.limit() <= allocator::SMALL_BUDGET_BYTES {
+        allocator::use_small_budget();
+        purge_delay_ms = 0;
+    }
     let status = ServerStatus::new(VERSION, &budget, loaded.config.http.max_connections as usize);
     let certificates = open_certificates(&loaded.config.tls)?;
     let http_sockets = bind_http(loaded, certificates.as_ref())?;
@@ -407,7 +419,9 @@ fn wait_for_shutdown<C: Send>(
 fn open_engine(config: &Config) -> Result<Arc<dyn storage::Engine>, StartError> {
     let engine = engines::open(config)?;
     #[cfg(feature = "standard")]
-    if let Err(error) = protocols::fence_after_damage(&*engine) {
+    if let Err(error) = protocols::fence_after_damage(&*engine).and_then(|()| {
+        protocols::fence_in_copy(&*engine, node::registry::object_storage::directory_id(config))
+    }) {
         // The server must start on a full disk, so that an operator can delete data.
         tracing::error!(
             "failed to abort the transactions that can have lost records: {error}; abort them with \

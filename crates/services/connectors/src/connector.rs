@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use bytes::Bytes;
-use service::task::{CheckpointSlot, Input, StreamReader, TaskError, TaskMonitor};
+use service::task::{CheckpointSlot, Input, LossWatch, StreamReader, TaskError, TaskMonitor};
 use service::{LocalClient, ServiceContext};
 use tokio::sync::{Mutex, watch};
 
@@ -70,7 +70,21 @@ impl Connector {
         let own = connector.clone();
         let attempt = move |client| own.clone().attempt(client);
         context.spawn(connector.monitor.clone().supervise(context.clone(), attempt));
+        context.spawn(connector.clone().count_losses());
         connector
+    }
+
+    /// Counts the records that the destination of a source loses, also while the source is paused or
+    /// has no connection.
+    async fn count_losses(self: Arc<Self>) {
+        let Definition { name, tenant, kind, .. } = &*self.definition;
+        if let Kind::MqttSource { to, .. }
+        | Kind::KafkaSource { to, .. }
+        | Kind::AmqpSource { to, queue: None, .. } = kind
+        {
+            let count = |client| source::count_losses(client, name, to, &self.monitor);
+            match LossWatch::new(&self.context).counting_at_start().run(tenant, count).await {}
+        }
     }
 
     /// Pauses or resumes the connector. The setting survives a restart. A batch that is in flight is

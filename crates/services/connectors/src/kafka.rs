@@ -304,14 +304,16 @@ impl<'a> KafkaSource<'a> {
             fetches.push(self.fetch(index));
         }
         let fetched = try_join_all(fetches).await?;
-        let (name, subject) = (self.topic.name, self.subject());
+        let name = self.topic.name;
+        let subject = model::render::kafka::parse(name.as_bytes());
+        let subject = subject.map_or_else(|_| name.to_owned(), |subject| subject.to_string());
         let mut batch = Vec::new();
         for (index, (records, offset, end)) in fetched.into_iter().enumerate() {
             self.position.offsets[index] = records.last().map_or(offset, |last| last.offset + 1);
             (self.ends[index], self.stalled[index]) = (end, records.is_empty() && offset < end);
             batch.extend(records.into_iter().map(|RecordAndOffset { record, offset }| Incoming {
                 topic: name.to_owned(),
-                subject: subject.clone(),
+                subject: Some(subject.clone()),
                 position: Some((index as u32, offset.unsigned_abs())),
                 record: from_kafka(record),
             }));
@@ -341,11 +343,6 @@ impl Source for KafkaSource<'_> {
                 oldest_ms.map(|ms| now_ms().saturating_sub(ms).max(0).unsigned_abs());
         });
         Ok(batch)
-    }
-
-    fn subject(&self) -> Option<String> {
-        let subject = model::render::kafka::parse(self.topic.name.as_bytes());
-        Some(subject.map_or_else(|_| self.topic.name.to_owned(), |subject| subject.to_string()))
     }
 
     fn position(&self) -> Result<Option<Bytes>, TaskError> {

@@ -1,16 +1,25 @@
 //! The steps of every source in the copy loop: receive a batch, store it locally, and then store the
 //! position or acknowledge the batch.
 
-use broker_api::{AckLevel, PartitionRef, Publish, Request, RequestError};
+use std::collections::HashSet;
+
+use broker_api::{
+    AckLevel, PartitionRef, Publish, Request, RequestError, StreamRef, StreamSelector,
+    TargetPartition,
+};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use model::record::{Address, DeliveryGuarantee, Record};
 use service::task::{
-    CheckpointSlot, Commit, CopyTask, Rejected, SubjectTemplate, TaskError, copy, is_record_error,
-    publish,
+    CheckpointSlot, Commit, CopyTask, Rejected, SubjectTemplate, TaskError, TaskMonitor, copy,
+    is_record_error, publish,
 };
-use service::{MemoryCharge, PendingReply, calls};
+use service::{LocalClient, MemoryCharge, PendingReply, calls};
 
 use crate::connector_client::{ConnectorClient, commit_failed};
+
+/// The number of marked streams that a source remembers. It then reads their checkpoints again.
+const MARKED_MAX: usize = 1_024;
 
 /// A record from the remote system.
 #[derive(Debug)]
@@ -34,11 +43,6 @@ pub(crate) trait Source: Send {
         None
     }
 
-    /// Returns the [`Incoming::subject`] of all records, if the source has a [`Self::position`].
-    fn subject(&self) -> Option<String> {
-        None
-    }
-
     /// Returns the encoded position after the received records, unless the remote system keeps it.
     fn position(&self) -> Result<Option<Bytes>, TaskError> {
         Ok(None)
@@ -57,7 +61,7 @@ pub(crate) async fn run(
     source: impl Source,
     memory: Option<MemoryCharge>,
 ) -> Result<(), TaskError> {
-    let mut task = SourceTask { local, to, source, destination: None };
+    let mut task = SourceTask { local, to, source, marked: HashSet::new() };
     let Err(error) = copy(&mut task, memory).await;
     Err(error)
 }
@@ -67,36 +71,92 @@ struct SourceTask<'a, S> {
     local: &'a mut ConnectorClient,
     to: &'a SubjectTemplate,
     source: S,
-    /// The id and the number of partitions of the stream that [`Self::mark_destination`] has marked.
-    destination: Option<([u8; 16], u32)>,
+    /// The id and the number of partitions of each stream that [`Self::mark_destinations`] has marked.
+    marked: HashSet<([u8; 16], u32)>,
 }
 
 impl<S: Source> SourceTask<'_, S> {
-    /// Stores a checkpoint in each partition that gets the records, because the position is elsewhere.
-    /// The catalog of the object tier then has their newest records (ADR 113), and the connector can
-    /// count those that they lose (ADR 122).
-    async fn mark_destination(&mut self) -> Result<(), RequestError> {
-        let subject = self.source.subject().and_then(|subject| self.to.render(&subject, "").ok());
-        let Some(subject) = subject else { return Ok(()) };
-        let ConnectorClient { client, monitor, definition, .. } = &*self.local;
-        let target = calls::target_partition(client, subject).await?;
-        let destination = Some((target.id, target.partitions));
-        if target.is_default || destination == self.destination {
-            return Ok(());
+    /// Stores a checkpoint in each partition of the streams that get some records, because the position is
+    /// elsewhere. The catalog of the object tier then has their newest records (ADR 113), and
+    /// [`count_losses`] finds those that they lose (ADR 122).
+    async fn mark_destinations(&mut self, records: &[Incoming]) -> Result<(), RequestError> {
+        let ConnectorClient { client, definition, .. } = &*self.local;
+        let subjects: HashSet<_> = records.iter().filter_map(|one| one.subject.as_ref()).collect();
+        let subjects: HashSet<_> =
+            subjects.into_iter().filter_map(|subject| self.to.render(subject, "").ok()).collect();
+        let lookups: Vec<_> =
+            subjects.into_iter().map(|subject| calls::target_partition(client, subject)).collect();
+        if self.marked.len() >= MARKED_MAX {
+            self.marked.clear();
         }
-        let key = Bytes::from(format!("connector/{}/destination", definition.name));
-        for partition in 0..target.partitions {
-            let partition = PartitionRef { partition, ..target.reference() };
-            let (mut slot, _) = CheckpointSlot::read(client, partition, key.clone()).await?;
-            let lost = usize::try_from(slot.count_lost_copies(client).await?.new);
-            let reason = "its stream has lost them in a repair or a recovery";
-            monitor.count_dropped(lost.unwrap_or(usize::MAX), reason);
-            if !slot.exists() {
-                slot.write(client, None, Vec::new(), Some("{}".into())).await?;
+        for target in join_all(lookups).await {
+            let marked = match target {
+                Ok(target) if !target.is_default => {
+                    if !self.marked.insert((target.id, target.partitions)) {
+                        continue;
+                    }
+                    mark_stream(client, &target, marker_key(&definition.name)).await
+                }
+                other => other.map(drop),
+            };
+            // The publish decides about a record that its stream does not accept.
+            if !matches!(marked, Err(RequestError::NotFound | RequestError::Stream(_))) {
+                marked?;
             }
         }
-        self.destination = destination;
         Ok(())
+    }
+}
+
+fn marker_key(connector: &str) -> Bytes {
+    format!("connector/{connector}/destination").into()
+}
+
+async fn mark_stream(
+    client: &LocalClient,
+    target: &TargetPartition,
+    key: Bytes,
+) -> Result<(), RequestError> {
+    for partition in 0..target.partitions {
+        let partition = PartitionRef { partition, ..target.reference() };
+        let (mut slot, _) = CheckpointSlot::read(client, partition, key.clone()).await?;
+        if !slot.exists() {
+            // This notes that the earlier losses of the partition are not those of the connector.
+            slot.count_lost_copies(client).await?;
+            slot.write(client, None, Vec::new(), Some("{}".into())).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Counts the records that the marked partitions have lost. A partition that fails does not hide the
+/// losses of the others.
+pub(crate) async fn count_losses(
+    client: LocalClient,
+    connector: &str,
+    to: &SubjectTemplate,
+    monitor: &TaskMonitor,
+) -> Result<(), TaskError> {
+    let failed = |error: RequestError| TaskError::failed("examine the local streams", error);
+    let (mut skip, mut result) = (0, Ok(()));
+    loop {
+        let overlapping = to.covering_filter();
+        let selector = StreamSelector::Page { overlapping, skip, limit: 1_024 };
+        let page = calls::inspect(&client, selector).await.map_err(failed)?;
+        for details in &page.partitions {
+            let stream = StreamRef::Name(details.declaration.name.clone());
+            let partition = PartitionRef { stream, partition: details.partition };
+            let read = CheckpointSlot::read(&client, partition, marker_key(connector)).await;
+            result = result.and(match read {
+                Ok((slot, Some(_))) => monitor.count_lost_copies(&client, &slot).await,
+                other => other.map(drop).map_err(failed),
+            });
+            tokio::task::consume_budget().await;
+        }
+        skip += page.partitions.len() as u64;
+        if page.partitions.is_empty() || skip >= page.total {
+            return result;
+        }
     }
 }
 
@@ -114,8 +174,10 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
 
     async fn read(&mut self) -> Result<SourceBatch, TaskError> {
         let records = self.source.receive().await?;
-        let marked = self.mark_destination().await;
-        marked.map_err(|error| TaskError::failed("examine the local stream", error))?;
+        if self.source.queue().is_none() {
+            let marked = self.mark_destinations(&records).await;
+            marked.map_err(|error| TaskError::failed("examine the local stream", error))?;
+        }
         Ok(SourceBatch { received: records.len(), records, sent: 0, filtered: 0 })
     }
 

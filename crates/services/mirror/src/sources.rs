@@ -236,7 +236,7 @@ impl SourceService {
             });
             json!({
                 "lag": progress.lag,
-                "dropped": source.copier.state.dropped.load(Ordering::Relaxed),
+                "dropped": source.copier.state.dropped(),
                 "idle_ms": idle_ms.and_then(|ms| u64::try_from(ms).ok()),
                 "error": error,
                 "is_full": progress.error.as_ref().is_some_and(|error| error.is(&STREAM_FULL)),

@@ -13,8 +13,8 @@ use model::record::{Address, Record};
 use model::subject::Subject;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    CheckpointSlot, Commit, CopyTask, DeadLetters, ReadPosition, Rejected, StreamReader, TaskError,
-    TaskMonitor, copy, default_partition, encode_position, is_record_error,
+    CheckpointSlot, Commit, CopyTask, DeadLetters, LossWatch, ReadPosition, Rejected, StreamReader,
+    TaskError, TaskMonitor, copy, default_partition, encode_position, is_record_error,
 };
 use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::time::Instant;
@@ -60,7 +60,18 @@ impl Pipeline {
             }
         };
         context.spawn(pipeline.monitor.clone().supervise(context.clone(), attempt));
+        let (own, losses) = (pipeline.clone(), LossWatch::new(context));
+        context.spawn(async move {
+            losses.run(&own.plan.definition.tenant, |client| own.count_losses(client)).await
+        });
         pipeline
+    }
+
+    /// Counts the results that the output stream has lost.
+    async fn count_losses(&self, client: LocalClient) -> Result<(), TaskError> {
+        let target = find_partition(&client, &self.plan.example_output).await?.reference();
+        let (slot, _) = read_checkpoint(&client, target, &checkpoint_key(&self.plan)).await?;
+        self.monitor.count_lost_copies(&client, &slot).await
     }
 }
 
@@ -125,16 +136,13 @@ impl Attempt {
                 String::from_utf8_lossy(&target.name)
             )));
         }
-        let key = format!("pipeline/{}", definition.name);
+        let key = checkpoint_key(&plan);
         let (slot, mut stored) = read_checkpoint(&client, target.reference(), &key).await?;
         if stored.is_none() {
             // The output stream may have been created while the pipeline used the default stream.
             stored = read_checkpoint(&client, default_partition(), &key).await?.1;
         }
-        let lost = slot.count_lost_copies(&client).await;
-        let lost = lost.map_err(|error| TaskError::failed("examine the output stream", error))?;
-        let lost = usize::try_from(lost.new).unwrap_or(usize::MAX);
-        monitor.count_dropped(lost, "its output stream has lost them in a repair or a recovery");
+        monitor.count_lost_copies(&client, &slot).await?;
         let saved = stored.map(|bytes| serde_json::from_slice::<Saved<State>>(&bytes)).transpose();
         let saved = saved.map_err(|_| {
             TaskError("the checkpoint is invalid; rename the pipeline to start again".to_owned())
@@ -369,6 +377,10 @@ impl CopyTask for Attempt {
         }
         Ok(())
     }
+}
+
+fn checkpoint_key(plan: &Plan) -> String {
+    format!("pipeline/{}", plan.definition.name)
 }
 
 async fn read_checkpoint(

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use driver::{LocalClient, LocalClients};
 use security::{Identity, ResourceKind};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::{Caller, MemoryCharge};
@@ -35,12 +36,23 @@ pub struct ServiceContext {
     clients: Arc<LocalClients>,
     tenants: Arc<Tenants>,
     runtime: Handle,
+    losses: watch::Sender<()>,
 }
 
 impl ServiceContext {
     /// Creates a context whose tasks run on `runtime`.
     pub fn new(clients: Arc<LocalClients>, tenants: Arc<Tenants>, runtime: Handle) -> Self {
-        Self { clients, tenants, runtime }
+        Self { clients, tenants, runtime, losses: watch::Sender::new(()) }
+    }
+
+    /// Tells the tasks of this kernel that a stream may have given up lost records. See
+    /// [`crate::task::LossWatch`].
+    pub fn report_losses(&self) {
+        self.losses.send_replace(());
+    }
+
+    pub(crate) fn loss_reports(&self) -> watch::Receiver<()> {
+        self.losses.subscribe()
     }
 
     /// Starts a task. It can be called on any thread.

@@ -6,6 +6,7 @@
 //! position     the rules for an origin that was restored or cloned
 //! gaps         the rule for the records that an origin has removed
 //! removals     the same for a copier that wants every record of its subjects
+//! losses       the times at which a task counts the records that its destination has lost
 //! reader       reads the records of a stream that match a filter
 //! checkpoint   stores a position, optionally together with records
 //! dead_letter  publishes the records that a task cannot process
@@ -18,6 +19,7 @@ mod copy_loop;
 mod dead_letter;
 mod error;
 mod gaps;
+mod losses;
 mod monitor;
 mod position;
 mod reader;
@@ -29,6 +31,7 @@ pub use copy_loop::{BATCH_BYTES_MAX, CopyTask, copy};
 pub use dead_letter::{DeadLetters, Rejected, is_record_error, publish};
 pub use error::TaskError;
 pub use gaps::Gaps;
+pub use losses::{LossWatch, count_losses};
 pub use monitor::TaskMonitor;
 pub use position::{CopyPosition, History, Span};
 pub use reader::{Input, InputRecord, ReadPosition, Start, StreamReader, origin_id};

@@ -25,6 +25,10 @@ pub struct Site {
     /// for it, because their subjects are unknown. They raise no alarm.
     #[serde(default)]
     pub possibly_dropped_records: u64,
+    /// The number of gaps of unknown size. Each is a crash of the site that has erased a stream in memory
+    /// with any records that were not in the buffer yet.
+    #[serde(default)]
+    pub unknown_gaps: u64,
     /// The last eight ranges of records that were removed from the buffer, oldest first.
     pub dropped: Vec<DroppedRange>,
     /// The number of installations that have uploaded under this name.

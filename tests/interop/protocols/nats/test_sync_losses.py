@@ -1,5 +1,7 @@
 """Records that are deleted before their copy, or lost in a repair, are counted (ADR 122)."""
 
+import contextlib
+
 import pytest
 from test_jetstream_sources import Streams
 from test_sync import await_site, numbers
@@ -7,12 +9,16 @@ from test_sync_gaps import await_last, blocked_site, reconfigure, site_with_stre
 from test_sync_recovery import EXTERNAL, await_alarm
 
 from harness import librdkafka
+from harness.amqp import connect
 from harness.api import Api
+from harness.ctl import Ctl
+from harness.mqtt import Client
 from harness.populated import uses_other_engine
-from harness.server import run_cli
+from harness.s3 import to_toml
+from harness.server import Server, run_cli
 from harness.sync import Network
 from harness.tasks import send, stream, table, wait_for_status
-from harness.tier import with_jetstream
+from harness.tier import SMALL, value, with_jetstream
 from harness.waiting import let_time_pass, wait_until
 
 FILTERS = {"whole": ["store/#"], "narrower": ["store/+"], "several": ["store/a", "store/b", "store/c"]}
@@ -81,6 +87,37 @@ def test_crash_of_a_site_drops_no_uploaded_records_of_a_memory_stream(network):
     await_last(hub, "sites", "last")
     for server in (hub, site):
         await_site(Api(server), uploaded_records=2, dropped_records=0)
+
+
+def test_crash_of_a_site_is_one_unknown_gap_of_a_memory_stream(network):
+    site = site_with_stream(network, storage="memory")
+    Streams(site).publish("store.a", "first")
+    await_last(site, "sync-up", "first")
+    site.kill_and_restart()
+    await_site(Api(site), state="offline", unknown_gaps=1)
+    await_alarm(site, "sync_drops")
+    assert "gap of unknown size" in site.log()
+    # The stream is unused since the start, so this crash loses nothing.
+    site.kill_and_restart()
+    await_alarm(site, "sync_drops")
+    hub = network.hub()
+    await_site(Api(hub), uploaded_records=1, unknown_gaps=1, seconds=60)
+    await_alarm(hub, "sync_drops")
+    site.stop()
+    hub.kill_and_restart()
+    await_site(Api(hub), state="offline", unknown_gaps=1)
+
+
+def test_clean_restart_of_a_site_is_no_gap_of_a_memory_stream(network):
+    hub, site = network.hub(), site_with_stream(network, storage="memory")
+    for payload in ("first", "last"):
+        site.stop()
+        site.start()
+        Streams(site).publish("store.a", payload)
+        await_last(hub, "sites", payload)
+    for server in (hub, site):
+        await_site(Api(server), uploaded_records=2, dropped_records=0, unknown_gaps=0)
+        assert 'robust_alarm{alarm="sync_drops"} 1' not in server.http("/metrics")[1]
 
 
 def test_crash_of_a_site_drops_the_waiting_records_of_a_memory_stream(network):
@@ -222,6 +259,71 @@ def test_hub_counts_the_losses_of_a_stream_for_one_kind_without_a_new_upload(net
     lose(hub, "a lost record")
     await_site(Api(hub), dropped_records=1, seconds=30)
     await_alarm(hub, "sync_drops")
+
+
+@needs_repair
+@pytest.mark.parametrize("state", ["online", "offline"])
+def test_running_copiers_count_the_records_that_a_purge_gives_up(network, state):
+    remote = network.enter_context(contextlib.closing(Server(network.home("remote"))))
+    more = "".join(stream(name, partitions=1) for name in ("sites", "out", "in"))
+    more += table("pipeline", name="p", from_="sites/#", to="out/{subject}")
+    url = "mqtt://{}:{}".format(*remote.address("mqtt"))
+    more += table("connector", name="c", type="source", url=url, from_="prices", to="in/{subject}")
+    hub = network.hub(more + to_toml(SMALL | {"tier.url": f"file://{network.directory}/store"}))
+    Ctl(network.directory, hub).run("setup", "--password-stdin", text="admin-password\n")
+    api, site, count = Api(hub, "admin", "admin-password"), network.site(), 80
+    await_site(api, state="online")
+    wait_until(lambda: api.get("connectors/c")["state"] == "running", "the connector runs", 30)
+    with Client(site.address("mqtt")) as uploader, Client(remote.address("mqtt")) as publisher:
+        for number in range(count):
+            uploader.publish("store/a", value(number), 1)
+            publisher.publish("prices", value(number), 1)
+    await_site(api, uploaded_records=count, seconds=30)
+    Streams(hub).add("copy", mirror={"name": "sites"})
+    names = ("sites", "copy", "out", "in")
+    wait_until(lambda: all(api.get(f"streams/{name}")["records"] == count for name in names), "all is copied", 30)
+    wait_until(lambda: api.all("usage")[0]["local_bytes"] < 1 << 20, "the records are evicted", 30)
+    hub.stop()
+    if state == "offline":
+        site.stop()
+        remote.stop()
+    for path in (network.directory / "store").rglob("*.pack"):
+        path.unlink()
+    hub.start()
+    await_site(api, state=state, dropped_records=0, seconds=30)
+
+    def purge(name):
+        status, answer = api.request("POST", f"streams/{name}/purge", {"lost": True})
+        return status == 200 and answer["removed"]
+
+    lost = {name: wait_until(lambda name=name: purge(name), f"{name} gives up records", 30) for name in names}
+    await_site(api, state=state, dropped_records=lost["sites"])
+    wait_until(lambda: Streams(hub).info("copy")["mirror"]["dropped"] == lost["copy"], "the mirror counts them")
+    wait_until(lambda: api.get("pipelines/p")["dropped"] == lost["out"], "the pipeline counts them")
+    wait_until(lambda: api.get("connectors/c")["dropped"] == lost["in"], "the connector counts them")
+    await_alarm(hub, "sync_drops")
+
+
+@needs_repair
+@pytest.mark.parametrize("protocol", ["mqtt", "amqp"])
+def test_source_connector_counts_the_records_that_a_repair_has_lost(network, protocol):
+    remote = network.leaf()
+    with connect(remote.address("amqp")) as connection:
+        connection.channel().queue_declare("prices", durable=True)
+    url = "{}://{}:{}".format(protocol, *remote.address(protocol))
+    source = table("connector", name="c", type="source", url=url, from_="prices", to="in/{subject}")
+    server = network.hub(stream("in", partitions=1) + source)
+    wait_for_status(server, "connectors/c", state="running")
+    with connect(remote.address("amqp")) as connection, Client(remote.address("mqtt")) as publisher:
+        for count, payload in enumerate((b"first", b"a lost record", b"last"), 1):
+            if protocol == "amqp":
+                connection.channel().basic_publish("", "prices", payload)
+            else:
+                publisher.publish("prices", payload, 1)
+            wait_for_status(server, "connectors/c", sent=count)
+    remote.stop()
+    lose(server, "a lost record")
+    wait_for_status(server, "connectors/c", dropped=1)
 
 
 @needs_repair

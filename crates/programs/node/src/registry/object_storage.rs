@@ -4,9 +4,10 @@
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use service::ServiceContext;
 use storage::Engine;
 use storage_journal::JournalEngine;
@@ -161,6 +162,16 @@ pub fn random_id() -> Result<u128, ObjectStorageError> {
     Ok(u128::from_be_bytes(bytes))
 }
 
+/// Returns the creation time of the data directory in nanoseconds, which differs in a copy of its files.
+/// Returns `None` if the file system does not report it.
+pub fn directory_id(config: &Config) -> Option<u64> {
+    // The standard library does not report this time with musl, which the release packages use.
+    let found = statx(CWD, &config.data_dir, AtFlags::empty(), StatxFlags::BTIME).ok()?;
+    let seconds = u64::try_from(found.stx_btime.tv_sec).ok()?;
+    let id = seconds.checked_mul(1_000_000_000)?.checked_add(found.stx_btime.tv_nsec.into())?;
+    (found.stx_mask & StatxFlags::BTIME.bits() != 0 && id > 0).then_some(id)
+}
+
 /// Returns the engine as a journal, if it is one.
 pub fn journal(engine: &Arc<dyn Engine>) -> Option<Arc<JournalEngine>> {
     let engine: Arc<dyn Any + Send + Sync> = engine.clone();
@@ -197,10 +208,9 @@ pub fn start_uploader(
     }
     // The replicas of a cluster are different directories with one history.
     if !config.cluster.is_enabled()
-        && let Ok(created) = config.data_dir.metadata().and_then(|it| it.created())
+        && let Some(id) = directory_id(config)
     {
-        let created = created.duration_since(UNIX_EPOCH).unwrap_or_default();
-        uploader.set_directory_id(u64::try_from(created.as_nanos()).unwrap_or_default());
+        uploader.set_directory_id(id);
     }
     let handle = uploader
         .spawn()

@@ -69,6 +69,31 @@ pub fn fence_after_damage(engine: &dyn storage::Engine) -> Result<(), broker::Op
     broker::put_server_value(engine, KEY, last)
 }
 
+/// Runs [`fence_transactions`] at the first start on a copy of a data directory, because the original can
+/// have stored further records of a transaction. `directory_id` differs between the two.
+///
+/// # Errors
+///
+/// Fails if a write fails.
+#[cfg(feature = "standard")]
+pub fn fence_in_copy(
+    engine: &dyn storage::Engine,
+    directory_id: Option<u64>,
+) -> Result<(), broker::OpenError> {
+    const KEY: &str = "directory-id";
+    let Some(id) = directory_id else { return Ok(()) };
+    let id = Bytes::copy_from_slice(&id.to_be_bytes());
+    match broker::server_value(engine, KEY) {
+        Some(stored) if stored == id => return Ok(()),
+        Some(_) => {
+            tracing::info!("the data directory is a copy; fencing all transactional producers");
+            fence_transactions(engine)?;
+        }
+        None => {}
+    }
+    broker::put_server_value(engine, KEY, id)
+}
+
 /// Returns the settings and counters that all RocketMQ sessions of the process share.
 #[cfg(feature = "standard")]
 pub fn rocketmq_shared() -> &'static Arc<rocketmq::Shared> {

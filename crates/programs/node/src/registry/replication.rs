@@ -34,6 +34,7 @@ pub struct Replication {
     pub hub: Arc<Hub>,
     /// The synchronization with a hub, if this server is a site.
     pub site: Option<Arc<Site>>,
+    context: ServiceContext,
 }
 
 impl Replication {
@@ -61,7 +62,14 @@ impl Replication {
         let hub = Hub::new(context.clone(), message_bytes);
         let running = (Arc::downgrade(&hub), site.as_ref().map(Arc::downgrade).unwrap_or_default());
         RUNNING.lock().unwrap_or_else(PoisonError::into_inner).push(running);
-        Ok(Self { sources: SourceService::start(context.clone()), hub, site })
+        let context = context.clone();
+        Ok(Self { sources: SourceService::start(context.clone()), hub, site, context })
+    }
+
+    /// Makes all copiers count the records that a stream of a tenant may have given up.
+    pub fn report_losses(&self, tenant: &Arc<str>) {
+        self.context.report_losses();
+        self.hub.report_losses(tenant);
     }
 
     /// Returns the state of this server if it is a site. While it is offline, its error can be the

@@ -76,6 +76,16 @@ fn stored_change_with_former_key_name_is_applied() {
 }
 
 #[test]
+fn server_does_not_start_without_its_changed_settings() {
+    let dir = TempDir::new();
+    dir.write("config-changes.json", "\0\0\0\0");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_robust-server"));
+    let output = command.args(["start", "--data-dir", &dir.path("")]).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("restore that file"), "{error}");
+}
+
+#[test]
 fn stream_with_nats_filter_captures_matching_subjects() {
     let dir = TempDir::new();
     let server = Server::start(&dir);

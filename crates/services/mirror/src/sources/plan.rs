@@ -168,6 +168,9 @@ pub(super) struct Position {
     /// See [`service::task::Missed::possibly_dropped`].
     #[serde(default)]
     pub(super) possibly_dropped: u64,
+    /// See [`admin_api::Site::unknown_gaps`].
+    #[serde(default)]
+    pub(super) unknown_gaps: u64,
     /// For the buffer of a site, the records of `dropped` by epoch.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     pub(super) drops: DropCounts,
@@ -271,8 +274,9 @@ impl Position {
 #[derive(Debug)]
 pub(crate) struct SourceDrops {
     pub(crate) dropped: DropCounts,
-    /// It has one key, which stands for the source.
+    /// These two have one key, which stands for the source.
     pub(crate) possibly_dropped: DropCounts,
+    pub(crate) unknown_gaps: DropCounts,
 }
 
 /// Reads the counts of one source of a site's buffer.
@@ -282,6 +286,10 @@ pub(crate) async fn dropped_by(
     source: &StreamSource,
 ) -> Result<SourceDrops, CopyError> {
     let position = Position::read(client, target, source).await?.value;
-    let possibly_dropped = vec![(stable_hash(&source.key()) as u64, position.possibly_dropped)];
-    Ok(SourceDrops { dropped: position.drops, possibly_dropped: DropCounts(possibly_dropped) })
+    let own = |count| DropCounts(vec![(stable_hash(&source.key()) as u64, count)]);
+    Ok(SourceDrops {
+        possibly_dropped: own(position.possibly_dropped),
+        unknown_gaps: own(position.unknown_gaps),
+        dropped: position.drops,
+    })
 }

@@ -49,8 +49,10 @@ pub(super) struct Counters {
 #[derive(Debug, Default)]
 pub(super) struct SourceState {
     pub(super) progress: Mutex<Progress>,
-    /// The stored [`Position::dropped`], and the copies that the receiving stream has lost.
-    pub(super) dropped: AtomicU64,
+    /// The stored [`Position::dropped`].
+    dropped: AtomicU64,
+    /// The number of copies that the receiving stream has lost in repairs and recoveries.
+    lost_copies: AtomicU64,
     pub(super) counters: Arc<Counters>,
     pub(super) seen: SeenOffsets,
     /// See [`RemovalRules::excluded`].
@@ -62,6 +64,32 @@ pub(super) struct SourceState {
 impl SourceState {
     pub(super) fn new(counters: Arc<Counters>) -> Self {
         Self { counters, ..Self::default() }
+    }
+
+    /// Returns the number of records that the source has missed, or whose copies were lost.
+    pub(super) fn dropped(&self) -> u64 {
+        let lost = self.lost_copies.load(Ordering::Relaxed);
+        self.dropped.load(Ordering::Relaxed).saturating_add(lost)
+    }
+
+    /// Reads the position, and counts the copies that the receiving stream has lost.
+    pub(super) async fn read_position(
+        &self,
+        plan: &Plan,
+        client: &LocalClient,
+    ) -> Result<Stored<Position>, CopyError> {
+        let stored = Position::read(client, &plan.target, &plan.source).await?;
+        // The upload counts the losses of the buffer, because the hub may have these records already.
+        if !plan.is_upload() {
+            let lost = stored.count_lost_copies(client).await?;
+            if lost.new > 0 {
+                self.counters.missed.fetch_add(lost.new, Ordering::Relaxed);
+                let records = lost.new;
+                tracing::warn!("{plan} has lost up to {records} copies in a repair or a recovery");
+            }
+            self.lost_copies.fetch_max(lost.total, Ordering::Relaxed);
+        }
+        Ok(stored)
     }
 }
 
@@ -76,8 +104,6 @@ pub(super) struct Writer<'a> {
     former: Vec<(Filter, u64)>,
     /// The names of the stored consumers that the sources with these filters can have left.
     pub(super) former_consumers: Vec<String>,
-    /// The number of copies that the receiving stream has lost in repairs and recoveries.
-    lost_copies: u64,
 }
 
 impl<'a> Writer<'a> {
@@ -87,27 +113,15 @@ impl<'a> Writer<'a> {
         state: &'a SourceState,
         client: LocalClient,
     ) -> Result<Self, CopyError> {
-        let mut stored = Position::read(&client, &plan.target, &plan.source).await?;
+        let mut stored = state.read_position(plan, &client).await?;
         if plan.is_mirror && !stored.exists() {
             // A mirror that was restored from a snapshot has records but no position.
             let target = find_partition(&client, plan.target.stream.clone(), 0).await?;
             let contents = target.ok_or(CopyError::TargetDeleted)?.contents;
             stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
         }
-        let mut lost_copies = 0;
-        // The upload counts the losses of the buffer, because the hub may have these records already.
-        if !plan.is_upload() {
-            let lost = stored.count_lost_copies(&client).await?;
-            if lost.new > 0 {
-                state.counters.missed.fetch_add(lost.new, Ordering::Relaxed);
-                let records = lost.new;
-                tracing::warn!("{plan} has lost up to {records} copies in a repair or a recovery");
-            }
-            lost_copies = lost.total;
-        }
         let (gaps, former, former_consumers) = (Gaps::default(), Vec::new(), Vec::new());
-        let writer =
-            Self { plan, state, client, stored, gaps, former, former_consumers, lost_copies };
+        let writer = Self { plan, state, client, stored, gaps, former, former_consumers };
         writer.report_position(0);
         Ok(writer)
     }
@@ -234,10 +248,17 @@ impl<'a> Writer<'a> {
         let excluded_end = unwanted_end.min(history.first).max(self.inherited_end(origin));
         self.gaps.exclude(0..excluded_end);
         // After a crash, a stream in memory continues at the end of its lease. Nothing has stored how
-        // many of these offsets it had used, so only those that the source has seen count.
+        // many of these offsets it had used, so only those that the source has seen count. The rest is
+        // a gap of unknown size.
         let unseen = position.copied.next.max(position.origin_end.unwrap_or(0))..history.first;
+        let mut has_unknown_gap = false;
         if plan.is_upload() && is_known && origin.is_in_memory && !unseen.is_empty() {
-            self.note_excluded(unseen).await?;
+            // Unlike the markers of transactions, a lease ends where this start of the server began.
+            let is_lease = |range: &Range<u64>| {
+                range.end == history.end || history.epochs.iter().any(|epoch| epoch.1 == range.end)
+            };
+            has_unknown_gap = self.note_excluded(unseen).await?.iter().any(is_lease);
+            position.unknown_gaps += u64::from(has_unknown_gap);
         }
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);
@@ -247,7 +268,14 @@ impl<'a> Writer<'a> {
             position.initial_holes =
                 position.initial_holes.or((!was_wanted).then_some(origin.holes));
         }
-        self.save(position, missed).await
+        self.save(position, missed).await?;
+        if has_unknown_gap {
+            tracing::warn!(
+                "{plan} has a gap of unknown size, because a crash has erased its origin in memory \
+                 with any records that were not copied yet; store that stream on the disk"
+            );
+        }
+        Ok(())
     }
 
     /// Counts the records that a local origin has removed after the position. A full buffer does not reach
@@ -270,16 +298,16 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Notes the offsets in a range that have no record to copy. The origin forgets them later.
-    async fn note_excluded(&self, offsets: Range<u64>) -> Result<(), CopyError> {
+    /// Notes and returns the offsets in a range that have no record to copy. The origin forgets them later.
+    async fn note_excluded(&self, offsets: Range<u64>) -> Result<Vec<Range<u64>>, CopyError> {
         let details = calls::inspect_deleted(&self.client, self.plan.origin(), offsets).await;
         let found = details.map_err(CopyError::of(READ))?.contents.excluded;
         let mut excluded = lock(&self.state.excluded);
         let known = excluded.last().map_or(0, |last| last.end);
-        let new = found.into_iter().map(|range| range.start.max(known)..range.end);
+        let new = found.iter().map(|range| range.start.max(known)..range.end);
         excluded.extend(new.filter(|range| !range.is_empty()));
         excluded.truncate(EXCLUDED_RANGES_MAX);
-        Ok(())
+        Ok(found)
     }
 
     /// Runs [`count_removals`], which updates [`Position::initial_holes`].
@@ -419,7 +447,7 @@ impl<'a> Writer<'a> {
         let SourceState { dropped, counters, seen, excluded, .. } = self.state;
         seen.forget_below(position.copied.next);
         lock(excluded).retain(|range| range.end > position.copied.next);
-        dropped.store(position.dropped.saturating_add(self.lost_copies), Ordering::Relaxed);
+        dropped.store(position.dropped, Ordering::Relaxed);
         counters.missed.fetch_add(missed, Ordering::Relaxed);
         if missed > 0 && WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(

@@ -70,11 +70,7 @@ pub(super) async fn download(
     mut on_progress: impl FnMut(u64) + Send,
 ) -> Result<Infallible, CopyError> {
     let client = &uplink.client;
-    let target = capturing_stream(client, filter, &[]).await?.ok_or_else(|| {
-        CopyError::other("no stream of the site captures the subjects; restart the site")
-    })?;
-    let captured = target.declaration.filters;
-    let partition = PartitionRef { stream: StreamRef::Name(target.declaration.name), partition: 0 };
+    let (partition, captured) = find_target(client, filter).await?;
     let stored = DownloadCheckpoint::read(client, &partition, filter).await?;
     let lost = stored.count_lost_copies(client).await?.new;
     if lost > 0 {
@@ -85,6 +81,28 @@ pub(super) async fn download(
     let on_progress = &mut on_progress;
     let mut task = DownloadTask { uplink, filter, captured, stored, former, copied, on_progress };
     copy(&mut task, memory).await
+}
+
+/// Returns the number of downloaded records that the site has lost since the last count.
+pub(super) async fn lost_downloads(
+    client: &LocalClient,
+    filter: &Filter,
+) -> Result<u64, CopyError> {
+    let (partition, _) = find_target(client, filter).await?;
+    let stored = DownloadCheckpoint::read(client, &partition, filter).await?;
+    Ok(stored.count_lost_copies(client).await?.new)
+}
+
+/// Returns the partition that stores the downloads of a filter, and the filters of its stream.
+async fn find_target(
+    client: &LocalClient,
+    filter: &Filter,
+) -> Result<(PartitionRef, Vec<Filter>), CopyError> {
+    let target = capturing_stream(client, filter, &[]).await?.ok_or_else(|| {
+        CopyError::other("no stream of the site captures the subjects; restart the site")
+    })?;
+    let partition = PartitionRef { stream: StreamRef::Name(target.declaration.name), partition: 0 };
+    Ok((partition, target.declaration.filters))
 }
 
 /// The download of one filter over one link.

@@ -185,6 +185,9 @@ pub(super) struct Report {
     /// See [`admin_api::Site::possibly_dropped_records`].
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) possibly_dropped: u64,
+    /// See [`admin_api::Site::unknown_gaps`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) unknown_gaps: u64,
 }
 
 fn is_zero(number: &u64) -> bool {

@@ -20,7 +20,7 @@ use model::record::Record;
 use model::subject::Subject;
 use security::{Action, ResourceKind};
 use serde::{Deserialize, Serialize};
-use service::task::{History, default_partition};
+use service::task::{History, count_losses, default_partition};
 use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, calls, now_ms};
 use tokio::time::Instant;
 
@@ -249,6 +249,40 @@ impl Hub {
         alarms
     }
 
+    /// Begins to count the uploaded records that the streams of a tenant have given up.
+    pub fn report_losses(self: &Arc<Self>, tenant: &Arc<str>) {
+        let (hub, tenant) = (self.clone(), tenant.clone());
+        self.context.spawn(async move {
+            count_losses(&hub.context, &tenant, |_| hub.count_all_losses(&tenant)).await;
+        });
+    }
+
+    /// Counts the losses of all sites of a tenant. A site that fails does not hide those of the others.
+    async fn count_all_losses(&self, tenant: &Arc<str>) -> Result<(), CopyError> {
+        let (tenant, mut result) = (self.open(tenant).await?, Ok(()));
+        let sites: Vec<_> = lock(&tenant.directory.sites)
+            .iter()
+            .map(|(site, listed)| (site.clone(), listed.busy.clone()))
+            .collect();
+        for (site, busy) in &sites {
+            let _guard = busy.lock().await;
+            match Box::pin(tenant.load(site, sites.len() > 1)).await {
+                // The listed summary has the later report.
+                Ok((stored, _)) => {
+                    tenant.update(site, |ListedSite { summary, dropped_at, .. }| {
+                        summary.possibly_lost = summary.possibly_lost.max(stored.possibly_lost);
+                        if stored.dropped.records > summary.dropped.records {
+                            (summary.dropped, *dropped_at) = (stored.dropped, Some(Instant::now()));
+                        }
+                    })
+                }
+                Err(error) => result = Err(error),
+            }
+            tokio::task::consume_budget().await;
+        }
+        result
+    }
+
     /// Forgets a site and its position. Its records stay.
     ///
     /// # Errors
@@ -445,6 +479,7 @@ impl Hub {
         }
         skipped += written?;
         let has_drops = skipped > 0 || !upload.dropped.is_empty();
+        tenant.note_gaps(site, before.report, upload.report);
         if has_drops || before.dropped.records > dropped_before {
             tenant.update(site, |listed| listed.dropped_at = Some(Instant::now()));
         }
@@ -509,6 +544,19 @@ impl Tenant {
         }
     }
 
+    /// Raises the alarm if a report has more gaps of unknown size than the stored one.
+    fn note_gaps(&self, site: &str, stored: Report, report: Report) {
+        if report.unknown_gaps > stored.unknown_gaps {
+            self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
+            if WARNINGS.admit(now_ms()).is_some() {
+                tracing::warn!(
+                    "site {site} has a gap of unknown size, because a crash has erased a stream in \
+                     memory with any records that were not in its buffer yet"
+                );
+            }
+        }
+    }
+
     /// Returns the summary of a site's checkpoint, and the result of [`Self::count_losses`].
     async fn load(
         &self,
@@ -560,9 +608,15 @@ impl Tenant {
         }
         let mut stored = slot.value.clone();
         let own = stored.recent.iter_mut().find(|(id, _)| id == installation);
-        if own.zip(history.as_ref()).is_some_and(|((_, own), history)| own.adopt(history)) {
+        let is_adopted =
+            own.zip(history.as_ref()).is_some_and(|((_, own), history)| own.adopt(history));
+        // The gaps are stored, so that they show while the site is offline and raise one alarm.
+        let before = stored.report;
+        stored.report.unknown_gaps = report.unknown_gaps;
+        if is_adopted || stored.report != before {
             slot.save(&self.client, stored.clone()).await?;
         }
+        self.note_gaps(site, before, report);
         let mut is_duplicated = false;
         self.update(site, |status| {
             status.summary = SiteCheckpoint { report, ..summary_of(&stored) };
@@ -750,6 +804,7 @@ fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
         uploaded_records: *uploaded,
         dropped_records: dropped.records,
         possibly_dropped_records: report.possibly_dropped.saturating_add(*possibly_lost),
+        unknown_gaps: report.unknown_gaps,
         dropped: dropped.to_api(),
         installations: *installations,
         last_seen_ms: *seen_ms,

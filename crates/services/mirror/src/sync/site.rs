@@ -15,13 +15,13 @@ use futures_util::FutureExt;
 use model::filter::Filter;
 use model::record::Record;
 use serde_json::Value;
-use service::task::default_partition;
+use service::task::{LossWatch, default_partition};
 use service::{Backoff, LocalClient, ServiceContext, calls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::alarms::is_recent;
-use super::download::download;
+use super::download::{download, lost_downloads};
 use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
 use super::upload::{BUFFER_STREAM, UploadSettings, UploadStatus, Uploader};
@@ -139,6 +139,7 @@ impl Site {
             UploadSettings { name, schedule, live_first, bandwidth, process, drops_before_buffer };
         context.spawn(Uploader::new(context.clone(), uplink, settings, site.uploads.clone()).run());
         for filter in down {
+            context.spawn(site.clone().count_losses(LossWatch::new(context), filter.clone()));
             context.spawn(site.clone().run_download(context.clone(), connect()?, filter));
         }
         Ok(site)
@@ -156,7 +157,9 @@ impl Site {
     pub fn dropping(&self) -> Option<String> {
         let uploads = lock(&self.uploads);
         let last = uploads.dropped_at.max(*lock(&self.downloads_skipped_at));
-        (uploads.unreported > 0 || uploads.source_error.is_some() || is_recent(last))
+        let has_unreported =
+            uploads.unreported > 0 || uploads.report.unknown_gaps > uploads.totals.reported_gaps;
+        (has_unreported || uploads.source_error.is_some() || is_recent(last))
             .then(|| self.name.clone())
     }
 
@@ -194,11 +197,32 @@ impl Site {
                 .saturating_add(skipped)
                 .saturating_add(unreported),
             possibly_dropped_records: report.possibly_dropped,
+            unknown_gaps: report.unknown_gaps,
             dropped: totals.dropped.to_api(),
             installations: 1,
             last_seen_ms,
             error: error.map(|error| error.to_string()).or(source_error).or(of_download),
         }
+    }
+
+    fn count_skipped(&self, filter: &Filter, skipped: u64) {
+        if skipped > 0 {
+            self.downloads_skipped.fetch_add(skipped, Ordering::Relaxed);
+            *lock(&self.downloads_skipped_at) = Some(Instant::now());
+            tracing::warn!(
+                "up to {skipped} records of {filter} were removed from the hub before their \
+                 download, do not fit the stream of the site, or were lost in a recovery"
+            );
+        }
+    }
+
+    /// Counts the downloads of a filter that a purge gives up, also while the site is offline.
+    async fn count_losses(self: Arc<Self>, losses: LossWatch, filter: Filter) {
+        let (site, filter) = (&*self, &filter);
+        let count = |client| async move {
+            lost_downloads(&client, filter).await.map(|lost| site.count_skipped(filter, lost))
+        };
+        match losses.run("", count).await {}
     }
 
     /// Downloads the records of a filter whenever the link is up. Never returns.
@@ -218,14 +242,7 @@ impl Site {
             let on_progress = |skipped: u64| {
                 backoff.reset();
                 lock(&self.download_errors).remove(&name);
-                if skipped > 0 {
-                    self.downloads_skipped.fetch_add(skipped, Ordering::Relaxed);
-                    *lock(&self.downloads_skipped_at) = Some(Instant::now());
-                    tracing::warn!(
-                        "up to {skipped} records of {name} were removed from the hub before their \
-                         download, do not fit the stream of the site, or were lost in a recovery"
-                    );
-                }
+                self.count_skipped(&filter, skipped);
             };
             let Err(error) =
                 Box::pin(download(&uplink, &filter, context.memory(""), on_progress)).await;

@@ -71,6 +71,11 @@ pub(super) struct Totals {
     /// The records of unknown subjects that these sources have missed.
     #[serde(default)]
     possibly_dropped: DropCounts,
+    /// Their gaps of unknown size, and the number of those that the hub knows.
+    #[serde(default)]
+    unknown_gaps: DropCounts,
+    #[serde(default)]
+    pub(super) reported_gaps: u64,
     /// The messages that the buffer has rejected or has not captured, by [`UploadSettings::process`].
     #[serde(default)]
     unbuffered: DropCounts,
@@ -391,12 +396,22 @@ impl Uploader {
                 || (report.is_paused && report != reported);
             if report.is_paused != reported.is_paused
                 || report.has_stopped_source != reported.has_stopped_source
+                || report.unknown_gaps > self.totals.reported_gaps
                 || (has_news && at.elapsed() >= REPORT_INTERVAL)
             {
                 self.send_status(&session.installation, report).await?;
                 session.reported = (report, Instant::now());
+                self.on_reported(report);
             }
             self.wait(closed_for).await?;
+        }
+    }
+
+    /// Notes that the hub has received the gaps of a report.
+    fn on_reported(&mut self, report: Report) {
+        if report.unknown_gaps > self.totals.reported_gaps {
+            self.totals.reported_gaps = report.unknown_gaps;
+            lock(&self.status).dropped_at = Some(Instant::now());
         }
     }
 
@@ -469,6 +484,7 @@ impl Uploader {
                 let drops = dropped_by(&self.uplink.client, &target, source).await?;
                 self.totals.sourced.merge(&drops.dropped);
                 self.totals.possibly_dropped.merge(&drops.possibly_dropped);
+                self.totals.unknown_gaps.merge(&drops.unknown_gaps);
             }
         }
         let rejected = self.context.take_sync_rejections();
@@ -618,8 +634,15 @@ impl Uploader {
         let pending = position.pending(&(contents.first..contents.end));
         let has_stopped_source = lock(&self.status).source_error.is_some();
         let possibly_dropped = self.totals.possibly_dropped.beyond(&DropCounts::default());
-        let mut report =
-            Report { pending, oldest_ms: None, is_paused, has_stopped_source, possibly_dropped };
+        let unknown_gaps = self.totals.unknown_gaps.beyond(&DropCounts::default());
+        let mut report = Report {
+            pending,
+            oldest_ms: None,
+            is_paused,
+            has_stopped_source,
+            possibly_dropped,
+            unknown_gaps,
+        };
         if pending > 0 {
             let found = self.read(RecordBound::Offset(position.lowest()), 1).await?;
             report.oldest_ms = found.records.first().map(|found| found.record.timestamp_ms);
@@ -748,6 +771,7 @@ impl CopyTask for UploadTask<'_> {
     }
 
     async fn acknowledge(&mut self, batch: PendingUpload) -> Result<(), CopyError> {
+        self.uploader.on_reported(batch.report);
         let Uploader { totals, status, backoff, .. } = &mut *self.uploader;
         if !batch.dropped.is_empty() {
             let Drops { records, ranges } = &batch.dropped;

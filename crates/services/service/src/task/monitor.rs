@@ -11,7 +11,7 @@ use model::log_throttle::LogThrottle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::task::TaskError;
+use crate::task::{CheckpointSlot, TaskError};
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
@@ -84,6 +84,23 @@ impl TaskMonitor {
         if records > 0 && self.log.admit(now_ms()).is_some() {
             tracing::warn!("{} dropped {records} records, because {reason}", self.label);
         }
+    }
+
+    /// Counts and logs the records that the partition of a checkpoint has lost since the last count.
+    ///
+    /// # Errors
+    ///
+    /// Returns the broker's error.
+    pub async fn count_lost_copies(
+        &self,
+        client: &LocalClient,
+        slot: &CheckpointSlot,
+    ) -> Result<(), TaskError> {
+        let lost = slot.count_lost_copies(client).await;
+        let lost = lost.map_err(|error| TaskError::failed("examine the output stream", error))?;
+        let lost = usize::try_from(lost.new).unwrap_or(usize::MAX);
+        self.count_dropped(lost, "its output stream has lost them in a repair or a recovery");
+        Ok(())
     }
 
     /// Counts and logs offsets that were removed from the input before the task read them.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use model::filter::Filter;
 use model::subject::Subject;
 
 const SUBJECT: &str = "{subject}";
@@ -42,6 +43,13 @@ impl SubjectTemplate {
     /// Returns `true` if the template contains `{group}`.
     pub fn uses_group(&self) -> bool {
         self.levels.iter().any(|level| level == GROUP)
+    }
+
+    /// Returns a filter that matches all results, unless the levels before a placeholder form none.
+    pub fn covering_filter(&self) -> Option<Filter> {
+        let levels = self.levels.iter().map(String::as_str);
+        let fixed = levels.take_while(|level| ![SUBJECT, GROUP].contains(level));
+        Filter::mqtt(&fixed.chain(["#"]).collect::<Vec<_>>().join("/").into()).ok()
     }
 
     /// Replaces the placeholders with texts in the MQTT spelling.

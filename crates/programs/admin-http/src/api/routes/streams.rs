@@ -284,20 +284,28 @@ async fn purge(
         None => selectors.push(PurgeSelector::Below(below)),
     }
     let count = u32::try_from(found?.partitions.len()).unwrap_or(u32::MAX);
-    let mut removed = 0;
-    for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
+    // Repeating the command with `lost` also repeats the count of the copiers.
+    let (mut purged, mut has_losses) = (ApiResult::Ok(0), selector.lost);
+    'all: for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
         for selector in selectors.iter().cloned() {
+            let is_lost = matches!(selector, PurgeSelector::Lost(_));
             let purge = PurgeStream { stream: named(&name), partition, selector };
-            let answer = cx.request(Request::Write(WriteRequest::Purge(purge))).await;
-            let Reply::StreamPurged(purged) =
-                answer.map_err(|error| partition_error(&cx, &name, partition, error))?
-            else {
-                return Err(HttpError::unexpected_reply());
+            let records = match cx.request(Request::Write(WriteRequest::Purge(purge))).await {
+                Ok(Reply::StreamPurged(purged)) => Ok(purged.records),
+                Ok(_) => Err(HttpError::unexpected_reply()),
+                Err(error) => Err(partition_error(&cx, &name, partition, error)),
             };
-            removed += purged.records;
+            has_losses |= is_lost && !matches!(records, Ok(0));
+            purged = purged.and_then(|before| Ok(before + records?));
+            if purged.is_err() {
+                break 'all;
+            }
         }
     }
-    Ok(Json(Purged { removed }))
+    if has_losses {
+        cx.services()?.running.replication.report_losses(cx.broker().tenant());
+    }
+    Ok(Json(Purged { removed: purged? }))
 }
 
 fn has_tier() -> bool {

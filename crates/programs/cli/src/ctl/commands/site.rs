@@ -34,6 +34,7 @@ const SITES: &[Column] = &[
     time("oldest_unsent_ms"),
     count("dropped_records"),
     count("possibly_dropped_records"),
+    count("unknown_gaps"),
     text("error"),
     count("uploaded_records").wide(),
     count("installations").wide(),
