@@ -46,8 +46,8 @@ pub(super) struct RestoredClaims {
     expires_at: Option<Instant>,
     /// The end of the [`TAKEOVER_DELAY`].
     takeovers_from: Option<Instant>,
-    /// The connection whose attach waits for that time, by session. A later attach replaces it.
-    delayed: BTreeMap<Box<[u8]>, ConnId>,
+    /// The connections whose attaches wait for that time, by session and in the order of their arrival.
+    delayed: BTreeMap<Box<[u8]>, Vec<ConnId>>,
 }
 
 impl RestoredClaims {
@@ -70,7 +70,10 @@ impl Sessions {
 
     /// Removes some of the claims whose connections have not come back in time.
     pub(crate) fn expire_claims(&mut self, cx: &impl Context) {
-        let claims = &mut self.claims;
+        let (claims, grace) = (&mut self.claims, Duration::from_millis(CLAIM_GRACE_MS));
+        if claims.takeovers_from.is_some_and(|from| from + grace <= cx.now().instant) {
+            claims.delayed.clear();
+        }
         if claims.by_name.is_empty() || claims.expires_at.is_none_or(|at| cx.now().instant < at) {
             return;
         }
@@ -87,25 +90,27 @@ impl Sessions {
         attach: &AttachSession,
     ) -> Option<Instant> {
         let from = *self.claims.takeovers_from.get_or_insert(now + TAKEOVER_DELAY);
-        if matches!(attach.claim, Some(SessionClaim::Replay(_))) {
-            return None;
-        }
-        self.claims.delayed.remove(&attach.name[..]);
-        if from <= now {
+        if from <= now || matches!(attach.claim, Some(SessionClaim::Replay(_))) {
             return None;
         }
         let session = self.id_of(&attach.name).and_then(|id| self.get(id));
         let is_replayed = session.is_some_and(|session| session.claim == ClaimState::Replayed);
         (is_replayed || self.claims.contains(&attach.name)).then(|| {
-            self.claims.delayed.insert(Box::from(&attach.name[..]), conn);
+            self.claims.delayed.entry(Box::from(&attach.name[..])).or_default().push(conn);
             from
         })
     }
 
-    /// Ends the wait of a delayed attach. Returns `false` if a later attach has replaced it, which it
-    /// must not displace.
-    pub(crate) fn end_takeover_delay(&mut self, conn: ConnId, name: &[u8]) -> bool {
-        self.claims.delayed.get(name) == Some(&conn) && self.claims.delayed.remove(name).is_some()
+    /// Cancels the delayed attaches that have arrived before an accepted one, which they must not displace.
+    pub(crate) fn cancel_earlier_attaches(&mut self, conn: ConnId, name: &[u8]) {
+        if let Some(delayed) = self.claims.delayed.get_mut(name) {
+            delayed.drain(..delayed.iter().position(|it| *it == conn).unwrap_or(delayed.len()));
+        }
+    }
+
+    /// Returns `false` if a delayed attach has been cancelled.
+    pub(crate) fn is_attach_delayed(&self, conn: ConnId, name: &[u8]) -> bool {
+        self.claims.delayed.get(name).is_some_and(|delayed| delayed.contains(&conn))
     }
 
     /// Checks that a replayed claim is the last one of its session, and that nothing has happened

@@ -146,6 +146,9 @@ impl SessionHandler<'_> {
         if let Err(error) = admitted.and_then(|()| self.sessions.check_replay(&attach)) {
             return cx.reject(reply_to, error);
         }
+        if !is_replay(&attach) {
+            self.sessions.cancel_earlier_attaches(conn, &attach.name);
+        }
         if let Some(id) = known
             && self.sessions.get(id).is_some_and(|session| session.owner.is_some())
         {

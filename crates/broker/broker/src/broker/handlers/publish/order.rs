@@ -133,8 +133,8 @@ impl BrokerHandle {
             OrderEvent::Release(conn) => self.continue_release(cx, conn),
             OrderEvent::Attach(delayed) => {
                 let (reply_to, attach) = *delayed;
-                let mut state = self.broker.lock();
-                let is_last = state.sessions.end_takeover_delay(reply_to.conn, &attach.name);
+                let state = self.broker.lock();
+                let is_last = state.sessions.is_attach_delayed(reply_to.conn, &attach.name);
                 let is_open = state.connections.get(reply_to.conn).is_some();
                 drop(state);
                 if is_open && is_last {
