@@ -474,6 +474,7 @@ export const en = {
     ackWait: "Redelivery after",
     maxDeliveries: "Maximum deliveries",
     pausedUntil: "Paused until",
+    stopped: "Stopped by an added partition",
     duration: "Duration",
     resumeConsequence: "The consumer delivers messages again.",
     deleteConsequence: "The position is deleted. A stream with interest retention drops the messages that it needed.",

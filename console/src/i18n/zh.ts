@@ -460,6 +460,7 @@ export const zh: typeof en = {
     ackWait: "重投等待时间",
     maxDeliveries: "最大投递次数",
     pausedUntil: "暂停至",
+    stopped: "因新增分区而停止",
     duration: "时长",
     resumeConsequence: "该消费者将继续投递消息。",
     deleteConsequence: "消费位置将被删除。按兴趣保留的流会丢弃仅该消费者需要的消息。",

@@ -24,8 +24,10 @@ const columns: Column<Consumer>[] = [
   { header: t.streams.partition, cell: ({ partition }) => partition, layout: "number", secondary: true },
   {
     header: t.common.state,
-    cell: ({ paused_until_ms }) =>
-      paused_until_ms == null ? (
+    cell: ({ paused_until_ms, stopped }) =>
+      stopped ? (
+        <Badge tone="warning">{text.stopped}</Badge>
+      ) : paused_until_ms == null ? (
         <Badge tone="good">{text.active}</Badge>
       ) : (
         <Badge tone="warning">{t.common.paused}</Badge>

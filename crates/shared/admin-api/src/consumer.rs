@@ -40,6 +40,9 @@ pub struct Consumer {
     pub max_unacked: Option<u32>,
     /// The end of the pause in milliseconds since the Unix epoch; `null` unless it is paused.
     pub paused_until_ms: Option<i64>,
+    /// `true` if it delivers nothing, because its stream has got a second partition.
+    #[serde(default)]
+    pub stopped: bool,
 }
 
 /// Filters for the list of shared consumers.

@@ -288,8 +288,9 @@ impl fmt::Display for StreamViolation {
             Self::SourceCycle => "detected cycle: the stream would copy records twice",
             Self::PermanentOption => "the retention policy and the deny options are permanent",
             Self::PermanentPartitions => {
-                "partitions can be added only to a stream that captures one subject, has no views, \
-                 and was not created through the JetStream API; create a new stream"
+                "partitions can be added only to a stream that captures one subject, has no views \
+                 and no retention by interest, and was not created through the JetStream API; \
+                 create a new stream"
             }
             Self::Timestamp => "a timestamp is too far from the server's time for this stream",
             Self::TooFewReplicas => "fewer replicas are in sync than the stream requires",

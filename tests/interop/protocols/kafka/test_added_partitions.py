@@ -7,6 +7,7 @@ import json
 import uuid
 
 import pytest
+from confluent_kafka import KafkaException
 
 from harness import mqtt, rocketmq
 from harness.api import Api
@@ -92,6 +93,15 @@ def test_jetstream_consumer_stays_stopped_after_a_restart(own_server):
     wait_until(lambda: call(own_server, "INFO.jobs:0.c", {}).get("num_pending") == 1, "the consumer is back")
     with NatsClient(own_server) as client:
         assert client.request("MSG.NEXT.jobs.c", {})[0] == STOPPED
+    assert Api(own_server).get("consumers/jobs/c")["stopped"]
+    assert Api(own_server).request("POST", "consumers/jobs/c/resume")[0] == 409
+
+
+def test_stream_with_retention_by_interest_gets_no_further_partition(own_server):
+    body = {"filters": ["jobs"], "retention": {"retention_policy": "interest"}}
+    assert Api(own_server).request("PUT", "streams/jobs", body)[0] == 201
+    with pytest.raises(KafkaException, match="retention by interest"):
+        add_partitions(own_server, "jobs", 2)
 
 
 def test_jetstream_push_consumer_stops_until_it_names_its_partition(own_server):

@@ -77,7 +77,7 @@ impl Reader for LocalReader<'_> {
         let details = details.ok_or(CopyError::OriginNotFound)?;
         if source.partition.is_none() && details.declaration.partitions > 1 {
             return Err(CopyError::other(
-                "the origin has several partitions; add a source NAME:N for each of them",
+                "the origin has several partitions; use a source or a mirror of NAME:N for each",
             ));
         }
         let id = u128::from_be_bytes(stream_id(client, &source.stream).await?);

@@ -81,6 +81,7 @@ fn view(status: &ConsumerStatus) -> Consumer {
         max_deliveries: config.max_deliveries,
         max_unacked: config.max_pending,
         paused_until_ms: config.paused_until_ms.filter(|until| *until > now_ms),
+        stopped: config.needs_single_partition && status.partitions > 1,
     }
 }
 
@@ -290,7 +291,15 @@ async fn resume(
     Path(names): Path<(String, String)>,
     PlainQuery(query): PlainQuery<ConsumerQuery>,
 ) -> ApiResult<Json<Consumer>> {
-    describe(&cx, name_of(names, query), ConsumerOperation::Pause(None)).await.map(Json)
+    let consumer = describe(&cx, name_of(names, query), ConsumerOperation::Pause(None)).await?;
+    if consumer.stopped {
+        let Consumer { stream, name, .. } = consumer;
+        let text =
+            format!("consumer {name} stays stopped, because {stream} has several partitions");
+        let hint = format!("update it through JetStream as a consumer of {stream}:0");
+        return Err(HttpError::new(Code::Conflict, text).hint(hint));
+    }
+    Ok(Json(consumer))
 }
 
 /// Deletes a shared consumer with its position.

@@ -63,6 +63,7 @@ const CONSUMERS: &[Column] = &[
     count("waiting").wide(),
     text("filters").wide(),
     time("paused_until_ms"),
+    text("stopped"),
 ];
 
 impl ConsumerArgs {

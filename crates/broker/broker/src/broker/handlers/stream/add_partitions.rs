@@ -81,6 +81,8 @@ impl StreamHandler<'_> {
         } else if stream.single_subject().is_none()
             || options.transform.is_some()
             || !options.metadata.is_empty()
+            // A new partition would remove its records before their consumers have found it.
+            || stream.retention.interest_based
             || security::is_service_stream(&stream.name)
             || !self.catalog.views_within(&stream.filters).is_empty()
         {
