@@ -6,7 +6,8 @@
 //! so that a restart dead-letters it again.
 //!
 //! A dead letter that no destination accepts is dropped, unless its queue keeps dead letters. It
-//! then waits apart from the others and is retried at growing intervals.
+//! then waits apart from the others and is retried at growing intervals. Its destination can also be
+//! deleted or become full during the write, so such a queue settles the original only after that.
 //!
 //! A stream queue moves the messages that were not appended directly to its stream in the same way.
 
@@ -67,6 +68,8 @@ pub(crate) struct PendingDeadLetter {
     pub(crate) is_kept: bool,
     /// The queue is a stream queue, and the message goes to its stream instead of `to`.
     pub(crate) is_for_stream: bool,
+    /// The copy has not entered a queue to which it was routed.
+    pub(crate) is_refused: bool,
     /// The sequence number that orders dead letters.
     pub(super) number: u64,
 }
@@ -85,9 +88,14 @@ impl PendingDeadLetter {
         DeadReference { queue, queue_offset: self.entry.queue_offset(), reason }
     }
 
+    /// Returns `true` if the write of the copy also settles the original.
+    pub(crate) fn is_settled_by_write(&self) -> bool {
+        !self.is_kept || self.is_for_stream
+    }
+
     /// Returns the operation that settles the original in the same write as the copy.
     pub(crate) fn settle_op(&self) -> Option<storage::Op> {
-        let queue_offsets = vec![self.entry.queue_offset()?];
+        let queue_offsets = vec![self.entry.queue_offset().filter(|_| self.is_settled_by_write())?];
         Some(storage::Op::Settle { queue: self.queue.log(), queue_offsets })
     }
 }
@@ -326,6 +334,7 @@ impl Queues {
             reason,
             is_kept,
             is_for_stream,
+            is_refused: false,
             number: 0,
         };
         let number = self.dead_letters.push(cx, dead);
@@ -435,6 +444,7 @@ impl Queues {
             }
         }
         dead.entry.evict();
+        dead.is_refused = false;
         self.dead_letters.unrouted_count += 1;
         self.dead_letters.unrouted.entry(dead.queue).or_default().push_back(dead);
     }

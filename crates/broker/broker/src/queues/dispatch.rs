@@ -195,7 +195,9 @@ impl Queues {
         // A queue can use the memory that is still free, so it spills well before that.
         let limit = SPILL_BYTES.min(self.transient_max().saturating_sub(self.transient_bytes) / 2);
         let is_short = |queue: &Queue| {
-            queue.transient_bytes >= limit && !is_shared_queue(&queue.declaration.name)
+            // The messages in the reorder buffers can all be on their way into this queue.
+            queue.transient_bytes + self.reorder_bytes >= limit
+                && !is_shared_queue(&queue.declaration.name)
         };
         for target in targets.accepted.iter_mut().filter(|target| target.queue.is_durable()) {
             target.store_all |= self.get(target.queue).is_some_and(is_short);

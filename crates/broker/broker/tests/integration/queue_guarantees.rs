@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use broker_api::{
     AckLevel, Consume, DeadLetter, Declare, Delete, ExchangeDeclaration, Overflow, Publish,
-    QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, RequestError, Settlement,
+    QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, RequestError, SessionRequest,
+    Settle, Settlement,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -229,6 +230,29 @@ fn with_kept_dead_letters_on(engine: Arc<FaultyEngine>) -> TestBroker {
     }
     broker.advance(Duration::from_secs(1));
     broker
+}
+
+#[test]
+fn kept_dead_letter_survives_the_deletion_of_its_destination_during_its_write() {
+    let mut broker = with_kept_dead_letters();
+    declare(&mut broker, 1, queue("dead", true));
+    broker.advance(Duration::from_secs(1));
+    assert_eq!(drain(&mut broker, "dead"), ["1", "2", "3"]);
+    // The deletion follows each step of the dead letter in turn.
+    for steps in 0..4 {
+        send(&mut broker, "q", "x", AtLeastOnce);
+        let tags = take(&mut broker, 1, "q").and_then(|got| got.tag).into_iter().collect();
+        broker.start(conn(1), SessionRequest::Settle(Settle { tags, outcome: Settlement::Reject }));
+        for _ in 0..steps {
+            broker.run_one_event();
+        }
+        let delete = Delete::Queue { name: Bytes::from("dead"), if_unused: false, if_empty: false };
+        let reply = broker.request(conn(1), QueueRequest::Delete(delete));
+        let Some(Reply::Deleted(deleted)) = reply else { panic!("{reply:?}") };
+        declare(&mut broker, 1, queue("dead", true));
+        broker.advance(Duration::from_secs(1));
+        assert_eq!(deleted + drain(&mut broker, "dead").len() as u64, 1, "{steps}");
+    }
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    Consume, Overflow, Publish, QueueDeclaration, QueueOptions, QueueRequest, Reply, Request,
-    RequestError, Settlement,
+    Consume, DeadLetter, Overflow, Publish, QueueDeclaration, QueueOptions, QueueRequest, Reply,
+    Request, RequestError, Settlement,
 };
 use bytes::Bytes;
 use model::budget::MemoryBudget;
@@ -330,6 +330,46 @@ fn publisher_that_asks_is_told_when_one_target_queue_is_out_of_memory() {
     let confirmed = confirmed.count() as u64;
     assert!(confirmed < 60, "{confirmed}");
     assert_eq!(ready(&mut broker, "stuck"), Some(confirmed));
+}
+
+/// Rejects a persistent message and 100 others of 10 KB from the queue `q` at once. The first has the
+/// subject `stored`, and the others `later`.
+fn reject_burst(broker: &mut TestBroker, options: QueueOptions, guarantee: DeliveryGuarantee) {
+    let options =
+        QueueOptions { dead_letter: Some(DeadLetter::ByName), store_all: true, ..options };
+    create_queue(broker, "q", options);
+    declare(broker, 1, queue("stored", true));
+    let all = Filter::everything(WildcardScope::All);
+    broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, "q", all)));
+    broker.publish(conn(3), "stored", "first", AtLeastOnce);
+    for _ in 0..100 {
+        broker.publish(conn(3), "later", &"x".repeat(10_000), guarantee);
+    }
+    let taken: Vec<_> = (0..101).map(|_| take(broker, 1, "q").unwrap()).collect();
+    settle(broker, 1, &taken, Settlement::Reject);
+    broker.advance(WRITE_DELAY);
+}
+
+#[test]
+fn transient_dead_letters_behind_a_stored_one_spill_into_a_durable_queue() {
+    let mut broker = with_small_budget();
+    declare(&mut broker, 1, queue("later", true));
+    reject_burst(&mut broker, QueueOptions::default(), AtMostOnce);
+    assert_eq!(ready(&mut broker, "later"), Some(100));
+}
+
+#[test]
+fn kept_dead_letters_behind_a_stored_one_wait_for_room_in_a_transient_queue() {
+    let mut broker = with_small_budget();
+    declare(&mut broker, 1, queue("later", false));
+    let options = QueueOptions { keep_dead_letters: true, ..QueueOptions::default() };
+    reject_burst(&mut broker, options, AtLeastOnce);
+    let mut arrived = 0;
+    for _ in 0..20 {
+        arrived += drain(&mut broker, "later").len();
+        broker.advance(Duration::from_secs(1));
+    }
+    assert_eq!(arrived, 100);
 }
 
 #[test]

@@ -55,12 +55,15 @@ impl DeliveryHandler<'_> {
         for _ in 0..REORDER_RELEASE_MAX {
             let Some(mut pending) = self.reorder.next(publisher) else { return };
             self.queues.set_reorder_bytes(self.reorder.bytes());
+            if pending.dead_letter.is_some() {
+                self.queues.retry_dead_letters(cx);
+                if self.keep_refused_dead_letter(cx, &mut pending) {
+                    continue;
+                }
+            }
             self.fill_queues(cx, &mut pending);
             reply_to_publisher(cx, &pending, pending.request_id());
-            if pending.dead_letter.is_some() {
-                self.finish_dead_letter(cx, &mut pending);
-                self.queues.retry_dead_letters(cx);
-            }
+            self.finish_dead_letter(cx, &mut pending);
         }
         cx.post(cx.worker, EventKind::ResumeOrdered(publisher));
     }
@@ -120,6 +123,10 @@ impl DeliveryHandler<'_> {
         pending.rejected |= rejected || (full && (pending.report_queue_drops || is_lost));
         if is_received && !pending.report_queue_drops && pending.reply_to.is_some() {
             pending.rejected = false;
+        }
+        if let Some(dead) = &mut pending.dead_letter {
+            dead.is_refused = (deleted && !is_received) || (full && dead.is_kept);
+            full &= !dead.is_kept;
         }
         let is_reported = pending.rejected && pending.request_id().is_some();
         if is_dropped && !is_reported {

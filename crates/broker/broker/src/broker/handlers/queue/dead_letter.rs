@@ -29,6 +29,7 @@ use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::publish::reorder::Publisher;
 use crate::queues::QueueEvent;
 use crate::queues::dead_letters::{PendingDeadLetter, count_lost_dead_letter};
+use crate::queues::dispatch::QueueGrowth;
 use crate::queues::entry::load_entry;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
@@ -194,16 +195,40 @@ impl DeliveryHandler<'_> {
         pending: &mut PendingPublish,
     ) {
         let Some(dead) = pending.dead_letter.take() else { return };
-        if pending.appended().is_some() {
+        let is_written = pending.appended().is_some();
+        if is_written {
             self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
+        }
+        if dead.is_refused || pending.is_unrouted() {
+            self.queues.on_dead_letter_unrouted(cx, self.timers, *dead);
+        } else if is_written && dead.is_settled_by_write() {
             add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));
             self.queues.reset_backoff(dead.queue);
             self.queues.release(dead.queue, &dead.entry);
-        } else if pending.is_unrouted() {
-            self.queues.discard_dead_letter(cx, self.timers, &dead);
         } else {
             self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
         }
+    }
+
+    /// Keeps an at-least-once dead letter without a write for a retry, if its queues have become full
+    /// while it waited for earlier ones. Returns `true` if it does.
+    pub(crate) fn keep_refused_dead_letter(
+        &mut self,
+        cx: &RequestContext<'_>,
+        pending: &mut PendingPublish,
+    ) -> bool {
+        let has_room = |pending: &PendingPublish| {
+            let mut added = QueueGrowth::default();
+            added.add(&pending.message, true);
+            let growth = pending.transient.iter().map(|target| (target.queue, added)).collect();
+            self.queues.check_growth(&growth, true).is_ok()
+        };
+        let is_kept = pending.dead_letter.as_ref().is_some_and(|dead| dead.is_kept);
+        let is_refused = is_kept && pending.appended().is_none() && !has_room(pending);
+        if let Some(dead) = pending.dead_letter.take_if(|_| is_refused) {
+            self.queues.on_dead_letter_unrouted(cx, self.timers, *dead);
+        }
+        is_refused
     }
 
     /// Retries a dead letter whose write has failed, unless its copy is already in its queues.
@@ -215,7 +240,9 @@ impl DeliveryHandler<'_> {
     ) {
         let Some(dead) = pending.dead_letter.take() else { return };
         self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
-        if pending.delivered && pending.reorder_slot.is_none() {
+        if dead.is_refused {
+            self.queues.on_dead_letter_unrouted(cx, self.timers, *dead);
+        } else if pending.delivered && pending.reorder_slot.is_none() {
             self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
         } else {
             self.queues.on_dead_letter_failed(cx, self.timers, *dead, error);
