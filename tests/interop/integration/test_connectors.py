@@ -12,14 +12,14 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness import mqtt
+from harness import librdkafka, mqtt
 from harness.api import Api
 from harness.certificates import CertificateAuthority
 from harness.ctl import Ctl
 from harness.differential import Mosquitto
 from harness.kafka import kcat, running_java
 from harness.kafka_broker import KafkaBroker
-from harness.server import HOST, reserve_port, run_cli
+from harness.server import HOST, Server, reserve_port, run_cli
 from harness.tasks import Proxy, headers, payloads, records, send, stream, table, wait_for_status
 from harness.waiting import TIMEOUT, wait_until
 
@@ -382,3 +382,34 @@ def test_kafka_connect_runs_its_file_connectors(configured, tmp_path):
         wait_until(lambda: sink_file.exists() and sink_file.read_text() == "from MQTT\n", "the sink writes", 180)
         wait_until(lambda: payloads(server, "lines") == ["one", "two"], "the source produces", 60)
     assert kcat(server.address("kafka"), "-C", "-t", "lines", "-e", "-q") == "one\ntwo\n"
+
+
+def test_kafka_source_continues_after_transaction_markers(configured, tmp_path_factory):
+    with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
+        librdkafka.new_topic(remote, "down")
+        producer = librdkafka.transactional_producer(remote, "down")
+        librdkafka.write(remote, "down", b"0")
+        for numbers in ([b"1", b"2"], [b"3"]):
+            librdkafka.commit(producer, "down", *numbers)
+        librdkafka.write(remote, "down", b"4")
+        server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
+        wait_for_status(server, "connectors/source", sent=5, backlog=0)
+        assert payloads(server, "in") == list("01234")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_kafka_source_reads_a_topic_that_was_created_again_from_its_start(configured, tmp_path_factory, restarts):
+    with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
+        librdkafka.new_topic(remote, "down")
+        librdkafka.write(remote, "down", b"0", b"1")
+        server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
+        wait_for_status(server, "connectors/source", sent=2, backlog=0)
+        if restarts:
+            server.stop()
+        admin = AdminClient(librdkafka.settings(remote))
+        admin.delete_topics(["down"])["down"].result()
+        librdkafka.new_topic(remote, "down")
+        librdkafka.write(remote, "down", b"2", b"3", b"4")
+        if restarts:
+            server.start()
+        wait_until(lambda: payloads(server, "in") == list("01234"), "the new records arrive", 30)

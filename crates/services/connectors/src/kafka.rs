@@ -34,6 +34,11 @@ const FETCH_WAIT: Duration = Duration::from_millis(250);
 /// Interval at which new partitions are detected.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The time without a fetch after which a source checks that its topic has not been replaced.
+const CHECK_AFTER: Duration = Duration::from_secs(1);
+/// The number of fetches of single batches that follow a transaction marker.
+const SINGLE_FETCHES: u8 = 64;
+
 /// The partitions of a remote topic.
 struct Topic<'a> {
     remote: &'a Remote,
@@ -227,17 +232,47 @@ struct SourcePosition {
     topic: String,
     /// The next offset in each partition.
     offsets: Vec<i64>,
+    /// The offset and the [`fingerprint`] of the last record of each partition.
+    #[serde(default)]
+    last: Vec<Option<(i64, u32)>>,
 }
+
+/// Returns a hash that tells a record from another one at the same offset.
+fn fingerprint(record: &KafkaRecord) -> u32 {
+    let hash = |bytes: &Option<Vec<u8>>| murmur2(bytes.as_deref().unwrap_or_default());
+    hash(&record.key).rotate_left(1)
+        ^ hash(&record.value)
+        ^ record.timestamp.timestamp_millis() as u32
+}
+
+/// Returns `true` if a response had a transaction marker. `rskafka` 0.6 cannot decode one, and has no
+/// error type for it (ADR 63).
+fn has_marker(error: &Error) -> bool {
+    error.to_string().contains("Unknown control batch record version")
+}
+
+/// What the last fetches of a partition have shown.
+#[derive(Clone, Copy, Default)]
+struct FetchState {
+    /// The high watermark.
+    end: i64,
+    /// The last fetch returned no record.
+    is_empty: bool,
+    /// The number of coming fetches that ask for a single batch.
+    singles: u8,
+}
+
+/// The records of one fetch, the offset after them, and the new state.
+type Fetched = (Vec<RecordAndOffset>, i64, FetchState);
 
 /// Consumes all partitions of a topic.
 pub(crate) struct KafkaSource<'a> {
     topic: Topic<'a>,
     monitor: Arc<TaskMonitor>,
     position: SourcePosition,
-    /// The high watermark of each partition at the last fetch.
-    ends: Vec<i64>,
-    /// The partitions whose last fetch returned nothing although they have further offsets.
-    stalled: Vec<bool>,
+    states: Vec<FetchState>,
+    /// The end of the last fetch.
+    fetched_at: Option<Instant>,
     is_idle: bool,
 }
 
@@ -253,10 +288,13 @@ impl<'a> KafkaSource<'a> {
         let mut source = Self {
             topic: Topic::connect(remote, &local.client_id, name).await?,
             monitor: local.monitor.clone(),
-            position: stored
-                .unwrap_or(SourcePosition { topic: name.to_owned(), offsets: Vec::new() }),
-            ends: Vec::new(),
-            stalled: Vec::new(),
+            position: stored.unwrap_or(SourcePosition {
+                topic: name.to_owned(),
+                offsets: Vec::new(),
+                last: Vec::new(),
+            }),
+            states: Vec::new(),
+            fetched_at: None,
             is_idle: false,
         };
         let at = if is_new { OffsetAt::Latest } else { OffsetAt::Earliest };
@@ -272,25 +310,83 @@ impl<'a> KafkaSource<'a> {
             let offset = partition.get_offset(at).await;
             self.position.offsets.push(offset.map_err(|error| self.topic.failed("read", &error))?);
         }
-        self.ends.resize(count, 0);
-        self.stalled.resize(count, false);
+        self.states.resize(count, FetchState::default());
+        self.position.last.resize(self.position.offsets.len(), None);
         Ok(())
     }
 
-    /// Returns the records of a partition, its next offset before them, and its high watermark.
-    async fn fetch(&self, index: usize) -> Result<(Vec<RecordAndOffset>, i64, i64), TaskError> {
+    /// Returns `true` if a partition has another record where the source has read its last one.
+    async fn has_diverged(&self, index: usize) -> Result<bool, TaskError> {
+        let Some((offset, hash)) = self.position.last[index] else { return Ok(false) };
+        match self.topic.partitions[index].fetch_records(offset, 1..2, 0).await {
+            // Compaction can have removed the record.
+            Ok((records, _)) => Ok(records
+                .first()
+                .is_some_and(|first| first.offset == offset && fingerprint(&first.record) != hash)),
+            Err(Error::ServerError { protocol_error: ProtocolError::OffsetOutOfRange, .. }) => {
+                Ok(false)
+            }
+            Err(error) if has_marker(&error) => Ok(true),
+            Err(error) => Err(self.topic.failed("read", &error)),
+        }
+    }
+
+    /// Starts again in those of some partitions that were restored or created again, because the point at which
+    /// the two histories diverge is unknown. Returns `true` if there are any.
+    async fn restart_diverged(&mut self, indexes: Vec<usize>) -> Result<bool, TaskError> {
+        let checks: Vec<_> = indexes.iter().map(|index| self.has_diverged(*index)).collect();
+        let diverged = try_join_all(checks).await?;
+        for (index, _) in
+            indexes.into_iter().zip(&diverged).filter(|(_, is_diverged)| **is_diverged)
+        {
+            let first = self.first_offset(index).await?;
+            (self.position.offsets[index], self.position.last[index]) = (first, None);
+            self.states[index] = FetchState { end: first + 1, ..FetchState::default() };
+            self.monitor
+                .log_restart(format_args!("partition {index} of topic {}", self.topic.name));
+        }
+        Ok(diverged.contains(&true))
+    }
+
+    async fn first_offset(&self, index: usize) -> Result<i64, TaskError> {
+        let first = self.topic.partitions[index].get_offset(OffsetAt::Earliest).await;
+        first.map_err(|error| self.topic.failed("read", &error))
+    }
+
+    /// Fetches the next records of a partition.
+    async fn fetch(&self, index: usize) -> Result<Fetched, TaskError> {
         let (partition, offset) = (&self.topic.partitions[index], self.position.offsets[index]);
         let count = self.topic.partitions.len() as i32;
         let wait_ms = if self.is_idle { FETCH_WAIT.as_millis() as i32 / count } else { 0 };
-        // The library hides transaction markers, so a large batch behind one needs a large fetch.
-        let bytes = if self.stalled[index] { 16 * FETCH_BYTES } else { FETCH_BYTES / count + 4096 };
+        let FetchState { end, is_empty, singles } = self.states[index];
+        let is_single = singles > 0;
+        let bytes = match (is_single, is_empty && offset < end) {
+            // A broker returns exactly one batch if that exceeds the limit (KIP-74).
+            (true, _) => 2,
+            // The library hides a batch that compaction has emptied, and a large one can follow it.
+            (false, true) => 16 * FETCH_BYTES,
+            (false, false) => FETCH_BYTES / count + 4096,
+        };
         match partition.fetch_records(offset, 1..bytes, wait_ms).await {
-            Ok((records, end)) => Ok((records, offset, end)),
+            Ok((records, end)) => {
+                let is_empty = records.is_empty();
+                let next = records.last().map_or(offset, |last| last.offset + 1);
+                let state = FetchState {
+                    end,
+                    is_empty,
+                    singles: if is_empty { 0 } else { singles.saturating_sub(1) },
+                };
+                Ok((records, next, state))
+            }
+            Err(error) if has_marker(&error) => {
+                let next = offset + i64::from(is_single);
+                let (end, singles) = (end.max(next + 1), SINGLE_FETCHES);
+                Ok((Vec::new(), next, FetchState { end, is_empty, singles }))
+            }
             Err(Error::ServerError { protocol_error: ProtocolError::OffsetOutOfRange, .. }) => {
-                let first = partition.get_offset(OffsetAt::Earliest).await;
-                let first = first.map_err(|error| self.topic.failed("read", &error))?;
+                let first = self.first_offset(index).await?;
                 self.monitor.count_expired((first - offset).max(0).unsigned_abs());
-                Ok((Vec::new(), first, first))
+                Ok((Vec::new(), first, FetchState { end: first, ..FetchState::default() }))
             }
             Err(error) => Err(self.topic.failed("read", &error)),
         }
@@ -304,13 +400,30 @@ impl<'a> KafkaSource<'a> {
             fetches.push(self.fetch(index));
         }
         let fetched = try_join_all(fetches).await?;
+        // The library reconnects by itself, so any pause can hide a change to another history.
+        let is_continuous = self.fetched_at.is_some_and(|at| at.elapsed() < CHECK_AFTER);
+        let has_woken = |index: usize| {
+            self.states[index].is_empty && fetched[index].1 > self.position.offsets[index]
+        };
+        let doubtful = (0..fetched.len()).filter(|it| !is_continuous || has_woken(*it)).collect();
+        let has_restarted = self.restart_diverged(doubtful).await?;
+        self.fetched_at = Some(Instant::now());
+        self.is_idle = !has_restarted;
+        if has_restarted {
+            return Ok(Vec::new());
+        }
         let name = self.topic.name;
         let subject = model::render::kafka::parse(name.as_bytes());
         let subject = subject.map_or_else(|_| name.to_owned(), |subject| subject.to_string());
         let mut batch = Vec::new();
-        for (index, (records, offset, end)) in fetched.into_iter().enumerate() {
-            self.position.offsets[index] = records.last().map_or(offset, |last| last.offset + 1);
-            (self.ends[index], self.stalled[index]) = (end, records.is_empty() && offset < end);
+        for (index, (records, next, state)) in fetched.into_iter().enumerate() {
+            if let Some(last) = records.last() {
+                self.position.last[index] = Some((last.offset, fingerprint(&last.record)));
+            } else if next < self.position.offsets[index] {
+                self.position.last[index] = None;
+            }
+            self.is_idle &= next == self.position.offsets[index];
+            (self.position.offsets[index], self.states[index]) = (next, state);
             batch.extend(records.into_iter().map(|RecordAndOffset { record, offset }| Incoming {
                 topic: name.to_owned(),
                 subject: Some(subject.clone()),
@@ -322,18 +435,18 @@ impl<'a> KafkaSource<'a> {
     }
 
     fn backlog(&self) -> u64 {
-        let lags = self.ends.iter().zip(&self.position.offsets).map(|(end, offset)| end - offset);
+        let lags =
+            self.states.iter().zip(&self.position.offsets).map(|(it, offset)| it.end - offset);
         lags.map(|lag| lag.max(0).unsigned_abs()).sum()
     }
 }
 
 impl Source for KafkaSource<'_> {
     async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
-        let (remote, began) = (self.topic.remote, Instant::now());
+        let (remote, began, was_idle) = (self.topic.remote, Instant::now(), self.is_idle);
         let batch = remote.within_timeout(Box::pin(self.fetch_all())).await?;
-        let was_idle = std::mem::replace(&mut self.is_idle, batch.is_empty());
         if was_idle && self.is_idle {
-            // A fetch that ends at a transaction marker returns at once.
+            // A broker can answer at once, for example while a transaction is open.
             tokio::time::sleep_until(began + FETCH_WAIT / 2).await;
         }
         let oldest_ms = batch.iter().map(|incoming| incoming.record.timestamp_ms).min();

@@ -103,6 +103,15 @@ impl TaskMonitor {
         Ok(())
     }
 
+    /// Logs that the task reads an origin again, because that was restored or created again.
+    pub fn log_restart(&self, origin: impl std::fmt::Display) {
+        tracing::warn!(
+            "{} reads {origin} from its start, because it was restored or created again; records \
+             can arrive twice",
+            self.label
+        );
+    }
+
     /// Counts and logs offsets that were removed from the input before the task read them.
     pub fn count_expired(&self, offsets: u64) {
         self.update(|status| status.expired += offsets);
