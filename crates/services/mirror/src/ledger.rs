@@ -57,6 +57,11 @@ impl DropCounts {
         more.fold(0, u64::saturating_add)
     }
 
+    /// Returns a number that differs between different counts, and is 0 without any.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        self.0.iter().map(|(key, count)| (key | 1).wrapping_mul(*count)).fold(0, u64::wrapping_add)
+    }
+
     fn raise(&mut self, key: u64, count: u64) {
         match self.0.iter_mut().find(|(own, _)| *own == key) {
             Some((_, own)) => *own = count.max(*own),

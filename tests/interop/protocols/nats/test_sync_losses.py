@@ -1,6 +1,7 @@
 """Records that are deleted before their copy, or lost in a repair, are counted (ADR 122)."""
 
 import contextlib
+import shutil
 
 import pytest
 from test_jetstream_sources import Streams
@@ -106,6 +107,24 @@ def test_crash_of_a_site_is_one_unknown_gap_of_a_memory_stream(network):
     site.stop()
     hub.kill_and_restart()
     await_site(Api(hub), state="offline", unknown_gaps=1)
+
+
+def test_hub_counts_the_gap_of_a_site_that_was_restored_after_an_earlier_one(network, tmp_path):
+    hub, site = network.hub(), site_with_stream(network, storage="memory")
+    site.stop()
+    shutil.copytree(site.data, tmp_path / "copy")
+    for count in (1, 2):
+        shutil.rmtree(site.data)
+        shutil.copytree(tmp_path / "copy", site.data)
+        hub.stop()
+        site.start()
+        Streams(site).publish("store.a", "last")
+        await_last(site, "sync-up", "last")
+        site.kill_and_restart()
+        await_site(Api(site), unknown_gaps=1)
+        hub.start()
+        await_site(Api(hub), unknown_gaps=count, seconds=60)
+        site.stop()
 
 
 def test_clean_restart_of_a_site_is_no_gap_of_a_memory_stream(network):

@@ -98,7 +98,7 @@ impl Plan {
     }
 
     /// Returns the [key](crate::ledger) of an epoch of the origin.
-    fn key_of(&self, epoch: Option<u64>) -> u64 {
+    pub(super) fn key_of(&self, epoch: Option<u64>) -> u64 {
         (self.id >> 64) as u64 ^ self.id as u64 ^ epoch.unwrap_or(0)
     }
 
@@ -168,9 +168,10 @@ pub(super) struct Position {
     /// See [`service::task::Missed::possibly_dropped`].
     #[serde(default)]
     pub(super) possibly_dropped: u64,
-    /// See [`admin_api::Site::unknown_gaps`].
-    #[serde(default)]
-    pub(super) unknown_gaps: u64,
+    /// See [`admin_api::Site::unknown_gaps`]. Each has its own key, so that a restored site does not
+    /// repeat an earlier count.
+    #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
+    pub(super) gaps: DropCounts,
     /// For the buffer of a site, the records of `dropped` by epoch.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     pub(super) drops: DropCounts,
@@ -274,7 +275,7 @@ impl Position {
 #[derive(Debug)]
 pub(crate) struct SourceDrops {
     pub(crate) dropped: DropCounts,
-    /// These two have one key, which stands for the source.
+    /// It has one key, which stands for the source.
     pub(crate) possibly_dropped: DropCounts,
     pub(crate) unknown_gaps: DropCounts,
 }
@@ -286,10 +287,10 @@ pub(crate) async fn dropped_by(
     source: &StreamSource,
 ) -> Result<SourceDrops, CopyError> {
     let position = Position::read(client, target, source).await?.value;
-    let own = |count| DropCounts(vec![(stable_hash(&source.key()) as u64, count)]);
+    let possibly_dropped = vec![(stable_hash(&source.key()) as u64, position.possibly_dropped)];
     Ok(SourceDrops {
-        possibly_dropped: own(position.possibly_dropped),
-        unknown_gaps: own(position.unknown_gaps),
+        possibly_dropped: DropCounts(possibly_dropped),
+        unknown_gaps: position.gaps,
         dropped: position.drops,
     })
 }

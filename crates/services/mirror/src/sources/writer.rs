@@ -258,7 +258,7 @@ impl<'a> Writer<'a> {
                 range.end == history.end || history.epochs.iter().any(|epoch| epoch.1 == range.end)
             };
             has_unknown_gap = self.note_excluded(unseen).await?.iter().any(is_lease);
-            position.unknown_gaps += u64::from(has_unknown_gap);
+            position.gaps.add(plan.key_of(Some(now_ms().cast_unsigned())), has_unknown_gap.into());
         }
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);

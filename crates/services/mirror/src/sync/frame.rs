@@ -188,6 +188,9 @@ pub(super) struct Report {
     /// See [`admin_api::Site::unknown_gaps`].
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) unknown_gaps: u64,
+    /// Identifies the set of these gaps, because their number starts again on a restored site.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) gaps_id: u64,
 }
 
 fn is_zero(number: &u64) -> bool {

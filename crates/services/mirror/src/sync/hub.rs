@@ -76,6 +76,11 @@ struct SiteCheckpoint {
     /// The losses of each stream that `dropped` and `possibly_lost` include.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     counted_losses: DropCounts,
+    /// The gaps of unknown size, and the last values of [`Report::gaps_id`] that they include.
+    #[serde(default)]
+    unknown_gaps: u64,
+    #[serde(default)]
+    counted_gaps: [u64; 4],
     /// The report of the last upload, and its time.
     report: Report,
     seen_ms: Option<i64>,
@@ -103,9 +108,21 @@ impl SiteCheckpoint {
         *count = count.saturating_add(records);
     }
 
+    /// Stores a report, and counts its new gaps of unknown size.
+    fn set_report(&mut self, report: Report) {
+        if report.unknown_gaps > 0 && !self.counted_gaps.contains(&report.gaps_id) {
+            let new = report.unknown_gaps.saturating_sub(self.report.unknown_gaps).max(1);
+            self.unknown_gaps = self.unknown_gaps.saturating_add(new);
+            self.counted_gaps.rotate_right(1);
+            self.counted_gaps[0] = report.gaps_id;
+        }
+        self.report = report;
+    }
+
     /// Returns the checkpoint after an upload, of whose records `skipped` were too large.
     fn after(&self, upload: &Upload, records: u64, skipped: u64) -> Self {
-        let mut next = Self { report: upload.report, seen_ms: Some(now_ms()), ..self.clone() };
+        let mut next = Self { seen_ms: Some(now_ms()), ..self.clone() };
+        next.set_report(upload.report);
         let before = self.received(&upload.installation);
         next.installations += u64::from(before.progress.uploads == 0);
         next.recent.retain(|(id, _)| *id != upload.installation);
@@ -479,7 +496,7 @@ impl Hub {
         }
         skipped += written?;
         let has_drops = skipped > 0 || !upload.dropped.is_empty();
-        tenant.note_gaps(site, before.report, upload.report);
+        tenant.note_gaps(site, before.unknown_gaps, stored.value.unknown_gaps);
         if has_drops || before.dropped.records > dropped_before {
             tenant.update(site, |listed| listed.dropped_at = Some(Instant::now()));
         }
@@ -544,9 +561,9 @@ impl Tenant {
         }
     }
 
-    /// Raises the alarm if a report has more gaps of unknown size than the stored one.
-    fn note_gaps(&self, site: &str, stored: Report, report: Report) {
-        if report.unknown_gaps > stored.unknown_gaps {
+    /// Raises the alarm if the number of gaps of unknown size has grown.
+    fn note_gaps(&self, site: &str, before: u64, after: u64) {
+        if after > before {
             self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
             if WARNINGS.admit(now_ms()).is_some() {
                 tracing::warn!(
@@ -611,15 +628,15 @@ impl Tenant {
         let is_adopted =
             own.zip(history.as_ref()).is_some_and(|((_, own), history)| own.adopt(history));
         // The gaps are stored, so that they show while the site is offline and raise one alarm.
-        let before = stored.report;
-        stored.report.unknown_gaps = report.unknown_gaps;
-        if is_adopted || stored.report != before {
+        let gaps_before = stored.unknown_gaps;
+        stored.set_report(report);
+        if is_adopted || stored.unknown_gaps > gaps_before {
             slot.save(&self.client, stored.clone()).await?;
         }
-        self.note_gaps(site, before, report);
+        self.note_gaps(site, gaps_before, stored.unknown_gaps);
         let mut is_duplicated = false;
         self.update(site, |status| {
-            status.summary = SiteCheckpoint { report, ..summary_of(&stored) };
+            status.summary = summary_of(&stored);
             is_duplicated = is_recent(status.duplicated_at);
         });
         let received = stored.received(installation);
@@ -804,7 +821,7 @@ fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
         uploaded_records: *uploaded,
         dropped_records: dropped.records,
         possibly_dropped_records: report.possibly_dropped.saturating_add(*possibly_lost),
-        unknown_gaps: report.unknown_gaps,
+        unknown_gaps: listed.summary.unknown_gaps,
         dropped: dropped.to_api(),
         installations: *installations,
         last_seen_ms: *seen_ms,

@@ -642,6 +642,7 @@ impl Uploader {
             has_stopped_source,
             possibly_dropped,
             unknown_gaps,
+            gaps_id: self.totals.unknown_gaps.fingerprint(),
         };
         if pending > 0 {
             let found = self.read(RecordBound::Offset(position.lowest()), 1).await?;
