@@ -517,7 +517,8 @@ def test_recovery_needs_one_intact_copy_of_the_catalog(site, tmp_path, kind, is_
         shutil.copytree(last, last.with_name(f"{int(last.name) + 5:010}"), ignore=shutil.ignore_patterns("copy"))
     for path in site.store.glob(f"catalogs/*/*/{kind}/*"):
         path.write_bytes(bytes(path.stat().st_size))
-    site.command("restore", "--from-tier", "--data-dir", tmp_path / "data")
+    report = site.command("restore", "--from-tier", "--data-dir", tmp_path / "data")
+    assert "using an earlier one" in report or not is_interrupted
     with contextlib.closing(Server(tmp_path, more=site.more)) as recovered:
         assert read_topic(recovered, "cold")[:COUNT] == list(range(COUNT))
 

@@ -90,6 +90,11 @@ fn recover(config: &Config, store: &Arc<RemoteStore>, args: &RestoreArgs) -> Res
         all if args.list => print(&all.iter().map(line).collect::<String>()),
         [catalog] => {
             let repository = catalog.intact_repository().map_err(one_line)?;
+            if !catalog.is_newest(repository) {
+                print(
+                    "the newest catalog is damaged; using an earlier one, without later uploads\n",
+                )?;
+            }
             restore(config, args, repository, Some(store))
         }
         _ => Err(format!("{url} has several catalogs; give one of the ids that --list shows")),

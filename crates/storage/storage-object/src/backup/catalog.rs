@@ -143,7 +143,7 @@ pub struct StoredCatalog {
     pub namespace: String,
     /// The repositories of all epochs, newest first. An older epoch remains until both copies of the
     /// next one are complete, so it is the second copy if the server has stopped in between.
-    repositories: Vec<Repository>,
+    repositories: Vec<[Repository; 2]>,
 }
 
 impl StoredCatalog {
@@ -165,7 +165,7 @@ impl StoredCatalog {
         }
         let catalogs = epochs.into_iter().map(|(namespace, roots)| Self {
             namespace: namespace.to_owned(),
-            repositories: roots.iter().rev().flat_map(|root| repositories(store, root)).collect(),
+            repositories: roots.iter().rev().map(|root| repositories(store, root)).collect(),
         });
         Ok(catalogs.collect())
     }
@@ -178,12 +178,19 @@ impl StoredCatalog {
         let missing = || BackupError::NotFound(self.namespace.clone());
         let attempt = |from: &'a Repository| read(from, from.newest()?.ok_or_else(missing)?);
         let mut first_error = None;
-        for repository in &self.repositories {
-            match attempt(repository) {
-                Ok(found) => return Ok(found),
-                // An outage of the store must not lead to an older catalog.
-                Err(BackupError::Store(error)) if !error.is_permanent() => return Err(error.into()),
-                Err(error) => first_error = first_error.or(Some(error)),
+        for copies in &self.repositories {
+            let mut is_outage = false;
+            for copy in copies {
+                let error = match attempt(copy) {
+                    Ok(found) => return Ok(found),
+                    Err(error) => error,
+                };
+                is_outage |= matches!(&error, BackupError::Store(error) if !error.is_permanent());
+                first_error = first_error.or(Some(error));
+            }
+            // An outage of the store must not lead to an older catalog.
+            if is_outage {
+                break;
             }
         }
         Err(first_error.unwrap_or_else(missing))
@@ -198,6 +205,11 @@ impl StoredCatalog {
         self.read_any(|repository, manifest| {
             repository.read_parts(manifest.parts(), |_| Ok(())).map(|()| repository)
         })
+    }
+
+    /// Returns `false` if a repository of this catalog belongs to an earlier epoch.
+    pub fn is_newest(&self, repository: &Repository) -> bool {
+        self.repositories.iter().take(1).flatten().any(|own| std::ptr::eq(own, repository))
     }
 
     /// Returns the shard and the time of the upload as text. Blocks.
