@@ -496,18 +496,20 @@ impl Resumption {
 
     /// Handles the reply to a request that [`Resumption::on_request`] or a step has returned.
     fn on_reply(&mut self, conn: ConnId, id: RequestId, reply: Reply, host: &mut dyn Host) {
-        if let Reply::Error(error) = &reply
-            && let Some(connection) = self.connections.get(&conn)
+        if matches!(
+            reply,
+            Reply::Error(_) | Reply::Published(broker_api::Published { matched: 0, .. })
+        ) && let Some(connection) = self.connections.get(&conn)
             && connection.is_last_message(id)
         {
             self.stats.dropped_messages += 1;
             if let Some(suppressed) = self.log.admit(self.unix_ms) {
                 tracing::warn!(
                     peer = %connection.client.address,
-                    ?error,
+                    ?reply,
                     suppressed,
-                    "the new leader has rejected an unconfirmed message of a connection that closed \
-                     during the handover; use durable exchanges and queues, or publisher confirms"
+                    "the new leader could not route an unconfirmed message of a connection that \
+                     closed during the handover; use durable exchanges and queues, or confirms"
                 );
             }
         }

@@ -183,13 +183,13 @@ impl Node {
     }
 
     /// Asks the leader for its view, which this node otherwise gets up to an election timeout later.
-    /// It waits at most a lease, and not at all if this node leads or knows no leader.
+    /// It waits at most half a second, and not at all if this node leads or knows no leader.
     pub async fn refresh_view(&self) {
         let mut view = self.state.view.subscribe();
         let follows = view.borrow_and_update().leader.as_ref().is_some_and(|it| it != self.name());
         if follows {
             self.state.report_soon();
-            let _ = tokio::time::timeout(self.state.timing.lease(), view.changed()).await;
+            let _ = tokio::time::timeout(Duration::from_millis(500), view.changed()).await;
         }
     }
 

@@ -133,6 +133,10 @@ pub(super) async fn available(State(status): State<Arc<ServerStatus>>) -> Respon
 /// The probe for maintenance. It must not route clients: when one of three nodes is down, it fails on
 /// both others.
 pub(super) async fn stoppable(State(status): State<Arc<ServerStatus>>) -> Response {
+    #[cfg(feature = "standard")]
+    if let Some(front) = status.cluster.get() {
+        front.node.refresh_view().await;
+    }
     match status.check_stoppable() {
         Ok(()) => Json(json!({ "status": "stoppable" })).into_response(),
         Err(reason) => unavailable("not stoppable", &reason),
