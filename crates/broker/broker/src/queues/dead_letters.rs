@@ -6,8 +6,8 @@
 //! so that a restart dead-letters it again.
 //!
 //! A dead letter that no destination accepts is dropped, unless its queue keeps dead letters. It
-//! then waits apart from the others and is retried at growing intervals. Its destination can also be
-//! deleted or become full during the write, so such a queue settles the original only after that.
+//! then waits apart from the others and is retried at growing intervals. A destination that keeps the
+//! copy in memory can become full during the write, so the original is then settled after the write.
 //!
 //! A stream queue moves the messages that were not appended directly to its stream in the same way.
 
@@ -23,7 +23,7 @@ use model::log_throttle::LogThrottle;
 use model::record::DeadLetterReason;
 use storage::SubmitError;
 
-use super::entry::{OVERFLOW_MARK, QueueEntry};
+use super::entry::{MESSAGE_OVERHEAD, OVERFLOW_MARK, QueueEntry};
 use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::auth::creators::DeadLetterCreators;
@@ -68,6 +68,8 @@ pub(crate) struct PendingDeadLetter {
     pub(crate) is_kept: bool,
     /// The queue is a stream queue, and the message goes to its stream instead of `to`.
     pub(crate) is_for_stream: bool,
+    /// The write of the copy also settles the original.
+    pub(crate) is_settled_by_write: bool,
     /// The copy has not entered a queue to which it was routed.
     pub(crate) is_refused: bool,
     /// The sequence number that orders dead letters.
@@ -88,14 +90,9 @@ impl PendingDeadLetter {
         DeadReference { queue, queue_offset: self.entry.queue_offset(), reason }
     }
 
-    /// Returns `true` if the write of the copy also settles the original.
-    pub(crate) fn is_settled_by_write(&self) -> bool {
-        !self.is_kept || self.is_for_stream
-    }
-
     /// Returns the operation that settles the original in the same write as the copy.
     pub(crate) fn settle_op(&self) -> Option<storage::Op> {
-        let queue_offsets = vec![self.entry.queue_offset().filter(|_| self.is_settled_by_write())?];
+        let queue_offsets = vec![self.entry.queue_offset()?];
         Some(storage::Op::Settle { queue: self.queue.log(), queue_offsets })
     }
 }
@@ -334,6 +331,7 @@ impl Queues {
             reason,
             is_kept,
             is_for_stream,
+            is_settled_by_write: false,
             is_refused: false,
             number: 0,
         };
@@ -518,6 +516,12 @@ impl Queues {
         self.dead_letters.in_flight.remove(&dead.number);
         self.acknowledge(dead.queue, &dead.entry);
         timers.flush_soon(cx);
+    }
+
+    /// Returns the memory in bytes that the dead letters in flight would take as transient messages.
+    pub(crate) fn in_flight_cost(&self) -> usize {
+        let buffer = &self.dead_letters;
+        buffer.in_flight_bytes + buffer.in_flight.len() * (MESSAGE_OVERHEAD + size_of::<Message>())
     }
 
     /// Accounts for a dead-letter write that was submitted.

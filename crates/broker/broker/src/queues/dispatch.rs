@@ -74,6 +74,11 @@ pub(crate) struct QueueGrowth {
 }
 
 impl QueueGrowth {
+    /// Returns a growth that only takes memory for transient messages.
+    pub(crate) fn of_memory(transient_bytes: usize) -> Self {
+        Self { transient_bytes, ..Self::default() }
+    }
+
     pub(crate) fn add(&mut self, message: &Arc<Message>, is_transient: bool) {
         let entry = QueueEntry::transient(message.clone(), 0);
         self.messages += 1;
@@ -195,8 +200,9 @@ impl Queues {
         // A queue can use the memory that is still free, so it spills well before that.
         let limit = SPILL_BYTES.min(self.transient_max().saturating_sub(self.transient_bytes) / 2);
         let is_short = |queue: &Queue| {
-            // The messages in the reorder buffers can all be on their way into this queue.
-            queue.transient_bytes + self.reorder_bytes >= limit
+            // The messages in the reorder buffers can all enter this queue, and they then also
+            // reduce the free memory.
+            queue.transient_bytes + 2 * self.reorder_bytes >= limit
                 && !is_shared_queue(&queue.declaration.name)
         };
         for target in targets.accepted.iter_mut().filter(|target| target.queue.is_durable()) {

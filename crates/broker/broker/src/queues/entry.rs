@@ -19,7 +19,7 @@ const NEVER: i64 = i64::MAX;
 /// The stored delivery count of a message that its full queue has rejected. No other message has it.
 pub(super) const OVERFLOW_MARK: u32 = u32::MAX;
 /// Estimated size of a message without its data.
-const MESSAGE_OVERHEAD: usize = 256;
+pub(super) const MESSAGE_OVERHEAD: usize = 256;
 
 /// The fields of an entry as integers: order, queue offset, log, offset, expiry, size, balancing key,
 /// and the delivery count with the priority and the flags.

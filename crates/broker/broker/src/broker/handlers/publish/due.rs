@@ -163,7 +163,7 @@ impl BrokerHandle {
             self.broker.lock().queues.check_growth(&grown, true)?;
         } else if routed.is_only_for_queues() {
             // One full queue must not keep a message from the others.
-            let each = queues.chunks(1).map(|queue| self.check_room(routed, queue));
+            let each = queues.chunks(1).map(|queue| self.check_room(routed, queue, 0));
             each.reduce(Result::or).unwrap_or(Ok(()))?;
         }
         // A message that is not persistent usually enters its queues before the next one is routed.
@@ -173,13 +173,18 @@ impl BrokerHandle {
         Ok(())
     }
 
-    /// Checks that all of these queues have room for a message.
+    /// Checks that all of these queues have room for a message, if earlier ones can still take
+    /// `earlier_bytes` of the memory of each.
     pub(crate) fn check_room(
         &self,
         routed: &RoutedPublish,
         queues: &[QueueTarget],
+        earlier_bytes: usize,
     ) -> Result<(), RequestError> {
-        let grown = growth_with(routed, queues, &RoundGrowth::new());
+        let is_persistent = routed.message.record.is_persistent();
+        let transient = queues.iter().filter(|target| !is_stored_in(target, is_persistent));
+        let earlier = transient.map(|it| (it.queue, QueueGrowth::of_memory(earlier_bytes)));
+        let grown = growth_with(routed, queues, &earlier.collect());
         self.broker.lock().queues.check_growth(&grown, true)
     }
 

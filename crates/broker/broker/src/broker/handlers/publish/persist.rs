@@ -164,8 +164,10 @@ impl BrokerHandle {
             };
             ops.push(session_state_op(session, &key, value));
         }
-        if !ops.is_empty() {
-            ops.extend(pending.dead_letter.as_deref().and_then(|dead| dead.settle_op()));
+        if let Some(dead) = &mut pending.dead_letter {
+            dead.is_settled_by_write =
+                !ops.is_empty() && (!dead.is_kept || pending.transient.is_empty());
+            ops.extend(dead.settle_op().filter(|_| dead.is_settled_by_write));
         }
         if let Some(source) = &options.due {
             ops.push(source.remove_op());

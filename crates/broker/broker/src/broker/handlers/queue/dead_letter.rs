@@ -105,8 +105,6 @@ impl BrokerHandle {
             resolve_header_bindings(&route, &routing_headers, Some(&copy.record));
         let (stream, options) =
             (&shared_route(&route, &chained_routes).stream, PublishOptions::stored());
-        let has_destination =
-            count_receivers(&route, &chained_routes, queues.len()) > 0 || stream.is_some();
         let is_over_quota = stream.as_ref().is_some_and(|stream| {
             self.count_unmeasured(cx, copy.record.size());
             self.is_over_quota(cx, stream, &options)
@@ -139,6 +137,9 @@ impl BrokerHandle {
                 &SubmitError::Busy,
             );
         };
+        // A queue of the route can have been deleted since the routing.
+        let has_destination = count_receivers(&route, &chained_routes, targets.accepted.len()) > 0
+            || stream.is_some();
         let is_refused = targets.rejected || targets.overflows || !has_destination;
         detach(&mut copy);
         let mut routed = RoutedPublish {
@@ -151,7 +152,11 @@ impl BrokerHandle {
         };
         let queues = &routed.targets.accepted;
         let is_unrouted = match dead.is_kept {
-            true => is_refused || is_over_quota || self.check_room(&routed, queues).is_err(),
+            true if is_refused || is_over_quota => true,
+            true => {
+                let in_flight = self.broker.lock().queues.in_flight_cost();
+                self.check_room(&routed, queues, in_flight).is_err()
+            }
             false => is_over_quota && queues.is_empty(),
         };
         if is_unrouted {
@@ -195,16 +200,19 @@ impl DeliveryHandler<'_> {
         pending: &mut PendingPublish,
     ) {
         let Some(dead) = pending.dead_letter.take() else { return };
-        let is_written = pending.appended().is_some();
-        if is_written {
+        if pending.appended().is_some() {
             self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
         }
-        if dead.is_refused || pending.is_unrouted() {
-            self.queues.on_dead_letter_unrouted(cx, self.timers, *dead);
-        } else if is_written && dead.is_settled_by_write() {
+        if dead.is_settled_by_write {
+            // The deletion of a queue also removes the copies that are being written to it.
+            if dead.is_refused {
+                count_lost_dead_letter(cx, &dead);
+            }
             add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));
             self.queues.reset_backoff(dead.queue);
             self.queues.release(dead.queue, &dead.entry);
+        } else if dead.is_refused || pending.is_unrouted() {
+            self.queues.on_dead_letter_unrouted(cx, self.timers, *dead);
         } else {
             self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
         }
