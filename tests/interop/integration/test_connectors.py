@@ -389,8 +389,8 @@ def test_kafka_source_continues_after_transaction_markers(configured, tmp_path_f
         librdkafka.new_topic(remote, "down")
         producer = librdkafka.transactional_producer(remote, "down")
         librdkafka.write(remote, "down", b"0")
-        for numbers in ([b"1", b"2"], [b"3"]):
-            librdkafka.commit(producer, "down", *numbers)
+        for number in (b"1", b"2", b"3"):
+            librdkafka.commit(producer, "down", number)
         librdkafka.write(remote, "down", b"4")
         server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
         wait_for_status(server, "connectors/source", sent=5, backlog=0)

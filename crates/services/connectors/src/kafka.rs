@@ -299,8 +299,22 @@ impl<'a> KafkaSource<'a> {
         };
         let at = if is_new { OffsetAt::Latest } else { OffsetAt::Earliest };
         remote.within_timeout(source.add_offsets(at)).await?;
+        if is_new {
+            remote.within_timeout(Box::pin(source.note_previous_records())).await?;
+        }
         local.save(&source.position).await?;
         Ok(source)
+    }
+
+    /// Takes the fingerprint of the record before the start in each partition, if there is one.
+    async fn note_previous_records(&mut self) -> Result<(), TaskError> {
+        for (index, partition) in self.topic.partitions.iter().enumerate() {
+            let offset = (self.position.offsets[index] - 1).max(0);
+            let previous = partition.fetch_records(offset, 1..2, 0).await.unwrap_or_default().0;
+            let previous = previous.first().filter(|it| it.offset < self.position.offsets[index]);
+            self.position.last[index] = previous.map(|it| (it.offset, fingerprint(&it.record)));
+        }
+        Ok(())
     }
 
     /// Finds the start of each partition that has no offset yet.
@@ -331,8 +345,8 @@ impl<'a> KafkaSource<'a> {
         }
     }
 
-    /// Starts again in those of some partitions that were restored or created again, because the point at which
-    /// the two histories diverge is unknown. Returns `true` if there are any.
+    /// Starts again in each of these partitions that was restored or created again, because the point
+    /// at which the two histories diverge is unknown. Returns `true` if there are any.
     async fn restart_diverged(&mut self, indexes: Vec<usize>) -> Result<bool, TaskError> {
         let checks: Vec<_> = indexes.iter().map(|index| self.has_diverged(*index)).collect();
         let diverged = try_join_all(checks).await?;
@@ -393,6 +407,10 @@ impl<'a> KafkaSource<'a> {
     }
 
     async fn fetch_all(&mut self) -> Result<Vec<Incoming>, TaskError> {
+        if self.topic.refresh_at <= Instant::now() {
+            // A new history of the same length shows in no fetch.
+            self.fetched_at = None;
+        }
         self.topic.refresh().await?;
         self.add_offsets(OffsetAt::Earliest).await?;
         let mut fetches = Vec::new();
@@ -421,6 +439,7 @@ impl<'a> KafkaSource<'a> {
                 self.position.last[index] = Some((last.offset, fingerprint(&last.record)));
             } else if next < self.position.offsets[index] {
                 self.position.last[index] = None;
+                self.monitor.log_restart(format_args!("partition {index} of topic {name}"));
             }
             self.is_idle &= next == self.position.offsets[index];
             (self.position.offsets[index], self.states[index]) = (next, state);
