@@ -187,8 +187,8 @@ impl Node {
     pub async fn refresh_view(&self) {
         let mut view = self.state.view.subscribe();
         let follows = view.borrow_and_update().leader.as_ref().is_some_and(|it| it != self.name());
+        self.state.report_soon();
         if follows {
-            self.state.report_soon();
             let _ = tokio::time::timeout(Duration::from_millis(500), view.changed()).await;
         }
     }
