@@ -35,6 +35,7 @@ mod repair_losses;
 pub mod replica;
 pub mod sizes;
 pub mod state;
+mod statistics;
 pub mod suite;
 mod tenant;
 mod transaction;
