@@ -33,7 +33,9 @@ pub(super) async fn echo(client: Client) {
         socket.sender.send("CONNECT {\"verbose\":false}\r\nSUB echo 1\r\n");
         let mut missed = 0;
         while let Some(has_arrived) = echo_once(&mut socket).await {
-            missed = if has_arrived { 0 } else { missed + 1 };
+            // A node drops and counts transient messages once a shard has had no leader for 5 seconds.
+            let is_led = client.world.shards().all(|shard| client.world.leader(shard).is_some());
+            missed = if has_arrived { 0 } else { missed + u32::from(is_led) };
             if missed > MISSED_MAX {
                 return client.fatal("the subscription is gone".to_owned());
             }
