@@ -105,6 +105,7 @@ def test_crash_of_a_site_is_one_unknown_gap_of_a_memory_stream(network):
     await_site(Api(hub), uploaded_records=1, unknown_gaps=1, seconds=60)
     await_alarm(hub, "sync_drops")
     site.stop()
+    let_time_pass(2, "the hub stores its list of sites")
     hub.kill_and_restart()
     await_site(Api(hub), state="offline", unknown_gaps=1)
 
@@ -302,6 +303,7 @@ def test_running_copiers_count_the_records_that_a_purge_gives_up(network, state)
     names = ("sites", "copy", "out", "in")
     wait_until(lambda: all(api.get(f"streams/{name}")["records"] == count for name in names), "all is copied", 30)
     wait_until(lambda: api.all("usage")[0]["local_bytes"] < 1 << 20, "the records are evicted", 30)
+    let_time_pass(2, "the hub stores its list of sites")
     hub.stop()
     if state == "offline":
         site.stop()
