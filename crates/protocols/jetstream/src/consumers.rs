@@ -9,7 +9,7 @@
 //! output   delivered messages, status messages and advisories
 //! ```
 
-mod config;
+pub(crate) mod config;
 mod flow;
 pub(crate) mod output;
 mod relay;

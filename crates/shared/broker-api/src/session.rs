@@ -461,6 +461,12 @@ pub trait Protocol: Send + Sync {
         None
     }
 
+    /// Returns `true` if a stored consumer with this metadata is one that the protocol would create
+    /// with [`crate::ConsumerConfig::needs_single_partition`]. Earlier builds did not store that.
+    fn needs_single_partition(&self, _metadata: &[u8]) -> bool {
+        false
+    }
+
     /// Returns `true` if a record's publisher has exempted it from the age limit. This has an
     /// effect only in a stream with [`crate::MessageTtl::Remove`].
     fn never_expires(&self, _record: &model::record::Record) -> bool {

@@ -110,7 +110,10 @@ impl BrokerState {
             self.restore_routes(shared, router);
             self.restore_sessions(cx, router, &mut orphans)
         })?;
-        orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
+        let is_single = |metadata: &[u8]| {
+            shared.protocols.0.iter().any(|it| it.needs_single_partition(metadata))
+        };
+        orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog, is_single)?);
         orphans.extend(checkpoints::remove_volatile(&**engine, &self.catalog));
         let remote_transactions = self.relay_handler().restore_relays(cx, &mut orphans)?;
         for (log, end) in self.queues.restore_former_bindings(&**engine)? {

@@ -753,9 +753,26 @@ pub(super) fn inbox(name: &[u8], private: &Exchange) -> Option<Inbox> {
     Some(Inbox { exchange, subject })
 }
 
+/// Returns `true` if this is the metadata of a consumer that a JetStream client has created. Such
+/// metadata has the policy for acknowledgements or a lifetime, and never the name.
+pub fn is_client_consumer(metadata: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(metadata).is_ok_and(|config| {
+        let has = |key| config.get(key).is_some();
+        !has("name") && ["ack_policy", "durable_name", "inactive_threshold"].into_iter().any(has)
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use super::contains;
+    use super::{contains, is_client_consumer};
+
+    #[test]
+    fn consumers_of_mirrors_and_of_other_protocols_are_not_those_of_clients() {
+        assert!(is_client_consumer(br#"{"durable_name":"c"}"#));
+        for other in ["", r#"{"description":"group"}"#, r#"{"name":"m","durable_name":"m"}"#] {
+            assert!(!is_client_consumer(other.as_bytes()), "{other}");
+        }
+    }
 
     #[test]
     fn filter_contains_only_narrower_filters() {
