@@ -26,6 +26,7 @@ mod former_bindings;
 mod load;
 mod policy;
 mod ready;
+pub(crate) mod room;
 pub(crate) mod shutdown;
 mod ttl_history;
 
@@ -49,6 +50,7 @@ use self::consumers::QueueConsumers;
 use self::dead_letters::{DeadLetterBuffer, RetryBackoff};
 use self::entry::QueueEntry;
 use self::load::QueueLoads;
+use self::room::ReservedRoom;
 use self::ttl_history::TtlHistory;
 use crate::auth::creators::DeadLetterCreators;
 use crate::context::ids::{QueueId, SessionId};
@@ -80,6 +82,8 @@ pub(crate) struct Queue {
     strategy: BalanceStrategy,
     /// The memory of the queue's transient messages in bytes.
     transient_bytes: usize,
+    /// The room of the messages that are on their way, from the first reservation on.
+    reserved: Option<Arc<ReservedRoom>>,
     /// The queue can contain messages that expire.
     timed: bool,
     /// The sizes of restored messages were not read, because the queue had no limit in bytes.
@@ -134,6 +138,7 @@ impl Queue {
             backlog: Backlog::default(),
             consumers: QueueConsumers::default(),
             transient_bytes: 0,
+            reserved: None,
             unacked: 0,
             assigned: 0,
             is_dispatch_scheduled: false,
@@ -246,6 +251,8 @@ pub(crate) struct Queues {
     /// The number of messages that are not stored, including unacknowledged ones.
     transient_entries: usize,
     transient_bytes: usize,
+    /// The reservations of transient messages in all queues.
+    reserved: Arc<ReservedRoom>,
     /// The number of messages in all queues, including unacknowledged ones.
     entries: usize,
     /// The bytes of messages that durable queues cache or that are assigned, as of the last update.
@@ -443,18 +450,13 @@ impl Queues {
         taken
     }
 
-    /// Reserves memory for a message that is about to enter a queue. Returns `false` if there is
-    /// none.
-    ///
-    /// A queue cannot use more than the memory that is still free. One queue without consumers
-    /// therefore leaves half of the memory free, and two leave a third.
-    fn reserve(&mut self, id: QueueId, entry: &QueueEntry) -> bool {
+    /// Accounts for a message that is about to enter a queue. Returns `false` if there is no memory
+    /// for it.
+    fn charge(&mut self, id: QueueId, entry: &QueueEntry) -> bool {
         if entry.queue_offset().is_none() {
-            let free = self.transient_max().saturating_sub(self.transient_bytes);
-            let Some(queue) = self.map.get_mut(&id) else { return false };
-            if queue.transient_bytes + entry.cost() > free {
-                return false;
-            }
+            let has_memory = |queue| self.has_memory(queue, entry.cost() as u64, 0);
+            let fits = entry.is_admitted || self.get(id).is_some_and(has_memory);
+            let Some(queue) = self.map.get_mut(&id).filter(|_| fits) else { return false };
             queue.transient_bytes += entry.cost();
             self.transient_bytes += entry.cost();
             self.transient_entries += 1;

@@ -12,13 +12,14 @@ use model::subject::Subject;
 use storage::{Committed, LogId, Op, SubmitError};
 
 use crate::auth::principal::Principal;
-use crate::context::ids::SessionId;
+use crate::context::ids::{QueueId, SessionId};
 use crate::context::message::{detached, detached_address};
 use crate::context::sink::ReplyTo;
 use crate::publish::order::WriteTicket;
 use crate::publish::reorder::SlotId;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTarget;
+use crate::queues::room::{QueueGrowth, Reservation};
 use crate::routing::router::{Route, count_receivers};
 use crate::scheduler::{DueEntry, DueSource};
 use crate::will::WillClient;
@@ -52,6 +53,8 @@ pub(crate) struct PendingPublish {
     pub(crate) rejected: bool,
     /// See [`Publish::report_queue_drops`].
     pub(crate) report_queue_drops: bool,
+    /// The room of the message in its queues, if they cannot reject it.
+    pub(crate) reservation: Option<Box<Reservation>>,
     /// The original, if this message is a dead letter.
     pub(crate) dead_letter: Option<Box<PendingDeadLetter>>,
     pub(crate) log: LogId,
@@ -81,8 +84,6 @@ pub(crate) struct PendingPublish {
 /// The part that a publish takes in a write of several messages (ADR 80).
 #[derive(Debug)]
 pub(crate) enum AtomicRole {
-    /// The message enters its queues even if they became full during the write.
-    Member,
     /// The write also has copies of the message for this number of stream queues.
     Original { stream_queues: usize },
     /// The publish has no message. It sends the reply after the members have entered their queues.
@@ -106,6 +107,7 @@ impl PendingPublish {
             transient: Vec::new(),
             rejected: false,
             report_queue_drops: false,
+            reservation: None,
             dead_letter: None,
             log: LogId(0),
             spool: None,
@@ -147,6 +149,15 @@ impl PendingPublish {
     /// Returns the memory size in bytes, including the message.
     pub(crate) fn size(&self) -> usize {
         size_of::<Self>() + self.message.record.size()
+    }
+
+    /// Iterates over the amounts by which the message makes its queues grow.
+    pub(crate) fn growth(&self) -> impl Iterator<Item = (QueueId, QueueGrowth)> {
+        [(&self.durable, false), (&self.transient, true)].into_iter().flat_map(
+            move |(all, is_transient)| {
+                all.iter().map(move |to| (to.queue, QueueGrowth::of(&self.message, is_transient)))
+            },
+        )
     }
 
     /// Returns `true` if the message reaches no subscriber, queue or stream.

@@ -6,8 +6,8 @@
 //! so that a restart dead-letters it again.
 //!
 //! A dead letter that no destination accepts is dropped, unless its queue keeps dead letters. It
-//! then waits apart from the others and is retried at growing intervals. A destination that keeps the
-//! copy in memory can become full during the write, so the original is then settled after the write.
+//! then waits apart from the others and is retried at growing intervals. Such a dead letter reserves
+//! room in its destinations before its write.
 //!
 //! A stream queue moves the messages that were not appended directly to its stream in the same way.
 
@@ -23,7 +23,7 @@ use model::log_throttle::LogThrottle;
 use model::record::DeadLetterReason;
 use storage::SubmitError;
 
-use super::entry::{MESSAGE_OVERHEAD, OVERFLOW_MARK, QueueEntry};
+use super::entry::{OVERFLOW_MARK, QueueEntry};
 use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::auth::creators::DeadLetterCreators;
@@ -68,10 +68,6 @@ pub(crate) struct PendingDeadLetter {
     pub(crate) is_kept: bool,
     /// The queue is a stream queue, and the message goes to its stream instead of `to`.
     pub(crate) is_for_stream: bool,
-    /// The write of the copy also settles the original.
-    pub(crate) is_settled_by_write: bool,
-    /// The copy has not entered a queue to which it was routed.
-    pub(crate) is_refused: bool,
     /// The sequence number that orders dead letters.
     pub(super) number: u64,
 }
@@ -331,8 +327,6 @@ impl Queues {
             reason,
             is_kept,
             is_for_stream,
-            is_settled_by_write: false,
-            is_refused: false,
             number: 0,
         };
         let number = self.dead_letters.push(cx, dead);
@@ -442,7 +436,6 @@ impl Queues {
             }
         }
         dead.entry.evict();
-        dead.is_refused = false;
         self.dead_letters.unrouted_count += 1;
         self.dead_letters.unrouted.entry(dead.queue).or_default().push_back(dead);
     }
@@ -518,12 +511,6 @@ impl Queues {
         timers.flush_soon(cx);
     }
 
-    /// Returns the memory in bytes that the dead letters in flight would take as transient messages.
-    pub(crate) fn in_flight_cost(&self) -> usize {
-        let buffer = &self.dead_letters;
-        buffer.in_flight_bytes + buffer.in_flight.len() * (MESSAGE_OVERHEAD + size_of::<Message>())
-    }
-
     /// Accounts for a dead-letter write that was submitted.
     pub(crate) fn begin_dead_letter_write(&mut self, bytes: usize) {
         self.dead_letters.in_flight_bytes += bytes;
@@ -538,6 +525,8 @@ impl Queues {
     ) {
         self.dead_letters.in_flight.remove(&dead.number);
         self.dead_letters.in_flight_bytes -= bytes;
+        // The write has freed a place in the engine's queue, and has ended its reservation.
+        self.dead_letters.paused_until = None;
         self.retry_dead_letters(cx);
     }
 

@@ -135,8 +135,6 @@ impl Queues {
                         reason,
                         is_kept: false,
                         is_for_stream: false,
-                        is_settled_by_write: false,
-                        is_refused: false,
                         number: 0,
                     };
                     self.entries += 1;

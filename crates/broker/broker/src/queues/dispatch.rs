@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use broker_api::{ConnId, Matched, Message, Notice, Overflow, Pull, Pulled, Reply, RequestError};
 use bytes::Bytes;
-use hashbrown::HashMap;
 use model::budget::PressureLevel;
 use model::record::DeadLetterReason;
 
@@ -14,6 +13,7 @@ use super::clients::UnackedDelivery;
 use super::entry::{OVERFLOW_MARK, QueueEntry, load_entry};
 use super::expiry::EXPIRE_MAX;
 use super::load::LOAD_ENTRIES_MAX;
+use super::room::{QueueGrowth, Reservation};
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
 use crate::context::ids::QueueId;
@@ -63,28 +63,8 @@ pub(crate) struct QueueTargets {
     pub(crate) must_store: bool,
     /// One of the accepting queues is a stream queue.
     pub(crate) has_streams: bool,
-}
-
-/// The messages that one write would add to a queue.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct QueueGrowth {
-    messages: u64,
-    payload_bytes: u64,
-    transient_bytes: usize,
-}
-
-impl QueueGrowth {
-    /// Returns a growth that only takes memory for transient messages.
-    pub(crate) fn of_memory(transient_bytes: usize) -> Self {
-        Self { transient_bytes, ..Self::default() }
-    }
-
-    pub(crate) fn add(&mut self, message: &Arc<Message>, is_transient: bool) {
-        let entry = QueueEntry::transient(message.clone(), 0);
-        self.messages += 1;
-        self.payload_bytes += entry.bytes();
-        self.transient_bytes += if is_transient { entry.cost() } else { 0 };
-    }
+    /// The room of the message in the accepting queues, if they cannot reject it later.
+    pub(crate) reservation: Option<Box<Reservation>>,
 }
 
 /// The result of enqueuing a message.
@@ -163,37 +143,6 @@ impl Queues {
         names
     }
 
-    /// Checks that every queue accepts all messages of one write. With `can_dead_letter`, a queue
-    /// can dead-letter them instead.
-    pub(crate) fn check_growth(
-        &self,
-        growth: &HashMap<QueueId, QueueGrowth>,
-        can_dead_letter: bool,
-    ) -> Result<(), RequestError> {
-        let total: usize = growth.values().map(|added| added.transient_bytes).sum();
-        let free = self.transient_max().saturating_sub(self.transient_bytes + total);
-        for (queue, added) in growth.iter().filter_map(|(id, added)| Some((self.get(*id)?, added)))
-        {
-            let messages = queue.len() as u64 + added.messages;
-            let options = queue.declaration.options();
-            let is_limited = match options.overflow {
-                Overflow::DropHead => false,
-                Overflow::RejectPublish => true,
-                Overflow::RejectPublishDlx => !can_dead_letter || options.dead_letter.is_none(),
-            };
-            if is_limited
-                && queue
-                    .is_over_without_awaited(messages, queue.ready_bytes() + added.payload_bytes)
-            {
-                return Err(RequestError::Limit("messages per queue"));
-            }
-            if added.transient_bytes > 0 && queue.transient_bytes + added.transient_bytes > free {
-                return Err(RequestError::Limit("memory for transient messages"));
-            }
-        }
-        Ok(())
-    }
-
     /// Makes the durable queues that are short of memory store a transient message (ADR 72). The
     /// queues of shared subscriptions have limits of their own.
     pub(crate) fn spill(&self, targets: &mut QueueTargets) {
@@ -232,11 +181,16 @@ impl Queues {
         let Some(queue) = self.map.get(&id) else { return PushResult::NoQueue };
         let options = queue.declaration.options();
         let dead_letters = options.overflow == Overflow::RejectPublishDlx;
-        // An admitted message exceeds the limit only if the alternative is to lose it.
-        let can_reject = !entry.is_admitted || (dead_letters && options.dead_letter.is_some());
-        let rejected = can_reject && queue.would_reject(entry.bytes());
+        let added = QueueGrowth { messages: 1, payload_bytes: entry.bytes(), transient_bytes: 0 };
+        let rejected = match entry.is_admitted {
+            // A queue that dead-letters the excess gives reservations beyond its limit.
+            true => {
+                dead_letters && options.dead_letter.is_some() && queue.would_reject(entry.bytes())
+            }
+            false => options.overflow != Overflow::DropHead && queue.would_exceed(added),
+        };
         let ttl = options.message_ttl_ms;
-        if !self.reserve(id, &entry) {
+        if !self.charge(id, &entry) {
             add(&cx.counters().dropped, 1);
             return PushResult::NoMemory;
         }

@@ -19,7 +19,7 @@ const NEVER: i64 = i64::MAX;
 /// The stored delivery count of a message that its full queue has rejected. No other message has it.
 pub(super) const OVERFLOW_MARK: u32 = u32::MAX;
 /// Estimated size of a message without its data.
-pub(super) const MESSAGE_OVERHEAD: usize = 256;
+const MESSAGE_OVERHEAD: usize = 256;
 
 /// The fields of an entry as integers: order, queue offset, log, offset, expiry, size, balancing key,
 /// and the delivery count with the priority and the flags.
@@ -47,7 +47,7 @@ pub(crate) struct QueueEntry {
     pub(super) key: Option<BalanceKey>,
     pub(super) priority: u8,
     pub(super) redelivered: bool,
-    /// The entry enters its queue even if the queue became full while the message was stored.
+    /// The message had a reservation, so its queue cannot reject it.
     pub(super) is_admitted: bool,
 }
 
@@ -87,7 +87,7 @@ impl QueueEntry {
         Self::new(message, priority)
     }
 
-    /// Sets whether the entry can exceed the length limit of a queue that has already accepted it.
+    /// Sets whether the message had a reservation in its queue.
     pub(crate) fn admitted(self, is_admitted: bool) -> Self {
         Self { is_admitted, ..self }
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    AckLevel, Consume, DeadLetter, Declare, Delete, ExchangeDeclaration, Overflow, Publish,
-    QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, RequestError, SessionRequest,
-    Settle, Settlement,
+    AckLevel, AtomicPublish, Consume, DeadLetter, Declare, Delete, ExchangeDeclaration, Overflow,
+    Publish, QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, RequestError,
+    SessionRequest, Settle, Settlement, WriteRequest,
 };
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
@@ -233,7 +233,7 @@ fn with_kept_dead_letters_on(engine: Arc<FaultyEngine>) -> TestBroker {
 }
 
 #[test]
-fn kept_dead_letter_is_counted_if_its_destination_is_deleted_during_its_write() {
+fn kept_dead_letter_is_retried_or_is_among_the_messages_of_its_deleted_destination() {
     let mut broker = with_kept_dead_letters();
     declare(&mut broker, 1, queue("dead", true));
     broker.advance(Duration::from_secs(1));
@@ -254,8 +254,44 @@ fn kept_dead_letter_is_counted_if_its_destination_is_deleted_during_its_write() 
         broker.advance(Duration::from_secs(1));
         found += deleted + drain(&mut broker, "dead").len() as u64;
     }
-    let lost = broker.stats().dead_letters_lost;
-    assert!(lost > 0 && found + lost == 4, "{found} were found and {lost} counted");
+    assert_eq!((found, broker.stats().dead_letters_lost), (4, 0));
+}
+
+#[test]
+fn kept_dead_letters_in_flight_count_towards_the_limit_of_their_destination() {
+    let mut broker = with_kept_dead_letters();
+    let overflow = Overflow::RejectPublish;
+    let options = QueueOptions { max_messages: Some(2), overflow, ..QueueOptions::default() };
+    create_queue(&mut broker, "dead", options);
+    broker.advance(Duration::from_secs(1));
+    assert_eq!(drain(&mut broker, "dead"), ["1", "2"]);
+    broker.advance(Duration::from_secs(1));
+    assert_eq!(drain(&mut broker, "dead"), ["3"]);
+}
+
+#[test]
+fn transaction_in_flight_counts_towards_the_limit_until_it_fails() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    let overflow = Overflow::RejectPublish;
+    let options = QueueOptions { max_messages: Some(3), overflow, ..QueueOptions::default() };
+    create_queue(&mut broker, "q", options);
+    let pair = |body| {
+        let to = Address::Queue(Bytes::from("q"));
+        let publishes = vec![Publish { to, ..message("unused", body, AtLeastOnce) }; 2];
+        WriteRequest::PublishAtomic(AtomicPublish { publishes, ..AtomicPublish::default() }.into())
+    };
+    engine.set_busy(true);
+    assert!(matches!(broker.request(conn(1), pair("failed")), Some(Reply::Error(_))));
+    engine.set_busy(false);
+    engine.hold_writes(true);
+    broker.start(conn(1), pair("first"));
+    let reply = broker.request(conn(2), pair("second"));
+    assert!(matches!(reply, Some(Reply::Error(RequestError::Limit(_)))), "{reply:?}");
+    engine.hold_writes(false);
+    engine.release_all();
+    broker.run_until_idle();
+    assert_eq!(drain(&mut broker, "q"), ["first", "first"]);
 }
 
 #[test]

@@ -223,7 +223,7 @@ impl QueueHandler<'_> {
             ops.push(Op::DropLog(id.log()));
             ops.extend(self.queues.remove_ttls_op(id));
         }
-        let count = self.queues.get(id).map_or(0, |queue| queue.len());
+        let (count, incoming) = self.queues.get(id).map_or((0, 0), |it| (it.len(), it.incoming()));
         if id.is_durable() && count > OFFSETS_PER_OP {
             // Settle a large queue in several writes first, so that one large write does not delay
             // others.
@@ -234,7 +234,7 @@ impl QueueHandler<'_> {
         cx.shared.router.invalidate();
         self.queues.delete(cx, self.timers, id);
         self.queues.wake_pulls(cx, id);
-        (count as u64, ops)
+        (count as u64 + incoming, ops)
     }
 
     /// Handles a queue's timer.

@@ -32,8 +32,9 @@ use crate::publish::pending::{AtomicRole, PendingPublish, PublishOptions};
 use crate::publish::pending_atomic::PendingAtomic;
 use crate::publish::reorder::Publisher;
 use crate::publish::write::WriteEffect;
-use crate::queues::dispatch::{QueueGrowth, QueueTargets};
+use crate::queues::dispatch::QueueTargets;
 use crate::queues::push_settles;
+use crate::queues::room::QueueGrowth;
 use crate::request_context::RequestContext;
 use crate::routing::router::count_receivers;
 
@@ -54,16 +55,12 @@ impl AtomicPlan {
     }
 
     /// Returns the amounts by which the queues would grow.
-    fn growth(&mut self) -> HashMap<QueueId, QueueGrowth> {
+    fn growth(&mut self) -> Vec<(QueueId, QueueGrowth)> {
         let mut growth: HashMap<QueueId, QueueGrowth> = HashMap::new();
-        for PendingPublish { message, durable, transient, .. } in self.write.publishes() {
-            for (targets, is_transient) in [(durable, false), (transient, true)] {
-                for target in targets {
-                    growth.entry(target.queue).or_default().add(message, is_transient);
-                }
-            }
+        for publish in self.write.publishes() {
+            publish.growth().for_each(|(queue, added)| *growth.entry(queue).or_default() += added);
         }
-        growth
+        growth.into_iter().collect()
     }
 }
 
@@ -153,10 +150,12 @@ impl BrokerHandle {
             }
             self.plan_with_copies(cx, conn, routed, &mut plan)?;
         }
-        plan.write.publishes().for_each(|publish| publish.atomic = Some(AtomicRole::Member));
         let mut pending = PendingAtomic::new(reply_to);
         let mut state = self.broker.lock();
         state.queues.check_growth(&plan.growth(), false)?;
+        for publish in plan.write.publishes() {
+            publish.reservation = Some(state.queues.reserve_room(publish.growth()));
+        }
         if delayed.len() > 1 {
             state.scheduler.check_space(cx, delayed.iter().map(|it| it.record.size()).sum())?;
         }

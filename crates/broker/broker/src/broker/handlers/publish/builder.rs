@@ -143,6 +143,7 @@ impl WriteBuilder {
             durable,
             transient,
             rejected: targets.rejected,
+            reservation: targets.reservation,
             dead_letter,
             log: placement.log.or(spool).unwrap_or(LogId(0)),
             spool: placement.log.and(spool),

@@ -4,13 +4,11 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use broker_api::{Message, Publish, RequestError, StreamViolation};
-use hashbrown::HashMap;
 use model::log_throttle::LogThrottle;
 use model::record::Address;
 use storage::WriteMode;
 
 use super::admit;
-use super::builder::is_stored_in;
 use super::records::check_publish_address;
 use super::route::{RouteOutcome, RoutedPublish, shared_route};
 use crate::auth::permissions::resource_of;
@@ -18,10 +16,8 @@ use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::dead_letter::{extra_addresses_of, routing_headers_of};
 use crate::context::Context;
-use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::publish::pending::PublishOptions;
-use crate::queues::dispatch::{QueueGrowth, QueueTarget};
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::router::count_receivers;
@@ -29,9 +25,6 @@ use crate::scheduler::entry::LogEntry;
 use crate::scheduler::message::DelayedMessage;
 use crate::scheduler::{self, DueEntry, DueSource, RETRY_MIN_MS, SchedulerEvent};
 use crate::will::DueWill;
-
-/// The messages of a round that are on their way into each queue.
-type RoundGrowth = HashMap<QueueId, QueueGrowth>;
 
 impl BrokerHandle {
     pub(crate) fn on_scheduler_timer(&self, cx: &RequestContext<'_>) {
@@ -48,8 +41,7 @@ impl BrokerHandle {
             let state = &mut *self.broker.lock();
             state.scheduler.on_event(cx, &mut state.timers, event, can_store(cx))
         };
-        let mut growth = RoundGrowth::new();
-        due.into_iter().for_each(|entry| self.publish_entry(cx, entry, &mut growth));
+        due.into_iter().for_each(|entry| self.publish_entry(cx, entry));
     }
 
     /// Publishes the wills that became due while the broker lock was held.
@@ -66,16 +58,11 @@ impl BrokerHandle {
         let DueWill { publish, principal, row, client: will_client } = will;
         let due = row.map(DueSource::Will);
         let options = PublishOptions { due, will_client, principal, ..PublishOptions::default() };
-        self.publish_due(cx, publish, options, true, &mut RoundGrowth::new());
+        self.publish_due(cx, publish, options, true);
     }
 
     /// Publishes a message from the scheduler's log.
-    fn publish_entry(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        mut entry: LogEntry,
-        growth: &mut RoundGrowth,
-    ) {
+    fn publish_entry(&mut self, cx: &mut RequestContext<'_>, mut entry: LogEntry) {
         let Some((mut delayed, publisher)) = DelayedMessage::decode(entry.value.clone()) else {
             add(&cx.shared.counters.delayed_messages_dropped, 1);
             tracing::error!("dropped a delayed message: its stored form cannot be decoded");
@@ -103,7 +90,7 @@ impl BrokerHandle {
         let entry = DueEntry { entry, at_ms, partition: publish.delayed_partition, publisher };
         let due = Some(DueSource::Scheduler(Arc::new(entry)));
         let options = PublishOptions { due, principal, ..PublishOptions::default() };
-        self.publish_due(cx, publish, options, is_will, growth);
+        self.publish_due(cx, publish, options, is_will);
     }
 
     fn publish_due(
@@ -112,7 +99,6 @@ impl BrokerHandle {
         mut publish: Publish,
         options: PublishOptions,
         is_will: bool,
-        growth: &mut RoundGrowth,
     ) {
         if let Err(denied_action) = self.authorize_due(cx, &options.principal, &publish, is_will) {
             cx.deny_principal(&options.principal, None, denied_action);
@@ -136,8 +122,8 @@ impl BrokerHandle {
                 };
                 self.reject_due(cx, &routed.message, options, &rejection);
             }
-            RouteOutcome::Persist(routed, options) => {
-                if let Err(rejection) = self.reserve_queues(&routed, growth) {
+            RouteOutcome::Persist(mut routed, options) => {
+                if let Err(rejection) = self.reserve_queues(&mut routed) {
                     return self.reject_due(cx, &routed.message, options, &rejection);
                 }
                 // A retry would repeat the message for its other receivers.
@@ -151,41 +137,28 @@ impl BrokerHandle {
         }
     }
 
-    /// Checks that the queues of a message have room for it after the earlier messages of its round.
-    fn reserve_queues(
-        &self,
-        routed: &RoutedPublish,
-        growth: &mut RoundGrowth,
-    ) -> Result<(), RequestError> {
-        let queues = &routed.targets.accepted;
-        let grown = growth_with(routed, queues, growth);
-        if grown.keys().any(|queue| growth.contains_key(queue)) {
-            self.broker.lock().queues.check_growth(&grown, true)?;
-        } else if routed.is_only_for_queues() {
-            // One full queue must not keep a message from the others.
-            let each = queues.chunks(1).map(|queue| self.check_room(routed, queue, 0));
-            each.reduce(Result::or).unwrap_or(Ok(()))?;
+    /// Reserves room for a message, whose publisher cannot be told that a queue has become full.
+    ///
+    /// One full queue must not keep the message from its other receivers, so that queue is left out.
+    /// The message waits instead if earlier ones, which may soon be consumed, have reserved the room.
+    fn reserve_queues(&self, routed: &mut RoutedPublish) -> Result<(), RequestError> {
+        let queues = &mut self.broker.lock().queues;
+        let (mut fitting, mut rejection) = (Vec::new(), None);
+        for (target, added) in routed.targets.accepted.iter().zip(routed.growth()) {
+            match queues.check_growth(&[added], true) {
+                Ok(()) => fitting.push(*target),
+                Err(error) if queues.has_incoming(target.queue) => return Err(error),
+                Err(error) => rejection = Some(error),
+            }
         }
-        // A message that is not persistent usually enters its queues before the next one is routed.
-        if routed.is_persistent() {
-            growth.extend(grown);
+        if let Some(error) = rejection {
+            if fitting.is_empty() && routed.is_only_for_queues() {
+                return Err(error);
+            }
+            (routed.targets.accepted, routed.targets.rejected) = (fitting, true);
         }
+        routed.targets.reservation = Some(queues.reserve_room(routed.growth()));
         Ok(())
-    }
-
-    /// Checks that all of these queues have room for a message, if earlier ones can still take
-    /// `earlier_bytes` of the memory of each.
-    pub(crate) fn check_room(
-        &self,
-        routed: &RoutedPublish,
-        queues: &[QueueTarget],
-        earlier_bytes: usize,
-    ) -> Result<(), RequestError> {
-        let is_persistent = routed.message.record.is_persistent();
-        let transient = queues.iter().filter(|target| !is_stored_in(target, is_persistent));
-        let earlier = transient.map(|it| (it.queue, QueueGrowth::of_memory(earlier_bytes)));
-        let grown = growth_with(routed, queues, &earlier.collect());
-        self.broker.lock().queues.check_growth(&grown, true)
     }
 
     /// Checks the current permissions of a publisher. A will needs an allow. Any other message was
@@ -247,21 +220,6 @@ impl BrokerHandle {
             }
         }
     }
-}
-
-/// Returns the growth of some queues by a message and by the `earlier` ones.
-fn growth_with(
-    routed: &RoutedPublish,
-    queues: &[QueueTarget],
-    earlier: &RoundGrowth,
-) -> RoundGrowth {
-    let (message, mut grown) = (&routed.message, RoundGrowth::new());
-    for target in queues {
-        let before = earlier.get(&target.queue).copied().unwrap_or_default();
-        let is_transient = !is_stored_in(target, message.record.is_persistent());
-        grown.entry(target.queue).or_insert(before).add(message, is_transient);
-    }
-    grown
 }
 
 /// Returns `true` if an error means that no message can be stored at present.

@@ -26,13 +26,14 @@ use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
-use crate::publish::pending::{AtomicRole, PendingPublish, PublishOptions};
+use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::publish::reorder::Publisher;
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::Route;
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash};
+use crate::scheduler::DueSource;
 use crate::streams::gate::can_access_stream;
 
 /// The limits on retained messages are reached.
@@ -164,16 +165,10 @@ impl BrokerHandle {
             };
             ops.push(session_state_op(session, &key, value));
         }
-        if let Some(dead) = &mut pending.dead_letter {
-            dead.is_settled_by_write =
-                !ops.is_empty() && (!dead.is_kept || pending.transient.is_empty());
-            ops.extend(dead.settle_op().filter(|_| dead.is_settled_by_write));
+        if let Some(dead) = pending.dead_letter.as_ref().filter(|_| !ops.is_empty()) {
+            ops.extend(dead.settle_op());
         }
-        if let Some(source) = &options.due {
-            ops.push(source.remove_op());
-            // No publisher could be told that a queue has become full during the write.
-            pending.atomic = Some(AtomicRole::Member);
-        }
+        ops.extend(options.due.as_ref().map(DueSource::remove_op));
         let log = Some(pending.log).filter(|log| *log != LogId(0));
         let (retained_order, worker, delivered) =
             begin_delivery(cx, log, retained.as_ref(), persistent || captured);

@@ -1,14 +1,16 @@
 //! Puts messages into their queues in the order in which each publisher sent them.
 
 use model::log_throttle::LogThrottle;
+use storage::LogId;
 
 use super::reply::reply_to_publisher;
 use crate::broker::borrow::DeliveryHandler;
 use crate::context::EventContext;
 use crate::context::metrics::add;
 use crate::event::EventKind;
-use crate::publish::pending::{AtomicRole, PendingPublish};
+use crate::publish::pending::PendingPublish;
 use crate::publish::reorder::{Publisher, SlotId};
+use crate::queues::dead_letters::count_lost_dead_letter;
 use crate::queues::dispatch::PushResult;
 use crate::queues::entry::QueueEntry;
 use crate::request_context::RequestContext;
@@ -57,9 +59,6 @@ impl DeliveryHandler<'_> {
             self.queues.set_reorder_bytes(self.reorder.bytes());
             if pending.dead_letter.is_some() {
                 self.queues.retry_dead_letters(cx);
-                if self.keep_refused_dead_letter(cx, &mut pending) {
-                    continue;
-                }
             }
             self.fill_queues(cx, &mut pending);
             reply_to_publisher(cx, &pending, pending.request_id());
@@ -74,7 +73,8 @@ impl DeliveryHandler<'_> {
         cx: &mut RequestContext<'_>,
         pending: &mut PendingPublish,
     ) {
-        let message = pending.message.clone();
+        let (message, is_admitted) =
+            (pending.message.clone(), pending.reservation.take().is_some());
         let record = pending.queued_record();
         let stored = record.map(|(log, appended)| (log, appended.base));
         let (mut taken, mut rejected, mut full, mut deleted) = (false, false, false, false);
@@ -87,8 +87,6 @@ impl DeliveryHandler<'_> {
             PushResult::NoMemory => full = true,
             PushResult::NoQueue => deleted = true,
         };
-        let is_admitted = pending.dead_letter.as_deref().is_some_and(|dead| dead.is_kept)
-            || matches!(pending.atomic, Some(AtomicRole::Member));
         for (index, target) in pending.durable.iter().enumerate() {
             let queue_offset =
                 record.and_then(|(_, appended)| appended.queue_offsets.get(index).copied()?);
@@ -124,9 +122,10 @@ impl DeliveryHandler<'_> {
         if is_received && !pending.report_queue_drops && pending.reply_to.is_some() {
             pending.rejected = false;
         }
-        if let Some(dead) = &mut pending.dead_letter {
-            dead.is_refused = (deleted && !is_received) || (full && dead.is_kept);
-            full &= !dead.is_kept;
+        // The original is settled with the write. A deletion has counted the copies with a reservation.
+        let is_gone = deleted && !is_received && !is_admitted && pending.log != LogId(0);
+        if let Some(dead) = pending.dead_letter.as_deref().filter(|_| is_gone) {
+            count_lost_dead_letter(cx, dead);
         }
         let is_reported = pending.rejected && pending.request_id().is_some();
         if is_dropped && !is_reported {

@@ -35,7 +35,7 @@ pub(super) fn reply_to_publisher(
             return cx.sink.reply(conn, request_id, Reply::AtomicPublished((**result).clone()));
         }
         Some(AtomicRole::Original { stream_queues }) => *stream_queues,
-        Some(AtomicRole::Member) | None => 0,
+        None => 0,
     };
     let queues = pending.durable.len() + pending.transient.len() + stream_queues;
     let matched = count_receivers(&pending.route, &pending.chained_routes, queues);

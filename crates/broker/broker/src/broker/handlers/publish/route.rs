@@ -10,6 +10,7 @@ use hashbrown::HashSet;
 use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 
+use super::builder::is_stored_in;
 use super::reply::reject_publish;
 use crate::auth::permissions::is_inbox;
 use crate::auth::principal::Principal;
@@ -22,6 +23,7 @@ use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTargets;
+use crate::queues::room::QueueGrowth;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::exchange_rules::BindingDestination;
@@ -57,6 +59,14 @@ impl RoutedPublish {
     /// because the publisher or a queue asks for that.
     pub(crate) fn is_persistent(&self) -> bool {
         self.message.record.is_persistent() || self.targets.must_store
+    }
+
+    /// Iterates over the amounts by which the message would make its accepting queues grow.
+    pub(crate) fn growth(&self) -> impl Iterator<Item = (QueueId, QueueGrowth)> {
+        let is_captured = shared_route(&self.route, &self.chained_routes).stream.is_some();
+        let is_stored = is_captured || self.message.record.is_persistent();
+        let growth = move |target| QueueGrowth::of(&self.message, !is_stored_in(target, is_stored));
+        self.targets.accepted.iter().map(move |target| (target.queue, growth(target)))
     }
 
     /// Returns `true` if the message has no subscriber, and no stream captures or copies it.

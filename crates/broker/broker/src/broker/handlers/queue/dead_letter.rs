@@ -27,10 +27,10 @@ use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::publish::reorder::Publisher;
-use crate::queues::QueueEvent;
 use crate::queues::dead_letters::{PendingDeadLetter, count_lost_dead_letter};
-use crate::queues::dispatch::QueueGrowth;
 use crate::queues::entry::load_entry;
+use crate::queues::room::Reservation;
+use crate::queues::{QueueEvent, Queues};
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
 use crate::streams::single_records::LoadResult;
@@ -150,18 +150,24 @@ impl BrokerHandle {
             chained_routes,
             dead_letter: None,
         };
-        let queues = &routed.targets.accepted;
-        let is_unrouted = match dead.is_kept {
-            true if is_refused || is_over_quota => true,
-            true => {
-                let in_flight = self.broker.lock().queues.in_flight_cost();
-                self.check_room(&routed, queues, in_flight).is_err()
-            }
-            false => is_over_quota && queues.is_empty(),
-        };
-        if is_unrouted {
+        {
             let state = &mut *self.broker.lock();
-            return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
+            let (queues, timers) = (&mut state.queues, &mut state.timers);
+            if !dead.is_kept {
+                if is_over_quota && routed.targets.accepted.is_empty() {
+                    return queues.on_dead_letter_unrouted(cx, timers, dead);
+                }
+            } else if is_refused || is_over_quota {
+                return queues.on_dead_letter_unrouted(cx, timers, dead);
+            } else {
+                match reserve_destinations(queues, &routed) {
+                    Ok(reservation) => routed.targets.reservation = Some(reservation),
+                    Err(NoRoom::Full) => return queues.on_dead_letter_unrouted(cx, timers, dead),
+                    Err(NoRoom::Changing) => {
+                        return queues.on_dead_letter_failed(cx, timers, dead, &SubmitError::Busy);
+                    }
+                }
+            }
         }
         if is_over_quota {
             // The queues still get their copies.
@@ -202,41 +208,14 @@ impl DeliveryHandler<'_> {
         let Some(dead) = pending.dead_letter.take() else { return };
         if pending.appended().is_some() {
             self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
-        }
-        if dead.is_settled_by_write {
-            // The deletion of a queue also removes the copies that are being written to it.
-            if dead.is_refused {
-                count_lost_dead_letter(cx, &dead);
-            }
             add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));
             self.queues.reset_backoff(dead.queue);
             self.queues.release(dead.queue, &dead.entry);
-        } else if dead.is_refused || pending.is_unrouted() {
-            self.queues.on_dead_letter_unrouted(cx, self.timers, *dead);
+        } else if pending.is_unrouted() && !dead.is_kept {
+            self.queues.discard_dead_letter(cx, self.timers, &dead);
         } else {
             self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
         }
-    }
-
-    /// Keeps an at-least-once dead letter without a write for a retry, if its queues have become full
-    /// while it waited for earlier ones. Returns `true` if it does.
-    pub(crate) fn keep_refused_dead_letter(
-        &mut self,
-        cx: &RequestContext<'_>,
-        pending: &mut PendingPublish,
-    ) -> bool {
-        let has_room = |pending: &PendingPublish| {
-            let mut added = QueueGrowth::default();
-            added.add(&pending.message, true);
-            let growth = pending.transient.iter().map(|target| (target.queue, added)).collect();
-            self.queues.check_growth(&growth, true).is_ok()
-        };
-        let is_kept = pending.dead_letter.as_ref().is_some_and(|dead| dead.is_kept);
-        let is_refused = is_kept && pending.appended().is_none() && !has_room(pending);
-        if let Some(dead) = pending.dead_letter.take_if(|_| is_refused) {
-            self.queues.on_dead_letter_unrouted(cx, self.timers, *dead);
-        }
-        is_refused
     }
 
     /// Retries a dead letter whose write has failed, unless its copy is already in its queues.
@@ -248,14 +227,38 @@ impl DeliveryHandler<'_> {
     ) {
         let Some(dead) = pending.dead_letter.take() else { return };
         self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
-        if dead.is_refused {
-            self.queues.on_dead_letter_unrouted(cx, self.timers, *dead);
-        } else if pending.delivered && pending.reorder_slot.is_none() {
+        if pending.delivered && pending.reorder_slot.is_none() {
             self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
         } else {
             self.queues.on_dead_letter_failed(cx, self.timers, *dead, error);
         }
     }
+}
+
+/// The reason why an at-least-once dead letter gets no reservation.
+enum NoRoom {
+    /// A destination is full.
+    Full,
+    /// A destination has just been deleted, or its room is reserved for messages that may soon be
+    /// consumed.
+    Changing,
+}
+
+/// Reserves room for an at-least-once dead letter in all of its queues.
+fn reserve_destinations(
+    queues: &mut Queues,
+    routed: &RoutedPublish,
+) -> Result<Box<Reservation>, NoRoom> {
+    let growth: Vec<_> = routed.growth().collect();
+    if growth.iter().any(|(id, _)| queues.get(*id).is_none()) {
+        return Err(NoRoom::Changing);
+    }
+    if queues.check_growth(&growth, false).is_ok() {
+        return Ok(queues.reserve_room(growth));
+    }
+    let mut full = growth.iter().filter(|one| queues.check_growth(&[**one], false).is_err());
+    let is_changing = full.next().is_some_and(|(id, _)| queues.has_incoming(*id));
+    Err(if is_changing { NoRoom::Changing } else { NoRoom::Full })
 }
 
 /// Reconstructs the routing headers of a dead letter, if its route depends on them.

@@ -65,7 +65,7 @@ impl TopologyHandler<'_> {
                     is_stream_queue(self.catalog, &name)
                         && stream_length(self.catalog, cx, &name) > 0
                 };
-                if if_empty && (!queue.is_empty() || has_records()) {
+                if if_empty && (!queue.is_empty() || queue.incoming() > 0 || has_records()) {
                     return cx.reject(reply_to, RequestError::NotEmpty);
                 }
                 if is_stream_queue(self.catalog, &name) && self.catalog.stream(&name).is_some() {

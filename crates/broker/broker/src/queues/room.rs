@@ -1,0 +1,161 @@
+//! Reserves room in queues for messages that cannot be rejected once their write is submitted.
+//!
+//! These are the messages of a transaction, delayed messages and at-least-once dead letters (ADR 104).
+//! Such a message counts towards the limits of its queues from its reservation on, and deleting a
+//! queue counts it among the deleted messages.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use broker_api::{Message, Overflow, RequestError};
+
+use super::entry::QueueEntry;
+use super::{Queue, Queues};
+use crate::context::ids::QueueId;
+
+/// The messages that are about to enter a queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct QueueGrowth {
+    pub(super) messages: u64,
+    pub(super) payload_bytes: u64,
+    pub(super) transient_bytes: u64,
+}
+
+impl QueueGrowth {
+    /// Returns the growth by one message.
+    pub(crate) fn of(message: &Arc<Message>, is_transient: bool) -> Self {
+        let entry = QueueEntry::transient(message.clone(), 0);
+        let transient_bytes = if is_transient { entry.cost() as u64 } else { 0 };
+        Self { messages: 1, payload_bytes: entry.bytes(), transient_bytes }
+    }
+}
+
+impl std::ops::AddAssign for QueueGrowth {
+    fn add_assign(&mut self, other: Self) {
+        self.messages += other.messages;
+        self.payload_bytes += other.payload_bytes;
+        self.transient_bytes += other.transient_bytes;
+    }
+}
+
+/// The sum of the reservations in one queue or in all of them. It is atomic, so that a reservation
+/// can end without the broker's lock.
+#[derive(Debug, Default)]
+pub(super) struct ReservedRoom {
+    messages: AtomicU64,
+    payload_bytes: AtomicU64,
+    transient_bytes: AtomicU64,
+}
+
+impl ReservedRoom {
+    pub(super) fn get(&self) -> QueueGrowth {
+        QueueGrowth {
+            messages: self.messages.load(Relaxed),
+            payload_bytes: self.payload_bytes.load(Relaxed),
+            transient_bytes: self.transient_bytes.load(Relaxed),
+        }
+    }
+}
+
+/// The room of one message in its queues. Dropping it frees the room, so a failed write leaks none.
+#[derive(Debug, Default)]
+pub(crate) struct Reservation(Vec<(Arc<ReservedRoom>, QueueGrowth)>);
+
+impl Reservation {
+    fn add(&mut self, room: &Arc<ReservedRoom>, growth: QueueGrowth) {
+        room.messages.fetch_add(growth.messages, Relaxed);
+        room.payload_bytes.fetch_add(growth.payload_bytes, Relaxed);
+        room.transient_bytes.fetch_add(growth.transient_bytes, Relaxed);
+        self.0.push((room.clone(), growth));
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        for (room, growth) in &self.0 {
+            room.messages.fetch_sub(growth.messages, Relaxed);
+            room.payload_bytes.fetch_sub(growth.payload_bytes, Relaxed);
+            room.transient_bytes.fetch_sub(growth.transient_bytes, Relaxed);
+        }
+    }
+}
+
+impl Queue {
+    pub(super) fn reserved(&self) -> QueueGrowth {
+        self.reserved.as_deref().map(ReservedRoom::get).unwrap_or_default()
+    }
+
+    /// Returns the number of messages that have a reservation and have not arrived yet.
+    pub(crate) fn incoming(&self) -> u64 {
+        self.reserved().messages
+    }
+
+    /// Returns `true` if the queue would be over a length limit with its reservations and `added`.
+    pub(super) fn would_exceed(&self, mut added: QueueGrowth) -> bool {
+        added += self.reserved();
+        let messages = self.len() as u64 + added.messages;
+        self.is_over_without_awaited(messages, self.ready_bytes() + added.payload_bytes)
+    }
+}
+
+impl Queues {
+    /// Returns `true` if a queue has memory for `bytes` of transient messages, while `others` bytes
+    /// are about to enter any queues.
+    ///
+    /// A queue cannot use more than the memory that is still free. One queue without consumers
+    /// therefore leaves half of the memory free, and two leave a third.
+    pub(super) fn has_memory(&self, queue: &Queue, bytes: u64, others: u64) -> bool {
+        let used = self.transient_bytes as u64 + self.reserved.get().transient_bytes + others;
+        let own = queue.transient_bytes as u64 + queue.reserved().transient_bytes + bytes;
+        own <= (self.transient_max() as u64).saturating_sub(used)
+    }
+
+    /// Checks that every queue accepts all messages of one write. With `can_dead_letter`, a queue
+    /// can dead-letter them instead. Each queue must occur once, and deleted ones are ignored.
+    pub(crate) fn check_growth(
+        &self,
+        growth: &[(QueueId, QueueGrowth)],
+        can_dead_letter: bool,
+    ) -> Result<(), RequestError> {
+        let total = growth.iter().map(|(_, added)| added.transient_bytes).sum();
+        for (queue, added) in growth.iter().filter_map(|(id, added)| Some((self.get(*id)?, *added)))
+        {
+            let options = queue.declaration.options();
+            let is_limited = match options.overflow {
+                Overflow::DropHead => false,
+                Overflow::RejectPublish => true,
+                Overflow::RejectPublishDlx => !can_dead_letter || options.dead_letter.is_none(),
+            };
+            if is_limited && queue.would_exceed(added) {
+                return Err(RequestError::Limit("messages per queue"));
+            }
+            if added.transient_bytes > 0 && !self.has_memory(queue, added.transient_bytes, total) {
+                return Err(RequestError::Limit("memory for transient messages"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if messages with a reservation are on their way to a queue.
+    pub(crate) fn has_incoming(&self, id: QueueId) -> bool {
+        self.get(id).is_some_and(|queue| queue.incoming() > 0)
+    }
+
+    /// Reserves the room that [`Self::check_growth`] has found, under the same lock.
+    pub(crate) fn reserve_room(
+        &mut self,
+        growth: impl IntoIterator<Item = (QueueId, QueueGrowth)>,
+    ) -> Box<Reservation> {
+        let (mut reservation, mut total) = (Box::<Reservation>::default(), QueueGrowth::default());
+        for (id, added) in growth {
+            let Some(queue) = self.map.get_mut(&id) else { continue };
+            reservation.add(queue.reserved.get_or_insert_default(), added);
+            total += added;
+        }
+        if total.transient_bytes > 0 {
+            reservation.add(&self.reserved, total);
+        }
+        reservation
+    }
+}
