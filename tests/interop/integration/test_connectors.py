@@ -5,6 +5,7 @@ import contextlib
 import http.server
 import json
 import queue
+import shutil
 import ssl
 import threading
 
@@ -384,17 +385,19 @@ def test_kafka_connect_runs_its_file_connectors(configured, tmp_path):
     assert kcat(server.address("kafka"), "-C", "-t", "lines", "-e", "-q") == "one\ntwo\n"
 
 
-def test_kafka_source_continues_after_transaction_markers(configured, tmp_path_factory):
-    with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
+@pytest.mark.parametrize("broker", [Server, pytest.param(KafkaBroker, marks=pytest.mark.jvm)])
+def test_kafka_source_skips_markers_and_aborted_records(configured, tmp_path_factory, broker):
+    # The producer compresses only the values that this makes smaller.
+    values = [str(number) * 1000 for number in range(5)]
+    with contextlib.closing(broker(tmp_path_factory.mktemp("remote"))) as remote:
         librdkafka.new_topic(remote, "down")
-        producer = librdkafka.transactional_producer(remote, "down")
-        librdkafka.write(remote, "down", b"0")
-        for number in (b"1", b"2", b"3"):
-            librdkafka.commit(producer, "down", number)
-        librdkafka.write(remote, "down", b"4")
+        producer = librdkafka.transactional_producer(remote, "down", {"compression.type": "zstd"})
+        for value in values:
+            librdkafka.commit(producer, "down", value)
+            librdkafka.abort(producer, "down", b"aborted")
         server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
         wait_for_status(server, "connectors/source", sent=5, backlog=0)
-        assert payloads(server, "in") == list("01234")
+        assert payloads(server, "in") == values
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -413,3 +416,58 @@ def test_kafka_source_reads_a_topic_that_was_created_again_from_its_start(config
         if restarts:
             server.start()
         wait_until(lambda: payloads(server, "in") == list("01234"), "the new records arrive", 30)
+
+
+def test_kafka_source_notices_a_new_topic_without_a_record_at_its_last_offset(configured, tmp_path_factory):
+    with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
+        librdkafka.new_topic(remote, "down")
+        librdkafka.write(remote, "down", b"0", b"1")
+        server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
+        wait_for_status(server, "connectors/source", sent=2, backlog=0)
+        server.stop()
+        admin = AdminClient(librdkafka.settings(remote))
+        admin.delete_topics(["down"])["down"].result()
+        librdkafka.new_topic(remote, "down")
+        librdkafka.write(remote, "down", b"removed", b"removed", b"2")
+        for deleted in admin.delete_records([TopicPartition("down", 0, 2)]).values():
+            deleted.result()
+        server.start()
+        wait_for_status(server, "connectors/source", sent=1, expired=2, backlog=0)
+        assert payloads(server, "in") == list("012")
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 4])
+def test_kafka_source_reads_a_restored_topic_from_its_start(configured, tmp_path_factory, count):
+    copy = tmp_path_factory.mktemp("copy") / "data"
+    with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
+        librdkafka.new_topic(remote, "down")
+        remote.stop()
+        shutil.copytree(remote.data, copy)
+        remote.start()
+        librdkafka.write(remote, "down", b"old", b"old", b"old")
+        server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
+        wait_for_status(server, "connectors/source", sent=3, backlog=0)
+        server.stop()
+        remote.stop()
+        shutil.rmtree(remote.data)
+        shutil.copytree(copy, remote.data)
+        remote.start()
+        librdkafka.write(remote, "down", *[b"new"] * count)
+        server.start()
+        wait_for_status(server, "connectors/source", sent=count, backlog=0)
+        assert payloads(server, "in") == ["old"] * 3 + ["new"] * count
+
+
+@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
+def test_kafka_source_uses_tls_and_credentials(configured, authority, mechanism):
+    certificate, key = authority.sign("server", "localhost", "DNS:localhost", "IP:127.0.0.1")
+    remote = configured(f'[tls]\ncertificates = ["{certificate}"]\nkeys = ["{key}"]\n' + stream("far"), tls=True)
+    send(remote, numbers(0, 1, "far/a"))
+    assert Api(remote).request("POST", "setup", {"user": "admin", "password": PASSWORD})[0] == 201
+    keys = {"type": "source", "url": url("kafka+tls", remote.tls_address("kafka")), "from_": "far", "to": "in/a"}
+    keys |= {"user": "admin", "password": PASSWORD, "ca_file": authority.ca, "sasl_mechanism": mechanism}
+    connectors = table("connector", name="good", **keys)
+    connectors += table("connector", name="password", **keys | {"password": "wrong-secret"})
+    server = configured(stream("in") + connectors)
+    wait_for_status(server, "connectors/good", sent=1)
+    assert "rejected the user" in wait_for_status(server, "connectors/password", state="retrying")["error"]

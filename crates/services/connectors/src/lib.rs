@@ -3,6 +3,7 @@
 //! ```text
 //! definition  the settings of a connector
 //! tls         certificates for outgoing connections
+//! transport   outgoing connections
 //! hops        loop prevention
 //! connector_client
 //!             the local side of a running connector
@@ -21,10 +22,12 @@ mod connector_client;
 mod definition;
 mod hops;
 mod kafka;
+mod losses;
 mod mqtt;
 mod sink;
 mod source;
 mod tls;
+mod transport;
 mod webhook;
 
 pub use connector::Connector;

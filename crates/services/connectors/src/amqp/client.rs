@@ -1,6 +1,5 @@
 //! A connection to an AMQP 0-9-1 broker with one channel.
 
-use std::io;
 use std::time::Duration;
 
 use amqp_codec::frame::put_method;
@@ -9,14 +8,12 @@ use amqp_codec::{
     channel, connection, decode, protocol_header, send,
 };
 use bytes::{Bytes, BytesMut};
-use rustls::pki_types::ServerName;
 use service::task::TaskError;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
-use tokio_rustls::TlsConnector;
 
 use crate::Remote;
+use crate::transport::{Stream, open_stream};
 
 const HEARTBEAT_SECONDS: u16 = 30;
 /// The time between two heartbeats of this client.
@@ -27,9 +24,6 @@ const FRAME_MAX: u32 = 131_072;
 /// Maximum size of a received message, which is the default limit of RabbitMQ 3.
 const BODY_BYTES_MAX: u64 = 128 << 20;
 const READ_BYTES: usize = 256 << 10;
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 pub(super) fn short(text: &str) -> Result<ShortStr, TaskError> {
     let too_long = || TaskError("an AMQP name is longer than 255 bytes".to_owned());
@@ -56,20 +50,11 @@ pub(super) struct Client {
     silent_intervals: u32,
 }
 
-async fn open_stream(remote: &Remote) -> io::Result<Box<dyn Stream>> {
-    let address = remote.addresses.first().map_or("", String::as_str);
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    let Some(tls) = &remote.tls else { return Ok(Box::new(stream)) };
-    let host = address.rsplit_once(':').unwrap_or_default().0.trim_matches(['[', ']']);
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    Ok(Box::new(TlsConnector::from(tls.rustls.clone()).connect(name, stream).await?))
-}
-
 impl Client {
     /// Connects and opens channel 1. Without a login, the user is `guest`.
     pub(super) async fn connect(remote: &Remote, name: &str) -> Result<Self, TaskError> {
-        let stream = Box::pin(open_stream(remote)).await;
+        let address = remote.addresses.first().map_or("", String::as_str);
+        let stream = Box::pin(open_stream(remote, address)).await;
         let mut client = Self {
             stream: stream
                 .map_err(|error| TaskError::failed(format!("connect to {remote}"), error))?,

@@ -1,0 +1,199 @@
+//! Reads the record batches of a fetch response: it skips transaction markers, aborted transactions
+//! (KIP-98) and the offsets that compaction has removed.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use kafka_codec::messages::fetch_response::AbortedTransaction;
+use storage::batch::{self, BatchError, BatchHeader, RecordView};
+
+use super::murmur2;
+
+/// Maximum number of records in a remote batch.
+const BATCH_RECORDS_MAX: u32 = 1 << 20;
+/// The estimated memory of a decoded record and of a decoded header, without their contents.
+const RECORD_BYTES: usize = 400;
+const HEADER_BYTES: usize = 128;
+
+/// The position in one partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Cursor {
+    /// The next offset.
+    pub(super) offset: u64,
+    /// The offset and the [`fingerprint`] of the last record or marker.
+    pub(super) last: Option<(u64, u32)>,
+    /// The leader epoch of the batch that has the offset before the next one.
+    pub(super) epoch: Option<i32>,
+}
+
+/// Returns a hash that tells a record from another one at the same offset. Checkpoints contain it.
+pub(super) fn fingerprint(record: &RecordView) -> u32 {
+    let hash = |bytes: &Option<Bytes>| murmur2(bytes.as_deref().unwrap_or_default());
+    hash(&record.key).rotate_left(1) ^ hash(&record.value) ^ record.timestamp_ms as u32
+}
+
+/// Removes the first batch from `bytes`. A response can end with a part of a batch, which is ignored.
+fn next_batch(bytes: &mut Bytes) -> Result<Option<(BatchHeader, Bytes)>, BatchError> {
+    let Some(length) = batch::length(bytes).filter(|length| *length <= bytes.len()) else {
+        return Ok(None);
+    };
+    let batch = bytes.split_to(length);
+    let header = BatchHeader::decode(&batch)?;
+    if header.count > BATCH_RECORDS_MAX || header.last() >= i64::MAX.unsigned_abs() {
+        return Err(BatchError::Count);
+    }
+    let mut resealed = batch.to_vec();
+    batch::reseal(&mut resealed);
+    if resealed == batch { Ok(Some((header, batch))) } else { Err(BatchError::Checksum) }
+}
+
+/// Returns `false` for a batch that only covers offsets. Kafka's compaction leaves an empty batch, and
+/// RobustMQ sends a control batch without a producer.
+fn has_records(header: &BatchHeader) -> bool {
+    header.count > 0 && (!header.is_control() || header.producer_id >= 0)
+}
+
+/// Returns the record or marker at `offset`, with the header of its batch.
+pub(super) fn record_at(
+    mut bytes: Bytes,
+    offset: u64,
+) -> Result<Option<(BatchHeader, RecordView)>, BatchError> {
+    while let Some((header, batch)) = next_batch(&mut bytes)? {
+        if has_records(&header) && (header.base..=header.last()).contains(&offset) {
+            let found = batch::tails(&batch)?.into_iter().find(|(at, ..)| *at == offset);
+            let Some((_, timestamp_ms, tail)) = found else { break };
+            return Ok(Some((header, batch::record(offset, timestamp_ms, tail)?)));
+        }
+    }
+    Ok(None)
+}
+
+impl Cursor {
+    /// Returns the committed records from the cursor on, and advances it. It deducts their memory from
+    /// `budget`, and stops when that is used up.
+    pub(super) fn read(
+        &mut self,
+        mut bytes: Bytes,
+        mut aborted: Vec<AbortedTransaction>,
+        budget: &mut usize,
+    ) -> Result<Vec<RecordView>, BatchError> {
+        aborted.sort_by_key(|it| it.first_offset);
+        let mut aborted = aborted.into_iter().peekable();
+        let (mut aborting, mut records) = (HashSet::new(), Vec::new());
+        while *budget > 0
+            && let Some((header, batch)) = next_batch(&mut bytes)?
+        {
+            let last = header.last();
+            while let Some(begun) = aborted.next_if(|it| it.first_offset <= last.cast_signed()) {
+                aborting.insert(begun.producer_id);
+            }
+            if header.is_control() {
+                aborting.remove(&header.producer_id);
+            }
+            if last < self.offset {
+                continue;
+            }
+            self.epoch = Some(header.leader_epoch).filter(|epoch| *epoch >= 0);
+            let is_aborted = header.is_transactional() && aborting.contains(&header.producer_id);
+            let is_read = has_records(&header) && !is_aborted;
+            let tails = if is_read { batch::tails(&batch)? } else { Vec::new() };
+            let mut skipped_bytes = 0;
+            for (offset, timestamp_ms, tail) in tails {
+                let size = RECORD_BYTES + tail.len();
+                if offset < self.offset {
+                    skipped_bytes += size;
+                    continue;
+                } else if offset > last {
+                    return Err(BatchError::Record);
+                } else if *budget == 0 {
+                    return Ok(records);
+                }
+                let record = batch::record(offset, timestamp_ms, tail)?;
+                *budget = budget.saturating_sub(size + record.headers.len() * HEADER_BYTES);
+                (self.offset, self.last) = (offset + 1, Some((offset, fingerprint(&record))));
+                if !header.is_control() {
+                    records.push(record);
+                }
+            }
+            *budget = budget.saturating_sub(skipped_bytes);
+            self.offset = last + 1;
+        }
+        Ok(records)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds a batch with a record at each offset. It is transactional if it has a producer.
+    fn data(offsets: &[u64], producer_id: Option<i64>) -> Vec<u8> {
+        let tail = [1, 2, b'v', 0];
+        let mut bytes = batch::build(offsets.iter().map(|at| (*at, 7, tail)), false).to_vec();
+        if let Some(id) = producer_id {
+            bytes[22] |= 0x10;
+            bytes[43..51].copy_from_slice(&id.to_be_bytes());
+            batch::reseal(&mut bytes);
+        }
+        bytes
+    }
+
+    fn marker(offset: u64, producer_id: i64, is_commit: bool) -> Vec<u8> {
+        batch::patched(&batch::marker(producer_id, 0, is_commit, 7), offset).to_vec()
+    }
+
+    fn offsets(records: &[RecordView]) -> Vec<u64> {
+        records.iter().map(|record| record.offset).collect()
+    }
+
+    #[test]
+    fn cursor_skips_markers_and_aborted_transactions() {
+        let batches = [
+            data(&[0], Some(1)),
+            marker(1, 1, true),
+            data(&[2, 3], Some(1)),
+            data(&[4], Some(2)),
+            data(&[5], None),
+            marker(6, 1, false),
+            data(&[7], Some(1)),
+            marker(8, 1, true),
+            marker(9, 2, true),
+        ];
+        let aborted = vec![AbortedTransaction { producer_id: 1, first_offset: 2 }];
+        let mut cursor = Cursor::default();
+        let records = cursor.read(batches.concat().into(), aborted, &mut (1 << 20)).unwrap();
+        assert_eq!((offsets(&records), cursor.offset), (vec![0, 4, 5, 7], 10));
+    }
+
+    #[test]
+    fn cursor_passes_the_offsets_that_compaction_has_removed() {
+        let compacted = batch::without(&data(&[0, 1, 2], None).into(), |offset| offset > 0);
+        let mut emptied = data(&[5, 6], Some(1))[..batch::HEADER_BYTES].to_vec();
+        emptied[8..12].copy_from_slice(&49_i32.to_be_bytes());
+        emptied[57..].fill(0);
+        batch::reseal(&mut emptied);
+        let mut cursor = Cursor { offset: 1, ..Cursor::default() };
+        for (bytes, next) in [(compacted.unwrap().unwrap(), 3), (emptied.into(), 7)] {
+            assert_eq!(cursor.read(bytes, Vec::new(), &mut (1 << 20)), Ok(Vec::new()));
+            assert_eq!(cursor.offset, next);
+        }
+    }
+
+    #[test]
+    fn cursor_continues_inside_a_batch_when_the_budget_is_used_up() {
+        let bytes = Bytes::from([data(&[0, 1], None), data(&[2], None)].concat());
+        let mut cursor = Cursor::default();
+        for offset in 0..3 {
+            assert_eq!(offsets(&cursor.read(bytes.clone(), Vec::new(), &mut 1).unwrap()), [offset]);
+        }
+    }
+
+    #[test]
+    fn cursor_ignores_a_partial_batch_and_rejects_a_damaged_one() {
+        let mut bytes = data(&[0], None);
+        let read = |bytes: &[u8]| Cursor::default().read(bytes.to_vec().into(), Vec::new(), &mut 1);
+        assert_eq!(read(&bytes[..bytes.len() - 1]), Ok(Vec::new()));
+        bytes[30] ^= 1;
+        assert_eq!(read(&bytes), Err(BatchError::Checksum));
+    }
+}

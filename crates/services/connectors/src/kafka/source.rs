@@ -1,0 +1,509 @@
+//! The Kafka source. It reads committed records, uses no consumer group, and keeps its offsets in its
+//! checkpoint.
+//!
+//! An offset is valid only in the history in which it was read. The topic id shows a topic that was
+//! created again (KIP-516), and the leader epoch shows a truncated log (KIP-320). A restored broker
+//! keeps its topic ids and can reuse an epoch, so the source also compares the last record of each
+//! partition whenever it connects (ADR 63).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_codec::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_codec::messages::fetch_response::PartitionData;
+use kafka_codec::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use kafka_codec::messages::metadata_request::MetadataRequestTopic;
+use kafka_codec::messages::{FetchRequest, ListOffsetsRequest, MetadataRequest};
+use kafka_codec::{ApiKey, ErrorCode, Uuid};
+use model::record::{Header, Record};
+use serde::{Deserialize, Serialize};
+use service::now_ms;
+use service::task::{Start, TaskError, TaskMonitor, encode_position};
+use storage::batch::{BatchError, RecordView};
+use tokio::time::Instant;
+
+use super::REFRESH_INTERVAL;
+use super::batches::{Cursor, fingerprint, record_at};
+use super::connection::Connection;
+use crate::Remote;
+use crate::connector_client::ConnectorClient;
+use crate::source::{Incoming, Source};
+
+/// The bytes that one fetch requests. A broker exceeds them to return one whole batch (KIP-74).
+const FETCH_BYTES: i32 = 1 << 20;
+/// The memory of decoded records after which the rest of a response is left for the next fetch.
+const DECODED_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of partitions of the topic of a source.
+const PARTITIONS_MAX: usize = 100_000;
+/// The time for which the fetches from all leaders together wait for records.
+const FETCH_WAIT: Duration = Duration::from_millis(250);
+/// The time without a fetch after which a topic that is fetched by name can have been replaced.
+const CHECK_AFTER: Duration = Duration::from_secs(1);
+
+/// The first version of Fetch that has topic ids in place of names.
+const FETCH_BY_ID: i16 = 13;
+const READ_COMMITTED: i8 = 1;
+/// The timestamps with which ListOffsets selects the two ends of a partition.
+const EARLIEST: i64 = -2;
+const LATEST: i64 = -1;
+const OUT_OF_RANGE: i16 = ErrorCode::OffsetOutOfRange.number();
+
+/// The checkpoint of a source. Each list has one field of the [`Cursor`] of every partition.
+#[derive(Debug, Serialize, Deserialize)]
+struct SourcePosition {
+    topic: String,
+    /// All zeros if the broker has no topic ids. Earlier builds did not store it.
+    topic_id: Option<[u8; 16]>,
+    offsets: Vec<u64>,
+    #[serde(default)]
+    last: Vec<Option<(u64, u32)>>,
+    #[serde(default)]
+    epochs: Vec<Option<i32>>,
+}
+
+impl SourcePosition {
+    fn cursors(&self) -> Vec<Cursor> {
+        let cursor = |(index, offset): (usize, &u64)| Cursor {
+            offset: *offset,
+            last: self.last.get(index).copied().flatten(),
+            epoch: self.epochs.get(index).copied().flatten(),
+        };
+        self.offsets.iter().enumerate().map(cursor).collect()
+    }
+}
+
+/// The metadata of a topic.
+#[derive(Default, PartialEq, Eq)]
+struct TopicMetadata {
+    id: Uuid,
+    /// The address of the leader of each partition.
+    leaders: Vec<Arc<str>>,
+}
+
+/// Connects to the first bootstrap broker that answers.
+async fn bootstrap<'a>(remote: &'a Remote, client_id: &str) -> Result<Connection<'a>, TaskError> {
+    let mut result = Err(TaskError(format!("{remote} has no address")));
+    for address in &remote.addresses {
+        result = Connection::open(remote, address, client_id).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
+async fn read_metadata(
+    connection: &mut Connection<'_>,
+    name: &str,
+    allow_auto_topic_creation: bool,
+) -> Result<TopicMetadata, TaskError> {
+    let topics = Some(vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]);
+    let request = MetadataRequest { topics, allow_auto_topic_creation, ..Default::default() };
+    let version = connection.version(ApiKey::Metadata, 12)?;
+    let response = connection.call(&request, version).await?;
+    let mut topic = response.topics.into_iter().next().unwrap_or_default();
+    check_code(connection, name, topic.error_code)?;
+    let count = topic.partitions.len();
+    if !(1..=PARTITIONS_MAX).contains(&count) {
+        return Err(connection.failed(format_args!("topic {name} has {count} partitions")));
+    }
+    let addresses: BTreeMap<_, Arc<str>> = (response.brokers.iter())
+        .map(|it| (it.node_id, format!("{}:{}", it.host, it.port).into()))
+        .collect();
+    topic.partitions.sort_by_key(|it| it.partition_index);
+    let leaders = topic.partitions.iter().zip(0..).map(|(it, number)| {
+        let leader = addresses.get(&it.leader_id).filter(|_| it.partition_index == number);
+        leader.cloned().ok_or_else(|| {
+            connection.failed(format_args!("partition {number} of topic {name} has no leader"))
+        })
+    });
+    Ok(TopicMetadata { id: topic.topic_id, leaders: leaders.collect::<Result<_, _>>()? })
+}
+
+/// Fails unless the error code of a topic or partition is 0.
+fn check_code(connection: &Connection<'_>, topic: &str, code: i16) -> Result<(), TaskError> {
+    let is = |known: ErrorCode| known.number() == code;
+    let cause = if is(ErrorCode::None) {
+        return Ok(());
+    } else if is(ErrorCode::UnknownTopicOrPartition) || is(ErrorCode::UnknownTopicId) {
+        "does not exist"
+    } else if is(ErrorCode::TopicAuthorizationFailed) {
+        "is not readable for this user"
+    } else if is(ErrorCode::LeaderNotAvailable) || is(ErrorCode::NotLeaderOrFollower) {
+        "is changing its leader"
+    } else {
+        "is not available"
+    };
+    Err(connection.failed(format_args!("topic {topic} {cause} (error code {code})")))
+}
+
+/// A broker, with the partitions of the topic that it leads.
+struct Leader<'a> {
+    connection: Connection<'a>,
+    topic: &'a str,
+    topic_id: Uuid,
+    fetch_version: i16,
+    /// `false` after the broker has rejected a position. A broker whose epochs contradict its own batches
+    /// would otherwise reject every later one.
+    sends_epochs: bool,
+    partitions: Vec<usize>,
+}
+
+impl Leader<'_> {
+    /// Fetches from some partitions. The only error code that their results can have is
+    /// `OFFSET_OUT_OF_RANGE`.
+    async fn fetch(
+        &mut self,
+        request: FetchRequest,
+        cursors: Vec<(usize, Cursor)>,
+    ) -> Result<Vec<PartitionData>, TaskError> {
+        let partitions = cursors.iter().map(|(index, cursor)| FetchPartition {
+            partition: *index as i32,
+            fetch_offset: cursor.offset.cast_signed(),
+            last_fetched_epoch: cursor.epoch.filter(|_| self.sends_epochs).unwrap_or(-1),
+            partition_max_bytes: request.max_bytes,
+            ..Default::default()
+        });
+        let (topic, topic_id) = (self.topic.into(), self.topic_id);
+        let topics = vec![FetchTopic { topic, topic_id, partitions: partitions.collect() }];
+        let request = FetchRequest { topics, min_bytes: 1, ..request };
+        let response = self.connection.call(&request, self.fetch_version).await?;
+        check_code(&self.connection, self.topic, response.error_code)?;
+        let results: Vec<_> = response.responses.into_iter().flat_map(|it| it.partitions).collect();
+        for result in results.iter().filter(|it| it.error_code != OUT_OF_RANGE) {
+            check_code(&self.connection, self.topic, result.error_code)?;
+        }
+        Ok(results)
+    }
+
+    /// Fetches the batch at an offset, even if it is aborted.
+    async fn fetch_batch(&mut self, index: usize, offset: u64) -> Result<PartitionData, TaskError> {
+        let request = FetchRequest { max_bytes: 1, ..Default::default() };
+        let cursor = Cursor { offset, ..Cursor::default() };
+        let result = self.fetch(request, vec![(index, cursor)]).await?.pop();
+        result.ok_or_else(|| self.connection.failed("its response lacks a partition"))
+    }
+
+    /// Returns the offset at [`EARLIEST`] or [`LATEST`].
+    async fn offset(&mut self, index: usize, timestamp: i64) -> Result<u64, TaskError> {
+        let partition =
+            ListOffsetsPartition { partition_index: index as i32, timestamp, ..Default::default() };
+        let request = ListOffsetsRequest {
+            replica_id: -1,
+            isolation_level: READ_COMMITTED,
+            topics: vec![ListOffsetsTopic { name: self.topic.into(), partitions: vec![partition] }],
+            ..Default::default()
+        };
+        let version = self.connection.version(ApiKey::ListOffsets, 5)?;
+        let response = self.connection.call(&request, version).await?;
+        let result = response.topics.iter().flat_map(|it| &it.partitions).next();
+        check_code(&self.connection, self.topic, result.map_or(0, |it| it.error_code))?;
+        let offset = result.and_then(|it| u64::try_from(it.offset).ok());
+        offset.ok_or_else(|| self.connection.failed("its response lacks an offset"))
+    }
+
+    /// Returns `true` if a partition has another history than the one that `cursor` belongs to.
+    /// Otherwise it notes the last record, if the cursor has none.
+    async fn has_diverged(
+        &mut self,
+        index: usize,
+        cursor: &mut Cursor,
+        is_earlier_build: bool,
+    ) -> Result<bool, TaskError> {
+        let Some(previous) = cursor.offset.checked_sub(1) else { return Ok(false) };
+        let offset = cursor.last.map_or(previous, |(offset, _)| offset);
+        let result = self.fetch_batch(index, offset).await?;
+        if result.error_code == OUT_OF_RANGE {
+            return Ok(self.offset(index, EARLIEST).await? <= offset);
+        }
+        if result.high_watermark < cursor.offset.cast_signed() {
+            // Either the log is shorter, or a new leader has not advanced its high watermark yet.
+            if self.fetch_batch(index, cursor.offset).await?.error_code == OUT_OF_RANGE {
+                return Ok(true);
+            }
+            check_code(&self.connection, self.topic, ErrorCode::LeaderNotAvailable.number())?;
+        }
+        let found = record_at(result.records.unwrap_or_default().into_bytes(), offset);
+        let found = found.map_err(|error| self.invalid_batch(index, offset, error))?;
+        // Compaction can have removed the record.
+        let Some((header, record)) = found else { return Ok(false) };
+        let last = (offset, fingerprint(&record));
+        // Earlier builds hashed the producer's timestamp in place of the log append time.
+        let is_comparable = !(is_earlier_build && header.log_append_time());
+        Ok(cursor.last.replace(last).is_some_and(|stored| is_comparable && stored != last))
+    }
+
+    fn invalid_batch(&self, index: usize, offset: u64, error: BatchError) -> TaskError {
+        let topic = self.topic;
+        self.connection.failed(format_args!(
+            "partition {index} of topic {topic} has an invalid batch at offset {offset}: {error}"
+        ))
+    }
+}
+
+/// Consumes all partitions of a topic.
+pub(crate) struct KafkaSource<'a> {
+    remote: &'a Remote,
+    name: &'a str,
+    client_id: String,
+    monitor: Arc<TaskMonitor>,
+    metadata: TopicMetadata,
+    /// The leaders, in the order of their next fetches.
+    leaders: Vec<Leader<'a>>,
+    /// The id of the topic that the cursors belong to.
+    topic_id: Option<Uuid>,
+    cursors: Vec<Cursor>,
+    /// The high watermark of each partition, once it was fetched.
+    ends: Vec<Option<u64>>,
+    refresh_at: Instant,
+    fetched_at: Instant,
+    /// The number of consecutive fetches that have advanced no cursor.
+    idle_fetches: usize,
+}
+
+impl<'a> KafkaSource<'a> {
+    pub(crate) async fn connect(
+        remote: &'a Remote,
+        local: &mut ConnectorClient,
+        name: &'a str,
+        start: Start,
+    ) -> Result<Self, TaskError> {
+        let stored = local.position::<SourcePosition>()?.filter(|stored| stored.topic == name);
+        let mut connection = bootstrap(remote, &local.client_id).await?;
+        // Only a new source creates its topic, if the cluster allows that.
+        let metadata = read_metadata(&mut connection, name, stored.is_none()).await?;
+        drop(connection);
+        let mut source = Self {
+            remote,
+            name,
+            client_id: local.client_id.clone(),
+            monitor: local.monitor.clone(),
+            metadata,
+            leaders: Vec::new(),
+            topic_id: stored.as_ref().and_then(|stored| stored.topic_id).map(Uuid),
+            cursors: stored.as_ref().map(SourcePosition::cursors).unwrap_or_default(),
+            ends: Vec::new(),
+            refresh_at: Instant::now() + REFRESH_INTERVAL,
+            fetched_at: Instant::now(),
+            idle_fetches: 0,
+        };
+        source.connect_leaders().await?;
+        if stored.is_none() {
+            let timestamp = if start == Start::New { LATEST } else { EARLIEST };
+            for leader in &mut source.leaders {
+                for index in leader.partitions.clone() {
+                    source.cursors[index].offset = leader.offset(index, timestamp).await?;
+                }
+            }
+        }
+        source.check_history().await?;
+        local.save(&source.checkpoint()).await?;
+        Ok(source)
+    }
+
+    /// Connects to the leaders in the metadata. An added partition, and each partition of a topic that was
+    /// created again, begins at offset 0, so that records that are already removed are counted.
+    async fn connect_leaders(&mut self) -> Result<(), TaskError> {
+        let TopicMetadata { id, leaders } = &self.metadata;
+        let mut partitions = BTreeMap::<_, Vec<_>>::new();
+        for (index, address) in leaders.iter().enumerate() {
+            partitions.entry(address).or_default().push(index);
+        }
+        self.leaders.clear();
+        for (address, partitions) in partitions {
+            let connection = Connection::open(self.remote, address, &self.client_id).await?;
+            let highest = if *id == Uuid::ZERO { FETCH_BY_ID - 1 } else { FETCH_BY_ID };
+            self.leaders.push(Leader {
+                fetch_version: connection.version(ApiKey::Fetch, highest)?,
+                connection,
+                topic: self.name,
+                topic_id: *id,
+                sends_epochs: true,
+                partitions,
+            });
+        }
+        if self.topic_id.is_some_and(|known| known != *id && ![known, *id].contains(&Uuid::ZERO)) {
+            self.monitor.log_restart(format_args!("topic {}", self.name));
+            self.cursors.clear();
+        }
+        // Outdated metadata can lack partitions that already have a cursor.
+        self.cursors.resize(self.cursors.len().max(leaders.len()), Cursor::default());
+        self.ends = vec![None; leaders.len()];
+        Ok(())
+    }
+
+    /// Starts again in each partition that has another history.
+    async fn check_history(&mut self) -> Result<(), TaskError> {
+        let is_earlier_build = self.topic_id.is_none();
+        for at in 0..self.leaders.len() {
+            for index in self.leaders[at].partitions.clone() {
+                let (leader, cursor) = (&mut self.leaders[at], &mut self.cursors[index]);
+                if leader.has_diverged(index, cursor, is_earlier_build).await? {
+                    let first = leader.offset(index, EARLIEST).await?;
+                    self.restart(index, first);
+                }
+            }
+        }
+        self.topic_id = Some(self.metadata.id);
+        Ok(())
+    }
+
+    /// Reads a partition from its first offset. Epochs can be reused, so the offset at which the two
+    /// histories diverge is unknown.
+    fn restart(&mut self, index: usize, first: u64) {
+        self.cursors[index] = Cursor { offset: first, ..Cursor::default() };
+        self.monitor.log_restart(format_args!("partition {index} of topic {}", self.name));
+    }
+
+    /// Follows changes of the metadata, and checks the history if it can have changed unnoticed.
+    async fn refresh(&mut self) -> Result<(), TaskError> {
+        let is_by_name = self.leaders.iter().any(|leader| leader.fetch_version < FETCH_BY_ID);
+        let mut is_doubtful = is_by_name && self.fetched_at.elapsed() >= CHECK_AFTER;
+        if is_doubtful || self.refresh_at <= Instant::now() {
+            let metadata = read_metadata(&mut self.leaders[0].connection, self.name, false).await?;
+            self.refresh_at = Instant::now() + REFRESH_INTERVAL;
+            if metadata != self.metadata {
+                (self.metadata, is_doubtful) = (metadata, true);
+                self.connect_leaders().await?;
+            }
+        }
+        if is_doubtful { self.check_history().await } else { Ok(()) }
+    }
+
+    /// Fetches from the first leader.
+    async fn fetch(&mut self, wait: Duration) -> Result<Vec<Incoming>, TaskError> {
+        let request = FetchRequest {
+            max_wait_ms: wait.as_millis() as i32,
+            max_bytes: FETCH_BYTES,
+            isolation_level: READ_COMMITTED,
+            ..Default::default()
+        };
+        let leader = &mut self.leaders[0];
+        let cursors = leader.partitions.iter().map(|index| (*index, self.cursors[*index]));
+        let cursors = cursors.collect();
+        let results = leader.fetch(request, cursors).await?;
+        let subject = model::render::kafka::parse(self.name.as_bytes());
+        let subject = subject.map_or_else(|_| self.name.to_owned(), |subject| subject.to_string());
+        let (mut batch, mut budget, mut advanced) = (Vec::new(), DECODED_BYTES_MAX, None);
+        for result in results {
+            let index = usize::try_from(result.partition_index).unwrap_or(usize::MAX);
+            let leader = &mut self.leaders[0];
+            let Some(end) = self.ends.get_mut(index) else {
+                return Err(leader.connection.failed("its response has an unknown partition"));
+            };
+            let offset = self.cursors[index].offset;
+            if result.error_code == OUT_OF_RANGE || result.diverging_epoch.end_offset >= 0 {
+                *end = None;
+                let first = leader.offset(index, EARLIEST).await?;
+                if result.error_code == OUT_OF_RANGE && first > offset {
+                    self.monitor.count_expired(first - offset);
+                    self.cursors[index] = Cursor { offset: first, ..Cursor::default() };
+                } else {
+                    leader.sends_epochs = false;
+                    self.restart(index, first);
+                }
+            } else {
+                *end = u64::try_from(result.high_watermark).ok();
+                let bytes = result.records.unwrap_or_default().into_bytes();
+                let aborted = result.aborted_transactions.unwrap_or_default();
+                let cursor = &mut self.cursors[index];
+                let records = match cursor.read(bytes, aborted, &mut budget) {
+                    Ok(records) => records,
+                    Err(error) => return Err(leader.invalid_batch(index, cursor.offset, error)),
+                };
+                batch.extend(records.into_iter().map(|record| Incoming {
+                    topic: self.name.to_owned(),
+                    subject: Some(subject.clone()),
+                    position: Some((index as u32, record.offset)),
+                    record: from_kafka(record),
+                }));
+            }
+            if self.cursors[index].offset != offset {
+                advanced.get_or_insert(index);
+            }
+        }
+        self.idle_fetches = advanced.map_or(self.idle_fetches.saturating_add(1), |_| 0);
+        // A broker fills its response in the order of the request, so the partitions take turns.
+        let partitions = &mut self.leaders[0].partitions;
+        let served = partitions.iter().position(|index| Some(*index) == advanced);
+        partitions.rotate_left(served.map_or(0, |at| at + 1));
+        Ok(batch)
+    }
+
+    fn backlog(&self) -> Option<u64> {
+        self.ends.iter().zip(&self.cursors).try_fold(0, |sum: u64, (end, cursor)| {
+            Some(sum.saturating_add((*end)?.saturating_sub(cursor.offset)))
+        })
+    }
+
+    fn checkpoint(&self) -> SourcePosition {
+        SourcePosition {
+            topic: self.name.to_owned(),
+            topic_id: self.topic_id.map(|id| id.0),
+            offsets: self.cursors.iter().map(|cursor| cursor.offset).collect(),
+            last: self.cursors.iter().map(|cursor| cursor.last).collect(),
+            epochs: self.cursors.iter().map(|cursor| cursor.epoch).collect(),
+        }
+    }
+}
+
+impl Source for KafkaSource<'_> {
+    async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
+        Box::pin(self.refresh()).await?;
+        let (began, count) = (Instant::now(), self.leaders.len());
+        // A leader without records must not delay the others.
+        let wait =
+            if self.idle_fetches >= count { FETCH_WAIT / count as u32 } else { Duration::ZERO };
+        let batch = Box::pin(self.fetch(wait)).await?;
+        self.leaders.rotate_left(1);
+        self.fetched_at = Instant::now();
+        if self.idle_fetches > 0 {
+            // A broker can answer at once, for example while a transaction is open.
+            tokio::time::sleep_until(began + wait / 2).await;
+        }
+        let oldest_ms = batch.iter().map(|incoming| incoming.record.timestamp_ms).min();
+        self.monitor.update(|status| {
+            status.backlog = self.backlog().map(|rest| rest.saturating_add(batch.len() as u64));
+            status.oldest_age_ms =
+                oldest_ms.map(|ms| now_ms().saturating_sub(ms).max(0).unsigned_abs());
+        });
+        Ok(batch)
+    }
+
+    fn position(&self) -> Result<Option<Bytes>, TaskError> {
+        encode_position(&self.checkpoint()).map(Some)
+    }
+}
+
+/// The backlog of a source is known only while it is connected.
+impl Drop for KafkaSource<'_> {
+    fn drop(&mut self) {
+        self.monitor.update(|status| (status.backlog, status.oldest_age_ms) = (None, None));
+    }
+}
+
+fn from_kafka(RecordView { key, value, headers, timestamp_ms, .. }: RecordView) -> Record {
+    Record {
+        key,
+        value,
+        headers: headers.into_iter().map(|(name, value)| Header { name, value }).collect(),
+        timestamp_ms: timestamp_ms.max(0),
+        ..Record::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn position_of_earlier_builds_keeps_its_offsets() {
+        let cursors = |text| serde_json::from_str::<SourcePosition>(text).unwrap().cursors();
+        let cursor = Cursor { offset: 5, ..Cursor::default() };
+        assert_eq!(cursors(r#"{"topic":"t","offsets":[5]}"#), [cursor]);
+        let with_last = Cursor { last: Some((4, 9)), ..cursor };
+        assert_eq!(cursors(r#"{"topic":"t","offsets":[5],"last":[[4,9]]}"#), [with_last]);
+    }
+}
