@@ -20,6 +20,7 @@ use model::budget::slot_bytes;
 use model::log_throttle::LogThrottle;
 
 use self::connection::{Failure, NumberedRequest, Phase, ResumableConnection};
+use self::requests::is_unconfirmed;
 pub(crate) use self::requests::{is_unacknowledged, repeatable_copy};
 use crate::client::Client;
 use crate::frame::HandoverStep;
@@ -228,7 +229,7 @@ impl Resumption {
 
     /// Makes a connection whose brokers are gone wait for the next ones, or closes it.
     pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
-        let (handed_over, mut requeues_lost) = (self.handed_over, false);
+        let (handed_over, mut requeues_lost, mut in_flight) = (self.handed_over, false, 0);
         let result = self.update(conn, |connection| {
             let is_planned = handed_over.is_some() && connection.generation == handed_over;
             (connection.generation, connection.is_suspended) = (None, false);
@@ -237,12 +238,14 @@ impl Resumption {
             }
             let is_closed = connection.is_closed;
             requeues_lost = !is_closed && connection.holds_transient_requeue();
+            in_flight = connection.last_messages_in_flight();
             connection
                 .interrupt(is_planned, &mut |output| pass_on(conn, is_closed, output, host))?;
             Ok(Some(*connection.deadline.get_or_insert(now.instant + WAIT_MAX)))
         });
         match result {
             Some(Ok(Some(deadline))) => {
+                self.count_dropped(conn, in_flight, "the leader was lost before it replied");
                 self.waiting.insert((deadline, conn));
                 self.update_suspension(conn, host);
                 if requeues_lost {
@@ -273,6 +276,22 @@ impl Resumption {
                 suppressed,
                 "closing a connection: it has requeued a non-persistent message that was lost with \
                  the previous leader; publish persistent messages or use quorum queues to keep them"
+            );
+        }
+    }
+
+    /// Counts and logs messages of a connection that their sender will not repeat.
+    fn count_dropped(&mut self, conn: ConnId, messages: usize, reason: &str) {
+        self.stats.dropped_messages += messages as u64;
+        if messages > 0
+            && let Some(connection) = self.connections.get(&conn)
+            && let Some(suppressed) = self.log.admit(self.unix_ms)
+        {
+            tracing::warn!(
+                peer = %connection.client.address,
+                messages,
+                suppressed,
+                "unconfirmed messages may be lost with a change of the leader: {reason}"
             );
         }
     }
@@ -338,7 +357,7 @@ impl Resumption {
                 return Some(connection.send(id, request));
             }
             if connection.phase == Phase::Failed {
-                is_dropped = is_unacknowledged(&request);
+                is_dropped = is_unconfirmed(&request, &connection.client.routing);
             } else if let Some(id) = id.filter(|_| connection.is_idle_barrier(&request)) {
                 host.reply(conn, id, Reply::Done);
             } else {
@@ -350,7 +369,7 @@ impl Resumption {
             self.close_after_requeue(conn, host);
         }
         if sent.is_none() {
-            self.stats.dropped_messages += u64::from(is_dropped);
+            self.count_dropped(conn, is_dropped.into(), "their connection is being closed");
             self.update_suspension(conn, host);
         }
         sent
@@ -392,26 +411,36 @@ impl Resumption {
         let Some(deadline) = connection.deadline.filter(|_| connection.close()) else {
             return Departure::After(Vec::new());
         };
-        let must_wait = match connection.phase {
+        let settlements = match connection.phase {
             Phase::Waiting
             | Phase::LoggingIn { .. }
             | Phase::SelectingTenant { .. }
-            | Phase::Attaching { is_sent: false } => true,
+            | Phase::Attaching { is_sent: false } => Vec::new(),
+            // The messages wait, because only a connection gets the replies that report their loss.
+            // The settlements need the consumers that have been restored.
             Phase::Attaching { is_sent: true }
             | Phase::LimitingPrefetch(_)
             | Phase::Subscribing(_)
-            | Phase::Delayed => connection.holds_last_messages(),
-            Phase::Releasing | Phase::Active | Phase::Failed => false,
+            | Phase::Delayed
+            | Phase::Releasing
+                if connection.holds_last_messages() =>
+            {
+                connection.take_settlements()
+            }
+            Phase::Attaching { is_sent: true }
+            | Phase::LimitingPrefetch(_)
+            | Phase::Subscribing(_)
+            | Phase::Delayed
+            | Phase::Releasing
+            | Phase::Active
+            | Phase::Failed => return Departure::After(connection.take_held().collect()),
         };
-        if !must_wait {
-            return Departure::After(connection.take_held().collect());
-        }
         (connection.phase, connection.generation) = (Phase::Waiting, None);
         connection.forget_sent();
         let other = host.reserve();
         self.insert(other, connection);
         self.waiting.insert((deadline, other));
-        if is_active { Departure::WithBrokers } else { Departure::After(Vec::new()) }
+        if is_active { Departure::WithBrokers } else { Departure::After(settlements) }
     }
 
     /// Ends the delays that are over and, unless brokers are available, the waits.

@@ -606,14 +606,27 @@ impl ResumableConnection {
         Some(self.send(id, request))
     }
 
-    /// Returns `true` if held messages need [`Recovery::LastMessage`], and no held settlement needs
-    /// the consumers that have been restored.
+    /// Returns `true` if held messages need [`Recovery::LastMessage`].
     pub(super) fn holds_last_messages(&self) -> bool {
         let routing = &self.client.routing;
-        let is_settle = |it: &Request| matches!(it, Request::Session(SessionRequest::Settle(_)));
         routing.needs_handover
             && self.held.iter().any(|held| is_unconfirmed(&held.request, routing))
-            && !self.held.iter().any(|held| is_settle(&held.request))
+    }
+
+    /// Takes the held settlements.
+    pub(super) fn take_settlements(&mut self) -> Vec<Request> {
+        let is_settle = |held: &HeldRequest| {
+            matches!(held.request, Request::Session(SessionRequest::Settle(_)))
+        };
+        let (settlements, others): (VecDeque<_>, _) = self.held.drain(..).partition(is_settle);
+        self.held = others;
+        self.queued_bytes -= settlements.iter().map(|held| held.bytes).sum::<usize>();
+        settlements.into_iter().map(|held| held.request).collect()
+    }
+
+    /// Returns the number of messages of a closed connection that wait for their replies.
+    pub(super) fn last_messages_in_flight(&self) -> usize {
+        self.sent.iter().filter(|sent| sent.is_last_message()).count()
     }
 
     /// Returns `true` while a closed connection waits for the reply to one of its messages.
@@ -652,8 +665,10 @@ impl ResumableConnection {
     /// Gives the connection up. Returns the number of lost messages that their sender will not repeat.
     pub(super) fn fail(&mut self) -> usize {
         (self.phase, self.deadline) = (Phase::Failed, None);
+        let in_flight = self.last_messages_in_flight();
         self.forget_sent();
-        self.take_held().filter(|request| is_unconfirmed(request, &self.client.routing)).count()
+        let held = self.take_held().filter(|request| is_unconfirmed(request, &self.client.routing));
+        in_flight + held.count()
     }
 }
 

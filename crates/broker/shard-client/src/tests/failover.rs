@@ -318,6 +318,45 @@ fn connection_that_needs_a_handover_survives_only_a_complete_one() {
     }
 }
 
+/// Returns a connection that needs a handover, after the last step of one.
+fn handed_over(cluster: &mut Cluster) -> ConnId {
+    let (conn, mut client) =
+        (cluster.broker.worker.new_id(), Client::new(([10, 0, 0, 1], 5).into(), 1));
+    client.routing.needs_handover = true;
+    assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
+    cluster.hand_over(HandoverStep::HoldRequests);
+    cluster.hand_over(HandoverStep::Finish);
+    conn
+}
+
+#[test]
+fn unroutable_message_is_counted_when_its_restored_connection_closes_with_a_settlement() {
+    let mut cluster = Cluster::new();
+    let conn = handed_over(&mut cluster);
+    cluster.lose_leader();
+    cluster.elect();
+    cluster.run();
+    let tags = vec![DeliveryTag { source: 1, offset: 0 }];
+    let settle = Settle { tags, outcome: Settlement::Ack };
+    cluster.broker.request(cluster.now, conn, None, SessionRequest::Settle(settle).into());
+    cluster.broker.request(cluster.now, conn, None, publish("a", 1));
+    cluster.broker.gateway.disconnect(cluster.now, conn, &mut cluster.broker.worker);
+    cluster.advance(1_000);
+    let stats = cluster.broker.gateway.stats().failover;
+    assert_eq!((stats.dropped_messages, stats.interrupted), (1, 0));
+}
+
+#[test]
+fn persistent_message_without_a_confirm_is_counted_when_its_connection_has_failed() {
+    let mut cluster = Cluster::new();
+    let conn = handed_over(&mut cluster);
+    cluster.lose_leader();
+    cluster.advance(16_000);
+    let publish = Publish { ack_level: AckLevel::Stored, block_when_full: true, ..message("a", 1) };
+    cluster.broker.request(cluster.now, conn, Some(1), Request::Publish(publish));
+    assert_eq!(cluster.broker.gateway.stats().failover.dropped_messages, 1);
+}
+
 #[test]
 fn connection_closes_when_a_transient_message_is_requeued_too_late_for_its_leader() {
     for is_held in [true, false] {
