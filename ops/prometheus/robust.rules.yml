@@ -235,6 +235,14 @@ groups:
         annotations:
           summary: "Records wait in one shard because another shard does not take them"
           runbook_url: docs/operations/runbook.md#robustrelaybacklog
+      - alert: RobustDiscardedWrites
+        expr: robust_alarm{alarm="discarded_writes"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A replica has discarded writes that may have been acknowledged"
+          runbook_url: docs/operations/runbook.md#robustdiscardedwrites
       - alert: RobustReplicaFault
         expr: robust_alarm{alarm="replica_fault"} == 1
         for: 0m

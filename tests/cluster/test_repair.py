@@ -279,17 +279,16 @@ def test_dropped_data_raises_an_alarm_and_its_last_copy_is_kept(found):
 def test_dropped_write_from_just_before_a_crash_raises_an_alarm(found):
     cluster = found()
     old = cluster.settle()
-    followers = cluster.others(old)
-    # A producer without idempotence makes no write before its record.
-    producer = Producer(options(old))
-    producer.list_topics("orders", SETTLE_TIMEOUT)
-    for node in followers:
-        node.stop()
-        shutil.copytree(node.data, node.directory / "older")
-        node.start()
-        assert cluster.settle() is old
-    let_time_pass(2, "the copies become older than the interval of the commit marker")
+    followers, producer = cluster.others(old), Producer(options(old))
+    # The first record needs several entries, and the leader would know that the earlier ones are committed.
     producer.produce("orders", value(0))
+    assert producer.flush(60) == 0
+    wait_until(lambda: all(has_record(node, 0) for node in followers), "the followers have the record")
+    for node in followers:
+        node.pause()
+        shutil.copytree(node.data, node.directory / "older")
+        node.resume()
+    producer.produce("orders", value(1))
     assert producer.flush(60) == 0
     for node in [old, *followers]:
         node.kill()
@@ -299,8 +298,40 @@ def test_dropped_write_from_just_before_a_crash_raises_an_alarm(found):
         node.start()
     leader = cluster.settle(followers)
     old.start()
-    wait_until(lambda: "dropped acknowledged data" in faults(leader).get(old.name, ""), "the fault is shown", 20)
-    assert has_record(old, 0)
+    wait_until(old.status, f"{old} serves its status", SETTLE_TIMEOUT)
+
+    def is_reported():
+        # The second alarm needs the record of the commit, which is rarely written before the crash.
+        is_discarded = old.metric('robust_alarm{alarm="discarded_writes"}') == 1
+        return is_discarded or "dropped acknowledged data" in faults(leader).get(old.name, "")
+
+    wait_until(is_reported, "an alarm is raised", SETTLE_TIMEOUT, interval=0.2)
+
+
+@pytest.mark.parametrize("restarts_others", [False, True])
+def test_discarded_write_raises_an_alarm_only_if_other_voters_have_restarted(bridged, network, restarts_others):
+    old = bridged.settle()
+    write_topic(old, "orders", {})
+    others, producer = bridged.others(old), Producer(options(old) | {"retries": 0})
+    producer.produce("orders", value(0))
+    assert producer.flush(60) == 0
+    [network.drop(old, node) for node in others]
+    producer.produce("orders", value(1))
+    wait_until(lambda: has_record(old, 1), "the leader has written the record")
+    old.kill()
+    for node in others if restarts_others else []:
+        node.kill()
+        node.start()
+    bridged.settle(others)
+    network.heal()
+    old.start()
+    assert_readable(bridged.settle(), 1)
+    alarm = 'robust_alarm{alarm="discarded_writes"}'
+    if restarts_others:
+        wait_until(lambda: old.metric(alarm) == 1, "the alarm is raised", SETTLE_TIMEOUT, interval=0.2)
+    else:
+        let_time_pass(2, "the other voters answer")
+        assert old.metric(alarm) == 0
 
 
 def test_replaced_replica_with_dropped_data_raises_an_alarm_and_is_kept(found):
@@ -368,30 +399,3 @@ def test_backup_of_a_damaged_file_fails_and_starts_its_repair(found, tmp_path, d
     await_repair(leader, path)
     ctl.run("backup", "verify", ctl.json("backup", "create")["backup"])
     assert_readable(leader, COUNT)
-
-
-def test_crashed_leader_reports_the_last_writes_that_older_copies_drop(found):
-    cluster = found()
-    old = cluster.settle()
-    followers, producer = cluster.others(old), Producer(options(old))
-    # The first record needs several entries, and the leader would know that the earlier ones are committed.
-    producer.produce("orders", value(0))
-    assert producer.flush(30) == 0
-    for node in followers:
-        node.stop()
-        shutil.copytree(node.data, node.directory / "older")
-        node.start()
-        assert cluster.settle() is old
-    producer.produce("orders", value(1))
-    assert producer.flush(30) == 0
-    for node in [old, *followers]:
-        node.kill()
-    for node in followers:
-        shutil.rmtree(node.data)
-        (node.directory / "older").rename(node.data)
-        node.start()
-    cluster.settle(followers)
-    old.start()
-    # The second report needs the record of the commit, which is rarely written before the crash.
-    reports = ("discarding the last writes", "dropped acknowledged data")
-    wait_until(lambda: any(report in old.log() for report in reports), "the loss is reported", SETTLE_TIMEOUT)

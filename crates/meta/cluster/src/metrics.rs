@@ -13,6 +13,9 @@ pub struct NodeMetrics {
     pub snapshots_sent: u64,
     /// The snapshots that this node has received.
     pub snapshots_received: u64,
+    /// The entries that the replicas of this node have discarded, without a proof that they were
+    /// never committed.
+    pub possibly_dropped_entries: u64,
     /// The bytes of Raft frames that this node has sent.
     pub bytes_sent: u64,
     /// The bytes of Raft frames that this node has received.
@@ -23,6 +26,8 @@ pub struct NodeMetrics {
 pub(crate) struct Counters {
     pub(crate) leader_changes: AtomicU64,
     pub(crate) rejected_connections: AtomicU64,
+    /// The possibly dropped entries of the replicas that have been deleted.
+    pub(crate) possibly_dropped_entries: AtomicU64,
     pub(crate) bytes_sent: AtomicU64,
     pub(crate) bytes_received: AtomicU64,
 }

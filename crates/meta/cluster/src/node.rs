@@ -218,6 +218,8 @@ impl Node {
             rejected_connections: counters.rejected_connections.load(Ordering::Relaxed),
             snapshots_sent: all.iter().map(|status| status.snapshots_sent).sum(),
             snapshots_received: all.iter().map(|status| status.snapshots_received).sum(),
+            possibly_dropped_entries: counters.possibly_dropped_entries.load(Ordering::Relaxed)
+                + all.iter().map(|status| status.possibly_dropped_entries).sum::<u64>(),
             bytes_sent: counters.bytes_sent.load(Ordering::Relaxed),
             bytes_received: counters.bytes_received.load(Ordering::Relaxed),
         }

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use consensus::{MemberStatus, NodeId, Shard, ShardError, ShardOptions, ShardStatus};
@@ -211,7 +212,12 @@ impl ReplicaTask {
                 self.set_fault((!is_candidate).then(|| reason.to_owned()));
             } else if is_obsolete(plan, &view, &state.own.name) {
                 match can_delete(shard, plan, &view).await {
-                    Some(true) => return,
+                    Some(true) => {
+                        let dropped = &state.dialer.counters.possibly_dropped_entries;
+                        dropped
+                            .fetch_add(shard.status().possibly_dropped_entries, Ordering::Relaxed);
+                        return;
+                    }
                     // The replica has stopped, and reports its failure until an operator removes it.
                     Some(false) => std::future::pending().await,
                     None => {}

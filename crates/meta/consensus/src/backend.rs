@@ -82,12 +82,14 @@ impl<C: Runtime> Backend for RaftBackend<C> {
                 .or_else(|| server::describe_import(&self.local)),
             snapshots_sent: self.local.snapshots_sent.load(Ordering::Relaxed),
             snapshots_received: self.local.snapshots_received.load(Ordering::Relaxed),
+            possibly_dropped_entries: self.local.possibly_dropped_entries.load(Ordering::Relaxed),
         }
     }
 
     fn serve(&self, connection: Connection) -> BoxFuture<'_, ()> {
         async move {
-            let serving = server::serve(&self.raft, &self.local, connection).boxed();
+            let serving =
+                server::serve(&self.raft, &self.local, &self.transport, connection).boxed();
             if let Some(Err(error)) = self.local.until_stopped(serving).await {
                 tracing::debug!(%error, "Raft connection ended");
             }

@@ -45,6 +45,7 @@ mod status;
 mod storage_suite;
 mod timing;
 mod transport;
+mod witness;
 
 pub use error::ShardError;
 pub use futures_util::future::BoxFuture;

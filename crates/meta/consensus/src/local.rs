@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::history::PeerHistory;
 use crate::message::{WireVote, decode};
-use crate::raft_types::LogId;
+use crate::raft_types::{LeaderId, LogId};
 use crate::timing::Timing;
 use crate::transport::NodeId;
 
@@ -38,6 +38,12 @@ pub(crate) struct Local {
     pub(crate) peers: Mutex<PeerHistory>,
     /// `true` once every other replica has sent its history or has failed to do so.
     pub(crate) has_asked_peers: watch::Sender<bool>,
+    /// See [`crate::witness::observe_leader`].
+    pub(crate) first_leader: OnceLock<LeaderId>,
+    /// The latest entry that this replica has discarded since its start.
+    pub(crate) last_discarded: Mutex<Option<LogId>>,
+    /// See [`crate::ShardStatus::possibly_dropped_entries`].
+    pub(crate) possibly_dropped_entries: AtomicU64,
     /// The indexes at which a read of entries for a follower has just failed.
     pub(crate) unreadable: Mutex<BTreeSet<u64>>,
     /// See [`crate::Shard::set_lost_records`].
@@ -81,6 +87,9 @@ impl Local {
             acknowledged: Mutex::default(),
             peers: Mutex::default(),
             has_asked_peers: watch::Sender::new(false),
+            first_leader: OnceLock::new(),
+            last_discarded: Mutex::default(),
+            possibly_dropped_entries: AtomicU64::new(0),
             unreadable: Mutex::default(),
             lost_records: Mutex::default(),
             in_sync_index: AtomicU64::new(0),

@@ -15,12 +15,15 @@ use storage::replica::ReplicaHealth;
 use crate::local::{Local, call, lock};
 use crate::message::{from_stored, to_stored};
 use crate::raft_types::{LogId, RaftEntry, Runtime, Vote, entry_id, log_id};
+use crate::transport::Transport;
+use crate::witness::{self, Tail};
 
 /// The size in bytes of the entries in one request or one step of applying.
 const READ_BYTES: usize = 2 << 20;
 
-#[derive(Clone, Debug)]
-pub(crate) struct LogStore(pub(crate) Arc<Local>);
+/// The replica, and the connections to the others unless it is tested alone.
+#[derive(Clone)]
+pub(crate) struct LogStore(pub(crate) Arc<Local>, pub(crate) Option<Arc<dyn Transport>>);
 
 impl LogStore {
     async fn read(&self, indexes: Range<u64>, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
@@ -130,18 +133,8 @@ impl<C: Runtime> RaftLogStorage<C> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let index = last.map_or(0, |last| last.index + 1);
-        // A busy leader that crashes forgets which of its newest entries were committed (ADR 116).
-        let own = self.0.replica.state().last.filter(|it| it.leader == self.0.id);
-        if let Some(entries) = own.and_then(|own| (own.index + 1).checked_sub(index))
-            && entries > 0
-        {
-            tracing::warn!(
-                entries,
-                "discarding the last writes of this former leader, which the new leader lacks; \
-                 that is normal after a failover, but if other nodes were started on copies of \
-                 their directories from the last seconds before it, these writes can have been \
-                 acknowledged"
-            );
+        if let Some((tail, transport)) = Tail::from_index(&self.0, index).zip(self.1.as_ref()) {
+            drop(C::spawn(witness::check_discard::<C>(&self.0, transport, tail)));
         }
         call(|done| self.0.replica.truncate(index, done)).await
     }

@@ -108,6 +108,13 @@ pub(crate) enum Request {
         asker: NodeId,
     },
     Records(RecordsRequest),
+    /// Asks whether the receiver is a witness against the entries from `start` to `last`, which
+    /// follow the sender's history. An earlier build closes the connection instead.
+    Witness {
+        history: History,
+        start: u64,
+        last: WireLogId,
+    },
 }
 
 /// The answer to a [`Request`]. Answers have the order of the requests.
@@ -137,6 +144,9 @@ pub(crate) enum Response {
     Records {
         records: Option<Bytes>,
         applied: Option<u64>,
+    },
+    Witness {
+        is_witness: bool,
     },
 }
 

@@ -22,9 +22,9 @@ use crate::history::History;
 use crate::local::{Local, call, lock};
 use crate::message::{Request, Response, decode, to_wire};
 use crate::raft_types::{Runtime, Vote, log_id};
-use crate::rollback;
 use crate::state_machine::{Snapshot, SnapshotData};
 use crate::transport::{Channel, Connection, Member, NodeId, Transport};
+use crate::{rollback, witness};
 
 /// The number of append requests that can be unanswered on one connection.
 pub(crate) const PIPELINE_DEPTH: usize = 16;
@@ -74,6 +74,7 @@ impl Peer {
         &self,
         request: AppendEntriesRequest<C>,
     ) -> impl Future<Output = Result<AppendEntriesResponse<C>, RPCError<C>>> + Send + use<C> {
+        witness::observe_leader(&self.local, request.vote, request.leader_commit);
         let (previous, leader) = (request.prev_log_id, request.vote.leader_id);
         let last = request.entries.last().map(|entry| entry.log_id);
         let own_last = last.filter(|last| last.leader_id == leader);
@@ -120,6 +121,7 @@ impl Peer {
                 | Response::Transferred { .. }
                 | Response::History { .. }
                 | Response::Records { .. }
+                | Response::Witness { .. }
                 | Response::Ready
                 | Response::Installed(_)) => Err(unreachable(other.unexpected())),
             }

@@ -20,6 +20,7 @@ use crate::local::{Local, lock};
 use crate::message::{Request, Response, snapshot_meta};
 use crate::raft_types::{LogId, Runtime, Vote, log_id};
 use crate::transport::{Channel, NodeId, Transport};
+use crate::witness::{self, Tail};
 
 /// Describes the condition of a replica that has not got back the entries that it has forgotten.
 pub(crate) fn describe(local: &Local) -> Option<String> {
@@ -130,7 +131,7 @@ pub(crate) fn check_snapshot(local: &Local, leader: Vote, history: &History) -> 
 
 /// See [`crate::Shard::is_contained_in`].
 pub(crate) async fn is_contained_in<C: Runtime>(
-    local: &Local,
+    local: &Arc<Local>,
     leader: &Target,
 ) -> io::Result<bool> {
     let (history, _) = ask_history::<C>(local, leader).await?;
@@ -139,12 +140,13 @@ pub(crate) async fn is_contained_in<C: Runtime>(
         stop(local, &own);
         return Ok(false);
     }
-    match own.last() <= history.last() {
-        true => Ok(true),
-        false => {
-            Err(io::Error::other("the leader has not applied the entries of this replica yet"))
-        }
+    if own.last() > history.last() {
+        return Err(io::Error::other("the leader has not applied the entries of this replica yet"));
     }
+    if let Some(tail) = Tail::replaced_in(local, &history) {
+        witness::check_discard::<C>(local, &leader.transport, tail).await;
+    }
+    Ok(true)
 }
 
 fn stop_for(local: &Local, leader: Vote, own: &History) -> io::Result<()> {

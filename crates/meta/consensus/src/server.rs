@@ -1,6 +1,7 @@
 //! Answers the calls of other replicas.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
@@ -9,6 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
 };
+use openraft::type_config::TypeConfigExt;
 use storage::replica::ReplicaHealth;
 
 use crate::client::within;
@@ -17,13 +19,15 @@ use crate::message::{Request, Response, decode, from_wire, snapshot_meta};
 use crate::network::{CHUNK_TIMEOUT, PIPELINE_DEPTH};
 use crate::raft_types::{Runtime, SnapshotMeta, Vote, entry_id};
 use crate::state_machine::{Raft, Snapshot, SnapshotData};
-use crate::transport::Connection;
+use crate::transport::{Connection, Transport};
+use crate::witness::{self, Tail};
 use crate::{repair, rollback};
 
 /// Answers requests until the connection ends.
 pub(crate) async fn serve<C: Runtime>(
     raft: &Raft<C>,
-    local: &Local,
+    local: &Arc<Local>,
+    transport: &Arc<dyn Transport>,
     mut connection: Connection,
 ) -> io::Result<()> {
     let first = decode(&connection.receiver.receive().await?)?;
@@ -31,10 +35,15 @@ pub(crate) async fn serve<C: Runtime>(
         rollback::check_snapshot(local, vote.into(), &history)?;
         let membership = membership.map(|(id, bytes)| (entry_id(id.into()), bytes));
         let meta = snapshot_meta(applied.map(|id| entry_id(id.into())), membership)?;
+        let tail = Tail::replaced_in(local, &history);
+        let check = tail.map(|tail| witness::check_discard::<C>(local, transport, tail));
         let response = receive_snapshot(raft, local, &mut connection, vote.into(), meta).await;
         let response = response.inspect_err(|error| {
             tracing::warn!(%error, "failed to receive a snapshot; the leader will send it again");
         })?;
+        if let (Some(check), Response::Installed(_)) = (check, &response) {
+            drop(C::spawn(check));
+        }
         return connection.sender.send(wire::encode(&response)).await;
     }
     let Connection { mut sender, receiver } = connection;
@@ -100,6 +109,10 @@ fn answer<'a, C: Runtime>(
             }
             Request::History { asker } => Ok(rollback::answer(local, asker)),
             Request::Records(request) => Ok(repair::answer(local, request).await),
+            Request::Witness { history, start, last } => {
+                let tail = Tail { start, last: last.into() };
+                Ok(Response::Witness { is_witness: witness::is_witness(local, &history, tail) })
+            }
             Request::Snapshot { .. } => {
                 Err(io::Error::other("a snapshot needs its own connection"))
             }
@@ -126,8 +139,10 @@ async fn append<C: Runtime>(
     }
     let entries = request.entries.iter().map(|entry| entry.log_id);
     rollback::check_entries(local, request.vote, request.prev_log_id.into_iter().chain(entries))?;
+    let (leader, committed) = (request.vote, request.leader_commit);
     match raft.append_entries(request).await.map_err(io::Error::other)? {
         AppendEntriesResponse::Success => {
+            witness::observe_leader(local, leader, committed);
             local.needed_from.store(needed_from, Ordering::Relaxed);
             Ok(Response::Appended { is_full: local.replica.health() == ReplicaHealth::Full })
         }

@@ -93,7 +93,8 @@ impl Shard {
         let local = Local::open(replica, timing, new_id).await.map_err(ShardError::failed)?;
         let start = || {
             let network = Network { local: local.clone(), transport: transport.clone() };
-            let (log, state_machine) = (LogStore(local.clone()), StateMachine(local.clone()));
+            let log = LogStore(local.clone(), Some(transport.clone()));
+            let state_machine = StateMachine(local.clone());
             Box::pin(Raft::<C>::new(local.id, config.clone(), network, log, state_machine))
         };
         let mut raft = start().await;

@@ -31,6 +31,9 @@ pub struct ShardStatus {
     pub snapshots_sent: u64,
     /// The number of snapshots that this replica has received.
     pub snapshots_received: u64,
+    /// The number of entries that this replica has discarded since its start, without a proof that
+    /// they were never committed.
+    pub possibly_dropped_entries: u64,
 }
 
 impl ShardStatus {

@@ -42,7 +42,11 @@ impl Journals {
 impl StoreBuilder<Tokio, LogStore, Appending> for Journals {
     async fn build(&self) -> Result<((), LogStore, Appending), StorageError<Tokio>> {
         let inner = StateMachine(self.open().await);
-        Ok(((), LogStore(self.open().await), Appending { inner, sender: self.sender.clone() }))
+        Ok((
+            (),
+            LogStore(self.open().await, None),
+            Appending { inner, sender: self.sender.clone() },
+        ))
     }
 }
 

@@ -10,8 +10,8 @@ pub struct Alarm {
     pub number: u64,
     /// The alarm type: `disk_space`, `backlog`, `memory`, `slow_syncs`, `storage_poisoned`,
     /// `storage_damage`, `object_tier`, `clock`, `certificate` or `open_files`, and in a cluster
-    /// `quorum_lost`, `node_offline`, `replica_lag`, `replica_fault`, `shard_leader` or
-    /// `relay_backlog`. Edge sync adds `sync_drops` and `duplicate_site`.
+    /// `quorum_lost`, `node_offline`, `replica_lag`, `replica_fault`, `shard_leader`,
+    /// `discarded_writes` or `relay_backlog`. Edge sync adds `sync_drops` and `duplicate_site`.
     pub kind: String,
     /// The condition at the time when the alarm was raised.
     pub message: String,

@@ -108,8 +108,6 @@ pub(crate) struct WalWriter {
     closed: bool,
     /// The commit index of a replica, which its groups and commit markers record.
     commit_index: Option<u64>,
-    /// `true` if a commit marker has become due since the commit index last changed.
-    has_been_idle: bool,
 }
 
 impl WalWriter {
@@ -170,7 +168,6 @@ impl WalWriter {
             finished: FinishedWrites::default(),
             closed: false,
             commit_index: None,
-            has_been_idle: false,
         };
         writer.update_disk_bytes();
         Ok((writer, read_state))
@@ -805,7 +802,6 @@ impl WalWriter {
     /// The marker is skipped if the disk is full.
     fn write_commit_marker(&mut self) {
         let wanted = self.commit_marker_at.take().is_some() && !self.closed;
-        self.has_been_idle |= wanted;
         self.sync();
         let mut group = self.spare.pop().unwrap_or_default();
         self.push_commit_index(&mut group);

@@ -51,7 +51,7 @@ fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Re
     out.counter("sync_dropped_records_total", help, sum(|site| site.dropped_records))?;
     let help = "Records of unknown subjects that were removed before they could be uploaded.";
     out.gauge("sync_possibly_dropped_records", help, sum(|site| site.possibly_dropped_records))?;
-    let help = "Crashes of sites that can have lost an unknown number of records in memory.";
+    let help = "Times that a partition of a site can have lost an unknown number of records.";
     out.gauge("sync_unknown_gaps", help, sum(|site| site.unknown_gaps))?;
     sites.sort_by_key(|(_, site)| Reverse((site.backlog_records, site.dropped_records)));
     let (largest, now_ms) = (&sites[..sites.len().min(TOP_COUNT)], service::now_ms());

@@ -213,6 +213,19 @@ fn lagging_shards(view: &ClusterView) -> Option<String> {
     }))
 }
 
+/// Returns the sample of the alarm for the entries that this node has possibly dropped.
+pub fn discarded_writes_sample(entries: u64) -> AlarmSample {
+    let message = format!(
+        "this node has discarded {entries} log entries that the cluster lacks; they may have been \
+         acknowledged if another node was started on an older copy of its directory"
+    );
+    AlarmSample {
+        kind: AlarmKind::DiscardedWrites,
+        load: if entries > 0 { 2.0 } else { 0.0 },
+        message,
+    }
+}
+
 /// Turns views into samples of the cluster's alarms.
 #[derive(Debug, Default)]
 pub struct AlarmSampler {

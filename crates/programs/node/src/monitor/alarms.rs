@@ -48,6 +48,8 @@ pub enum AlarmKind {
     ReplicaFault,
     /// A data shard has no leader that this node knows.
     ShardLeader,
+    /// A replica of this node has discarded writes that may have been acknowledged.
+    DiscardedWrites,
     /// Records wait in a shard that this node leads, because another shard does not take them.
     RelayBacklog,
     /// This site, or a site of this hub, has dropped records.
@@ -58,7 +60,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 18] = [
+    pub const ALL: [(Self, &'static str); 19] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -74,6 +76,7 @@ impl AlarmKind {
         (Self::ReplicaLag, "replica_lag"),
         (Self::ReplicaFault, "replica_fault"),
         (Self::ShardLeader, "shard_leader"),
+        (Self::DiscardedWrites, "discarded_writes"),
         (Self::RelayBacklog, "relay_backlog"),
         (Self::SyncDrops, "sync_drops"),
         (Self::DuplicateSite, "duplicate_site"),
@@ -92,6 +95,7 @@ impl AlarmKind {
                 | Self::ReplicaLag
                 | Self::ReplicaFault
                 | Self::ShardLeader
+                | Self::DiscardedWrites
                 | Self::RelayBacklog
                 | Self::SyncDrops
                 | Self::DuplicateSite

@@ -335,6 +335,8 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             add_shards(&current);
             self.apply_topology(&current);
             let mut samples = self.alarms.sample(Instant::now(), &current);
+            let discarded = self.front.node.metrics().possibly_dropped_entries;
+            samples.push(view::discarded_writes_sample(discarded));
             if !current.shards.is_empty() {
                 self.save_announcement();
                 samples.push(self.front.shards.relay_sample());

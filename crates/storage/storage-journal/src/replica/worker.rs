@@ -439,7 +439,7 @@ impl Worker {
         }
         drop(state);
         let index = decoded.entry.id.index;
-        writer.set_commit_index(index, own.is_some());
+        writer.set_commit_index(index);
         let mut front = self.shared.lock();
         front.view.spans.push(index, placement);
         front.view.state.has_data |= decoded.is_effective && !decoded.steps.is_empty();

@@ -21,17 +21,8 @@ impl WalWriter {
     }
 
     /// Sets the commit index that the next group or the commit marker records.
-    ///
-    /// If a leader is about to acknowledge its first write after an idle period, the index is synced
-    /// at once. Otherwise a crash would leave no evidence that copies of the other replicas, which
-    /// can be as old as that period, lack a committed entry (ADR 116).
-    pub(crate) fn set_commit_index(&mut self, index: u64, will_acknowledge: bool) {
+    pub(crate) fn set_commit_index(&mut self, index: u64) {
         self.commit_index = Some(index);
-        if self.has_been_idle && will_acknowledge {
-            self.commit_marker_at = Some(Instant::now());
-            self.sync_commit_index();
-        }
-        self.has_been_idle = false;
         self.commit_marker_at = Some(Instant::now() + self.options.commit_marker_interval);
     }
 
@@ -74,6 +65,8 @@ impl WalWriter {
     ) -> Result<GroupPosition, SubmitError> {
         self.release_segments();
         if self.status.health_state.health() == Health::Good {
+            // A small reserve lasts only if maintenance learns of the full disk before it is used.
+            let is_control = is_control && self.wal.pool.small_file_bytes().is_none();
             let priority = if is_control { AllocPriority::Control } else { AllocPriority::Data };
             match self.write(group, priority) {
                 Ok(placed) => return Ok(placed),
@@ -122,13 +115,6 @@ impl WalWriter {
 
     /// Records the commit index and syncs the WAL. Unlike [`Self::close`], it changes no state.
     pub(crate) fn close_replica(&mut self) {
-        self.sync_commit_index();
-        self.durable_mark.update(&self.wal);
-        self.closed = true;
-    }
-
-    /// Writes the pending commit marker and syncs the WAL.
-    fn sync_commit_index(&mut self) {
         // A commit marker is skipped if the segment is full, and no later group would replace it.
         let mut group = GroupBuilder::new();
         self.push_commit_index(&mut group);
@@ -138,10 +124,14 @@ impl WalWriter {
         {
             match self.roll(AllocPriority::Control) {
                 Ok(()) => self.commit_marker_at = Some(Instant::now()),
-                Err(error) => tracing::warn!(%error, "failed to record the commit index"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to record the commit index at shutdown")
+                }
             }
         }
         self.write_commit_marker();
         self.sync();
+        self.durable_mark.update(&self.wal);
+        self.closed = true;
     }
 }

@@ -117,32 +117,6 @@ fn close_records_the_commit_index_when_the_segment_is_full() {
 }
 
 #[test]
-fn first_write_after_an_idle_period_is_known_as_committed_after_a_crash() {
-    // The larger record fills the segment.
-    for bytes in [100, 100_000] {
-        let node = Node::new(1);
-        let engine = node.fill(1);
-        node.replica.idle();
-        node.commit(engine.as_ref(), record(bytes)).expect("appends");
-        let before = node.digest();
-        assert_eq!(node.crash(CrashModel::Power).digest(), before);
-    }
-}
-
-#[test]
-fn only_the_first_group_after_an_idle_period_costs_a_second_sync() {
-    let node = Node::open(SimFs::new(1), Options { segment_bytes: 8 << 20, ..options() });
-    let engine = node.fill(1);
-    node.replica.idle();
-    let syncs = [(); 3].map(|()| {
-        let before = node.disk.counts();
-        node.commit(engine.as_ref(), record(100)).expect("appends");
-        (node.disk.counts() - before).all_syncs()
-    });
-    assert_eq!(syncs, [2, 1, 1]);
-}
-
-#[test]
 fn group_costs_one_write_and_one_sync() {
     let large = Options { segment_bytes: 8 << 20, ..options() };
     let (leader, follower) = (Node::open(SimFs::new(1), large), Node::open(SimFs::new(2), large));
