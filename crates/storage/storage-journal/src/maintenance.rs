@@ -290,7 +290,7 @@ impl Maintenance {
 
     /// Restores or grows the reserve file while there is no other work.
     fn maintain_reserve(&mut self) -> Result<(), MaintenanceError> {
-        if !self.pool.is_active() {
+        if !self.pool.has_reserve() {
             return Ok(());
         }
         if self.pool.reserve.is_released() {
@@ -305,8 +305,9 @@ impl Maintenance {
         }
         let data_files = self.manifest.as_ref().map(|manifest| &manifest.content().data_files);
         let largest = data_files.into_iter().flatten().map(|(_, data_file)| data_file.bytes).max();
+        let flush = self.options.segments as u64 * self.read_state.segment_bytes();
         let need = ReserveDemand {
-            flush: self.options.segments as u64 * self.read_state.segment_bytes(),
+            flush: self.pool.small_file_bytes().unwrap_or(flush),
             data_file: largest.unwrap_or_default(),
             state: self.read_state.counters.state_bytes.load(Ordering::Relaxed),
         };

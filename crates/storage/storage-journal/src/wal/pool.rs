@@ -12,6 +12,9 @@
 //!
 //! The last two files are reserved for control writes, so that space can still be freed on a full
 //! disk. While the maintenance reserve is released, the pool keeps only those two.
+//!
+//! Files are prepared only once the WAL is in real use. Until then, a replica keeps two small
+//! reserved files, because it must write to elect a leader and to delete data on a full disk.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,6 +27,8 @@ use crate::wal::segment::{self, Segment};
 
 /// The number of files that are reserved for control writes.
 pub(crate) const RESERVE: usize = 2;
+/// The size of a small reserved file, unless a quarter of a segment is less.
+const SMALL_FILE_BYTES: u64 = 2 << 20;
 /// The number of zero bytes that one step writes and syncs.
 const CHUNK_BYTES: u64 = 512 << 10;
 /// The delay after a failed allocation.
@@ -99,6 +104,8 @@ struct PoolState {
     released: Vec<Arc<Segment>>,
     /// `true` once the WAL is in real use. Until then no files are preallocated.
     active: bool,
+    /// `true` if small reserved files are kept until the pool is active.
+    reserves_early: bool,
     /// `true` once segments are being released. From then on only reserved files are newly created,
     /// and the others are recycled.
     recycling: bool,
@@ -125,7 +132,8 @@ impl SegmentPool {
             let opened = vfs.open(&name).and_then(|file| Ok((file.length()?, file)));
             match opened {
                 Ok((length, file))
-                    if options.fits(length) && state.free.len() < options.capacity() =>
+                    if (options.fits(length) || length == options.small_file_bytes())
+                        && state.free.len() < options.capacity() =>
                 {
                     // A file left by a crash may have holes, which only makes fsyncs slower.
                     let filled = length;
@@ -134,7 +142,7 @@ impl SegmentPool {
                 Ok(_) | Err(_) => useless.push(name),
             }
         }
-        state.active = !state.free.is_empty();
+        state.active = state.free.iter().any(|free| options.fits(free.length));
         let pool = Self {
             reserve: Reserve::open(vfs.clone()),
             vfs,
@@ -216,9 +224,23 @@ impl SegmentPool {
         }
     }
 
-    /// Returns `true` if preallocation has started.
-    pub(crate) fn is_active(&self) -> bool {
-        self.state().active
+    /// Keeps small reserved files until the pool is active.
+    pub(crate) fn reserve_early(&self) {
+        let mut state = self.state();
+        state.reserves_early = true;
+        self.notify(&mut state);
+    }
+
+    /// Returns the size of the reserved files while the pool keeps only small ones.
+    pub(crate) fn small_file_bytes(&self) -> Option<u64> {
+        let state = self.state();
+        (state.reserves_early && !state.active).then(|| self.options.small_file_bytes())
+    }
+
+    /// Returns `true` if the pool keeps reserved files, of any size.
+    pub(crate) fn has_reserve(&self) -> bool {
+        let state = self.state();
+        state.active || state.reserves_early
     }
 
     /// Releases the maintenance reserve and all unreserved free files. Returns `false` if there is
@@ -253,13 +275,13 @@ impl SegmentPool {
         self.state().free.len()
     }
 
-    /// Creates any missing reserved files, if the pool is active.
+    /// Creates any missing reserved files, if the pool keeps any.
     ///
     /// # Errors
     ///
     /// Returns any I/O error.
     pub(crate) fn restore_reserve(&self) -> io::Result<()> {
-        while self.state().active && self.len() < RESERVE {
+        while self.has_reserve() && self.len() < RESERVE {
             self.allocate_file()?;
         }
         Ok(())
@@ -307,9 +329,9 @@ impl SegmentPool {
         }
         let now = Instant::now();
         let most = self.capacity();
-        let (missing, unfilled) = {
+        let (missing, lacks_reserve, unfilled) = {
             let mut state = self.state();
-            if !state.active || state.closed {
+            if !(state.active || state.reserves_early) || state.closed {
                 return PoolStep::Idle(None);
             }
             if let Some(time) = state.not_before.filter(|time| *time > now) {
@@ -320,14 +342,17 @@ impl SegmentPool {
             let wanted = self.options.rewrites && filled < self.options.spare;
             let unfilled = state.free.iter().position(|free| !self.options.is_filled(free));
             let unfilled = unfilled.filter(|_| wanted && state.free.len() > RESERVE);
-            let more = state.free.len() < most && !state.recycling;
-            let missing = state.free.len() < RESERVE || unfilled.is_none() && more;
-            (missing, unfilled.filter(|_| !missing).map(|index| state.free.swap_remove(index)))
+            let more = state.active && state.free.len() < most && !state.recycling;
+            let has_small = state.free.iter().any(|free| self.options.is_small(free));
+            let lacks_reserve = state.free.len() < RESERVE || state.active && has_small;
+            let missing = lacks_reserve || unfilled.is_none() && more;
+            let unfilled = unfilled.filter(|_| state.active && !missing);
+            (missing, lacks_reserve, unfilled.map(|index| state.free.swap_remove(index)))
         };
         if let Some(free) = unfilled {
             return self.fill(free);
         }
-        if !missing || self.len() >= RESERVE && !self.has_spare_disk_space() {
+        if !missing || !lacks_reserve && !self.has_spare_disk_space() {
             return PoolStep::Idle(missing.then(|| now + RETRY));
         }
         match self.allocate_file() {
@@ -348,16 +373,23 @@ impl SegmentPool {
         self.vfs.space().is_none_or(enough)
     }
 
-    /// Creates a file and allocates its space without writing to it.
+    /// Creates a file and allocates its space without writing to it. A file of the full size
+    /// replaces a small one.
     fn allocate_file(&self) -> io::Result<()> {
         let name = self.next_name();
         let file = self.vfs.create(&name)?;
-        let length = self.options.file_bytes;
+        let small_bytes = self.small_file_bytes();
+        let length = small_bytes.unwrap_or(self.options.file_bytes);
         if let Err(error) = file.allocate(length) {
             remove(self.vfs.as_ref(), &name);
             return Err(error);
         }
-        self.state().free.push(FreeSegment { name, file, length, filled: 0, is_recycled: false });
+        let mut state = self.state();
+        let small = state.free.iter().position(|free| self.options.is_small(free));
+        let replaced = small.filter(|_| small_bytes.is_none()).map(|at| state.free.swap_remove(at));
+        state.free.push(FreeSegment { name, file, length, filled: 0, is_recycled: false });
+        drop(state);
+        replaced.into_iter().for_each(|free| self.discard(free));
         Ok(())
     }
 
@@ -461,6 +493,14 @@ impl PoolOptions {
         (self.file_bytes / 2..=self.file_bytes + self.file_bytes / 4).contains(&length)
     }
 
+    fn small_file_bytes(&self) -> u64 {
+        SMALL_FILE_BYTES.min(self.file_bytes / 4)
+    }
+
+    fn is_small(&self, free: &FreeSegment) -> bool {
+        free.length <= self.small_file_bytes()
+    }
+
     fn is_filled(&self, free: &FreeSegment) -> bool {
         free.filled >= self.file_bytes
     }
@@ -471,5 +511,32 @@ fn remove(vfs: &dyn Vfs, name: &str) {
         && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(%error, name, "failed to remove unused WAL segment file");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::sim::SimFs;
+
+    const OPTIONS: PoolOptions = PoolOptions { file_bytes: 64 << 10, spare: 1, rewrites: true };
+
+    fn settled_bytes(pool: &SegmentPool) -> u64 {
+        while !matches!(pool.step(), PoolStep::Idle(_)) {}
+        pool.bytes()
+    }
+
+    #[test]
+    fn small_reserve_survives_a_restart_and_is_replaced_at_the_activation() {
+        let sim = Arc::new(SimFs::new(1));
+        let (pool, _) = SegmentPool::open(sim.clone(), OPTIONS, Vec::new());
+        pool.reserve_early();
+        assert_eq!(settled_bytes(&pool), 32 << 10);
+        drop(pool);
+        let (pool, useless) = SegmentPool::open(sim.clone(), OPTIONS, sim.list("").expect("alive"));
+        pool.reserve_early();
+        assert_eq!((settled_bytes(&pool), useless.len()), (32 << 10, 0));
+        pool.activate();
+        assert_eq!((settled_bytes(&pool), sim.used_bytes()), (192 << 10, 192 << 10));
     }
 }
