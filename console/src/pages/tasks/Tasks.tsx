@@ -50,6 +50,7 @@ const connectorColumns: Column<Task>[] = [
     layout: "lines",
   },
   ...columns,
+  { ...lossColumn(t.sites.unknownGaps, ({ unknown_gaps }) => unknown_gaps ?? 0), secondary: true },
 ];
 
 function actions({ name, state }: Task) {

@@ -356,6 +356,16 @@ impl Broker {
         lost.into_iter().filter_map(|lost| owner(lost.log)).collect()
     }
 
+    /// Returns the number of records that the spool of the queues has lost in repairs, recoveries and
+    /// purges, and the number of its gaps of unknown size.
+    pub fn spool_losses(&self) -> (u64, u64) {
+        let (engine, logs) = (&self.shared.engine, self.shared.spools.iter().copied());
+        let lost = logs.clone().flat_map(|log| engine.repair_losses(log));
+        // One repair gives all logs of the spool a gap.
+        let gaps = logs.map(|log| engine.unknown_gaps(log)).max();
+        (lost.map(|range| range.end - range.start).sum(), gaps.unwrap_or(0))
+    }
+
     /// Like [`Self::damaged_logs`], for [`Engine::lost_offsets`]. The reserved logs and those of
     /// deleted streams count as the stream `_internal`, so that an operator can name them.
     pub fn lost_logs(&self) -> Vec<(LogId, LogOwner)> {

@@ -418,6 +418,7 @@ fn wait_for_shutdown<C: Send>(
 /// Opens the storage engine, and makes the time that it trusts the wall clock of the process.
 fn open_engine(config: &Config) -> Result<Arc<dyn storage::Engine>, StartError> {
     let engine = engines::open(config)?;
+    engines::note_power_loss(&*engine);
     #[cfg(feature = "standard")]
     if let Err(error) = protocols::fence_after_damage(&*engine).and_then(|()| {
         protocols::fence_in_copy(&*engine, node::registry::object_storage::directory_id(config))

@@ -232,6 +232,7 @@ async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest
     if options.with_epochs {
         info["epochs"] = json!(details.contents.epochs);
         info["lost_offsets"] = json!(details.contents.lost);
+        info["unknown_gaps"] = json!(details.contents.unknown_gaps);
     }
     info["total"] = details.contents.matching_subjects.into();
     info["offset"] = subjects_offset.unwrap_or(0).into();

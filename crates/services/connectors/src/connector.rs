@@ -13,7 +13,7 @@ use crate::connector_client::{ConnectorClient, commit_failed, read_checkpoint};
 use crate::kafka::{KafkaSink, KafkaSource};
 use crate::mqtt::{MqttSink, MqttSource};
 use crate::webhook::WebhookSink;
-use crate::{Definition, Kind, sink, source};
+use crate::{Definition, Kind, losses, sink, source};
 
 /// The value of the checkpoint of a paused connector.
 const PAUSED: &[u8] = b"paused";
@@ -77,14 +77,17 @@ impl Connector {
     /// Counts the records that the destination of a source loses, also while the source is paused or
     /// has no connection.
     async fn count_losses(self: Arc<Self>) {
-        let Definition { name, tenant, kind, .. } = &*self.definition;
-        if let Kind::MqttSource { to, .. }
-        | Kind::KafkaSource { to, .. }
-        | Kind::AmqpSource { to, queue: None, .. } = kind
-        {
-            let count = |client| source::count_losses(client, name, to, &self.monitor);
-            match LossWatch::new(&self.context).counting_at_start().run(tenant, count).await {}
-        }
+        let Definition { tenant, kind, .. } = &*self.definition;
+        let to = match kind {
+            Kind::MqttSource { to, .. } | Kind::KafkaSource { to, .. } => Some(to),
+            Kind::AmqpSource { to, queue, .. } => queue.is_none().then_some(to),
+            Kind::MqttSink { .. }
+            | Kind::KafkaSink { .. }
+            | Kind::AmqpSink { .. }
+            | Kind::WebhookSink { .. } => return,
+        };
+        let count = |client| losses::count(&self.context, client, &self.monitor, to);
+        match LossWatch::new(&self.context).counting_at_start().run(tenant, count).await {}
     }
 
     /// Pauses or resumes the connector. The setting survives a restart. A batch that is in flight is

@@ -3,20 +3,18 @@
 
 use std::collections::HashSet;
 
-use broker_api::{
-    AckLevel, PartitionRef, Publish, Request, RequestError, StreamRef, StreamSelector,
-    TargetPartition,
-};
+use broker_api::{AckLevel, PartitionRef, Publish, Request, RequestError, TargetPartition};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use model::record::{Address, DeliveryGuarantee, Record};
 use service::task::{
-    CheckpointSlot, Commit, CopyTask, Rejected, SubjectTemplate, TaskError, TaskMonitor, copy,
-    is_record_error, publish,
+    CheckpointSlot, Commit, CopyTask, Rejected, SubjectTemplate, TaskError, copy, is_record_error,
+    publish,
 };
 use service::{LocalClient, MemoryCharge, PendingReply, calls};
 
 use crate::connector_client::{ConnectorClient, commit_failed};
+use crate::losses::marker_key;
 
 /// The number of marked streams that a source remembers. It then reads their checkpoints again.
 const MARKED_MAX: usize = 1_024;
@@ -78,7 +76,7 @@ struct SourceTask<'a, S> {
 impl<S: Source> SourceTask<'_, S> {
     /// Stores a checkpoint in each partition of the streams that get some records, because the position is
     /// elsewhere. The catalog of the object tier then has their newest records (ADR 113), and
-    /// [`count_losses`] finds those that they lose (ADR 122).
+    /// [`crate::losses`] finds those that they lose (ADR 122).
     async fn mark_destinations(&mut self, records: &[Incoming]) -> Result<(), RequestError> {
         let ConnectorClient { client, definition, .. } = &*self.local;
         let subjects: HashSet<_> = records.iter().filter_map(|one| one.subject.as_ref()).collect();
@@ -91,13 +89,13 @@ impl<S: Source> SourceTask<'_, S> {
         }
         for target in join_all(lookups).await {
             let marked = match target {
-                Ok(target) if !target.is_default => {
+                Ok(target) => {
                     if !self.marked.insert((target.id, target.partitions)) {
                         continue;
                     }
                     mark_stream(client, &target, marker_key(&definition.name)).await
                 }
-                other => other.map(drop),
+                Err(error) => Err(error),
             };
             // The publish decides about a record that its stream does not accept.
             if !matches!(marked, Err(RequestError::NotFound | RequestError::Stream(_))) {
@@ -106,10 +104,6 @@ impl<S: Source> SourceTask<'_, S> {
         }
         Ok(())
     }
-}
-
-fn marker_key(connector: &str) -> Bytes {
-    format!("connector/{connector}/destination").into()
 }
 
 async fn mark_stream(
@@ -121,43 +115,10 @@ async fn mark_stream(
         let partition = PartitionRef { partition, ..target.reference() };
         let (mut slot, _) = CheckpointSlot::read(client, partition, key.clone()).await?;
         if !slot.exists() {
-            // This notes that the earlier losses of the partition are not those of the connector.
-            slot.count_lost_copies(client).await?;
             slot.write(client, None, Vec::new(), Some("{}".into())).await?;
         }
     }
     Ok(())
-}
-
-/// Counts the records that the marked partitions have lost. A partition that fails does not hide the
-/// losses of the others.
-pub(crate) async fn count_losses(
-    client: LocalClient,
-    connector: &str,
-    to: &SubjectTemplate,
-    monitor: &TaskMonitor,
-) -> Result<(), TaskError> {
-    let failed = |error: RequestError| TaskError::failed("examine the local streams", error);
-    let (mut skip, mut result) = (0, Ok(()));
-    loop {
-        let overlapping = to.covering_filter();
-        let selector = StreamSelector::Page { overlapping, skip, limit: 1_024 };
-        let page = calls::inspect(&client, selector).await.map_err(failed)?;
-        for details in &page.partitions {
-            let stream = StreamRef::Name(details.declaration.name.clone());
-            let partition = PartitionRef { stream, partition: details.partition };
-            let read = CheckpointSlot::read(&client, partition, marker_key(connector)).await;
-            result = result.and(match read {
-                Ok((slot, Some(_))) => monitor.count_lost_copies(&client, &slot).await,
-                other => other.map(drop).map_err(failed),
-            });
-            tokio::task::consume_budget().await;
-        }
-        skip += page.partitions.len() as u64;
-        if page.partitions.is_empty() || skip >= page.total {
-            return result;
-        }
-    }
 }
 
 /// The records of one receive, and the numbers of those that were stored or skipped.

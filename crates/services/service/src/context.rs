@@ -51,6 +51,11 @@ impl ServiceContext {
         self.losses.send_replace(());
     }
 
+    /// See [`broker::Broker::spool_losses`]. Returns `None` if the tenant does not exist.
+    pub fn spool_losses(&self, tenant: &str) -> Option<(u64, u64)> {
+        Some(self.tenants.broker(tenant)?.spool_losses())
+    }
+
     pub(crate) fn loss_reports(&self) -> watch::Receiver<()> {
         self.losses.subscribe()
     }

@@ -25,8 +25,8 @@ pub struct Site {
     /// for it, because their subjects are unknown. They raise no alarm.
     #[serde(default)]
     pub possibly_dropped_records: u64,
-    /// The number of gaps of unknown size. Each is a crash of the site that has erased a stream in memory
-    /// with any records that were not in the buffer yet.
+    /// The number of gaps of unknown size. Each is a crash, a power loss or a repair in which a partition of
+    /// the site can have lost its last records before their upload.
     #[serde(default)]
     pub unknown_gaps: u64,
     /// The last eight ranges of records that were removed from the buffer, oldest first.

@@ -64,8 +64,13 @@ pub struct StreamTaskStatus {
     pub filtered: u64,
     /// The number of records that were published to the dead-letter subject.
     pub dead_lettered: u64,
-    /// The number of records that were discarded without a dead letter.
+    /// The number of records that were discarded without a dead letter, or that the destination has lost.
+    /// The losses are an upper bound, because they can include the records of other writers.
     pub dropped: u64,
+    /// The number of times that the destination of a source connector can have lost an unknown number of
+    /// its last records, in a power loss or a repair.
+    #[serde(default)]
+    pub unknown_gaps: u64,
     /// The number of offsets that were removed from the input before they were read. It is an upper
     /// bound, because it includes records that do not match the filter.
     pub expired: u64,

@@ -420,6 +420,9 @@ pub struct PartitionContents {
     /// The ascending offsets whose records were lost in a repair or in a recovery from the object tier
     /// (ADR 122). They are listed only for [`StreamSelector::One`].
     pub lost: Vec<Range<u64>>,
+    /// How often the partition can have lost an unknown number of its last records, in a power loss or
+    /// in a repair. It is given only for [`StreamSelector::One`].
+    pub unknown_gaps: u64,
     /// The timestamp of the first record.
     pub first_timestamp_ms: Option<i64>,
     /// The timestamp of the last record.

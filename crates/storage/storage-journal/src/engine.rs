@@ -451,6 +451,10 @@ impl Engine for JournalEngine {
         self.read_state.state().excluded(log, range, limit)
     }
 
+    fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<storage::Op>, usize) {
+        self.read_state.state().power_loss_ops(boot_id)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.read_state.state().retention(log)
     }

@@ -199,8 +199,10 @@ fn write_directory(
     let quarantine = Quarantine::load(vfs.as_ref(), wall_ms)?;
     for (file, reason, lost) in &findings.0 {
         quarantine.record(file, reason, lost.clone(), wall_ms);
-        if let Some(lost) = lost.as_ref().filter(|lost| lost.is_certain) {
-            state.note_repair_loss(lost.log, lost.offsets.clone());
+        match lost {
+            Some(lost) if lost.is_certain => state.note_repair_loss(lost.log, lost.offsets.clone()),
+            Some(lost) => state.note_unknown_gap(lost.log),
+            None => {}
         }
     }
     let segments = wal.segments;

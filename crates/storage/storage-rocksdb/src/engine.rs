@@ -176,6 +176,10 @@ impl Engine for RocksDbEngine {
         self.shared.state().excluded(log, range, limit)
     }
 
+    fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<storage::Op>, usize) {
+        self.shared.state().power_loss_ops(boot_id)
+    }
+
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.shared.state().retention(log)
     }

@@ -29,6 +29,7 @@ pub use crate::statistics::{
     EngineStats, Health, HistogramSnapshot, IndexMemory, Metric, StoredBytes,
 };
 use crate::transaction::{BatchKind, Isolation, ProducerStatus};
+use crate::unknown_gaps::{self, GapRow};
 
 /// Identifies a log, the unit of ordering. The caller assigns ids and must not reuse the id of a
 /// dropped log.
@@ -859,6 +860,18 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     fn repair_losses(&self, log: LogId) -> Vec<Range<Offset>> {
         let row = self.get(crate::repair_losses::TABLE, &log.0.to_be_bytes());
         crate::repair_losses::decode(&row.unwrap_or_default())
+    }
+
+    /// Returns how often `log` can have lost an unknown number of its last records, in a power loss or
+    /// in a repair (ADR 122).
+    fn unknown_gaps(&self, log: LogId) -> u64 {
+        GapRow::decode(self.get(unknown_gaps::TABLE, &log.0.to_be_bytes())).gaps
+    }
+
+    /// Returns the write that adds a power loss before this start to [`Engine::unknown_gaps`], and the
+    /// number of affected logs. `boot_id` changes when the machine starts. Without it, every crash counts.
+    fn power_loss_ops(&self, _boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
+        (Vec::new(), 0)
     }
 
     /// Returns up to `limit` ascending ranges of the offsets in `range` whose records were deleted

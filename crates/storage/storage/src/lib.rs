@@ -39,6 +39,7 @@ mod statistics;
 pub mod suite;
 mod tenant;
 mod transaction;
+mod unknown_gaps;
 
 pub use blocking::{
     NonBlocking, allow_blocking, begin_remote_wait, limit_remote_wait, may_block, on_remote_wait,

@@ -135,6 +135,8 @@ pub struct State<P> {
     held_subjects: HashMap<LogId, u64>,
     /// The leased offsets that each memory log has skipped at this start, because of a crash.
     skipped_leases: HashMap<LogId, Range<Offset>>,
+    /// The `async` logs that have skipped a lease at this start, each with the end of that lease.
+    interrupted_logs: Vec<(LogId, Offset)>,
     dirty: Dirty,
     usage: MemoryUsage,
     /// The batches of memory logs.
@@ -169,6 +171,7 @@ impl<P: Location> State<P> {
             unresolved_logs: BTreeSet::new(),
             held_subjects: HashMap::new(),
             skipped_leases: HashMap::new(),
+            interrupted_logs: Vec::new(),
             dirty: Dirty::default(),
             usage: MemoryUsage::default(),
             volatile: <_>::default(),
@@ -733,6 +736,8 @@ impl<P: Location> State<P> {
             if log.row.lease > log.row.next {
                 if log.row.mode == WriteMode::Memory {
                     self.skipped_leases.insert(*id, log.row.next..log.row.lease);
+                } else if log.row.mode == WriteMode::Async {
+                    self.interrupted_logs.push((*id, log.row.lease));
                 }
                 log.row.next = log.row.lease;
                 log.row.status = RowStatus::OffsetGap;

@@ -281,6 +281,10 @@ impl Engine for TenantEngine {
         self.engine.repair_losses(self.log(log))
     }
 
+    fn unknown_gaps(&self, log: LogId) -> u64 {
+        self.engine.unknown_gaps(self.log(log))
+    }
+
     fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
         self.engine.deleted(self.log(log), range, limit)
     }

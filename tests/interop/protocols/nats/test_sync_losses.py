@@ -1,9 +1,13 @@
 """Records that are deleted before their copy, or lost in a repair, are counted (ADR 122)."""
 
 import contextlib
+import functools
 import shutil
+import subprocess
+import uuid
 
 import pytest
+from pika import BasicProperties
 from test_jetstream_sources import Streams
 from test_sync import await_site, numbers
 from test_sync_gaps import await_last, blocked_site, reconfigure, site_with_stream
@@ -105,7 +109,6 @@ def test_crash_of_a_site_is_one_unknown_gap_of_a_memory_stream(network):
     await_site(Api(hub), uploaded_records=1, unknown_gaps=1, seconds=60)
     await_alarm(hub, "sync_drops")
     site.stop()
-    let_time_pass(2, "the hub stores its list of sites")
     hub.kill_and_restart()
     await_site(Api(hub), state="offline", unknown_gaps=1)
 
@@ -138,6 +141,54 @@ def test_clean_restart_of_a_site_is_no_gap_of_a_memory_stream(network):
     for server in (hub, site):
         await_site(Api(server), uploaded_records=2, dropped_records=0, unknown_gaps=0)
         assert 'robust_alarm{alarm="sync_drops"} 1' not in server.http("/metrics")[1]
+
+
+def test_hub_lists_a_site_after_a_crash_that_follows_its_first_connection(network):
+    hub, site = network.hub(), network.site()
+    await_site(Api(hub), state="online")
+    site.kill()
+    hub.kill_and_restart()
+    await_site(Api(hub), state="offline")
+
+
+def reboot(server):
+    """Starts a stopped server with another boot id, which its later starts keep."""
+    if subprocess.run(["unshare", "-rm", "true"], check=False).returncode != 0:
+        pytest.skip("another boot id needs a mount namespace")
+    path = server.directory / "boot_id"
+    path.write_text(str(uuid.uuid4()))
+    script = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
+    server.launch = functools.partial(Server.launch, server, prefix=["unshare", "-rm", "sh", "-c", script, path])
+    server.start()
+
+
+@pytest.mark.parametrize("event", ["power loss", "crash", "clean reboot", "crash and clean reboot"])
+def test_only_a_power_loss_is_an_unknown_gap_of_an_async_stream(network, event):
+    site, gaps = site_with_stream(network, persist_mode="async"), int(event == "power loss")
+    Streams(site).add("copy", mirror={"name": "own"})
+    Streams(site).publish("store.a", "first")
+    for name in ("sync-up", "copy"):
+        await_last(site, name, "first")
+    if "crash" in event:
+        site.kill_and_restart()
+    if event == "power loss":
+        site.kill()
+    elif "clean" in event:
+        site.stop()
+    if event != "crash":
+        reboot(site)
+    hub = network.hub()
+    for count, payload in enumerate(("second", "after another crash"), 2):
+        Streams(site).publish("store.a", payload)
+        for server in (hub, site):
+            await_site(Api(server), uploaded_records=count, dropped_records=0, unknown_gaps=gaps, seconds=60)
+        if count == 2:
+            if gaps:
+                await_alarm(hub, "sync_drops")
+                wait_until(lambda: "stream copy has a gap" in site.log(), "the mirror logs the gap")
+            site.kill_and_restart()
+    for text in ("durability async have a gap", "stream sync-up has a gap", "stream copy has a gap"):
+        assert site.log().count(text) == gaps
 
 
 def test_crash_of_a_site_drops_the_waiting_records_of_a_memory_stream(network):
@@ -212,12 +263,17 @@ def test_return_to_an_earlier_filter_counts_no_uploaded_records_as_lost(network)
     await_site(Api(hub), uploaded_records=4, dropped_records=0, possibly_dropped_records=0)
 
 
-def lose(server, payload):
-    """Damages the last write of a payload in the WAL, and repairs the server."""
+def lose(server, payload, also=None, with_header=False):
+    """Damages the last write of a payload in the WAL and all writes of `also`, and repairs the server."""
     server.stop()
     files = [path for path in server.data.iterdir() if path.is_file() and path.suffix != ".damaged"]
     (path,) = [path for path in files if payload.encode() in path.read_bytes()]
     before, _, after = path.read_bytes().rpartition(payload.encode())
+    if also:
+        assert also in before
+        before = before.replace(also, bytes(len(also)))
+    if with_header:
+        before = before[: len(before) // 4096 * 4096].ljust(len(before), b"\0")
     path.write_bytes(before + bytes(len(payload)) + after)
     done = run_cli("storage", "repair", "--config", server.config, timeout=60)
     assert done.returncode == 0, done
@@ -303,7 +359,6 @@ def test_running_copiers_count_the_records_that_a_purge_gives_up(network, state)
     names = ("sites", "copy", "out", "in")
     wait_until(lambda: all(api.get(f"streams/{name}")["records"] == count for name in names), "all is copied", 30)
     wait_until(lambda: api.all("usage")[0]["local_bytes"] < 1 << 20, "the records are evicted", 30)
-    let_time_pass(2, "the hub stores its list of sites")
     hub.stop()
     if state == "offline":
         site.stop()
@@ -325,26 +380,69 @@ def test_running_copiers_count_the_records_that_a_purge_gives_up(network, state)
     await_alarm(hub, "sync_drops")
 
 
-@needs_repair
-@pytest.mark.parametrize("protocol", ["mqtt", "amqp"])
-def test_source_connector_counts_the_records_that_a_repair_has_lost(network, protocol):
+def run_source(network, protocol, streams, payloads, **destination):
+    """Returns a server whose source connector has stored some payloads one by one."""
     remote = network.leaf()
     with connect(remote.address("amqp")) as connection:
         connection.channel().queue_declare("prices", durable=True)
     url = "{}://{}:{}".format(protocol, *remote.address(protocol))
-    source = table("connector", name="c", type="source", url=url, from_="prices", to="in/{subject}")
-    server = network.hub(stream("in", partitions=1) + source)
+    server = network.hub(streams + table("connector", name="c", type="source", url=url, from_="prices", **destination))
+    with connect(server.address("amqp")) as connection:
+        connection.channel().queue_declare("local", durable=True)
     wait_for_status(server, "connectors/c", state="running")
     with connect(remote.address("amqp")) as connection, Client(remote.address("mqtt")) as publisher:
-        for count, payload in enumerate((b"first", b"a lost record", b"last"), 1):
+        for count, payload in enumerate(payloads, 1):
             if protocol == "amqp":
-                connection.channel().basic_publish("", "prices", payload)
+                connection.channel().basic_publish("", "prices", payload, BasicProperties(delivery_mode=2))
             else:
                 publisher.publish("prices", payload, 1)
             wait_for_status(server, "connectors/c", sent=count)
     remote.stop()
+    return server
+
+
+@needs_repair
+@pytest.mark.parametrize(
+    ("protocol", "destination"),
+    [
+        ("mqtt", {"to": "in/{subject}"}),
+        ("amqp", {"to": "in/{subject}"}),
+        ("mqtt", {"to": "other"}),
+        ("amqp", {"queue": "local"}),
+    ],
+    ids=["mqtt", "amqp", "default stream", "queue"],
+)
+def test_source_connector_counts_the_records_that_a_repair_has_lost(network, protocol, destination):
+    payloads = (b"first", b"a lost record", b"last")
+    server = run_source(network, protocol, stream("in", partitions=1), payloads, **destination)
     lose(server, "a lost record")
     wait_for_status(server, "connectors/c", dropped=1)
+
+
+@needs_repair
+def test_source_connector_counts_the_records_that_are_lost_with_its_marker(network):
+    server = run_source(network, "mqtt", stream("in", partitions=1), (b"a lost record", b"last"), to="in/{subject}")
+    lose(server, "a lost record", also=b"connector/c/destination")
+    wait_for_status(server, "connectors/c", dropped=1)
+
+
+def test_source_connector_counts_a_power_loss_of_an_async_stream(network):
+    streams = stream("in", partitions=1, durability="async")
+    server = run_source(network, "mqtt", streams, (b"first",), to="in/{subject}")
+    server.kill()
+    reboot(server)
+    wait_for_status(server, "connectors/c", dropped=0, unknown_gaps=1)
+    assert 'robust_connector_unknown_gaps_total{name="c"} 1' in server.http("/metrics")[1]
+
+
+@needs_repair
+def test_source_connector_counts_a_repair_that_cannot_find_the_end_of_its_stream(network):
+    server = run_source(network, "mqtt", stream("in", partitions=1), (b"first", b"a lost record"), to="in/{subject}")
+    Streams(server).add("later")
+    # A clean stop would store the end of the stream in the checkpoint.
+    server.kill()
+    lose(server, "a lost record", with_header=True)
+    wait_for_status(server, "connectors/c", dropped=0, unknown_gaps=1)
 
 
 @needs_repair

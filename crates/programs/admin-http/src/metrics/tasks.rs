@@ -33,7 +33,13 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt
         .map(|monitor| monitor.status());
     let (pipelines, connectors): (Vec<_>, Vec<_>) = all.partition(|one| one.remote.is_none());
     encode_kind(out, "pipeline", &pipelines)?;
-    encode_kind(out, "connector", &connectors)
+    encode_kind(out, "connector", &connectors)?;
+    let help = "Times that the destination of a source can have lost an unknown number of records.";
+    let mut family = out.counters("connector_unknown_gaps_total", help)?;
+    for status in &connectors {
+        family.sample(&labels(status), status.unknown_gaps)?;
+    }
+    Ok(())
 }
 
 fn labels(status: &StreamTaskStatus) -> [(&str, &str); 2] {

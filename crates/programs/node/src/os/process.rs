@@ -21,6 +21,11 @@ pub fn peak_bytes() -> u64 {
     status_bytes("VmHWM:")
 }
 
+/// Returns the id that the machine has until it starts again, unless a sandbox hides it.
+pub fn boot_id() -> Option<Vec<u8>> {
+    fs::read("/proc/sys/kernel/random/boot_id").ok().filter(|id| !id.is_empty())
+}
+
 fn status_bytes(name: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(name));

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use storage::memory::MemoryEngine;
+use storage::{Op, WriteBatch, WriteMode};
 use storage_journal::vfs::RealFs;
 use storage_journal::{JournalEngine, OnDamage, Options};
 
@@ -41,6 +42,34 @@ pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, EngineOpenError
             let engine = MemoryEngine::with_clock(clock_ms);
             Ok(Arc::new(engine.with_limit(limit.map_or(u64::MAX, |budget| budget / 2))))
         }
+    }
+}
+
+/// Logs and stores that `async` streams can have lost records, if the machine has stopped without a clean
+/// shutdown of the server. Call it before the first write. Blocks.
+pub fn note_power_loss(engine: &dyn storage::Engine) {
+    let (mut ops, partitions) =
+        engine.power_loss_ops(crate::os::process::boot_id().map(Into::into));
+    if partitions > 0 {
+        tracing::warn!(
+            "{partitions} partitions with the durability async have a gap of unknown size, because \
+             the machine can have stopped before their last records were synced; use the durability \
+             durable for streams that must survive a power loss"
+        );
+    }
+    if ops.is_empty() {
+        return;
+    }
+    ops.insert(0, Op::UseReserve);
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let write = WriteBatch { ops, mode: WriteMode::Durable };
+    engine.submit(write, Box::new(move |result| drop(sender.send(result.err()))));
+    // The server must start on a full disk, so that an operator can delete data.
+    if let Ok(Some(error)) = receiver.recv() {
+        tracing::error!(
+            "failed to store whether the machine has restarted: {error}; the count of unknown gaps \
+             can be wrong"
+        );
     }
 }
 

@@ -172,6 +172,9 @@ pub(super) struct Position {
     /// repeat an earlier count.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     pub(super) gaps: DropCounts,
+    /// The last value of [`Origin::unknown_gaps`].
+    #[serde(default)]
+    pub(super) origin_gaps: u64,
     /// For the buffer of a site, the records of `dropped` by epoch.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     pub(super) drops: DropCounts,

@@ -83,6 +83,8 @@ pub(super) struct Origin {
     pub(super) holes: u64,
     /// `true` for a local stream that loses its records at a restart.
     pub(super) is_in_memory: bool,
+    /// See [`broker_api::PartitionContents::unknown_gaps`].
+    pub(super) unknown_gaps: u64,
 }
 
 impl Origin {

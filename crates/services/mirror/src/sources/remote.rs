@@ -207,6 +207,7 @@ impl Reader for RemoteReader<'_> {
             is_work_queue: info["config"]["retention"] == "workqueue",
             holes: 0,
             is_in_memory: false,
+            unknown_gaps: info["unknown_gaps"].as_u64().unwrap_or(0),
             history,
             is_selected_whole: self.0.source.filters.is_empty(),
             needs_acks,

@@ -102,6 +102,8 @@ pub(super) struct Writer<'a> {
     pub(super) gaps: Gaps,
     /// The former filters of a site, each with the offset below which the buffer has got its records.
     former: Vec<(Filter, u64)>,
+    /// The highest [`Position::origin_gaps`] of these filters.
+    former_gaps: Option<u64>,
     /// The names of the stored consumers that the sources with these filters can have left.
     pub(super) former_consumers: Vec<String>,
 }
@@ -121,7 +123,9 @@ impl<'a> Writer<'a> {
             stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
         }
         let (gaps, former, former_consumers) = (Gaps::default(), Vec::new(), Vec::new());
-        let writer = Self { plan, state, client, stored, gaps, former, former_consumers };
+        let former_gaps = None;
+        let writer =
+            Self { plan, state, client, stored, gaps, former, former_gaps, former_consumers };
         writer.report_position(0);
         Ok(writer)
     }
@@ -186,6 +190,7 @@ impl<'a> Writer<'a> {
             drops.merge(&position.drops);
             if position.origin == origin.identity {
                 let end = position.copied.common_end(&origin.history);
+                self.former_gaps = self.former_gaps.max(Some(position.origin_gaps));
                 self.former_consumers.push(self.plan.stored_consumer(&former));
                 self.former.extend(former.filters.into_iter().map(|filter| (filter, end)));
             }
@@ -258,7 +263,15 @@ impl<'a> Writer<'a> {
                 range.end == history.end || history.epochs.iter().any(|epoch| epoch.1 == range.end)
             };
             has_unknown_gap = self.note_excluded(unseen).await?.iter().any(is_lease);
-            position.gaps.add(plan.key_of(Some(now_ms().cast_unsigned())), has_unknown_gap.into());
+        }
+        // The origin counts its other gaps itself. Those before the first read are not losses.
+        let own_gaps = is_known.then_some(position.origin_gaps).or(is_replaced.then_some(0));
+        let counted_gaps = own_gaps.max(self.former_gaps).unwrap_or(origin.unknown_gaps);
+        let new_gaps = origin.unknown_gaps.saturating_sub(counted_gaps);
+        position.origin_gaps = origin.unknown_gaps;
+        if plan.is_upload() {
+            let key = plan.key_of(Some(now_ms().cast_unsigned()));
+            position.gaps.add(key, new_gaps.saturating_add(has_unknown_gap.into()));
         }
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);
@@ -273,6 +286,12 @@ impl<'a> Writer<'a> {
             tracing::warn!(
                 "{plan} has a gap of unknown size, because a crash has erased its origin in memory \
                  with any records that were not copied yet; store that stream on the disk"
+            );
+        }
+        if new_gaps > 0 {
+            tracing::warn!(
+                "{plan} has a gap of unknown size, because its origin can have lost its last records \
+                 in a power loss or a repair"
             );
         }
         Ok(())

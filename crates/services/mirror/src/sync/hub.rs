@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
@@ -55,8 +54,6 @@ const SITE_BYTES: usize = 1 << 10;
 /// which more are kept. If several servers use one name by mistake, all upload each record once.
 const INSTALLATIONS_MIN: usize = 4;
 const INSTALLATIONS_BYTES_MAX: usize = 8 << 10;
-/// The time for which changes of the list of names are collected before it is stored.
-const INDEX_DELAY: Duration = Duration::from_secs(1);
 
 const WRONG_STREAM: RequestError = RequestError::Stream(StreamViolation::WrongStream);
 
@@ -147,6 +144,8 @@ struct ListedSite {
     summary: SiteCheckpoint,
     /// The number of open links on which the site has attached.
     links: usize,
+    /// `false` until the hub has tried to store the name.
+    is_indexed: bool,
     error: Option<String>,
     /// The recent server processes that have used the name. The last has used it most recently.
     processes: Vec<u32>,
@@ -178,8 +177,6 @@ impl ListedSite {
 #[derive(Debug, Default)]
 struct Directory {
     sites: Mutex<BTreeMap<String, ListedSite>>,
-    /// Whether a task is about to store the names.
-    is_index_due: Mutex<bool>,
     /// Held while the names are being stored.
     storing: tokio::sync::Mutex<()>,
 }
@@ -315,6 +312,7 @@ impl Hub {
         let client = &tenant.client;
         Location::read(client, site).await?.delete(&target_of(client, site).await?).await?;
         lock(&tenant.directory.sites).remove(site);
+        let _storing = tenant.directory.storing.lock().await;
         Ok(store_index(client, &tenant.directory).await?)
     }
 
@@ -363,6 +361,7 @@ impl Hub {
             ListedSite {
                 summary,
                 links: 0,
+                is_indexed: !is_new,
                 error: None,
                 processes: Vec::new(),
                 duplicated_at: None,
@@ -371,10 +370,6 @@ impl Hub {
                 _memory: memory,
             },
         );
-        if is_new && !std::mem::replace(&mut *lock(&tenant.directory.is_index_due), true) {
-            let (name, directory) = (tenant.name.clone(), tenant.directory.clone());
-            self.context.spawn(store_index_later(self.context.clone(), name, directory));
-        }
         Ok(())
     }
 
@@ -403,6 +398,7 @@ impl Hub {
             busy = listed.busy.clone();
         });
         let guard = busy.lock().await;
+        Box::pin(tenant.index(&site)).await;
         let progress = match operation {
             Operation::Attach {} | Operation::Download { .. } => {
                 let Tenant { directory, client, .. } = tenant;
@@ -561,14 +557,32 @@ impl Tenant {
         }
     }
 
+    /// Stores the name of a new site. The sites that arrive during one write share the next one.
+    async fn index(&self, site: &str) {
+        let is_due = || lock(&self.directory.sites).get(site).is_some_and(|own| !own.is_indexed);
+        if !is_due() {
+            return;
+        }
+        let _storing = self.directory.storing.lock().await;
+        if is_due()
+            && let Err(error) = store_index(&self.client, &self.directory).await
+        {
+            // The next new site causes another attempt.
+            lock(&self.directory.sites).values_mut().for_each(|listed| listed.is_indexed = true);
+            tracing::warn!(
+                "failed to store the list of sites, so a restart can omit some: {error}"
+            );
+        }
+    }
+
     /// Raises the alarm if the number of gaps of unknown size has grown.
     fn note_gaps(&self, site: &str, before: u64, after: u64) {
         if after > before {
             self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
             if WARNINGS.admit(now_ms()).is_some() {
                 tracing::warn!(
-                    "site {site} has a gap of unknown size, because a crash has erased a stream in \
-                     memory with any records that were not in its buffer yet"
+                    "site {site} has a gap of unknown size, because a crash, a power loss or a \
+                     repair can have lost records before their upload; its log names the stream"
                 );
             }
         }
@@ -783,21 +797,15 @@ async fn read_index(client: &LocalClient) -> Result<Stored<Vec<String>>, CopyErr
     Stored::read(client, default_partition(), "sync/sites".into()).await
 }
 
+/// Stores the names. The caller holds [`Directory::storing`].
 async fn store_index(client: &LocalClient, directory: &Directory) -> Result<(), CopyError> {
-    let _storing = directory.storing.lock().await;
     let mut index = read_index(client).await?;
-    let names = lock(&directory.sites).keys().cloned().collect();
-    index.save(client, names).await
-}
-
-/// Stores the names after a delay, so that the arrival of many sites causes few writes.
-async fn store_index_later(context: ServiceContext, tenant: Arc<str>, directory: Arc<Directory>) {
-    tokio::time::sleep(INDEX_DELAY).await;
-    *lock(&directory.is_index_due) = false;
-    let Some(client) = context.connect_privileged(&tenant, SYNC_SERVICE) else { return };
-    if let Err(error) = store_index(&client, &directory).await {
-        tracing::warn!("failed to store the list of sites, so a restart can omit some: {error}");
+    let names: Vec<String> = lock(&directory.sites).keys().cloned().collect();
+    index.save(client, names.clone()).await?;
+    for (name, listed) in lock(&directory.sites).iter_mut() {
+        listed.is_indexed |= names.binary_search(name).is_ok();
     }
+    Ok(())
 }
 
 fn summary_of(checkpoint: &SiteCheckpoint) -> SiteCheckpoint {

@@ -487,6 +487,9 @@ impl Uploader {
                 self.totals.unknown_gaps.merge(&drops.unknown_gaps);
             }
         }
+        // A repair can leave a gap of unknown size in the buffer itself.
+        let own_gaps = (buffer.created_ms.cast_unsigned(), buffer.contents.unknown_gaps);
+        self.totals.unknown_gaps.merge(&DropCounts(vec![own_gaps]));
         let rejected = self.context.take_sync_rejections();
         if rejected > 0 && WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use broker_api::{
-    Checkpoint, CopyOrigin, NewRecord, PartitionRef, ReadCheckpoint, Reply, Request, RequestError,
-    StreamRef, WriteRecords, WriteRequest, WriteTarget,
+    Checkpoint, CopyOrigin, NewRecord, PartitionContents, PartitionRef, ReadCheckpoint, Reply,
+    Request, RequestError, StreamRef, WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -106,9 +106,24 @@ impl CheckpointSlot {
         &self,
         client: &LocalClient,
     ) -> Result<LostCopies, RequestError> {
+        self.count_losses(client, self.exists()).await
+    }
+
+    /// Like [`Self::count_lost_copies`], for a task whose position is elsewhere. Unless it
+    /// `can_have_written` to the partition, the losses are only noted as those of others.
+    ///
+    /// # Errors
+    ///
+    /// Returns the broker's error.
+    pub async fn count_losses(
+        &self,
+        client: &LocalClient,
+        can_have_written: bool,
+    ) -> Result<LostCopies, RequestError> {
         let PartitionRef { stream, partition } = self.partition.clone();
-        let lost = calls::inspect_partition(client, stream, partition).await?.contents.lost;
-        if lost.is_empty() {
+        let PartitionContents { lost, unknown_gaps, .. } =
+            calls::inspect_partition(client, stream, partition).await?.contents;
+        if lost.is_empty() && unknown_gaps == 0 {
             return Ok(LostCopies::default());
         }
         let key = [&b"lost/"[..], &self.key[..]].concat().into();
@@ -117,12 +132,13 @@ impl CheckpointSlot {
             value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
         let mut count = LostCopies::default();
         // A task that begins after a loss has not written the lost records.
-        if self.exists() {
+        if can_have_written {
             let new = ranges::subtract(&lost, &before.offsets);
             count.new = new.iter().map(|range| range.end - range.start).sum();
             count.total = before.records + count.new;
+            count.new_gaps = unknown_gaps.saturating_sub(before.unknown_gaps);
         }
-        let after = CountedLosses { offsets: lost, records: count.total };
+        let after = CountedLosses { offsets: lost, records: count.total, unknown_gaps };
         if after != before {
             slot.write(client, None, Vec::new(), encode_position(&after).ok()).await?;
         }
@@ -137,6 +153,9 @@ pub struct LostCopies {
     pub new: u64,
     /// The number of records since the checkpoint was created.
     pub total: u64,
+    /// The number of gaps of unknown size that no earlier call has counted. A task whose position is in
+    /// the partition loses it with the last records, and writes them again.
+    pub new_gaps: u64,
 }
 
 /// The losses of a partition that a task has counted. Only a partition with losses has this checkpoint.
@@ -145,6 +164,8 @@ struct CountedLosses {
     /// The ascending offsets that are counted. A later repair can lose lower ones.
     offsets: Vec<Range<u64>>,
     records: u64,
+    #[serde(default)]
+    unknown_gaps: u64,
 }
 
 /// A new position, and the records that are stored atomically with it in the checkpoint's partition.

@@ -98,9 +98,22 @@ impl TaskMonitor {
     ) -> Result<(), TaskError> {
         let lost = slot.count_lost_copies(client).await;
         let lost = lost.map_err(|error| TaskError::failed("examine the output stream", error))?;
-        let lost = usize::try_from(lost.new).unwrap_or(usize::MAX);
-        self.count_dropped(lost, "its output stream has lost them in a repair or a recovery");
+        self.count_lost(lost.new, 0);
         Ok(())
+    }
+
+    /// Counts and logs the records that the output has lost, and its gaps of unknown size.
+    pub fn count_lost(&self, records: u64, unknown_gaps: u64) {
+        let records = usize::try_from(records).unwrap_or(usize::MAX);
+        self.count_dropped(records, "its output has lost them in a repair or a recovery");
+        self.update(|status| status.unknown_gaps += unknown_gaps);
+        if unknown_gaps > 0 {
+            tracing::warn!(
+                "{} has a gap of unknown size, because its output can have lost its last records in \
+                 a power loss or a repair",
+                self.label
+            );
+        }
     }
 
     /// Logs that the task reads an origin again, because that was restored or created again.

@@ -4,10 +4,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::log::RowStatus;
 use super::memory_usage::EntryKind;
 use super::{Extent, Location, RowKey, State};
 use crate::engine::{LogId, Offset, Op};
+use crate::unknown_gaps::{self, BOOT_KEY, GapRow};
 use crate::{ranges, repair_losses};
 
 impl<P: Location> State<P> {
@@ -38,6 +41,36 @@ impl<P: Location> State<P> {
             let row = repair_losses::add(&self.get(table, &key).unwrap_or_default(), offsets);
             self.apply_row(table, &key, Some(&row));
         }
+    }
+
+    /// Notes that a log can have lost its last records, for
+    /// [`Engine::unknown_gaps`](crate::Engine::unknown_gaps). Only the next checkpoint makes this durable.
+    pub fn note_unknown_gap(&mut self, id: LogId) {
+        if self.existing(id).is_some() {
+            let (table, key) = (unknown_gaps::TABLE, id.0.to_be_bytes());
+            let row = GapRow::decode(self.get(table, &key));
+            self.apply_row(table, &key, Some(&GapRow { gaps: row.gaps + 1, ..row }.encode()));
+        }
+    }
+
+    /// See [`Engine::power_loss_ops`](crate::Engine::power_loss_ops).
+    pub fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
+        let (table, mut ops) = (unknown_gaps::TABLE, Vec::new());
+        let last_boot_id = self.get(table, &BOOT_KEY);
+        // The page cache outlives the process, so a crash of that alone loses nothing.
+        let has_rebooted = boot_id.is_none() || boot_id != last_boot_id;
+        for &(log, lease_end) in &self.interrupted_logs {
+            let key = Bytes::copy_from_slice(&log.0.to_be_bytes());
+            let row = GapRow::decode(self.get(table, &key));
+            if row.lease_end != lease_end && self.existing(log).is_some() {
+                let value = GapRow { gaps: row.gaps + u64::from(has_rebooted), lease_end }.encode();
+                ops.push(Op::Put { table, key, value });
+            }
+        }
+        let logs = if has_rebooted { ops.len() } else { 0 };
+        let new_boot_id = boot_id.filter(|_| has_rebooted);
+        ops.extend(new_boot_id.map(|value| Op::Put { table, key: BOOT_KEY, value }));
+        (ops, logs)
     }
 
     /// Returns the write with which all replicas give up lost records. No operation takes a record

@@ -40,6 +40,7 @@ const CONNECTORS: &[Column] = &[
     count("dead_lettered"),
     count("dropped"),
     count("expired"),
+    count("unknown_gaps"),
     text("error").wide(),
 ];
 

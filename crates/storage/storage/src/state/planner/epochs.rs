@@ -8,7 +8,7 @@ use super::Planner;
 use crate::engine::LogId;
 use crate::state::Location;
 use crate::state::mutation::Mutation;
-use crate::{epochs, repair_losses};
+use crate::{epochs, repair_losses, unknown_gaps};
 
 impl<P: Location> Planner<'_, P> {
     /// Makes the planner record epochs. The seed must be random, and the same for all groups until
@@ -36,10 +36,12 @@ impl<P: Location> Planner<'_, P> {
         if is_planned || self.stored_epochs(log).is_some() {
             self.set_epochs(log, None);
         }
-        let (table, key) = (repair_losses::TABLE, log.0.to_be_bytes());
-        if self.state.get(table, &key).is_some() {
-            let key = Bytes::copy_from_slice(&key);
-            self.push_mutation(Mutation::Row { table: Cow::Borrowed(table), key, value: None });
+        let key = log.0.to_be_bytes();
+        for table in [repair_losses::TABLE, unknown_gaps::TABLE] {
+            if self.state.get(table, &key).is_some() {
+                let key = Bytes::copy_from_slice(&key);
+                self.push_mutation(Mutation::Row { table: Cow::Borrowed(table), key, value: None });
+            }
         }
     }
 

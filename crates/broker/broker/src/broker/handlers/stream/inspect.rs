@@ -138,6 +138,7 @@ impl ReadHandler<'_> {
                         // The epochs are read after the bounds, so that they cover all offsets below the end.
                         details.contents.epochs = cx.engine().epochs(log);
                         details.contents.lost = cx.engine().repair_losses(log);
+                        details.contents.unknown_gaps = cx.engine().unknown_gaps(log);
                     }
                 }
             }
@@ -152,6 +153,7 @@ impl ReadHandler<'_> {
                     if is_one {
                         details.contents.epochs = engine.epochs(log);
                         details.contents.lost = engine.repair_losses(log);
+                        details.contents.unknown_gaps = engine.unknown_gaps(log);
                     }
                     filled.or_else(
                         |error| if error == ReadError::NoLog { Ok(()) } else { Err(error) },

@@ -1,0 +1,124 @@
+//! Counts the records that the destination of a source has lost (ADR 122).
+//!
+//! Damage can destroy the marker of a partition together with the first records. Once a source has stored
+//! its [`Registration`], it therefore counts the losses of every stream that captures some of its subjects,
+//! or those of the spool if it writes to a queue. The count is an upper bound.
+
+use broker_api::{PartitionRef, RequestError, StreamRef, StreamSelector};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use service::task::{
+    CheckpointSlot, SubjectTemplate, TaskError, TaskMonitor, default_partition, encode_position,
+};
+use service::{LocalClient, ServiceContext, calls};
+
+use crate::connector_client::{commit_failed, read_checkpoint};
+
+/// The checkpoint that shows that a source has run. The losses before it are not those of the source.
+#[derive(Debug, PartialEq, Eq, Deserialize, Serialize)]
+struct Registration {
+    /// The configured destination.
+    to: String,
+    /// For a queue, the last value of [`ServiceContext::spool_losses`].
+    spool: Option<(u64, u64)>,
+}
+
+/// Returns the key of the checkpoint that a source has in each partition of the streams that it writes.
+pub(crate) fn marker_key(connector: &str) -> Bytes {
+    format!("connector/{connector}/destination").into()
+}
+
+/// Counts the losses since the last call. `to` is `None` for a source that writes to a queue.
+pub(crate) async fn count(
+    context: &ServiceContext,
+    client: LocalClient,
+    monitor: &TaskMonitor,
+    to: Option<&SubjectTemplate>,
+) -> Result<(), TaskError> {
+    let status = monitor.status();
+    let key = format!("connector/{}/losses", status.name);
+    let (mut slot, stored) = read_checkpoint(&client, key).await?;
+    let before = stored.and_then(|value| serde_json::from_slice::<Registration>(&value).ok());
+    let before = before.filter(|before| before.to == status.to);
+    let mut now = Registration { to: status.to, spool: None };
+    if let Some(to) = to {
+        let counter = Counter { client: &client, monitor, key: marker_key(&status.name) };
+        let counted = counter.count_streams(to, before.is_some()).await;
+        counted.map_err(|error| TaskError::failed("examine the local streams", error))?;
+    } else {
+        now.spool = context.spool_losses(&status.tenant);
+    }
+    if before.as_ref() != Some(&now) {
+        let value = Some(encode_position(&now)?);
+        slot.write(&client, None, Vec::new(), value).await.map_err(commit_failed)?;
+    }
+    if let Some((old, new)) = before.and_then(|before| before.spool).zip(now.spool) {
+        monitor.count_lost(new.0.saturating_sub(old.0), new.1.saturating_sub(old.1));
+    }
+    Ok(())
+}
+
+/// Counts the losses of the streams of one source.
+struct Counter<'a> {
+    client: &'a LocalClient,
+    monitor: &'a TaskMonitor,
+    /// See [`marker_key`].
+    key: Bytes,
+}
+
+impl Counter<'_> {
+    /// Counts in the default stream, and in all streams that capture some subjects of `to`. A partition
+    /// that fails does not hide the losses of the others.
+    async fn count_streams(&self, to: &SubjectTemplate, has_run: bool) -> Result<(), RequestError> {
+        let (mut skip, mut result) = (0, self.count_default_stream(to, has_run).await);
+        loop {
+            let overlapping = to.covering_filter();
+            let selector = StreamSelector::Page { overlapping, skip, limit: 1_024 };
+            let page = calls::inspect(self.client, selector).await?;
+            for details in &page.partitions {
+                let stream = StreamRef::Name(details.declaration.name.clone());
+                let partition = PartitionRef { stream, partition: details.partition };
+                result = result.and(self.count_partition(partition, has_run).await);
+            }
+            skip += page.partitions.len() as u64;
+            if page.partitions.is_empty() || skip >= page.total {
+                return result;
+            }
+        }
+    }
+
+    /// Counts in the default stream if it has a marker, or if no other stream captures a sample subject.
+    async fn count_default_stream(
+        &self,
+        to: &SubjectTemplate,
+        has_run: bool,
+    ) -> Result<(), RequestError> {
+        let is_target = match to.render("_", "_") {
+            Ok(sample) => {
+                let target = calls::target_partition(self.client, sample).await;
+                target.is_ok_and(|target| target.is_default)
+            }
+            Err(_) => false,
+        };
+        let stream = default_partition().stream;
+        let details = calls::inspect_partition(self.client, stream.clone(), 0).await?;
+        for partition in 0..details.declaration.partitions {
+            let partition = PartitionRef { stream: stream.clone(), partition };
+            self.count_partition(partition, has_run && is_target).await?;
+        }
+        Ok(())
+    }
+
+    /// Counts in a partition if it has a marker, or if the source `can_have_written` to it nevertheless.
+    async fn count_partition(
+        &self,
+        partition: PartitionRef,
+        can_have_written: bool,
+    ) -> Result<(), RequestError> {
+        tokio::task::consume_budget().await;
+        let (marker, _) = CheckpointSlot::read(self.client, partition, self.key.clone()).await?;
+        let lost = marker.count_losses(self.client, can_have_written || marker.exists()).await?;
+        self.monitor.count_lost(lost.new, lost.new_gaps);
+        Ok(())
+    }
+}
