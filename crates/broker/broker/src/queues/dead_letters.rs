@@ -525,8 +525,6 @@ impl Queues {
     ) {
         self.dead_letters.in_flight.remove(&dead.number);
         self.dead_letters.in_flight_bytes -= bytes;
-        // The write has freed a place in the engine's queue, and has ended its reservation.
-        self.dead_letters.paused_until = None;
         self.retry_dead_letters(cx);
     }
 

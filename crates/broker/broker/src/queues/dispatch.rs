@@ -13,7 +13,7 @@ use super::clients::UnackedDelivery;
 use super::entry::{OVERFLOW_MARK, QueueEntry, load_entry};
 use super::expiry::EXPIRE_MAX;
 use super::load::LOAD_ENTRIES_MAX;
-use super::room::{QueueGrowth, Reservation};
+use super::room::Reservation;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
 use crate::context::ids::QueueId;
@@ -181,14 +181,9 @@ impl Queues {
         let Some(queue) = self.map.get(&id) else { return PushResult::NoQueue };
         let options = queue.declaration.options();
         let dead_letters = options.overflow == Overflow::RejectPublishDlx;
-        let added = QueueGrowth { messages: 1, payload_bytes: entry.bytes(), transient_bytes: 0 };
-        let rejected = match entry.is_admitted {
-            // A queue that dead-letters the excess gives reservations beyond its limit.
-            true => {
-                dead_letters && options.dead_letter.is_some() && queue.would_reject(entry.bytes())
-            }
-            false => options.overflow != Overflow::DropHead && queue.would_exceed(added),
-        };
+        // An admitted message exceeds the limit only if the alternative is to lose it.
+        let can_reject = !entry.is_admitted || (dead_letters && options.dead_letter.is_some());
+        let rejected = can_reject && queue.would_reject(entry.bytes());
         let ttl = options.message_ttl_ms;
         if !self.charge(id, &entry) {
             add(&cx.counters().dropped, 1);

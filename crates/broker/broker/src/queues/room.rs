@@ -1,8 +1,8 @@
 //! Reserves room in queues for messages that cannot be rejected once their write is submitted.
 //!
 //! These are the messages of a transaction, delayed messages and at-least-once dead letters (ADR 104).
-//! Such a message counts towards the limits of its queues from its reservation on, and deleting a
-//! queue counts it among the deleted messages.
+//! A reservation counts towards the memory of a queue, and towards its length for other reservations.
+//! Deleting a queue counts the reserved messages among the deleted ones.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -17,9 +17,9 @@ use crate::context::ids::QueueId;
 /// The messages that are about to enter a queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct QueueGrowth {
-    pub(super) messages: u64,
-    pub(super) payload_bytes: u64,
-    pub(super) transient_bytes: u64,
+    messages: u64,
+    payload_bytes: u64,
+    transient_bytes: u64,
 }
 
 impl QueueGrowth {
@@ -49,7 +49,7 @@ pub(super) struct ReservedRoom {
 }
 
 impl ReservedRoom {
-    pub(super) fn get(&self) -> QueueGrowth {
+    fn get(&self) -> QueueGrowth {
         QueueGrowth {
             messages: self.messages.load(Relaxed),
             payload_bytes: self.payload_bytes.load(Relaxed),
@@ -82,7 +82,7 @@ impl Drop for Reservation {
 }
 
 impl Queue {
-    pub(super) fn reserved(&self) -> QueueGrowth {
+    fn reserved(&self) -> QueueGrowth {
         self.reserved.as_deref().map(ReservedRoom::get).unwrap_or_default()
     }
 
@@ -92,8 +92,11 @@ impl Queue {
     }
 
     /// Returns `true` if the queue would be over a length limit with its reservations and `added`.
-    pub(super) fn would_exceed(&self, mut added: QueueGrowth) -> bool {
-        added += self.reserved();
+    fn would_exceed(&self, mut added: QueueGrowth) -> bool {
+        // Consumers that have emptied the queue will probably take the reserved messages at once.
+        if self.backlog.ready() > 0 || self.consumers() == 0 {
+            added += self.reserved();
+        }
         let messages = self.len() as u64 + added.messages;
         self.is_over_without_awaited(messages, self.ready_bytes() + added.payload_bytes)
     }
@@ -137,25 +140,18 @@ impl Queues {
         Ok(())
     }
 
-    /// Returns `true` if messages with a reservation are on their way to a queue.
-    pub(crate) fn has_incoming(&self, id: QueueId) -> bool {
-        self.get(id).is_some_and(|queue| queue.incoming() > 0)
-    }
-
-    /// Reserves the room that [`Self::check_growth`] has found, under the same lock.
+    /// Adds the room that [`Self::check_growth`] has found under the same lock to a reservation.
     pub(crate) fn reserve_room(
         &mut self,
+        reservation: &mut Reservation,
         growth: impl IntoIterator<Item = (QueueId, QueueGrowth)>,
-    ) -> Box<Reservation> {
-        let (mut reservation, mut total) = (Box::<Reservation>::default(), QueueGrowth::default());
+    ) {
         for (id, added) in growth {
             let Some(queue) = self.map.get_mut(&id) else { continue };
             reservation.add(queue.reserved.get_or_insert_default(), added);
-            total += added;
+            if added.transient_bytes > 0 {
+                reservation.add(&self.reserved, added);
+            }
         }
-        if total.transient_bytes > 0 {
-            reservation.add(&self.reserved, total);
-        }
-        reservation
     }
 }

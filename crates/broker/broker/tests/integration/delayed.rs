@@ -13,7 +13,7 @@ use model::record::{Address, DeliveryGuarantee, Exchange};
 use model::subject::Subject;
 
 use crate::harness::faulty_engine::FaultyEngine;
-use crate::harness::queues::{binding, create_queue, drain, exchange};
+use crate::harness::queues::{binding, create_queue, drain, exchange, queue};
 use crate::harness::{TestBroker, TestConfig, conn, memory, message, payload, subscription};
 use crate::publish::name;
 use crate::retention::{declare, visible};
@@ -215,6 +215,44 @@ fn due_messages_wait_for_full_queue_and_are_counted_without_one() {
     broker.request(conn(1), QueueRequest::Unbind(bound()));
     broker.advance(2 * SECOND);
     assert_eq!((broker.stats().delayed_messages, broker.stats().delayed_messages_dropped), (0, 1));
+}
+
+#[test]
+fn burst_of_due_messages_is_not_delayed_by_one_small_queue() {
+    let mut broker = TestBroker::new();
+    let overflow = Overflow::RejectPublish;
+    let options = QueueOptions { max_messages: Some(2), overflow, ..QueueOptions::default() };
+    for (name, options) in [("small", options), ("large", QueueOptions::default())] {
+        create_queue(&mut broker, name, options);
+        let bound = binding(Exchange::SHARED, name, subscription(1, "a", false).filter);
+        broker.request(conn(1), QueueRequest::Bind(bound));
+    }
+    for body in ["1", "2", "3", "4"] {
+        let publish = message("a", body, DeliveryGuarantee::AtLeastOnce);
+        broker.request(conn(1), Request::Publish(Publish { delay_ms: 1, ..publish }));
+    }
+    broker.advance(SECOND / 10);
+    assert_eq!(drain(&mut broker, "large"), ["1", "2", "3", "4"]);
+    assert_eq!(drain(&mut broker, "small"), ["1", "2"]);
+    assert_eq!(broker.stats().delayed_messages_dropped, 2);
+}
+
+#[test]
+fn due_message_for_many_queues_stays_within_the_memory_for_transient_messages() {
+    let budget = Arc::new(MemoryBudget::new(2_000_000));
+    let mut broker =
+        TestBroker::with(Arc::new(memory()), TestConfig { budget, ..TestConfig::default() });
+    let names = ["q0", "q1", "q2", "q3", "q4", "q5", "q6", "q7"];
+    for name in names {
+        broker.request(conn(1), QueueRequest::Declare(Declare::Queue(queue(name, false))));
+        let bound = binding(Exchange::SHARED, name, subscription(1, "a", false).filter);
+        broker.request(conn(1), QueueRequest::Bind(bound));
+    }
+    let publish = message("a", &"x".repeat(200_000), DeliveryGuarantee::AtLeastOnce);
+    broker.request(conn(1), Request::Publish(Publish { delay_ms: 1, ..publish }));
+    broker.advance(SECOND);
+    let copies: usize = names.into_iter().map(|name| drain(&mut broker, name).len()).sum();
+    assert!((1..5).contains(&copies), "{copies} queues have the message");
 }
 
 #[test]

@@ -34,7 +34,7 @@ use crate::publish::reorder::Publisher;
 use crate::publish::write::WriteEffect;
 use crate::queues::dispatch::QueueTargets;
 use crate::queues::push_settles;
-use crate::queues::room::QueueGrowth;
+use crate::queues::room::{QueueGrowth, Reservation};
 use crate::request_context::RequestContext;
 use crate::routing::router::count_receivers;
 
@@ -154,7 +154,9 @@ impl BrokerHandle {
         let mut state = self.broker.lock();
         state.queues.check_growth(&plan.growth(), false)?;
         for publish in plan.write.publishes() {
-            publish.reservation = Some(state.queues.reserve_room(publish.growth()));
+            let mut reservation = Box::<Reservation>::default();
+            state.queues.reserve_room(&mut reservation, publish.growth());
+            publish.reservation = Some(reservation);
         }
         if delayed.len() > 1 {
             state.scheduler.check_space(cx, delayed.iter().map(|it| it.record.size()).sum())?;

@@ -18,6 +18,7 @@ use crate::broker::handlers::queue::dead_letter::{extra_addresses_of, routing_he
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::publish::pending::PublishOptions;
+use crate::queues::room::Reservation;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::router::count_receivers;
@@ -111,19 +112,19 @@ impl BrokerHandle {
             RouteOutcome::Live { message, route, chained_routes } => {
                 self.deliver_unstored(cx, &message, &route, &chained_routes);
             }
-            RouteOutcome::Persist(routed, options) if reaches_nothing(&routed) => {
-                if routed.targets.rejected && !routed.targets.can_fit_later {
-                    let reason = "it alone exceeds the length limits of its queues";
-                    return drop_due(cx, &routed.message.address, options.due, &reason);
-                }
-                let rejection = match routed.targets.rejected {
-                    true => RequestError::Limit("messages per queue"),
-                    false => RequestError::Unmatched,
-                };
-                self.reject_due(cx, &routed.message, options, &rejection);
-            }
             RouteOutcome::Persist(mut routed, options) => {
-                if let Err(rejection) = self.reserve_queues(&mut routed) {
+                let shortage = self.reserve_queues(&mut routed);
+                if reaches_nothing(&routed) {
+                    let rejection = match (routed.targets.rejected, routed.targets.can_fit_later) {
+                        (false, _) => RequestError::Unmatched,
+                        (true, true) => {
+                            shortage.unwrap_or(RequestError::Limit("messages per queue"))
+                        }
+                        (true, false) => {
+                            let reason = "it alone exceeds the length limits of its queues";
+                            return drop_due(cx, &routed.message.address, options.due, &reason);
+                        }
+                    };
                     return self.reject_due(cx, &routed.message, options, &rejection);
                 }
                 // A retry would repeat the message for its other receivers.
@@ -140,25 +141,24 @@ impl BrokerHandle {
     /// Reserves room for a message, whose publisher cannot be told that a queue has become full.
     ///
     /// One full queue must not keep the message from its other receivers, so that queue is left out.
-    /// The message waits instead if earlier ones, which may soon be consumed, have reserved the room.
-    fn reserve_queues(&self, routed: &mut RoutedPublish) -> Result<(), RequestError> {
+    /// The result names the limit that it has reached.
+    fn reserve_queues(&self, routed: &mut RoutedPublish) -> Option<RequestError> {
         let queues = &mut self.broker.lock().queues;
-        let (mut fitting, mut rejection) = (Vec::new(), None);
+        let mut reservation = Box::<Reservation>::default();
+        let (mut fitting, mut shortage) = (Vec::new(), None);
         for (target, added) in routed.targets.accepted.iter().zip(routed.growth()) {
-            match queues.check_growth(&[added], true) {
-                Ok(()) => fitting.push(*target),
-                Err(error) if queues.has_incoming(target.queue) => return Err(error),
-                Err(error) => rejection = Some(error),
+            if let Err(error) = queues.check_growth(&[added], true) {
+                shortage = Some(error);
+            } else {
+                queues.reserve_room(&mut reservation, [added]);
+                fitting.push(*target);
             }
         }
-        if let Some(error) = rejection {
-            if fitting.is_empty() && routed.is_only_for_queues() {
-                return Err(error);
-            }
-            (routed.targets.accepted, routed.targets.rejected) = (fitting, true);
-        }
-        routed.targets.reservation = Some(queues.reserve_room(routed.growth()));
-        Ok(())
+        let targets = &mut routed.targets;
+        (targets.accepted, targets.reservation) = (fitting, Some(reservation));
+        targets.rejected |= shortage.is_some();
+        targets.can_fit_later |= shortage.is_some();
+        shortage
     }
 
     /// Checks the current permissions of a publisher. A will needs an allow. Any other message was

@@ -27,10 +27,9 @@ use crate::context::message::detach;
 use crate::context::metrics::add;
 use crate::publish::pending::{PendingPublish, PublishOptions};
 use crate::publish::reorder::Publisher;
+use crate::queues::QueueEvent;
 use crate::queues::dead_letters::{PendingDeadLetter, count_lost_dead_letter};
 use crate::queues::entry::load_entry;
-use crate::queues::room::Reservation;
-use crate::queues::{QueueEvent, Queues};
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
 use crate::streams::single_records::LoadResult;
@@ -150,24 +149,13 @@ impl BrokerHandle {
             chained_routes,
             dead_letter: None,
         };
-        {
+        let is_unrouted = match dead.is_kept {
+            true => is_refused || is_over_quota || !self.reserve_destinations(&mut routed),
+            false => is_over_quota && routed.targets.accepted.is_empty(),
+        };
+        if is_unrouted {
             let state = &mut *self.broker.lock();
-            let (queues, timers) = (&mut state.queues, &mut state.timers);
-            if !dead.is_kept {
-                if is_over_quota && routed.targets.accepted.is_empty() {
-                    return queues.on_dead_letter_unrouted(cx, timers, dead);
-                }
-            } else if is_refused || is_over_quota {
-                return queues.on_dead_letter_unrouted(cx, timers, dead);
-            } else {
-                match reserve_destinations(queues, &routed) {
-                    Ok(reservation) => routed.targets.reservation = Some(reservation),
-                    Err(NoRoom::Full) => return queues.on_dead_letter_unrouted(cx, timers, dead),
-                    Err(NoRoom::Changing) => {
-                        return queues.on_dead_letter_failed(cx, timers, dead, &SubmitError::Busy);
-                    }
-                }
-            }
+            return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead);
         }
         if is_over_quota {
             // The queues still get their copies.
@@ -176,6 +164,19 @@ impl BrokerHandle {
         }
         routed.dead_letter = Some(Box::new(dead));
         self.persist(cx, routed, options);
+    }
+
+    /// Reserves room for an at-least-once dead letter in all of its queues. Returns `false` if one of
+    /// them is full, or has been deleted since the routing.
+    fn reserve_destinations(&self, routed: &mut RoutedPublish) -> bool {
+        let growth: Vec<_> = routed.growth().collect();
+        let queues = &mut self.broker.lock().queues;
+        let has_room = growth.iter().all(|(id, _)| queues.get(*id).is_some())
+            && queues.check_growth(&growth, false).is_ok();
+        if has_room {
+            queues.reserve_room(routed.targets.reservation.get_or_insert_default(), growth);
+        }
+        has_room
     }
 
     /// Accounts for a dead letter whose write has been submitted.
@@ -233,32 +234,6 @@ impl DeliveryHandler<'_> {
             self.queues.on_dead_letter_failed(cx, self.timers, *dead, error);
         }
     }
-}
-
-/// The reason why an at-least-once dead letter gets no reservation.
-enum NoRoom {
-    /// A destination is full.
-    Full,
-    /// A destination has just been deleted, or its room is reserved for messages that may soon be
-    /// consumed.
-    Changing,
-}
-
-/// Reserves room for an at-least-once dead letter in all of its queues.
-fn reserve_destinations(
-    queues: &mut Queues,
-    routed: &RoutedPublish,
-) -> Result<Box<Reservation>, NoRoom> {
-    let growth: Vec<_> = routed.growth().collect();
-    if growth.iter().any(|(id, _)| queues.get(*id).is_none()) {
-        return Err(NoRoom::Changing);
-    }
-    if queues.check_growth(&growth, false).is_ok() {
-        return Ok(queues.reserve_room(growth));
-    }
-    let mut full = growth.iter().filter(|one| queues.check_growth(&[**one], false).is_err());
-    let is_changing = full.next().is_some_and(|(id, _)| queues.has_incoming(*id));
-    Err(if is_changing { NoRoom::Changing } else { NoRoom::Full })
 }
 
 /// Reconstructs the routing headers of a dead letter, if its route depends on them.
