@@ -6,11 +6,14 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use kafka_codec::messages::fetch_response::AbortedTransaction;
 use storage::batch::{self, BatchError, BatchHeader, RecordView};
+use storage::compression::DecodeLimits;
 
 use super::murmur2;
 
 /// Maximum number of records in a remote batch.
 const BATCH_RECORDS_MAX: u32 = 1 << 20;
+/// Maximum size of the records of a remote batch. Kafka accepts any compression ratio.
+const DECODE_LIMITS: DecodeLimits = DecodeLimits { bytes: 64 << 20, ratio: usize::MAX };
 /// The estimated memory of a decoded record and of a decoded header, without their contents.
 const RECORD_BYTES: usize = 400;
 const HEADER_BYTES: usize = 128;
@@ -34,9 +37,13 @@ pub(super) fn fingerprint(record: &RecordView) -> u32 {
 
 /// Removes the first batch from `bytes`. A response can end with a part of a batch, which is ignored.
 fn next_batch(bytes: &mut Bytes) -> Result<Option<(BatchHeader, Bytes)>, BatchError> {
-    let Some(length) = batch::length(bytes).filter(|length| *length <= bytes.len()) else {
+    if bytes.len() < batch::HEADER_BYTES {
         return Ok(None);
-    };
+    }
+    let length = batch::length(bytes).ok_or(BatchError::Length)?;
+    if length > bytes.len() {
+        return Ok(None);
+    }
     let batch = bytes.split_to(length);
     let header = BatchHeader::decode(&batch)?;
     if header.count > BATCH_RECORDS_MAX || header.last() >= i64::MAX.unsigned_abs() {
@@ -60,7 +67,9 @@ pub(super) fn record_at(
 ) -> Result<Option<(BatchHeader, RecordView)>, BatchError> {
     while let Some((header, batch)) = next_batch(&mut bytes)? {
         if has_records(&header) && (header.base..=header.last()).contains(&offset) {
-            let found = batch::tails(&batch)?.into_iter().find(|(at, ..)| *at == offset);
+            let found = batch::tails_within(&batch, DECODE_LIMITS)?
+                .into_iter()
+                .find(|(at, ..)| *at == offset);
             let Some((_, timestamp_ms, tail)) = found else { break };
             return Ok(Some((header, batch::record(offset, timestamp_ms, tail)?)));
         }
@@ -96,7 +105,8 @@ impl Cursor {
             self.epoch = Some(header.leader_epoch).filter(|epoch| *epoch >= 0);
             let is_aborted = header.is_transactional() && aborting.contains(&header.producer_id);
             let is_read = has_records(&header) && !is_aborted;
-            let tails = if is_read { batch::tails(&batch)? } else { Vec::new() };
+            let tails =
+                if is_read { batch::tails_within(&batch, DECODE_LIMITS)? } else { Vec::new() };
             let mut skipped_bytes = 0;
             for (offset, timestamp_ms, tail) in tails {
                 let size = RECORD_BYTES + tail.len();
@@ -195,5 +205,18 @@ mod tests {
         assert_eq!(read(&bytes[..bytes.len() - 1]), Ok(Vec::new()));
         bytes[30] ^= 1;
         assert_eq!(read(&bytes), Err(BatchError::Checksum));
+        bytes[8] = 0xff;
+        assert_eq!(read(&bytes), Err(BatchError::Length));
+    }
+
+    #[test]
+    fn cursor_rejects_padding_that_its_budget_would_not_count() {
+        let mut bytes = data(&[0, 1], None);
+        bytes[57..61].copy_from_slice(&1_i32.to_be_bytes());
+        batch::reseal(&mut bytes);
+        assert_eq!(
+            Cursor::default().read(bytes.into(), Vec::new(), &mut 1),
+            Err(BatchError::Count)
+        );
     }
 }

@@ -257,6 +257,8 @@ pub(crate) struct KafkaSource<'a> {
     cursors: Vec<Cursor>,
     /// The high watermark of each partition, once it was fetched.
     ends: Vec<Option<u64>>,
+    /// The skipped offsets that are counted when the position after them is stored.
+    expired: u64,
     refresh_at: Instant,
     fetched_at: Instant,
     /// The number of consecutive fetches that have advanced no cursor.
@@ -285,6 +287,7 @@ impl<'a> KafkaSource<'a> {
             topic_id: stored.as_ref().and_then(|stored| stored.topic_id).map(Uuid),
             cursors: stored.as_ref().map(SourcePosition::cursors).unwrap_or_default(),
             ends: Vec::new(),
+            expired: 0,
             refresh_at: Instant::now() + REFRESH_INTERVAL,
             fetched_at: Instant::now(),
             idle_fetches: 0,
@@ -398,7 +401,7 @@ impl<'a> KafkaSource<'a> {
                 *end = None;
                 let first = leader.offset(index, EARLIEST).await?;
                 if result.error_code == OUT_OF_RANGE && first > offset {
-                    self.monitor.count_expired(first - offset);
+                    self.expired += first - offset;
                     self.cursors[index] = Cursor { offset: first, ..Cursor::default() };
                 } else {
                     leader.sends_epochs = false;
@@ -474,6 +477,13 @@ impl Source for KafkaSource<'_> {
 
     fn position(&self) -> Result<Option<Bytes>, TaskError> {
         encode_position(&self.checkpoint()).map(Some)
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), TaskError> {
+        if self.expired > 0 {
+            self.monitor.count_expired(std::mem::take(&mut self.expired));
+        }
+        Ok(())
     }
 }
 

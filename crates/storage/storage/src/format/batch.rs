@@ -34,6 +34,7 @@ pub use build::{
 pub(crate) use iter::varint_length;
 pub use iter::{
     IndexedRecords, RecordView, is_compressed, put_varint, record, records, records_within, tails,
+    tails_within,
 };
 
 /// The size of the batch header in bytes.

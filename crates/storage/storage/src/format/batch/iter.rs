@@ -60,14 +60,27 @@ pub fn records_within(batch: &Bytes, limits: DecodeLimits) -> Result<Vec<RecordV
 ///
 /// See [`records`].
 pub fn tails(batch: &Bytes) -> Result<Vec<(u64, i64, Bytes)>, BatchError> {
+    tails_within(batch, DecodeLimits::default())
+}
+
+/// Like [`tails`], with the given decompression limits.
+///
+/// # Errors
+///
+/// See [`records`].
+pub fn tails_within(
+    batch: &Bytes,
+    limits: DecodeLimits,
+) -> Result<Vec<(u64, i64, Bytes)>, BatchError> {
     let header = BatchHeader::decode(batch)?;
-    let block = block(batch, &header, DecodeLimits::default())?;
+    let block = block(batch, &header, limits)?;
     let mut rest = &block[..];
     let next = |_| {
         let RawRecord { offset, timestamp_ms, tail } = RawRecord::read(&mut rest, &header)?;
         Ok((offset, timestamp_ms, block.slice_ref(tail)))
     };
-    (0..header.count).map(next).collect()
+    let tails = (0..header.count).map(next).collect::<Result<_, BatchError>>()?;
+    if rest.is_empty() { Ok(tails) } else { Err(BatchError::Count) }
 }
 
 /// Returns `true` if the header of a batch is valid and names a compression codec.
