@@ -160,7 +160,8 @@ pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), Repai
         data_files.add(*id, meta.kind);
     }
     let loaded = checkpoint::load(vfs, &layout, &data_files, &mut findings)?;
-    let (state, wal) = wal::replay(vfs.as_ref(), options, &layout, loaded, &mut findings)?;
+    let (mut state, wal) = wal::replay(vfs.as_ref(), options, &layout, loaded, &mut findings)?;
+    state.note_interrupted_logs();
     write_directory(vfs, options, state, wal, data_files, layout.content, &findings)
 }
 

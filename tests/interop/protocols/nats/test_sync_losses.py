@@ -436,6 +436,16 @@ def test_source_connector_counts_a_power_loss_of_an_async_stream(network):
 
 
 @needs_repair
+def test_repair_of_another_stream_does_not_hide_the_gap_of_an_async_stream(network):
+    streams = stream("in", partitions=1, durability="async") + stream("other")
+    server = run_source(network, "mqtt", streams, (b"first",), to="in/{subject}")
+    Streams(server).publish("other.a", "a lost record", "last")
+    server.kill()
+    lose(server, "a lost record")
+    wait_for_status(server, "connectors/c", dropped=0, unknown_gaps=1)
+
+
+@needs_repair
 def test_source_connector_counts_a_repair_that_cannot_find_the_end_of_its_stream(network):
     server = run_source(network, "mqtt", stream("in", partitions=1), (b"first", b"a lost record"), to="in/{subject}")
     Streams(server).add("later")
