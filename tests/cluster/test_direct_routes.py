@@ -207,6 +207,7 @@ def test_publisher_continues_when_the_node_of_a_subscriber_fails(sharded, fault)
             publisher.await_route()
             assert numbers(staying, publisher.sent) == list(range(publisher.sent))
         if fault == "pause":
+            assert first.metric("robust_cluster_failover_dropped_messages_total") > 0
             second.resume()
 
 

@@ -276,6 +276,23 @@ def test_dropped_data_raises_an_alarm_and_its_last_copy_is_kept(found):
     assert_readable(cluster.settle(followers), 5)
 
 
+def test_quorum_on_older_copies_does_not_repeat_a_term(found):
+    cluster, terms = found(), set()
+    quorum = cluster.others(cluster.settle())
+    for node in cluster.nodes:
+        node.kill()
+        shutil.copytree(node.data, node.directory / "older")
+    for _ in range(3):
+        for node in quorum:
+            node.wipe()
+            shutil.copytree(node.directory / "older", node.data)
+            node.start()
+        terms.add(cluster.settle(quorum).status()["term"])
+        for node in quorum:
+            node.kill()
+    assert len(terms) == 3
+
+
 def test_dropped_write_from_just_before_a_crash_raises_an_alarm(found):
     cluster = found()
     old = cluster.settle()

@@ -69,7 +69,7 @@ impl<C: Runtime> Backend for RaftBackend<C> {
         let is_changing_voters = metrics.membership_config.get_joint_config().len() > 1
             || metrics.committed_membership_config.get_joint_config().len() > 1;
         ShardStatus {
-            term: metrics.current_term,
+            term: metrics.current_term.number,
             leader: metrics.current_leader.filter(|_| failure.is_none()),
             last: metrics.last_log_index,
             committed: metrics.local_committed.map(|id| id.index),
@@ -240,7 +240,7 @@ impl<C: Runtime> RaftBackend<C> {
             self.raft.trigger().transfer_leader(id).await.map_err(ShardError::failed)?;
         }
         let is_decided = |metrics: &RaftMetrics<C>| {
-            metrics.current_term > status.term && metrics.current_leader.is_some()
+            metrics.current_term.number > status.term && metrics.current_leader.is_some()
         };
         self.wait_for(is_decided).await?;
         match self.status().leader == Some(id) {

@@ -217,7 +217,7 @@ async fn run_epoch<C: Runtime>(
     let engine = local.replica.lead(epoch, Arc::new(QueuedProposer(proposer)));
     let _guard = EpochGuard { local, current };
     *lock(&local.successors) = Some(successors);
-    tracing::info!(term = leader.term, epoch, "this node is the leader");
+    tracing::info!(term = leader.term.number, epoch, "this node is the leader");
     let (metrics, lease) = (raft.metrics(), local.timing.lease());
     let has_quorum =
         Arc::new(move || leader_within(&metrics.borrow_watched(), lease) == Some(leader));

@@ -28,6 +28,8 @@ pub(crate) struct Local {
     pub(crate) id: NodeId,
     pub(crate) replica: Arc<dyn Replica>,
     pub(crate) timing: Timing,
+    /// A random number for each start. See [`crate::raft_types::Term`].
+    pub(crate) skipped_terms: u16,
     metadata: Mutex<Metadata>,
     /// The first index that some replica lacks. Followers learn it from the leader.
     pub(crate) needed_from: AtomicU64,
@@ -81,6 +83,7 @@ impl Local {
             id: metadata.id,
             replica,
             timing,
+            skipped_terms: (new_id >> 48) as u16,
             metadata: Mutex::new(metadata),
             needed_from: AtomicU64::new(0),
             full_followers: Mutex::default(),

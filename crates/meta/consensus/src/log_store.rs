@@ -90,7 +90,11 @@ impl<C: Runtime> RaftLogReader<C> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.0.metadata().vote.map(Vote::from))
+        let mut vote = self.0.metadata().vote.map(Vote::from);
+        if let Some(vote) = &mut vote {
+            vote.leader_id.term.skipped = self.0.skipped_terms;
+        }
+        Ok(vote)
     }
 }
 

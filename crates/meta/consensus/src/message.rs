@@ -22,7 +22,7 @@ pub(crate) struct WireLogId(u64, NodeId, u64);
 
 impl From<LogId> for WireLogId {
     fn from(id: LogId) -> Self {
-        Self(id.leader_id.term, id.leader_id.node_id, id.index)
+        Self(id.leader_id.term.number, id.leader_id.node_id, id.index)
     }
 }
 
@@ -38,13 +38,13 @@ pub(crate) struct WireVote(u64, NodeId, bool);
 
 impl From<Vote> for WireVote {
     fn from(vote: Vote) -> Self {
-        Self(vote.leader_id.term, vote.leader_id.node_id, vote.committed)
+        Self(vote.leader_id.term.number, vote.leader_id.node_id, vote.committed)
     }
 }
 
 impl From<WireVote> for Vote {
     fn from(WireVote(term, node_id, committed): WireVote) -> Self {
-        Self { leader_id: LeaderId { term, node_id }, committed }
+        Self { leader_id: LeaderId { term: term.into(), node_id }, committed }
     }
 }
 

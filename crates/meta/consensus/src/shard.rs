@@ -32,7 +32,7 @@ pub struct ShardOptions {
     pub transport: Arc<dyn Transport>,
     /// The timeouts.
     pub timing: Timing,
-    /// A random id, which is used if the replica has none yet.
+    /// A random id, which is used if the replica has none yet. It must differ at each start.
     pub new_id: NodeId,
 }
 

@@ -12,7 +12,7 @@ use crate::shard::{Shard, ShardOptions};
 use crate::transport::Member;
 
 openraft::declare_raft_types!(
-    Simulated: D = Proposal, R = (), Node = Member, AsyncRuntime = SimRuntime
+    Simulated: D = Proposal, R = (), Node = Member, Term = crate::raft_types::Term, AsyncRuntime = SimRuntime
 );
 
 impl Runtime for Simulated {}

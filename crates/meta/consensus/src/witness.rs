@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use openraft::type_config::TypeConfigExt;
 
 use crate::client::{Client, Target, within};
@@ -85,33 +86,35 @@ pub(crate) fn check_discard<C: Runtime>(
     let voters = stored.get_joint_config().clone();
     let is_other_voter = |id: &NodeId| *id != local.id && voters.iter().any(|set| set.contains(id));
     let others = stored.nodes().filter(|(id, _)| is_other_voter(id));
-    let mut silent: Vec<_> =
+    let others: Vec<_> =
         others.map(|(id, member)| Target::new(local, transport, *id, member)).collect();
     let history = History::of(&*local.replica);
     let request = Request::Witness { history, start: tail.start, last: tail.last.into() };
     let mut last_discarded = lock(&local.last_discarded);
     *last_discarded = last_discarded.max(Some(tail.last));
     drop(last_discarded);
-    let local = local.clone();
+    let (local, entries) = (local.clone(), tail.last.index + 1 - tail.start);
+    tracing::info!(
+        entries,
+        index = tail.start,
+        "discarding the last entries, which the leader lacks"
+    );
     async move {
         let mut witnesses = BTreeSet::new();
-        for _ in 0..ATTEMPTS {
-            let answers = join_all(silent.iter().map(|target| ask::<C>(target, &request))).await;
-            let mut answers = answers.into_iter();
-            silent.retain(|target| {
-                let answer = answers.next().flatten();
-                witnesses.extend((answer == Some(true)).then_some(target.id));
-                answer.is_none()
-            });
+        let mut candidates: BTreeSet<_> = others.iter().map(|target| target.id).collect();
+        let mut answers: FuturesUnordered<_> =
+            others.iter().map(|target| ask::<C>(target, &request)).collect();
+        // A silent voter must not delay a result that it cannot change.
+        while rules_out_a_quorum(&voters, &candidates) {
             if rules_out_a_quorum(&voters, &witnesses) {
                 return;
             }
-            if silent.is_empty() {
-                break;
-            }
-            C::sleep(local.timing.lease()).await;
+            match answers.next().await {
+                Some((id, true)) => witnesses.insert(id),
+                Some((id, false)) => candidates.remove(&id),
+                None => break,
+            };
         }
-        let entries = tail.last.index + 1 - tail.start;
         local.possibly_dropped_entries.fetch_add(entries, Ordering::Relaxed);
         tracing::error!(
             entries,
@@ -123,12 +126,17 @@ pub(crate) fn check_discard<C: Runtime>(
     }
 }
 
-/// Returns whether a voter is a witness, or `None` if it does not answer.
-async fn ask<C: Runtime>(target: &Target, request: &Request) -> Option<bool> {
-    let client = Client::new::<C>(target.clone(), Channel::Control);
-    let response = within::<C, _>(target.timing.lease(), client.call(request)).await;
-    let Ok(Response::Witness { is_witness }) = response else { return None };
-    Some(is_witness)
+/// Returns the id of a voter, and `true` if it answers that it is a witness.
+async fn ask<C: Runtime>(target: &Target, request: &Request) -> (NodeId, bool) {
+    for _ in 0..ATTEMPTS {
+        let client = Client::new::<C>(target.clone(), Channel::Control);
+        let response = within::<C, _>(target.timing.lease(), client.call(request)).await;
+        if let Ok(Response::Witness { is_witness }) = response {
+            return (target.id, is_witness);
+        }
+        C::sleep(target.timing.lease()).await;
+    }
+    (target.id, false)
 }
 
 /// Returns `true` if every quorum contains a witness. A quorum has a majority of each set of voters.
