@@ -60,6 +60,9 @@ use crate::wal::Segments;
 use crate::wal::pool::SegmentPool;
 use crate::wal::reserve::ReserveDemand;
 
+/// The size of a flush for which a replica that has written little reserves space.
+const SMALL_FLUSH_BYTES: u64 = 2 << 20;
+
 /// The maximum number of dedicated files that one flush or merge creates.
 pub(crate) const DEDICATED_FILES_MAX: usize = 64;
 /// How long size-tiered merges are suspended after one failed on a full disk.
@@ -307,7 +310,7 @@ impl Maintenance {
         let largest = data_files.into_iter().flatten().map(|(_, data_file)| data_file.bytes).max();
         let flush = self.options.segments as u64 * self.read_state.segment_bytes();
         let need = ReserveDemand {
-            flush: self.pool.small_file_bytes().unwrap_or(flush),
+            flush: if self.pool.has_small_reserve() { flush.min(SMALL_FLUSH_BYTES) } else { flush },
             data_file: largest.unwrap_or_default(),
             state: self.read_state.counters.state_bytes.load(Ordering::Relaxed),
         };

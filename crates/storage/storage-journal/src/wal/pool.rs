@@ -27,8 +27,6 @@ use crate::wal::segment::{self, Segment};
 
 /// The number of files that are reserved for control writes.
 pub(crate) const RESERVE: usize = 2;
-/// The size of a small reserved file, unless a quarter of a segment is less.
-const SMALL_FILE_BYTES: u64 = 2 << 20;
 /// The number of zero bytes that one step writes and syncs.
 const CHUNK_BYTES: u64 = 512 << 10;
 /// The delay after a failed allocation.
@@ -231,10 +229,10 @@ impl SegmentPool {
         self.notify(&mut state);
     }
 
-    /// Returns the size of the reserved files while the pool keeps only small ones.
-    pub(crate) fn small_file_bytes(&self) -> Option<u64> {
+    /// Returns `true` while the pool keeps only small reserved files.
+    pub(crate) fn has_small_reserve(&self) -> bool {
         let state = self.state();
-        (state.reserves_early && !state.active).then(|| self.options.small_file_bytes())
+        state.reserves_early && !state.active
     }
 
     /// Returns `true` if the pool keeps reserved files, of any size.
@@ -378,7 +376,7 @@ impl SegmentPool {
     fn allocate_file(&self) -> io::Result<()> {
         let name = self.next_name();
         let file = self.vfs.create(&name)?;
-        let small_bytes = self.small_file_bytes();
+        let small_bytes = self.has_small_reserve().then(|| self.options.small_file_bytes());
         let length = small_bytes.unwrap_or(self.options.file_bytes);
         if let Err(error) = file.allocate(length) {
             remove(self.vfs.as_ref(), &name);
@@ -493,8 +491,9 @@ impl PoolOptions {
         (self.file_bytes / 2..=self.file_bytes + self.file_bytes / 4).contains(&length)
     }
 
+    /// Returns a size that [`Self::fits`] rejects, and that holds a group of the largest default message.
     fn small_file_bytes(&self) -> u64 {
-        SMALL_FILE_BYTES.min(self.file_bytes / 4)
+        self.file_bytes / 8 * 3
     }
 
     fn is_small(&self, free: &FreeSegment) -> bool {
@@ -531,11 +530,11 @@ mod tests {
         let sim = Arc::new(SimFs::new(1));
         let (pool, _) = SegmentPool::open(sim.clone(), OPTIONS, Vec::new());
         pool.reserve_early();
-        assert_eq!(settled_bytes(&pool), 32 << 10);
+        assert_eq!(settled_bytes(&pool), 48 << 10);
         drop(pool);
         let (pool, useless) = SegmentPool::open(sim.clone(), OPTIONS, sim.list("").expect("alive"));
         pool.reserve_early();
-        assert_eq!((settled_bytes(&pool), useless.len()), (32 << 10, 0));
+        assert_eq!((settled_bytes(&pool), useless.len()), (48 << 10, 0));
         pool.activate();
         assert_eq!((settled_bytes(&pool), sim.used_bytes()), (192 << 10, 192 << 10));
     }

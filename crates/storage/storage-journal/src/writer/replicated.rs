@@ -66,7 +66,7 @@ impl WalWriter {
         self.release_segments();
         if self.status.health_state.health() == Health::Good {
             // A small reserve lasts only if maintenance learns of the full disk before it is used.
-            let is_control = is_control && self.wal.pool.small_file_bytes().is_none();
+            let is_control = is_control && !self.wal.pool.has_small_reserve();
             let priority = if is_control { AllocPriority::Control } else { AllocPriority::Data };
             match self.write(group, priority) {
                 Ok(placed) => return Ok(placed),
