@@ -57,9 +57,8 @@ impl<P: Location> State<P> {
     pub fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
         let (table, mut ops) = (unknown_gaps::TABLE, Vec::new());
         let last_boot_id = self.get(table, &BOOT_KEY);
-        // The page cache outlives the process, so a crash of that alone loses nothing. The leases of
-        // an earlier build, which has stored no id, can be from any crash in the past.
-        let has_rebooted = last_boot_id.is_some() && (boot_id.is_none() || boot_id != last_boot_id);
+        // The page cache outlives the process, so a crash of that alone loses nothing.
+        let has_rebooted = boot_id.is_none() || boot_id != last_boot_id;
         for &(log, lease_end) in &self.interrupted_logs {
             let key = Bytes::copy_from_slice(&log.0.to_be_bytes());
             let row = GapRow::decode(self.get(table, &key));
@@ -69,8 +68,7 @@ impl<P: Location> State<P> {
             }
         }
         let logs = if has_rebooted { ops.len() } else { 0 };
-        let new_boot_id =
-            Some(boot_id.unwrap_or_default()).filter(|id| Some(id) != last_boot_id.as_ref());
+        let new_boot_id = boot_id.filter(|_| has_rebooted);
         ops.extend(new_boot_id.map(|value| Op::Put { table, key: BOOT_KEY, value }));
         (ops, logs)
     }
