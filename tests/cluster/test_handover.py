@@ -261,7 +261,10 @@ def test_amqp_clients_stay_connected_when_a_handover_begins_while_the_kernel_ope
             seen = successor.log().count("this node is the leader")
             pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
             wait_until(lambda: successor.log().count("this node is the leader") > seen, "it leads", interval=0.001)
-            successor.operate("/transfer-leader", {"node": last.name})
+            # The new leader refuses until its last follower has answered it.
+            request = ("POST", "/transfer-leader", {"node": last.name})
+            status = wait_until(lambda: (code := successor.request(*request)[0]) != 409 and code, "it is in sync")
+            assert status == 204
 
     [hand_over_twice() for _ in range(5)]
     steady.settle()

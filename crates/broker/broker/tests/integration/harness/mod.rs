@@ -330,6 +330,18 @@ impl TestBroker {
         true
     }
 
+    /// Removes the first waiting event whose debug text contains `kind`.
+    pub fn withhold_event(&mut self, kind: &str) -> (u16, (TenantId, BrokerEvent)) {
+        let mut events = self.events.0.lock().unwrap();
+        let at = events.iter().position(|(_, event)| format!("{event:?}").contains(kind));
+        events.remove(at.expect("such an event waits")).expect("the index is valid")
+    }
+
+    /// Returns an event of [`Self::withhold_event`] to the queue.
+    pub fn release_event(&mut self, event: (u16, (TenantId, BrokerEvent))) {
+        self.events.0.lock().unwrap().push_back(event);
+    }
+
     /// Registers a connection on a port; 1884 belongs to tenant acme. Returns `false` if the port's
     /// tenant does not exist.
     pub fn on_connect(&mut self, conn: ConnId, port: u16, login: bool) -> bool {

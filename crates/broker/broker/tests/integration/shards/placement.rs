@@ -28,7 +28,7 @@ fn capturing(name: &'static str, filter: &'static str) -> StreamDeclaration {
     StreamDeclaration { filters: vec![Filter::mqtt(&filter.into()).unwrap()], ..stream(name) }
 }
 
-fn append_to(stream: &str, partition: u32, values: &[&str]) -> Request {
+pub fn append_to(stream: &str, partition: u32, values: &[&str]) -> Request {
     let Request::Write(WriteRequest::Append(append)) = append(name(stream), values) else {
         unreachable!()
     };

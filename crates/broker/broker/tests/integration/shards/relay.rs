@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use broker_api::{
-    AckLevel, Alter, Publish, PurgeSelector, PurgeStream, QueueRequest, Reply, Request,
-    RequestError, Retention, SessionRequest, Settlement, StreamRequest, Subscribe, WriteRequest,
+    AckLevel, AddPartitions, Alter, Publish, PurgeSelector, PurgeStream, QueueRequest, Reply,
+    Request, RequestError, Retention, SessionRequest, Settlement, StreamRequest, Subscribe,
+    WriteRequest,
 };
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Header, Properties};
@@ -12,6 +13,7 @@ use storage::suite::Generator;
 use storage::{Engine, LogId};
 
 use super::cluster::TestCluster;
+use super::placement::append_to;
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::queues::{binding, declare, drain, queue, settle};
 use crate::harness::{TestConfig, conn, message, payload, subscription};
@@ -122,6 +124,21 @@ pub fn live() -> Subscribe {
 
 fn is_published(reply: Option<&Reply>) -> bool {
     matches!(reply, Some(Reply::Published(_)))
+}
+
+#[test]
+fn queue_gets_the_records_of_an_added_partition_that_was_ready_before_the_home() {
+    let mut relay = Relay::new();
+    relay.bind_queue();
+    let add = AddPartitions { stream: name("t"), total: 2, dry_run: false };
+    relay.cluster.kernels[HOME].start(conn(4), StreamRequest::AddPartitions(add));
+    let created = relay.cluster.kernels[HOME].withhold_event("PartitionsCreated");
+    relay.cluster.settle();
+    relay.cluster.kernels[HOME].release_event(created);
+    relay.cluster.settle();
+    let reply = relay.cluster.request(PARTITION, conn(3), append_to("t", 1, &["added"]));
+    assert!(matches!(reply, Some(Reply::Appended(_))), "{reply:?}");
+    assert_eq!(drain(&mut relay.cluster.kernels[HOME], "q"), ["added"]);
 }
 
 #[test]

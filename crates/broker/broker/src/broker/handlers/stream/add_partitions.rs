@@ -122,6 +122,7 @@ impl StreamHandler<'_> {
         // The cursors must precede the first record of the new logs.
         cx.reply_after_catalog_change(ops, reply_to, declared(cx, stream.clone()));
         self.activate_stream(cx, &stream);
+        self.relay_handler().resume_added_relays(cx, &stream.logs[before..]);
         self.announce_partitions(cx, &stream.logs);
         self.admission().account_memory(cx);
     }
