@@ -193,9 +193,10 @@ pub enum Op {
         /// The key.
         key: Bytes,
     },
-    /// Changes nothing. As the first operation, it lets the write put rows while the disk or the
+    /// Changes nothing. As the first operation, it lets the write put rows and policies while the disk or the
     /// write queue is full, like a write that frees space. It is meant for the few rows without
-    /// which a consumer cannot acknowledge messages (ADR 15) or a transaction cannot end (ADR 76).
+    /// which a consumer cannot acknowledge messages (ADR 15), a transaction cannot end (ADR 76) or a
+    /// kernel cannot open.
     UseReserve,
 }
 

@@ -120,13 +120,13 @@ impl BrokerState {
             self.relays.ends.entry(log).and_modify(|relay| relay.restore_withheld(end));
         }
         for ops in orphans.chunks(SCAN_PAGE_ROWS) {
-            write_blocking(&**engine, ops.to_vec())?;
+            write_at_start(&**engine, ops.to_vec())?;
         }
         // A crash can separate the change of a policy from that of the retention.
         for queue in limited_streams {
             let ops = self.stream_handler().apply_stream_limits(cx, &queue.name, queue.options());
             if !ops.is_empty() {
-                write_blocking(&**engine, ops)?;
+                write_at_start(&**engine, ops)?;
             }
         }
         self.delete_unused_shared_queues(shared, now);
@@ -168,7 +168,7 @@ impl BrokerState {
             stream.logs.iter().for_each(|log| self.commits.open(&*shared.engine, LogId(*log)));
         }
         for ops in ops.chunks(SCAN_PAGE_ROWS) {
-            write_blocking(&*shared.engine, ops.to_vec())?;
+            write_at_start(&*shared.engine, ops.to_vec())?;
         }
         self.measure_memory();
         while self.sessions.sweep() {}
@@ -257,7 +257,7 @@ impl BrokerState {
                 .create_stream(cx, declaration, &mut ops)
                 .map_err(|reason| fail(reason.to_string()))?;
         }
-        if ops.is_empty() { Ok(()) } else { write_blocking(&*cx.shared.engine, ops) }
+        if ops.is_empty() { Ok(()) } else { write_at_start(&*cx.shared.engine, ops) }
     }
 
     /// Adds the captures of streams and all bindings to the router.
@@ -339,6 +339,12 @@ fn check_durability(stream: &Stream, wanted: Durability) -> Result<(), OpenError
     })
 }
 
+/// Writes with the reserve of the disk, because data can only be deleted once the kernel is open.
+fn write_at_start(engine: &dyn Engine, mut ops: Vec<Op>) -> Result<(), OpenError> {
+    ops.insert(0, Op::UseReserve);
+    write_blocking(engine, ops)
+}
+
 /// Returns the default stream, creating it if necessary.
 ///
 /// A configured limit is applied only if it has changed since the last start, so that a change
@@ -369,7 +375,7 @@ pub(super) fn default_stream(
     let value = Bytes::from(limits.concat());
     if before != value {
         let key = Bytes::from_static(DEFAULT_LIMITS_KEY);
-        write_blocking(&**engine, vec![Op::Put { table: table::NODE, key, value }])?;
+        write_at_start(&**engine, vec![Op::Put { table: table::NODE, key, value }])?;
     }
     Ok(stream)
 }
@@ -383,7 +389,7 @@ pub(super) fn replace_lost_logs(engine: &dyn Engine, catalog: &Catalog) -> Resul
     let lost = streams.chain(queues).filter(|(log, _)| engine.bounds(*log).is_none());
     let ops: Vec<_> =
         lost.map(|(log, mode)| Op::CreateLog { log, mode, first: REPLACEMENT_OFFSET }).collect();
-    ops.chunks(SCAN_PAGE_ROWS).try_for_each(|ops| write_blocking(engine, ops.to_vec()))
+    ops.chunks(SCAN_PAGE_ROWS).try_for_each(|ops| write_at_start(engine, ops.to_vec()))
 }
 
 /// Skips the ids of logs whose catalog rows were lost to damage. A new stream with such an id would
@@ -400,7 +406,7 @@ pub(super) fn skip_orphaned_logs(
             (allocated, change) = catalog.allocate_log_id();
         }
     }
-    write_blocking(engine, catalog_ops([change]).into_iter().collect())
+    write_at_start(engine, catalog_ops([change]).into_iter().collect())
 }
 
 /// Returns an internal stream, creating it or updating its retention as needed.
@@ -449,7 +455,7 @@ pub(super) fn system_stream(
     }
     reconcile_log_policies(&**engine, &stream, |_| true, &mut ops);
     if !ops.is_empty() {
-        write_blocking(&**engine, ops)?;
+        write_at_start(&**engine, ops)?;
     }
     Ok(stream)
 }

@@ -12,7 +12,8 @@ use model::record::DeliveryGuarantee::AtLeastOnce;
 
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{
-    EventQueue, RecordingSink, TestConfig, address, conn, message, payload, subscription,
+    EventQueue, RecordingSink, TestBroker, TestConfig, address, conn, message, payload,
+    subscription,
 };
 
 const DEFAULT: u16 = 1883;
@@ -219,4 +220,14 @@ fn removed_tenant_is_cleared_only_after_its_writes() {
     assert!(tenants.clear_removed().unwrap());
     assert!(matches!(workers.publish(conn(2), "x"), Some(Reply::Published(_))));
     assert!(workers.sink.replies.is_empty());
+}
+
+#[test]
+fn kernel_opens_on_a_full_disk_with_another_limit_for_the_default_stream() {
+    let engine = Arc::new(FaultyEngine::new());
+    drop(TestBroker::on(engine.clone()));
+    engine.set_full(true);
+    let mut config = TestConfig::default();
+    config.default_stream.max_bytes = Some(1 << 30);
+    drop(TestBroker::with(engine, config));
 }

@@ -52,7 +52,7 @@ impl WriteClass {
                     (body + 24 * append.targets.len(), is_marker, false)
                 }
                 Op::CreateLog { .. } | Op::Advance { .. } => (0, false, false),
-                Op::SetRetention { .. } => (0, false, true),
+                Op::SetRetention { .. } => (0, uses_reserve, true),
                 // Measurements let the limits remove records.
                 Op::CountSubjects { older, .. } => (older.bytes(), true, false),
                 Op::SetSizes { runs, .. } => (size_of_val(&runs[..]), true, false),
