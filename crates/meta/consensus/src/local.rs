@@ -83,7 +83,7 @@ impl Local {
             id: metadata.id,
             replica,
             timing,
-            skipped_terms: (new_id >> 48) as u16,
+            skipped_terms: (new_id >> 52) as u16,
             metadata: Mutex::new(metadata),
             needed_from: AtomicU64::new(0),
             full_followers: Mutex::default(),

@@ -27,6 +27,9 @@ use crate::wal::segment::{self, Segment};
 
 /// The number of files that are reserved for control writes.
 pub(crate) const RESERVE: usize = 2;
+/// A small file gets its usual size if the free space would hold this many, because all replicas
+/// of a node share one disk.
+const AMPLE_FILES: u64 = 64;
 /// The number of zero bytes that one step writes and syncs.
 const CHUNK_BYTES: u64 = 512 << 10;
 /// The delay after a failed allocation.
@@ -130,7 +133,7 @@ impl SegmentPool {
             let opened = vfs.open(&name).and_then(|file| Ok((file.length()?, file)));
             match opened {
                 Ok((length, file))
-                    if (options.fits(length) || length == options.small_file_bytes())
+                    if (options.fits(length) || options.small_sizes().contains(&length))
                         && state.free.len() < options.capacity() =>
                 {
                     // A file left by a crash may have holes, which only makes fsyncs slower.
@@ -376,7 +379,11 @@ impl SegmentPool {
     fn allocate_file(&self) -> io::Result<()> {
         let name = self.next_name();
         let file = self.vfs.create(&name)?;
-        let small_bytes = self.has_small_reserve().then(|| self.options.small_file_bytes());
+        let small_bytes = self.has_small_reserve().then(|| {
+            let [preferred, least] = self.options.small_sizes();
+            let is_ample = |space: vfs::DiskSpace| space.available / AMPLE_FILES >= preferred;
+            if self.vfs.space().is_none_or(is_ample) { preferred } else { least }
+        });
         let length = small_bytes.unwrap_or(self.options.file_bytes);
         if let Err(error) = file.allocate(length) {
             remove(self.vfs.as_ref(), &name);
@@ -491,13 +498,15 @@ impl PoolOptions {
         (self.file_bytes / 2..=self.file_bytes + self.file_bytes / 4).contains(&length)
     }
 
-    /// Returns a size that [`Self::fits`] rejects, and that holds a group of the largest default message.
-    fn small_file_bytes(&self) -> u64 {
-        self.file_bytes / 8 * 3
+    /// Returns the usual size of a small file and its size on a nearly full disk. [`Self::fits`]
+    /// rejects both.
+    fn small_sizes(&self) -> [u64; 2] {
+        let preferred = self.file_bytes / 8 * 3;
+        [preferred, preferred.min(2 << 20)]
     }
 
     fn is_small(&self, free: &FreeSegment) -> bool {
-        free.length <= self.small_file_bytes()
+        free.length <= self.small_sizes()[0]
     }
 
     fn is_filled(&self, free: &FreeSegment) -> bool {
