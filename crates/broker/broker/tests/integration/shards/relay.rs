@@ -127,13 +127,15 @@ fn is_published(reply: Option<&Reply>) -> bool {
 }
 
 #[test]
-fn queue_gets_the_records_of_an_added_partition_that_was_ready_before_the_home() {
+fn added_partition_takes_records_only_when_the_home_can_relay_them() {
     let mut relay = Relay::new();
     relay.bind_queue();
     let add = AddPartitions { stream: name("t"), total: 2, dry_run: false };
     relay.cluster.kernels[HOME].start(conn(4), StreamRequest::AddPartitions(add));
     let created = relay.cluster.kernels[HOME].withhold_event("PartitionsCreated");
     relay.cluster.settle();
+    let reply = relay.cluster.request(PARTITION, conn(3), append_to("t", 1, &["early"]));
+    assert!(!matches!(reply, Some(Reply::Appended(_))), "{reply:?}");
     relay.cluster.kernels[HOME].release_event(created);
     relay.cluster.settle();
     let reply = relay.cluster.request(PARTITION, conn(3), append_to("t", 1, &["added"]));

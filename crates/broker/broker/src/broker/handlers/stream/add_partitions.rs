@@ -1,7 +1,8 @@
 //! Adds partitions to a stream.
 //!
 //! Clients see the partitions only after their logs and the stream's row are durable, so a failed
-//! write loses no record and needs no rollback.
+//! write loses no record and needs no rollback. Data shards serve the partitions of any stored row, so
+//! the row of a spread stream is stored only when the home has accepted the change.
 
 use broker_api::{AddPartitions, Declared, Reply, RequestError, StreamRef, StreamViolation};
 use catalog::Stream;
@@ -43,10 +44,11 @@ impl StreamHandler<'_> {
             ops.push(Op::CreateLog { log, mode: durability_of(stream.durability), first: 0 });
             stream.logs.push(log.0);
         }
-        if !stream.shards.is_empty() {
+        if stream.shards.is_empty() {
+            ops.extend(catalog_ops([stream.row()]));
+        } else {
             stream.shards = cx.shared.shards.extend(&stream.shards, stream.logs.len());
         }
-        ops.extend(catalog_ops([stream.row()]));
         let logs = stream.logs.split_off(before);
         cx.shared.scopes.add_partitions(&logs);
         let kind = Some(CrossScopeWrite::Catalog);
@@ -112,7 +114,8 @@ impl StreamHandler<'_> {
             let error = current.map_or(RequestError::NotFound, |_| RequestError::InvalidNumber);
             return cx.reply_after_catalog_change(ops, reply_to, Reply::Error(error));
         };
-        let mut ops = Vec::new();
+        // The change cannot be undone any more, so a full disk must not reject its write.
+        let mut ops = vec![Op::UseReserve];
         let sessions = self.sessions_overlapping(cx, &stream.filters);
         let added = Stream { logs, ..stream.clone() };
         self.sessions.open_cursors(&added, &sessions, 0, CURSORS_MAX, &mut ops);
@@ -122,7 +125,6 @@ impl StreamHandler<'_> {
         // The cursors must precede the first record of the new logs.
         cx.reply_after_catalog_change(ops, reply_to, declared(cx, stream.clone()));
         self.activate_stream(cx, &stream);
-        self.relay_handler().resume_added_relays(cx, &stream.logs[before..]);
         self.announce_partitions(cx, &stream.logs);
         self.admission().account_memory(cx);
     }

@@ -124,17 +124,6 @@ impl RelayHandler<'_> {
         }
     }
 
-    /// At home, continues the relays of added partitions. A shard learns of these from the stored row,
-    /// so it can have reported them as ready before the home had their ends.
-    pub(crate) fn resume_added_relays(&mut self, cx: &mut RequestContext<'_>, logs: &[u64]) {
-        for log in logs.iter().map(|log| LogId(*log)) {
-            let peer = self.relays.ends.get(&log).map(|end| end.peer);
-            if let Some(channel) = peer.and_then(|peer| cx.shared.shards.channel(peer)) {
-                self.resume_relays(cx, channel, &[log]);
-            }
-        }
-    }
-
     /// At home, records that a partition keeps and sends its records.
     pub(super) fn on_started(&mut self, cx: &mut RequestContext<'_>, log: LogId) {
         if let Some(end) = self.relays.ends.get_mut(&log)
