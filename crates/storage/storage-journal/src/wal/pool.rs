@@ -353,8 +353,14 @@ impl SegmentPool {
         if let Some(free) = unfilled {
             return self.fill(free);
         }
-        if !missing || !lacks_reserve && !self.has_spare_disk_space() {
-            return PoolStep::Idle(missing.then(|| now + RETRY));
+        // A file from a nearly full disk is replaced when there is space again.
+        let [preferred, _] = self.options.small_sizes();
+        let is_undersized = self.state().free.iter().any(|free| free.length < preferred);
+        let is_needed = lacks_reserve
+            || missing && self.has_spare_disk_space()
+            || is_undersized && self.next_file_bytes() >= preferred;
+        if !is_needed {
+            return PoolStep::Idle((missing || is_undersized).then(|| now + RETRY));
         }
         match self.allocate_file() {
             Ok(()) => PoolStep::Done,
@@ -374,24 +380,29 @@ impl SegmentPool {
         self.vfs.space().is_none_or(enough)
     }
 
-    /// Creates a file and allocates its space without writing to it. A file of the full size
-    /// replaces a small one.
+    /// Returns the size of the next file.
+    fn next_file_bytes(&self) -> u64 {
+        if !self.has_small_reserve() {
+            return self.options.file_bytes;
+        }
+        let [preferred, least] = self.options.small_sizes();
+        let is_ample = |space: vfs::DiskSpace| space.available / AMPLE_FILES >= preferred;
+        if self.vfs.space().is_none_or(is_ample) { preferred } else { least }
+    }
+
+    /// Creates a file and allocates its space without writing to it. It replaces a small file of a
+    /// lesser size.
     fn allocate_file(&self) -> io::Result<()> {
         let name = self.next_name();
         let file = self.vfs.create(&name)?;
-        let small_bytes = self.has_small_reserve().then(|| {
-            let [preferred, least] = self.options.small_sizes();
-            let is_ample = |space: vfs::DiskSpace| space.available / AMPLE_FILES >= preferred;
-            if self.vfs.space().is_none_or(is_ample) { preferred } else { least }
-        });
-        let length = small_bytes.unwrap_or(self.options.file_bytes);
+        let length = self.next_file_bytes();
         if let Err(error) = file.allocate(length) {
             remove(self.vfs.as_ref(), &name);
             return Err(error);
         }
         let mut state = self.state();
-        let small = state.free.iter().position(|free| self.options.is_small(free));
-        let replaced = small.filter(|_| small_bytes.is_none()).map(|at| state.free.swap_remove(at));
+        let is_lesser = |free: &FreeSegment| self.options.is_small(free) && free.length < length;
+        let replaced = state.free.iter().position(is_lesser).map(|at| state.free.swap_remove(at));
         state.free.push(FreeSegment { name, file, length, filled: 0, is_recycled: false });
         drop(state);
         replaced.into_iter().for_each(|free| self.discard(free));
