@@ -3,6 +3,7 @@
 pub(crate) mod balance;
 pub(crate) mod bindings;
 pub(crate) mod cache;
+mod changes;
 pub(crate) mod cost;
 pub(crate) mod direct;
 pub(crate) mod exchange_rules;

@@ -34,6 +34,7 @@ use std::sync::atomic::AtomicUsize;
 use broker_api::{AttachSession, ConnId, Expiry, Handover, Matched, SessionAttached};
 use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
+use model::filter::Filter;
 use model::sharded::ShardedTable;
 use storage::{LogId, Op};
 
@@ -299,6 +300,12 @@ impl Sessions {
         {
             session.waiting = None;
         }
+    }
+
+    /// Iterates over the filters of a session's durable subscriptions.
+    pub(crate) fn filters(&self, id: SessionId) -> impl Iterator<Item = &Filter> {
+        let all = self.map.get(&id).into_iter().flat_map(|session| session.subscriptions.values());
+        all.map(|subscription| &subscription.filter)
     }
 
     /// Returns the number of a session's durable subscriptions.

@@ -180,7 +180,7 @@ impl Broadcasts {
             let (slice, last) = large.slice(batch.after, size);
             batch.after = last;
             self.large.pop_front_if(|_| last.is_none());
-            Route { epoch: route.epoch, ..slice }
+            Route { epoch: route.epoch().into(), ..slice }
         } else {
             route.subscribers().for_each(|one| decrement(&mut self.subscribers, one));
             route.to_subscribers()

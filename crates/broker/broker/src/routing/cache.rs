@@ -32,7 +32,11 @@ const SLOT_BYTES: usize = slot_bytes::<(Subject, Arc<Route>)>();
 /// A cache of the routes of recently used subjects and queue names.
 #[derive(Debug)]
 pub(crate) struct RouteCache {
+    /// The router's epoch at the last lookup, and that of its last general change.
     epoch: u64,
+    general_epoch: u64,
+    /// A route has snapshots of the index, whose memory is not counted and grows with each change.
+    has_snapshots: bool,
     len: usize,
     /// The estimated memory of the routes, and the bytes that are charged to `account` for them.
     bytes: usize,
@@ -47,7 +51,18 @@ impl RouteCache {
     /// Creates an empty cache that charges its memory to `account`.
     pub(crate) fn new(account: Arc<MemoryAccount>) -> Self {
         let (shared, named, queues) = Default::default();
-        Self { epoch: 0, len: 0, bytes: 0, charged: 0, account, shared, named, queues }
+        Self {
+            epoch: 0,
+            general_epoch: 0,
+            has_snapshots: false,
+            len: 0,
+            bytes: 0,
+            charged: 0,
+            account,
+            shared,
+            named,
+            queues,
+        }
     }
 
     /// Returns the route of a subject, computing it on a cache miss. `workers` is the number of
@@ -63,15 +78,22 @@ impl RouteCache {
         self.evict_stale(router);
         let cache =
             if exchange.is_shared() { Some(&self.shared) } else { self.named.get(exchange) };
-        if let Some(route) = cache.and_then(|cache| cache.get(subject)) {
+        let cached = cache.and_then(|cache| cache.get(subject));
+        if let Some(route) = cached.filter(|route| router.is_current(route)) {
             return route.clone();
         }
         // The first route of a private exchange also allocates a table.
         let table = if exchange.is_shared() { 0 } else { 3 * SLOT_BYTES + exchange.memory() };
+        let other_bytes = heap_bytes(subject.as_bytes().len()) + SHARED_KEY_BYTES + table;
+        if let Some(stale) = cached {
+            self.bytes -= stale.memory() + other_bytes + SLOT_BYTES;
+            self.len -= 1;
+        }
         let key = subject.detached();
-        let route = Arc::new(Route { subject: Some(key.clone()), epoch: self.epoch, ..compute() });
-        let key_bytes = heap_bytes(subject.as_bytes().len()) + SHARED_KEY_BYTES;
-        self.reserve(workers, route.memory() + key_bytes + table);
+        let route =
+            Arc::new(Route { subject: Some(key.clone()), epoch: self.epoch.into(), ..compute() });
+        self.reserve(workers, route.memory() + other_bytes);
+        self.has_snapshots |= route.chained.values().chain([&route]).any(|it| it.large.is_some());
         let cache = if exchange.is_shared() {
             &mut self.shared
         } else {
@@ -101,12 +123,16 @@ impl RouteCache {
         route
     }
 
-    /// Clears the cache if the router has changed.
+    /// Clears the cache after a change that concerns all routes. Other stale routes are replaced
+    /// when they are looked up.
     fn evict_stale(&mut self, router: &SharedRouter) {
         let epoch = router.epoch();
         if epoch != self.epoch {
-            self.clear();
-            self.epoch = epoch;
+            let general_epoch = router.general_epoch();
+            if general_epoch != self.general_epoch || self.has_snapshots {
+                self.clear();
+            }
+            (self.epoch, self.general_epoch) = (epoch, general_epoch);
         }
     }
 
@@ -138,7 +164,7 @@ impl RouteCache {
         if self.len > KEPT_ROUTES {
             (self.shared, self.named, self.queues) = Default::default();
         }
-        (self.len, self.bytes) = (0, 0);
+        (self.len, self.bytes, self.has_snapshots) = (0, 0, false);
         self.charge(self.charged.min(CHARGE_BYTES));
     }
 

@@ -1,7 +1,7 @@
 //! The round-robin counters of shared subscriptions without a queue.
 //!
-//! Each worker has its own route for each subject, and a route is replaced whenever the router
-//! changes. The members take turns only if all these routes count with the same counter.
+//! Each worker has its own route for each subject, and a route is replaced whenever a change
+//! concerns it. The members take turns only if all these routes count with the same counter.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;

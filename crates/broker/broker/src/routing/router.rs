@@ -130,7 +130,8 @@ pub(crate) struct GroupMember {
     pub(crate) remote_weight: u16,
 }
 
-/// The receivers of one subject. A route is computed once and shared until the router changes.
+/// The receivers of one subject. A route is computed once and shared until a change
+/// concerns it.
 #[derive(Debug, Default)]
 pub(crate) struct Route {
     pub(crate) live: Vec<LiveTarget>,
@@ -156,13 +157,17 @@ pub(crate) struct Route {
     pub(crate) exchange_checked: AtomicBool,
     /// The subject of a cached route, which messages share instead of copying their own.
     pub(crate) subject: Option<Subject>,
-    /// The router epoch in which the route was computed.
-    pub(crate) epoch: u64,
+    /// The latest router epoch in which the route is known to be current.
+    pub(crate) epoch: AtomicU64,
     /// The route stays without receivers. See [`broker_api::Publish::retain_only`].
     pub(crate) is_retain_only: bool,
 }
 
 impl Route {
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Relaxed)
+    }
+
     /// Returns the route of a message that is only retained. The stream's rules for records apply,
     /// but the stream does not store the message, because the route is not `shared`.
     pub(crate) fn for_retaining(&self) -> Self {
@@ -215,7 +220,7 @@ impl Route {
     /// Returns a route to only those subscribers.
     pub(crate) fn to_subscribers(&self) -> Self {
         let (live, sessions) = (self.live.clone(), self.sessions.clone());
-        Self { live, sessions, epoch: self.epoch, ..Self::default() }
+        Self { live, sessions, epoch: self.epoch().into(), ..Self::default() }
     }
 
     /// Estimates the memory of the route in bytes.

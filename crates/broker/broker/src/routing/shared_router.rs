@@ -1,24 +1,26 @@
 //! The lock around the router, and the values that workers read without it.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use broker_api::{ConnId, LeafLinkOpened, OpenLeafLink};
+use model::filter::Filter;
 use model::record::Exchange;
 use model::subject::Subject;
 use security::Permissions;
 
+use super::changes::RouteChanges;
 use super::direct::DirectRoutes;
 use super::interest::{InterestTable, MayPublish};
-use super::router::SubjectRouter;
+use super::router::{Route, SubjectRouter};
 use super::target::TargetStream;
 
 /// The router of a tenant behind its lock, with the epoch that tells cached routes when to expire.
 #[derive(Debug)]
 pub(crate) struct SharedRouter {
     router: RwLock<SubjectRouter>,
-    /// Incremented when the router changes or a queue is deleted. Routes of other epochs are stale.
-    epoch: AtomicU64,
+    /// The changes of the router, and the others that concern routes, such as a queue's deletion.
+    changes: RouteChanges,
     /// A copy of the router's memory estimate, which can be read without the lock.
     memory: AtomicUsize,
     /// Whether a link exists, and whether the interest has changed since it was announced.
@@ -31,9 +33,12 @@ pub(crate) struct SharedRouter {
 
 impl SharedRouter {
     pub(crate) fn new() -> Self {
+        // A route without an epoch is never current.
+        let changes = RouteChanges::default();
+        changes.record_general();
         Self {
             router: RwLock::default(),
-            epoch: AtomicU64::new(1),
+            changes,
             memory: AtomicUsize::new(0),
             has_links: AtomicBool::new(false),
             has_interest_changes: AtomicBool::new(false),
@@ -52,6 +57,19 @@ impl SharedRouter {
         let result = change(&mut router);
         self.summarize(&mut router);
         self.invalidate();
+        result
+    }
+
+    /// Changes subscriptions that have these filters, and invalidates the routes that they can match.
+    pub(crate) fn update_subscriptions<'a, R>(
+        &self,
+        filters: impl IntoIterator<Item = &'a Filter>,
+        change: impl FnOnce(&mut SubjectRouter) -> R,
+    ) -> R {
+        let mut router = self.router.write().expect("the router lock is not poisoned");
+        let result = change(&mut router);
+        self.summarize(&mut router);
+        self.invalidate_matching(filters);
         result
     }
 
@@ -122,16 +140,44 @@ impl SharedRouter {
 
     /// Invalidates all cached routes.
     pub(crate) fn invalidate(&self) {
-        self.epoch.fetch_add(1, Ordering::Release);
+        self.changes.record_general();
+    }
+
+    /// Invalidates the cached routes of the subjects that these filters can match.
+    pub(crate) fn invalidate_matching<'a>(&self, filters: impl IntoIterator<Item = &'a Filter>) {
+        self.changes.record_filters(filters);
+    }
+
+    /// Returns `true` if nothing that concerns a route has changed since it was computed.
+    #[inline]
+    pub(crate) fn is_current(&self, route: &Route) -> bool {
+        let (latest, since) = (self.epoch(), route.epoch());
+        since == latest || self.revalidate(route, since, latest)
+    }
+
+    fn revalidate(&self, route: &Route, since: u64, latest: u64) -> bool {
+        let is_current = route
+            .subject
+            .as_ref()
+            .is_some_and(|subject| self.changes.is_unaffected(subject, since));
+        if is_current {
+            route.epoch.fetch_max(latest, Ordering::Relaxed);
+        }
+        is_current
+    }
+
+    /// Returns the epoch of the last call of [`Self::invalidate`].
+    pub(super) fn general_epoch(&self) -> u64 {
+        self.changes.general()
     }
 
     pub(crate) fn epoch(&self) -> u64 {
-        self.epoch.load(Ordering::Acquire)
+        self.changes.latest()
     }
 
     /// Estimates the memory of the indexes, the live subscriptions and the leases in bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.memory.load(Ordering::Relaxed)
+        self.memory.load(Ordering::Relaxed) + self.changes.memory()
     }
 
     /// Returns the stream that currently captures `subject`.

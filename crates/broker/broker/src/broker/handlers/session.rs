@@ -212,7 +212,7 @@ impl SessionHandler<'_> {
             ..SessionAttached::default()
         });
         if cx.shared.authorizer.set_session_owner(id, conn) {
-            cx.shared.router.invalidate();
+            cx.shared.router.invalidate_matching(self.sessions.filters(id));
         }
         self.connections.entry(conn).attach(id, false);
         // The connection's own worker sends the reply. Messages go through that worker and would

@@ -24,7 +24,7 @@ use crate::publish::order::WriteTicket;
 use crate::publish::pending::PublishOptions;
 use crate::publish::reorder::Publisher;
 use crate::request_context::RequestContext;
-use crate::routing::router::{Route, count_receivers};
+use crate::routing::router::count_receivers;
 use crate::routing::target::LOG_DEFAULT_MODE;
 use crate::streams::schedules::parse_schedule;
 
@@ -213,7 +213,7 @@ impl BrokerHandle {
             let broker = self.broker.clone();
             let (mut state, mut delivered) = (None, Delivered::default());
             while let Some((publish, offset)) =
-                rest.next_if(|(publish, _)| is_current(cx, &publish.route))
+                rest.next_if(|(publish, _)| cx.shared.router.is_current(&publish.route))
             {
                 let lock = || broker.lock();
                 self.deliver_batched(cx, &mut state, lock, publish, log, offset, &mut delivered);
@@ -293,9 +293,4 @@ fn is_for_spool(cx: &RequestContext<'_>, routed: &RoutedPublish) -> bool {
         && targets.accepted.len() <= RECEIVERS_MAX
         && targets.accepted.iter().all(|target| is_stored_in(target, is_persistent))
         && target_log(cx, message, route, || None).0.is_none()
-}
-
-/// Returns `true` if no subscription has changed since the route was computed.
-fn is_current(cx: &RequestContext<'_>, route: &Route) -> bool {
-    route.epoch == cx.shared.router.epoch()
 }

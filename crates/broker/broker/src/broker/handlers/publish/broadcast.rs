@@ -203,7 +203,7 @@ impl BrokerHandle {
             other.map(target_of)
         };
         let live = queued.members.iter().filter_map(current).collect();
-        Route { live, epoch: cx.shared.router.epoch(), ..Route::default() }
+        Route { live, epoch: cx.shared.router.epoch().into(), ..Route::default() }
     }
 
     pub(crate) fn on_broadcast_event(
@@ -274,7 +274,7 @@ impl BrokerHandle {
     fn update_slice(&self, cx: &RequestContext<'_>, message: &Message, slice: &mut Route) {
         let Some(subject) = message.subject() else { return };
         cx.shared.authorizer.filter_route(subject, slice);
-        if slice.epoch != cx.shared.router.epoch() {
+        if slice.epoch() != cx.shared.router.epoch() {
             self.broker.inspect(|state| {
                 retain_subscribed(&state.connections, &state.sessions, subject, slice)
             });

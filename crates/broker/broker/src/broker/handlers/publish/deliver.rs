@@ -81,7 +81,7 @@ impl BrokerHandle {
             return pending.route.clone();
         };
         if pending.retained_order == 0 {
-            let is_current = pending.route.epoch == cx.shared.router.epoch();
+            let is_current = cx.shared.router.is_current(&pending.route);
             // The copy for a stream queue is not a message to its subject.
             let is_copy =
                 || pending.route.stream.as_ref().is_some_and(|stream| stream.options.no_capture);

@@ -288,7 +288,8 @@ impl BrokerHandle {
             })
             .collect();
         let (epoch, router) = (cx.shared.router.epoch(), cx.shared.router.read());
-        let mut route = Route { epoch, ..router.route_with(exchange, subject, &subjects) };
+        let mut route =
+            Route { epoch: epoch.into(), ..router.route_with(exchange, subject, &subjects) };
         cx.shared.authorizer.filter_route(subject, &mut route);
         Arc::new(route)
     }

@@ -217,7 +217,7 @@ impl BrokerHandle {
             return route;
         }
         match is_unrouted(&self.broker.lock().catalog, log, subject) {
-            true => Arc::new(Route { epoch: route.epoch, ..Route::default() }),
+            true => Arc::new(Route { epoch: route.epoch().into(), ..Route::default() }),
             false => route,
         }
     }
@@ -238,7 +238,7 @@ impl BrokerHandle {
             let stream = self.broker.lock().catalog.stream(name).map(target_stream_of);
             let Some(stream) = stream.map(Arc::new) else { return Ok(None) };
             let receivers = match stream.options.no_capture {
-                true => Route { epoch: route.epoch, ..Route::default() },
+                true => Route { epoch: route.epoch().into(), ..Route::default() },
                 false => route.to_subscribers(),
             };
             route = Arc::new(Route { stream: Some(stream), shared: true, ..receivers });

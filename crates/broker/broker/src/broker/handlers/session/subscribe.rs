@@ -270,7 +270,8 @@ impl SessionHandler<'_> {
                 }
             }
         };
-        let mark = cx.shared.router.update(|router| {
+        let filters = replaced.iter().map(|active| &active.filter).chain([filter]);
+        let mark = cx.shared.router.update_subscriptions(filters, |router| {
             replaced.iter().for_each(|active| active.remove_from(router));
             router.insert(&subscribe.exchange, filter, target.clone());
             cx.shared.retained.mark()
@@ -339,7 +340,8 @@ impl SessionHandler<'_> {
             self.unroute(cx, &replaced.routes);
             return 0; // Messages are routed to the shared subscription's queue instead.
         }
-        cx.shared.router.update(|router| {
+        let filters = replaced.routes.iter().map(|active| &active.filter).chain([filter]);
+        cx.shared.router.update_subscriptions(filters, |router| {
             replaced.routes.iter().for_each(|active| active.remove_from(router));
             router.insert(&exchange, filter, RouteTarget::Durable { session: id, number });
             cx.shared.retained.mark()
@@ -458,7 +460,9 @@ impl SessionHandler<'_> {
         if all.is_empty() {
             return;
         }
-        cx.shared.router.update(|router| all.iter().for_each(|active| active.remove_from(router)));
+        cx.shared.router.update_subscriptions(all.iter().map(|active| &active.filter), |router| {
+            all.iter().for_each(|active| active.remove_from(router))
+        });
         self.leave_groups(cx, all);
     }
 
