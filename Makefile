@@ -202,8 +202,9 @@ release-check: advisories clients ## before a release: check the advisories, bui
 	scripts/test-release.sh
 	$(PYTEST) tests/release/test_pgo.py tests/release/test_building.py
 
-bench: ## compare with other brokers in about ten minutes (installs them; BENCH_ARGS=--help)
+bench: ## compare with other brokers in about twenty minutes (installs them; BENCH_ARGS=--help)
 	bench/compare.py $(BENCH_ARGS)
+	$(if $(BENCH_ARGS),,bench/latency.py)
 
 bench-workers: build clients ## compare the CPU time per message with 1, 4 and 16 I/O workers (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/resources/workers.py $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)

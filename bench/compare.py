@@ -65,6 +65,7 @@ def nats(name, title, load, syncs="neither", group=""):
     return Scenario(name, title, "nats-server", load, syncs, 26, group)
 
 
+MQTT_CHURN = loads.MqttWithChurn("pairs --publishers 500 --window 10", 200)
 JETSTREAM_PUBLISH = loads.Nats("js pub async subject", 400_000, "stream add benchstream --subjects subject --defaults")
 KV_GET = loads.Nats("kv get --clients 8 --randomize 2000", 40_000, "bench kv put --msgs 2000 --no-progress")
 KAFKA_PRODUCE = loads.KafkaProduce("", 2_000_000)
@@ -73,6 +74,7 @@ AMQP_QUORUM = loads.PerfTest("--quorum-queue --queue bench --flag persistent", 1
 
 SCENARIOS = [
     mqtt("qos0-pairs", "QoS 0, 500 pairs", "pairs --publishers 500 --window 10", "neither"),
+    Scenario("mqtt-qos0-churn", "MQTT QoS 0, 500 pairs, devices come and go", "mosquitto", MQTT_CHURN, "neither", 27),
     mqtt("qos0-fan-out", "QoS 0, 1 to 1,000", "fan-out --subscribers 1000 --window 20", "neither"),
     mqtt("qos1-pairs", "QoS 1, 500 pairs", "pairs --publishers 500 --window 10 --qos 1", "RobustMQ"),
     mqtt("qos1-fan-in", "QoS 1, 1,000 to 1", "fan-in --publishers 1000 --window 1 --qos 1", "RobustMQ"),

@@ -7,7 +7,9 @@ import os
 import re
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
+from . import mqtt_client
 from .environment import CACHE
 
 NATS = CACHE / "bin" / "nats"
@@ -68,6 +70,27 @@ class Mqtt:
         server.wait_until_idle()
         traffic, per_cpu = report["traffic"], report["server"]["messages_per_cpu_second"]
         return {"rate": traffic["arrived_per_second"], "per_cpu": per_cpu, "lost": traffic["lost"]}
+
+
+class MqttWithChurn(Mqtt):
+    """The same, while other devices connect, subscribe to their own commands and leave."""
+
+    def __init__(self, arguments, devices_per_second):
+        super().__init__(arguments)
+        self.devices_per_second = devices_per_second
+        self.command += f", and {devices_per_second} connections with one subscription per second"
+
+    def measure(self, server, options):
+        with ThreadPoolExecutor(1) as pool:
+            load, began, devices = pool.submit(super().measure, server, options), time.monotonic(), 0
+            while time.monotonic() < began + options.seconds * 7 / 6 and not load.done():
+                client = mqtt_client.Client(server.port, f"device-{devices}")
+                with client.socket:
+                    client.socket.sendall(mqtt_client.subscribe([f"fleet/{devices}/commands/#"]))
+                    client.packet()
+                devices += 1
+                time.sleep(max(0, began + devices / self.devices_per_second - time.monotonic()))
+            return load.result()
 
 
 class Counted:

@@ -176,6 +176,17 @@ def start_nats(scratch):
     return Server("nats-server", command, port, scratch)
 
 
+def start_nats_for_mqtt(scratch, syncs):
+    """Starts nats-server with an MQTT port. With `syncs`, it calls fsync before it acknowledges a QoS 1 message."""
+    port, nats = free_ports(2)
+    config, interval = scratch / "nats.conf", ", sync_interval: always" if syncs else ""
+    config.write_text(
+        f'server_name: bench\nlisten: "127.0.0.1:{nats}"\njetstream {{ store_dir: "{scratch}"{interval} }}\n'
+        f'mqtt {{ listen: "127.0.0.1:{port}" }}\n'
+    )
+    return Server("nats-server", [NATS_SERVER, "--config", config], port, scratch)
+
+
 def start_kafka(scratch):
     port, controller = free_ports(2)
     config = scratch / "kafka.properties"

@@ -40,3 +40,10 @@ def test_page_shows_losses_and_failures(page):
     assert "Broken failed with `kafka: no result`" in text
     bars = [element.get("class") for element in ElementTree.fromstring(page.chart(results)).findall("{*}rect")]
     assert bars[-4:] == ["per_cpu", "rate", "per_cpu loss", "rate loss"]
+
+
+def test_latency_section_matches_stored_results(page):
+    latency = importlib.import_module("benchlib.latency_page")
+    results = page.load_results(latency.KIND)
+    assert latency.section(results) in (ROOT / "docs/benchmarks.md").read_text(), "run bench/latency.py --render"
+    assert latency.CHART.read_text() == latency.chart(results), "run bench/latency.py --render"
