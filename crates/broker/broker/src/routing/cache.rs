@@ -38,6 +38,8 @@ pub(crate) struct RouteCache {
     /// A route has snapshots of the index, whose memory is not counted and grows with each change.
     has_snapshots: bool,
     len: usize,
+    /// The number of routes that the last sweep has left.
+    swept_len: usize,
     /// The estimated memory of the routes, and the bytes that are charged to `account` for them.
     bytes: usize,
     charged: usize,
@@ -56,6 +58,7 @@ impl RouteCache {
             general_epoch: 0,
             has_snapshots: false,
             len: 0,
+            swept_len: 0,
             bytes: 0,
             charged: 0,
             account,
@@ -82,17 +85,16 @@ impl RouteCache {
         if let Some(route) = cached.filter(|route| router.is_current(route)) {
             return route.clone();
         }
-        // The first route of a private exchange also allocates a table.
-        let table = if exchange.is_shared() { 0 } else { 3 * SLOT_BYTES + exchange.memory() };
-        let other_bytes = heap_bytes(subject.as_bytes().len()) + SHARED_KEY_BYTES + table;
+        // The table keeps its key when a route is replaced.
+        let key = cached.and_then(|stale| stale.subject.clone());
+        let key = key.unwrap_or_else(|| subject.detached());
         if let Some(stale) = cached {
-            self.bytes -= stale.memory() + other_bytes + SLOT_BYTES;
+            self.bytes -= entry_bytes(exchange, subject, stale) + SLOT_BYTES;
             self.len -= 1;
         }
-        let key = subject.detached();
         let route =
             Arc::new(Route { subject: Some(key.clone()), epoch: self.epoch.into(), ..compute() });
-        self.reserve(workers, route.memory() + other_bytes);
+        self.reserve(workers, entry_bytes(exchange, subject, &route));
         self.has_snapshots |= route.chained.values().chain([&route]).any(|it| it.large.is_some());
         let cache = if exchange.is_shared() {
             &mut self.shared
@@ -124,16 +126,33 @@ impl RouteCache {
     }
 
     /// Clears the cache after a change that concerns all routes. Other stale routes are replaced
-    /// when they are looked up.
+    /// when they are looked up, and removed whenever the cache has doubled.
     fn evict_stale(&mut self, router: &SharedRouter) {
         let epoch = router.epoch();
         if epoch != self.epoch {
             let general_epoch = router.general_epoch();
             if general_epoch != self.general_epoch || self.has_snapshots {
                 self.clear();
+            } else if self.len > KEPT_ROUTES + 2 * self.swept_len {
+                self.sweep(router);
             }
             (self.epoch, self.general_epoch) = (epoch, general_epoch);
         }
+    }
+
+    /// Removes the stale routes, because subjects such as inboxes are never looked up again.
+    fn sweep(&mut self, router: &SharedRouter) {
+        let shared = Exchange::SHARED;
+        for (exchange, table) in self.named.iter_mut().chain([(&shared, &mut self.shared)]) {
+            for (subject, route) in table.extract_if(|_, route| !router.is_current(route)) {
+                self.bytes -= entry_bytes(exchange, &subject, &route) + SLOT_BYTES;
+                self.len -= 1;
+            }
+            table.shrink_to_fit();
+        }
+        self.named.retain(|_, table| !table.is_empty());
+        self.swept_len = self.len;
+        self.charge(self.bytes.next_multiple_of(CHARGE_BYTES));
     }
 
     /// Accounts for a new route of `bytes` bytes, and clears the cache first if it is full. A route
@@ -165,6 +184,7 @@ impl RouteCache {
             (self.shared, self.named, self.queues) = Default::default();
         }
         (self.len, self.bytes, self.has_snapshots) = (0, 0, false);
+        self.swept_len = 0;
         self.charge(self.charged.min(CHARGE_BYTES));
     }
 
@@ -176,8 +196,43 @@ impl RouteCache {
     }
 }
 
+/// Estimates the memory of a subject's route with its key in bytes.
+fn entry_bytes(exchange: &Exchange, subject: &Subject, route: &Route) -> usize {
+    // The first route of a private exchange also allocates a table.
+    let table = if exchange.is_shared() { 0 } else { 3 * SLOT_BYTES + exchange.memory() };
+    route.memory() + heap_bytes(subject.as_bytes().len()) + SHARED_KEY_BYTES + table
+}
+
 impl Drop for RouteCache {
     fn drop(&mut self) {
         self.charge(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::filter::Filter;
+
+    use super::*;
+
+    #[test]
+    fn change_keeps_the_routes_of_other_subjects_and_dead_routes_do_not_accumulate() {
+        let (router, workers) = (SharedRouter::new(), AtomicU16::new(1));
+        let mut cache = RouteCache::new(Arc::default());
+        let mut get = |text: String| {
+            let subject = Subject::from_canonical(text.into()).unwrap();
+            let route = cache.get(&router, &workers, &Exchange::SHARED, &subject, Route::default);
+            (subject, route)
+        };
+        let (kept, first) = get("kept".to_owned());
+        router.invalidate_matching([]);
+        assert!(Arc::ptr_eq(&first, &get("kept".to_owned()).1));
+        router.invalidate_matching([&Filter::literal(&kept)]);
+        assert!(!Arc::ptr_eq(&first, &get("kept".to_owned()).1));
+        for number in 0..1_000 {
+            let (inbox, _) = get(format!("_INBOX/{number}"));
+            router.invalidate_matching([&Filter::literal(&inbox)]);
+        }
+        assert!(cache.len < 2 * KEPT_ROUTES, "{} routes are cached", cache.len);
     }
 }
