@@ -7,7 +7,12 @@ The language of a block decides how it is tested:
     toml              A server configuration, which must be valid.
     sh                Build or installation commands, which tests/release runs.
     text, json, yaml  Not tested.
-    any other         Must be included from docs/examples, where it is run as a program.
+    any other         Must be a saved file or an example.
+
+The line above a block can give it a role:
+
+    Save ... as `NAME`:       The test writes the block to that file before it runs the following commands.
+    <!-- example: PATH -->    The block is a copy of docs/examples/PATH, which is run as a program.
 """
 
 import re
@@ -15,20 +20,26 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-INSTALL_PAGE = "operations/install.md"
+INSTALL_PAGE = "guides/deploy/install.md"
 UNTESTED_LANGUAGES = ("text", "json", "yaml")
 FENCE = re.compile(r"^```([^\n`]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-INCLUDE = re.compile(r"\{\{#include ([^}]+)\}\}")
+EXAMPLE = re.compile(r"<!-- example: (\S+) -->\n\Z")
+SAVED_FILE = re.compile(r"\b[Ss]ave\s[^:]*\sas\s`([^`]+)`:\n\n\Z")
 
 
 @dataclass
 class Block:
-    """A fenced code block with its language, its text, its first line number and the heading above it."""
+    """A fenced code block with its language, its text, its first line number and the heading above it.
+
+    `saved_as` is the name under which the reader saves the block, and `example` is a path in docs/examples.
+    """
 
     language: str
     text: str
     line: int
     section: str
+    saved_as: str | None
+    example: str | None
 
 
 @dataclass
@@ -51,7 +62,8 @@ def blocks(page):
     for fence in FENCE.finditer(text):
         above = text[: fence.start()]
         headings = re.findall(r"^## (.+)", above, re.MULTILINE)
-        found.append(Block(fence[1], fence[2], above.count("\n") + 2, headings[-1] if headings else ""))
+        roles = [role and role[1] for role in (SAVED_FILE.search(above), EXAMPLE.search(above))]
+        found.append(Block(fence[1], fence[2], above.count("\n") + 2, headings[-1] if headings else "", *roles))
     return found
 
 

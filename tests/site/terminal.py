@@ -1,87 +1,48 @@
-"""A shell that runs the commands of the documentation on free ports.
+"""A shell that runs the commands of the documentation exactly as they are written.
 
-The pages use the default ports. Environment variables move the servers to free ports, port numbers in commands are
-replaced accordingly, and port numbers in the output are changed back.
+The shell has its own network namespace, so the default ports are free, and its own process namespace, so nothing that
+a page starts outlives it. Its directory resembles a clone of the repository after `make build`.
 """
 
 import os
 import queue
-import re
-import signal
-import socket
 import subprocess
 import threading
 import time
 import uuid
 
 from harness.server import binary, plain_environment
+from pages import DOCS
 
-LISTEN = {
-    "mqtt": 1883,
-    "kafka": 9092,
-    "nats": 4222,
-    "amqp": 5672,
-    "rocketmq": 8081,
-    "rocketmq_remoting": 9876,
-    "http": 8088,
-}
-DEFAULT_PORTS = LISTEN | {"mqtt with TLS": 8883, "another MQTT server": 1884}
 TIMEOUT_S = 90
-
-
-def free_ports():
-    """Returns a free port for each default port."""
-    sockets = {name: socket.create_server(("127.0.0.1", 0)) for name in DEFAULT_PORTS}
-    ports = {name: one.getsockname()[1] for name, one in sockets.items()}
-    for one in sockets.values():
-        one.close()
-    return ports
-
-
-def to_free_ports(text, ports):
-    """Replaces the default ports in a text with the ports of this run."""
-    replacements = {str(DEFAULT_PORTS[name]): str(port) for name, port in ports.items()}
-    return re.sub(r"\b(" + "|".join(replacements) + r")\b", lambda found: replacements[found[1]], text)
-
-
-def to_default_ports(text, ports):
-    """Replaces the ports of this run in a text with the default ports."""
-    for name, port in ports.items():
-        text = re.sub(rf"\b{port}\b", str(DEFAULT_PORTS[name]), text)
-    return text
+NAMESPACES = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
+WITHOUT_ROOT = ["--map-current-user", "--keep-caps"]
 
 
 class Terminal:
     """A shell with its own home directory."""
 
     def __init__(self, home, python):
-        self.ports = free_ports()
         self.home = home
-        config = home / ".config"
-        config.mkdir()
-        for client in ("mosquitto_pub", "mosquitto_sub"):
-            (config / client).write_text(f"-p {self.ports['mqtt']}\n")
-        url = {"ROBUST_URL": f"http://127.0.0.1:{self.ports['http']}"}
-        listen = {
-            f"ROBUST_SERVER_{name.upper()}_LISTEN": f"127.0.0.1:{port}"
-            for name, port in self.ports.items()
-            if name in LISTEN
-        }
-        # Debian installs mosquitto in /usr/sbin, which is only on the PATH of root.
-        programs = [binary().resolve().parent, python.parent, python.parents[2] / "bin"]
-        path = os.pathsep.join([*map(str, programs), os.environ["PATH"], "/usr/sbin"])
+        programs, venv = binary().resolve().parent, python.parents[1]
+        links = {"bin": programs, ".venv": venv} | {name: DOCS.parent / name for name in ("examples", "scripts", "sdk")}
+        for name, target in links.items():
+            (home / name).symlink_to(target)
+        # Debian installs mosquitto and ip in /usr/sbin, which is only on the PATH of root.
+        path = [programs, venv / "bin", venv.parent / "bin", os.environ["PATH"], "/usr/sbin"]
+        variables = {"HOME": str(home), "XDG_CONFIG_HOME": str(home / ".config"), "PATH": ":".join(map(str, path))}
         self.shell = subprocess.Popen(
-            ["bash", "--norc"],
+            [*NAMESPACES, *(WITHOUT_ROOT if os.geteuid() else []), "bash", "--norc"],
             cwd=home,
-            env=plain_environment() | listen | url | {"HOME": str(home), "XDG_CONFIG_HOME": str(config), "PATH": path},
+            env=plain_environment() | variables | {"PWD": str(home)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            start_new_session=True,
         )
         self.lines = queue.Queue()
         threading.Thread(target=self._read, daemon=True).start()
+        assert self.run("ip link set lo up") == ([], 0)
 
     def _read(self):
         for line in self.shell.stdout:
@@ -90,7 +51,6 @@ class Terminal:
 
     def run(self, command):
         """Runs a command and returns its output lines and its exit status."""
-        command = to_free_ports(command, self.ports)
         marker = uuid.uuid4().hex
         if command.endswith("&"):
             # Redirect the server's log, which would mix with the output of later commands. Braces would add a subshell,
@@ -111,13 +71,10 @@ class Terminal:
                 # The marker is preceded by a newline, because the output may not end with one.
                 while lines and not lines[-1]:
                     lines.pop()
-                return [to_default_ports(one, self.ports) for one in lines], int(line.split()[1])
+                return lines, int(line.split()[1])
             lines.append(line)
 
     def close(self):
         """Kills the shell and all processes that it started."""
-        try:
-            os.killpg(self.shell.pid, signal.SIGKILL)
-        except ProcessLookupError:
-            pass
+        self.shell.kill()
         self.shell.wait(10)

@@ -5,12 +5,14 @@ the pages instead of failing.
 """
 
 import os
+import re
 
 import pytest
 
 from harness.server import run_cli
 from pages import UNTESTED_LANGUAGES, blocks, matches, pages, steps, write_output
 
+STARTS_SERVER = re.compile(r"^(\S*/)?(robust-server start|cluster\.sh)")
 READY = "curl -s --retry 50 --retry-delay 1 --retry-connrefused http://127.0.0.1:8088/health/ready"
 
 
@@ -21,16 +23,23 @@ def test_ellipsis_matches_variable_output():
     assert not matches(["a ... c"], ["a b d"])
 
 
-@pytest.mark.parametrize("page", pages())
+def follow(page, terminal):
+    """Yields the commands of a page in order, and saves its files between them."""
+    for block in blocks(page):
+        if block.saved_as:
+            (terminal.home / block.saved_as).write_text(block.text)
+        elif block.language == "console":
+            yield from steps(block)
+
+
+@pytest.mark.parametrize("page", [page for page in pages() if any(one.language == "console" for one in blocks(page))])
 def test_commands_print_documented_output(page, terminal):
-    found = [step for block in blocks(page) if block.language == "console" for step in steps(block)]
-    if not found:
-        return
-    if not any(step.command.startswith("robust-server start") for step in found):
+    commands = [step.command for block in blocks(page) if block.language == "console" for step in steps(block)]
+    if not any(STARTS_SERVER.search(command) for command in commands):
         terminal.run("robust-server start --set node.log_level=warn &")
         assert terminal.run(READY)[1] == 0
     moved = 0
-    for step in found:
+    for step in follow(page, terminal):
         output, status = terminal.run(step.command)
         if os.environ.get("SITE_WRITE") and not matches(step.output, output):
             step.line += moved
@@ -49,7 +58,8 @@ def test_commands_print_documented_output(page, terminal):
 @pytest.mark.parametrize("page", pages())
 def test_configurations_are_valid(page, tmp_path):
     for block in blocks(page):
-        if block.language == "toml":
+        # The commands of the page check a saved file, which can refer to other files.
+        if block.language == "toml" and not block.saved_as:
             path = tmp_path / "robust.toml"
             path.write_text(block.text)
             # A profile has defaults for features that are off, which a configuration file must not set.
@@ -61,7 +71,6 @@ def test_configurations_are_valid(page, tmp_path):
 @pytest.mark.parametrize("page", pages())
 def test_every_code_block_has_a_known_language(page):
     for block in blocks(page):
-        included = block.text.startswith("{{#include ../examples/")
-        assert block.language in ("console", "sh", "toml", *UNTESTED_LANGUAGES) or included, (
+        assert block.language in ("console", "sh", "toml", *UNTESTED_LANGUAGES) or block.saved_as or block.example, (
             f"docs/{page}:{block.line}: no test runs blocks of language {block.language!r}"
         )

@@ -1,6 +1,7 @@
 """Runs the programs in docs/examples and compares their output with the pages that include them."""
 
 import os
+import re
 import select
 import shutil
 import subprocess
@@ -10,8 +11,7 @@ import pytest
 from harness.config import PROTOCOLS
 from harness.server import Server
 from harness.waiting import wait_until
-from pages import DOCS, INCLUDE, blocks, pages
-from terminal import to_free_ports
+from pages import DOCS, blocks, pages
 
 EXAMPLES = DOCS / "examples"
 EXPECTED_OUTPUT = {
@@ -20,6 +20,12 @@ EXPECTED_OUTPUT = {
     "nats": "hello anna",
     "amqp": "resize cat.png",
 }
+DEFAULT_PORTS = {"1883": "mqtt", "9092": "kafka", "4222": "nats", "5672": "amqp", "8081": "rocketmq", "8088": "http"}
+
+
+def to_free_ports(text, ports):
+    """Replaces the default ports in a program with the ports of a test server."""
+    return re.sub(rf"\b({'|'.join(DEFAULT_PORTS)})\b", lambda found: str(ports[DEFAULT_PORTS[found[1]]]), text)
 
 
 def command(language, directory, cache):
@@ -105,14 +111,21 @@ def test_python_example_prints_expected_output(protocol, output, cache, tmp_path
         server.close()
 
 
-def test_every_example_is_included_in_a_page():
-    included = set()
-    for page in pages():
-        for block in blocks(page):
-            included |= {(DOCS / page).parent.joinpath(path).resolve() for path in INCLUDE.findall(block.text)}
-    assert {path.resolve() for path in EXAMPLES.glob("*/?xample.*")} <= included
+def test_every_example_is_shown_on_a_page():
+    shown = {EXAMPLES / block.example for page in pages() for block in blocks(page) if block.example}
+    assert set(EXAMPLES.glob("*/?xample.*")) <= shown
+
+
+@pytest.mark.parametrize("page", [page for page in pages() if any(one.example for one in blocks(page))])
+def test_page_shows_current_examples(page):
+    for block in (one for one in blocks(page) if one.example):
+        source = (EXAMPLES / block.example).read_text()
+        if os.environ.get("SITE_WRITE"):
+            (DOCS / page).write_text((DOCS / page).read_text().replace(block.text, source))
+        else:
+            assert block.text == source, f"docs/{page}:{block.line} is outdated; run the test with SITE_WRITE=1"
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_protocol_page_shows_example_output(protocol):
-    assert EXPECTED_OUTPUT[protocol] in (DOCS / "protocols" / f"{protocol}.md").read_text()
+    assert EXPECTED_OUTPUT[protocol] in (DOCS / "guides/clients" / f"{protocol}.md").read_text()
