@@ -85,7 +85,7 @@ Watch a failover. Kill the leader (node1 at first), publish again, and bring the
   kill -9 \$(cat $directory/node1.pid)
   scripts/cluster.sh node 1
 
-docs/operations/cluster.md and shards.md continue from there.
+docs/guides/deploy/cluster.md and shards.md continue from there.
 
 TEXT
 wait

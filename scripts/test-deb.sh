@@ -103,7 +103,7 @@ COMMANDS
 as_shown() {
     boot_with <<COMMANDS
 cp /robustmq.deb $(dpkg-deb --show --showformat='${Package}_${Version}_amd64.deb' "$deb")
-$(sed -n '/^## Debian/,/^## /{/^```sh/,/^```$/{/^```/!p}}' docs/operations/install.md)
+$(sed -n '/^## Debian/,/^## /{/^```sh/,/^```$/{/^```/!p}}' docs/guides/deploy/install.md)
 test -s /var/lib/robust/initial-admin
 robust-server healthcheck --ready --config /etc/robust/robust.toml
 COMMANDS

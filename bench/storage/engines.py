@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares the storage engines, and prints the table of docs/operations/engines.md.
+"""Compares the storage engines, and prints the table of docs/guides/storage/engines.md.
 
     bench/storage/engines.py BINARY [--seconds 10] [--engines journal rocksdb memory]
 

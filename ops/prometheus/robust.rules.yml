@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} is down"
-          runbook_url: docs/operations/runbook.md#robustdown
+          runbook_url: docs/guides/monitor/runbook.md#robustdown
       - alert: RobustNotReady
         expr: robust_ready == 0
         for: 5m
@@ -18,7 +18,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} is not ready"
-          runbook_url: docs/operations/runbook.md#robustnotready
+          runbook_url: docs/guides/monitor/runbook.md#robustnotready
       - alert: RobustPublishingRefused
         expr: robust_publishing_blocked == 1
         for: 1m
@@ -26,7 +26,7 @@ groups:
           severity: critical
         annotations:
           summary: "Publishing is blocked on {{ $labels.instance }}: insufficient disk space or memory"
-          runbook_url: docs/operations/runbook.md#robustpublishingrefused
+          runbook_url: docs/guides/monitor/runbook.md#robustpublishingrefused
       - alert: RobustDiskSpace
         expr: robust_alarm{alarm="disk_space"} == 1
         for: 1m
@@ -34,7 +34,7 @@ groups:
           severity: critical
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full"
-          runbook_url: docs/operations/runbook.md#robustdiskspace
+          runbook_url: docs/guides/monitor/runbook.md#robustdiskspace
       - alert: RobustBacklog
         expr: robust_alarm{alarm="backlog"} == 1
         for: 5m
@@ -42,7 +42,7 @@ groups:
           severity: warning
         annotations:
           summary: "Unconsumed messages of sessions and queues are filling the disk of {{ $labels.instance }}"
-          runbook_url: docs/operations/runbook.md#robustbacklog
+          runbook_url: docs/guides/monitor/runbook.md#robustbacklog
       - alert: RobustMemory
         expr: robust_alarm{alarm="memory"} == 1
         for: 5m
@@ -50,7 +50,7 @@ groups:
           severity: warning
         annotations:
           summary: "The memory budget of {{ $labels.instance }} is nearly exhausted"
-          runbook_url: docs/operations/runbook.md#robustmemory
+          runbook_url: docs/guides/monitor/runbook.md#robustmemory
       - alert: RobustSlowSyncs
         expr: robust_alarm{alarm="slow_syncs"} == 1
         for: 2m
@@ -58,7 +58,7 @@ groups:
           severity: warning
         annotations:
           summary: "Fsync latency is high on {{ $labels.instance }}"
-          runbook_url: docs/operations/runbook.md#robustslowsyncs
+          runbook_url: docs/guides/monitor/runbook.md#robustslowsyncs
       - alert: RobustStoragePoisoned
         expr: robust_alarm{alarm="storage_poisoned"} == 1
         for: 0m
@@ -66,7 +66,7 @@ groups:
           severity: critical
         annotations:
           summary: "Storage on {{ $labels.instance }} is read-only after an fsync failure"
-          runbook_url: docs/operations/runbook.md#robuststoragepoisoned
+          runbook_url: docs/guides/monitor/runbook.md#robuststoragepoisoned
       - alert: RobustStorageDamage
         expr: robust_alarm{alarm="storage_damage"} == 1
         for: 0m
@@ -74,7 +74,7 @@ groups:
           severity: critical
         annotations:
           summary: "Stored data on {{ $labels.instance }} is corrupt, truncated or missing"
-          runbook_url: docs/operations/runbook.md#robuststoragedamage
+          runbook_url: docs/guides/monitor/runbook.md#robuststoragedamage
       - alert: RobustObjectTier
         expr: robust_alarm{alarm="object_tier"} == 1
         for: 1m
@@ -82,7 +82,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot write to the object tier or read from it"
-          runbook_url: docs/operations/runbook.md#robustobjecttier
+          runbook_url: docs/guides/monitor/runbook.md#robustobjecttier
       - alert: RobustClock
         expr: robust_alarm{alarm="clock"} == 1
         for: 0m
@@ -90,7 +90,7 @@ groups:
           severity: warning
         annotations:
           summary: "The system clock of {{ $labels.instance }} is implausible"
-          runbook_url: docs/operations/runbook.md#robustclock
+          runbook_url: docs/guides/monitor/runbook.md#robustclock
       - alert: RobustSyncDrops
         expr: robust_alarm{alarm="sync_drops"} == 1
         for: 0m
@@ -98,7 +98,7 @@ groups:
           severity: warning
         annotations:
           summary: "A site has dropped records"
-          runbook_url: docs/operations/runbook.md#robustsyncdrops
+          runbook_url: docs/guides/monitor/runbook.md#robustsyncdrops
       - alert: RobustDuplicateSite
         expr: robust_alarm{alarm="duplicate_site"} == 1
         for: 0m
@@ -106,7 +106,7 @@ groups:
           severity: warning
         annotations:
           summary: "Several servers use the name of one site"
-          runbook_url: docs/operations/runbook.md#robustduplicatesite
+          runbook_url: docs/guides/monitor/runbook.md#robustduplicatesite
       - alert: RobustUnknownGaps
         expr: robust_alarm{alarm="unknown_gaps"} == 1
         for: 0m
@@ -114,7 +114,7 @@ groups:
           severity: warning
         annotations:
           summary: "A mirror, pipeline or connector of {{ $labels.instance }} can have lost records"
-          runbook_url: docs/operations/runbook.md#robustunknowngaps
+          runbook_url: docs/guides/monitor/runbook.md#robustunknowngaps
       - alert: RobustCertificate
         expr: robust_alarm{alarm="certificate"} == 1
         for: 1h
@@ -122,7 +122,7 @@ groups:
           severity: warning
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires soon"
-          runbook_url: docs/operations/runbook.md#robustcertificate
+          runbook_url: docs/guides/monitor/runbook.md#robustcertificate
       - alert: RobustOpenFiles
         expr: robust_alarm{alarm="open_files"} == 1
         for: 5m
@@ -130,7 +130,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is close to its open file limit"
-          runbook_url: docs/operations/runbook.md#robustopenfiles
+          runbook_url: docs/guides/monitor/runbook.md#robustopenfiles
       - alert: RobustWorkerHangs
         expr: robust_worker_stall_seconds > 5
         for: 1m
@@ -138,7 +138,7 @@ groups:
           severity: critical
         annotations:
           summary: "An I/O worker of {{ $labels.instance }} is stalled"
-          runbook_url: docs/operations/runbook.md#robustworkerhangs
+          runbook_url: docs/guides/monitor/runbook.md#robustworkerhangs
       - alert: RobustStorageStalled
         expr: robust_storage_stalled_seconds > 30
         for: 1m
@@ -146,7 +146,7 @@ groups:
           severity: critical
         annotations:
           summary: "Storage on {{ $labels.instance }} is stalled"
-          runbook_url: docs/operations/runbook.md#robuststoragestalled
+          runbook_url: docs/guides/monitor/runbook.md#robuststoragestalled
       - alert: RobustGroupBehind
         expr: max by (instance, group, stream) (robust_consumer_group_lag_seconds) > 600
         for: 15m
@@ -154,7 +154,7 @@ groups:
           severity: warning
         annotations:
           summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.stream }}"
-          runbook_url: docs/operations/runbook.md#robustgroupbehind
+          runbook_url: docs/guides/monitor/runbook.md#robustgroupbehind
       - alert: RobustQueueGrows
         expr: robust_queue_messages_ready > 10000 and deriv(robust_queue_messages_ready[30m]) > 0
         for: 30m
@@ -162,7 +162,7 @@ groups:
           severity: warning
         annotations:
           summary: "Queue {{ $labels.queue }} holds {{ $value }} messages and is growing"
-          runbook_url: docs/operations/runbook.md#robustqueuegrows
+          runbook_url: docs/guides/monitor/runbook.md#robustqueuegrows
       - alert: RobustSlowReceivers
         expr: sum by (instance, protocol) (rate(robust_dropped_deliveries_total[5m])) > 0
         for: 10m
@@ -170,7 +170,7 @@ groups:
           severity: warning
         annotations:
           summary: "Messages for slow {{ $labels.protocol }} consumers are being dropped"
-          runbook_url: docs/operations/runbook.md#robustslowreceivers
+          runbook_url: docs/guides/monitor/runbook.md#robustslowreceivers
       - alert: RobustRecordsLost
         expr: increase(robust_pinned_records_dropped_total[15m]) > 0
         for: 0m
@@ -178,7 +178,7 @@ groups:
           severity: critical
         annotations:
           summary: "Unconsumed records were dropped at max_pinned_bytes or max_pinned_age"
-          runbook_url: docs/operations/runbook.md#robustrecordslost
+          runbook_url: docs/guides/monitor/runbook.md#robustrecordslost
       - alert: RobustDeadLettersLost
         expr: increase(robust_broker_dead_letters_lost_total[15m]) > 0
         for: 0m
@@ -186,7 +186,7 @@ groups:
           severity: warning
         annotations:
           summary: "Dead-lettered messages could not be delivered"
-          runbook_url: docs/operations/runbook.md#robustdeadletterslost
+          runbook_url: docs/guides/monitor/runbook.md#robustdeadletterslost
       - alert: RobustLoginsRefused
         expr: sum by (instance, protocol) (rate(robust_logins_total{result="rejected"}[5m])) > 1
         for: 10m
@@ -194,7 +194,7 @@ groups:
           severity: warning
         annotations:
           summary: "Many {{ $labels.protocol }} logins are rejected"
-          runbook_url: docs/operations/runbook.md#robustloginsrefused
+          runbook_url: docs/guides/monitor/runbook.md#robustloginsrefused
       - alert: RobustDenials
         expr: sum by (instance, protocol) (rate(robust_requests_rejected_total{reason="permission_denied"}[5m])) > 1
         for: 10m
@@ -202,7 +202,7 @@ groups:
           severity: warning
         annotations:
           summary: "Many {{ $labels.protocol }} requests fail with permission denied"
-          runbook_url: docs/operations/runbook.md#robustdenials
+          runbook_url: docs/guides/monitor/runbook.md#robustdenials
       - alert: RobustQuorumLost
         expr: robust_alarm{alarm="quorum_lost"} == 1
         for: 0m
@@ -210,7 +210,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no leader and serves no clients"
-          runbook_url: docs/operations/runbook.md#robustquorumlost
+          runbook_url: docs/guides/monitor/runbook.md#robustquorumlost
       - alert: RobustNodeOffline
         expr: robust_alarm{alarm="node_offline"} == 1
         for: 2m
@@ -218,7 +218,7 @@ groups:
           severity: warning
         annotations:
           summary: "A node of the cluster is offline"
-          runbook_url: docs/operations/runbook.md#robustnodeoffline
+          runbook_url: docs/guides/monitor/runbook.md#robustnodeoffline
       - alert: RobustReplicaLag
         expr: robust_alarm{alarm="replica_lag"} == 1
         for: 10m
@@ -226,7 +226,7 @@ groups:
           severity: warning
         annotations:
           summary: "A replica does not keep up with the leader"
-          runbook_url: docs/operations/runbook.md#robustreplicalag
+          runbook_url: docs/guides/monitor/runbook.md#robustreplicalag
       - alert: RobustShardLeader
         expr: robust_alarm{alarm="shard_leader"} == 1
         for: 0m
@@ -234,7 +234,7 @@ groups:
           severity: critical
         annotations:
           summary: "A data shard has no leader, so its partitions are unavailable"
-          runbook_url: docs/operations/runbook.md#robustshardleader
+          runbook_url: docs/guides/monitor/runbook.md#robustshardleader
       - alert: RobustRelayBacklog
         expr: robust_alarm{alarm="relay_backlog"} == 1
         for: 1m
@@ -242,7 +242,7 @@ groups:
           severity: warning
         annotations:
           summary: "Records wait in one shard because another shard does not take them"
-          runbook_url: docs/operations/runbook.md#robustrelaybacklog
+          runbook_url: docs/guides/monitor/runbook.md#robustrelaybacklog
       - alert: RobustDiscardedWrites
         expr: robust_alarm{alarm="discarded_writes"} == 1
         for: 0m
@@ -250,7 +250,7 @@ groups:
           severity: warning
         annotations:
           summary: "A replica has discarded writes that may have been acknowledged"
-          runbook_url: docs/operations/runbook.md#robustdiscardedwrites
+          runbook_url: docs/guides/monitor/runbook.md#robustdiscardedwrites
       - alert: RobustReplicaFault
         expr: robust_alarm{alarm="replica_fault"} == 1
         for: 0m
@@ -258,4 +258,4 @@ groups:
           severity: critical
         annotations:
           summary: "A replica has a full or failed disk, or was not admitted"
-          runbook_url: docs/operations/runbook.md#robustreplicafault
+          runbook_url: docs/guides/monitor/runbook.md#robustreplicafault

@@ -20,14 +20,14 @@ tests:
           - exp_labels: { severity: critical, alarm: disk_space, instance: a }
             exp_annotations:
               summary: The disk of a is nearly full
-              runbook_url: docs/operations/runbook.md#robustdiskspace
+              runbook_url: docs/guides/monitor/runbook.md#robustdiskspace
       - eval_time: 20m
         alertname: RobustGroupBehind
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, group: g, stream: s }
             exp_annotations:
               summary: Group g is 11m 40s behind in s
-              runbook_url: docs/operations/runbook.md#robustgroupbehind
+              runbook_url: docs/guides/monitor/runbook.md#robustgroupbehind
       - eval_time: 30m
         alertname: RobustRecordsLost
         exp_alerts: []
@@ -37,4 +37,4 @@ tests:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
               summary: Unconsumed records were dropped at max_pinned_bytes or max_pinned_age
-              runbook_url: docs/operations/runbook.md#robustrecordslost
+              runbook_url: docs/guides/monitor/runbook.md#robustrecordslost

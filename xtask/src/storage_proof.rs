@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-pub(crate) const PAGE: &str = "docs/reference/storage-proof.md";
+pub(crate) const PAGE: &str = "docs/internals/storage-proof.md";
 /// The directory that lists the mutations.
 const MUTATIONS: &str = "scripts/mutations.d/";
 

@@ -20,7 +20,7 @@ from harness.waiting import wait_until
 from test_metrics import families
 
 RULES = ROOT / "ops/prometheus/robust.rules.yml"
-RUNBOOK = ROOT / "docs/operations/runbook.md"
+RUNBOOK = ROOT / "docs/guides/monitor/runbook.md"
 DASHBOARDS = sorted((ROOT / "ops/grafana").glob("*.json"))
 SERIES = re.compile(r"\b(robust_[a-z0-9_]+)(?:\{([^}]*)\})?")
 MATCHER = re.compile(r'(\w+)="([^"]*)"')

@@ -29,8 +29,8 @@ limit of queues per user reached; use fewer or raise quota.queues
 ```
 
 The same happens when a message id or an idempotent producer is evicted early. The numbers of queues, exchanges,
-bindings, sessions, consumers and consumer groups are limited only by the [memory budget](../operations/memory.md) and by
-quotas. [Message sizes](../operations/limits.md) have their own page.
+bindings, sessions, consumers and consumer groups are limited only by the [memory budget](../guides/deploy/memory.md)
+and by quotas. [Message sizes](message-sizes.md) have their own page.
 
 ## Limits with a setting
 

@@ -5,7 +5,7 @@
 //! | 3 | The handshake has the levels. Rolling upgrades are possible from this level on |
 //! | 4 | Backups of data shards, and the metrics of other nodes |
 //! | 5 | User JWTs, imports, the settings of tenants, schema contexts and more: ADR 121 has the list |
-//! | 6 | The features that `docs/operations/cluster.md` lists for this level |
+//! | 6 | The features that `docs/reference/cluster.md` lists for this level |
 //!
 //! A change that an older node cannot ignore raises [`LEVEL`]. A request is then sent only to a node
 //! that has the level, and a new kind of entry is written only when all nodes have it. Sessions and

@@ -107,7 +107,7 @@ impl Births {
         Ok(bytes)
     }
 
-    /// Returns the value of the variable for a message. `docs/protocols/sparkplug.md` describes it.
+    /// Returns the value of the variable for a message. `docs/guides/clients/sparkplug.md` describes it.
     pub(crate) fn decode(&self, subject: &Subject, payload: &[u8]) -> Result<Json, String> {
         let topic = Topic::parse(subject)?;
         // The payload of a STATE message is JSON.

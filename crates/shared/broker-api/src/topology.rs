@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 
 /// The feature level that has added user JWTs, imports, the settings of tenants, schema contexts and
-/// RocketMQ's offset resets. `docs/operations/cluster.md` lists the features of each level.
+/// RocketMQ's offset resets. `docs/reference/cluster.md` lists the features of each level.
 pub const FEATURE_LEVEL_5: u32 = 5;
 /// The highest feature level of this build (ADR 121).
 pub const FEATURE_LEVEL_6: u32 = 6;

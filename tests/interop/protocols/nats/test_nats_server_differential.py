@@ -3,7 +3,8 @@
 Each seed has one stream, and a group of seeds shares the two servers and their restarts. NATS_SEEDS and
 NATS_FIRST_SEED select the seeds.
 
-The operations avoid the differences that docs/protocols/jetstream.md lists. In particular, the servers count different
+The operations avoid the differences that docs/reference/protocols/jetstream.md lists.
+In particular, the servers count different
 overheads per message, so each gets the payload with which a message has the same size on both.
 """
 

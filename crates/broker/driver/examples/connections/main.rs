@@ -5,7 +5,7 @@
 //! cargo run --release -p driver --features memory-transport --example connections -- 1000000
 //! ```
 //!
-//! `docs/operations/scale.md` explains the output.
+//! `docs/guides/deploy/scale.md` explains the output.
 
 #[path = "../../../../programs/node/src/os/allocator.rs"]
 #[allow(dead_code, unreachable_pub, reason = "the module belongs to the server")]

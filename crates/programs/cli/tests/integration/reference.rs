@@ -7,7 +7,7 @@ const INTRODUCTION: &str = "\
 # robust-bench
 
 `robust-bench` measures the throughput and latency of an MQTT, Kafka, NATS or AMQP broker.
-[The benchmarking guide](../operations/bench.md) has examples. All workloads take the same options, which are
+[The benchmarking guide](../guides/deploy/bench.md) has examples. All workloads take the same options, which are
 shown here for `pairs`.
 ";
 

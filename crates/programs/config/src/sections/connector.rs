@@ -38,7 +38,7 @@ section! {
         pub(crate) direction as "type": String = String::new(),
         /// Remote system, with the scheme `mqtt`, `mqtts`, `kafka`, `kafka+tls`, `amqp`, `amqps`,
         /// `http` or `https`. A Kafka URL can have several addresses, separated by commas. The path
-        /// of an AMQP URL is the virtual host. A [database](../operations/databases.md) has the scheme
+        /// of an AMQP URL is the virtual host. A [database](../guides/data/databases.md) has the scheme
         /// `postgres`, `clickhouse` or `influxdb`, each also with `+tls`, and Parquet files have
         /// `s3`, `gs`, `az` or `file`. It is required.
         pub(crate) url: String = String::new(),
@@ -112,8 +112,8 @@ section! {
 impl TableKeys for ConnectorConfig {
     const NAME: &'static str = "connector";
     const ABOUT: &'static str = "Each `[[connector]]` table declares one \
-        [connector](../operations/connectors.md). A change of the file requires a restart; \
-        [the admin API](../operations/rules.md) takes the same tables without one.";
+        [connector](../guides/data/connectors.md). A change of the file requires a restart; \
+        [the admin API](../guides/data/rules.md) takes the same tables without one.";
     const IS_BUILT: bool = cfg!(feature = "standard");
 
     fn keys() -> &'static [Key<Self>] {

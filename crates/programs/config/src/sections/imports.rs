@@ -59,7 +59,7 @@ section! {
 impl TableKeys for ExportConfig {
     const NAME: &'static str = "export";
     const ABOUT: &'static str = "Each `[[export]]` table \
-        [offers subjects to other tenants](../protocols/nats-imports.md). A change takes effect on reload.";
+        [offers subjects to other tenants](../guides/clients/nats-imports.md). A change takes effect on reload.";
     const IS_BUILT: bool = true;
 
     fn keys() -> &'static [Key<Self>] {
@@ -74,7 +74,7 @@ impl TableKeys for ExportConfig {
 impl TableKeys for ImportConfig {
     const NAME: &'static str = "import";
     const ABOUT: &'static str = "Each `[[import]]` table lets a tenant \
-        [use the subjects of an export](../protocols/nats-imports.md). A change takes effect on reload.";
+        [use the subjects of an export](../guides/clients/nats-imports.md). A change takes effect on reload.";
     const IS_BUILT: bool = true;
 
     fn keys() -> &'static [Key<Self>] {

@@ -101,8 +101,8 @@ section! {
 impl TableKeys for PipelineConfig {
     const NAME: &'static str = "pipeline";
     const ABOUT: &'static str = "Each `[[pipeline]]` table declares one \
-        [pipeline](../operations/pipelines.md). A change of the file requires a restart; \
-        [the admin API](../operations/rules.md) takes the same tables without one.";
+        [pipeline](../guides/data/pipelines.md). A change of the file requires a restart; \
+        [the admin API](../guides/data/rules.md) takes the same tables without one.";
     const IS_BUILT: bool = true;
 
     fn keys() -> &'static [Key<Self>] {

@@ -1,5 +1,5 @@
-//! The NATS subjects `$mq9.AI.AGENT.*` and `$mq9.AI.API.*`, as `docs/protocols/agents.md` specifies
-//! them.
+//! The NATS subjects `$mq9.AI.AGENT.*` and `$mq9.AI.API.*`, as `docs/reference/agents/agents.md`
+//! specifies them.
 
 use std::sync::Mutex;
 use std::time::Duration;

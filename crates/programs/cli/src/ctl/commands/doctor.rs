@@ -188,7 +188,7 @@ fn alarms(metrics: &MetricsSnapshot) -> impl Iterator<Item = Finding> {
         is_ok: false,
         found: alarm,
         target: "no active alarms".to_owned(),
-        advice: "run `robust-ctl alarms` and see docs/operations/runbook.md",
+        advice: "run `robust-ctl alarms` and see docs/guides/monitor/runbook.md",
     })
 }
 
