@@ -213,8 +213,8 @@ packages: build clients ## licenses, SBOM, Debian package, Helm chart and instal
 	scripts/test-deb.sh
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_chart.py tests/packages/test_install.py
 
-edge: toolchain clients ## build, measure and test the edge binary (MACHINE=aarch64)
-	ROBUST_EDGE_BIN=$$(scripts/edge.sh $(MACHINE)) $(PYTEST) -s tests/packages/test_edge.py
+edge: build clients ## build, measure and test the edge binary (MACHINE=aarch64)
+	ROBUST_EDGE_BIN=$$(scripts/edge.sh $(MACHINE)) $(WITH_RELEASE_BUILD) $(PYTEST) -s tests/packages/test_edge.py
 
 fuzz: toolchain ## run every fuzz target for FUZZ_SECONDS (60)
 	scripts/fuzz.sh $(FUZZ_SECONDS)

@@ -11,9 +11,7 @@ import concurrent.futures
 import json
 import math
 import multiprocessing
-import re
 import time
-from pathlib import Path
 
 import sensors
 from edge import check, percentiles, run, say, until
@@ -73,9 +71,6 @@ async def main(network, options):
     averages = [json.loads(upload.data) for upload in uploads if ".averages." in upload.subject]
     say(f"The hub has {len(anomalies)} anomalies and {len(averages)} averages, such as:\n{'':9}{averages[-1]}")
     say(f"Time from a sensor to the control room: {percentiles(latencies)}.")
-    if (status := Path(f"/proc/{network.site.process.pid}/status")).exists():
-        peak_kib = int(re.search(r"VmHWM:\s+(\d+)", status.read_text())[1])
-        say(f"Peak memory of the site: {peak_kib / 1024:.1f} MiB.")
 
     check("The control room got one alert for each anomaly.", by_time(alerts), by_time(sent.anomalies))
     check("The hub has the same anomalies in the same order.", anomalies, alerts)

@@ -197,6 +197,9 @@ async def _run(example, configs, directory):
         await network.until_status(state="online")
         say(f"The site is connected. The console of the hub is at http://{HOST}:{hub.ports['http']}.")
         await example(network)
+        if (status := Path(f"/proc/{site.process.pid}/status")).exists():
+            peak_kib = int(re.search(r"VmHWM:\s+(\d+)", status.read_text())[1])
+            say(f"Peak memory of the site: {peak_kib / 1024:.1f} MiB.")
 
 
 def run(example):

@@ -23,7 +23,7 @@ from harness.certificates import CertificateAuthority
 from harness.examples import run_example
 from harness.mqtt import Client
 from harness.nats import RawClient
-from harness.server import HOST, plain_environment
+from harness.server import HOST, binary, plain_environment
 from harness.waiting import TIMEOUT, wait_until
 from started import started
 
@@ -165,11 +165,12 @@ def test_pipeline_result_reaches_the_hub(edge, hub):
     assert (message.topic, message.payload) == ("sites/plant/alerts/factory/oven", b'{"temp": 95}')
 
 
-def test_factory_example_runs_within_the_budget():
+@pytest.mark.parametrize("name", ["factory", "retail", "vehicle"])
+def test_example_runs_within_the_budget(name):
     if len(command()) > 1:
-        pytest.skip("an emulator is too slow for 10,000 messages per second")
-    # The site of the example uses the edge profile, whose budget is 64 MiB.
-    output = run_example("factory", BINARY)
+        pytest.skip("the process of an emulator does not have the memory or the speed of the server")
+    # The site of the example uses the edge profile, whose budget is 64 MiB. The hub is the standard build.
+    output = run_example(name, binary(), site=BINARY)
     print(output)
     assert float(re.search(r"Peak memory of the site: ([\d.]+) MiB", output)[1]) <= 64
 

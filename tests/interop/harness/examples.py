@@ -12,9 +12,10 @@ from .server import plain_environment
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
 
 
-def run_example(name, server, *options):
-    """Runs an example with this server binary, asserts that it succeeds, and returns its output."""
+def run_example(name, server, *options, site=None):
+    """Runs an example, asserts that it succeeds, and returns its output. `site` is another binary for the site."""
     environment = plain_environment() | {"ROBUST_SERVER_BIN": str(server), "PYTHON": sys.executable}
+    environment["ROBUST_SITE_BIN"] = str(site or server)
     command, pipes = [EXAMPLES / name / "run", *options], {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, env=environment, text=True, start_new_session=True, **pipes) as process:
         try:
