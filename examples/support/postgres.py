@@ -1,10 +1,15 @@
-"""Runs a private PostgreSQL server on the loopback address, for an example or a test."""
+"""Runs a private PostgreSQL server on the loopback address, for an example or a test.
+
+As a command, `python postgres.py PORT` runs the server until it is stopped, and then deletes its data.
+"""
 
 import json
 import os
 import pwd
 import shutil
+import signal
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -78,3 +83,19 @@ class Postgres:
         if (self.data / "postmaster.pid").exists():
             self.crash()
         shutil.rmtree(self.directory)
+
+
+def main():
+    if len(sys.argv) != 2 or not sys.argv[1].isdigit():
+        sys.exit("usage: postgres.py PORT")
+    if not programs():
+        sys.exit("PostgreSQL is not installed; install the Debian package postgresql")
+    stop = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM}
+    server = Postgres(int(sys.argv[1]))
+    signal.pthread_sigmask(signal.SIG_BLOCK, stop)
+    signal.sigwait(stop)
+    server.close()
+
+
+if __name__ == "__main__":
+    main()

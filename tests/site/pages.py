@@ -11,20 +11,26 @@ The language of a block decides how it is tested:
 
 The line above a block can give it a role:
 
-    Save ... as `NAME`:       The test writes the block to that file before it runs the following commands.
+    Save ... as `NAME`:       The test writes the block to that file in the shell's current directory.
     <!-- example: PATH -->    The block is a copy of docs/examples/PATH, which is run as a program.
+
+The line `<!-- screenshot: ROUTE -->` above an image makes it a picture of the web console at that point of the page.
+ROUTE is a path such as `/queues?name=jobs`, or a full URL.
 """
 
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
+from urllib.parse import urljoin
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 INSTALL_PAGE = "guides/deploy/install.md"
+CONSOLE_URL = "http://127.0.0.1:8088"
 UNTESTED_LANGUAGES = ("text", "json", "yaml")
 FENCE = re.compile(r"^```([^\n`]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 EXAMPLE = re.compile(r"<!-- example: (\S+) -->\n\Z")
 SAVED_FILE = re.compile(r"\b[Ss]ave\s[^:]*\sas\s`([^`]+)`:\n\n\Z")
+SCREENSHOT = re.compile(r"^<!-- screenshot: (\S+) -->\n!\[[^\]]+\]\(([^)]+\.png)\)$", re.MULTILINE)
 
 
 @dataclass
@@ -51,6 +57,15 @@ class Step:
     output: list = field(default_factory=list)
 
 
+@dataclass
+class Screenshot:
+    """An image file and the address in the web console that it shows."""
+
+    url: str
+    path: Path
+    line: int
+
+
 def pages():
     """Returns all pages in the order of the table of contents."""
     return re.findall(r"\]\(([^)]+\.md)\)", (DOCS / "SUMMARY.md").read_text())
@@ -64,6 +79,15 @@ def blocks(page):
         headings = re.findall(r"^## (.+)", above, re.MULTILINE)
         roles = [role and role[1] for role in (SAVED_FILE.search(above), EXAMPLE.search(above))]
         found.append(Block(fence[1], fence[2], above.count("\n") + 2, headings[-1] if headings else "", *roles))
+    return found
+
+
+def screenshots(page):
+    text = (DOCS / page).read_text()
+    found = []
+    for match in SCREENSHOT.finditer(text):
+        path = (DOCS / page).parent.joinpath(match[2]).resolve()
+        found.append(Screenshot(urljoin(CONSOLE_URL, match[1]), path, text.count("\n", 0, match.start()) + 1))
     return found
 
 

@@ -6,10 +6,13 @@ a page starts outlives it. Its directory resembles a clone of the repository aft
 
 import os
 import queue
+import shlex
+import shutil
 import subprocess
 import threading
 import time
 import uuid
+from pathlib import Path
 
 from harness.server import binary, plain_environment
 from pages import DOCS
@@ -20,10 +23,10 @@ WITHOUT_ROOT = ["--map-current-user", "--keep-caps"]
 
 
 class Terminal:
-    """A shell with its own home directory."""
+    """A shell with its own home directory. `directory` is its current directory."""
 
     def __init__(self, home, python):
-        self.home = home
+        self.home = self.directory = home
         programs, venv = binary().resolve().parent, python.parents[1]
         links = {"bin": programs, ".venv": venv} | {name: DOCS.parent / name for name in ("examples", "scripts", "sdk")}
         for name, target in links.items():
@@ -58,7 +61,7 @@ class Terminal:
             command = f"{command[:-1]} 2>>background.log </dev/null &"
         else:
             command = f"{{ {command}\n}} </dev/null"
-        self.shell.stdin.write(f'{command}\nprintf "\\n%s %s\\n" {marker} $?\n')
+        self.shell.stdin.write(f'{command}\nprintf "\\n%s %s %s\\n" {marker} $? "$PWD"\n')
         self.shell.stdin.flush()
         lines, end = [], time.monotonic() + TIMEOUT_S
         while True:
@@ -71,8 +74,19 @@ class Terminal:
                 # The marker is preceded by a newline, because the output may not end with one.
                 while lines and not lines[-1]:
                     lines.pop()
-                return lines, int(line.split()[1])
+                _, status, directory = line.split(" ", 2)
+                self.directory = Path(directory)
+                return lines, int(status)
             lines.append(line)
+
+    def capture(self, screenshot):
+        """Saves a picture of the web console. The browser runs in this shell, because only it can reach the server."""
+        original = self.home / "screenshot.png"
+        browse = [shutil.which("node"), DOCS.parent / "console/e2e/capture.mjs", screenshot.url, original]
+        reduce = ["pngquant", "--force", "--strip", "--output", screenshot.path, "128", original]
+        for command in (browse, reduce):
+            output, status = self.run(shlex.join(map(str, command)))
+            assert status == 0, "\n".join(output)
 
     def close(self):
         """Kills the shell and all processes that it started."""

@@ -1,7 +1,7 @@
 """Runs every command and validates every configuration in the documentation.
 
 A command may fail only if its page shows the error message. With SITE_WRITE=1, the test updates outdated output on
-the pages instead of failing.
+the pages instead of failing. With SITE_PICTURES=1, it also takes the screenshots of the pages.
 """
 
 import os
@@ -10,7 +10,7 @@ import re
 import pytest
 
 from harness.server import run_cli
-from pages import UNTESTED_LANGUAGES, blocks, matches, pages, steps, write_output
+from pages import UNTESTED_LANGUAGES, Screenshot, blocks, matches, pages, screenshots, steps, write_output
 
 STARTS_SERVER = re.compile(r"^(\S*/)?(robust-server start|cluster\.sh)")
 READY = "curl -s --retry 50 --retry-delay 1 --retry-connrefused http://127.0.0.1:8088/health/ready"
@@ -24,20 +24,34 @@ def test_ellipsis_matches_variable_output():
 
 
 def follow(page, terminal):
-    """Yields the commands of a page in order, and saves its files between them."""
-    for block in blocks(page):
-        if block.saved_as:
-            (terminal.home / block.saved_as).write_text(block.text)
-        elif block.language == "console":
-            yield from steps(block)
+    """Yields the commands of a page in order, and saves its files and screenshots between them."""
+    pictures = screenshots(page) if os.environ.get("SITE_PICTURES") else []
+    for part in sorted(blocks(page) + pictures, key=lambda part: part.line):
+        if isinstance(part, Screenshot):
+            terminal.capture(part)
+        elif part.saved_as:
+            (terminal.directory / part.saved_as).write_text(part.text)
+        elif part.language == "console":
+            yield from steps(part)
 
 
-@pytest.mark.parametrize("page", [page for page in pages() if any(one.language == "console" for one in blocks(page))])
+def pages_with_commands():
+    for page in pages():
+        if screenshots(page):
+            yield pytest.param(page, marks=pytest.mark.screenshots)
+        elif any(block.language == "console" for block in blocks(page)):
+            yield page
+
+
+@pytest.mark.parametrize("page", list(pages_with_commands()))
 def test_commands_print_documented_output(page, terminal):
     commands = [step.command for block in blocks(page) if block.language == "console" for step in steps(block)]
     if not any(STARTS_SERVER.search(command) for command in commands):
         terminal.run("robust-server start --set node.log_level=warn &")
         assert terminal.run(READY)[1] == 0
+    if page.startswith("tutorials/"):
+        # A tutorial must tell its reader how to find the programs.
+        terminal.run("PATH=/usr/local/bin:/usr/bin:/bin")
     moved = 0
     for step in follow(page, terminal):
         output, status = terminal.run(step.command)

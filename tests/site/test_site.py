@@ -1,4 +1,4 @@
-"""Checks that the documentation builds without warnings and has no broken links."""
+"""Checks that the documentation builds without warnings and has no broken links or unused images."""
 
 import re
 import subprocess
@@ -7,7 +7,10 @@ from urllib.parse import unquote, urldefrag
 
 import pytest
 
-from pages import DOCS, pages
+from pages import DOCS, pages, screenshots
+
+# bench/ draws the charts, and scripts/pictures.sh takes the overview of the console.
+IMAGES_FROM_SCRIPTS = {"benchmarks.svg", "latency.svg", "console.png"}
 
 
 class Page(HTMLParser):
@@ -68,3 +71,15 @@ def test_summary_lists_every_page(site):
 def test_index_lists_every_adr_once():
     listed = re.findall(r"\]\((\d{4}-[^)]+)\)", (DOCS / "adr/README.md").read_text())
     assert sorted(listed) == sorted(path.name for path in DOCS.glob("adr/[0-9]*.md"))
+
+
+def test_every_image_has_a_page_and_a_source():
+    files = {path.name for path in (DOCS / "images").iterdir()}
+    diagrams = {name.removesuffix(".dot") + ".svg" for name in files if name.endswith(".dot")}
+    taken = [screenshot.path.name for page in pages() for screenshot in screenshots(page)]
+    texts = [path.read_text() for path in (*DOCS.rglob("*.md"), *DOCS.parent.glob("README*.md"))]
+    shown = {name for text in texts for name in re.findall(r"\bimages/([\w-]+\.\w+)", text)}
+    images = {name for name in files if not name.endswith(".dot")}
+    assert images == shown, "a page must show each image"
+    assert images == diagrams | set(taken) | IMAGES_FROM_SCRIPTS, "each image needs a source; run `make pictures`"
+    assert len(taken) == len(set(taken)), "two screenshots have the same file"
