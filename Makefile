@@ -31,13 +31,15 @@ BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 SEEDS ?= 0..1000
 FAULTS ?= 20
+SOAK_NODES ?= 1
+SOAK_MINUTES ?= 60
 # While this file exists, the release build includes the local embedding model.
 LOCAL_EMBEDDINGS := bin/.local-embeddings
 
 TEST_STEPS := test-build lint unit interop interop-one-worker console-test crash-smoke cluster-smoke upgrade-test
 FULL_STEPS := lint-full interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
-.PHONY: help run cluster local-embeddings test test-full fmt advisories release-check bench build-notice console screenshots toolchain clients
+.PHONY: help run cluster local-embeddings test test-full fmt advisories release-check soak bench build-notice console screenshots pictures toolchain clients
 .PHONY: $(TEST_STEPS) $(FULL_STEPS)
 
 help: ## list the targets
@@ -72,7 +74,7 @@ local-embeddings: ## add the local model for the semantic discovery of agents to
 
 build-notice:
 	@test -x $(CARGO_TARGET_DIR)/release/robust-server || \
-		echo 'The first build takes about 25 minutes on two cores, and less on more. Later builds compile only what changed.'
+		echo 'The first build takes about 20 minutes on two cores, and less on more. Later builds compile only what changed.'
 
 console: ## build the web console into console/dist, if its sources changed
 	@scripts/console.sh build
@@ -193,6 +195,11 @@ cluster-test: build clients ## all tests of clusters, then FAULTS (20) random fa
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster $(PYTEST_ARGS)
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/cluster/faults.py --faults $(FAULTS)
 
+soak: build clients ## look for leaks and lost messages on SOAK_NODES (1 or 3) nodes for SOAK_MINUTES (60)
+	cargo build -q --release --locked -p history
+	$(PYTEST) -q tests/soak
+	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/soak/soak.py --nodes $(SOAK_NODES) --minutes $(SOAK_MINUTES)
+
 simulate: toolchain ## simulate a cluster under faults for each of the SEEDS (0..1000)
 	cargo run -q --release --locked -p simulation -- $(SEEDS)
 
@@ -204,6 +211,9 @@ site: build ## build the documentation into target/book and run its commands
 	@scripts/install-clients.sh docs
 	$(CACHE)/book/bin/mdbook build docs
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/site $(PYTEST_ARGS)
+
+pictures: build clients ## regenerate the diagrams and screenshots in docs/images
+	$(WITH_RELEASE_BUILD) scripts/pictures.sh
 
 packages: build clients ## licenses, SBOM, Debian package, Helm chart and install script (needs root)
 	scripts/release.sh --check

@@ -36,7 +36,8 @@ class Recorder:
     """A thread-safe history. The order of the lines is the order of the calls."""
 
     def __init__(self, path):
-        self.path, self.lines = path, []
+        # The events are kept as text, which is small enough for an hour and does not slow the garbage collector.
+        self.path, self.encoded = path, []
         self.lock = threading.RLock()
         self.began = time.monotonic()
         self.numbers = itertools.count(1)
@@ -47,7 +48,14 @@ class Recorder:
 
     def add(self, event, **fields):
         with self.lock:
-            self.lines.append({"event": event, "time": round(time.monotonic() - self.began, 3)} | fields)
+            line = {"event": event, "time": round(time.monotonic() - self.began, 3)} | fields
+            self.encoded.append(json.dumps(line) + "\n")
+
+    @property
+    def lines(self):
+        """The events so far."""
+        with self.lock:
+            return [json.loads(line) for line in self.encoded]
 
     def producer(self, name, subject):
         self.subjects[name], self.progress[name] = subject, 0
@@ -118,7 +126,7 @@ class Recorder:
         """Ends the history and asserts that it has no violation. Returns the checker's summary."""
         with self.lock:
             self.add("finished")
-            self.path.write_text("".join(json.dumps(line) + "\n" for line in self.lines))
+            self.path.write_text("".join(self.encoded))
         done = run_checker(self.path.read_text())
         assert done.returncode == 0, f"{self.path}\n{done.stdout}{done.stderr}"
         return done.stdout.strip()

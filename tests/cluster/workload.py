@@ -21,7 +21,7 @@ from harness.waiting import wait_until
 from operations import UNAVAILABLE
 from recorder import Recorder, id_of
 
-# The pause between two operations of a client, in seconds.
+# The default pause between two operations of a client, in seconds.
 PACE = 0.04
 # The time after which a client gives up a silent node, in seconds.
 CLIENT_TIMEOUT = 2
@@ -35,7 +35,7 @@ class Client(threading.Thread):
 
     def __init__(self, workload, name):
         super().__init__(name=name, daemon=True)
-        self.cluster, self.history = workload.cluster, workload.history
+        self.cluster, self.history, self.pace = workload.cluster, workload.history, workload.pace
         self.writing, self.stopping = workload.writing, workload.stopping
         self.history.progress.update(dict.fromkeys(self.registers, 0))
 
@@ -51,7 +51,7 @@ class Client(threading.Thread):
     def turns(self):
         """Yields at the client's pace for a few seconds, so that it visits every node."""
         end = time.monotonic() + random.uniform(2, 8)
-        while time.monotonic() < end and not self.stopping.wait(PACE):
+        while time.monotonic() < end and not self.stopping.wait(self.pace):
             yield
 
     def use(self, node):
@@ -164,7 +164,7 @@ class KafkaReader(KafkaClient):
         fetching = {"fetch.wait.max.ms": 200, "isolation.level": "read_committed"}
         consumer = confluent_kafka.Consumer(self.settings() | reading | fetching)
         consumer.assign([confluent_kafka.TopicPartition(self.topic, 0, 0)])
-        while not self.stopping.wait(PACE):
+        while not self.stopping.wait(self.pace):
             for message in consumer.consume(100, 0):
                 if message.error() is None:
                     self.history.receive(self.name, message.value(), message.offset())
@@ -181,7 +181,7 @@ class KafkaProducer(KafkaClient):
 
     def use(self, _node):
         producer = confluent_kafka.Producer(self.settings() | {"enable.idempotence": True, "request.timeout.ms": 3_000})
-        while not self.stopping.wait(PACE):
+        while not self.stopping.wait(self.pace):
             if self.writing.is_set() and len(producer) < 20:
                 number, data = self.history.send(self.name)
                 producer.produce(self.topic, data, on_delivery=lambda *result, n=number: self.on_delivery(n, *result))
@@ -223,7 +223,7 @@ class KafkaTransactions(KafkaClient):
         producer = confluent_kafka.Producer(self.settings() | own)
         try:
             self.complete(producer.init_transactions)
-            while not self.stopping.wait(PACE) and self.transact(producer):
+            while not self.stopping.wait(self.pace) and self.transact(producer):
                 pass
         except confluent_kafka.KafkaException as error:
             if error.args[0].fatal():
@@ -243,7 +243,7 @@ class KafkaTransactions(KafkaClient):
             producer.produce(subject.replace("/", "."), data)
         is_flushed = producer.flush(CLIENT_TIMEOUT) == 0
         # The readers get the time to see an open transaction.
-        self.stopping.wait(PACE)
+        self.stopping.wait(self.pace)
         ending = random.choices(("commit", "abort", "leave"), (14, 5, 1))[0]
         if ending == "abort" and not is_flushed:
             # librdkafka would purge batches that may be stored, and reuse their sequence numbers.
@@ -403,7 +403,7 @@ class OfflineSession(LateReader):
         client = mqtt.Client(node.address("mqtt"), mqtt.V311, self.name, clean=False)
         client.paho.on_message = lambda _c, _u, message: self.receive(message.payload)
         with client:
-            while client.ended.empty() and not self.stopping.wait(PACE):
+            while client.ended.empty() and not self.stopping.wait(self.pace):
                 pass
 
 
@@ -416,7 +416,7 @@ class BoundQueue(LateReader):
 
     def read(self, node):
         with operations.amqp_channel(node) as channel:
-            for method, _, body in channel.consume(self.name, inactivity_timeout=PACE):
+            for method, _, body in channel.consume(self.name, inactivity_timeout=self.pace):
                 if self.stopping.is_set():
                     return
                 if method:
@@ -452,9 +452,10 @@ def all_clients(workload):
 class Workload:
     """Runs the clients. Leaving the `with` block waits for all deliveries and checks the history."""
 
-    def __init__(self, cluster, clients=all_clients):
+    def __init__(self, cluster, clients=all_clients, pace=PACE):
         self.cluster, self.history = cluster, Recorder(cluster.directory / "history.jsonl")
         self.writing, self.stopping = threading.Event(), threading.Event()
+        self.pace = pace
         self.clients = clients(self)
 
     def __enter__(self):
