@@ -3,7 +3,7 @@
 #
 #   install-clients.sh try     the mosquitto and Python clients that the README uses
 #   install-clients.sh         also the clients and linters of `make test`
-#   install-clients.sh docs    also mdBook and the Go dependencies of the documentation's examples
+#   install-clients.sh docs    also mdBook, jq and the Go dependencies of the documentation's examples
 #   install-clients.sh natsgo  also the test suites of nats.go and the monitoring tools of NATS
 #   install-clients.sh kgo     also the test suite of franz-go
 set -euo pipefail
@@ -144,6 +144,8 @@ if [ "$only" = kgo ] && ! stamped kgo tests/kgo/suite/*; then
 fi
 
 [ "$only" = docs ] || exit 0
+
+packages_for jq:jq
 
 if ! stamped book docs/requirements.txt; then
     say "installing mdBook"

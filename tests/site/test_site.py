@@ -11,6 +11,8 @@ from pages import DOCS, pages, screenshots
 
 # bench/ draws the charts, and scripts/pictures.sh takes the overview of the console.
 IMAGES_FROM_SCRIPTS = {"benchmarks.svg", "latency.svg", "console.png"}
+# The tutorials link to the console of the reader's own server.
+LOCAL_CONSOLE = re.compile(r"http://(localhost|127\.0\.0\.\d+):8088/")
 
 
 class Page(HTMLParser):
@@ -52,7 +54,7 @@ def test_links_are_not_broken(site):
     for path, page in built.items():
         for link in page.links:
             target, anchor = urldefrag(unquote(link))
-            if target.startswith("https://") or target.startswith("data:"):
+            if target.startswith(("https://", "data:")) or LOCAL_CONSOLE.match(target):
                 continue
             to = (path.parent / target).resolve() if target else path
             if not to.exists():
