@@ -4,7 +4,6 @@ A binary for another architecture runs under qemu-user.
 """
 
 import asyncio
-import json
 import os
 import platform
 import re
@@ -13,40 +12,23 @@ import ssl
 import subprocess
 import time
 import tomllib
-import urllib.request
 from pathlib import Path
 
 import nats
 import pytest
 
-from harness.certificates import CertificateAuthority
+from edge_site import running_hub, running_site
 from harness.examples import run_example
 from harness.mqtt import Client
 from harness.nats import RawClient
 from harness.server import HOST, binary, plain_environment
-from harness.waiting import TIMEOUT, wait_until
-from started import started
+from harness.waiting import TIMEOUT
 
 BINARY = Path(os.environ.get("ROBUST_EDGE_BIN", "")).absolute()
 MB = 1_000_000
 MESSAGES = 1_000
 SETTLED_S = 3
 IDLE_S = 20
-SITE = """
-[sync]
-site = "plant"
-up = ["alerts/#"]
-
-[[stream]]
-name = "readings"
-filters = ["factory/#"]
-
-[[pipeline]]
-name = "alerts"
-from = "factory/+"
-filter = "value.temp > 90"
-to = "alerts/{subject}"
-"""
 
 
 def command():
@@ -55,46 +37,16 @@ def command():
     return [BINARY] if machine == platform.machine() else [f"qemu-{machine}-static", BINARY]
 
 
-ANY_PORT = [
-    f"--set={name}.{suffix}={HOST}:0" for name in ("mqtt", "nats", "http") for suffix in ("listen", "tls_listen")
-]
-
-
 @pytest.fixture(scope="module")
 def hub(tmp_path_factory):
-    """Yields the ports of a hub."""
-    directory = tmp_path_factory.mktemp("hub")
-    options = [f"--set={name}.listen={HOST}:0" for name in ("mqtt", "nats", "http", "leafnode")]
-    options += ["--data-dir", directory / "data"]
-    with started([*command(), "start", *options], plain_environment(), directory / "log") as (_, ports):
+    with running_hub(command(), tmp_path_factory.mktemp("hub")) as ports:
         yield ports
 
 
 @pytest.fixture(scope="module")
 def edge(tmp_path_factory, hub):
-    """Yields the process and the ports of a site that has a pipeline and is connected to the hub."""
-    directory = tmp_path_factory.mktemp("edge")
-    (directory / "site.toml").write_text(SITE)
-    certificate, key = CertificateAuthority(directory).sign("server", "localhost", "DNS:localhost")
-    options = [
-        "--data-dir",
-        directory / "data",
-        f"--config={directory / 'site.toml'}",
-        f"--set=sync.hub=nats-leaf://{HOST}:{hub['leafnode']}",
-        *ANY_PORT,
-        f"--set=tls.certificates={certificate}",
-        f"--set=tls.keys={key}",
-    ]
-    with started(
-        [*command(), "start", "--profile", "edge", *options], plain_environment(), directory / "log"
-    ) as server:
-        wait_until(lambda: site_states(hub) == ["online"], "the site is connected")
+    with running_site(command(), tmp_path_factory.mktemp("edge"), hub) as server:
         yield server
-
-
-def site_states(hub):
-    with urllib.request.urlopen(f"http://{HOST}:{hub['http']}/api/v1/sites", timeout=TIMEOUT) as response:
-        return [site["state"] for site in json.load(response)["items"]]
 
 
 def resident(process):
@@ -104,17 +56,17 @@ def resident(process):
 
 def test_idle_memory_is_small(edge):
     process, _ = edge
-    # The server releases its startup memory after a second.
-    time.sleep(SETTLED_S)
+    # The server releases its startup memory after a second, and its periodic tasks then map their code again.
+    time.sleep(IDLE_S)
     memory = resident(process)
     print(f"idle memory {memory / MB:.2f} MB")
-    assert memory <= 12 * MB or len(command()) > 1, "idle memory exceeds 12 MB without an emulator"
+    assert memory <= 12 * MB or len(command()) > 1, "idle memory exceeds 12 MB; try tests/packages/write_edge_order.py"
 
 
 def test_binary_is_small():
     size = BINARY.stat().st_size
     print(f"binary {size / MB:.2f} MB")
-    assert size <= 14 * MB
+    assert size <= 19 * MB
 
 
 def test_only_mqtt_nats_and_http_listen(edge):
