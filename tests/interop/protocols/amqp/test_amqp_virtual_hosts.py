@@ -211,6 +211,7 @@ def test_transaction_is_limited_only_by_the_memory_budget(configured):
     assert connection.channel().queue_declare("jobs", passive=True).method.message_count == 12_000
 
 
+@pytest.mark.single_node("the three transactions must count against the budget of one node")
 def test_commit_is_rejected_while_other_transactions_hold_its_memory(configured):
     server = configured('[memory]\nbudget = "128MiB"\n')
     channels = [amqp.connect(server.address("amqp")).channel() for _ in range(3)]
