@@ -1,4 +1,4 @@
-//! The settings of a connector. `docs/guides/data/connectors.md` describes them.
+//! The settings of a connector. `docs/reference/connectors.md` describes them.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The settings of a pipeline. `docs/guides/data/pipelines.md` describes them.
+//! The settings of a pipeline. `docs/reference/pipelines.md` describes them.
 
 use model::subject::Subject;
 use service::task::{Input, SubjectTemplate};
