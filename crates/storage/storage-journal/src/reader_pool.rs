@@ -3,6 +3,9 @@
 //! Threads start on demand and end when they are idle, so a server that reads only from memory has
 //! none. The queue has no limit of its own, because each caller limits its tasks. A thread that
 //! waits for the object store leaves the pool, so that it does not delay local reads.
+//!
+//! A task wakes the thread that became idle last. If the threads took turns, a light load would keep
+//! all threads of the largest burst alive, each with several MiB in its allocator heap.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -23,7 +26,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A queue of tasks, and the threads that run them in the order of their arrival.
 pub(crate) struct ReaderPool {
     state: Mutex<PoolState>,
-    has_task: Condvar,
     idle_timeout: Duration,
 }
 
@@ -33,13 +35,15 @@ struct PoolState {
     threads: usize,
     /// The threads that are waiting for a task.
     idle: usize,
+    /// The condition variables of the idle threads that no task has woken yet, the newest last.
+    sleeping: Vec<Arc<Condvar>>,
     /// The number of tasks since startup.
     submitted: u64,
 }
 
 impl Default for ReaderPool {
     fn default() -> Self {
-        Self { state: Mutex::default(), has_task: Condvar::new(), idle_timeout: IDLE_TIMEOUT }
+        Self { state: Mutex::default(), idle_timeout: IDLE_TIMEOUT }
     }
 }
 
@@ -64,8 +68,11 @@ impl ReaderPool {
             }
         }
         state.tasks.push_back(task);
+        let newest = state.sleeping.pop();
         drop(state);
-        self.has_task.notify_one();
+        if let Some(wakeup) = newest {
+            wakeup.notify_one();
+        }
     }
 
     /// Returns the metrics of the pool.
@@ -87,7 +94,8 @@ impl ReaderPool {
 
     fn run(self: &Arc<Self>) {
         let has_left = Rc::new(Cell::new(false));
-        while let Some(task) = self.next_task() {
+        let wakeup = Arc::new(Condvar::new());
+        while let Some(task) = self.next_task(&wakeup) {
             let (pool, flag) = (self.clone(), has_left.clone());
             let task = || storage::on_remote_wait(move || flag.set(pool.leave()), task);
             // The requester would wait forever, so a panic ends the process, as on an I/O worker.
@@ -118,12 +126,19 @@ impl ReaderPool {
     }
 
     /// Waits for a task. Returns `None` if the thread must end.
-    fn next_task(&self) -> Option<LoadTask> {
+    fn next_task(&self, wakeup: &Arc<Condvar>) -> Option<LoadTask> {
         let mut state = self.lock();
         state.idle += 1;
-        let waited =
-            self.has_task.wait_timeout_while(state, self.idle_timeout, |s| s.tasks.is_empty());
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        while state.tasks.is_empty() {
+            state.sleeping.push(wakeup.clone());
+            let waited = wakeup.wait_timeout(state, self.idle_timeout);
+            let (guard, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+            state = guard;
+            state.sleeping.retain(|other| !Arc::ptr_eq(other, wakeup));
+            if wait.timed_out() {
+                break;
+            }
+        }
         state.idle -= 1;
         let task = state.tasks.pop_front();
         state.threads -= usize::from(task.is_none());
@@ -143,10 +158,18 @@ impl fmt::Debug for ReaderPool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{RwLock, mpsc};
+    use std::sync::{Barrier, RwLock, mpsc};
     use std::time::Instant;
 
     use super::*;
+
+    fn wait_until(pool: &ReaderPool, what: &str, condition: impl Fn(&PoolState) -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while !condition(&pool.lock()) {
+            assert!(Instant::now() < deadline, "timed out waiting until {what}");
+            thread::yield_now();
+        }
+    }
 
     #[test]
     fn reader_threads_start_on_demand_up_to_the_limit_and_end_when_idle() {
@@ -169,10 +192,31 @@ mod tests {
         assert_eq!(pool.lock().tasks.len(), THREADS_MAX);
         drop((stalled, started));
         assert_eq!(starts.iter().count(), THREADS_MAX);
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while pool.lock().threads > 0 {
-            assert!(Instant::now() < deadline, "idle threads did not end");
-            thread::yield_now();
+        wait_until(&pool, "the idle threads have ended", |state| state.threads == 0);
+    }
+
+    #[test]
+    fn light_load_after_a_burst_runs_on_one_thread_so_that_the_others_can_end() {
+        const BURST: usize = 4;
+        let pool = Arc::new(ReaderPool {
+            idle_timeout: Duration::from_secs(600),
+            ..ReaderPool::default()
+        });
+        let all_started = Arc::new(Barrier::new(BURST));
+        for _ in 0..BURST {
+            let all_started = all_started.clone();
+            pool.submit(Box::new(move || {
+                all_started.wait();
+            }));
         }
+        let mut used = Vec::new();
+        for _ in 0..2 * BURST {
+            wait_until(&pool, "all threads are idle", |state| state.idle == BURST);
+            let (sender, receiver) = mpsc::channel();
+            pool.submit(Box::new(move || sender.send(thread::current().id()).unwrap()));
+            used.push(receiver.recv().unwrap());
+        }
+        used.dedup();
+        assert_eq!(used.len(), 1);
     }
 }
