@@ -19,6 +19,7 @@ NODE_GAUGES = {
     "memory_long_lived_bytes": trend.LONG_LIVED_MEMORY,
     "storage_state_memory_bytes": trend.LONG_LIVED_MEMORY,
 }
+CLUSTER_NODE_GAUGES = NODE_GAUGES | {"memory_long_lived_bytes": trend.CLUSTER_LONG_LIVED_MEMORY}
 # The numbers of resources, whose sums over the nodes must not grow.
 RESOURCE_GAUGES = (
     "connections",
@@ -117,7 +118,7 @@ class Sampler:
         (node.directory / "metrics.txt").write_text(page)
         series = parse_metrics(page)
         metrics = totals(series)
-        for name, allowance in NODE_GAUGES.items():
+        for name, allowance in (CLUSTER_NODE_GAUGES if node.is_clustered else NODE_GAUGES).items():
             self.add(f"{node} {name}", metrics[name], allowance)
         self.add(f"{node} disk_bytes", disk_bytes(node.data), trend.DISK)
         self.add(f"{node} descriptors", len(os.listdir(process / "fd")), trend.COUNT)

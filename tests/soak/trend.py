@@ -53,6 +53,9 @@ MIB = 1 << 20
 ANONYMOUS_MEMORY = Allowance(3 * MIB)
 ACCOUNTED_MEMORY = Allowance(MIB / 2)
 LONG_LIVED_MEMORY = Allowance(MIB / 8)
+# A broker allocates one table of 256 KiB after 4,096 changes of its routes (ADR 123). The home shard does so in the
+# first minutes, but the data shard of each node only after 10 to 20 minutes, which can be after the warm-up.
+CLUSTER_LONG_LIVED_MEMORY = Allowance(LONG_LIVED_MEMORY.amount + MIB / 4)
 # Files and objects come and go in units of a segment.
 DISK = Allowance(2 * MIB, 0.1)
 OBJECT_COUNT = Allowance(10, 0.2)
