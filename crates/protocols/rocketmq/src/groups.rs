@@ -8,9 +8,10 @@ use broker_api::{
     Position, Reply, Request, RequestError,
 };
 use bytes::Bytes;
+use futures_util::future::join_all;
 use model::record::Record;
 
-use crate::commands::{self, ClientDetails, Command, GroupSettings, GroupState};
+use crate::commands::{self, ClientDetails, Command, GroupSettings, GroupState, Queue};
 use crate::connection::Broker;
 use crate::error::{Argument, Error, ErrorKind};
 use crate::filter::MessageFilter;
@@ -21,6 +22,8 @@ use crate::topic::{self, Topic};
 
 const RETRIES_MAX: u32 = 1_000;
 const DELAYS_MAX: usize = 64;
+/// Maximum number of queues with a request in flight. In a cluster, each request is a round trip.
+const CONCURRENT_QUEUES_MAX: u32 = 64;
 /// The longest time for which a message can be invisible, in milliseconds.
 pub(crate) const INVISIBLE_MS_MAX: u64 = 12 * 3_600_000;
 
@@ -71,19 +74,10 @@ pub async fn configure(
 pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup, Error> {
     let state: GroupState = commands::for_group(broker, group, &Command::Describe).await?;
     let mut positions = BTreeMap::new();
-    for (at, offset) in state.offsets {
-        if let Ok(end) =
-            topic::locate(broker, &at.stream.clone().into(), at.queue, Position::Latest).await
-        {
-            let (stream, partition, protocol) = (at.stream, at.queue, "remoting".to_owned());
-            let first =
-                topic::locate(broker, &stream.clone().into(), partition, Position::Earliest).await;
-            let lag = end.saturating_sub(offset.max(first.unwrap_or(0)));
-            let key = (stream.clone(), partition);
-            let topic = topic_name(&stream);
-            let position =
-                RocketMqPosition { topic, stream, partition, protocol, offset, in_flight: 0, lag };
-            positions.insert(key, position);
+    for batch in state.offsets.chunks(CONCURRENT_QUEUES_MAX as usize) {
+        let each = batch.iter().map(|(at, offset)| committed_position(broker, at, *offset));
+        for position in join_all(each).await.into_iter().flatten() {
+            positions.insert((position.stream.clone(), position.partition), position);
         }
     }
     for stream in &state.streams {
@@ -124,6 +118,26 @@ pub async fn describe(broker: &impl Broker, group: &str) -> Result<RocketMqGroup
         lag,
         dead_letter_stream: dead_letter_stream(broker, group).await,
         positions,
+    })
+}
+
+/// Returns the position of a committed offset, if its queue exists and the caller can describe it.
+async fn committed_position(
+    broker: &impl Broker,
+    at: &Queue,
+    offset: u64,
+) -> Option<RocketMqPosition> {
+    let stream = Bytes::from(at.stream.clone());
+    let end = topic::locate(broker, &stream, at.queue, Position::Latest).await.ok()?;
+    let first = topic::locate(broker, &stream, at.queue, Position::Earliest).await;
+    Some(RocketMqPosition {
+        topic: topic_name(&at.stream),
+        stream: at.stream.clone(),
+        partition: at.queue,
+        protocol: "remoting".to_owned(),
+        offset,
+        in_flight: 0,
+        lag: end.saturating_sub(offset.max(first.unwrap_or(0))),
     })
 }
 
@@ -244,14 +258,21 @@ async fn in_each_queue(
     operation: &ConsumerOperation,
 ) -> (Vec<Reply>, RequestError) {
     let (stream, name) = (Bytes::from(stream.to_owned()), Bytes::from(group.to_owned()));
-    let (mut replies, mut partition) = (Vec::new(), 0);
-    loop {
+    let call = |partition| {
         let consumer = ConsumerName { stream: stream.clone(), partition, name: name.clone() };
-        match broker.call(consumer_request(consumer, operation.clone())).await {
-            Ok(reply) => replies.push(reply),
-            Err(RequestError::Consumer(ConsumerError::NotFound)) => {}
-            Err(error) => return (replies, error),
+        broker.call(consumer_request(consumer, operation.clone()))
+    };
+    let (mut replies, mut first) = (Vec::new(), 0_u32);
+    loop {
+        // The number of queues is unknown, so the batches start small and double.
+        let end = first + first.clamp(2, CONCURRENT_QUEUES_MAX);
+        for result in join_all((first..end).map(call)).await {
+            match result {
+                Ok(reply) => replies.push(reply),
+                Err(RequestError::Consumer(ConsumerError::NotFound)) => {}
+                Err(error) => return (replies, error),
+            }
         }
-        partition += 1;
+        first = end;
     }
 }
