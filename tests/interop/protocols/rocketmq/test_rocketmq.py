@@ -171,7 +171,8 @@ def test_consumer_state_delay_and_half_message_survive_kill(own_server, token):
     with simple_consumer(own_server.address(GRPC), token, token) as consumer:
         assert bodies(receive(consumer, 2)) == ["delayed", "unacknowledged"]
         with producer(own_server.address(GRPC), token, Checker()):
-            assert bodies(receive(consumer, seconds=2 * TIMEOUT)) == ["half"]
+            # The client drops a check that arrives before its startup has ended. The next one follows after 30 s.
+            assert bodies(receive(consumer, seconds=30 + 2 * TIMEOUT)) == ["half"]
 
 
 def test_transaction_is_committed_once(remoting, token):
