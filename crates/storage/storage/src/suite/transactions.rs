@@ -166,7 +166,13 @@ pub(super) fn survive_restarts(open: impl Fn() -> Arc<dyn Engine>) {
     engine.close();
     drop(engine);
     let engine = open();
-    assert_eq!(engine.producers(LOG), producers);
+    let mut recovered = engine.producers(LOG);
+    for (after, before) in recovered.iter_mut().zip(&producers) {
+        // A replayed batch has the time of its commit group, so its producer may expire later.
+        assert!(after.written_ms >= before.written_ms);
+        after.written_ms = before.written_ms;
+    }
+    assert_eq!(recovered, producers);
     let starts: Vec<_> =
         engine.producers(LOG).iter().map(|producer| producer.transaction_start).collect();
     assert_eq!(starts, [None, Some(2)]);
