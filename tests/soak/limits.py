@@ -111,8 +111,10 @@ class MessageExpiry(Activity):
             client.publish(last, BODY, 1)
         expired = {topic for topic, at in published.items() if at < time.monotonic() - 2 * TTL_SECONDS}
         with self.sleeper(node) as sleeper:
-            while (topic := sleeper.next(TIMEOUT).topic) != last:
-                assert topic not in expired, f"{topic} was delivered after its expiry"
+            while (message := sleeper.next(TIMEOUT)).topic != last:
+                # The first message can overtake the sleeper's DISCONNECT. A delivery that has started does not expire
+                # (MQTT 5.0, section 3.3.2.3.3), and is repeated with the DUP flag.
+                assert message.dup or message.topic not in expired, f"{message.topic} was delivered after its expiry"
 
 
 class MailboxLimits(Activity):
