@@ -12,6 +12,8 @@ WITH_TEST_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/debug/robust-server
 # The test build then encodes and decodes all traffic between the sessions and the broker (ADR 45).
 WITH_ROUND_TRIPS := ROBUST_TEST_ROUND_TRIP=1
 WITH_RELEASE_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/release/robust-server
+# Release builds share their compiled dependencies only if they use the same flags.
+WITH_RELEASE_FLAGS := . scripts/release-flags.sh &&
 WITH_ROCKSDB := INTEROP_ENGINE=rocksdb $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR))
 # The files test_NAME.py for a list of names, in whichever directory of tests/interop they are.
 interop_files = $(foreach name,$1,$(or $(shell find tests/interop -name test_$(name).py),$(error no test_$(name).py)))
@@ -60,7 +62,7 @@ cluster: build ## build and start three nodes with three data shards on 127.0.0.
 	@exec scripts/cluster.sh
 
 build: build-notice toolchain console ## build the release binaries into ./bin
-	. scripts/release-flags.sh && cargo build --release --locked -p server -p cli \
+	$(WITH_RELEASE_FLAGS) cargo build --release --locked -p server -p cli \
 		$$(test ! -e $(LOCAL_EMBEDDINGS) || echo --features server/local-embeddings)
 	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/release/,$(PROGRAMS))
 	@echo "built $(addprefix bin/,$(PROGRAMS))"
@@ -191,17 +193,17 @@ upgrade-test: test-build clients ## open the data directories that earlier versi
 	$(WITH_TEST_BUILD) $(PYTEST) tests/upgrade $(PYTEST_ARGS)
 
 cluster-test: build clients ## all tests of clusters, then FAULTS (20) random faults in network namespaces (needs root)
-	cargo build -q --release --locked -p history
+	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster $(PYTEST_ARGS)
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/cluster/faults.py --faults $(FAULTS)
 
 soak: build clients ## look for leaks and lost messages on SOAK_NODES (1 or 3) nodes for SOAK_MINUTES (60)
-	cargo build -q --release --locked -p history
+	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
 	$(PYTEST) -q tests/soak
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/soak/soak.py --nodes $(SOAK_NODES) --minutes $(SOAK_MINUTES)
 
 simulate: toolchain ## simulate a cluster under faults for each of the SEEDS (0..1000)
-	cargo run -q --release --locked -p simulation -- $(SEEDS)
+	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- $(SEEDS)
 
 embeddings: toolchain console clients ## semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings
