@@ -15,6 +15,8 @@ WITH_RELEASE_BUILD := ROBUST_SERVER_BIN=$(CARGO_TARGET_DIR)/release/robust-serve
 # Release builds share their compiled dependencies only if they use the same flags.
 WITH_RELEASE_FLAGS := . scripts/release-flags.sh &&
 WITH_ROCKSDB := INTEROP_ENGINE=rocksdb $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR))
+# With `--workspace`, the crates that do not use RocksDB have the same features as in `make test`, whose build is reused.
+ROCKSDB_BUILD := -q --locked --workspace --features server/rocksdb
 # The files test_NAME.py for a list of names, in whichever directory of tests/interop they are.
 interop_files = $(foreach name,$1,$(or $(shell find tests/interop -name test_$(name).py),$(error no test_$(name).py)))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cross_protocol
@@ -180,9 +182,9 @@ crash-test: build clients ## kill -9 under load, KILL_ROUNDS (20) times per work
 
 rocksdb: toolchain console clients ## test the RocksDB engine (ROCKSDB_LIB_DIR links an installed library)
 	scripts/install-packers.sh clang
-	cargo clippy -q --locked -p server -p storage-rocksdb --all-targets --features server/rocksdb -- -D warnings
-	$(WITH_ROCKSDB) cargo test -q --locked -p storage-rocksdb --features engine
-	cargo build -q --locked -p server -p cli --features server/rocksdb
+	cargo clippy $(ROCKSDB_BUILD) --all-targets -- -D warnings
+	$(WITH_ROCKSDB) cargo test $(ROCKSDB_BUILD) --test conformance
+	cargo build $(ROCKSDB_BUILD) --bins --examples
 	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/interop/protocols/test_cross_protocol.py tests/interop/storage/test_engines.py
 	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
 
