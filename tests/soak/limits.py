@@ -101,20 +101,24 @@ class MessageExpiry(Activity):
             sleeper.subscribe("alerts/#", 1)
 
     def use(self, node):
+        # The times before and after each publish, by topic.
         published, last = {}, f"alerts/{self.new_name()}"
         with mqtt.Client(node.address("mqtt")) as client:
             for _ in self.steps():
-                topic = f"alerts/{self.new_name()}"
+                topic, began = f"alerts/{self.new_name()}", time.monotonic()
                 code = client.publish(topic, BODY, 1, True, MessageExpiryInterval=TTL_SECONDS)
                 assert not code.is_failure, code
-                published[topic] = time.monotonic()
+                published[topic] = began, time.monotonic()
             client.publish(last, BODY, 1)
-        expired = {topic for topic, at in published.items() if at < time.monotonic() - 2 * TTL_SECONDS}
+        expired = {topic for topic, (_, at) in published.items() if at < time.monotonic() - 2 * TTL_SECONDS}
         with self.sleeper(node) as sleeper:
             while (message := sleeper.next(TIMEOUT)).topic != last:
                 # The first message can overtake the sleeper's DISCONNECT. A delivery that has started does not expire
                 # (MQTT 5.0, section 3.3.2.3.3), and is repeated with the DUP flag.
                 assert message.dup or message.topic not in expired, f"{message.topic} was delivered after its expiry"
+                published.pop(message.topic, None)
+        for topic, (began, _) in published.items():
+            assert time.monotonic() - began >= TTL_SECONDS - 1, f"{topic} was dropped before its expiry"
 
 
 class MailboxLimits(Activity):

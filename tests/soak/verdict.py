@@ -43,11 +43,18 @@ EXPECTED_WARNINGS = {
     "full mailbox": r"limit of messages per mailbox reached",
     # limits.RocketMqRetries never acknowledges.
     "dead letter": r"of topic poison to %DLQ%failing after its last retry",
+    # A message of limits.MessageExpiry can expire between its read and its delivery. No other one has this size.
+    "expired message": r"dropped a message for a mqtt client: it has expired .* bytes=500 ",
     # The nodes, the S3 server and other programs share one disk. A second, at which the alarm begins, is a failure.
     "fsync below 1 s": r"WAL fsync took unusually long took_ms=\d{1,3} ",
 }
-# The nodes start one after another, so this warning is expected until the cluster has formed.
-STARTUP_WARNINGS = {"startup": r"cannot reach a node of the cluster: .*Connection refused"}
+# These warnings are expected only before the load begins.
+STARTUP_WARNINGS = {
+    # The nodes start one after another.
+    "startup": r"cannot reach a node of the cluster: .*Connection refused",
+    # SeaweedFS can still fail a request in the seconds after it has stored its first object.
+    "S3 startup": r"failed to test s3://.* 500 Internal Server Error",
+}
 LOG_LINE = re.compile(r"\S+\s+(TRACE|DEBUG|INFO|WARN|ERROR)\s+(.*)")
 
 
