@@ -31,6 +31,7 @@ PLAYWRIGHT_ARGS ?=
 # Most interoperability tests wait for clients or timers, so there are more workers than cores.
 PYTEST_WORKERS ?= 4
 PARALLEL = -n $(PYTEST_WORKERS) --dist loadfile
+PARALLEL_CLUSTERS := -n 3 --dist loadfile
 BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 SEEDS ?= 0..1000
@@ -189,14 +190,15 @@ rocksdb: toolchain console clients ## test the RocksDB engine (ROCKSDB_LIB_DIR l
 	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
 
 cluster-smoke: test-build clients
-	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster -n 3 --dist loadfile -m "not slow and not performance"
+	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster $(PARALLEL_CLUSTERS) -m "not slow and not performance"
 
 upgrade-test: test-build clients ## open the data directories that earlier versions wrote
 	$(WITH_TEST_BUILD) $(PYTEST) tests/upgrade $(PYTEST_ARGS)
 
 cluster-test: build clients ## all tests of clusters, then FAULTS (20) random faults in network namespaces (needs root)
 	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
-	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster $(PYTEST_ARGS)
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster $(PARALLEL_CLUSTERS) -m "not performance" $(PYTEST_ARGS)
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster -m performance
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/cluster/faults.py --faults $(FAULTS)
 
 soak: build clients ## look for leaks and lost messages on SOAK_NODES (1 or 3) nodes for SOAK_MINUTES (60)
