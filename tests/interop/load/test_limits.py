@@ -14,7 +14,7 @@ import pytest
 from harness import amqp, kafka, mqtt, nats
 from harness.api import Api
 from harness.server import Server, run_cli
-from harness.waiting import TIMEOUT, wait_until
+from harness.waiting import TIMEOUT, let_time_pass, wait_until
 
 MIB = 1 << 20
 BUDGET = 128 * MIB
@@ -188,21 +188,7 @@ def mqtt_topic_aliases(server, peers):
         send_until_closed(peers.enter_context(mqtt.RawClient(server.address("mqtt")).connect()).socket, packets)
 
 
-def unread_kafka_fetches(server, peers):
-    with kafka.RawClient(server.address("kafka")) as producer:
-        kafka.create_topic(producer, "large")
-        # The records are larger than the tail cache, so that each fetch reads its own copy.
-        for _ in range(24):
-            assert kafka.produce(producer, "large", kafka.batch([(None, bytes(900_000), [])])).error_code == 0
-    fields = kafka.fetch_fields([kafka.fetch_topic("large", [(0, 0)], 16 * MIB)])
-    for _ in range(20):
-        raw = peers.enter_context(kafka.RawClient(server.address("kafka")))
-        with contextlib.suppress(ConnectionError):
-            for _ in range(100):
-                raw.send("Fetch", 11, **fields)
-
-
-HOLDERS = [incomplete_kafka_frames, incomplete_amqp_messages, mqtt_topic_aliases, unread_kafka_fetches]
+HOLDERS = [incomplete_kafka_frames, incomplete_amqp_messages, mqtt_topic_aliases]
 
 
 @pytest.mark.performance
@@ -217,6 +203,27 @@ def test_connections_that_hold_memory_do_not_lock_out_others(start, hold):
             assert not newcomer.publish("plant/temp", b"21.5", 1).is_failure
         assert not bystander.publish("plant/temp", b"21.6", 1).is_failure
         assert server.rss_bytes(peak=True) < 1.5 * BUDGET
+
+
+@pytest.mark.performance
+def test_unread_kafka_fetches_take_little_memory_and_do_not_lock_out_others(start):
+    server = start()
+    with kafka.RawClient(server.address("kafka")) as bystander, contextlib.ExitStack() as peers:
+        kafka.create_topic(bystander, "large")
+        # The records are larger than the tail cache, so that each fetch reads its own copy.
+        for _ in range(24):
+            assert kafka.produce(bystander, "large", kafka.batch([(None, bytes(900_000), [])])).error_code == 0
+        fields = kafka.fetch_fields([kafka.fetch_topic("large", [(0, 0)], 16 * MIB)])
+        for _ in range(20):
+            raw = peers.enter_context(kafka.RawClient(server.address("kafka")))
+            for _ in range(100):
+                raw.send("Fetch", 11, **fields)
+        wait_until(lambda: total(server, "robust_memory_used_bytes", "connections") > MIB, "responses are pending")
+        let_time_pass(2, "a server without a limit would fill its budget with responses")
+        assert len(kafka.fetch(bystander, "large").records) > 900_000
+        with mqtt.Client(server.address("mqtt")) as newcomer:
+            assert not newcomer.publish("plant/temp", b"21.5", 1).is_failure
+        assert server.rss_bytes(peak=True) < BUDGET
 
 
 def test_small_incomplete_frames_do_not_lock_out_others(tmp_path):
