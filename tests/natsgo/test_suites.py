@@ -36,6 +36,9 @@ TESTER_ARGUMENTS = {
     # These tests expect a restart within 100 ms, which is less than the start of a cluster node's process takes.
     "core/TestOptions": ["-relay"],
     "core/TestReconnectWaitJitter": ["-relay"],
+    # The test limits its buffer only after it has subscribed, and fails if all messages have arrived by then. Without
+    # the pause, that happens in a few of every hundred runs, also with nats-server.
+    "core/TestJetStreamOrderedConsumerSlowConsumer": ["-relay", "-pause-after", "consumer_create_response"],
 }
 # No other test runs at the same time as one of these. They need a reply within a few milliseconds, or thousands of
 # round trips within a few seconds.

@@ -25,6 +25,7 @@ func main() {
 	flag.IntVar(&nodesPerServer, "nodes", 1, "the size of the cluster that stands for a single server")
 	flag.BoolVar(&restartsStorage, "restart-all", false, "restart all nodes of that cluster instead of one")
 	flag.BoolVar(&relaysClients, "relay", false, "accept the connections to a server while its process starts")
+	flag.StringVar(&pauseAfter, "pause-after", "", "with -relay, wait after each line from a server with this text")
 	flag.Parse()
 
 	options := ntf.Options{Dir: *dir, AdvertiseHost: "localhost"}

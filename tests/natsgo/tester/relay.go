@@ -1,13 +1,21 @@
 package main
 
 import (
+	"bufio"
+	"bytes"
 	"io"
 	"net"
+	"time"
 )
 
 // relaysClients makes the tester own the client port of each server. The port then accepts connections from the moment
 // in which the start of the server is requested, like that of a nats-server that runs inside the tester.
 var relaysClients = false
+
+// pauseAfter makes the relay wait after each line from the server that contains this text, unless the text is empty.
+var pauseAfter = ""
+
+const pause = 200 * time.Millisecond
 
 // relay forwards the connections to the client port of a server, which listens on another port.
 type relay struct {
@@ -67,5 +75,22 @@ func (r *relay) forward(client net.Conn) {
 		return
 	}
 	go func() { _, _ = io.Copy(server, client); _ = server.Close() }()
-	_, _ = io.Copy(client, server)
+	if pauseAfter == "" {
+		_, _ = io.Copy(client, server)
+	} else {
+		copyWithPauses(client, server)
+	}
+}
+
+func copyWithPauses(client io.Writer, server io.Reader) {
+	lines := bufio.NewReader(server)
+	for {
+		line, readError := lines.ReadBytes('\n')
+		if _, writeError := client.Write(line); readError != nil || writeError != nil {
+			return
+		}
+		if bytes.Contains(line, []byte(pauseAfter)) {
+			time.Sleep(pause)
+		}
+	}
 }
