@@ -4,8 +4,10 @@
 
 use std::io::Write;
 
-use jetstream::{ArchiveEntry, ArchiveReader};
+use jetstream::{ArchiveEntry, ArchiveReader, EntryLimits};
 use libfuzzer_sys::fuzz_target;
+
+const LIMITS: EntryLimits = EntryLimits { record_bytes: 1 << 20, state_bytes: 1 << 20 };
 
 fuzz_target!(|data: &[u8]| {
     let mut encoder = snap::write::FrameEncoder::new(Vec::new());
@@ -15,7 +17,7 @@ fuzz_target!(|data: &[u8]| {
         let mut reader = ArchiveReader::default();
         reader.push(&ArchiveEntry::encode_all([ArchiveEntry::Header]));
         reader.push(rest);
-        while let Ok(Some(_)) = reader.next_entry(1 << 20) {}
+        while let Ok(Some(_)) = reader.next_entry(LIMITS) {}
     }
     // This magic number selects the format of nats-server.
     let mut magic = snap::write::FrameEncoder::new(Vec::new());
@@ -23,5 +25,5 @@ fuzz_target!(|data: &[u8]| {
     let mut reader = ArchiveReader::default();
     reader.push(&magic.into_inner().expect("writing to memory succeeds"));
     reader.push(&framed);
-    while let Ok(Some(_)) = reader.next_entry(1 << 20) {}
+    while let Ok(Some(_)) = reader.next_entry(LIMITS) {}
 });
