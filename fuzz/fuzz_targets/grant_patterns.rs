@@ -33,6 +33,10 @@ fuzz_target!(|data: &[u8]| {
     let Ok(text) = std::str::from_utf8(pattern) else { return };
     let Ok(parsed) = text.parse::<Pattern>() else { return };
     assert_eq!(parsed.to_string(), text, "a pattern formats as it was written");
+    // Grants for subjects refuse a regular expression, and the reference matcher has none.
+    if parsed.regex().is_some() {
+        return;
+    }
     for (kind, separator) in [(ResourceKind::Subject, b'/'), (ResourceKind::Stream, b'.')] {
         let tokens = tokenize(text, client, separator);
         let access = |effect: &str| {
