@@ -1,5 +1,6 @@
 """Operations: dashboards, alert rules and the runbook match a running server; health checks, logs and alarms work."""
 
+import contextlib
 import json
 import re
 import shutil
@@ -7,6 +8,7 @@ import subprocess
 import sys
 
 import confluent_kafka
+import pika
 import pytest
 
 from harness import idle_clients
@@ -16,7 +18,7 @@ from harness.config import render
 from harness.ctl import Ctl
 from harness.paths import ROOT
 from harness.server import Server, binary, plain_environment, run_cli
-from harness.waiting import wait_until
+from harness.waiting import let_time_pass, wait_until
 from test_metrics import families
 
 RULES = ROOT / "ops/prometheus/robust.rules.yml"
@@ -153,6 +155,20 @@ def test_json_log_has_documented_fields(tmp_path):
     for event in events:
         assert {"timestamp", "level", "target", "message"} <= event.keys(), event
         assert re.match(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+Z$", event["timestamp"]), event
+
+
+def test_delayed_write_on_a_quiet_server_raises_no_alarm(tmp_path):
+    with contextlib.closing(Server(tmp_path, more='[storage]\nack_write_interval = "8s"\n')) as server:
+        with pika.BlockingConnection(pika.ConnectionParameters(*server.address("amqp"))) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            channel.queue_declare("jobs", durable=True)
+            channel.basic_publish("", "jobs", b"job", pika.BasicProperties(delivery_mode=2))
+            delivery, _, _ = next(channel.consume("jobs"))
+            let_time_pass(3, "the monitor samples the idle writer")
+            channel.basic_ack(delivery.delivery_tag)
+            let_time_pass(7, "the monitor samples the pending acknowledgement several times")
+        assert "fsync latency" not in server.log()
 
 
 def test_alarm_appears_in_metrics_api_and_log(tmp_path):

@@ -120,6 +120,8 @@ pub struct MonitorSources {
     pub certificates: Option<Arc<CertificateStore>>,
     /// The initial alarm thresholds.
     pub thresholds: Thresholds,
+    /// The longest time for which the WAL writer deliberately collects writes.
+    pub write_delay: Duration,
 }
 
 /// The latest samples and the alarms.
@@ -200,7 +202,7 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
     monitor.is_full_since_start.store(is_full, Ordering::Relaxed);
     let seen = monitor.clone();
     std::thread::Builder::new().name("watch".to_owned()).spawn(move || {
-        let mut progress = WriterProgress::new(Instant::now(), &sources.storage.stats());
+        let mut progress = WriterProgress::new(sources.write_delay, &sources.storage.stats());
         let mut damage = DamageSampler::default();
         let mut limits = limit_log::LimitLog::default();
         loop {
@@ -395,22 +397,25 @@ struct WriterProgress {
     commits: u64,
     /// The number of fsyncs and their total duration in seconds.
     syncs: (u64, f64),
-    /// The last time at which the writer was idle or had committed a write.
-    since: Instant,
+    write_delay: Duration,
+    /// The first sample since the last commit that had pending writes. They can have arrived just
+    /// before it.
+    pending_since: Option<Instant>,
 }
 
 impl WriterProgress {
-    fn new(now: Instant, stats: &EngineStats) -> Self {
-        Self { commits: stats.commits, syncs: syncs(stats), since: now }
+    fn new(write_delay: Duration, stats: &EngineStats) -> Self {
+        Self { commits: stats.commits, syncs: syncs(stats), write_delay, pending_since: None }
     }
 
     /// Returns the average fsync latency since the last sample, and the duration of the current
     /// stall.
     fn update(&mut self, now: Instant, stats: &EngineStats) -> (Duration, Duration) {
-        if stats.commits != self.commits || stats.pending_bytes == 0 {
-            (self.commits, self.since) = (stats.commits, now);
-        }
-        let stalled = now.saturating_duration_since(self.since);
+        let since = self.pending_since.filter(|_| stats.commits == self.commits).unwrap_or(now);
+        self.commits = stats.commits;
+        self.pending_since = (stats.pending_bytes > 0).then_some(since);
+        let due = self.pending_since.map_or(now, |since| since + self.write_delay);
+        let stalled = now.saturating_duration_since(due);
         let before = std::mem::replace(&mut self.syncs, syncs(stats));
         let count = u32::try_from(self.syncs.0.saturating_sub(before.0)).unwrap_or(u32::MAX);
         let took = Duration::try_from_secs_f64(self.syncs.1 - before.1).unwrap_or_default();
@@ -441,7 +446,7 @@ mod tests {
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);
         let seconds = Duration::from_secs;
-        let mut progress = WriterProgress::new(begin, &stats(1, 0, (0, 0.0)));
+        let mut progress = WriterProgress::new(Duration::ZERO, &stats(1, 0, (0, 0.0)));
         assert_eq!(
             progress.update(at(9), &stats(1, 0, (0, 0.0))),
             (seconds(0), seconds(0)),
@@ -462,6 +467,17 @@ mod tests {
             seconds(0),
             "a commit ends the stall"
         );
+    }
+
+    #[test]
+    fn stall_excludes_the_idle_time_and_the_write_delay() {
+        let begin = Instant::now();
+        let mut progress = WriterProgress::new(Duration::from_secs(3), &stats(1, 0, (0, 0.0)));
+        let stalls = [(0, 0), (60, 9), (62, 9), (64, 9)].map(|(seconds, pending_bytes)| {
+            let now = begin + Duration::from_secs(seconds);
+            progress.update(now, &stats(1, pending_bytes, (0, 0.0))).1.as_secs()
+        });
+        assert_eq!(stalls, [0, 0, 0, 1]);
     }
 
     #[test]

@@ -299,6 +299,7 @@ impl Process<'_> {
             data_dir: has_disk.then(|| config.data_dir.clone()),
             certificates: self.certificates.clone(),
             thresholds: config.alarms.thresholds(),
+            write_delay: Duration::from_millis(config.storage.ack_write_interval.0),
         };
         monitor::start(&node.monitor, sources).map_err(system("failed to start the health monitor"))
     }
