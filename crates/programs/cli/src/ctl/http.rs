@@ -399,7 +399,9 @@ fn error_from_response(status: u16, text: &str) -> CliError {
     let is_about_first_user = |hint: &str| hint.contains("robust-ctl setup");
     match field_text("/error/hint").filter(|hint| status != 401 || is_about_first_user(hint)) {
         Some(hint) => failure.hint(hint),
-        None if status == 401 => failure.hint("log in with `robust-ctl login`"),
+        None if status == 401 => failure.hint(
+            "log in with `robust-ctl login`, or remove an outdated login with `robust-ctl logout`",
+        ),
         None => failure,
     }
 }
