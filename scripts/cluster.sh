@@ -12,9 +12,17 @@ bin=${BIN_DIR:-bin}
 directory=${CLUSTER_DIR:-data/cluster}
 data_shards=${DATA_SHARDS:-3}
 
+fail() {
+    echo "cluster.sh: $*" >&2
+    exit 1
+}
+
 run_node() {
-    local host=127.0.0.$1
-    echo "$BASHPID" >"$directory/node$1.pid"
+    local host=127.0.0.$1 pid_file=$directory/node$1.pid
+    if [[ -s $pid_file ]] && grep -qsF "node.name=node$1" "/proc/$(<"$pid_file")/cmdline"; then
+        fail "node$1 is already running as process $(<"$pid_file"); stop it first"
+    fi
+    echo "$BASHPID" >"$pid_file"
     exec "$bin/robust-server" start --data-dir "$directory/node$1" \
         --set "node.name=node$1" \
         --set "cluster.listen=$host:7400" \
@@ -38,6 +46,12 @@ if [[ ${1:-} == node ]]; then
     run_node "${2:?usage: cluster.sh node 1|2|3}"
 fi
 
+ROBUST_CLUSTER_SECRET=$(<"$directory/secret")
+export ROBUST_CLUSTER_SECRET
+status() { "$bin/robust-ctl" --url http://127.0.0.1:8088 cluster "$@"; }
+is_up() { status status >/dev/null 2>&1; }
+! is_up || fail "another server is using port 8088 of 127.0.0.1; stop it first"
+
 pids=()
 trap 'kill "${pids[@]}" 2>/dev/null || true; wait' EXIT
 trap 'exit 0' INT TERM
@@ -47,19 +61,16 @@ for number in 1 2 3; do
     pids+=("$!")
 done
 
-ROBUST_CLUSTER_SECRET=$(<"$directory/secret")
-export ROBUST_CLUSTER_SECRET
-status() { "$bin/robust-ctl" --url http://127.0.0.1:8088 cluster "$@"; }
 wait_until() {
     for _ in {1..300}; do
-        kill -0 "${pids[@]}" || exit 1
+        for number in 1 2 3; do
+            kill -0 "${pids[number - 1]}" 2>/dev/null || fail "node$number has exited; its last lines give the reason"
+        done
         "$@" && return
         sleep 0.2
     done
-    echo "the cluster did not start within a minute" >&2
-    exit 1
+    fail "the cluster did not start within a minute"
 }
-is_up() { status status >/dev/null 2>&1; }
 count() { status status -o json | tr -d ' \n' | { grep -o "$1" || true; } | wc -l; }
 is_complete() { (($(count '"replica":"voter"') == 3 && $(count '"active":true') >= data_shards)); }
 
