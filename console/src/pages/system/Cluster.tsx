@@ -48,7 +48,7 @@ const columns: Column<Row>[] = [
     fault: "bad",
     offline: "bad",
   }),
-  backlogColumn(text.lag, ({ replica, lag_entries }) => (replica === "none" ? null : lag_entries)),
+  backlogColumn(text.lag, ({ lag_entries }) => lag_entries),
   { header: text.version, cell: ({ version }) => version, secondary: true },
 ];
 
@@ -56,7 +56,10 @@ const shardColumns: Column<Schema<"ClusterShard">>[] = [
   { header: "ID", cell: ({ id }) => id },
   { header: text.leader, cell: ({ leader }) => leader ?? <Badge tone="bad">{text.states.offline}</Badge> },
   { header: text.replica, cell: ({ replicas }) => <Badges values={[...new Set(replicas.map(({ node }) => node))]} /> },
-  backlogColumn(text.lag, ({ replicas }) => Math.max(0, ...replicas.map((replica) => replica.lag_entries))),
+  backlogColumn(text.lag, ({ replicas }) => {
+    const known = replicas.flatMap(({ lag_entries }) => lag_entries ?? []);
+    return known.length === replicas.length ? Math.max(0, ...known) : null;
+  }),
   countColumn(text.partitions, ({ partitions }) => partitions),
   { header: t.common.size, cell: ({ bytes }) => format.bytes(bytes), layout: "number" },
   countColumn(text.appended, (shard) => shard.appended_records),

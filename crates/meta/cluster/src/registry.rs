@@ -105,7 +105,7 @@ impl Registry {
             let mut node = report.node.clone();
             node.silent_ms = millis(now - *at);
             node.is_online = now - *at < self.offline_after;
-            (node.is_in_sync, node.lag_entries) = (false, 0);
+            (node.is_in_sync, node.lag) = (false, None);
             if let Some(shard) = shard {
                 node.replica = ReplicaRole::None;
                 if let Some(member) = node.id.and_then(|id| shard.member(id)) {
@@ -207,7 +207,7 @@ impl LossTimer {
                     continue;
                 }
                 let key = (shard, node.name.clone());
-                let entries = (commit_index + 1).saturating_sub(member.lag_entries);
+                let entries = member.lag.map_or(0, |lag| (commit_index + 1).saturating_sub(lag));
                 let known = before.get(&key).filter(|known| known.entries == entries);
                 let since = known.map_or(now, |known| known.since);
                 member.is_lost = now - since >= delay;
@@ -225,14 +225,17 @@ impl LossTimer {
     }
 }
 
-fn add_replication(node: &mut NodeView, member: &MemberStatus, shard: &ShardStatus) {
+/// Returns the number of committed entries that a member lacks. Only a leader knows it, and only
+/// for a member that has answered it.
+pub(crate) fn lag_of(member: &MemberStatus, status: &ShardStatus) -> Option<u64> {
     let count = |index: Option<u64>| index.map_or(0, |index| index + 1);
+    member.silence.map(|_| count(status.committed).saturating_sub(count(member.matched)))
+}
+
+fn add_replication(node: &mut NodeView, member: &MemberStatus, shard: &ShardStatus) {
     node.replica = if member.is_voter { ReplicaRole::Voter } else { ReplicaRole::Learner };
     node.is_in_sync = member.is_in_sync;
-    // Only a leader, which never is silent to itself, knows the progress of the replicas.
-    if shard.members.iter().any(|member| member.silence.is_some()) {
-        node.lag_entries = count(shard.committed).saturating_sub(count(member.matched));
-    }
+    node.lag = lag_of(member, shard);
 }
 
 /// Combines the plan of a data shard with the reports of its replicas and with its previous view.
@@ -336,9 +339,9 @@ mod tests {
             members: vec![voter.clone()],
             ..ClusterView::default()
         };
-        let mut is_lost = |view: &mut ClusterView, seconds, lag_entries| {
+        let mut is_lost = |view: &mut ClusterView, seconds, lag| {
             let now = start + Duration::from_secs(seconds);
-            view.members[0].lag_entries = lag_entries;
+            view.members[0].lag = Some(lag);
             timer.mark(&mut view.nodes, Some(1), now);
             timer.mark_replicas(view, now);
             view.members[0].is_lost

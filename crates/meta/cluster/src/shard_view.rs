@@ -22,8 +22,9 @@ pub struct ShardMember {
     pub is_voter: bool,
     /// `true` if the replica follows the leader closely.
     pub is_in_sync: bool,
-    /// The number of committed entries that the replica lacks.
-    pub lag_entries: u64,
+    /// The number of committed entries that the replica lacks, or `None` until it has answered the
+    /// current leader.
+    pub lag: Option<u64>,
     /// `true` if it votes, and has been stuck for so long that another node takes over. Only the
     /// leader of shard 0 sets this.
     pub(crate) is_lost: bool,

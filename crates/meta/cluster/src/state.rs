@@ -15,7 +15,7 @@ use crate::dialer::Dialer;
 use crate::level::{LEVEL_MIN, check_supports};
 use crate::message::{Purpose, Report, Service};
 use crate::raft_threads::RaftThreads;
-use crate::registry::{LossTimer, Registry, shard_view};
+use crate::registry::{LossTimer, Registry, lag_of, shard_view};
 use crate::shard_view::{ReplicaReport, ShardLoad, ShardMember};
 use crate::stream::PeerStream;
 use crate::table::ShardTable;
@@ -61,15 +61,13 @@ impl LocalReplica {
     }
 }
 
-/// Returns the members of a shard, ordered by name. Only a leader knows their lag.
+/// Returns the members of a shard, ordered by name.
 fn members_of(status: &ShardStatus, leads: bool) -> Vec<ShardMember> {
-    let count = |index: Option<u64>| index.map_or(0, |index| index + 1);
-    let lag = |member: &MemberStatus| count(status.committed).saturating_sub(count(member.matched));
     let member = |member: &MemberStatus| ShardMember {
         node: member.member.name.clone(),
         is_voter: member.is_voter,
         is_in_sync: member.is_in_sync,
-        lag_entries: if leads { lag(member) } else { 0 },
+        lag: lag_of(member, status).filter(|_| leads),
         is_lost: false,
         is_changing_voters: status.is_changing_voters,
     };

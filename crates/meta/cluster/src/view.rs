@@ -131,8 +131,9 @@ pub struct NodeView {
     pub is_draining: bool,
     /// `true` if its replica follows the leader closely.
     pub is_in_sync: bool,
-    /// The number of committed entries that its replica lacks.
-    pub lag_entries: u64,
+    /// The number of committed entries that its replica lacks, or `None` until that has answered
+    /// the current leader.
+    pub lag: Option<u64>,
     /// The time since its last report, in milliseconds.
     pub silent_ms: u64,
     /// A condition that needs an operator.

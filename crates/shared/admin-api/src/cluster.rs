@@ -105,8 +105,9 @@ pub struct ShardReplica {
     pub voter: bool,
     /// Whether it keeps up with the leader.
     pub in_sync: bool,
-    /// The number of committed log entries that it lacks.
-    pub lag_entries: u64,
+    /// The number of committed log entries that it lacks. It is unknown until it has answered
+    /// the current leader.
+    pub lag_entries: Option<u64>,
     /// The reason why it does not work.
     pub fault: Option<String>,
 }
@@ -145,8 +146,9 @@ pub struct ClusterNode {
     pub unreachable: Vec<String>,
     /// Whether its replica keeps up with the leader.
     pub in_sync: bool,
-    /// The number of committed log entries that its replica lacks.
-    pub lag_entries: u64,
+    /// The number of committed log entries that its replica lacks. It is unknown until the replica
+    /// has answered the current leader.
+    pub lag_entries: Option<u64>,
     /// The time since its last report, in milliseconds.
     pub silent_ms: u64,
     /// The reason why its replica does not work.

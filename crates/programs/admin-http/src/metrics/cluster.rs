@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use cluster::{ClusterState, ReplicaRole};
+use cluster::ClusterState;
 
 use super::encoder::MetricsEncoder;
 use crate::ClusterFront;
@@ -29,8 +29,8 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     }
     let help = "Committed log entries that the replica of the node lacks.";
     let mut family = out.gauges("cluster_replica_lag_entries", help)?;
-    for node in view.nodes.iter().filter(|node| !matches!(node.replica, ReplicaRole::None)) {
-        family.sample(&[("node", &node.name)], node.lag_entries)?;
+    for (name, lag) in view.nodes.iter().filter_map(|node| Some((&node.name, node.lag?))) {
+        family.sample(&[("node", name)], lag)?;
     }
     encode_traffic(out, front)?;
     encode_direct_routes(out, front)?;

@@ -54,7 +54,7 @@ pub(super) fn encode(
         let id = shard.id.to_string();
         // A node has two members while it replaces a replica that it has lost.
         for same in shard.members.chunk_by(|one, other| one.node == other.node) {
-            let lag = same.iter().map(|member| member.lag_entries).max().unwrap_or(0);
+            let Some(lag) = same.iter().filter_map(|member| member.lag).max() else { continue };
             family.sample(&[("shard", &id), ("node", &same[0].node)], lag)?;
         }
     }

@@ -81,7 +81,8 @@ pub fn topology(
             ReplicaRole::Voter => ReplicaKind::Voter,
         },
         is_in_sync: node.is_in_sync,
-        lag_entries: node.lag_entries,
+        // Kafka and NATS clients get the position 0 for a replica whose position is unknown.
+        lag_entries: node.lag.unwrap_or(view.commit_index),
         silent_ms: node.silent_ms,
         endpoints: node.endpoints.iter().filter_map(endpoint).collect(),
     };
@@ -150,7 +151,7 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
             stoppable: is_stoppable(view, node),
             unreachable: node.unreachable.clone(),
             in_sync: node.is_in_sync,
-            lag_entries: node.lag_entries,
+            lag_entries: node.lag,
             silent_ms: node.silent_ms,
             fault: fault_of(node),
         }
@@ -184,7 +185,7 @@ fn describe_shard(view: &ClusterView, shard: &ShardView) -> admin_api::ClusterSh
         node: member.node.clone(),
         voter: member.is_voter,
         in_sync: member.is_in_sync,
-        lag_entries: member.lag_entries,
+        lag_entries: member.lag,
         fault: fault(&member.node),
     };
     admin_api::ClusterShard {
@@ -215,14 +216,21 @@ fn join(problems: impl Iterator<Item = String>) -> Option<String> {
     problems.reduce(|all, one| format!("{all}; {one}"))
 }
 
+fn describe_lag(lag: Option<u64>) -> String {
+    match lag {
+        Some(entries) => format!("is {entries} entries behind"),
+        None => "has not answered the leader".to_owned(),
+    }
+}
+
 /// Describes the replicas of data shards that are behind although their nodes are online.
 fn lagging_shards(view: &ClusterView) -> Option<String> {
     let led = view.shards.iter().filter(|shard| shard.leader.is_some());
     let members = led.flat_map(|shard| shard.members.iter().map(|member| (shard.id, member)));
     let is_online = |name: &str| view.node(name).is_some_and(|node| node.is_online);
     let behind = members.filter(|(_, member)| !member.is_in_sync && is_online(&member.node));
-    join(behind.map(|(id, ShardMember { node, lag_entries, .. })| {
-        format!("shard {id} on node {node} is {lag_entries} entries behind")
+    join(behind.map(|(id, ShardMember { node, lag, .. })| {
+        format!("shard {id} on node {node} {}", describe_lag(*lag))
     }))
 }
 
@@ -262,7 +270,7 @@ impl AlarmSampler {
         let lagging = list(|node| {
             let is_behind =
                 node.is_online && !node.is_in_sync && !matches!(node.replica, ReplicaRole::None);
-            is_behind.then(|| format!("node {} is {} entries behind", node.name, node.lag_entries))
+            is_behind.then(|| format!("node {} {}", node.name, describe_lag(node.lag)))
         });
         let faults = list(|node| Some(format!("node {}: {}", node.name, fault_of(node)?)));
         let lagging = join(lagging.into_iter().chain(lagging_shards(view)));

@@ -235,7 +235,9 @@ fn summarize_shard(shard: &mut Value) {
     } else {
         "behind".to_owned()
     };
-    let lag = replicas.iter().filter_map(|replica| replica["lag_entries"].as_u64()).max();
+    // The largest lag is unknown if that of any replica is.
+    let lag =
+        replicas.iter().try_fold(0, |max, replica| Some(replica["lag_entries"].as_u64()?.max(max)));
     let nodes: Vec<_> = replicas.iter().map(|replica| replica["node"].clone()).collect();
     let id = shard["id"].clone();
     if let Some(fields) = shard.as_object_mut() {
