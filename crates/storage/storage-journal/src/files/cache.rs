@@ -24,6 +24,8 @@ use crate::fs::vfs::Vfs;
 
 /// The maximum number of open files.
 const OPEN_MAX: usize = 256;
+/// The memory that the cache itself needs for each index, which is as much as a small index has.
+const INDEX_ENTRY_BYTES: usize = 128;
 
 /// Opens data files on demand and runs queries on their extents.
 #[derive(Debug)]
@@ -128,7 +130,7 @@ impl DataFileCache {
             return Ok(index);
         }
         let index = Arc::new(data_file.index(extent.section)?);
-        lock(&self.indexes).insert(key, index.clone(), index.memory_bytes());
+        lock(&self.indexes).insert(key, index.clone(), INDEX_ENTRY_BYTES + index.memory_bytes());
         Ok(index)
     }
 
@@ -402,7 +404,7 @@ impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
                     entry.used = false;
                     self.order.push_back(oldest);
                 }
-                Some(_) => self.remove(&oldest),
+                Some(_) => self.evict(&oldest),
                 None => {}
             }
         }
@@ -415,7 +417,13 @@ impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
         self.stats.bytes = self.weight as u64;
     }
 
+    /// Removes an entry, in a time that is proportional to the number of entries.
     fn remove(&mut self, key: &K) {
+        self.order.retain(|queued| queued != key);
+        self.evict(key);
+    }
+
+    fn evict(&mut self, key: &K) {
         if let Some(entry) = self.map.remove(key) {
             self.weight -= entry.weight;
             self.stats.bytes = self.weight as u64;
@@ -440,5 +448,15 @@ mod tests {
         cache.remove(&0);
         cache.insert(2, 7, 2);
         assert_eq!((cache.get(&2), cache.weight), (Some(7), 3));
+    }
+
+    #[test]
+    fn removed_entries_leave_nothing_in_a_cache_that_never_fills() {
+        let mut cache = BoundedCache::new(3);
+        for key in 0..100 {
+            cache.insert(key, key, 1);
+            cache.remove(&key);
+        }
+        assert_eq!((cache.map.len(), cache.order.len(), cache.weight), (0, 0, 0));
     }
 }

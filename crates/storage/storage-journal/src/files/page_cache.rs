@@ -10,6 +10,8 @@ use crate::fs::vfs::Vfs;
 
 /// The total size of the newest data files that stay cached.
 const WINDOW_BYTES: u64 = 256 << 20;
+/// A smaller file counts with this size, so that the list of small files does not grow for months.
+const SMALL_FILE_BYTES: u64 = 256 << 10;
 
 /// The most recently written data files.
 #[derive(Debug, Default)]
@@ -22,12 +24,10 @@ pub(crate) struct PageCacheWindow {
 impl PageCacheWindow {
     /// Adds a new file and evicts the oldest ones beyond the window.
     pub(crate) fn add(&mut self, vfs: &dyn Vfs, data_file: &WrittenFile) {
-        self.files.extend(
-            data_file::names(data_file.id, data_file.kind)
-                .take(1)
-                .map(|name| (name, data_file.bytes)),
-        );
-        self.bytes += data_file.bytes;
+        let bytes = data_file.bytes.max(SMALL_FILE_BYTES);
+        let names = data_file::names(data_file.id, data_file.kind);
+        self.files.extend(names.take(1).map(|name| (name, bytes)));
+        self.bytes += bytes;
         while self.bytes > WINDOW_BYTES
             && let Some((name, bytes)) = self.files.pop_front()
         {
@@ -37,5 +37,23 @@ impl PageCacheWindow {
                 file.evict_from_cache();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::FileId;
+    use crate::files::data_file::DataFileKind;
+    use crate::fs::sim::SimFs;
+
+    #[test]
+    fn window_holds_a_limited_number_of_small_files() {
+        let (vfs, mut window) = (SimFs::new(1), PageCacheWindow::default());
+        for id in (1..=2_000).map(FileId) {
+            let (kind, extents) = (DataFileKind::Pack, Vec::new());
+            window.add(&vfs, &WrittenFile { id, kind, bytes: 100, written_bytes: 100, extents });
+        }
+        assert_eq!(window.files.len(), 1_024);
     }
 }
