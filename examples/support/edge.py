@@ -80,7 +80,7 @@ class Server:
             raise Failure(f"The {self.log_path.stem} has exited with status {self.process.returncode}.")
         log = self.log_path.read_text()
         self.ports = {name: int(port) for name, port in re.findall(r"listening (\w+) \S*?:(\d+)", log)}
-        return "ready in" in log
+        return " ready in " in log
 
     async def nats(self):
         """Returns a new NATS connection."""

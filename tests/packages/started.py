@@ -20,7 +20,7 @@ def started(command, environment, log):
 
     def is_ready():
         assert process.poll() is None, text()
-        return "ready in" in text()
+        return " ready in " in text()
 
     try:
         wait_until(is_ready, "the server is ready", 30)

@@ -158,7 +158,7 @@ os._exit(producer.flush())`;
     const config = `${data}.toml`;
     const renderer = join(ROOT, "tests/interop/harness/config.py");
     writeFileSync(config, (await run(PYTHON, [renderer, "--data", data, ...portOptions])) + moreConfig);
-    return this.launch(BINARY, ["start", "--config", config], /ready in/, { ...CONSOLE_FILES, ...environment });
+    return this.launch(BINARY, ["start", "--config", config], / ready in /, { ...CONSOLE_FILES, ...environment });
   }
 
   private mqttOptions() {
