@@ -22,7 +22,7 @@ pub(crate) mod write_scope;
 
 use std::sync::Arc;
 
-use broker_api::{ConnId, Message, Now, Reply, RequestError};
+use broker_api::{ConnId, Message, Now, Reply, RequestError, ShardId};
 use model::budget::MemoryAccount;
 use storage::{Bounds, Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
@@ -53,6 +53,9 @@ pub(crate) trait Context {
 
     /// Returns `true` if this kernel stores the records of a partition, and not another shard.
     fn is_local(&self, log: LogId) -> bool;
+
+    /// Returns the shard of this kernel.
+    fn shard(&self) -> ShardId;
 
     /// Returns the bounds of a partition. For one on another shard, they can be a second old.
     fn partition_bounds(&self, log: LogId) -> Option<Bounds>;

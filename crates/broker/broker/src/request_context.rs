@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{ConnId, Message, Now, Reply, RequestId};
+use broker_api::{ConnId, Message, Now, Reply, RequestId, ShardId};
 use catalog::Catalog;
 use model::budget::MemoryAccount;
 use model::log_throttle::LogThrottle;
@@ -276,6 +276,10 @@ impl Context for RequestContext<'_> {
 
     fn is_local(&self, log: LogId) -> bool {
         self.shared.shards.is_local(log)
+    }
+
+    fn shard(&self) -> ShardId {
+        self.shared.shards.own()
     }
 
     fn partition_bounds(&self, log: LogId) -> Option<Bounds> {

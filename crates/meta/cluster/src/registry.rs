@@ -258,7 +258,7 @@ pub(crate) fn shard_view(
         (view.commit_index, view.members) = (report.commit_index, report.members.clone());
     }
     if leader.is_none() {
-        view.members.iter_mut().for_each(|member| member.is_in_sync = false);
+        view.members.iter_mut().for_each(|member| (member.is_in_sync, member.lag) = (false, None));
     }
     ShardView {
         id: plan.id,

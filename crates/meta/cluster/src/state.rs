@@ -225,6 +225,8 @@ impl NodeState {
             let _ = registry.record(report, now);
             registry.nodes(status.as_ref(), now)
         };
+        // A leader that has lost its quorum has outdated positions.
+        nodes.iter_mut().filter(|_| epoch.is_none()).for_each(|node| node.lag = None);
         lock(&self.loss_timer).mark(&mut nodes, epoch, now);
         let members = status.iter().flat_map(|it| members_of(it, epoch.is_some())).collect();
         let (before, id) = (self.current_view(), self.dialer.cluster_id.get());

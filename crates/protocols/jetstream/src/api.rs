@@ -387,9 +387,6 @@ impl JetStream {
         if let Some(domain) = connection.peer.node.domain.as_deref().filter(|_| !failed) {
             add_domain(call.schema, &mut body, domain);
         }
-        if !failed {
-            crate::cluster::add_cluster(call.schema, &mut body, &connection.peer.node);
-        }
         let mut headers = HeaderBuilder::new();
         if let Value::Object(fields) = &mut body {
             if let Some(Value::String(identity)) = fields.remove(IDENTITY_HEADER) {

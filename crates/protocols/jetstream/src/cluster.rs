@@ -1,6 +1,6 @@
-//! The replicas of streams and consumers. In a cluster, every replica has all of them (ADR 67).
+//! The replicas of streams and consumers. They are those of the shard that stores them (ADR 67).
 
-use broker_api::{Node, StreamDetails, Topology};
+use broker_api::{Node, ShardId, ShardReplica, StreamDetails};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
@@ -80,46 +80,30 @@ pub(crate) fn check_replicas(node: &Node, requested: i64) -> Result<(), ApiError
     }
 }
 
-/// Adds the field `cluster` to the descriptions of streams and consumers in a response.
-pub(crate) fn add_cluster(schema: &str, body: &mut Value, node: &Node) {
-    let Some(topology) = node.topology.get() else { return };
-    let descriptions = match schema {
-        "stream_create" | "stream_update" | "stream_info" | "consumer_create" | "consumer_info" => {
-            std::slice::from_mut(body)
-        }
-        "stream_list" | "consumer_list" => {
-            let key = if schema == "stream_list" { "streams" } else { "consumers" };
-            let items = body.get_mut(key).and_then(Value::as_array_mut);
-            items.map(Vec::as_mut_slice).unwrap_or_default()
-        }
-        _ => return,
-    };
-    let cluster = describe(node.cluster_name(), &topology);
-    for fields in descriptions.iter_mut().filter_map(Value::as_object_mut) {
-        let mut cluster = cluster.clone();
-        // Only the leader has a consumer that is not stored.
-        let is_set = |key| fields.get("config").is_some_and(|config| config[key] == true);
-        if is_set("mem_storage") || is_set("direct") {
-            cluster["replicas"] = json!([]);
-        }
-        fields.insert("cluster".to_owned(), cluster);
-    }
-}
-
-fn describe(name: &str, topology: &Topology) -> Value {
-    let leader = topology.leader.and_then(|id| topology.node(id));
-    let followers = topology.voters().filter(|node| Some(node.id) != topology.leader).map(|node| {
-        json!({
+/// Adds the field `cluster` to the description of a stream or a consumer that `shard` stores.
+pub(crate) fn with_replicas(mut description: Value, node: &Node, shard: Option<ShardId>) -> Value {
+    let Some(topology) = node.topology.get() else { return description };
+    let shard = topology.shard(shard.unwrap_or(ShardId::META));
+    // Only the leader has a consumer that is not stored.
+    let is_stored = ["mem_storage", "direct"].iter().all(|key| description["config"][key] != true);
+    let follower = |replica: &ShardReplica| {
+        let is_listed = is_stored && replica.is_voter && Some(replica.node) != shard.leader;
+        let node = topology.node(replica.node).filter(|_| is_listed)?;
+        let mut peer = json!({
             "name": node.name,
-            "current": node.is_online && node.is_in_sync,
+            "current": replica.is_in_sync,
             "offline": !node.is_online,
             "active": node.silent_ms.saturating_mul(1_000_000),
-            "lag": node.lag_entries,
-        })
-    });
-    json!({
-        "name": name,
+        });
+        replica.lag_entries.into_iter().for_each(|lag| peer["lag"] = lag.into());
+        Some(peer)
+    };
+    let leader = shard.leader.and_then(|id| topology.node(id));
+    let replicas: Vec<_> = shard.replicas.iter().filter_map(follower).collect();
+    description["cluster"] = json!({
+        "name": node.cluster_name(),
         "leader": leader.map_or("", |node| node.name.as_str()),
-        "replicas": followers.collect::<Vec<_>>(),
-    })
+        "replicas": replicas,
+    });
+    description
 }

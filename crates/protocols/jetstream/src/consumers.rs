@@ -239,7 +239,7 @@ pub(crate) async fn handle(
             let target = Target::new(stream, name);
             let status = target.status(cx, ConsumerOperation::Describe).await?;
             streams::check_name(&target.stream, status.partitions)?;
-            Ok(info(&target.stream, &status, cx.unix_ms()))
+            Ok(replicated_info(cx, &target.stream, &status))
         }
         ["DELETE", stream, name] => {
             Target::new(stream, name).execute(cx, ConsumerOperation::Delete).await?;
@@ -334,7 +334,7 @@ async fn put(
         // An existing consumer must continue at its first unacknowledged message.
         reset(cx, &target, None).await?
     } else {
-        info(&target.stream, &status, cx.unix_ms())
+        replicated_info(cx, &target.stream, &status)
     };
     if let Some(identity) = identity.filter(|_| expected_identity.is_some()) {
         response[IDENTITY_HEADER] = identity.into();
@@ -345,7 +345,7 @@ async fn put(
 async fn reset(cx: &mut TaskContext, target: &Target, to: Option<u64>) -> ApiResult {
     target.execute(cx, ConsumerOperation::Reset(to)).await?;
     let status = target.status(cx, ConsumerOperation::Describe).await?;
-    let mut response = info(&target.stream, &status, cx.unix_ms());
+    let mut response = replicated_info(cx, &target.stream, &status);
     response["reset_seq"] = crate::name::sequence(status.ack_floor.offset).into();
     Ok(response)
 }
@@ -363,7 +363,7 @@ async fn list(cx: &mut TaskContext, stream: &str, names_only: bool, body: &[u8])
     }
     let entry = |status: &ConsumerStatus| match names_only {
         true => String::from_utf8_lossy(&status.consumer.name).into(),
-        false => info(&stream, status, cx.unix_ms()),
+        false => replicated_info(cx, &stream, status),
     };
     let consumers: Vec<Value> = page.consumers.iter().map(entry).collect();
     let (total, offset) = (page.total, offset.min(page.total));
@@ -459,6 +459,10 @@ fn put_error(error: &RequestError, mode: PutMode, is_filtered: bool) -> Option<A
 fn pause_remaining(status: &ConsumerStatus, now_ms: i64) -> Option<i64> {
     let ms = status.config.paused_until_ms?.saturating_sub(now_ms);
     (ms > 0).then(|| ms.saturating_mul(1_000_000))
+}
+
+fn replicated_info(cx: &TaskContext, stream: &StreamName, status: &ConsumerStatus) -> Value {
+    crate::cluster::with_replicas(info(stream, status, cx.unix_ms()), &cx.peer.node, status.shard)
 }
 
 /// Builds the `ConsumerInfo` object.

@@ -222,13 +222,17 @@ pub(crate) async fn info(
     info_with(cx, &StreamName::parse(token), InfoRequest { with_epochs, ..parse(body)? }).await
 }
 
+fn replicated_info(cx: &TaskContext, details: &StreamDetails) -> Value {
+    crate::cluster::with_replicas(stream_info(details, cx.unix_ms()), &cx.peer.node, details.shard)
+}
+
 async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest) -> ApiResult {
     let filter = optional_filter(&options.subjects_filter)?;
     let subjects_offset = filter.is_some().then_some(options.offset);
     let subjects = filter.zip(subjects_offset);
     let detail = StreamDetail::Contents { subjects, deleted: options.deleted_details };
     let (_, details) = described(name, cx.call(inspect(name, detail)).await)?;
-    let mut info = stream_info(&details, cx.unix_ms());
+    let mut info = replicated_info(cx, &details);
     if options.with_epochs {
         info["epochs"] = json!(details.contents.epochs);
         info["lost_offsets"] = json!(details.contents.lost);
@@ -257,7 +261,7 @@ pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) ->
     };
     let entry = |details| match names_only {
         true => StreamName::of(details).to_string().into(),
-        false => stream_info(details, cx.unix_ms()),
+        false => replicated_info(cx, details),
     };
     let streams: Vec<Value> = page.partitions.iter().map(entry).collect();
     let (total, offset) = (page.total, offset.min(page.total));

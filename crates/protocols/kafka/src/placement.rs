@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use broker_api::{Node, Peer, ReplicaKind, ShardId, ShardNodes, Topology};
+use broker_api::{Node, Peer, ShardId, ShardNodes, Topology};
 
 /// A broker and its address for one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,47 +93,38 @@ impl Placement {
         shards: &[ShardId],
         partition: u32,
     ) -> Assignment {
-        if let (Some(topology), Some(id)) = (&self.topology, shards.get(partition as usize))
-            && let Some(shard) = topology.shards.iter().find(|shard| shard.id == *id)
-        {
-            return self.on_data_shard(topology, shard);
+        let mut leader = self.broker_for(topic, partition).id;
+        let Some(topology) = &self.topology else { return Assignment::of(leader, 0) };
+        let shard = topology.shard(shards.get(partition as usize).copied().unwrap_or_default());
+        if shard.id != ShardId::META {
+            leader = self.leader_of(&shard).id;
         }
-        let leader = self.broker_for(topic, partition).id;
-        let (replicas, in_sync) = (vec![leader], vec![leader]);
-        let mut assignment = Assignment { leader, replicas, in_sync, ..Assignment::default() };
-        let Some(topology) = &self.topology else { return assignment };
-        assignment.epoch = topology.leader_epoch;
-        let has_replica =
-            topology.node(leader).is_some_and(|node| node.replica != ReplicaKind::None);
-        let replaced = if has_replica { Some(leader) } else { topology.leader };
-        for node in topology.replicas().filter(|node| Some(node.id) != replaced) {
-            assignment.replicas.push(node.id);
-            if !node.is_online {
-                assignment.offline.push(node.id);
-            } else if node.is_in_sync {
-                assignment.in_sync.push(node.id);
+        let mut assignment = Assignment::of(leader, topology.leader_epoch);
+        let has_replica = shard.replicas.iter().any(|replica| replica.node == leader);
+        let replaced = if has_replica { Some(leader) } else { shard.leader };
+        for replica in shard.replicas.iter().filter(|replica| Some(replica.node) != replaced) {
+            assignment.replicas.push(replica.node);
+            if replica.is_in_sync {
+                assignment.in_sync.push(replica.node);
+            } else if !topology.node(replica.node).is_some_and(|node| node.is_online) {
+                assignment.offline.push(replica.node);
             }
         }
         assignment
     }
 
-    /// Returns the nodes of the partitions of a data shard. If its leader serves no clients, one
+    /// Returns the broker for the partitions of a data shard. If its leader serves no clients, one
     /// broker stands in for it, so that a fetch concerns few shards.
-    fn on_data_shard(&self, topology: &Topology, shard: &ShardNodes) -> Assignment {
+    fn leader_of(&self, shard: &ShardNodes) -> &Broker {
         let leading = self.brokers.iter().find(|broker| Some(broker.id) == shard.leader);
-        let leader = leading.unwrap_or(&self.brokers[usize::from(shard.id.0) % self.brokers.len()]);
-        let (leader, epoch) = (leader.id, topology.leader_epoch);
-        let (replicas, in_sync) = (vec![leader], vec![leader]);
-        let mut assignment = Assignment { leader, epoch, replicas, in_sync, offline: Vec::new() };
-        let replaced = if shard.replicas.contains(&leader) { Some(leader) } else { shard.leader };
-        for id in shard.replicas.iter().copied().filter(|id| Some(*id) != replaced) {
-            assignment.replicas.push(id);
-            match topology.node(id).is_some_and(|node| node.is_online) {
-                true => assignment.in_sync.push(id),
-                false => assignment.offline.push(id),
-            }
-        }
-        assignment
+        leading.unwrap_or(&self.brokers[usize::from(shard.id.0) % self.brokers.len()])
+    }
+}
+
+impl Assignment {
+    /// Returns the assignment of a partition that only its leader has.
+    fn of(leader: i32, epoch: i32) -> Self {
+        Self { leader, epoch, replicas: vec![leader], in_sync: vec![leader], offline: Vec::new() }
     }
 }
 
@@ -149,7 +140,7 @@ pub(crate) fn is_node(node: &Node, id: i32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use broker_api::{ClusterNode, NodeEndpoint};
+    use broker_api::{ClusterNode, NodeEndpoint, ReplicaKind, ShardReplica};
 
     use super::*;
 
@@ -182,7 +173,8 @@ mod tests {
     fn partition_is_led_by_the_leader_of_its_shard() {
         let nodes = (1..=3).map(|id| node(id, true, ReplicaKind::Voter)).collect();
         let mut placement = placement(vec![2], nodes);
-        let shard = ShardNodes { id: ShardId(4), leader: Some(3), replicas: vec![1, 3] };
+        let replicas = [1, 3].map(|node| ShardReplica { node, ..ShardReplica::default() }).into();
+        let shard = ShardNodes { id: ShardId(4), leader: Some(3), replicas };
         Arc::make_mut(placement.topology.as_mut().unwrap()).shards.push(shard);
         let shards = [ShardId::META, ShardId(4)];
         let replicas = [0, 1].map(|index| placement.assignment(b"orders", &shards, index).replicas);

@@ -30,17 +30,23 @@ pub(crate) fn describe(request: &DescribeQuorumRequest, cx: &RequestContext<'_>)
     }
     let topology = cx.node().topology.get().unwrap_or_else(|| {
         let id = cx.node().id;
-        let own =
-            ClusterNode { id, replica: ReplicaKind::Voter, is_in_sync: true, ..Default::default() };
+        let own = ClusterNode {
+            id,
+            replica: ReplicaKind::Voter,
+            is_in_sync: true,
+            lag_entries: Some(0),
+            ..Default::default()
+        };
         Topology { leader: Some(id), nodes: vec![own], ..Default::default() }.into()
     });
     let states = |kind: ReplicaKind| {
         let nodes = topology.nodes.iter().filter(|node| node.replica == kind);
         let states = nodes.map(|node| {
             let heard_ms = cx.now.unix_ms.saturating_sub(signed(node.silent_ms));
+            let end = node.lag_entries.map(|lag| topology.commit_index.saturating_sub(lag));
             ReplicaState {
                 replica_id: node.id,
-                log_end_offset: signed(topology.commit_index.saturating_sub(node.lag_entries)),
+                log_end_offset: end.map_or(-1, signed),
                 last_fetch_timestamp: heard_ms,
                 last_caught_up_timestamp: if node.is_in_sync { heard_ms } else { -1 },
                 ..Default::default()

@@ -298,7 +298,9 @@ impl Node {
 
     /// Returns the number of nodes that have a copy of the data, which is 1 on a single node.
     pub fn replica_count(&self) -> usize {
-        self.topology.get().map_or(1, |topology| topology.replicas().count().max(1))
+        self.topology
+            .get()
+            .map_or(1, |topology| topology.shard(crate::ShardId::META).replicas.len().max(1))
     }
 }
 

@@ -26,15 +26,29 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// The nodes of a data shard, by their numbers.
+/// The nodes of a shard, by their numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardNodes {
     /// The shard.
     pub id: ShardId,
     /// The node that runs the shard's kernel, if there is one.
     pub leader: Option<i32>,
-    /// The nodes that have a copy of the shard's data.
-    pub replicas: Vec<i32>,
+    /// The copies of the shard's data. A data shard lists only its voters.
+    pub replicas: Vec<ShardReplica>,
+}
+
+/// One copy of a shard's data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShardReplica {
+    /// The number of its node.
+    pub node: i32,
+    /// `true` if it counts towards the quorum.
+    pub is_voter: bool,
+    /// `true` if its node is online, and it keeps up with the leader.
+    pub is_in_sync: bool,
+    /// The number of committed log entries that it lacks, or `None` until it has answered the
+    /// current leader.
+    pub lag_entries: Option<u64>,
 }
 
 /// The shards of a stream or view whose partitions are not all at its tenant's home.

@@ -401,6 +401,8 @@ pub struct StreamDetails {
     pub created_ms: i64,
     /// The partition.
     pub partition: u32,
+    /// The shard that stores the partition. Nodes of earlier versions name none.
+    pub shard: Option<crate::ShardId>,
     /// The records in the partition's own log.
     pub contents: PartitionContents,
 }

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 
+use crate::{ShardId, ShardNodes, ShardReplica};
+
 /// The feature level that has added user JWTs, imports, the settings of tenants, schema contexts and
 /// RocketMQ's offset resets. `docs/reference/cluster.md` lists the features of each level.
 pub const FEATURE_LEVEL_5: u32 = 5;
@@ -63,10 +65,11 @@ pub struct ClusterNode {
     pub is_quorum_critical: bool,
     /// The part that the node takes in replication.
     pub replica: ReplicaKind,
-    /// `true` if the node's replica keeps up with the leader.
+    /// `true` if the node's replica of shard 0 keeps up with the leader.
     pub is_in_sync: bool,
-    /// The number of committed log entries that the replica lacks.
-    pub lag_entries: u64,
+    /// The number of committed log entries that this replica lacks, or `None` until it has answered
+    /// the current leader.
+    pub lag_entries: Option<u64>,
     /// The time since the leader has heard from the node.
     pub silent_ms: u64,
     /// The addresses for clients.
@@ -100,7 +103,7 @@ pub struct Topology {
     /// All nodes.
     pub nodes: Vec<ClusterNode>,
     /// The data shards, in the order of their ids.
-    pub shards: Vec<crate::ShardNodes>,
+    pub shards: Vec<ShardNodes>,
 }
 
 impl Topology {
@@ -114,9 +117,20 @@ impl Topology {
         self.nodes.iter().filter(|node| node.is_serving)
     }
 
-    /// Returns the nodes that have a copy of the data.
-    pub fn replicas(&self) -> impl Iterator<Item = &ClusterNode> {
-        self.nodes.iter().filter(|node| node.replica != ReplicaKind::None)
+    /// Returns the leader and the replicas of a shard, including shard 0. An unknown shard has none.
+    pub fn shard(&self, id: ShardId) -> ShardNodes {
+        if id != ShardId::META {
+            let known = self.shards.iter().find(|shard| shard.id == id).cloned();
+            return known.unwrap_or(ShardNodes { id, ..ShardNodes::default() });
+        }
+        let replica = |node: &ClusterNode| ShardReplica {
+            node: node.id,
+            is_voter: node.replica == ReplicaKind::Voter,
+            is_in_sync: node.is_online && node.is_in_sync,
+            lag_entries: node.lag_entries,
+        };
+        let nodes = self.nodes.iter().filter(|node| node.replica != ReplicaKind::None);
+        ShardNodes { id, leader: self.leader, replicas: nodes.map(replica).collect() }
     }
 
     /// Returns the nodes that count towards the quorum.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use broker_api::{ShardId, ShardNodes, Topology};
+use broker_api::{ShardId, ShardNodes, ShardReplica, Topology};
 use consensus::simulation::sleep;
 use consensus::{Member, Shard, ShardError};
 
@@ -18,10 +18,11 @@ fn member(node: usize) -> Member {
 /// Publishes the leaders and the replicas of the data shards to the kernels and the sessions.
 pub(crate) fn publish_topology(world: &World) {
     let number = |node: usize| node as i32 + 1;
+    let replica = |node| ShardReplica { node, is_voter: true, is_in_sync: true, lag_entries: None };
     let describe = |id| ShardNodes {
         id,
         leader: world.leader(id).map(number),
-        replicas: world.nodes_of(id).into_iter().map(number).collect(),
+        replicas: world.nodes_of(id).into_iter().map(number).map(replica).collect(),
     };
     let shards = world.shards().skip(1).map(describe).collect();
     let leader = world.leader(ShardId::META).map(number);

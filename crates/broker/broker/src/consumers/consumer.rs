@@ -8,7 +8,7 @@ use std::sync::Arc;
 use broker_api::{
     AckOutcome, AckPolicy, Acknowledgement, AdvisoryKind, ConnId, ConsumerAdvisory, ConsumerConfig,
     ConsumerError, ConsumerName, ConsumerProgress, ConsumerStart, ConsumerStatus, DeliveryMode,
-    FixedSetting, PullRequest, PullSelection, PushConfig, RequestError,
+    FixedSetting, PullRequest, PullSelection, PushConfig, RequestError, ShardId,
 };
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
@@ -539,8 +539,9 @@ impl Consumer {
         Arc::ptr_eq(&self.selection.filters, &output.filters)
     }
 
-    pub(super) fn status(&self) -> ConsumerStatus {
+    pub(super) fn status(&self, shard: ShardId) -> ConsumerStatus {
         ConsumerStatus {
+            shard: Some(shard),
             consumer: self.name.clone(),
             partitions: self.partitions,
             config: ConsumerConfig::clone(&self.config),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker_api::{
     AckPolicy, AdvisoryKind, CONSUMER_FILTERS_MAX, ConsumerConfig, ConsumerError, ConsumerName,
-    ConsumerPage, ConsumerStart, Consumption, DeliveryMode, PutMode, Reply, RequestError,
+    ConsumerPage, ConsumerStart, Consumption, DeliveryMode, PutMode, Reply, RequestError, ShardId,
     WAITING_PULLS_MAX,
 };
 use bytes::Bytes;
@@ -256,7 +256,7 @@ impl SharedConsumers {
                 let Some(consumer) = self.map.get_mut(&id) else { return true };
                 (consumer.phase, consumer.active_ms) = (Phase::Idle, cx.engine().clock_ms());
                 // Nothing was delivered yet, so the backlog is the one of the start position.
-                let page = ConsumerPage { total: 1, consumers: vec![consumer.status()] };
+                let page = ConsumerPage { total: 1, consumers: vec![consumer.status(cx.shard())] };
                 cx.reply(reply_to, Reply::Consumers(page));
                 self.announce(id, AdvisoryKind::Created);
                 self.wake(cx, id);
@@ -513,7 +513,11 @@ impl SharedConsumers {
             output.removed.iter().for_each(|offset| consumer.settle(*offset, &mut effects));
             consumer.drop_abandoned_pulls(lookup, checked_pulls);
             let is_bound = consumer.subscribers(lookup).is_some_and(|found| found.has_interest());
-            consumers.push(broker_api::ConsumerStatus { backlog, is_bound, ..consumer.status() });
+            consumers.push(broker_api::ConsumerStatus {
+                backlog,
+                is_bound,
+                ..consumer.status(cx.shard())
+            });
             self.apply(cx, timers, id, effects);
             if !output.removed.is_empty() {
                 self.wake(cx, id);
@@ -526,8 +530,8 @@ impl SharedConsumers {
     }
 
     /// Describes consumers without reading the log.
-    pub(crate) fn list(&self, ids: &[ConsumerId], total: usize) -> Reply {
-        let consumers = ids.iter().filter_map(|id| Some(self.map.get(id)?.status())).collect();
+    pub(crate) fn list(&self, ids: &[ConsumerId], total: usize, shard: ShardId) -> Reply {
+        let consumers = ids.iter().filter_map(|id| Some(self.map.get(id)?.status(shard))).collect();
         Reply::Consumers(ConsumerPage { total, consumers })
     }
 }

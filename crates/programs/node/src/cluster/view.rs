@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use admin_api::ClusterReplica;
-use broker_api::{ClusterNode, NodeEndpoint, ReplicaKind, ShardId, ShardNodes, Topology};
+use broker_api::{
+    ClusterNode, NodeEndpoint, ReplicaKind, ShardId, ShardNodes, ShardReplica, Topology,
+};
 use cluster::{ClusterState, ClusterView, NodeView, ReplicaRole, ShardMember, ShardView};
 
 use super::messages::Announcement;
@@ -44,10 +46,20 @@ pub fn preferred(view: &ClusterView, leader: &str) -> Vec<i32> {
 /// briefly report an older list.
 fn shard_nodes(view: &ClusterView, before: Option<&Topology>) -> Vec<ShardNodes> {
     let number = |name: &String| Some(view.node(name)?.number);
+    let replica = |member: &ShardMember| {
+        let node = view.node(&member.node)?;
+        let is_in_sync = node.is_online && member.is_in_sync;
+        Some(ShardReplica {
+            node: node.number,
+            is_voter: true,
+            is_in_sync,
+            lag_entries: member.lag,
+        })
+    };
     let nodes = |shard: &ShardView| {
         let voters = shard.members.iter().filter(|member| member.is_voter);
-        let mut replicas: Vec<_> = voters.filter_map(|member| number(&member.node)).collect();
-        replicas.dedup();
+        let mut replicas: Vec<_> = voters.filter_map(replica).collect();
+        replicas.dedup_by_key(|replica| replica.node);
         let leader = shard.leader.as_ref().and_then(number);
         ShardNodes { id: ShardId(shard.id), leader, replicas }
     };
@@ -81,8 +93,7 @@ pub fn topology(
             ReplicaRole::Voter => ReplicaKind::Voter,
         },
         is_in_sync: node.is_in_sync,
-        // Kafka and NATS clients get the position 0 for a replica whose position is unknown.
-        lag_entries: node.lag.unwrap_or(view.commit_index),
+        lag_entries: node.lag,
         silent_ms: node.silent_ms,
         endpoints: node.endpoints.iter().filter_map(endpoint).collect(),
     };

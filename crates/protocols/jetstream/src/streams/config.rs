@@ -599,6 +599,7 @@ mod tests {
             declaration,
             created_ms: 0,
             partition: 0,
+            shard: None,
             contents: Default::default(),
         };
         assert_eq!(StreamConfig::of(&details), config);

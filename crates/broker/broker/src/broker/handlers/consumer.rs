@@ -436,7 +436,7 @@ impl ConsumerHandler<'_> {
                 Some(total),
             ));
         }
-        cx.reply(reply_to, self.consumers.list(&ids, total));
+        cx.reply(reply_to, self.consumers.list(&ids, total, cx.shard()));
         NextRead::None
     }
 

@@ -41,7 +41,8 @@ impl TestCluster {
     /// policy.
     pub fn disconnected(engines: Vec<Arc<dyn Engine>>, config: fn() -> TestConfig) -> Self {
         let topology = CurrentTopology::pending();
-        let nodes = |index| ShardNodes { id: shard(index), leader: Some(1), replicas: vec![1] };
+        let nodes =
+            |index| ShardNodes { id: shard(index), leader: Some(1), ..ShardNodes::default() };
         let shards = (1..engines.len()).map(nodes).collect();
         topology.set(Topology { shards, feature_level: u32::MAX, ..Topology::default() });
         let (kernels, shard_channels, epochs) =

@@ -192,16 +192,14 @@ pub(crate) fn check_producer_rules(
     Ok(())
 }
 
-/// Returns `true` if `min` replicas of a shard are in sync, or all of them if there are fewer. The
-/// topology has no lag for data shards, so each of their replicas counts while its node is online.
+/// Returns `true` if `min` replicas of a shard are in sync, or all of them if there are fewer.
 fn has_replicas(node: &Node, shard: ShardId, min: usize) -> bool {
     let Some(topology) = node.topology.get().filter(|_| min > 1) else { return true };
-    if let Some(shard) = topology.shards.iter().find(|known| known.id == shard) {
-        let is_online = |id: &&i32| topology.node(**id).is_some_and(|node| node.is_online);
-        return shard.replicas.iter().filter(is_online).count() >= min.min(shard.replicas.len());
-    }
-    let in_sync = topology.replicas().filter(|node| node.is_online && node.is_in_sync).count();
-    in_sync >= min.min(topology.replicas().count())
+    let replicas = topology.shard(shard).replicas;
+    // Every write waits for a quorum. The topology can be older than this leader.
+    let quorum = replicas.iter().filter(|replica| replica.is_voter).count() / 2 + 1;
+    let in_sync = replicas.iter().filter(|replica| replica.is_in_sync).count();
+    in_sync.max(quorum) >= min.min(replicas.len())
 }
 
 /// Checks the timestamps against the bounds of a stream. The timestamp -1 means that there is none.

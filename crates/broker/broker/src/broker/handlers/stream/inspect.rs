@@ -96,7 +96,7 @@ impl ReadHandler<'_> {
             StreamSelector::One(stream, partition) => self.broker.inspect(|state| {
                 let catalog = &state.catalog;
                 let mut selection =
-                    select_partition(catalog, &state.consumers, stream, *partition)?;
+                    select_partition(cx, catalog, &state.consumers, stream, *partition)?;
                 if let StreamDetail::Contents { .. } = detail {
                     for details in &mut selection.page.partitions {
                         let mirrors = catalog.mirrors_of(&details.declaration.name);
@@ -275,13 +275,14 @@ fn lookup_partition<'a>(
 }
 
 fn select_partition(
+    cx: &RequestContext<'_>,
     catalog: &Catalog,
     consumers: &SharedConsumers,
     stream: &StreamRef,
     partition: u32,
 ) -> Result<Selection, RequestError> {
     let (stream, log) = lookup_partition(catalog, Permit::already_authorized(stream), partition)?;
-    let partitions = vec![stream_details(consumers, stream, partition, log)];
+    let partitions = vec![stream_details(cx, consumers, stream, partition, log)];
     let page = StreamPage { total: 1, partitions, ..StreamPage::default() };
     Ok(Selection { page, logs: vec![Some(log)], sized: Vec::new() })
 }
@@ -314,7 +315,7 @@ fn select_page(
             if page.total >= skip && page.partitions.len() < limit && bytes < bytes_max {
                 bytes += stream.options.metadata.len();
                 bytes += stream.filters.iter().map(Filter::memory).sum::<usize>();
-                let mut details = stream_details(consumers, stream, partition, log);
+                let mut details = stream_details(cx, consumers, stream, partition, log);
                 if !cx.is_local(log) {
                     details.contents = reported_contents(cx, log);
                 }
@@ -347,6 +348,7 @@ fn select_page(
 }
 
 fn stream_details(
+    cx: &RequestContext<'_>,
     consumers: &SharedConsumers,
     stream: &Stream,
     partition: u32,
@@ -365,7 +367,8 @@ fn stream_details(
         consumers: consumer_count(consumers, log),
         ..PartitionContents::default()
     };
-    StreamDetails { declaration, created_ms: stream.created_ms, partition, contents }
+    let shard = Some(cx.shared.shards.shard_of(log));
+    StreamDetails { declaration, created_ms: stream.created_ms, partition, shard, contents }
 }
 
 /// Returns the number of shared consumers of a log.
