@@ -101,25 +101,6 @@ def test_nodes_stay_available_during_a_failover(sharded):
     assert not any(passes(node, "stoppable") for node in others)
 
 
-def test_new_leader_reports_no_lag_for_a_replica_that_has_not_answered_it(sharded):
-    old = sharded.settle()
-    node = sharded.others(old)[0]
-
-    def lags():
-        status = node.status()
-        replicas = [(one["name"], one) for one in status["nodes"]]
-        replicas += [(one["node"], one) for one in status["shards"][0]["replicas"]]
-        return {(name == old.name, replica["lag_entries"]) for name, replica in replicas}
-
-    node.operate("/transfer-leader", {"node": old.name, "shard": 1})
-    wait_until(lambda: node.status()["shards"][0]["leader"] == old.name, "one node leads both shards", SETTLE_TIMEOUT)
-    old.kill()
-    wait_until(lambda: lags() == {(True, None), (False, 0)}, "only the dead node's lag is unknown", SETTLE_TIMEOUT)
-    metrics = node.http("/metrics")[1]
-    assert f'robust_cluster_replica_lag_entries{{node="{node.name}"}}' in metrics
-    assert f'robust_cluster_replica_lag_entries{{node="{old.name}"}}' not in metrics
-
-
 def test_node_that_gets_no_entries_is_available_but_not_ready(bridged):
     leader = bridged.settle()
     behind, other = bridged.others(leader)

@@ -29,6 +29,13 @@ def binary():
     return Path(target) / "release/robust-server"
 
 
+def preloaded(name, directory):
+    """Compiles NAME.c of the harness into a directory, and returns the environment that loads it into a server."""
+    library, source = directory / f"{name}.so", Path(__file__).with_name(f"{name}.c")
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True)
+    return {"LD_PRELOAD": str(library)}
+
+
 def shifted_clock(offset):
     """Returns the environment that moves a server's system clock by `offset`, such as "+60d" or "-30" (seconds)."""
     (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")

@@ -1,7 +1,6 @@
 """A slow disk delays only the clients whose records must be read from it (ADR 46)."""
 
 import multiprocessing
-import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,9 +11,8 @@ from harness import kafka, nats
 from harness.amqp import Consumer, connect
 from harness.api import Api
 from harness.mqtt import Client
-from harness.paths import INTEROP
 from harness.populated import uses_other_engine
-from harness.server import Server
+from harness.server import Server, preloaded
 from harness.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has files")
@@ -90,9 +88,7 @@ def probe(address, stop, results):
 
 @pytest.mark.performance
 def test_round_trips_stay_fast_while_backlogs_are_read_from_a_slow_disk(tmp_path):
-    library, flag = tmp_path / "slow_reads.so", tmp_path / "slow"
-    source = INTEROP / "harness/slow_reads.c"
-    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True)
+    flag = tmp_path / "slow"
     processes = multiprocessing.get_context("fork")
     stop, (results, sender) = processes.Event(), processes.Pipe(duplex=False)
     # The probes can notice a blocked worker only if they share it with the readers.
@@ -103,7 +99,7 @@ def test_round_trips_stay_fast_while_backlogs_are_read_from_a_slow_disk(tmp_path
             topic = kafka.REQUESTS["MetadataRequest"].MetadataRequestTopic(name="plant.temp")
             wire.call("Metadata", 4, topics=[topic], allow_auto_topic_creation=False)
         server.stop()
-        server.start({"LD_PRELOAD": str(library), "SLOW_READS_FLAG": str(flag)})
+        server.start(preloaded("slow_reads", tmp_path) | {"SLOW_READS_FLAG": str(flag)})
         flag.touch()
         processes.Process(target=probe, args=(server.address("nats"), stop, sender), daemon=True).start()
         with ThreadPoolExecutor(5) as threads:

@@ -5,6 +5,7 @@ mod alarms;
 mod damage;
 mod limit_log;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -67,20 +68,23 @@ pub enum LocalStorage {
 impl LocalStorage {
     /// Collects the statistics of the storage, which are zero if there is none.
     pub fn stats(&self) -> EngineStats {
+        self.stats_by_shard().into_values().reduce(add_stats).unwrap_or_default()
+    }
+
+    fn stats_by_shard(&self) -> BTreeMap<u16, EngineStats> {
         match self {
-            Self::None => EngineStats::default(),
-            Self::Engine(engine) => engine.stats(),
+            Self::None => BTreeMap::new(),
+            Self::Engine(engine) => [(0, engine.stats())].into(),
             #[cfg(feature = "standard")]
             Self::Replicas(meta, node) => {
-                let others = node.data_replicas().into_iter().map(|(_, replica)| replica.stats());
-                others.fold(meta.stats(), add_stats)
+                let replicas = node.data_replicas().into_iter().chain([(0, meta.clone())]);
+                replicas.map(|(shard, replica)| (shard, replica.stats())).collect()
             }
         }
     }
 }
 
 /// Returns the totals of two replicas, with the worse health.
-#[cfg(feature = "standard")]
 fn add_stats(mut sum: EngineStats, other: EngineStats) -> EngineStats {
     sum.commits += other.commits;
     sum.removals = sum.removals.plus(other.removals);
@@ -202,7 +206,7 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
     monitor.is_full_since_start.store(is_full, Ordering::Relaxed);
     let seen = monitor.clone();
     std::thread::Builder::new().name("watch".to_owned()).spawn(move || {
-        let mut progress = WriterProgress::new(sources.write_delay, &sources.storage.stats());
+        let mut progress = BTreeMap::new();
         let mut damage = DamageSampler::default();
         let mut limits = limit_log::LimitLog::default();
         loop {
@@ -256,13 +260,15 @@ fn gaps_sample(copiers: &[String]) -> AlarmSample {
 
 fn poll(
     sources: &MonitorSources,
-    progress: &mut WriterProgress,
+    progress: &mut BTreeMap<u16, WriterProgress>,
     damage: &mut DamageSampler,
     monitor: &HealthMonitor,
 ) {
     let Thresholds { disk_free, backlog, sync, certificate } =
         *monitor.thresholds.lock().expect("no panic under this lock");
-    let stats = sources.storage.stats();
+    let shards = sources.storage.stats_by_shard();
+    let (took, stalled) = slowest_writer(progress, &shards, sources.write_delay, Instant::now());
+    let stats = shards.into_values().reduce(add_stats).unwrap_or_default();
     let kernel = monitor.kernel.lock().expect("no panic under this lock").clone();
     let mut samples = Vec::new();
     if let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) {
@@ -281,7 +287,6 @@ fn poll(
         samples.push(sample);
     }
     samples.push(memory_sample(&sources.budget));
-    let (took, stalled) = progress.update(Instant::now(), &stats);
     monitor
         .stalled
         .store(u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -391,7 +396,23 @@ fn open_files_sample(open: u64, limit: u64) -> AlarmSample {
     AlarmSample { kind: AlarmKind::OpenFiles, load, message }
 }
 
-/// Tracks the progress of the WAL writer between samples.
+/// Returns the worst results of [`WriterProgress::update`], so that a busy shard hides no stalled one.
+fn slowest_writer(
+    progress: &mut BTreeMap<u16, WriterProgress>,
+    shards: &BTreeMap<u16, EngineStats>,
+    write_delay: Duration,
+    now: Instant,
+) -> (Duration, Duration) {
+    progress.retain(|shard, _| shards.contains_key(shard));
+    shards.iter().fold((Duration::ZERO, Duration::ZERO), |worst, (shard, stats)| {
+        let writer =
+            progress.entry(*shard).or_insert_with(|| WriterProgress::new(write_delay, stats));
+        let (took, stalled) = writer.update(now, stats);
+        (took.max(worst.0), stalled.max(worst.1))
+    })
+}
+
+/// Tracks the progress of a WAL writer between samples.
 #[derive(Debug)]
 struct WriterProgress {
     commits: u64,

@@ -143,8 +143,12 @@ impl Replica for JournalReplica {
         let front = self.shared.lock();
         let (parts, leader) = (front.parts.clone(), front.leader.clone());
         let retained: u64 = front.retained_segments().iter().map(|(_, bytes)| bytes).sum();
+        let queued: u64 = front.operations.iter().map(Operation::wal_bytes).sum();
         drop(front);
         let mut stats = JournalEngine::replicated(parts, leader, self.shared.is_inline).stats();
+        // The pending writes of a leader include the entries that its worker writes.
+        let unwritten = queued + self.shared.round_bytes.load(Ordering::Relaxed);
+        stats.pending_bytes = stats.pending_bytes.max(unwritten);
         stats.metrics.push(Metric {
             name: "retained_wal_bytes",
             help: "Size of the flushed WAL segments that are kept for other replicas.",

@@ -2,19 +2,20 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use storage::Health;
 use storage::replica::{
-    Entry, EntryId, ReplicaCallback, ReplicaError, ReplicaHealth, SnapshotSource,
+    Entry, EntryId, EntryPayload, ReplicaCallback, ReplicaError, ReplicaHealth, SnapshotSource,
 };
 
 use super::install::StagedCopy;
 use super::view::{EntryRead, LogView};
 use crate::engine::{EngineParts, lock_mutex};
+use crate::format::group::ALIGN;
 use crate::leader::Leader;
 use crate::options::Options;
 use crate::raft_log::spans::SpanError;
@@ -43,6 +44,19 @@ pub(super) enum Operation {
 }
 
 impl Operation {
+    /// Estimates the bytes that the operation writes to the WAL.
+    pub(super) fn wal_bytes(&self) -> u64 {
+        let size = |entry: &Entry| match &entry.payload {
+            EntryPayload::Group(group) => group.content.len() as u64,
+            EntryPayload::Blank | EntryPayload::Membership(_) | EntryPayload::Epoch => ALIGN,
+        };
+        match self {
+            Self::Append(entries, _) => entries.iter().map(size).sum(),
+            Self::SaveMetadata(..) | Self::Truncate(..) | Self::Purge(..) => ALIGN,
+            Self::Apply(..) | Self::Export(_) | Self::Install(..) => 0,
+        }
+    }
+
     pub(super) fn fail(self, error: ReplicaError) {
         match self {
             Self::SaveMetadata(_, done)
@@ -93,6 +107,8 @@ pub(super) struct Shared {
     pub(super) options: Options,
     pub(super) is_inline: bool,
     pub(super) is_quorum_full: Arc<AtomicBool>,
+    /// The [`Operation::wal_bytes`] that the worker is writing and syncing in its current round.
+    pub(super) round_bytes: AtomicU64,
     /// The source of the ids of snapshots, and of the seeds for reopening the directory.
     random: Mutex<Random>,
     front: Mutex<Front>,
@@ -122,6 +138,7 @@ impl Shared {
             options,
             is_inline,
             is_quorum_full: Arc::default(),
+            round_bytes: AtomicU64::new(0),
             random: Mutex::new(Random::new(options.seed ^ 1 << 80)),
             front: Mutex::new(front),
             has_work: Condvar::new(),

@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, TryLockError};
 use std::time::{Duration, Instant};
 
@@ -232,15 +233,18 @@ impl Worker {
     /// Executes the queued operations, as far as the disk has space for them.
     fn round(&mut self) {
         let mut queued = std::mem::take(&mut self.shared.lock().operations);
+        let bytes = queued.iter().map(Operation::wal_bytes).sum();
         self.backlog.append(&mut queued);
         if self.lock.is_none() {
             return self.fail_all(&ReplicaError(CLOSED.to_owned()));
         }
+        self.shared.round_bytes.store(bytes, Ordering::Relaxed);
         if self.shared.failure().is_none()
             && let Err(reason) = self.execute_all()
         {
             self.shared.set_failure(reason);
         }
+        self.shared.round_bytes.store(0, Ordering::Relaxed);
         if let Some(error) = self.shared.failure() {
             self.fail_all(&error);
             self.store.stop();
