@@ -50,7 +50,7 @@ ROBUST_CLUSTER_SECRET=$(<"$directory/secret")
 export ROBUST_CLUSTER_SECRET
 status() { "$bin/robust-ctl" --url http://127.0.0.1:8088 cluster "$@"; }
 is_up() { status status >/dev/null 2>&1; }
-! is_up || fail "another server is using port 8088 of 127.0.0.1; stop it first"
+! (: </dev/tcp/127.0.0.1/8088) 2>/dev/null || fail "another server is using port 8088 of 127.0.0.1; stop it first"
 
 pids=()
 trap 'kill "${pids[@]}" 2>/dev/null || true; wait' EXIT
