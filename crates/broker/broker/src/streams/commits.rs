@@ -14,12 +14,25 @@ pub(crate) struct CommitOffsets {
     /// For each log with transactions, the offset below which sessions get records only by reading the
     /// log, because commits do not arrive in the order in which their records become visible.
     unordered: HashMap<LogId, u64>,
+    /// The number of logs that were deleted since their entries were last removed.
+    deleted: usize,
 }
 
 impl CommitOffsets {
     /// Marks the records that a log has at startup as processed.
     pub(crate) fn open(&mut self, engine: &dyn Engine, log: LogId) {
         self.ends.insert(log, self.handled(engine, log));
+    }
+
+    /// Notes that a log is being deleted. Its commits in flight can still advance it, so the entries of
+    /// logs that no longer exist are removed later, when they can be half of all entries.
+    pub(crate) fn on_log_deleted(&mut self, exists: impl Fn(LogId) -> bool) {
+        self.deleted += 1;
+        if self.deleted * 2 > self.ends.len() {
+            self.deleted = 0;
+            self.ends.retain(|log, _| exists(*log));
+            self.unordered.retain(|log, _| exists(*log));
+        }
     }
 
     /// Returns the offset below which every record has reached the cursors of all its sessions.
@@ -75,5 +88,24 @@ impl CommitOffsets {
     pub(crate) fn advance(&mut self, log: LogId, last: u64) {
         let processed = self.ends.entry(log).or_default();
         *processed = (*processed).max(last + 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_logs_leave_no_growing_number_of_entries() {
+        let (mut commits, kept) = (CommitOffsets::default(), LogId(0));
+        commits.advance(kept, 6);
+        for log in (1..1_000).map(LogId) {
+            commits.advance(log, 0);
+            commits.set_unordered(log, 1);
+            commits.on_log_deleted(|other| other == kept || other == log);
+            commits.advance(log, 1);
+            assert!(commits.ends.len() < 10 && commits.unordered.len() < 10, "{commits:?}");
+        }
+        assert_eq!(commits.end(kept), 7);
     }
 }

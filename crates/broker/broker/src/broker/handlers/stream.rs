@@ -562,6 +562,7 @@ impl StreamHandler<'_> {
             }
             for log in &stream.logs {
                 self.checkpoints.remove_log(cx.engine(), LogId(*log), ops);
+                self.commits.on_log_deleted(|log| cx.engine().bounds(log).is_some());
                 self.compactor.forget_log(LogId(*log));
                 self.pins.forget_log(LogId(*log));
                 self.expiry.forget_log(self.timers, LogId(*log));
