@@ -5,7 +5,8 @@
 
 use std::collections::VecDeque;
 
-use crate::files::data_file::{self, WrittenFile};
+use crate::files::FileId;
+use crate::files::data_file::{self, DataFileKind, WrittenFile};
 use crate::fs::vfs::Vfs;
 
 /// The total size of the newest data files that stay cached.
@@ -16,8 +17,8 @@ const SMALL_FILE_BYTES: u64 = 256 << 10;
 /// The most recently written data files.
 #[derive(Debug, Default)]
 pub(crate) struct PageCacheWindow {
-    /// The name and size of each file.
-    files: VecDeque<(String, u64)>,
+    /// The id, the kind and the size of each file.
+    files: VecDeque<(FileId, DataFileKind, u64)>,
     bytes: u64,
 }
 
@@ -25,15 +26,14 @@ impl PageCacheWindow {
     /// Adds a new file and evicts the oldest ones beyond the window.
     pub(crate) fn add(&mut self, vfs: &dyn Vfs, data_file: &WrittenFile) {
         let bytes = data_file.bytes.max(SMALL_FILE_BYTES);
-        let names = data_file::names(data_file.id, data_file.kind);
-        self.files.extend(names.take(1).map(|name| (name, bytes)));
+        self.files.push_back((data_file.id, data_file.kind, bytes));
         self.bytes += bytes;
         while self.bytes > WINDOW_BYTES
-            && let Some((name, bytes)) = self.files.pop_front()
+            && let Some((id, kind, bytes)) = self.files.pop_front()
         {
             self.bytes -= bytes;
             // A merge may have removed the file.
-            if let Ok(file) = vfs.open(&name) {
+            if let Some(Ok(file)) = data_file::names(id, kind).next().map(|name| vfs.open(&name)) {
                 file.evict_from_cache();
             }
         }
@@ -43,8 +43,6 @@ impl PageCacheWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::FileId;
-    use crate::files::data_file::DataFileKind;
     use crate::fs::sim::SimFs;
 
     #[test]
