@@ -12,6 +12,7 @@ from operations import nats_request
 
 pytestmark = pytest.mark.slow
 
+LEADER_NOT_AVAILABLE = 5
 NOT_ENOUGH_REPLICAS = 19
 
 
@@ -51,26 +52,53 @@ def write_retained(node):
         client.publish("other", b"x", 1, retain=True)
 
 
-def test_hung_disk_of_one_follower_shows_in_every_status(sharded, tmp_path):
-    shard, flag = create_stream(sharded), tmp_path / "hung"
-    home = sharded.settle()
-    leader, follower = sharded.others(home)
+def kafka_partition(wire):
+    topic = kafka.REQUESTS["MetadataRequest"].MetadataRequestTopic(name="s")
+    (partition,) = wire.call("Metadata", 4, topics=[topic], allow_auto_topic_creation=False).topics[0].partitions
+    return partition
+
+
+def prepare_hung_follower(cluster, flag):
+    """Returns the leader of shard 0, the leader of the stream's shard, and a follower of that shard.
+
+    The follower's syncs of the shard hang while the file `flag` exists.
+    """
+    shard, home = create_stream(cluster), cluster.settle()
+    leader, follower = cluster.others(home)
     follower.stop()
     hang = {"HUNG_SYNCS_DIR": f"/shards/{shard}/", "HUNG_SYNCS_FLAG": str(flag)}
-    follower.start(preloaded("hung_syncs", tmp_path) | hang)
-    sharded.settle()
-    lead(sharded, shard, leader)
+    follower.start(preloaded("hung_syncs", flag.parent) | hang)
+    cluster.settle()
+    lead(cluster, shard, leader)
+    return home, leader, follower
 
+
+def test_kafka_partition_has_no_leader_while_its_shard_has_none(sharded, tmp_path):
+    flag = tmp_path / "hung"
+    home, leader, follower = prepare_hung_follower(sharded, flag)
+    flag.touch()
+    leader.kill()
+    with kafka.RawClient(home.address("kafka")) as wire:
+
+        def status():
+            partition = kafka_partition(wire)
+            return partition.error_code, partition.leader_id > 0, len(partition.isr_nodes), len(partition.replica_nodes)
+
+        wait_until(lambda: status() == (LEADER_NOT_AVAILABLE, False, 0, 3), "there is no leader", 30, interval=0.2)
+        flag.unlink()
+        wait_until(lambda: status() == (0, True, 2, 3), f"{home} or {follower} leads", SETTLE_TIMEOUT, interval=0.2)
+
+
+def test_hung_disk_of_one_follower_shows_in_every_status(sharded, tmp_path):
+    flag = tmp_path / "hung"
+    home, leader, follower = prepare_hung_follower(sharded, flag)
     with kafka.RawClient(leader.address("kafka")) as wire:
         require_three_replicas(wire)
 
         def kafka_status():
             """Returns the number of in-sync replicas, and the error of a write."""
-            topic = kafka.REQUESTS["MetadataRequest"].MetadataRequestTopic(name="s")
-            (partition,) = (
-                wire.call("Metadata", 4, topics=[topic], allow_auto_topic_creation=False).topics[0].partitions
-            )
-            return len(partition.isr_nodes), kafka.produce(wire, "s", kafka.batch([(None, b"x", [])])).error_code
+            in_sync = len(kafka_partition(wire).isr_nodes)
+            return in_sync, kafka.produce(wire, "s", kafka.batch([(None, b"x", [])])).error_code
 
         def is_stalled():
             # The writes to shard 0 must not hide the stall of the data shard.

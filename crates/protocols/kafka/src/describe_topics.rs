@@ -94,6 +94,7 @@ fn topic(
         .map(|partition| {
             let assignment = placement.assignment(&stream.name, &stream.shards, partition);
             DescribeTopicPartitionsResponsePartition {
+                error_code: assignment.error().into(),
                 partition_index: index(partition),
                 leader_id: assignment.leader,
                 leader_epoch: assignment.epoch,

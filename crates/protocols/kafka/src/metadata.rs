@@ -132,6 +132,7 @@ fn topic(stream: &StreamStatus, placement: &Placement, operations: bool) -> Meta
                 .map(|index| {
                     let assignment = placement.assignment(&stream.name, &stream.shards, index);
                     MetadataResponsePartition {
+                        error_code: assignment.error().into(),
                         partition_index: i32::try_from(index).unwrap_or(i32::MAX),
                         leader_id: assignment.leader,
                         leader_epoch: assignment.epoch,

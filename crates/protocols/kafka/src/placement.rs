@@ -6,6 +6,10 @@
 use std::sync::Arc;
 
 use broker_api::{Node, Peer, ShardId, ShardNodes, Topology};
+use kafka_codec::ErrorCode;
+
+/// The id of the leader of a partition that has none.
+const NO_LEADER: i32 = -1;
 
 /// A broker and its address for one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,7 +20,7 @@ pub(crate) struct Broker {
     pub(crate) rack: Option<String>,
 }
 
-/// The nodes of one partition. The leader is the first replica, and it is in sync.
+/// The nodes of one partition. The leader, if there is one, is the first replica, and it is in sync.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Assignment {
     pub(crate) leader: i32,
@@ -99,8 +103,14 @@ impl Placement {
         if shard.id != ShardId::META {
             leader = self.leader_of(&shard).id;
         }
-        let mut assignment = Assignment::of(leader, topology.leader_epoch);
-        let has_replica = shard.replicas.iter().any(|replica| replica.node == leader);
+        let epoch = topology.leader_epoch;
+        // A shard without replicas is so new that this node has not heard of it yet.
+        let mut assignment = if shard.leader.is_none() && !shard.replicas.is_empty() {
+            Assignment { leader: NO_LEADER, epoch, ..Assignment::default() }
+        } else {
+            Assignment::of(leader, epoch)
+        };
+        let has_replica = shard.replicas.iter().any(|replica| replica.node == assignment.leader);
         let replaced = if has_replica { Some(leader) } else { shard.leader };
         for replica in shard.replicas.iter().filter(|replica| Some(replica.node) != replaced) {
             assignment.replicas.push(replica.node);
@@ -125,6 +135,11 @@ impl Assignment {
     /// Returns the assignment of a partition that only its leader has.
     fn of(leader: i32, epoch: i32) -> Self {
         Self { leader, epoch, replicas: vec![leader], in_sync: vec![leader], offline: Vec::new() }
+    }
+
+    /// Returns the error of the partition in a `Metadata` or `DescribeTopicPartitions` response.
+    pub(crate) fn error(&self) -> ErrorCode {
+        if self.leader == NO_LEADER { ErrorCode::LeaderNotAvailable } else { ErrorCode::None }
     }
 }
 
@@ -179,6 +194,20 @@ mod tests {
         let shards = [ShardId::META, ShardId(4)];
         let replicas = [0, 1].map(|index| placement.assignment(b"orders", &shards, index).replicas);
         assert_eq!(replicas, [vec![2, 1, 3], vec![3, 1]]);
+    }
+
+    #[test]
+    fn partition_of_a_shard_without_a_leader_has_none() {
+        let voter = |id| node(id, true, ReplicaKind::Voter);
+        let dead = ClusterNode { is_online: false, is_serving: false, ..voter(3) };
+        let mut placement = placement(vec![2], vec![voter(1), voter(2), dead]);
+        let replicas = [1, 3].map(|node| ShardReplica { node, ..ShardReplica::default() }).into();
+        let shard = ShardNodes { id: ShardId(4), leader: None, replicas };
+        Arc::make_mut(placement.topology.as_mut().unwrap()).shards.push(shard);
+        let assignment = placement.assignment(b"orders", &[ShardId(4)], 0);
+        let (replicas, in_sync, offline) = (vec![1, 3], vec![], vec![3]);
+        assert_eq!(assignment, Assignment { leader: -1, epoch: 7, replicas, in_sync, offline });
+        assert_eq!(assignment.error(), ErrorCode::LeaderNotAvailable);
     }
 
     #[test]
