@@ -103,7 +103,6 @@ fn topic(
                 offline_replicas: assignment.offline,
                 eligible_leader_replicas: Some(Vec::new()),
                 last_known_elr: Some(Vec::new()),
-                ..Default::default()
             }
         })
         .collect();

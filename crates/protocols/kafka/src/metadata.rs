@@ -139,7 +139,6 @@ fn topic(stream: &StreamStatus, placement: &Placement, operations: bool) -> Meta
                         replica_nodes: assignment.replicas,
                         isr_nodes: assignment.in_sync,
                         offline_replicas: assignment.offline,
-                        ..Default::default()
                     }
                 })
                 .collect();
