@@ -14,7 +14,7 @@ const browser = await chromium.launch({
   args: ["--disable-gpu", "--disable-quic"],
 });
 const page = await browser.newPage({
-  viewport: { width: 1280, height: 700 },
+  viewport: { width: 1440, height: 740 },
   colorScheme: "light",
   locale: "en-US",
   reducedMotion: "reduce",
