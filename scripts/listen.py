@@ -18,10 +18,13 @@ import pika
 import rocketmq
 
 WAIT_S = 60
+# print writes the text and the line end separately, so the lines of two threads could mix.
+OUTPUT_LOCK = threading.Lock()
 
 
 def show(protocol, subject, body):
-    print(f"{protocol:8} {subject} {body.decode(errors='replace')}", flush=True)
+    with OUTPUT_LOCK:
+        print(f"{protocol:8} {subject} {body.decode(errors='replace')}", flush=True)
 
 
 async def through_nats(subject):
