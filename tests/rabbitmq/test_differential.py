@@ -1,7 +1,8 @@
 """Sends the same random commands to RobustMQ and RabbitMQ, and compares each result and the lengths of all queues.
 
 The sequences avoid the documented differences: while a transaction has messages, no queue is declared or deleted, and no
-queue rejects publishes. test_limits.py compares limits, TTLs and policies.
+queue rejects publishes. A transaction rejects deliveries only in the order of their tags, and none of a queue with a
+length limit. test_limits.py compares limits, TTLs and policies.
 """
 
 import contextlib
@@ -87,6 +88,8 @@ class Sequence:
         self.queues, self.exchanges, self.bindings = set(), set(), []
         self.unacknowledged, self.uncommitted_tags = {"confirm": [], "tx": []}, []
         self.has_uncommitted_messages, self.outcomes = False, Counter()
+        # The length limit of each queue or None, and the deliveries of limited queues on the transactional channel.
+        self.limits, self.limited_tags = {}, set()
 
     def pick(self, *choices):
         return self.random.choice(choices)
@@ -115,6 +118,7 @@ class Sequence:
         arguments = self.pick({}, dead_letters) | self.pick({}, {}, {"x-max-length": 4}, {"x-max-priority": 3})
         if self.run("topology", "queue_declare", queue=queue, durable=True, arguments=arguments)[0] == "ok":
             self.queues.add(queue)
+            self.limits[queue] = arguments.get("x-max-length")
 
     def declare_exchange(self, exchange=None):
         exchange = exchange or self.pick(*self.exchange_names)
@@ -161,23 +165,26 @@ class Sequence:
         self.has_uncommitted_messages |= role == "tx"
 
     def get(self):
-        role, auto_ack = self.pick("confirm", "tx"), self.chance(0.2)
-        outcome, delivery = self.run(role, "basic_get", queue=self.pick(*sorted(self.queues)), auto_ack=auto_ack)
+        role, auto_ack, queue = self.pick("confirm", "tx"), self.chance(0.2), self.pick(*sorted(self.queues))
+        outcome, delivery = self.run(role, "basic_get", queue=queue, auto_ack=auto_ack)
         if outcome == "delivered" and not auto_ack:
             self.unacknowledged[role].append(delivery["delivery_tag"])
+            if role == "tx" and self.limits.get(queue):
+                self.limited_tags.add(delivery["delivery_tag"])
 
     def settle(self):
         role = self.pick("confirm", "tx")
         if not (tags := self.unacknowledged[role]):
             return
         tag, multiple = self.pick(*tags), self.chance(0.3)
-        if self.chance(0.4):
+        settled = [other for other in tags if other == tag or (multiple and other < tag)]
+        is_out_of_order = min(settled) < max(self.uncommitted_tags, default=0)
+        if self.chance(0.4) or (role == "tx" and (is_out_of_order or self.limited_tags.intersection(settled))):
             self.run(role, "basic_ack", delivery_tag=tag, multiple=multiple)
         elif multiple:
             self.run(role, "basic_nack", delivery_tag=tag, multiple=True, requeue=self.chance(0.5))
         else:
             self.run(role, "basic_reject", delivery_tag=tag, requeue=self.chance(0.5))
-        settled = [other for other in tags if other == tag or (multiple and other < tag)]
         tags[:] = [other for other in tags if other not in settled]
         self.uncommitted_tags += settled if role == "tx" else []
 
