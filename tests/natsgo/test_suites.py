@@ -39,6 +39,9 @@ TESTER_ARGUMENTS = {
     # The test limits its buffer only after it has subscribed, and fails if all messages have arrived by then. Without
     # the pause, that happens in a few of every hundred runs, also with nats-server.
     "core/TestJetStreamOrderedConsumerSlowConsumer": ["-relay", "-pause-after", "consumer_create_response"],
+    # The test cancels its context at the 50th message, and fails if `Subscribe` has not returned by then. That also
+    # happens with nats-server.
+    "core/TestJetStreamSubscribeContextCancel": ["-relay", "-pause-after", "consumer_create_response"],
 }
 # No other test runs at the same time as one of these. They need a reply within a few milliseconds, or thousands of
 # round trips within a few seconds.
