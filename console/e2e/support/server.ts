@@ -1,7 +1,7 @@
 import { type ChildProcess, execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { connect } from "node:net";
+import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { promisify } from "node:util";
@@ -24,6 +24,22 @@ const CONSOLE_FILES = process.env.CONSOLE_DIST
   : {};
 
 const run = async (program: string, args: string[]) => (await promisify(execFile)(program, args)).stdout;
+
+/**
+ * Leaves a connection of this port in the state TIME_WAIT. For a minute, the system does not assign the port to another
+ * socket, but a server can listen on it.
+ */
+async function reservePort(port: number) {
+  const listener = createServer((socket) =>
+    socket
+      .on("error", () => {})
+      .resume()
+      .end(),
+  ).listen(port, "127.0.0.1");
+  await once(listener, "listening");
+  await once(connect(port, "127.0.0.1").resume(), "close");
+  listener.close();
+}
 
 /** A real server on free ports, with the client programs that a test starts against it. */
 export class Server {
@@ -73,7 +89,13 @@ up = ["store/#"]
     await this.launchServer(join(this.directory, name), [], sync);
   }
 
+  /** Stops the server and its clients, and keeps the ports free for the next `start`. */
   async stop() {
+    await this.killProcesses();
+    await Promise.all(Object.values(this.ports).map(reservePort));
+  }
+
+  private async killProcesses() {
     for (const child of this.processes.splice(0).reverse()) {
       if (child.kill("SIGKILL")) await once(child, "exit");
     }
@@ -90,7 +112,7 @@ up = ["store/#"]
   }
 
   async dispose() {
-    await this.stop();
+    await this.killProcesses();
     rmSync(this.directory, { recursive: true });
   }
 
