@@ -44,8 +44,13 @@ def hub(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def edge(tmp_path_factory, hub):
-    with running_site(command(), tmp_path_factory.mktemp("edge"), hub) as server:
+def edge_directory(tmp_path_factory):
+    return tmp_path_factory.mktemp("edge")
+
+
+@pytest.fixture(scope="module")
+def edge(edge_directory, hub):
+    with running_site(command(), edge_directory, hub) as server:
         yield server
 
 
@@ -127,31 +132,36 @@ def test_example_runs_within_the_budget(name):
     assert float(re.search(r"Peak memory of the site: ([\d.]+) MiB", output)[1]) <= 64
 
 
-def count(process, name):
-    return int(re.search(rf"^{name}: (\d+)", Path(f"/proc/{process.pid}/io").read_text(), re.MULTILINE)[1])
+def written_bytes(process):
+    """Returns the bytes passed to write(). The counter `write_bytes` would count whole pages, which can be large."""
+    return int(re.search(r"^wchar: (\d+)", Path(f"/proc/{process.pid}/io").read_text(), re.MULTILINE)[1])
 
 
-def test_disk_writes_are_small_and_stop_when_idle(edge):
+def modification_times(directory):
+    return {path: path.stat().st_mtime_ns for path in directory.rglob("*")}
+
+
+def test_disk_writes_are_small_and_stop_when_idle(edge, edge_directory):
     process, ports = edge
     writer = Client((HOST, ports["mqtt"])).connect()
+    unused = modification_times(edge_directory)
     written = {}
     for qos in (0, 1):
-        # wchar counts the bytes passed to write(). write_bytes would count whole pages, which can be large.
-        before = count(process, "wchar")
+        before = written_bytes(process)
         for _ in range(MESSAGES):
             writer.publish("edge/line1/temp", b"21.5", qos=qos)
-        written[qos] = (count(process, "wchar") - before) / MESSAGES
-    # Wait for the commit marker that follows the last message in the WAL.
-    time.sleep(SETTLED_S)
-    before = count(process, "write_bytes")
-    time.sleep(IDLE_S)
-    idle = count(process, "write_bytes") - before
-    print(
-        f"written: {written[0]:.0f} bytes per message with QoS 0, {written[1]:.0f} with QoS 1, {idle} in {IDLE_S} s of idle time"
-    )
+        written[qos] = (written_bytes(process) - before) / MESSAGES
+    print(f"written: {written[0]:.0f} bytes per message with QoS 0, {written[1]:.0f} with QoS 1")
     assert written[0] < 16
     assert written[1] <= 16 * 1024
-    assert idle == 0
+    # Wait for the commit marker that follows the last message in the WAL.
+    time.sleep(SETTLED_S)
+    # The counters of the process cannot show that it is idle: `wchar` includes the wakeups of its threads, and
+    # `write_bytes` can include the access times that the kernel records when the scrubber reads a file.
+    settled = modification_times(edge_directory)
+    assert settled != unused
+    time.sleep(IDLE_S)
+    assert modification_times(edge_directory) == settled
 
 
 def test_configuration_overrides_profile(tmp_path):
