@@ -21,13 +21,7 @@ ACME = {"Tenant": "acme"}
 def sharded(tmp_path):
     """Three nodes with three data shards, whose leaders change only if a test kills one."""
     with contextlib.closing(Cluster(tmp_path, data_shards=3, settings={"election_timeout": "2s"})) as cluster:
-
-        def is_balanced():
-            return len({shard["leader"] for shard in cluster.shards()} - {None}) == 3
-
-        cluster.found()
-        wait_until(is_balanced, "each node leads one data shard", SETTLE_TIMEOUT, interval=0.1)
-        cluster.settle()
+        cluster.found().balance()
         yield cluster
         print(cluster.log())
 

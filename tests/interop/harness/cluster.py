@@ -162,6 +162,19 @@ class Cluster:
         except AssertionError as error:
             raise AssertionError(f"{error}\n{views}\n{self.log()}") from None
 
+    def balance(self):
+        """Waits until the balancer has no reason to move the leader of a data shard. Returns the leader of shard 0."""
+
+        def is_balanced():
+            leaders = [shard["leader"] for shard in self.shards()]
+            counts = [leaders.count(node.name) for node in self.running() if "engine" in node.roles]
+            return sum(counts) >= self.data_shards and max(counts) - min(counts) <= 1
+
+        if self.data_shards:
+            self.settle()
+            wait_until(is_balanced, "the nodes lead the data shards evenly", SETTLE_TIMEOUT, interval=0.1)
+        return self.settle()
+
     def shards(self):
         """Returns the data shards as the leader of shard 0 sees them, or else as some running node does."""
         views = [view for view in (node.status() for node in self.running()) if view]
@@ -229,7 +242,7 @@ class BalancedCluster:
         self.cluster = Cluster(directory, host=HOST, workers=workers, settings=settings, **options)
         self.proxies = {}
         try:
-            self.leader = self.cluster.found().settle()
+            self.leader = self.cluster.found().balance()
         except BaseException:
             self.close()
             raise
@@ -261,7 +274,7 @@ class BalancedCluster:
                 # A test changes the configuration by setting these attributes.
                 vars(node).update({key: value for key, value in vars(self).items() if key == "more"})
                 node.start(env)
-        self.leader = self.cluster.settle()
+        self.leader = self.cluster.balance()
 
     def kill(self):
         for node in self.cluster.nodes:
