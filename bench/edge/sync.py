@@ -173,6 +173,8 @@ def requests(system, name):
     if system != "robustmq":
         return f"LS+ ack.{name}\r\nLMSG sites.{name}.a ack.{name} 1\r\nx\r\n".encode(), f"LMSG ack.{name} ".encode()
     upload = {"installation": name, "after": 0, "position": {"live": 1, "last_ms": 0}, "from_backlog": 0, "report": {}}
+    history = {"first": 0, "end": 1, "epochs": []}
+    upload["lineage"] = {"from": {"live": 0, "last_ms": 0}, "history": history, "offsets": []}
     frames = [frame({"site": name, "attach": {}}), frame({"site": name, "upload": upload}, b"\1\1a\0\0\2x\0\0\0\0")]
     lines = (b"LMSG $SYNC.REQUEST.%d %d\r\n%s\r\n" % (number, len(data), data) for number, data in enumerate(frames))
     return b"".join(lines), b"LMSG $SYNC.RESPONSE.1 "

@@ -133,15 +133,3 @@ def test_parallel_steps_and_questions_continue_across_failovers(cluster):
         ended = client.ok(status, {"wait_ms": 20_000})
         assert (ended["output"], ended["steps"][2]["answered_by"]) == (4, "")
         assert [step["attempts"] for step in ended["steps"]] == [1] * 4
-
-
-def test_question_needs_level_6_and_other_tasks_do_not(empty):
-    empty.options["settings"] = {"max_feature_level": 5}
-    cluster = empty.found()
-    with AgentClient(cluster.others(cluster.settle())[0]) as client:
-        client.register("a")
-        task_id = client.submit("a", idempotency_key="k")
-        reply_to = client.take("agent.a")["reply_to"]
-        assert client.code(reply_to, {"question": "which?"}) == 503
-        client.ok(reply_to, {"output": 1})
-        assert client.ok(f"API.TASK.STATUS.{task_id}")["output"] == 1

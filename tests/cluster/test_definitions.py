@@ -90,31 +90,6 @@ def test_clients_wait_for_a_changed_file_through_a_failover(tmp_path):
 
 
 @pytest.mark.slow
-def test_import_is_repeated_when_the_feature_level_rises(tmp_path):
-    (tmp_path / "definitions.json").write_text("{}")
-    with new_cluster(tmp_path, []) as cluster:
-        first, second, late = nodes = [cluster.add() for _ in range(3)]
-        for node in nodes:
-            node.settings = {"max_feature_level": 4}
-            node.start()
-        cluster.initialize(first)
-        cluster.settle()
-        for node in nodes:
-            node.kill()
-            node.settings = {}
-        last = write_definitions(tmp_path, "q", users=["admin", "deleted"])
-        first.start()
-        second.start()
-        cluster.settle()
-        api = Management.of(first, "admin", "secret-password")
-        assert api.request("GET", f"queues/%2F/{last}")[0] == 404
-        assert api.request("DELETE", "users/deleted")[0] == 204
-        late.start()
-        wait_until(lambda: api.request("GET", f"queues/%2F/{last}")[0] == 200, "the queue exists", SETTLE_TIMEOUT)
-        assert api.request("GET", "users/deleted")[0] == 404
-
-
-@pytest.mark.slow
 def test_next_leader_repeats_an_incomplete_import_without_its_users(tmp_path):
     rejected = [{"vhost": "missing", "name": "rejected"}]
     last = write_definitions(tmp_path, "q", rejected, users=["admin", "deleted"])

@@ -184,7 +184,7 @@ public class Runner {
         Server(String program, Path directory, Map<String, String> configs) {
             this.directory = directory;
             this.configs = configs;
-            command = new ArrayList<>(List.of(program, "start", "--data", directory.resolve("data").toString()));
+            command = new ArrayList<>(List.of(program, "start", "--data-dir", directory.resolve("data").toString()));
             for (String setting : List.of(
                     "kafka.listen=127.0.0.1:" + port,
                     "kafka.auto_create_topics=" + configs.getOrDefault("auto.create.topics.enable", "true"),

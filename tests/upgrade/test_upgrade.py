@@ -1,6 +1,7 @@
-"""The current build opens the data directories of earlier versions, finds all their state, and adds to it.
+"""The current build opens the data directories of each release, finds all their state, and adds to it.
 
-state.py describes the content of the archives. The tests of one archive share its servers.
+state.py describes the content of the archives. The tests of one archive share its servers. While there are no archives,
+the current build writes them first.
 """
 
 import contextlib
@@ -11,7 +12,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 
 import state
-from deployment import COPIES, FIXTURES, PASSWORD, Deployment
+from deployment import COPIES, FIXTURES, PASSWORD, TOPOLOGIES, Deployment
 from harness import amqp, kafka, librdkafka, nats
 from harness.agents import AgentClient
 from harness.api import Api
@@ -21,16 +22,19 @@ from harness.tasks import send
 from harness.waiting import TIMEOUT
 from operations import PERSISTENT, commit_offset, fetch_offset
 from state import DAY, HOUR, PARTITIONS, mqtt_client
+from write_fixtures import write_fixture
 
 ARCHIVES = sorted(path.name.removesuffix(".tar.xz") for path in FIXTURES.glob("*.tar.xz"))
-assert ARCHIVES, f"{FIXTURES} has no archives"
 
 
-@pytest.fixture(scope="module", params=ARCHIVES)
+@pytest.fixture(scope="module", params=ARCHIVES or [f"current-{topology}" for topology in TOPOLOGIES])
 def opened(request, tmp_path_factory):
     topology = request.param.rpartition("-")[2]
+    archive = (FIXTURES if ARCHIVES else tmp_path_factory.mktemp("archive")) / f"{request.param}.tar.xz"
+    if not ARCHIVES:
+        write_fixture(topology, archive)
     with contextlib.closing(Deployment(tmp_path_factory.mktemp(topology), topology)) as deployment:
-        deployment.unpack(FIXTURES / f"{request.param}.tar.xz")
+        deployment.unpack(archive)
         deployment.resume(2 * HOUR)
         yield deployment
 
@@ -234,7 +238,7 @@ def test_mailbox_keeps_its_messages_and_acknowledgements(deployment, copy):
 
 
 def test_agent_keeps_its_results_and_continues_its_tasks(deployment, copy):
-    ids = deployment.notes[copy].get("agent_tasks") or pytest.skip("the archive has no tasks")
+    ids = deployment.notes[copy]["agent_tasks"]
     with AgentClient(deployment) as client:
         for number in (1, 2):
             assert client.answer(f"agent.{copy}", output=number)["input"] == number

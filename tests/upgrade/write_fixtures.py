@@ -28,9 +28,10 @@ def write_fixture(topology, path):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("server", type=Path, help="the robust-server binary that writes the data")
-    parser.add_argument("version", help="its version or commit, which names the archives")
+    parser.add_argument("version", help="its version, which names the archives")
     options = parser.parse_args()
     os.environ["ROBUST_SERVER_BIN"] = str(options.server.resolve())
+    FIXTURES.mkdir(exist_ok=True)
     for topology in TOPOLOGIES:
         path = FIXTURES / f"{options.version}-{topology}.tar.xz"
         write_fixture(topology, path)

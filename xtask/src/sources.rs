@@ -43,7 +43,6 @@ const REGISTRY: &[(&str, &str)] = &[
     ("crates/programs/node/src/registry/protocols.rs", "the registry: one line per protocol"),
     ("crates/programs/config/src/sections/protocols.rs", "the configuration keys of protocols"),
     ("crates/programs/config/src/tasks/connector.rs", "the remote systems of connectors"),
-    ("crates/programs/config/src/renamed.rs", "the former names of configuration keys"),
     ("crates/programs/admin-http/src/metrics/compat.rs", "names of metrics of other systems"),
 ];
 

@@ -55,7 +55,7 @@ export class Server {
   }
 
   createAdmin() {
-    execFileSync(BINARY, ["init", "--data", this.data, "--password-stdin"], { input: ADMIN.password });
+    execFileSync(BINARY, ["init", "--data-dir", this.data, "--password-stdin"], { input: ADMIN.password });
   }
 
   /** Starts the server. After `stop`, it starts on the same ports. */

@@ -222,7 +222,6 @@ def test_access_and_configuration_errors_state_the_cause(admin):
     assert "write secret/**" in admin.run("user", "create", "bo", "--grant", "deny publish subject secret/>", code=2)
     message = admin.run("config", "set", "mqtt.max_keep_alive=abc", code=2)
     assert message.startswith("robust-ctl: mqtt.max_keep_alive: expected"), message
-    assert "renamed to mqtt.max_keep_alive" in admin.run("config", "set", "mqtt.keep_alive=5s", code=2)
 
 
 def test_invalid_body_error_names_the_field(robustmq):
@@ -236,7 +235,6 @@ def test_invalid_body_error_names_the_field(robustmq):
 
 def test_revoke_matches_any_spelling_of_a_grant(admin):
     grants = [
-        "allow publish space ex",
         "allow consume,publish subject a",
         "allow publish subject b/+/#",
         "allow publish subject c.>",

@@ -219,7 +219,7 @@ def test_commands_list_answer_and_retry_with_exact_values(server, client, tmp_pa
     shown = run("task", "show", retry)
     assert (shown["input"], shown["output"], shown["retry_of"]) == (LONG_ID, LONG_ID + 1, task)
 
-    assert Api(server).request("POST", "agent-pipelines", {"name": "w", "steps": [{"ask": "Id?"}]})[0] == 200
+    assert Api(server).request("POST", "agent-workflows", {"name": "w", "steps": [{"ask": "Id?"}]})[0] == 200
     first = run("workflow", "run", "w")["run_id"]
     ctl.run("agent", "run", "cancel", first)
     second = run("run", "retry", first)["run_id"]

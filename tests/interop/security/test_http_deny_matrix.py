@@ -28,8 +28,7 @@ REFUSED = (401, 403, 404)
 def test_every_route_is_classified():
     documented = {f"{method.upper()} {path}" for path, item in OPENAPI["paths"].items() for method in item}
     classified = {str(route) for route in ROUTES if route.path.startswith("/api/v1/")}
-    renamed = {route.replace("/agent-workflows", "/agent-pipelines") for route in documented}
-    assert classified == documented | renamed | {"GET /api/v1/openapi.json"}
+    assert classified == documented | {"GET /api/v1/openapi.json"}
     source = "".join(path.read_text() for path in (ROOT / "crates/programs/admin-http/src").rglob("*.rs"))
     mounted = set(re.findall(r'\.route\(\s*"([^"*]+)"', source))
     assert mounted and mounted <= {route.path.removeprefix("/api/v1") for route in ROUTES}

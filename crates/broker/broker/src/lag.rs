@@ -144,16 +144,14 @@ pub struct LagCounter {
 }
 
 impl LagCounter {
-    /// Creates a counter. `can_query` is `true` if the other shards know [`Query::Count`].
     pub(crate) fn new(
         engine: Arc<dyn Engine>,
         batches: Arc<BatchCache>,
         shards: Arc<Shards>,
         counts: Arc<LagCounts>,
-        can_query: bool,
     ) -> Self {
         let (offsets, bytes, queries) = match storage::may_block() {
-            true => (SEARCHED_OFFSETS_MAX, READ_BYTES_MAX, if can_query { QUERIES_MAX } else { 0 }),
+            true => (SEARCHED_OFFSETS_MAX, READ_BYTES_MAX, QUERIES_MAX),
             false => (INLINE_OFFSETS, 0, 0),
         };
         Self {

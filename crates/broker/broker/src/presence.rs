@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    ClientChange, ClientEvent, ClientEventKind, ConnId, DisconnectReason, FEATURE_LEVEL_6,
-    KnownClient, Node, SessionOptions, SubscriptionDetails,
+    ClientChange, ClientEvent, ClientEventKind, ConnId, DisconnectReason, KnownClient, Node,
+    SessionOptions, SubscriptionDetails,
 };
 use bytes::Bytes;
 use model::filter::Filter;
@@ -266,8 +266,6 @@ impl Presence {
             |kind: &ClientEventKind| node.clients.events.iter().any(|it| it == kind.name());
         let configured: u8 = ClientEventKind::ALL.into_iter().filter(is_set).map(bit).sum();
         let wanted = configured | self.of_rules.load(Ordering::Relaxed);
-        let is_usable = wanted != 0 && node.topology.has_feature_level(FEATURE_LEVEL_6);
-        let wanted = if is_usable { wanted } else { 0 };
         wanted != self.wanted.load(Ordering::Relaxed)
             && wanted & !self.wanted.swap(wanted, Ordering::Relaxed) != 0
     }

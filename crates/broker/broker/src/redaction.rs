@@ -26,7 +26,6 @@ const RECREATED_KEYS: &[&[u8]] = &[
     b"server/definitions",
     b"server/definitions-permissions",
     b"server/definitions-users",
-    b"server/feature-level",
     b"server/fenced-loss",
 ];
 

@@ -102,7 +102,6 @@ pub(crate) struct Scheduler {
     /// `None` while a reader thread has the index, or if it must be rebuilt.
     index: Option<Box<DueIndex>>,
     memory: usize,
-    has_legacy_rows: bool,
     is_in_round: bool,
     /// The number of messages and writes of the round that have not completed.
     unfinished: usize,
@@ -137,10 +136,8 @@ impl Scheduler {
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<SchedulerTimer>>,
-        has_legacy_rows: bool,
     ) {
-        self.has_legacy_rows = has_legacy_rows;
-        if has_legacy_rows || cx.engine().bounds(DELAYED).is_some_and(|log| log.records > 0) {
+        if cx.engine().bounds(DELAYED).is_some_and(|log| log.records > 0) {
             self.wake_at(cx, timers, cx.engine().clock_ms());
         }
     }
@@ -204,8 +201,7 @@ impl Scheduler {
             return self.wake_at(cx, timers, cx.engine().clock_ms() + RETRY_MIN_MS);
         }
         self.is_in_round = true;
-        let new = || Box::new(DueIndex::new(self.has_legacy_rows));
-        let mut index = self.index.take().unwrap_or_else(new);
+        let mut index = self.index.take().unwrap_or_default();
         let bytes = cx.budget().share(BUFFER_PERCENT, BUFFER_BYTES_MAX).max(BUFFER_BYTES_MIN);
         cx.load(bytes, move |engine, _| {
             let round = index.next_round(engine, bytes);

@@ -9,8 +9,7 @@
 //! ```
 //!
 //! Each will has an id of its own, so the will of a session's next connection does not replace one
-//! that is being published. In the rows of older versions, the id is that of the session and the
-//! fields after the publish delay are missing.
+//! that is being published.
 //!
 //! The row is removed in the write that stores the message, so a crash neither loses nor repeats the
 //! will. A message that is not stored is delivered before its row is removed.
@@ -117,14 +116,10 @@ impl SessionWill {
 
 /// A decoded row of the table of wills.
 #[derive(Debug)]
-pub(crate) enum WillRow {
-    /// A delayed message of an earlier version, which the scheduler moves to its log.
-    DelayedMessage,
-    Will {
-        will: SessionWill,
-        session: SessionId,
-        name: Option<Bytes>,
-    },
+pub(crate) struct WillRow {
+    pub(crate) will: SessionWill,
+    pub(crate) session: SessionId,
+    pub(crate) name: Bytes,
 }
 
 impl WillRow {
@@ -132,21 +127,12 @@ impl WillRow {
     pub(crate) fn read(id: SessionId, value: Bytes) -> Option<Self> {
         let mut row = Reader::new(value).ok()?;
         let mut will = DelayedMessage::read_fields(&mut row)?;
-        if !will.is_will {
-            return Some(Self::DelayedMessage);
-        }
-        if !row.is_done() {
-            will.publish.delay_ms = row.number().ok()?;
-        }
-        let (mut session, mut name, mut delay_ms) = (id, None, None);
-        if !row.is_done() {
-            session = SessionId(row.number().ok()?);
-            name = Some(row.bytes().ok()?);
-            delay_ms = row.optional_number().ok()?;
-        }
+        will.publish.delay_ms = row.number().ok()?;
+        let (session, name) = (SessionId(row.number().ok()?), row.bytes().ok()?);
+        let delay_ms = row.optional_number().ok()?;
         let scheduled = WillState::Scheduled { due_ms: will.at_ms };
         let state = delay_ms.map_or(scheduled, |delay_ms| WillState::Connected { delay_ms });
-        Some(Self::Will { will: SessionWill { will, row: Some(id), state }, session, name })
+        Some(Self { will: SessionWill { will, row: Some(id), state }, session, name })
     }
 }
 

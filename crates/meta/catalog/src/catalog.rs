@@ -784,7 +784,7 @@ fn write_stream(stream: &Stream) -> Bytes {
     let mut row = Writer::default()
         .bytes(&stream.name)
         .bytes(&stream.id)
-        .flags(&[stream.internal, true, asynchronous, volatile, true, !stream.shards.is_empty()])
+        .flags(&[stream.internal, asynchronous, volatile, !stream.shards.is_empty()])
         .bytes(&write_extension(&stream.options, stream.created_ms, &stream.former_filters))
         .optional_number(stream.retention.max_age_ms)
         .optional_number(stream.retention.max_bytes)
@@ -807,11 +807,8 @@ fn write_stream(stream: &Stream) -> Bytes {
 fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
     let name = row.bytes()?;
     let id = row.bytes()?[..].try_into().map_err(|_| DecodeError)?;
-    // Older rows lack the second flag and have only the age and size limits.
-    let [internal, has_extended_retention, asynchronous, volatile, is_extended, is_spread] =
-        row.flags()?;
-    let Extension { options, created_ms, former_filters } =
-        if is_extended { read_extension(row.bytes()?)? } else { Extension::default() };
+    let [internal, asynchronous, volatile, is_spread] = row.flags()?;
+    let Extension { options, created_ms, former_filters } = read_extension(row.bytes()?)?;
     let durability = match (asynchronous, volatile) {
         (false, false) => Durability::Durable,
         (true, false) => Durability::Async,
@@ -819,9 +816,7 @@ fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
         (true, true) => return Err(DecodeError),
     };
     let (max_age_ms, max_bytes) = (row.optional_number()?, row.optional_number()?);
-    let rest =
-        if has_extended_retention { read_retention(row.bytes()?)? } else { Retention::default() };
-    let retention = Retention { max_age_ms, max_bytes, ..rest };
+    let retention = Retention { max_age_ms, max_bytes, ..read_retention(row.bytes()?)? };
     let (log, end_offset) = (row.optional_number()?, row.optional_number()?);
     let predecessor =
         log.zip(end_offset).map(|(log, end_offset)| PredecessorLog { log, end_offset });
@@ -865,10 +860,10 @@ fn write_retention(retention: &Retention) -> Bytes {
         .optional_number(delete_retention_ms)
         .optional_number(min_lag_ms)
         .optional_number(min_dirty_percent.map(u64::from))
+        .optional_number(max_lag_ms)
         .optional_number(retention.max_message_bytes.map(u64::from))
         .optional_number(retention.max_pinned_bytes)
         .optional_number(retention.max_pinned_age_ms)
-        .optional_number(max_lag_ms)
         .optional_number(retention.local_max_age_ms)
         .optional_number(retention.local_max_bytes)
         .bytes(&write_rules(retention.rules.as_deref()))
@@ -893,9 +888,9 @@ fn read_retention(row: Bytes) -> Result<Retention, DecodeError> {
         delete_retention_ms: row.optional_number()?,
         min_lag_ms: row.optional_number()?,
         min_dirty_percent: small(row.optional_number()?)?,
-        max_lag_ms: None,
+        max_lag_ms: row.optional_number()?,
     };
-    let mut retention = Retention {
+    Ok(Retention {
         max_records,
         max_per_subject,
         discard_new,
@@ -905,20 +900,11 @@ fn read_retention(row: Bytes) -> Result<Retention, DecodeError> {
         max_message_bytes: small(row.optional_number()?)?,
         max_pinned_bytes: row.optional_number()?,
         max_pinned_age_ms: row.optional_number()?,
+        local_max_age_ms: row.optional_number()?,
+        local_max_bytes: row.optional_number()?,
+        rules: read_rules(row.bytes()?)?,
         ..Retention::default()
-    };
-    // Older rows end here.
-    if !row.is_done() {
-        retention.compaction.max_lag_ms = row.optional_number()?;
-    }
-    if !row.is_done() {
-        retention.local_max_age_ms = row.optional_number()?;
-        retention.local_max_bytes = row.optional_number()?;
-    }
-    if !row.is_done() {
-        retention.rules = read_rules(row.bytes()?)?;
-    }
-    Ok(retention)
+    })
 }
 
 #[cfg(test)]

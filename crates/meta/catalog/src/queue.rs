@@ -1,6 +1,6 @@
 //! The row format of queues: the declaration, the id of the reference log, and the options.
 //!
-//! The options are optional trailing fields. Rows of earlier versions do not have them.
+//! The options are trailing fields, which a queue without options does not have.
 
 use broker_api::{DeadLetter, Overflow, QueueDeclaration, QueueOptions, StreamOptions};
 use bytes::Bytes;
@@ -157,10 +157,7 @@ fn read_options(row: &mut Reader) -> Result<QueueOptions, DecodeError> {
         is_stream,
     ] = row.flags()?;
     let dead_letter = read_destination(row)?;
-    let (consumer_timeout_ms, max_age_ms) = match row.is_done() {
-        true => (None, None),
-        false => (row.optional_number()?, row.optional_number()?),
-    };
+    let (consumer_timeout_ms, max_age_ms) = (row.optional_number()?, row.optional_number()?);
     Ok(QueueOptions {
         message_ttl_ms,
         unused_ms,

@@ -44,9 +44,8 @@ pub(crate) fn read_rules(field: Bytes) -> Result<Option<Arc<RecordRules>>, Decod
         schema: Some(schema).filter(|schema| !schema.is_empty()),
         inherits_defaults,
         settings: row.bytes()?,
-        // Older rows end before one of these fields.
-        erase_within_ms: if row.is_done() { None } else { row.optional_number()? },
-        producer_expiration_ms: if row.is_done() { None } else { row.optional_number()? },
+        erase_within_ms: row.optional_number()?,
+        producer_expiration_ms: row.optional_number()?,
     })))
 }
 

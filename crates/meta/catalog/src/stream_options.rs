@@ -9,8 +9,8 @@ use model::transform::SubjectTransform;
 use crate::row::{DecodeError, Reader, Writer};
 use crate::stream_sources::{read_sources, write_sources};
 
-/// The fields of a stream that were added after its first row format.
-#[derive(Debug, Default)]
+/// The fields of a stream that are nested in one field of its row.
+#[derive(Debug)]
 pub(crate) struct Extension {
     pub(crate) options: StreamOptions,
     pub(crate) created_ms: i64,
@@ -148,8 +148,6 @@ fn write_processing(options: &StreamOptions) -> Bytes {
         options.compress,
         headers_only,
         options.allow_schedules,
-        // Earlier versions used this flag.
-        false,
     ]);
     // The destination of a transform is never empty.
     for transform in [options.transform.as_ref(), republish.map(|rule| &rule.transform)] {
@@ -164,7 +162,7 @@ fn write_processing(options: &StreamOptions) -> Bytes {
 
 fn read_processing(bytes: Bytes, options: &mut StreamOptions) -> Result<(), DecodeError> {
     let mut row = Reader::new(bytes)?;
-    let [no_capture, counter, compress, headers_only, allow_schedules, _] = row.flags()?;
+    let [no_capture, counter, compress, headers_only, allow_schedules] = row.flags()?;
     options.allow_schedules = allow_schedules;
     (options.no_capture, options.counter, options.compress) = (no_capture, counter, compress);
     options.transform = read_transform(&mut row)?;

@@ -9,8 +9,8 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::level::{Levels, check_common};
-use crate::message::{Acceptance, ClusterId, Hello, Service, decode_welcome};
+use crate::level::{LEVELS, check_common};
+use crate::message::{Acceptance, ClusterId, Hello, Service, Welcome};
 use crate::metrics::Counters;
 use crate::socket::Socket;
 use crate::stream::{PeerStream, within};
@@ -20,7 +20,6 @@ use crate::tls::SERVER_NAME;
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub(crate) name: String,
-    pub(crate) levels: Levels,
     /// The shard that its Raft connections belong to.
     pub(crate) shard: u16,
     /// The first cluster that this node has founded or found. It connects to no other.
@@ -37,11 +36,12 @@ impl Dialer {
             let server_name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
             let mut stream = PeerStream::new(self.tls.connect(server_name, socket).await?);
             let cluster_id = self.cluster_id.get().copied();
-            let levels = Some(self.levels);
-            stream.send(&Hello { name: self.name.clone(), cluster_id, service, levels }).await?;
-            let welcome = stream.receive_with(decode_welcome).await?;
+            stream
+                .send(&Hello { name: self.name.clone(), cluster_id, service, levels: LEVELS })
+                .await?;
+            let welcome: Welcome = stream.receive().await?;
             let Acceptance { name, levels } = welcome.map_err(io::Error::other)?;
-            check_common((&name, levels), (&self.name, self.levels)).map_err(io::Error::other)?;
+            check_common((&name, levels), (&self.name, LEVELS)).map_err(io::Error::other)?;
             stream.peer_name = name;
             Ok(stream)
         });

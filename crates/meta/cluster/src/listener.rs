@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
-use crate::level::{check_common, check_supports};
+use crate::level::{LEVELS, check_common};
 use crate::message::{
     Acceptance, ControlRequest, Hello, OperationResult, Purpose, Report, ReportAnswer, Service,
     Welcome,
@@ -93,7 +93,9 @@ impl Acceptor {
         let handshake = Box::pin(async {
             let mut stream = PeerStream::new(self.tls.accept(Socket::new(tcp)?).await?);
             let hello: Hello = stream.receive().await?;
-            if let Err(reason) = check_levels(&self.state, &hello) {
+            if let Err(reason) =
+                check_common((&hello.name, hello.levels), (&self.state.own.name, LEVELS))
+            {
                 stream.send(&Welcome::Err(reason.clone())).await?;
                 return Err(io::Error::other(reason));
             }
@@ -129,13 +131,6 @@ impl Acceptor {
     }
 }
 
-fn check_levels(state: &NodeState, hello: &Hello) -> Result<(), String> {
-    let (name, levels) = (&*state.own.name, state.dialer.levels);
-    check_common((&hello.name, hello.levels.unwrap_or_default()), (name, levels))?;
-    let Service::Handler(purpose, _) = hello.service else { return Ok(()) };
-    check_supports(name, levels.highest, purpose.level())
-}
-
 fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
     let own_id = state.dialer.cluster_id.get().copied();
     let is_same_cluster = own_id.is_some() && own_id == hello.cluster_id;
@@ -156,7 +151,7 @@ fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
     };
     match refusal {
         Some(reason) => Err(format!("node \"{}\" {reason}", state.own.name)),
-        None => Ok(Acceptance { name: state.own.name.clone(), levels: state.dialer.levels }),
+        None => Ok(Acceptance { name: state.own.name.clone(), levels: LEVELS }),
     }
 }
 

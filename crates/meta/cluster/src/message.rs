@@ -3,7 +3,7 @@
 use consensus::NodeId;
 use wire::Wire;
 
-use crate::level::{LEVEL_MIN, Levels};
+use crate::level::Levels;
 use crate::operation::{Operation, OperationError};
 use crate::table::ShardTable;
 use crate::view::{ClusterView, NodeView};
@@ -26,17 +26,6 @@ pub enum Purpose {
     Metrics,
 }
 
-impl Purpose {
-    /// The purposes that not every node knows, each with the feature level that has added it.
-    const ADDED: [(Self, u32); 2] = [(Self::Backup, 4), (Self::Metrics, 4)];
-
-    /// Returns the feature level that both ends of such a connection need.
-    pub(crate) fn level(self) -> u32 {
-        let added = Self::ADDED.iter().find(|(purpose, _)| *purpose == self);
-        added.map_or(LEVEL_MIN, |(_, level)| *level)
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
 pub(crate) enum Service {
     Control,
@@ -52,8 +41,7 @@ pub(crate) struct Hello {
     pub(crate) name: String,
     pub(crate) cluster_id: Option<ClusterId>,
     pub(crate) service: Service,
-    /// A build from before feature level 3 sends none.
-    pub(crate) levels: Option<Levels>,
+    pub(crate) levels: Levels,
 }
 
 /// The node that has accepted a connection.
@@ -65,14 +53,6 @@ pub(crate) struct Acceptance {
 
 /// The answer to a [`Hello`]. The error is the reason for a refusal, which every build can read.
 pub(crate) type Welcome = Result<Acceptance, String>;
-
-/// Decodes a [`Welcome`]. A build from before feature level 3 answers with its name alone.
-pub(crate) fn decode_welcome(frame: &bytes::Bytes) -> wire::Result<Welcome> {
-    wire::decode(frame).or_else(|_| {
-        let name: Result<String, String> = wire::decode(frame)?;
-        Ok(name.map(|name| Acceptance { name, levels: Levels::default() }))
-    })
-}
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Wire)]
@@ -119,26 +99,7 @@ pub(crate) struct ReportAnswer {
 
 /// Decodes arbitrary bytes as each message, for the fuzz target.
 pub fn fuzz_frame(frame: &bytes::Bytes) {
-    let _ = (wire::decode::<Hello>(frame), decode_welcome(frame));
+    let _ = (wire::decode::<Hello>(frame), wire::decode::<Welcome>(frame));
     let _ = (wire::decode::<ControlRequest>(frame), wire::decode::<ReportAnswer>(frame));
     let _ = (wire::decode::<OperationResult>(frame), ShardTable::decode(frame));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn handshake_of_an_earlier_build_has_no_levels() {
-        #[derive(Wire)]
-        struct EarlierHello {
-            name: String,
-            service: Service,
-        }
-        let hello = wire::encode(&EarlierHello { name: "a".into(), service: Service::Control });
-        assert_eq!(wire::decode::<Hello>(&hello).unwrap().levels, None);
-        let welcome = decode_welcome(&wire::encode(&Ok::<_, String>("a".to_owned())));
-        let Acceptance { name, levels } = welcome.unwrap().unwrap();
-        assert_eq!((&*name, levels), ("a", Levels::default()));
-    }
 }

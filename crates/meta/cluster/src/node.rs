@@ -13,7 +13,6 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::dialer::Dialer;
-use crate::level::Levels;
 use crate::message::{Purpose, Service};
 use crate::metrics::NodeMetrics;
 use crate::operation::{Operation, OperationError};
@@ -48,8 +47,6 @@ pub struct NodeOptions {
     pub zone: String,
     /// The version of the server.
     pub version: String,
-    /// The highest feature level that the node announces and uses, or `None` for that of the build.
-    pub max_level: Option<u32>,
     /// The timeouts.
     pub timing: Timing,
     /// The addresses for clients, each with the name of its listener. They are only passed on.
@@ -263,17 +260,6 @@ impl Node {
         self.state.dial(node_name, Service::Handler(purpose, shard)).await
     }
 
-    /// Checks that all nodes that are online have the feature level for a kind of connection.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message that names a node without that level.
-    pub fn check_level(&self, purpose: Purpose) -> Result<(), String> {
-        let view = self.state.current_view();
-        let mut online = view.nodes.iter().filter(|node| node.is_online);
-        online.try_for_each(|node| self.state.check_level(node, purpose))
-    }
-
     /// Sets the receiver of connections. It runs on the thread of the node and must not block.
     pub fn set_handler(&self, purpose: Purpose, handler: Arc<dyn Fn(PeerStream) + Send + Sync>) {
         lock(&self.state.handlers).insert(purpose, handler);
@@ -302,7 +288,6 @@ async fn start_tasks(
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let dialer = Dialer {
         name: name.clone(),
-        levels: Levels::own(options.max_level),
         shard: 0,
         cluster_id: Arc::new(OnceLock::new()),
         tls: tls.client.into(),
@@ -331,7 +316,6 @@ async fn start_tasks(
         roles,
         zone: options.zone,
         version: options.version,
-        level: dialer.levels.highest,
         endpoints: options.endpoints,
         ..NodeView::default()
     };

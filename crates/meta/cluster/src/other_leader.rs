@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use consensus::Timing;
 
 use crate::dialer::Dialer;
-use crate::level::Levels;
 use crate::message::{ControlRequest, Service};
 use crate::stream::within;
 use crate::tls;
@@ -53,7 +52,6 @@ pub fn await_other_leader(
     let tls = tls::configs(secrets).map_err(|error| io::Error::other(error.to_string()))?;
     let dialer = Dialer {
         name: name.to_owned(),
-        levels: Levels::own(None),
         shard: 0,
         cluster_id: Arc::default(),
         tls: tls.client.into(),

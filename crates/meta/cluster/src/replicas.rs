@@ -41,7 +41,6 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
         }
     };
     let (mut tables, mut tasks) = (state.table.subscribe(), BTreeMap::<u16, JoinHandle<()>>::new());
-    // Each start writes the copy again, because that of an earlier build has no checksum.
     let mut saved = 0;
     loop {
         let table = tables.borrow_and_update().clone();

@@ -12,14 +12,13 @@ use tokio::sync::{Notify, watch};
 
 use crate::balance::is_healthy_engine;
 use crate::dialer::Dialer;
-use crate::level::{LEVEL_MIN, check_supports};
 use crate::message::{Purpose, Report, Service};
 use crate::raft_threads::RaftThreads;
 use crate::registry::{LossTimer, Registry, lag_of, shard_view};
 use crate::shard_view::{ReplicaReport, ShardLoad, ShardMember};
 use crate::stream::PeerStream;
 use crate::table::ShardTable;
-use crate::view::{ClusterState, ClusterView, NodeView, ReplicaRole, ServingState};
+use crate::view::{ClusterState, ClusterView, NodeView, ServingState};
 
 /// The fault of a replica whose writes fail.
 const DISK_FULL: &str = "the disk is full or not writable";
@@ -237,9 +236,6 @@ impl NodeState {
             (None, Some(_)) if has_log || before.epoch > 0 => ClusterState::NoLeader,
             (None, Some(_)) => ClusterState::Joining,
         };
-        let counts = |node: &&NodeView| node.is_online || node.replica != ReplicaRole::None;
-        // A member that has never reported has the lowest level.
-        let level = nodes.iter().filter(counts).map(|node| node.level.max(LEVEL_MIN)).min();
         let (term, committed) = status.map_or((0, None), |status| (status.term, status.committed));
         // A replica reports its own progress, by which an operator selects the best one.
         let commit_index =
@@ -256,7 +252,6 @@ impl NodeState {
             term: term.max(before.term),
             epoch: epoch.unwrap_or(0).max(before.epoch),
             commit_index,
-            level: level.unwrap_or(self.own.level),
             nodes,
             members,
         };
@@ -294,23 +289,12 @@ impl NodeState {
         view
     }
 
-    /// Checks that this node and another one have the feature level for a kind of connection.
-    pub(crate) fn check_level(&self, other: &NodeView, purpose: Purpose) -> Result<(), String> {
-        let check = |node: &NodeView| {
-            check_supports(&node.name, node.level.max(LEVEL_MIN), purpose.level())
-        };
-        check(&self.own).and_then(|()| check(other))
-    }
-
-    /// Connects to a node of the current view. An older node is not sent what it cannot decode.
+    /// Connects to a node of the current view.
     pub(crate) async fn dial(&self, name: &str, service: Service) -> io::Result<PeerStream> {
         let view = self.current_view();
         let unknown =
             || io::Error::new(io::ErrorKind::NotFound, format!("node \"{name}\" is unknown"));
         let node = view.node(name).ok_or_else(unknown)?;
-        if let Service::Handler(purpose, _) = service {
-            self.check_level(node, purpose).map_err(io::Error::other)?;
-        }
         let dialed = self.dialer.dial(&node.address, service).await;
         let mut leaders = view.shards.iter().map(|shard| &shard.leader).chain([&view.leader]);
         if dialed.is_err() && leaders.any(|leader| leader.as_deref() == Some(name)) {

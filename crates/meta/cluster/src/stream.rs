@@ -68,15 +68,8 @@ impl PeerStream {
     }
 
     pub(crate) async fn receive<T: Wire>(&mut self) -> io::Result<T> {
-        self.receive_with(wire::decode).await
-    }
-
-    pub(crate) async fn receive_with<T>(
-        &mut self,
-        decode: fn(&Bytes) -> wire::Result<T>,
-    ) -> io::Result<T> {
         let frame = read_frame(&mut self.tls, MESSAGE_BYTES_MAX).await?;
-        decode(&frame).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+        wire::decode(&frame).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     /// Sends a message and returns the answer. After an error, the connection must be dropped.

@@ -65,8 +65,6 @@ pub struct ClusterView {
     pub epoch: u64,
     /// The index of the last committed entry.
     pub commit_index: u64,
-    /// The feature level that all members and all nodes that are online support.
-    pub level: u32,
     /// The nodes, ordered by name.
     pub nodes: Vec<NodeView>,
     /// The members of shard 0, ordered by name. A node has two while it replaces a lost replica.
@@ -111,8 +109,6 @@ pub struct NodeView {
     pub roles: Roles,
     /// The version of its server, or empty if it has not reported yet.
     pub version: String,
-    /// The highest feature level that it supports, or 0 if it has not reported yet.
-    pub level: u32,
     /// The addresses for clients, each with the name of its listener.
     pub endpoints: Vec<(String, String)>,
     /// Its part in the Raft group.

@@ -57,7 +57,6 @@ fn start_on(
         secrets: secrets.iter().map(|secret| (*secret).to_owned()).collect(),
         roles,
         version: "1".to_owned(),
-        max_level: None,
         timing: Timing::default(),
         endpoints: Vec::new(),
         replica: replica.clone().map(|replica| replica as _),

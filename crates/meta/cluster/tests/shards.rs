@@ -98,7 +98,6 @@ impl TestNode {
             secrets: vec!["a secret with more than 32 characters".to_owned()],
             roles: self.roles,
             version: "1".to_owned(),
-            max_level: None,
             timing: Timing::default(),
             endpoints: Vec::new(),
             replica: replica.clone(),

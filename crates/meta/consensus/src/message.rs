@@ -64,14 +64,12 @@ pub(crate) enum WirePayload {
     Group(u64, u64, Bytes),
 }
 
-/// The offsets `start..end` of a log, from a replica that has applied the entry `applied`. Only
-/// earlier builds read `applied`: they answer once they have applied that entry too.
+/// The offsets `start..end` of a log.
 #[derive(Debug, Wire)]
 pub(crate) struct RecordsRequest {
     pub(crate) log: u64,
     pub(crate) start: u64,
     pub(crate) end: u64,
-    pub(crate) applied: Option<u64>,
 }
 
 /// A frame from the node that has connected.
@@ -109,7 +107,7 @@ pub(crate) enum Request {
     },
     Records(RecordsRequest),
     /// Asks whether the receiver is a witness against the entries from `start` to `last`, which
-    /// follow the sender's history. An earlier build closes the connection instead.
+    /// follow the sender's history.
     Witness {
         history: History,
         start: u64,

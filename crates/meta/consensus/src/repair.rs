@@ -59,7 +59,7 @@ pub(crate) async fn run<C: Runtime>(raft: &Raft<C>, local: &Local, transport: &A
 
 /// Fetches as many of the missing records as one replica can read.
 async fn fetch<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
-    let (missing, applied) = (local.replica.missing_records(), applied_index(local));
+    let missing = local.replica.missing_records();
     if missing.is_empty() {
         return Ok(());
     }
@@ -71,8 +71,7 @@ async fn fetch<C: Runtime>(local: &Local, target: &Target) -> io::Result<()> {
     let Connection { mut sender, mut receiver } = target.connect::<C>(Channel::Snapshot).await?;
     for RecordRange { log, mut offsets } in missing {
         while !offsets.is_empty() {
-            let request =
-                RecordsRequest { log: log.0, start: offsets.start, end: offsets.end, applied };
+            let request = RecordsRequest { log: log.0, start: offsets.start, end: offsets.end };
             let request = wire::encode(&Request::Records(request));
             within::<C, _>(CHUNK_TIMEOUT, sender.send(request)).await?;
             let response = decode(&within::<C, _>(CHUNK_TIMEOUT, receiver.receive()).await?)?;

@@ -21,10 +21,6 @@ const ATTEMPTS: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which clients wait for the definitions while a data shard is unavailable.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
-/// The feature level that the settings of virtual hosts need.
-const FEATURE_LEVEL: u32 = broker_api::FEATURE_LEVEL_5;
-/// The time for which an import waits for the feature level of the cluster.
-const LEVEL_WAIT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The parts of the definitions, in the order of their import. A cluster stores a digest for each.
@@ -167,39 +163,27 @@ impl Definitions {
         is_importing: Arc<AtomicBool>,
     ) {
         let mut import = std::pin::pin!(self.import_repeatedly(&status, &front));
-        let needs_level = tokio::select! {
-            needs_level = &mut import => needs_level,
+        tokio::select! {
+            () = &mut import => {}
             () = await_outage(&front) => {
                 tracing::error!(
                     "accepting clients although the definitions are incomplete, because a data shard \
                      has been unavailable for {OUTAGE_MAX:?}; the import continues when it returns"
                 );
                 is_importing.store(false, Ordering::Relaxed);
-                import.await
+                import.await;
             }
-        };
-        is_importing.store(false, Ordering::Relaxed);
-        if needs_level {
-            tracing::warn!(
-                "accepting clients although the definitions are incomplete; the import is repeated \
-                 when all nodes have feature level {FEATURE_LEVEL}"
-            );
-            let topology = front.services.config.node().topology.clone();
-            poll_until(|| topology.has_feature_level(FEATURE_LEVEL)).await;
-            self.import_repeatedly(&status, &front).await;
         }
+        is_importing.store(false, Ordering::Relaxed);
     }
 
     /// Repeats the import of each part while a change of a leader can be the cause of its rejections.
-    /// Returns `true` if some remain, and the feature level of the cluster can be their cause.
-    async fn import_repeatedly(&self, status: &Arc<ServerStatus>, front: &ClusterFront) -> bool {
+    async fn import_repeatedly(&self, status: &Arc<ServerStatus>, front: &ClusterFront) {
         let Some(engine) = status.services().map(|services| services.engine.clone()) else {
-            return false;
+            return;
         };
         let topology = front.services.config.node().topology.clone();
         poll_until(|| !topology.is_pending()).await;
-        // The level is known when all members have reported.
-        let _ = timeout(LEVEL_WAIT, poll_until(|| topology.has_feature_level(FEATURE_LEVEL))).await;
         // Each part that remains, with the number of rejections in its last attempt.
         let mut pending: Vec<(Part, Option<usize>)> = Vec::new();
         for part in [Part::Users, Part::Permissions, Part::Resources] {
@@ -208,15 +192,14 @@ impl Definitions {
                 pending.push((part, None));
             }
         }
-        let (mut is_complete, mut needs_level) = (false, false);
+        let mut is_complete = false;
         for _ in 0..ATTEMPTS {
             for (part, previous) in std::mem::take(&mut pending) {
-                let has_level = topology.has_feature_level(FEATURE_LEVEL);
                 let rejected = self.import_part(Some(part), status).await;
                 let is_final =
                     rejected == 0 || (previous == Some(rejected) && part.is_available(front));
                 if part == Part::Resources {
-                    (is_complete, needs_level) = (rejected == 0, rejected > 0 && !has_level);
+                    is_complete = rejected == 0;
                 } else if is_final {
                     self.store_digest(engine.clone(), part).await;
                 }
@@ -231,7 +214,6 @@ impl Definitions {
         if is_complete && pending.is_empty() {
             self.store_digest(engine, Part::Resources).await;
         }
-        needs_level
     }
 
     async fn store_digest(&self, engine: Arc<dyn Engine>, part: Part) {

@@ -12,21 +12,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::renamed::RENAMED_KEYS;
-
 /// The name of the file in the data directory.
 const FILE: &str = "config-changes.json";
 /// Maximum number of entries in the history.
 const HISTORY_MAX: usize = 1_000;
-
-/// Replaces former key names with the current ones.
-fn rename_keys<T>(values: &mut BTreeMap<String, T>) {
-    for (old, new) in RENAMED_KEYS {
-        if let Some(value) = values.remove(*old) {
-            values.insert((*new).to_owned(), value);
-        }
-    }
-}
 
 /// The current overrides and their history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,12 +81,7 @@ impl ConfigHistory {
     ///
     /// Fails if the text is not the JSON form of a history.
     pub fn parse(text: &[u8]) -> serde_json::Result<Self> {
-        let mut stored: Self = serde_json::from_slice(text)?;
-        rename_keys(&mut stored.values);
-        for entry in &mut stored.history {
-            rename_keys(&mut entry.steps);
-        }
-        Ok(stored)
+        serde_json::from_slice(text)
     }
 
     /// Replaces the file atomically and durably.
@@ -157,7 +141,6 @@ impl ConfigHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ReloadMode, is_key};
 
     fn set(values: &[(&str, Option<&str>)]) -> BTreeMap<String, Option<String>> {
         values.iter().map(|(key, value)| ((*key).to_owned(), value.map(str::to_owned))).collect()
@@ -177,25 +160,6 @@ mod tests {
         }
         assert_eq!(third.back_to(4), None);
         assert_eq!(ConfigHistory::default().back_to(0), None);
-    }
-
-    #[test]
-    fn stored_history_with_former_key_names_is_migrated() {
-        let stored = r#"{"values": {"node.log": "debug"}, "history": [{"number": 1, "unix_ms": 5,
-            "by": "ada", "steps": {"node.log": {"before": null, "after": "debug"}}}]}"#;
-        let expected =
-            ConfigHistory::default().with(set(&[("node.log_level", Some("debug"))]), "ada", 5);
-        assert_eq!(ConfigHistory::parse(stored.as_bytes()).unwrap(), expected);
-    }
-
-    #[test]
-    fn former_key_names_map_to_dynamic_keys() {
-        let dynamic =
-            RENAMED_KEYS.iter().filter(|(_, new)| ReloadMode::of(new) == ReloadMode::Dynamic);
-        assert_eq!(dynamic.clone().count(), 21);
-        for (old, new) in dynamic {
-            assert!(is_key(&[], new) && !is_key(&[], old), "{old} -> {new}");
-        }
     }
 
     #[test]

@@ -23,7 +23,6 @@ mod load;
 mod parse;
 mod profile;
 mod reload_mode;
-mod renamed;
 mod schema;
 mod secret;
 mod sections;
@@ -44,7 +43,6 @@ pub use history::{ConfigHistory, HistoryEntry, ValueChange};
 pub use load::{ConfigSources, LoadedConfig, ValueSources, load, reload};
 pub use profile::PROFILES;
 pub use reload_mode::ReloadMode;
-pub use renamed::renamed_key_error;
 pub use schema::Key;
 pub use secret::Secret;
 #[cfg(feature = "standard")]

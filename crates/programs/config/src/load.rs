@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::parse::{self, all, bad_value, find, unknown};
-use super::renamed::RENAMED_KEYS;
 use super::schema::path;
 use super::{
     Config, ConfigError, ConfigHistory, PROFILES, ProtocolSection, Secret, ValueSource, profile,
@@ -237,14 +236,6 @@ pub(super) fn variable(section: &str, name: &str) -> String {
     format!("{PREFIX}{section}{separator}{name}").to_ascii_uppercase()
 }
 
-/// Returns the current name of an environment variable whose key was renamed.
-fn renamed_variable(name: &str) -> Option<String> {
-    let key_variable = |key: &str| variable("", &key.replace('.', "_"));
-    // Streams cannot be configured through the environment.
-    let mut keys = RENAMED_KEYS.iter().filter(|(old, _)| !old.starts_with("stream."));
-    keys.find(|(old, _)| key_variable(old) == name).map(|(_, new)| key_variable(new))
-}
-
 fn environment(
     loaded: &mut LoadedConfig,
     sections: &[ProtocolSection],
@@ -258,13 +249,6 @@ fn environment(
         let name = variable.as_str();
         if !name.starts_with(PREFIX) || [FILE_VARIABLE, PROFILE_VARIABLE].contains(&name) {
             continue;
-        }
-        if let Some(new) = renamed_variable(variable) {
-            let origin = ValueSource::Environment(variable.clone());
-            return Err(ConfigError {
-                origin,
-                message: format!("the variable was renamed to {new}"),
-            });
         }
         match keys.get(variable) {
             Some((section, name)) => {

@@ -7,7 +7,6 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::load::LoadedConfig;
-use super::renamed::{renamed_key_error, renamed_section_error};
 use super::schema::{Key, LEADING_KEYS, TRAILING_KEYS, path};
 use super::sections::protocols;
 use super::tables::{Table, TableKeys, check_name};
@@ -71,7 +70,6 @@ pub(super) fn read(
             DeValue::Table(_) => {
                 let hint = hint(word, sections_of(sections), |name| format!("[{name}]"));
                 let message = not_built_error(sections, word)
-                    .or_else(|| renamed_section_error(word))
                     .unwrap_or(format!("unknown section [{word}]{hint}"));
                 return Err(source.invalid(at, message));
             }
@@ -132,8 +130,7 @@ fn streams(
             let Some(row) = StreamConfig::KEYS.iter().find(|row| row.name == name) else {
                 let names = StreamConfig::KEYS.iter().map(|row| row.name);
                 let hint = hint(name, names, |name| format!("{name:?}"));
-                let message = renamed_key_error(&path("stream", name))
-                    .unwrap_or(format!("unknown key {name:?} in [[stream]]{hint}"));
+                let message = format!("unknown key {name:?} in [[stream]]{hint}");
                 return Err(source.invalid(key.span().start, message));
             };
             if !row.read(&mut stream, value.get_ref()) {
@@ -335,8 +332,7 @@ fn not_built_error(sections: &[ProtocolSection], section: &str) -> Option<String
 
 /// Returns the error message for an unknown key.
 pub(super) fn unknown(sections: &[ProtocolSection], section: &str, name: &str) -> String {
-    let renamed = || renamed_key_error(&path(section, name));
-    if let Some(message) = not_built_error(sections, section).or_else(renamed) {
+    if let Some(message) = not_built_error(sections, section) {
         return message;
     }
     let location = if section.is_empty() { "".to_owned() } else { format!(" in [{section}]") };

@@ -332,9 +332,6 @@ impl ConfigManager {
         unix_ms: i64,
     ) -> Result<(), ChangeError> {
         for key in values.keys() {
-            if let Some(message) = config::renamed_key_error(key) {
-                return Err(ConfigError { origin: ValueSource::AdminApi, message }.into());
-            }
             if !config::is_key(&self.sections, key) {
                 return Err(ChangeError::NoSuchKey(key.clone()));
             }

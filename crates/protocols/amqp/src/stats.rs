@@ -39,7 +39,7 @@ impl OpenConnection {
                 confirms: channel.confirms.is_some(),
                 prefetch: channel.prefetch,
                 unacked: channel.unacked.count() as u64,
-                meter: Some(channel.meter.clone()),
+                meter: channel.meter.clone(),
                 consumers,
             });
         }

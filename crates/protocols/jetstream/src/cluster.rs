@@ -81,9 +81,9 @@ pub(crate) fn check_replicas(node: &Node, requested: i64) -> Result<(), ApiError
 }
 
 /// Adds the field `cluster` to the description of a stream or a consumer that `shard` stores.
-pub(crate) fn with_replicas(mut description: Value, node: &Node, shard: Option<ShardId>) -> Value {
+pub(crate) fn with_replicas(mut description: Value, node: &Node, shard: ShardId) -> Value {
     let Some(topology) = node.topology.get() else { return description };
-    let shard = topology.shard(shard.unwrap_or(ShardId::META));
+    let shard = topology.shard(shard);
     // Only the leader has a consumer that is not stored.
     let is_stored = ["mem_storage", "direct"].iter().all(|key| description["config"][key] != true);
     let follower = |replica: &ShardReplica| {

@@ -54,22 +54,6 @@ macro_rules! encoded {
 }
 pub(crate) use encoded;
 
-/// A flag at the end of a message. It is `false` if an older node has sent the message without it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct AddedFlag(pub(crate) bool);
-
-impl Field for AddedFlag {
-    const MIN_BYTES: usize = 0;
-
-    fn read(reader: &mut Reader) -> Result<Self, kafka_codec::DecodeError> {
-        Ok(Self(reader.read().unwrap_or(false)))
-    }
-
-    fn write(&self, writer: &mut Writer) {
-        writer.put(&self.0);
-    }
-}
-
 encoded! {
     /// A topic as the session has found it. A missing topic has no partitions.
     struct Topic {
@@ -140,7 +124,7 @@ encoded! {
         /// `true` to fail if the group has members.
         must_be_empty: bool,
         /// `true` to get the settings without the topics.
-        needs_only_settings: AddedFlag,
+        needs_only_settings: bool,
     }
 
     /// The reply to a [`ShareCommand`].
@@ -156,7 +140,7 @@ encoded! {
         allows_renewal: bool,
         /// The start in a new topic, as a timestamp of ListOffsets.
         start: i64,
-        reads_uncommitted: AddedFlag,
+        reads_uncommitted: bool,
     }
 }
 

@@ -1,6 +1,6 @@
 //! ListOffsets: finds the earliest offset, the latest offset or the exact record for a timestamp.
 
-use broker_api::{FEATURE_LEVEL_5, Position, ReadRequest, Reply, StreamRef};
+use broker_api::{Position, ReadRequest, Reply, StreamRef};
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
@@ -21,13 +21,11 @@ enum OffsetQuery {
     Unknown,
 }
 
-fn parse_timestamp(timestamp: i64, is_uncommitted: bool, node: &broker_api::Node) -> OffsetQuery {
-    // An older leader finds only committed records by their time.
-    let finds_uncommitted = || is_uncommitted && node.topology.has_feature_level(FEATURE_LEVEL_5);
+fn parse_timestamp(timestamp: i64, is_uncommitted: bool) -> OffsetQuery {
     match timestamp {
         -1 if is_uncommitted => OffsetQuery::Position(Position::HighWatermark),
-        -3 if finds_uncommitted() => OffsetQuery::Position(Position::UncommittedMaxTimestamp),
-        0.. if finds_uncommitted() => OffsetQuery::Position(Position::UncommittedTime(timestamp)),
+        -3 if is_uncommitted => OffsetQuery::Position(Position::UncommittedMaxTimestamp),
+        0.. if is_uncommitted => OffsetQuery::Position(Position::UncommittedTime(timestamp)),
         -1 => OffsetQuery::Position(Position::Latest),
         // All data is local, so the earliest local offset (-4) is the earliest offset.
         -2 | -4 => OffsetQuery::Position(Position::Earliest),
@@ -57,8 +55,7 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
                 u32::try_from(partition.partition_index).map_err(|_| error::unknown_topic(&stream));
             match check_epoch(partition.current_leader_epoch, cx.node()).and(number) {
                 Err(code) => result.error_code = code.into(),
-                Ok(number) => match parse_timestamp(partition.timestamp, is_uncommitted, cx.node())
-                {
+                Ok(number) => match parse_timestamp(partition.timestamp, is_uncommitted) {
                     OffsetQuery::TieredStorage => {}
                     OffsetQuery::Unknown => {
                         result.error_code = ErrorCode::UnsupportedVersion.into();

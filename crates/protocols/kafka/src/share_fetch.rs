@@ -23,7 +23,7 @@ use kafka_codec::messages::{
 use kafka_codec::{ErrorCode, Records, Text};
 
 use crate::error;
-use crate::internal::{self, AddedFlag, FoundTopics, ShareCommand, ShareState, look_up};
+use crate::internal::{self, FoundTopics, ShareCommand, ShareState, look_up};
 use crate::produce::{is_control, signed};
 use crate::share_session::{
     FINAL_EPOCH, FOREIGN_CODE, FOREIGN_MESSAGE, INITIAL_EPOCH, NAME_BYTES_MAX, PARTITIONS_MAX,
@@ -264,7 +264,7 @@ impl ShareFetch {
         cx: &TaskContext,
     ) -> Result<ShareFetchResponse, i16> {
         if self.takes_locks() {
-            let query = ShareCommand { needs_only_settings: AddedFlag(true), ..Default::default() };
+            let query = ShareCommand { needs_only_settings: true, ..Default::default() };
             let reply = cx.call(internal::share_request(&self.key.0, Operation::Use, &query)).await;
             // The earlier settings stay in use while the coordinator is unavailable.
             if let Ok(state) = internal::share_state(reply) {

@@ -226,7 +226,7 @@ pub(crate) fn consumer_config(state: &ShareState, start: ConsumerStart) -> Consu
         ack_wait_ms: vec![state.lock_duration_ms.unsigned_abs().into()],
         max_deliveries: Some(state.delivery_limit.unsigned_abs()),
         max_pending: Some(state.locks_max.unsigned_abs()),
-        isolation: Some(match state.reads_uncommitted.0 {
+        isolation: Some(match state.reads_uncommitted {
             true => Isolation::Uncommitted,
             false => Isolation::Committed,
         }),

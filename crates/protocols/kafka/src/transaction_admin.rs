@@ -125,7 +125,7 @@ fn producer_state(producer: &ProducerDetails) -> ProducerState {
         producer_id: producer.id,
         producer_epoch: producer.epoch.into(),
         last_sequence: producer.last_sequence.unwrap_or(-1),
-        last_timestamp: producer.written_ms.unwrap_or(-1),
+        last_timestamp: producer.written_ms,
         current_txn_start_offset: producer.transaction_start.map_or(-1, signed),
         ..Default::default()
     }

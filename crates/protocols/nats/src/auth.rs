@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use broker_api::{ConnectionType, Credentials, FEATURE_LEVEL_5, Peer, Secret, UserJwt};
+use broker_api::{ConnectionType, Credentials, Peer, Secret, UserJwt};
 use bytes::Bytes;
 use nats_codec::ConnectText;
 
@@ -25,10 +25,7 @@ pub(crate) fn credentials(
     let decode = |sig: String| {
         URL_SAFE_NO_PAD.decode(sig.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
     };
-    // While a node of the cluster is older, the JWT is ignored or is a token, as it is on that node.
-    let is_user_jwt =
-        |jwt: &String| is_nats_jwt(jwt) && peer.node.topology.has_feature_level(FEATURE_LEVEL_5);
-    Some(if let Some(jwt) = given(&text.jwt).filter(is_user_jwt) {
+    Some(if let Some(jwt) = given(&text.jwt).filter(|jwt| is_nats_jwt(jwt)) {
         let signature = decode(given(&text.sig).unwrap_or_default())?.into();
         let (jwt, nonce) = (secret(jwt), nonce(peer).into());
         Credentials::UserJwt(Box::new(UserJwt { jwt, nonce, signature, connection }))

@@ -116,11 +116,6 @@ impl Protocol for Nats {
     }
 
     #[cfg(feature = "jetstream")]
-    fn needs_single_partition(&self, metadata: &[u8]) -> bool {
-        is_client_consumer(metadata)
-    }
-
-    #[cfg(feature = "jetstream")]
     fn never_expires(&self, record: &model::record::Record) -> bool {
         jetstream::never_expires(record)
     }

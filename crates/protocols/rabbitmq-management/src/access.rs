@@ -23,8 +23,7 @@ const SETTINGS: &str = "tenant/settings";
 
 /// Returns the definition of a virtual host.
 pub(crate) async fn vhost_definition(admin: Admin<'_>, name: &str) -> ApiResult<Value> {
-    let settings =
-        json!(admin.get_if_known::<TenantSettings>(name, SETTINGS).await?.unwrap_or_default());
+    let settings = json!(admin.get::<TenantSettings>(name, SETTINGS.to_owned()).await?);
     Ok(extended(json!({ "name": name, "metadata": settings }), settings))
 }
 
@@ -70,17 +69,11 @@ pub(crate) async fn put_vhost(admin: Admin<'_>, name: &str, body: &Value) -> Api
         admin.0.call("PUT", GLOBAL, format!("tenants/{}", encode(name)), None).await?;
     }
     // A caller can have the permission to create a virtual host, but not to use it.
-    let current = match admin.get_if_known(name, SETTINGS).await {
+    let current = match admin.get(name, SETTINGS.to_owned()).await {
         Err(ApiError { status: 401 | 403, .. }) => TenantSettings::default(),
-        other => other?.unwrap_or_default(),
+        other => other?,
     };
     if settings != current {
-        // An older home would answer as if the virtual host did not exist.
-        if !admin.0.state().node.topology.has_feature_level(broker_api::FEATURE_LEVEL_5) {
-            let reason = "the settings of a virtual host need feature level 5 on all nodes; complete \
-                          the upgrade of the cluster";
-            return Err(ApiError { status: 503, reason: reason.to_owned() });
-        }
         admin.put(name, SETTINGS.to_owned(), json!(settings)).await?;
     }
     Ok(Response::stored(is_new))

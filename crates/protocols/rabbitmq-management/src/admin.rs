@@ -113,23 +113,6 @@ impl Admin<'_> {
         self.get(GLOBAL, "whoami".to_owned()).await
     }
 
-    /// Reads a resource of a tenant. Returns `None` if the tenant's home is on a node that is too old to
-    /// have it.
-    pub(crate) async fn get_if_known<T: DeserializeOwned>(
-        self,
-        vhost: &str,
-        path: &str,
-    ) -> ApiResult<Option<T>> {
-        match self.get(vhost, path.to_owned()).await {
-            Err(ApiError { status: 404, .. })
-                if !self.0.state().node.topology.has_feature_level(broker_api::FEATURE_LEVEL_5) =>
-            {
-                self.check_vhost(vhost).await.map(|()| None)
-            }
-            other => other.map(Some),
-        }
-    }
-
     pub(crate) async fn can_describe(self, area: &str) -> ApiResult<bool> {
         Ok(self.whoami().await?.can_describe.iter().any(|own| own == area))
     }

@@ -82,10 +82,8 @@ impl<'a> Totals<'a> {
 
     /// Without the permission to read metrics, the result is the sum over the caller's queues.
     pub(crate) async fn of(self, vhost: &str) -> ApiResult<TenantTraffic> {
-        if self.has_metrics
-            && let Some(traffic) = self.admin.get_if_known(vhost, "tenant/traffic").await?
-        {
-            return Ok(traffic);
+        if self.has_metrics {
+            return self.admin.get(vhost, "tenant/traffic".to_owned()).await;
         }
         let mut sum = TenantTraffic::default();
         for Queue { ready, unacked, message_stats, .. } in self.admin.list(vhost, "queues").await? {

@@ -126,7 +126,6 @@ pub(crate) struct Transaction {
     /// The Unix time of the next check in milliseconds.
     pub(crate) due_ms: i64,
     /// The producer has committed, but the message could not be stored. Each check tries again.
-    #[serde(default)]
     pub(crate) is_committed: bool,
 }
 
@@ -156,7 +155,7 @@ pub(crate) enum Command {
     /// Answer: the [`ClientDetails`] of the classic producers whose group has this name.
     Producers,
     /// Stores an offset, unless a [`Command::Reset`] still has to reach a consumer. Answer: `true` if
-    /// it is stored, or `null` below feature level 6.
+    /// it is stored.
     Commit(Queue, u64),
     /// Stores offsets, and tells the members that divide the queues.
     Reset(Vec<(Queue, u64)>),
@@ -235,9 +234,8 @@ pub(crate) enum Command {
         is_active: bool,
         details: Option<ClientDetails>,
     },
-    /// Updates a transaction, or opens it unless its owner has too many. The number is a limit in bytes, which only
-    /// the coordinator of an earlier version reads during a rolling upgrade.
-    Begin(u64, Transaction, usize),
+    /// Updates a transaction, or opens it unless its owner has too many.
+    Begin(u64, Transaction),
     /// Answer: the [`Transaction`], if it is open.
     Find(u64),
     Forget(u64),
@@ -352,10 +350,7 @@ pub(crate) async fn execute<T: DeserializeOwned>(
             ErrorKind::Busy,
             "this producer group has too many open transactions; end some or raise memory.budget",
         ),
-        Rejection::Malformed => Error::new(
-            ErrorKind::Unsupported,
-            "not all nodes know this request; complete the upgrade of the cluster",
-        ),
+        Rejection::Malformed => Error::unexpected_reply(),
     })
 }
 

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use admin_api::RocketMqGroupSpec;
 use broker_api::{
-    ConnId, ConsumerName, Coordinator, CurrentNode, CurrentTopology, Effects, FEATURE_LEVEL_5,
-    FEATURE_LEVEL_6, GroupInfo, GroupOffset, Member, MemberFilter, Now, Requester,
+    ConnId, ConsumerName, Coordinator, Effects, GroupInfo, GroupOffset, Member, MemberFilter, Now,
+    Requester,
 };
 use bytes::Bytes;
 use serde::Serialize;
@@ -88,7 +88,6 @@ pub(crate) struct GroupCoordinator {
     /// The time of the last call, which relates Unix times to deadlines.
     now: Option<Now>,
     available_memory: usize,
-    topology: CurrentTopology,
 }
 
 impl Default for GroupCoordinator {
@@ -105,25 +104,11 @@ impl Default for GroupCoordinator {
             open_counts: BTreeMap::new(),
             now: None,
             available_memory: usize::MAX,
-            topology: CurrentTopology::default(),
         }
     }
 }
 
 impl GroupCoordinator {
-    /// Returns `false` if a node of the cluster is too old for the rows or the events of a command.
-    fn is_known_to_all_nodes(&self, command: &Command) -> bool {
-        let is_new = matches!(
-            command,
-            Command::Reset(_)
-                | Command::Release(..)
-                | Command::SetPop { .. }
-                | Command::ConfigureTopic { .. }
-                | Command::Ask { .. }
-        );
-        !is_new || self.topology.has_feature_level(FEATURE_LEVEL_5)
-    }
-
     fn admit(&self, entries: usize) -> Result<(), Rejection> {
         if entries * ENTRY_BYTES <= self.available_memory { Ok(()) } else { Err(Rejection::Limit) }
     }
@@ -205,7 +190,6 @@ impl GroupCoordinator {
     fn keep_former_offset(&mut self, group: &str, queue: &Queue) {
         if let Some(offset) = self.offset(group, queue)
             && self.rows.get(&queue_key(RESET, group, queue)).is_none()
-            && self.topology.has_feature_level(FEATURE_LEVEL_6)
         {
             let row = [offset.to_be_bytes(), self.unix_ms().to_be_bytes()].concat();
             self.rows.set(queue_key(FORMER, group, queue), Some(row.into()));
@@ -238,8 +222,7 @@ impl GroupCoordinator {
             self.put(offset_key(group, queue), offset.to_be_bytes().to_vec().into())?;
             self.rows.set(queue_key(RESET, group, queue), None);
         }
-        // The session of an older node expects `null`.
-        ok(&self.topology.has_feature_level(FEATURE_LEVEL_6).then_some(is_stored))
+        ok(&is_stored)
     }
 
     fn reset(&mut self, group: &str, offsets: &[(Queue, u64)], out: &mut Effects) -> Answer {
@@ -485,7 +468,7 @@ impl GroupCoordinator {
             Command::Produce { owner, is_active: false, .. } => {
                 self.clients.remove_producer(conn, &owner)
             }
-            Command::Begin(id, transaction, _) => return self.begin(id, &transaction),
+            Command::Begin(id, transaction) => return self.begin(id, &transaction),
             Command::Find(id) => return ok(&self.transactions.get(&id).map(|(open, _)| open)),
             Command::Forget(id) => {
                 self.rows.set(transaction_key(id), None);
@@ -500,10 +483,6 @@ impl GroupCoordinator {
 impl Coordinator for GroupCoordinator {
     fn name(&self) -> &'static str {
         COORDINATOR
-    }
-
-    fn attach(&mut self, node: &CurrentNode) {
-        self.topology = node.get().topology.clone();
     }
 
     fn restore(&mut self, key: &[u8], value: &[u8]) {
@@ -525,7 +504,6 @@ impl Coordinator for GroupCoordinator {
         self.now = Some(now);
         let answer = match (str::from_utf8(&key), serde_json::from_slice(&command)) {
             (_, Ok(Command::Poll)) => return self.clients.poll(from, out),
-            (_, Ok(command)) if !self.is_known_to_all_nodes(&command) => Err(Rejection::Malformed),
             (Ok(group), Ok(command)) => self.execute(now, from.conn, group, command, out),
             _ => Err(Rejection::Malformed),
         };
@@ -692,12 +670,6 @@ mod tests {
     }
 
     #[test]
-    fn join_of_an_earlier_version_is_understood() {
-        let join = br#"{"Join":{"client":"a","rebalances":true}}"#;
-        assert!(matches!(serde_json::from_slice(join), Ok(Command::Join { details: None, .. })));
-    }
-
-    #[test]
     fn memory_is_released_when_connections_with_details_and_frames_end() {
         let mut fixture = Fixture::new();
         fixture.send(0, &Command::Open { stream: None });
@@ -759,7 +731,6 @@ mod tests {
             let begin = Command::Begin(
                 id,
                 Transaction { topic, queue, owner, due_ms: 10, is_committed: false },
-                0,
             );
             assert_eq!(fixture.send(0, &begin) == [r#"{"Ok":null}"#], is_accepted, "{id}");
         }
@@ -774,7 +745,6 @@ mod tests {
             &Command::Begin(
                 7,
                 Transaction { topic, queue, owner, due_ms: 10, is_committed: false },
-                1,
             ),
         );
         for (slot, owner, checks) in [(1, "eve", 0), (2, "ada", 1)] {

@@ -148,9 +148,9 @@ impl GroupQueue<'_> {
         let is_behind = shared.is_some_and(|it| offset < first_unsettled(&it));
         let moves_back = is_behind && !(is_member && self.committed().await? == Some(offset));
         let commit = Command::Commit(self.key(), offset);
-        let is_stored: Option<bool> = commands::for_group(client.broker(), group, &commit).await?;
+        let is_stored: bool = commands::for_group(client.broker(), group, &commit).await?;
         // The coordinator ignores commits until a consumer has learned of a reset.
-        if is_stored == Some(false)
+        if !is_stored
             || !(is_ahead || moves_back)
             || self.committed().await?.is_some_and(|it| it != offset)
         {

@@ -257,11 +257,7 @@ pub(crate) async fn settings(
     client: &impl Broker,
     stream: Option<String>,
 ) -> Result<BTreeMap<String, TopicSettings>> {
-    match commands::for_connection(client, &Command::Topics { stream }).await {
-        // During a rolling upgrade, the leader can have a version without such settings.
-        Err(error) if error.kind == ErrorKind::Unsupported => Ok(BTreeMap::new()),
-        other => other,
-    }
+    commands::for_connection(client, &Command::Topics { stream }).await
 }
 
 /// Creates the stream of a topic. Returns `false` if it exists.

@@ -82,7 +82,7 @@ pub(crate) async fn begin(
         due_ms,
         is_committed: false,
     };
-    let begin = Command::Begin(id, open, usize::MAX);
+    let begin = Command::Begin(id, open);
     // The index comes first, so that no half message is stored without being checked.
     commands::for_connection::<()>(client.broker(), &begin).await.inspect_err(|error| {
         client.shared.count(Counter::Refused);
@@ -170,7 +170,7 @@ pub(crate) async fn end(client: &Client, id: u64, commits: bool) -> Result<()> {
     let committed = resolve(client, half, Counter::Committed).await;
     if committed.is_err() && !open.is_committed {
         // A classic producer gets no response, so the outcome must not be forgotten.
-        let update = Command::Begin(id, Transaction { is_committed: true, ..open }, usize::MAX);
+        let update = Command::Begin(id, Transaction { is_committed: true, ..open });
         commands::for_connection::<()>(client.broker(), &update).await?;
     }
     committed

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::context::{self, ALL_CONTEXTS, DEFAULT_CONTEXT, context_of};
 use crate::format::{Format, IMPORTS_MAX, SCHEMA_BYTES_MAX};
-use crate::job::{Analysis, AnalysisJob, Forms, SOURCES_BYTES_MAX};
+use crate::job::{Analysis, AnalysisJob, SOURCES_BYTES_MAX};
 use crate::registry::write_request;
 use crate::state::{Definition, FIRST_CONTEXT_KEY, Reference, Row, State, Subject, Version};
 
@@ -34,8 +34,7 @@ const MODES: [&str; 3] = ["READWRITE", "READONLY", "IMPORT"];
 /// Decides whether the caller can perform an action on a subject, or on all for the empty name.
 pub type Access<'a> = &'a dyn Fn(Action, &str) -> bool;
 
-/// Runs a job within limits. Requests with the method `POST` call it, and the first read of a Protobuf
-/// schema that a build before ADR 126 has stored.
+/// Runs a job within limits. Only requests with the method `POST` call it.
 pub type Analyzer<'a> = &'a dyn Fn(AnalysisJob) -> std::result::Result<Analysis, ApiError>;
 
 /// An HTTP request.
@@ -60,8 +59,6 @@ pub struct Outcome {
     pub body: String,
     /// The broker request that must succeed before the body is sent.
     pub write: Option<Request>,
-    /// `true` if the write has a context or the setting `normalize`, which older nodes would ignore.
-    pub needs_feature_level_5: bool,
 }
 
 /// A failed request.
@@ -95,7 +92,7 @@ fn check_limit(limit: &'static str, count: usize, max: usize) -> Result<()> {
 }
 
 fn respond(body: impl serde::Serialize) -> Result<Outcome> {
-    Ok(Outcome { body: json!(body).to_string(), write: None, needs_feature_level_5: false })
+    Ok(Outcome { body: json!(body).to_string(), write: None })
 }
 
 fn percent_decode(text: &str) -> String {
@@ -334,47 +331,19 @@ impl<'a> Api<'a> {
         )
     }
 
-    /// Returns the analysis of a definition that was stored without its forms. It is kept in memory.
-    fn late_analysis(&self, stored: &'a Definition) -> Result<Option<&'a Analysis>> {
-        if stored.forms.is_some() || stored.format == Format::Json {
-            return Ok(None);
-        } else if let Some(known) = stored.late_analysis.get() {
-            return Ok(known.as_ref());
-        }
-        let schema = self.state.source(stored).map_err(ApiError::invalid_schema)?;
-        let job = AnalysisJob { schema, normalize: false, level: String::new(), versions: vec![] };
-        let analysis = match (self.analyzer)(job) {
-            Err(failed) if failed.code == 42201 => None,
-            result => Some(result?),
-        };
-        // The memory estimate of the row has room for only this much.
-        let fits = |analysis: &Analysis| {
-            let text = analysis.forms.text.as_ref().map_or(0, String::len);
-            text + analysis.canonical.len() <= 4 * (stored.text.len() + stored.canonical.len())
-        };
-        Ok(stored.late_analysis.get_or_init(|| analysis.filter(fits)).as_ref())
-    }
-
-    fn forms(&self, stored: &'a Definition) -> Result<Option<&'a Forms>> {
-        Ok(self.late_analysis(stored)?.map(|late| &late.forms).or(stored.forms.as_ref()))
-    }
-
     /// Returns a schema in the form that the query asks for.
-    fn shown(&self, stored: &'a Definition) -> Result<&'a str> {
+    fn shown(&self, stored: &'a Definition) -> &'a str {
         let is_protobuf = stored.format == Format::Protobuf;
         if is_protobuf && self.parameter("format").is_some_and(|format| format == "serialized") {
-            let late = self.late_analysis(stored)?;
-            return Ok(late.map_or(&stored.canonical, |late| &late.canonical));
+            return &stored.canonical;
         }
-        let can_be_descriptor = is_protobuf && !stored.text.contains([';', '{']);
-        let forms = if can_be_descriptor { self.forms(stored)? } else { stored.forms.as_ref() };
-        Ok(forms.and_then(|forms| forms.text.as_deref()).unwrap_or(&stored.text))
+        stored.forms.as_ref().and_then(|forms| forms.text.as_deref()).unwrap_or(&stored.text)
     }
 
     /// Describes a schema, with its subject and version number if they are given.
     fn describe(&self, version: Version, place: Option<(&str, u32)>) -> Result<Value> {
         let definition = self.definition(version)?;
-        let mut body = json!({ "schema": self.shown(definition)? });
+        let mut body = json!({ "schema": self.shown(definition) });
         if let Some((subject, number)) = place {
             (body["subject"], body["version"], body["id"]) =
                 (subject.into(), number.into(), version.id.into());
@@ -394,11 +363,7 @@ impl<'a> Api<'a> {
     }
 
     fn text(&self, version: Version) -> Result<Outcome> {
-        Ok(Outcome {
-            body: self.shown(self.definition(version)?)?.to_owned(),
-            write: None,
-            needs_feature_level_5: false,
-        })
+        Ok(Outcome { body: self.shown(self.definition(version)?).to_owned(), write: None })
     }
 
     fn list_schemas(&self) -> Result<Outcome> {
@@ -534,9 +499,7 @@ impl<'a> Api<'a> {
             self.state.subjects.get(name).iter().flat_map(|it| it.list(deleted))
         {
             let stored = self.definition(version)?;
-            let needs_forms = new.forms.is_some() && stored.is_comparable(new, normalize);
-            let forms = if needs_forms { self.forms(stored)? } else { None };
-            equal.extend(stored.likeness(forms, new, normalize).map(|it| (it, (number, version))));
+            equal.extend(stored.likeness(new, normalize).map(|it| (it, (number, version))));
         }
         Ok(equal.into_values().next_back())
     }
@@ -649,13 +612,8 @@ impl<'a> Api<'a> {
         rows: &[Row],
         body: &Value,
     ) -> Result<Outcome> {
-        let sets_normalize = |(key, row): &Row| {
-            key.starts_with('s') && row.as_ref().is_some_and(|row| row.contains("\"normalize\""))
-        };
-        let is_new = !context_of(name).is_empty() || rows.iter().any(sets_normalize);
         Ok(Outcome {
             body: body.to_string(),
-            needs_feature_level_5: is_new && !matches!(operation, Operation::DeleteSchema),
             write: Some(write_request(self.state, name, operation, rows)),
         })
     }
@@ -737,14 +695,14 @@ impl<'a> Api<'a> {
         };
         if let Some(taken) = wanted_id.and_then(|id| assigned.get(&id)) {
             let stored = self.definition(*taken)?;
-            return match stored.likeness(self.forms(stored)?, new, normalize) {
+            return match stored.likeness(new, normalize) {
                 Some(_) => Ok((*taken, Vec::new())),
                 None => error(42205, format!("id {} belongs to another schema", taken.id)),
             };
         }
         let equal = assigned.values().rev().filter_map(|known| {
             let stored = state.schemas.get(&known.key())?;
-            Some((stored.likeness(stored.forms.as_ref(), new, normalize)?, *known))
+            Some((stored.likeness(new, normalize)?, *known))
         });
         if wanted_id.is_none()
             && let Some((_, known)) = equal.max_by_key(|(likeness, _)| *likeness)
@@ -912,71 +870,4 @@ fn change_setting(subject: &mut Subject, is_mode: bool, body: &[u8]) -> Result<V
         }
     }
     if given.is_empty() { invalid() } else { Ok(json!(given)) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PRICE: &str = "import 'confluent/meta.proto';
-        message P { optional bytes price = 1 [(confluent.field_meta).doc = 'cents']; }";
-    /// `message Dog {}` as a descriptor.
-    const DOG: &str = "IgUKA0RvZw==";
-
-    /// Returns the rows of a build before ADR 126, with ids in the order of the subjects.
-    fn earlier_state() -> State {
-        let mut state = State::default();
-        let schemas = [
-            ("price", "PROTOBUF", PRICE),
-            ("dog", "PROTOBUF", DOG),
-            (":.eu:count", "AVRO", r#"["int"]"#),
-        ];
-        for (id, (subject, format, text)) in (1..).zip(schemas) {
-            let definition = json!({ "format": format, "text": text, "canonical": text,
-                "references": [], "metadata": null, "rule_set": null });
-            let versions = json!({ "versions": { "1": { "id": id, "is_deleted": false } } });
-            state.apply(&format!("i{id}"), Some(&definition.to_string()));
-            state.apply(&format!("s{subject}"), Some(&versions.to_string()));
-            state.apply("n", Some(&format!("{id}")));
-        }
-        state
-    }
-
-    fn call(state: &State, path: &str, body: &Value) -> Value {
-        let method = if body.is_null() { "GET" } else { "POST" };
-        let (body, limits) = (body.to_string(), &Limits::default());
-        let request = ApiRequest { method, path, query: "", body: body.as_bytes(), limits };
-        let analyze = |job: AnalysisJob| job.run_unconfined().map_err(ApiError::invalid_schema);
-        serde_json::from_str(&execute(state, request, &|_, _| true, &analyze).unwrap().body)
-            .unwrap()
-    }
-
-    #[test]
-    fn earlier_protobuf_schema_keeps_its_id_unless_an_option_differs() {
-        let register = |text: String| {
-            let body = json!({ "schemaType": "PROTOBUF", "schema": text });
-            call(&earlier_state(), "/subjects/price/versions", &body)["id"].clone()
-        };
-        assert_eq!(register(format!("// A comment.\n{PRICE}")), 1);
-        assert_eq!(register(PRICE.replace("cents", "euros")), 4);
-    }
-
-    #[test]
-    fn earlier_descriptor_is_returned_as_text() {
-        let found = call(&earlier_state(), "/schemas/ids/2", &Value::Null);
-        assert!(found["schema"].as_str().unwrap().contains("message Dog"));
-    }
-
-    #[test]
-    fn earlier_subject_with_the_name_of_a_context_keeps_its_id() {
-        let state = earlier_state();
-        for path in ["/schemas/ids/3", "/contexts/.eu/schemas/ids/3"] {
-            assert_eq!(call(&state, path, &Value::Null)["schema"], r#"["int"]"#);
-        }
-        let register = |text: &str| {
-            call(&state, "/subjects/:.eu:count/versions", &json!({ "schema": text }))["id"].clone()
-        };
-        assert_eq!(register(r#"[{"type":"int"}]"#), 3);
-        assert_eq!(register(r#"["long"]"#), 4);
-    }
 }

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::context::context_of;
 use crate::format::{Format, IMPORTS_MAX, SCHEMA_BYTES_MAX, Source, TOTAL_BYTES_MAX};
-use crate::job::{Analysis, Forms};
+use crate::job::Forms;
 use crate::validator::Validator;
 
 /// The estimated memory of a row's entries, and of its parsed form per byte of the row.
@@ -48,7 +48,7 @@ pub(crate) struct Definition {
     pub(crate) format: Format,
     pub(crate) text: String,
     pub(crate) canonical: String,
-    /// It is `None` before the analysis, and in the rows of builds before ADR 126.
+    /// It is `None` before the analysis.
     pub(crate) forms: Option<Forms>,
     /// The references, each with the key of its schema.
     pub(crate) references: Vec<(Reference, u32)>,
@@ -56,11 +56,7 @@ pub(crate) struct Definition {
     pub(crate) metadata: Value,
     pub(crate) rule_set: Value,
     /// The memory that does not follow from the length of the row, in bytes.
-    #[serde(default)]
     pub(crate) extra_bytes: usize,
-    /// The analysis of a stored definition without `forms`, or `None` if it has failed.
-    #[serde(skip)]
-    pub(crate) late_analysis: OnceLock<Option<Analysis>>,
     #[serde(skip)]
     pub(crate) validator: OnceLock<Result<Validator, String>>,
 }
@@ -76,7 +72,7 @@ impl Definition {
 
     /// Returns `true` if both have the same format, references and data contract. The order of the
     /// references counts unless `normalize` is `true`.
-    pub(crate) fn is_comparable(&self, other: &Self, normalize: bool) -> bool {
+    fn is_comparable(&self, other: &Self, normalize: bool) -> bool {
         let (own, others) = (&self.references, &other.references);
         (self.format, &self.metadata, &self.rule_set)
             == (other.format, &other.metadata, &other.rule_set)
@@ -84,18 +80,14 @@ impl Definition {
                 || (normalize && BTreeSet::from_iter(own) == BTreeSet::from_iter(others)))
     }
 
-    /// Returns how closely this stored definition, with its `forms`, equals a new one. Before its
-    /// analysis, a new definition equals only those with the same text.
-    pub(crate) fn likeness(
-        &self,
-        forms: Option<&Forms>,
-        new: &Self,
-        normalize: bool,
-    ) -> Option<Likeness> {
+    /// Returns how closely this stored definition equals a new one. Before its analysis, a new
+    /// definition equals only those with the same text.
+    pub(crate) fn likeness(&self, new: &Self, normalize: bool) -> Option<Likeness> {
         let has_same = |digest: fn(&Forms) -> &String| {
-            forms.zip(new.forms.as_ref()).is_some_and(|(own, new)| digest(own) == digest(new))
+            let both = self.forms.as_ref().zip(new.forms.as_ref());
+            both.is_some_and(|(own, new)| digest(own) == digest(new))
         };
-        // Earlier builds left the custom options out of the canonical form of a Protobuf schema.
+        // A Protobuf schema is identified by the digest of its printed form (ADR 126).
         let has_same_canonical = self.format != Format::Protobuf && self.canonical == new.canonical;
         let likeness = if self.text == new.text {
             Likeness::Text

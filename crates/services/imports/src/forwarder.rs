@@ -35,10 +35,6 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 const STEP_BYTES: usize = 1024;
 /// The interval at which expired requests are removed.
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(1);
-/// The feature level at which nodes count receivers, and keep an imported message from a second import.
-const FEATURE_LEVEL: u32 = broker_api::FEATURE_LEVEL_5;
-/// The interval at which a node that has just started checks whether the level is known.
-const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The grant for responses. Any other reply address needs the permission of the requester.
 const REPLY_GRANT: &str = "allow publish subject _INBOX*/**";
 
@@ -88,17 +84,12 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    /// Connects and subscribes. Returns `None` if a tenant does not exist or is unavailable, or if a
-    /// node of the cluster is too old for imports.
+    /// Connects and subscribes. Returns `None` if a tenant does not exist or is unavailable.
     pub(crate) async fn connect(
         context: &ServiceContext,
         node: &Arc<Node>,
         entry: &Arc<ImportEntry>,
     ) -> Option<Self> {
-        // Clients can publish as soon as the level is known, so the subscriptions must exist before.
-        if !node.topology.is_pending() && !node.topology.has_feature_level(FEATURE_LEVEL) {
-            return None;
-        }
         let (import, route) = (&entry.import, entry.route.as_ref().ok()?);
         let (mapping, charge) = (&route.mapping, || context.memory(&import.tenant));
         let messages = Arc::new(Backlog::new(entry.clone(), charge()?));
@@ -143,12 +134,6 @@ impl Forwarder {
 
     /// Forwards messages until the broker ends one of the clients.
     pub(crate) async fn run(mut self) {
-        while self.converter.node().topology.is_pending() {
-            tokio::time::sleep(LEVEL_POLL_INTERVAL).await;
-        }
-        if !self.converter.node().topology.has_feature_level(FEATURE_LEVEL) {
-            return;
-        }
         let mut expiry = tokio::time::interval(EXPIRE_INTERVAL);
         expiry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -162,9 +147,6 @@ impl Forwarder {
                 _ = expiry.tick(), if !self.requests.is_empty() => {
                     self.requests.expire(read_clocks().instant);
                 }
-            }
-            if !self.converter.node().topology.has_feature_level(FEATURE_LEVEL) {
-                return;
             }
             self.now = read_clocks();
             self.run_batch();

@@ -9,7 +9,6 @@ use broker_api::{
     Subscribe,
 };
 use bytes::Bytes;
-use futures_util::FutureExt;
 use model::filter::{Filter, FilterToken};
 use model::record::{Exchange, Header};
 use serde::de::DeserializeOwned;
@@ -280,26 +279,6 @@ pub(crate) async fn former_filters(
             written => return written.map(|()| former),
         }
     }
-}
-
-/// Adds the filters that a site has used before its start to those of [`former_filters`], because earlier
-/// versions have not listed them. The commit is not awaited, because the workers may not be running yet.
-pub(crate) async fn note_previous_filters(
-    client: &LocalClient,
-    target: &PartitionRef,
-    previous: &[Vec<Filter>],
-) -> Result<(), CopyError> {
-    let mut stored = ListedFilters::read(client, target).await?;
-    let mut all = stored.value.clone();
-    for listed in previous.iter().map(|filters| ListedFilters::encode(filters)) {
-        if !all.contains(&listed) {
-            all.push(listed);
-        }
-    }
-    if all == stored.value {
-        return Ok(());
-    }
-    stored.save(client, all).now_or_never().unwrap_or(Ok(()))
 }
 
 /// Computes FNV-1a with 128 bits. The result is a part of stored names, so it must never change.

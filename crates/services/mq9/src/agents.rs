@@ -66,7 +66,6 @@ use self::store::Store;
 use self::stored_task::REPLY_PREFIX;
 pub use self::stored_task::{AgentReply, Invocation};
 use self::tasks::Tasks;
-pub use self::tool_schema::check_tool_schema;
 use self::usage::Usage;
 pub use self::webhooks::{Notifier, NotifyError, Webhook, Webhooks};
 use self::workflows::Workflows;
@@ -212,9 +211,6 @@ impl Agents {
     /// Fails if the document is invalid, if the caller lacks a permission, or at a limit.
     pub async fn register(&self, caller: &Caller, document: RawJson) -> Result<Agent> {
         let new = Registration::agent(&document)?;
-        if !new.name.is_ascii() {
-            self.env.require_level_6("a name that is not ASCII")?;
-        }
         let name = new.name.clone();
         self.put(caller, new).await?;
         self.discovery.index_in_background();

@@ -115,7 +115,6 @@ struct Batch {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct State {
     clock_ms: i64,
-    #[serde(default)]
     steps: ClockSteps,
     groups: BTreeMap<String, Group>,
     /// The incomplete batches by output subject.

@@ -143,11 +143,6 @@ impl ServiceContext {
         self.connect(tenant, privileged_identity(name))
     }
 
-    /// Returns `true` if all nodes of the cluster have a feature level (ADR 121).
-    pub fn has_feature_level(&self, level: u32) -> bool {
-        self.tenants.first().has_feature_level(level)
-    }
-
     /// Returns the caller for an identity, or `None` if the tenant does not exist.
     pub fn caller(&self, tenant: &str, identity: Identity) -> Option<Caller> {
         Some(self.tenants.broker(tenant)?.caller_for(identity.into(), Bytes::new()).into())

@@ -83,14 +83,10 @@ pub struct AgentTask {
     /// The id.
     pub task_id: String,
     /// The receiver that the caller has named, such as `agent writer` or `capability translate`.
-    #[serde(default)]
-    #[schema(required)]
     pub target: String,
     /// The agent or tool. It is unknown while a task for a capability is queued.
     pub agent: Option<String>,
     /// The user who has started the task; empty for an anonymous client.
-    #[serde(default)]
-    #[schema(required)]
     pub caller: String,
     /// The conversation that the caller has named.
     pub context_id: Option<String>,
@@ -108,8 +104,6 @@ pub struct AgentTask {
     #[schema(value_type = Option<Value>)]
     pub question: Option<RawJson>,
     /// The number of questions that the caller has answered.
-    #[serde(default)]
-    #[schema(required)]
     pub turn: u32,
     /// The result of a completed task.
     #[schema(value_type = Option<Value>)]
@@ -131,8 +125,6 @@ pub struct AgentTask {
     /// The time at which a worker has first fetched the task, in Unix milliseconds.
     pub started_ms: Option<u64>,
     /// The time of the last change of the state or the agent, in Unix milliseconds.
-    #[serde(default)]
-    #[schema(required)]
     pub updated_ms: u64,
     /// The instruction.
     #[serde(default, skip_serializing_if = "Option::is_none")]

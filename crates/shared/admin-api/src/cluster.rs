@@ -54,16 +54,11 @@ pub struct Cluster {
     pub epoch: u64,
     /// The index of the last committed log entry.
     pub commit_index: u64,
-    /// The feature level that all nodes support, or 0 on a single node.
-    #[serde(default)]
-    pub feature_level: u32,
     /// The nodes, ordered by name.
     pub nodes: Vec<ClusterNode>,
     /// The data shards, ordered by id. The other fields describe shard 0.
-    #[serde(default)]
     pub shards: Vec<ClusterShard>,
     /// The zones whose loss would leave a shard without a majority of its voters.
-    #[serde(default)]
     pub critical_zones: Vec<String>,
 }
 
@@ -127,9 +122,6 @@ pub struct ClusterNode {
     pub roles: Vec<String>,
     /// The version of the server.
     pub version: String,
-    /// The highest feature level that it supports, or 0 if it has not reported yet.
-    #[serde(default)]
-    pub feature_level: u32,
     /// The part that it takes in replication.
     pub replica: ClusterReplica,
     /// Whether it is the leader.
@@ -139,10 +131,8 @@ pub struct ClusterNode {
     /// Whether it is being drained.
     pub draining: bool,
     /// Whether every shard keeps its quorum if the node stops now.
-    #[serde(default)]
     pub stoppable: bool,
     /// The nodes with data shards that it cannot connect to.
-    #[serde(default)]
     pub unreachable: Vec<String>,
     /// Whether its replica keeps up with the leader.
     pub in_sync: bool,

@@ -23,7 +23,6 @@ pub struct Connection {
     /// The client id or the name of the connection; empty if the client did not send one.
     pub client: String,
     /// The language and the version of the client library; empty unless the client has reported them.
-    #[serde(default)]
     pub library: String,
     /// The remote address; `null` while the connection is closing.
     pub address: Option<String>,
@@ -71,7 +70,6 @@ pub struct Channel {
     /// Number of unacknowledged deliveries.
     pub unacked: u64,
     /// The counts of messages by event, such as `publish`, `confirm` and `deliver`.
-    #[serde(default)]
     pub message_stats: BTreeMap<String, EventCount>,
     /// The consumers of queues.
     pub consumers: Vec<ChannelConsumer>,
@@ -132,7 +130,6 @@ pub struct Session {
     pub lag: u64,
     /// `true` if `lag` can include records that the session will not get, because the server has not
     /// finished counting.
-    #[serde(default)]
     pub lag_is_upper_bound: bool,
 }
 
@@ -165,7 +162,6 @@ pub struct Subscription {
     /// The subscription id, valid until the server restarts.
     pub id: String,
     /// The client id or the name of the connection; empty if the client did not send one.
-    #[serde(default)]
     pub client: String,
     /// The connection id, if the subscription ends with its connection.
     pub connection: Option<String>,

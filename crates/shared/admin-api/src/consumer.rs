@@ -47,7 +47,6 @@ pub struct Consumer {
     /// The end of the pause in milliseconds since the Unix epoch; `null` unless it is paused.
     pub paused_until_ms: Option<i64>,
     /// `true` if it delivers nothing, because its stream has got a second partition.
-    #[serde(default)]
     pub stopped: bool,
 }
 

@@ -9,7 +9,6 @@ pub struct Group {
     /// The group name.
     pub name: String,
     /// The type of the group: `classic`, `consumer` (KIP-848) or `share`.
-    #[serde(default)]
     pub kind: String,
     /// The group state, as its protocol names it.
     pub state: String,
@@ -22,7 +21,6 @@ pub struct Group {
     pub lag: u64,
     /// `true` if `lag` can include records that the group will not get, because the server has not
     /// finished counting.
-    #[serde(default)]
     pub lag_is_upper_bound: bool,
     /// The committed offsets. Returned only for a single group, not in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -44,7 +42,6 @@ pub struct GroupOffset {
     pub lag: u64,
     /// `true` if `lag` can include records that the group will not get, because the server has not
     /// finished counting.
-    #[serde(default)]
     pub lag_is_upper_bound: bool,
 }
 

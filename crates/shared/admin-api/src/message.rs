@@ -88,7 +88,6 @@ pub struct Message {
     /// MIME type of the payload, if the publisher set one.
     pub content_type: Option<String>,
     /// The other properties.
-    #[serde(default)]
     pub properties: MessageProperties,
     /// Whether this is a retained message rather than a new publish.
     pub retained: bool,

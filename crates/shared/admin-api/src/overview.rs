@@ -53,7 +53,6 @@ pub struct Overview {
     /// Total lag of all groups and JetStream consumers in records, without queues and sessions.
     pub consumer_lag: u64,
     /// `true` if that total can include records that their consumers will not get.
-    #[serde(default)]
     pub consumer_lag_is_upper_bound: bool,
     /// Resident memory of the process in bytes.
     pub memory_resident_bytes: u64,
@@ -72,13 +71,10 @@ pub struct Overview {
     /// The traffic of each protocol, followed by that of the admin API (`http`).
     pub protocols: Vec<ProtocolTraffic>,
     /// The nodes, ordered by name. A single node lists itself.
-    #[serde(default)]
     pub nodes: Vec<NodeOverview>,
     /// The nodes that have not answered. The sums have their last counters, and nothing else of them.
-    #[serde(default)]
     pub missing_nodes: Vec<String>,
     /// The shards that have not answered. The sums have their last figures.
-    #[serde(default)]
     pub missing_shards: Vec<u16>,
 }
 

@@ -40,15 +40,13 @@ pub struct Queue {
     pub message_ttl_ms: Option<u64>,
     /// The destination of dead letters; `null` if they are discarded.
     pub dead_letter: Option<DeadLetterTarget>,
-    /// The declared AMQP arguments that the server knows.
+    /// The declared AMQP arguments.
     pub arguments: BTreeMap<String, Value>,
     /// The policies that apply. The settings above include their effect.
     pub policies: AppliedPolicies,
     /// Estimated memory of the queue with its messages in bytes.
-    #[serde(default)]
     pub memory_bytes: u64,
     /// The counts of messages by event, such as `publish`, `deliver` and `ack`.
-    #[serde(default)]
     pub message_stats: BTreeMap<String, EventCount>,
 }
 
@@ -146,13 +144,10 @@ pub struct QueueMessage {
     /// The dead-letter history, newest first; empty unless the message is a dead letter.
     pub deaths: Vec<Death>,
     /// The queue to which a dead letter is republished by default.
-    #[serde(default)]
     pub returns_to: Option<String>,
     /// The key, if the publisher set one.
-    #[serde(default)]
     pub key: Option<Content>,
     /// The other properties.
-    #[serde(default)]
     pub properties: crate::MessageProperties,
 }
 
@@ -162,10 +157,8 @@ pub struct Death {
     /// The queue.
     pub queue: String,
     /// The exchange through which the message had reached the queue; empty for the default exchange.
-    #[serde(default)]
     pub exchange: String,
     /// The routing key with which the message had reached the queue.
-    #[serde(default)]
     pub routing_key: String,
     /// The reason.
     pub reason: DeadLetterReason,
@@ -240,12 +233,11 @@ pub struct Exchange {
     pub internal: bool,
     /// Whether the exchange is predeclared and cannot be deleted.
     pub builtin: bool,
-    /// The declared AMQP arguments that the server knows.
+    /// The declared AMQP arguments.
     pub arguments: BTreeMap<String, Value>,
     /// The policies that apply.
     pub policies: AppliedPolicies,
     /// The counts of messages that were published to it (`publish`) and routed (`publish_out`).
-    #[serde(default)]
     pub message_stats: BTreeMap<String, EventCount>,
 }
 
@@ -292,7 +284,7 @@ pub struct Binding {
     pub filter: String,
     /// The AMQP binding key.
     pub key: String,
-    /// The AMQP arguments on which the binding matches headers.
+    /// The declared AMQP arguments.
     pub arguments: BTreeMap<String, Value>,
     /// Whether the binding matches keys that start with `$`, which other protocols do not share.
     pub private: bool,

@@ -22,7 +22,6 @@ pub struct RocketMqGroup {
     /// The number of messages that the group has not consumed.
     pub lag: u64,
     /// The stream of the topic `%DLQ%GROUP`; `null` unless that topic exists.
-    #[serde(default)]
     pub dead_letter_stream: Option<String>,
     /// The position in each queue. Returned only for a single group, not in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -33,7 +32,6 @@ pub struct RocketMqGroup {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RocketMqPosition {
     /// The topic.
-    #[serde(default)]
     pub topic: String,
     /// The stream of the topic.
     pub stream: String,

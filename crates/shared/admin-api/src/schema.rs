@@ -36,7 +36,6 @@ pub struct SchemaVersion {
     /// The text of the schema, as it was registered.
     pub schema: String,
     /// The same text with line breaks and indentation.
-    #[serde(default)]
     pub formatted: String,
 }
 

@@ -23,12 +23,10 @@ pub struct Site {
     pub dropped_records: u64,
     /// The number of records that were removed before their upload, but that may not have been meant
     /// for it, because their subjects are unknown. They raise no alarm.
-    #[serde(default)]
     pub possibly_dropped_records: u64,
     /// The number of gaps of unknown size. Each is a crash, a power loss or a repair in which a partition of
     /// the site or of the hub can have lost the last records of the uploads. A site adds the gaps that its downloads
     /// have found on either server since its start.
-    #[serde(default)]
     pub unknown_gaps: u64,
     /// The last eight ranges of records that were removed from the buffer, oldest first.
     pub dropped: Vec<DroppedRange>,

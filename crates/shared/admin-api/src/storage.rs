@@ -13,7 +13,6 @@ pub struct Storage {
     /// Total size of the files on disk, in bytes.
     pub disk_bytes: u64,
     /// The object tier; `null` if none is configured.
-    #[serde(default)]
     pub tier: Option<ObjectTier>,
     /// Bytes queued for writing.
     pub pending_bytes: u64,
@@ -63,10 +62,8 @@ pub struct TenantUsage {
     /// Bytes of records in the object tier. Recent records are in both tiers.
     pub object_bytes: u64,
     /// Number of delayed messages that wait for their time, except those of mailboxes.
-    #[serde(default)]
     pub delayed_messages: u64,
     /// Approximate size of the delayed messages in bytes.
-    #[serde(default)]
     pub delayed_bytes: u64,
 }
 

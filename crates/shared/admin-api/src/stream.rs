@@ -250,7 +250,6 @@ pub struct Record {
     /// MIME type of the payload, if the publisher set one.
     pub content_type: Option<String>,
     /// The other properties.
-    #[serde(default)]
     pub properties: crate::MessageProperties,
 }
 

@@ -71,18 +71,15 @@ pub struct StreamTaskStatus {
     /// The number of records that were published to the dead-letter subject.
     pub dead_lettered: u64,
     /// The subject of the dead letters.
-    #[serde(default)]
     pub dead_letter_subject: String,
     /// The number of records that were discarded without a dead letter, or that the destination has lost.
     /// The losses are an upper bound, because they can include the records of other writers.
     pub dropped: u64,
     /// The number of times that the input stream or the local destination can have lost
     /// an unknown number of records, in a crash, a power loss or a repair.
-    #[serde(default)]
     pub unknown_gaps: u64,
     /// The number of times that a Kafka source has continued at its offsets although it had no record to
     /// compare. It has skipped records only if the remote broker was restored.
-    #[serde(default)]
     pub unverified_resumes: u64,
     /// The number of offsets that were removed from the input before they were read. It is an upper
     /// bound, because it includes records that do not match the filter.
@@ -91,7 +88,6 @@ pub struct StreamTaskStatus {
     pub failures: u64,
     /// The user who has created or last changed it, and whose permissions it has. It is `null` if the
     /// configuration file defines it.
-    #[serde(default)]
     pub creator: Option<String>,
     /// The definition in TOML, with `***` in place of each secret. It is absent in a list, and for a
     /// connector of the configuration file.
@@ -194,7 +190,6 @@ pub struct PipelineTestResult {
     /// The results and the dead letters.
     pub records: Vec<PipelineOutput>,
     /// The number of samples, including the recent messages.
-    #[serde(default)]
     pub samples: u64,
     /// The number of samples that `from`, `filter` or `on_change` has skipped.
     pub filtered: u64,

@@ -37,6 +37,5 @@ pub struct TraceEvent {
     /// A description, such as `publish a/b, 21 bytes`.
     pub description: String,
     /// Number of events dropped before this one because the caller read too slowly.
-    #[serde(default)]
     pub dropped: u64,
 }

@@ -227,14 +227,10 @@ impl From<TaskState> for StepState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RunStep {
     /// The name, or else the position.
-    #[serde(default)]
-    #[schema(required)]
     pub name: String,
     /// The target of the step, such as `agent writer`, `capability translate` or `ask`.
     pub target: String,
     /// The steps for which this one waits, including those whose output it reads.
-    #[serde(default)]
-    #[schema(required)]
     pub after: Vec<String>,
     /// The state.
     pub state: StepState,
@@ -276,12 +272,7 @@ pub struct WorkflowRun {
     /// The id. In sorted order, the ids of newer runs come first.
     pub run_id: String,
     /// The name of the workflow.
-    #[serde(default)]
-    #[schema(required)]
     pub workflow: String,
-    /// The same as `workflow`, under the name that earlier clients and servers read.
-    #[serde(rename = "pipeline")]
-    pub legacy_workflow: String,
     /// The user who started the run; empty for an anonymous client.
     pub owner: String,
     /// The state. It is `input_required` while any step waits for an answer.

@@ -25,8 +25,8 @@ pub struct ChannelStats {
     pub prefetch: u16,
     /// The number of unacknowledged deliveries.
     pub unacked: u64,
-    /// The counts of its messages. A node of an earlier version reports none.
-    pub meter: Option<crate::MessageMeter>,
+    /// The counts of its messages.
+    pub meter: crate::MessageMeter,
     /// The consumers.
     pub consumers: Vec<ConsumerStats>,
 }

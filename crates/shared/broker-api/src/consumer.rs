@@ -424,8 +424,8 @@ pub struct ConsumerStatus {
     pub consumer: ConsumerName,
     /// The number of partitions of its stream.
     pub partitions: u32,
-    /// The shard that stores it. Nodes of earlier versions name none.
-    pub shard: Option<crate::ShardId>,
+    /// The shard that stores it.
+    pub shard: crate::ShardId,
     /// The configuration.
     pub config: ConsumerConfig,
     /// The creation time as Unix time in milliseconds.

@@ -152,10 +152,7 @@ pub use sync::{
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
 pub use task::{Calls, ReplyFuture, Task};
 pub use tenant::{QueueType, TenantSettings};
-pub use topology::{
-    ClusterNode, CurrentTopology, FEATURE_LEVEL_5, FEATURE_LEVEL_6, NodeEndpoint, ReplicaKind,
-    Topology,
-};
+pub use topology::{ClusterNode, CurrentTopology, NodeEndpoint, ReplicaKind, Topology};
 pub use transaction::{
     AppendTransaction, Isolation, ProducerDetails, TransactionEnd, TransactionPart,
 };

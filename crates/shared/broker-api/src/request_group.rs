@@ -142,7 +142,7 @@ pub enum SessionRequest {
     Settle(Settle),
     /// Operates on a link to another server. [`crate::LeafLinkRequest`] lists the replies.
     Link(Box<LeafLinkRequest>),
-    /// Describes the client, for its events. It needs feature level 6.
+    /// Describes the client, for its events.
     Report(crate::ClientReport),
 }
 

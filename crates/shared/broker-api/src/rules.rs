@@ -23,7 +23,7 @@ pub struct RecordRules {
     /// node's limit applies too.
     pub erase_within_ms: Option<u64>,
     /// The time after its last write at which a partition forgets an idempotent producer without an
-    /// open transaction, in milliseconds (KIP-854). It needs feature level 6.
+    /// open transaction, in milliseconds (KIP-854).
     pub producer_expiration_ms: Option<u64>,
     /// The subject in the schema registry that every payload must conform to.
     pub schema: Option<String>,

@@ -150,7 +150,7 @@ pub enum Notice {
     /// [`crate::RequestError::UnknownOutcome`] after this notice. Waiting pulls are lost.
     Interrupted,
     /// The broker does not know the client, so the driver repeats its [`crate::ClientReport`]. A
-    /// session ignores this notice. It needs feature level 6.
+    /// session ignores this notice.
     ReportClient,
 }
 
@@ -490,12 +490,6 @@ pub trait Protocol: Send + Sync {
     /// [`crate::PullRequest::bytes`], or `None` if the protocol has no such requests.
     fn envelope_size(&self, _message: &Message, _unix_ms: i64) -> Option<usize> {
         None
-    }
-
-    /// Returns `true` if a stored consumer with this metadata is one that the protocol would create
-    /// with [`crate::ConsumerConfig::needs_single_partition`]. Earlier builds did not store that.
-    fn needs_single_partition(&self, _metadata: &[u8]) -> bool {
-        false
     }
 
     /// Returns `true` if a record's publisher has exempted it from the age limit. This has an

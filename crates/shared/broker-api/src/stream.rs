@@ -401,8 +401,8 @@ pub struct StreamDetails {
     pub created_ms: i64,
     /// The partition.
     pub partition: u32,
-    /// The shard that stores the partition. Nodes of earlier versions name none.
-    pub shard: Option<crate::ShardId>,
+    /// The shard that stores the partition.
+    pub shard: crate::ShardId,
     /// The records in the partition's own log.
     pub contents: PartitionContents,
 }
@@ -434,7 +434,7 @@ pub struct PartitionContents {
     /// How often the partition can have lost an unknown number of its last records, in a power loss, in a
     /// repair, or in a crash if it is in memory. It is given only for [`StreamSelector::One`].
     pub unknown_gaps: u64,
-    /// The random id of the last of these gaps, or 0 if an earlier version has counted it (ADR 124).
+    /// The random id of the last of these gaps (ADR 124).
     pub gap_id: Option<u64>,
     /// The id of the last of these gaps for which a repair has not found the end of the partition.
     pub repair_id: Option<u64>,

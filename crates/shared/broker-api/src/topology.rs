@@ -6,12 +6,6 @@ use arc_swap::ArcSwapOption;
 
 use crate::{ShardId, ShardNodes, ShardReplica};
 
-/// The feature level that has added user JWTs, imports, the settings of tenants, schema contexts and
-/// RocketMQ's offset resets. `docs/reference/cluster.md` lists the features of each level.
-pub const FEATURE_LEVEL_5: u32 = 5;
-/// The highest feature level of this build (ADR 121).
-pub const FEATURE_LEVEL_6: u32 = 6;
-
 /// The part that a node takes in replication.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplicaKind {
@@ -98,8 +92,6 @@ pub struct Topology {
     pub preferred: Vec<i32>,
     /// A number that increases whenever `leader` or `preferred` changes.
     pub leader_epoch: i32,
-    /// The feature level that all nodes support (ADR 121).
-    pub feature_level: u32,
     /// All nodes.
     pub nodes: Vec<ClusterNode>,
     /// The data shards, in the order of their ids.
@@ -158,14 +150,6 @@ impl CurrentTopology {
     /// Returns `true` on a cluster node until the first [`Self::set`]. It accepts no clients then.
     pub fn is_pending(&self) -> bool {
         self.0.as_ref().is_some_and(|current| current.load().is_none())
-    }
-
-    /// Returns `true` if all nodes are known to support a feature level (ADR 121). A single node
-    /// supports all levels.
-    pub fn has_feature_level(&self, level: u32) -> bool {
-        self.0.as_ref().is_none_or(|current| {
-            current.load().as_ref().is_some_and(|topology| topology.feature_level >= level)
-        })
     }
 
     /// Returns the topology, or `None` on a single node.

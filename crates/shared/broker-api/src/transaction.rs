@@ -68,6 +68,6 @@ pub struct ProducerDetails {
     pub last_sequence: Option<i32>,
     /// The first offset of its open transaction.
     pub transaction_start: Option<u64>,
-    /// The Unix time of its last batch or marker in milliseconds, if it is known.
-    pub written_ms: Option<i64>,
+    /// The Unix time of its last batch or marker in milliseconds.
+    pub written_ms: i64,
 }

@@ -211,10 +211,6 @@ impl FromStr for ResourceKind {
     type Err = GrantError;
 
     fn from_str(text: &str) -> Result<Self, GrantError> {
-        // Grants are stored as text, and earlier versions called this kind `space`.
-        if text == "space" {
-            return Ok(Self::Exchange);
-        }
         let found = Self::ALL.into_iter().find(|kind| kind.as_str() == text);
         found.ok_or_else(|| GrantError::Kind(text.to_owned()))
     }

@@ -212,15 +212,6 @@ mod tests {
     }
 
     #[test]
-    fn stored_grant_with_legacy_kind_space_decodes_as_exchange() {
-        let row = br#"{"name":"ada","grants":["allow publish space logs.*"]}"#;
-        let grant: Grant = "allow publish exchange logs.*".parse().expect("valid");
-        assert_eq!(grant.kind, crate::ResourceKind::Exchange);
-        assert_eq!(User::decode(row).expect("valid").grants, std::slice::from_ref(&grant));
-        assert_eq!(Role::decode(row).expect("valid").grants, [grant]);
-    }
-
-    #[test]
     fn check_enforces_limits() {
         assert!(User::new("").check().is_err() && User::new("a\nb").check().is_err());
         let grants = vec!["allow all queue **".parse().expect("valid"); GRANTS_MAX + 1];

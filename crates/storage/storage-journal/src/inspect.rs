@@ -100,8 +100,8 @@ pub enum FileRole {
     State,
     /// A pack file, or a dedicated file with its index.
     DataFile,
-    /// An intact file that a newer version of the server has written. It is not corrupt.
-    NewerVersion,
+    /// An intact file that another version of the server has written. It is not corrupt.
+    OtherVersion,
 }
 
 impl FileRole {
@@ -122,7 +122,7 @@ impl FileRole {
                  from a backup onto a healthy disk, or run `robust-server storage repair` to \
                  continue without them."
             }
-            Self::NewerVersion => {
+            Self::OtherVersion => {
                 "The file is not corrupt. Use the server version that wrote the data directory."
             }
         }
@@ -181,10 +181,10 @@ fn manifest_corruption(error: &manifest::OpenError) -> Corruption {
             0,
             "the file is referenced by CURRENT but missing".to_owned(),
         ),
-        manifest::OpenError::TooNew { name, .. }
+        manifest::OpenError::OtherVersion { name, .. }
         | manifest::OpenError::UnknownEdit { name, .. } => {
             let (file, reason) = (name.clone(), error.to_string());
-            return Corruption { file, position: 0, reason, part: FileRole::NewerVersion };
+            return Corruption { file, position: 0, reason, part: FileRole::OtherVersion };
         }
     };
     Corruption { file, position, reason, part: FileRole::Manifest }

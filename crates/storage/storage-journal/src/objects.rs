@@ -95,7 +95,7 @@ pub struct ObjectInfo {
 pub(crate) const SMALL_BLOCKS_SUFFIX: &str = ".4k.pack";
 
 /// Returns the size of the blocks in which a store verifies the object with a name. A range read
-/// downloads whole blocks, so packs have small ones, unless an earlier version has written them.
+/// downloads whole blocks, so packs have small ones.
 pub fn block_bytes(name: &str) -> u64 {
     if name.ends_with(SMALL_BLOCKS_SUFFIX) { 4 << 10 } else { 64 << 10 }
 }

@@ -20,15 +20,15 @@ use crate::wal::segment;
 ///
 /// # Errors
 ///
-/// Returns [`OpenError`] if the directory is in use, cannot be written, or has a file of a newer
+/// Returns [`OpenError`] if the directory is in use, cannot be written, or has a file of another
 /// version.
 pub fn repair(vfs: Arc<dyn Vfs>, options: Options) -> Result<Option<JournalEngine>, OpenError> {
     let found = verify(&vfs)?;
     if found.is_empty() {
         return Ok(None);
     }
-    if let Some(newer) = found.iter().find(|found| found.part == FileRole::NewerVersion) {
-        return Err(OpenError::Repair(RepairError::TooNew(newer.to_string())));
+    if let Some(other) = found.iter().find(|found| found.part == FileRole::OtherVersion) {
+        return Err(OpenError::Repair(RepairError::OtherVersion(other.to_string())));
     }
     if segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
         return Err(OpenError::Repair(RepairError::Replicated));

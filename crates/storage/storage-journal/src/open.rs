@@ -82,7 +82,7 @@ fn describe_state(error: &LoadError) -> String {
         LoadError::Table(state_table::ReadError::Corrupt { .. }) => {
             format!("the checkpoint is corrupt: {error}")
         }
-        LoadError::Table(state_table::ReadError::TooNew { .. }) => error.to_string(),
+        LoadError::Table(state_table::ReadError::OtherVersion { .. }) => error.to_string(),
         LoadError::Row(_) => format!("the checkpoint requires a newer server version: {error}"),
     }
 }
@@ -96,13 +96,13 @@ impl OpenError {
     }
 
     /// Returns `true` if durable data is corrupt, missing or on a bad sector, so that a repair can
-    /// help. A file of a newer version is not corrupt.
+    /// help. A file of another version is not corrupt.
     pub fn is_corruption(&self) -> bool {
         match self {
             Self::Recovery(error) => match error {
                 recovery::OpenError::Corrupt { .. } => true,
                 recovery::OpenError::Header { reason, .. } => {
-                    !matches!(reason, HeaderError::TooNew { .. })
+                    !matches!(reason, HeaderError::OtherVersion { .. })
                 }
                 recovery::OpenError::Replicated | recovery::OpenError::Replay { .. } => false,
                 recovery::OpenError::Io { source, .. } => vfs::is_media_error(source),

@@ -48,7 +48,7 @@ pub enum RepairError {
     Io(#[from] io::Error),
     /// A file is intact, but this version cannot read it.
     #[error("{0}; this is not damage, so use the server version that wrote the data directory")]
-    TooNew(String),
+    OtherVersion(String),
     /// The directory belongs to a replica, whose state must not differ from that of the others.
     #[error(
         "the data directory belongs to a cluster; start the node instead, so that it repairs the \
@@ -66,7 +66,7 @@ impl From<manifest::OpenError> for RepairError {
             | manifest::OpenError::CurrentOld { .. }
             | manifest::OpenError::Corrupt { .. }
             | manifest::OpenError::UnknownEdit { .. }
-            | manifest::OpenError::TooNew { .. }) => Self::TooNew(other.to_string()),
+            | manifest::OpenError::OtherVersion { .. }) => Self::OtherVersion(other.to_string()),
         }
     }
 }
@@ -76,7 +76,7 @@ impl From<state_table::ReadError> for RepairError {
         match error {
             state_table::ReadError::Io { source, .. } => Self::Io(source),
             other @ (state_table::ReadError::Corrupt { .. }
-            | state_table::ReadError::TooNew { .. }) => Self::TooNew(other.to_string()),
+            | state_table::ReadError::OtherVersion { .. }) => Self::OtherVersion(other.to_string()),
         }
     }
 }

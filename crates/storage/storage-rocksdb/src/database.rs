@@ -35,8 +35,8 @@ pub(crate) mod prefix {
     pub(crate) const HEADER: u8 = b'm';
 }
 
-/// The version of the layout.
-pub(crate) const VERSION: u8 = 1;
+/// The version of the layout. Version 1 is that of the development builds before version 0.1.0.
+pub(crate) const VERSION: u8 = 2;
 const BATCHES: &str = "batches";
 /// The size of each memtable in bytes. A column family has at most two.
 const MEMTABLE_BYTES: usize = 16 << 20;
@@ -54,6 +54,12 @@ pub enum OpenError {
     /// A stored value is too short or has an unknown version.
     #[error("a stored value is corrupt or was written by a newer version")]
     Layout,
+    /// The database has this version of the layout, which is not the supported one.
+    #[error(
+        "it was written by another server version (format {0}); start that version, or use a new \
+         data directory"
+    )]
+    OtherVersion(u8),
     /// The writer thread cannot be started.
     #[error("failed to start a storage thread: {0}")]
     Thread(#[source] io::Error),
@@ -128,6 +134,14 @@ pub(crate) struct Database {
 
 impl Database {
     pub(crate) fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
+        // Opening for writes changes the files. It also reports any error that this check ignores.
+        if let Ok(db) = DB::open_for_read_only(&rocksdb::Options::default(), path, false)
+            && let Ok(Some(header)) = db.get([prefix::HEADER])
+            && let Some(&version) = header.first()
+            && version != VERSION
+        {
+            return Err(OpenError::OtherVersion(version));
+        }
         let mut tables = BlockBasedOptions::default();
         tables.set_block_cache(&Cache::new_lru_cache(options.tail_cache_bytes));
         let mut own = rocksdb::Options::default();

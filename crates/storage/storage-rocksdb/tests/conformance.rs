@@ -1,5 +1,6 @@
 //! The conformance suite, recovery without a clean shutdown, and reads that must not block.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -138,4 +139,19 @@ fn trimmed_batch_is_deleted_from_the_database() {
     assert_eq!(count_batches(), 1);
     write(open(&path).as_ref(), Op::Trim { log: LOG, first: 1 });
     assert_eq!(count_batches(), 0);
+}
+
+#[test]
+fn database_of_an_older_format_is_refused_and_left_unchanged() {
+    let scratch = Scratch::new("older-format");
+    let path = scratch.path(0);
+    rocksdb::DB::open_default(&path).expect("created").put(b"m", [1_u8]).expect("written");
+    let files = || {
+        let paths = fs::read_dir(&path).expect("listed").map(|file| file.expect("listed").path());
+        BTreeMap::from_iter(paths.map(|path| (path.clone(), fs::read(path).expect("readable"))))
+    };
+    let before = files();
+    let opened = RocksDbEngine::open(&path, Options::default());
+    assert!(opened.is_err_and(|error| error.to_string().contains("another server version")));
+    assert!(files() == before, "the directory has changed");
 }

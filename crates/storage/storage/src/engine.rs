@@ -882,7 +882,7 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     }
 
     /// Returns the random id and the first offset of the recent epochs of `log`, oldest first
-    /// (ADR 111). A log of an earlier version, or of an engine without a disk, has none.
+    /// (ADR 111). A log of an engine without a disk has none.
     fn epochs(&self, log: LogId) -> Vec<(u64, Offset)> {
         epochs::decode(&self.get(epochs::TABLE, &log.0.to_be_bytes()).unwrap_or_default())
     }

@@ -218,9 +218,6 @@ impl<P: Location> State<P> {
             Mutation::Settle { queue, queue_offsets } => self.apply_settle(*queue, queue_offsets),
             Mutation::UpdateRefs { queue, states } => self.apply_update_refs(*queue, states),
             Mutation::Row { table, key, value } => self.apply_row(table, key, value.as_ref()),
-            Mutation::Producer { log, id, window } => {
-                self.with_producer(*log, *id, |known| known.clone_from(window));
-            }
             Mutation::RemoveProducers { log, ids } => self.remove_producers(*log, ids),
         }
     }
@@ -274,7 +271,7 @@ impl<P: Location> State<P> {
         if let Some(producer) = &meta.producer {
             self.with_producer(meta.log, producer.id, |window| {
                 window.push(producer, meta.base, meta.last);
-                window.written_ms = Some(meta.appended_ms);
+                window.written_ms = meta.appended_ms;
             });
             self.apply_transaction(meta, producer);
         }

@@ -57,14 +57,14 @@ pub struct ProducerStatus {
     pub last_sequence: Option<i32>,
     /// The first offset of its open transaction.
     pub transaction_start: Option<u64>,
-    /// The engine clock at its last batch or marker, unless an earlier version has stored that.
-    pub written_ms: Option<i64>,
+    /// The engine clock at its last batch or marker.
+    pub written_ms: i64,
 }
 
 impl ProducerStatus {
-    /// Returns `true` if the producer has no open transaction, and is known to have written nothing
+    /// Returns `true` if the producer has no open transaction, and has written nothing
     /// after `since_ms` on the engine clock.
     pub fn is_idle(&self, since_ms: i64) -> bool {
-        self.transaction_start.is_none() && self.written_ms.is_some_and(|at| at <= since_ms)
+        self.transaction_start.is_none() && self.written_ms <= since_ms
     }
 }

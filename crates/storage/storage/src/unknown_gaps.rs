@@ -4,7 +4,6 @@
 //! An `async` log can lose such records if the machine stops without a clean shutdown, a log in memory in any
 //! crash, and any log if a repair cannot read the WAL after its last record. The end of the last lease that a
 //! start has examined is stored too, because a log without a later write skips the same lease at every start.
-//! The ids are 0 or absent, and the ranges are absent, if an earlier version has written the row.
 //!
 //! ```text
 //! [log: u64 BE] -> [gaps: u64 BE][end of the last skipped lease: u64 BE][last id: u64 BE][repair id: u64 BE]
@@ -35,7 +34,7 @@ pub struct UnknownGaps {
     /// The number of gaps. A restore takes it back.
     pub count: u64,
     /// The random id of the last gap, which a restored log does not repeat (ADR 124). It is `None` without
-    /// gaps, and 0 for a gap that an earlier version has counted.
+    /// gaps.
     pub last_id: Option<u64>,
     /// The id of the last gap for which a repair has not found the end of the log. Unlike a power loss, it
     /// can keep the rows that were written after the lost records. All logs of one repair have one id.
@@ -88,13 +87,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_of_an_earlier_version_is_the_start_of_the_current_one() {
+    fn row_round_trips() {
         let gaps = UnknownGaps { count: 2, last_id: Some(7), repair_id: Some(5) };
         let row = GapRow { gaps, lease_end: 9, skipped: vec![1..3, 4..9] };
         assert_eq!(GapRow::decode(Some(row.encode())), row);
-        let gaps = UnknownGaps { count: 2, last_id: Some(0), repair_id: None };
-        let earlier = GapRow { gaps, lease_end: 9, skipped: Vec::new() };
-        assert_eq!(GapRow::decode(Some(row.encode().slice(..16))), earlier);
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub(crate) fn publish_topology(world: &World) {
     };
     let shards = world.shards().skip(1).map(describe).collect();
     let leader = world.leader(ShardId::META).map(number);
-    world.topology.set(Topology { leader, shards, feature_level: u32::MAX, ..Topology::default() });
+    world.topology.set(Topology { leader, shards, ..Topology::default() });
 }
 
 /// Returns the replica of a shard that has the latest epoch.

@@ -72,6 +72,7 @@ def upload(network, site, records=b"", login=None, **fields):
     """Sends one upload on a new link, and returns the response."""
     position = {"live": 1, "last_ms": 0}
     batch = {"installation": secrets.token_hex(), "after": 0, "position": position, "from_backlog": 0, "report": {}}
+    batch["lineage"] = {"from": position | {"live": 0}, "history": {"first": 0, "end": 1, "epochs": []}, "offsets": []}
     head = json.dumps({"site": site, "upload": batch | fields}).encode()
     frame, link = b"\1" + varint(len(head)) + head + records, RawLink(network.port)
     link.send(f"CONNECT {json.dumps({'name': site, 'headers': True} | (login or {}))}\r\n")

@@ -111,10 +111,7 @@ impl BrokerState {
             self.restore_routes(shared, router);
             self.restore_sessions(cx, router, &mut orphans)
         })?;
-        let is_single = |metadata: &[u8]| {
-            shared.protocols.0.iter().any(|it| it.needs_single_partition(metadata))
-        };
-        orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog, is_single)?);
+        orphans.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
         orphans.extend(checkpoints::remove_volatile(&**engine, &self.catalog));
         let remote_transactions = self.relay_handler().restore_relays(cx, &mut orphans)?;
         for (log, end) in self.queues.restore_former_bindings(&**engine)? {
@@ -294,8 +291,8 @@ impl BrokerState {
         sessions.restore_rows(engine, orphans)?;
         sessions.restore_claims(cx)?;
         let mut rows = Vec::new();
-        let has_delayed = sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows)?;
-        scheduler.restore(cx, timers, has_delayed);
+        sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows)?;
+        scheduler.restore(cx, timers);
         // If a write fails, the delay of these wills starts again after the next crash.
         rows.chunks(SCAN_PAGE_ROWS)
             .for_each(|rows| cx.submit_detached(rows.to_vec(), WriteMode::Async));

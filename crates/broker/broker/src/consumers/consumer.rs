@@ -541,7 +541,7 @@ impl Consumer {
 
     pub(super) fn status(&self, shard: ShardId) -> ConsumerStatus {
         ConsumerStatus {
-            shard: Some(shard),
+            shard,
             consumer: self.name.clone(),
             partitions: self.partitions,
             config: ConsumerConfig::clone(&self.config),

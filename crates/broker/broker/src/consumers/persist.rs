@@ -1,7 +1,5 @@
 //! Writes the state of shared consumers and restores it. Each write covers one partition.
 
-use std::sync::Arc;
-
 use broker_api::{Reply, RequestError};
 use catalog::Catalog;
 use storage::{LogId, Op, SubmitError, WriteMode};
@@ -160,32 +158,23 @@ impl SharedConsumers {
         self.update_partition(log);
     }
 
-    /// Restores the stored consumers. Returns the operations that remove rows without an owner, and
-    /// that update the rows of earlier builds.
+    /// Restores the stored consumers. Returns the operations that remove rows without an owner.
     pub(crate) fn restore(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         catalog: &Catalog,
-        needs_single_partition: impl Fn(&[u8]) -> bool,
     ) -> Result<Vec<Op>, OpenError> {
         let (engine, mut orphans) = (cx.engine(), Vec::new());
         let clock_ms = engine.clock_ms();
         each_row(engine, table::CONSUMERS, |key, row| {
-            let Ok((id, mut consumer)) = rows::read_consumer(&key, row, clock_ms) else {
+            let Ok((id, consumer)) = rows::read_consumer(&key, row, clock_ms) else {
                 return false;
             };
             self.last_id = self.last_id.max(id.0);
             let stream = catalog.stream(&consumer.name.stream);
             match stream.filter(|stream| stream.logs.contains(&consumer.log().0)) {
                 Some(stream) => {
-                    if stream.logs.len() == 1
-                        && !consumer.config.needs_single_partition
-                        && needs_single_partition(&consumer.config.metadata)
-                    {
-                        Arc::make_mut(&mut consumer.config).needs_single_partition = true;
-                        orphans.push(rows::config_op(id, &consumer));
-                    }
                     self.insert(id, Box::new(consumer), StreamRules::of(stream));
                 }
                 None => orphans.push(Op::Remove { table: table::CONSUMERS, key }),

@@ -1,6 +1,6 @@
 //! Names of the storage tables and system streams, and functions that read and write table rows.
 
-use broker_api::{FEATURE_LEVEL_5, RequestError, StreamViolation};
+use broker_api::{RequestError, StreamViolation};
 use bytes::{BufMut, Bytes, BytesMut};
 use catalog::RowChange;
 use security::ChangeError;
@@ -67,7 +67,7 @@ tables! {
     PRESENCE = "presence", None;
     /// Durable timers: key = time, kind, object id.
     DEADLINES = "deadlines", None;
-    /// Wills, and the delayed messages of earlier versions: key = session id.
+    /// Wills: key = the id of the will.
     WILLS = "wills", None;
     /// The configurations of shared consumers: key = log id, name.
     CONSUMERS = "consumers", None;
@@ -267,15 +267,6 @@ pub(crate) fn write_error(error: &SubmitError) -> RequestError {
         SubmitError::Poisoned | SubmitError::NotLeader => RequestError::StorageUnavailable,
         SubmitError::InDoubt => RequestError::UnknownOutcome,
     }
-}
-
-/// Like [`write_error`], for the batch of a producer, whose session can be on an older node.
-pub(crate) fn append_error(error: &SubmitError, node: &broker_api::Node) -> RequestError {
-    let is_new = matches!(error, SubmitError::Condition(FailedCondition::OpenTransaction));
-    if is_new && !node.topology.has_feature_level(FEATURE_LEVEL_5) {
-        return RequestError::InvalidRecord("the producer has an open transaction");
-    }
-    write_error(error)
 }
 
 /// Converts the error of a write to the error of the policy change that it stores.

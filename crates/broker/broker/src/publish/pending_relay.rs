@@ -1,6 +1,6 @@
 //! The events of the relay between shards, and its writes while they wait for their commits (ADR 92).
 
-use broker_api::{Node, Reply, RequestError};
+use broker_api::{Reply, RequestError};
 use storage::{Committed, LogId, SubmitError};
 
 use crate::context::sink::ReplyTo;
@@ -68,7 +68,7 @@ pub(crate) struct HostedAppend {
 
 impl HostedAppend {
     /// Returns the reply to the producer. `log_start` is the first offset of the log.
-    pub(crate) fn reply(&self, log_start: u64, node: &Node) -> Reply {
+    pub(crate) fn reply(&self, log_start: u64) -> Reply {
         match self.result.as_ref().map(|committed| committed.appended.first()) {
             Ok(Some(appended)) => Reply::Appended(broker_api::Appended {
                 base_offset: appended.base,
@@ -77,7 +77,7 @@ impl HostedAppend {
                 append_time_ms: self.append_time_ms,
             }),
             Ok(None) => Reply::Error(RequestError::UnknownOutcome),
-            Err(error) => Reply::Error(crate::context::tables::append_error(error, node)),
+            Err(error) => Reply::Error(crate::context::tables::write_error(error)),
         }
     }
 }

@@ -86,7 +86,7 @@ impl CleanShutdown {
 
     /// Returns the queue offset below which connected clients can still hold the delivered messages.
     pub(super) fn unacked_below(&self, queue: QueueId) -> u64 {
-        // No stored queue has the inverted id, so earlier versions ignore these entries.
+        // No stored queue has the inverted id, so it can be the key of these entries.
         self.0.get(&QueueId(!queue.0)).copied().unwrap_or(0)
     }
 }

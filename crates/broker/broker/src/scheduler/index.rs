@@ -8,16 +8,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use catalog::row::Reader;
 use model::filter::{Filter, WildcardScope};
 use storage::batch::RecordView;
 use storage::{Engine, Op, ReadError};
 
-use super::entry::{DueKey, LogEntry, insert_op, run_end, sort_ops};
-use super::message::DelayedMessage;
-use crate::context::durable_timers::{Deadline, DeadlineKind};
+use super::entry::{DueKey, LogEntry, run_end, sort_ops};
 use crate::context::reserved_logs::{self, DELAYED};
-use crate::context::tables::table;
 
 /// Maximum number of messages that one round publishes.
 const ROUND_MESSAGES: usize = 1_000;
@@ -58,18 +54,11 @@ pub(crate) struct DueIndex {
     runs: usize,
     unsorted_bytes: usize,
     loaded_bytes: usize,
-    /// The key at which the search for the messages of earlier versions continues.
-    legacy_from: Option<Vec<u8>>,
     /// The offsets in lost objects, which the index leaves out until they are back (ADR 113).
     lost: Vec<Range<u64>>,
 }
 
 impl DueIndex {
-    /// Creates an empty index. `has_legacy_rows` says that the table of wills has delayed messages.
-    pub(super) fn new(has_legacy_rows: bool) -> Self {
-        Self { legacy_from: has_legacy_rows.then(Vec::new), ..Self::default() }
-    }
-
     pub(super) fn memory(&self) -> usize {
         self.slots.len() * SLOT_BYTES + self.loaded_bytes
     }
@@ -92,16 +81,14 @@ impl DueIndex {
         let lost = engine.lost_offsets().into_iter().filter(|(log, _)| *log == DELAYED);
         let lost: Vec<_> = lost.map(|(_, offsets)| offsets).collect();
         if lost != self.lost {
-            *self = Self { lost, legacy_from: self.legacy_from.take(), ..Self::default() };
+            *self = Self { lost, ..Self::default() };
         }
-        let mut round = Round { due: Vec::new(), ops: self.move_legacy_rows(engine, buffer_bytes) };
-        if round.ops.is_empty() {
-            let clock_ms = engine.clock_ms();
-            self.scan(engine, buffer_bytes)?;
-            round.due = self.take_due(engine, clock_ms, buffer_bytes)?;
-            if self.unsorted_bytes >= buffer_bytes {
-                round.ops = sort_ops(read_entries(engine, self.take_unsorted(buffer_bytes))?);
-            }
+        let clock_ms = engine.clock_ms();
+        self.scan(engine, buffer_bytes)?;
+        let mut round =
+            Round { due: self.take_due(engine, clock_ms, buffer_bytes)?, ops: Vec::new() };
+        if self.unsorted_bytes >= buffer_bytes {
+            round.ops = sort_ops(read_entries(engine, self.take_unsorted(buffer_bytes))?);
         }
         Ok(round)
     }
@@ -235,34 +222,6 @@ impl DueIndex {
         }
         self.unsorted_bytes -= total;
         offsets
-    }
-
-    /// Returns a write that moves delayed messages from the table of wills, where earlier versions
-    /// have stored them, to the log. It is empty if none is left.
-    fn move_legacy_rows(&mut self, engine: &dyn Engine, bytes_max: usize) -> Vec<Op> {
-        let (mut ops, mut total) = (Vec::new(), 0);
-        while total < bytes_max
-            && let Some(from) = self.legacy_from.take()
-            && let Some((key, value)) = engine.scan(table::WILLS, &from, 1).pop()
-        {
-            self.legacy_from = Some([&key[..], &[0]].concat());
-            if let Ok(mut row) = Reader::new(value.clone())
-                && let Some(message) = DelayedMessage::read_fields(&mut row)
-                && !message.is_will
-                && let Ok(object) = key[..].try_into().map(u64::from_be_bytes)
-            {
-                if ops.is_empty() {
-                    ops.extend(reserved_logs::create_op(engine, DELAYED));
-                }
-                total += value.len() + 3 * size_of::<Op>();
-                ops.push(insert_op(message.at_ms, value));
-                ops.push(Op::Remove { table: table::WILLS, key });
-                ops.push(
-                    Deadline { at_ms: message.at_ms, kind: DeadlineKind::Will, object }.remove(),
-                );
-            }
-        }
-        ops
     }
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! [due time: number, ms of the engine's clock][flags: retain, not a will]
 //! [exchange][subject][timestamp: number, Unix ms][encoded record][principal]
-//! then, in the scheduler's log, unless an earlier version has stored the message:
+//! then, in the scheduler's log:
 //! [partition: optional number][hash of the publisher: optional number]
 //! then, if the message expires: [due time: number, Unix ms]
 //! ```
@@ -65,9 +65,6 @@ impl DelayedMessage {
     pub(crate) fn decode(value: Bytes) -> Option<(Self, Option<u64>)> {
         let mut row = Reader::new(value).ok()?;
         let mut message = Self::read_fields(&mut row)?;
-        if row.is_done() {
-            return Some((message, None));
-        }
         let partition = row.optional_number().ok()?;
         message.publish.delayed_partition = partition.map(u32::try_from).transpose().ok()?;
         let publisher = row.optional_number().ok()?;

@@ -119,37 +119,32 @@ impl Sessions {
     }
 
     /// Restores all wills. The timers are checked, because a timer row can be removed while its
-    /// will is still waiting for capacity. `ops` receives the rows that have changed. Returns `true`
-    /// if the table also has delayed messages of an earlier version.
+    /// will is still waiting for capacity. `ops` receives the rows that have changed.
     pub(crate) fn restore_wills(
         &mut self,
         cx: &impl Context,
         deadlines: &mut DurableTimers,
         authorizer: &Authorizer,
         ops: &mut Vec<Op>,
-    ) -> Result<bool, OpenError> {
-        let (engine, mut has_delayed) = (cx.engine(), false);
+    ) -> Result<(), OpenError> {
+        let engine = cx.engine();
         each_row(engine, table::WILLS, |key, value| {
             let Ok(id) = key[..].try_into().map(SessionId::from_be_bytes) else { return false };
             self.reserve_id(id);
-            match WillRow::read(id, value) {
-                None => return false,
-                Some(WillRow::DelayedMessage) => has_delayed = true,
-                Some(WillRow::Will { mut will, session, name }) => {
-                    let name = name.filter(|_| will.delay_ms().is_some());
-                    let Some(owner) = self.owner_of_will(id, session, name) else {
-                        if will.delay_ms().is_some() {
-                            will.schedule(engine.clock_ms(), cx.now().unix_ms, 0, 0);
-                        }
-                        self.wills.push(due_will(will, None));
-                        return true;
-                    };
-                    ops.extend(self.restore_will(cx, deadlines, authorizer, owner, will));
+            let Some(WillRow { mut will, session, name }) = WillRow::read(id, value) else {
+                return false;
+            };
+            let name = will.delay_ms().is_some().then_some(name);
+            let Some(owner) = self.owner_of_will(id, session, name) else {
+                if will.delay_ms().is_some() {
+                    will.schedule(engine.clock_ms(), cx.now().unix_ms, 0, 0);
                 }
-            }
+                self.wills.push(due_will(will, None));
+                return true;
+            };
+            ops.extend(self.restore_will(cx, deadlines, authorizer, owner, will));
             true
-        })?;
-        Ok(has_delayed)
+        })
     }
 
     /// Returns the session that keeps a restored will, or `None` if the will is due at once.

@@ -21,8 +21,7 @@ use crate::context::tables::{TableScanner, table};
 
 /// The number of rows that are read at a time when a log is deleted.
 const PAGE_ROWS: usize = 64;
-/// The value in the row of a checkpoint that is on disk. It is neither JSON nor Protobuf, so an earlier
-/// version fails to decode it during a rolling upgrade, and does not take it for an empty message.
+/// The value in the row of a checkpoint that is on disk. It is neither JSON nor Protobuf.
 const ON_DISK: &[u8] = &[0xff];
 
 /// The checkpoints that are being written.

@@ -53,11 +53,6 @@ impl PartitionReader {
         self.remote.as_deref().filter(|_| HAS_SHARDS)
     }
 
-    /// Returns `true` if another shard stores the partition.
-    pub fn is_remote(&self) -> bool {
-        self.remote().is_some()
-    }
-
     pub(super) fn engine(&self) -> &dyn Engine {
         &*self.engine
     }

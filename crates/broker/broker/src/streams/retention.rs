@@ -37,13 +37,11 @@ pub(crate) struct AgeRetention {
 
 impl AgeRetention {
     /// Applies the age limit to the next logs. Returns those of their streams that also have timers
-    /// of their own. Producers expire only with `has_level_6`, because an older replica cannot apply
-    /// that write.
+    /// of their own.
     pub(crate) fn expire(
         &mut self,
         cx: &impl EventContext<StreamEvent>,
         catalog: &Catalog,
-        has_level_6: bool,
     ) -> Vec<Bytes> {
         let (mut timed, mut unmeasured) = (Vec::new(), Vec::new());
         let engine = cx.engine();
@@ -61,7 +59,7 @@ impl AgeRetention {
             self.last_stream = Some(stream.name.clone());
             looked_at += 1;
             let Retention { max_bytes, max_per_subject, .. } = stream.retention;
-            let rules = stream.retention.rules.as_ref().filter(|_| has_level_6);
+            let rules = stream.retention.rules.as_ref();
             let idle_ms = rules.and_then(|rules| rules.producer_expiration_ms);
             if age.or(max_bytes).or(idle_ms).is_none() && max_per_subject.is_none() {
                 continue;

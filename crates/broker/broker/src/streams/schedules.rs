@@ -3,8 +3,7 @@
 //! A schedule is in effect while its record is the last one of its subject. The index is not told of
 //! removals, so each run checks that first, and its write checks it again.
 //!
-//! A schedule is stored with its author, whose denies apply to each run (ADR 110). Only the
-//! schedules of earlier versions have none.
+//! A schedule is stored with its author, whose denies apply to each run (ADR 110).
 
 use std::collections::BTreeSet;
 

@@ -91,7 +91,7 @@ impl Scan<'_> {
 
 impl PartitionReader {
     /// Executes one step of a search, on the shard that stores the partition. It finds only
-    /// committed records. A reader of another shard needs feature level 6.
+    /// committed records.
     ///
     /// # Errors
     ///

@@ -186,8 +186,10 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
             to(Address::Subject(Exchange::named("mqtt"), subject("$SYS/x")))
         }),
         (&["publish queue qu.a"], || to(Address::Queue(bytes("qu.a")))),
-        (&["publish space sp.a"], || to(Address::Subject(exchange("sp.a"), subject("s/x")))),
-        (&["publish space sp.a"], || to(Address::Subject(exchange("sp.a"), subject("_INBOX/x")))),
+        (&["publish exchange sp.a"], || to(Address::Subject(exchange("sp.a"), subject("s/x")))),
+        (&["publish exchange sp.a"], || {
+            to(Address::Subject(exchange("sp.a"), subject("_INBOX/x")))
+        }),
         (&["consume subject s/x"], || {
             Request::Session(SessionRequest::Subscribe(subscription(1, "s/x", false)))
         }),
@@ -276,19 +278,19 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
                 if_empty,
             }))
         }),
-        (&["create space sp.c"], || {
+        (&["create exchange sp.c"], || {
             Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange_declaration("sp.c"))))
         }),
-        (&["describe space sp.a"], || {
+        (&["describe exchange sp.a"], || {
             Request::Queue(QueueRequest::DescribeExchange(bytes("sp.a")))
         }),
-        (&["delete space sp.a"], || {
+        (&["delete exchange sp.a"], || {
             Request::Queue(QueueRequest::Delete(Delete::Exchange {
                 name: bytes("sp.a"),
                 if_unused: false,
             }))
         }),
-        (&["publish queue qu.a", "consume space sp.a"], || {
+        (&["publish queue qu.a", "consume exchange sp.a"], || {
             Request::Queue(QueueRequest::Bind(binding(
                 exchange("sp.a"),
                 BindTarget::Queue(bytes("qu.a")),
@@ -300,13 +302,13 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
                 BindTarget::Queue(bytes("qu.a")),
             )))
         }),
-        (&["publish space sp.b", "consume space sp.a"], || {
+        (&["publish exchange sp.b", "consume exchange sp.a"], || {
             Request::Queue(QueueRequest::Bind(binding(
                 exchange("sp.a"),
                 BindTarget::Exchange(bytes("sp.b")),
             )))
         }),
-        (&["publish queue qu.a", "consume space sp.a"], || {
+        (&["publish queue qu.a", "consume exchange sp.a"], || {
             Request::Queue(QueueRequest::Unbind(binding(
                 exchange("sp.a"),
                 BindTarget::Queue(bytes("qu.a")),

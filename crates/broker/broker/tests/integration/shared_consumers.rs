@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    AckOutcome, AckPolicy, Acknowledgement, AddPartitions, ConnId, ConsumedRecord, ConsumerConfig,
-    ConsumerError, ConsumerName, ConsumerOperation, ConsumerOutput, ConsumerRequest, ConsumerStart,
+    AckOutcome, AckPolicy, Acknowledgement, ConnId, ConsumedRecord, ConsumerConfig, ConsumerError,
+    ConsumerName, ConsumerOperation, ConsumerOutput, ConsumerRequest, ConsumerStart,
     ConsumerStatus, Consumption, DeliveryMode, FixedSetting, Inbox, PullConfig, PullEnd,
     PullRequest, PullSelection, PurgeSelector, PurgeStream, PutMode, Reply, Request, RequestError,
     Retention, StreamDeclaration, StreamOptions, StreamRef, StreamRequest, WriteRequest,
@@ -605,38 +605,5 @@ fn shared_consumer_keeps_its_rate_and_the_original_intervals() {
             jobs.advance(20);
             assert_eq!(jobs.offsets(), [offset]);
         }
-    }
-}
-
-#[test]
-fn consumer_of_an_earlier_build_learns_at_the_start_that_it_needs_a_single_partition() {
-    let mut jobs = Jobs::new();
-    let topic = StreamDeclaration {
-        name: "topic".into(),
-        filters: vec![filter("topic")],
-        partitions: 1,
-        retention: Retention::default(),
-        durability: broker_api::Durability::Durable,
-        options: StreamOptions::default(),
-        dry_run: false,
-    };
-    jobs.broker.request(conn(8), StreamRequest::Declare(topic));
-    let put = |metadata: &'static str| {
-        let config = ConsumerConfig { metadata: metadata.into(), ..config() };
-        request_for("topic", metadata, ConsumerOperation::Put(Box::new(config), PutMode::Create))
-    };
-    for metadata in ["single", "other"] {
-        jobs.broker.request(jobs.client, put(metadata));
-    }
-    let mut jobs = jobs.restarted();
-    let add = AddPartitions { stream: StreamRef::Name("topic".into()), total: 2, dry_run: false };
-    let reply = jobs.broker.request(conn(8), StreamRequest::AddPartitions(add));
-    assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
-    let mut jobs = jobs.restarted();
-    for (name, is_needed) in [("single", true), ("other", false)] {
-        let describe = request_for("topic", name, ConsumerOperation::Describe);
-        let reply = jobs.broker.request(jobs.client, describe);
-        let Some(Reply::Consumers(page)) = reply else { panic!("{reply:?}") };
-        assert_eq!(page.consumers[0].config.needs_single_partition, is_needed, "{name}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::hash::BuildHasher;
 
-use broker_api::{ClientReport, ConnectionReport, FEATURE_LEVEL_6, Outbox, SessionRequest};
+use broker_api::{ClientReport, ConnectionReport, Outbox, SessionRequest};
 
 use crate::broker_access::BrokerApi;
 use crate::connection::Phase;
@@ -15,9 +15,6 @@ impl<R: BrokerApi> Worker<R> {
         let node = self.table.shared.settings.node.get();
         let conn = self.id(slot);
         let Some(connection) = self.table.slab.get(slot) else { return };
-        if !node.topology.has_feature_level(FEATURE_LEVEL_6) {
-            return;
-        }
         let Some(client) = connection.session.as_ref().and_then(|session| session.client()) else {
             return;
         };
@@ -54,9 +51,7 @@ impl<R: BrokerApi> Worker<R> {
     /// another connection take the session over.
     pub(super) fn report_close(&mut self, slot: u32, reason: &CloseReason, out: &mut Outbox) {
         let phase = self.table.slab.get(slot).map(|connection| connection.phase);
-        let is_reported = matches!(phase, Some(Phase::Reported | Phase::ReportRequested));
-        let node = self.table.shared.settings.node.get();
-        if is_reported && node.topology.has_feature_level(FEATURE_LEVEL_6) {
+        if matches!(phase, Some(Phase::Reported | Phase::ReportRequested)) {
             out.send_oneway(SessionRequest::Report(ClientReport::Closing(reason.for_event())));
             self.dispatch_requests(slot, out);
         }

@@ -127,7 +127,6 @@ pub(super) struct ResumableConnection {
     pub(super) tags: Tags,
     /// A mechanism with several steps has state on the leader.
     is_challenged: bool,
-    has_logged_in: bool,
     /// The router has sent [`ShardRequest::PublishDirectly`].
     publishes_directly: bool,
     login: Option<EncodedRequest>,
@@ -163,7 +162,6 @@ impl ResumableConnection {
             has_reported: false,
             tags: Tags::default(),
             is_challenged: false,
-            has_logged_in: false,
             publishes_directly: false,
             login: None,
             tenant: None,
@@ -397,7 +395,6 @@ impl ResumableConnection {
 
     fn on_login(&mut self, client: Bytes, reply: &Reply) {
         self.is_challenged = matches!(reply, Reply::Challenge(_));
-        self.has_logged_in |= matches!(reply, Reply::Authenticated(_));
         if let Reply::Authenticated(authenticated) = reply
             && let Some(login) = &authenticated.login
         {
@@ -464,8 +461,6 @@ impl ResumableConnection {
             "its handshake was not complete"
         } else if self.client.routing.needs_handover && !is_planned && !self.has_other_home {
             "its protocol continues only after a planned handover"
-        } else if self.has_logged_in && self.client.requires_login && self.login.is_none() {
-            "a leader of an older version has verified its login"
         } else if self.sent.iter().any(|sent| matches!(sent.recovery, Recovery::Close)) {
             "a message in flight could be neither acknowledged nor repeated"
         } else if matches!(self.attachment, Attachment::Unclaimed) {

@@ -98,22 +98,3 @@ fn stream_row_round_trips_all_settings() {
         }
     }
 }
-
-#[test]
-fn stream_row_decodes_without_extended_retention() {
-    let row = Writer::default()
-        .bytes(b"s")
-        .bytes(&[7; 16])
-        .flags(&[false])
-        .optional_number(Some(1))
-        .optional_number(Some(2))
-        .optional_number(None)
-        .optional_number(None)
-        .number(2)
-        .number(3)
-        .number(4)
-        .bytes(&Filter::mqtt(&Bytes::from_static(b"s/#")).expect("valid filter").to_bytes())
-        .finish();
-    let retention = Retention { max_age_ms: Some(1), max_bytes: Some(2), ..Retention::default() };
-    assert_eq!(read(row), Ok(stream(retention)));
-}

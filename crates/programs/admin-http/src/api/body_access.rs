@@ -54,7 +54,7 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
             can_change
         }
         // The owner of a mailbox or an agent, and a sender to a public mailbox, need no grant.
-        ["agent-pipelines" | "agent-runs" | "agent-tasks" | "agent-tools" | "agents", ..]
+        ["agent-runs" | "agent-tasks" | "agent-tools" | "agents", ..]
         | ["a2a" | "agent-workflows" | "mailboxes" | "mcp", ..] => true,
         _ => return Ok(BodyLimit::Small),
     };

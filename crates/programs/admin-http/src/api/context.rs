@@ -333,16 +333,6 @@ impl ApiContext {
         self.status.services.get().ok_or_else(HttpError::not_ready)
     }
 
-    /// Fails unless all nodes have the feature level that a change needs (ADR 121).
-    pub(super) fn require_feature_level(&self, level: u32, change: &str) -> Result<(), HttpError> {
-        if self.services()?.config.node().topology.has_feature_level(level) {
-            return Ok(());
-        }
-        let text = format!("{change} needs feature level {level} on all nodes");
-        let hint = "complete the upgrade of the cluster, and remove cluster.max_feature_level";
-        Err(HttpError::new(Code::Unavailable, text).hint(hint))
-    }
-
     /// Returns the way to the leaders of the shards, if this is a cluster node.
     #[cfg(feature = "standard")]
     pub(super) fn cluster(&self) -> Option<&crate::ClusterFront> {

@@ -28,7 +28,6 @@ const IDENTITY: HeaderName = HeaderName::from_static("robust-identity");
 /// The first path segments of the resources that can be at a tenant's home.
 const RESOURCES: &[&str] = &[
     "a2a",
-    "agent-pipelines",
     "agent-runs",
     "agent-search",
     "agent-tasks",

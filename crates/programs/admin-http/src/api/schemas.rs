@@ -26,8 +26,6 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 const ATTEMPTS_MAX: u64 = 50;
 /// The time for which a page of records waits for the sandbox, before it is sent undecoded.
 const DECODE_WAIT: Duration = Duration::from_secs(1);
-/// The error code with which a request without a sandbox slot asks to be executed again with one.
-const NEEDS_SANDBOX: u32 = 0;
 /// Limits the threads for requests without a schema. The sandbox limits the others.
 static WORKERS: Semaphore = Semaphore::const_new(2);
 
@@ -167,13 +165,12 @@ pub(super) struct RegistryCall {
 /// Executes a request on a thread that can block, stores its change, and returns the response body.
 pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, ApiError> {
     let internal = || convert(HttpError::unexpected_reply());
-    let (mut needs_sandbox, mut slot, mut analyzer) = (call.method == Method::POST, None, None);
+    let slot = if call.method == Method::POST { Some(sandbox::slot(cx).await) } else { None };
+    let analyzer = slot
+        .as_ref()
+        .map(|slot| Arc::new(SandboxAnalyzer { runner: slot.runner(), last: Mutex::default() }));
     let limits = cx.services().map_err(convert)?.config.node().limits;
     for attempt in 0..ATTEMPTS_MAX {
-        if needs_sandbox && slot.is_none() {
-            let runner = slot.insert(sandbox::slot(cx).await).runner();
-            analyzer = Some(Arc::new(SandboxAnalyzer { runner, last: Mutex::default() }));
-        }
         let permit = if slot.is_none() { WORKERS.acquire().await.ok() } else { None };
         let analyzer = analyzer.clone();
         let (registry, permissions) = open(cx).ok_or_else(internal)?;
@@ -188,23 +185,11 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
                 limits: &limits,
             };
             let access = |action, subject: &str| allows(&permissions, action, subject);
-            let missing = || ApiError { code: NEEDS_SANDBOX, message: String::new() };
-            let analyze = |job| analyzer.as_ref().ok_or_else(missing)?.analyze(job);
+            let analyze = |job| analyzer.as_ref().ok_or_else(internal)?.analyze(job);
             schema_registry::execute(&registry.snapshot(), request, &access, &analyze)
         });
         let outcome = outcome.await.map_err(|_| internal())?;
-        if outcome.as_ref().is_err_and(|error| error.code == NEEDS_SANDBOX) {
-            needs_sandbox = true;
-            continue;
-        }
         let outcome = outcome.inspect_err(|error| audit_denial(cx, error))?;
-        if outcome.needs_feature_level_5 {
-            cx.require_feature_level(
-                broker_api::FEATURE_LEVEL_5,
-                "a context or the setting normalize",
-            )
-            .map_err(convert)?;
-        }
         let Some(write) = outcome.write else { return Ok(outcome.body) };
         let stored = cx.request_with(write, |reply| match WriteResult::of(&reply) {
             Some(WriteResult::Stored) => Ok(()),

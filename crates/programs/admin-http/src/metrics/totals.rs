@@ -166,7 +166,7 @@ pub(crate) async fn current(status: &ServerStatus, services: &Services) -> Total
     nodes.insert(services.config.node().name.clone(), Ok(measure_load(status, services)));
     let load = status.nodes.sum(asked, &nodes);
     // Only the nodes know the counters of the kernels that closed before this one was opened. The sums
-    // of the shards still apply to the gauges, and while nodes of earlier versions report no counters.
+    // of the shards still apply to the gauges, and while a node has not reported its counters.
     let mut tenants = last(status, services);
     let of_shards = tenants.stats.entries();
     tenants.stats = BrokerStats::from_fn(|entry| {

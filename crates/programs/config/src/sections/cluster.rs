@@ -17,8 +17,6 @@ const SECRET_BYTES_MIN: usize = 32;
 const ZONE_BYTES_MAX: usize = 255;
 /// Maximum number of data shards, as in the crate `cluster`.
 const DATA_SHARDS_MAX: u64 = 64;
-/// The lowest feature level, as in the crate `cluster`.
-const FEATURE_LEVEL_MIN: u32 = 3;
 
 section! {
     /// `[cluster]`.
@@ -71,9 +69,6 @@ section! {
         /// broker, instead of through the leader of their tenant's home. It needs data shards, and
         /// applies to the publishers and subscribers on this node.
         pub direct_routes: bool = true,
-        /// Highest feature level that this node announces and uses. During an upgrade, it keeps the
-        /// features of the new release off. 0 selects the highest level of the release.
-        pub max_feature_level: u32 = 0,
     }
 }
 
@@ -146,7 +141,6 @@ impl LoadedConfig {
             ),
             ("cluster.data_shards", cluster.data_shards != default.data_shards),
             ("cluster.direct_routes", cluster.direct_routes != default.direct_routes),
-            ("cluster.max_feature_level", cluster.max_feature_level != 0),
         ];
         let message = "has no effect on a single node; set cluster.listen, or remove it";
         let first = changed.into_iter().find(|(_, is_changed)| *is_changed);
@@ -197,10 +191,6 @@ impl LoadedConfig {
         }
         if cluster.has_storage() && self.config.storage.engine != EngineKind::Journal {
             return Err(self.invalid("storage.engine", "a cluster needs the engine \"journal\""));
-        }
-        if (1..FEATURE_LEVEL_MIN).contains(&cluster.max_feature_level) {
-            let message = format!("expected 0, or a level of at least {FEATURE_LEVEL_MIN}");
-            return Err(self.invalid("cluster.max_feature_level", &message));
         }
         let heartbeat = cluster.heartbeat_interval.0;
         self.within(&[

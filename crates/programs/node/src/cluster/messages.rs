@@ -113,7 +113,7 @@ pub enum AdminRequest {
     TierFault,
     /// Describes these connections as one shard knows them.
     Connections(Vec<ConnectionKey>),
-    /// Describes the connections that have these ids on one shard. It needs feature level 6.
+    /// Describes the connections that have these ids on one shard.
     ConnectionsById(Vec<String>),
     /// Sends announcements.
     Watch,
@@ -133,8 +133,6 @@ pub struct Announcement {
     pub leader_epoch: i32,
     /// Whether the kernel rejects publishes, because its disk or its memory is full.
     pub is_blocked: bool,
-    /// See [`broker_api::Topology::feature_level`]. Leaders from before level 5 send none.
-    pub feature_level: u32,
     /// The digest of the leader's `amqp.load_definitions`, or empty if it has none.
     pub definitions: Vec<u8>,
     /// Whether the leader is still importing these definitions.

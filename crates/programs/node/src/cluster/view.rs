@@ -104,20 +104,9 @@ pub fn topology(
         commit_index: view.commit_index,
         preferred: announcement.preferred.clone(),
         leader_epoch: leader_epoch.max(before.map_or(0, |before| before.leader_epoch)),
-        feature_level: announcement.feature_level,
         shards: shard_nodes(view, before),
         nodes: view.nodes.iter().map(node).collect(),
     }
-}
-
-/// Returns the feature level that all nodes support, from the view of the leader. A member that is
-/// offline has at least the `stored` level, so its failure turns no feature off.
-pub fn feature_level(view: &ClusterView, stored: u32) -> u32 {
-    let level = |node: &NodeView| match node.is_online {
-        true => Some(node.level),
-        false => (node.replica != ReplicaRole::None).then(|| node.level.max(stored)),
-    };
-    view.nodes.iter().filter_map(level).min().unwrap_or(stored)
 }
 
 fn endpoint((name, address): &(String, String)) -> Option<NodeEndpoint> {
@@ -150,7 +139,6 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
                 .map(|(name, _)| (*name).to_owned())
                 .collect(),
             version: node.version.clone(),
-            feature_level: node.level,
             replica: match node.replica {
                 ReplicaRole::None => ClusterReplica::None,
                 ReplicaRole::Learner => ClusterReplica::Learner,
@@ -183,7 +171,6 @@ pub fn describe(view: &ClusterView, own: &str, id: Option<String>) -> admin_api:
         term: view.term,
         epoch: view.epoch,
         commit_index: view.commit_index,
-        feature_level: view.level,
         nodes,
         shards: view.shards.iter().map(|shard| describe_shard(view, shard)).collect(),
         critical_zones: cluster::critical_zones(view),

@@ -150,10 +150,10 @@ fn verify(
     out: &mut impl Write,
 ) -> Result<bool, CommandError> {
     let report = data_dir.verify()?;
-    if let Some(newer) =
-        report.corruptions.iter().find(|found| found.part == FileRole::NewerVersion)
+    if let Some(other) =
+        report.corruptions.iter().find(|found| found.part == FileRole::OtherVersion)
     {
-        return Err(CommandError::Failed(format!("{}. {}", newer.reason, newer.part.advice())));
+        return Err(CommandError::Failed(format!("{}. {}", other.reason, other.part.advice())));
     }
     let intact = report.corruptions.is_empty();
     match format.output {

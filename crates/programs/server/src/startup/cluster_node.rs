@@ -238,7 +238,6 @@ fn start_node(
         zone: keys.zone.clone(),
         replace_after: keys.replace_after.0.map(|delay| Duration::from_millis(delay.0)),
         version: VERSION.to_owned(),
-        max_level: Some(keys.max_feature_level).filter(|level| *level > 0),
         timing: timing(config),
         raft_threads: process.pool_threads(),
         replica,

@@ -36,8 +36,6 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(50);
 /// The name under which the last announced leader epoch is stored.
 const LEADER_EPOCH: &str = "leader-epoch";
-/// The name under which the feature level of the cluster is stored.
-const FEATURE_LEVEL: &str = "feature-level";
 
 /// The runtime is dropped first, because its tasks use the kernel.
 struct OpenKernel {
@@ -232,8 +230,7 @@ impl<'a> Leader<'a> {
         let (view, before) = (view.borrow().clone(), node.topology.get());
         if !view.shards.is_empty() {
             let preferred = view::preferred(&view, self.front.node.name());
-            let feature_level = before.as_ref().map_or(0, |before| before.feature_level);
-            let first = Announcement { preferred, feature_level, ..Announcement::default() };
+            let first = Announcement { preferred, ..Announcement::default() };
             node.topology.set(view::topology(&view, &first, before.as_deref()));
         }
     }
@@ -432,19 +429,8 @@ async fn announce(
 ) {
     let cluster_id = front.services.config.node().cluster_id.clone();
     let mut next = Announcement { cluster_id, definitions: import.digest, ..<_>::default() };
-    let (mut is_first, reader) = (true, engine.clone());
-    let stored = tokio::task::spawn_blocking(move || broker::server_value(&*reader, FEATURE_LEVEL));
-    let stored = stored.await.ok().flatten().and_then(|bytes| bytes[..].try_into().ok());
-    next.feature_level = stored.map_or(0, u32::from_be_bytes);
+    let mut is_first = true;
     loop {
-        let level = view::feature_level(&front.node.view().borrow(), next.feature_level);
-        if std::mem::replace(&mut next.feature_level, level) != level {
-            let (engine, value) = (engine.clone(), level.to_be_bytes().to_vec().into());
-            let store = move || broker::put_server_value(&*engine, FEATURE_LEVEL, value);
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(store).await {
-                tracing::warn!("failed to store the feature level of the cluster: {error}");
-            }
-        }
         let preferred = view::preferred(&front.node.view().borrow(), front.node.name());
         if std::mem::take(&mut is_first) || preferred != next.preferred {
             let engine = engine.clone();

@@ -67,15 +67,6 @@ fn startup_log_has_version_and_data_directory() {
 }
 
 #[test]
-fn stored_change_with_former_key_name_is_applied() {
-    let dir = TempDir::new();
-    dir.write("config-changes.json", r#"{"values": {"limits.headers": "77"}, "history": []}"#);
-    let server = Server::start(&dir);
-    let (_, page) = server.request("GET", "/config?match=limits.max_headers", &Value::Null);
-    assert_eq!(page["items"][0]["value"], "77", "{page}");
-}
-
-#[test]
 fn server_does_not_start_without_its_changed_settings() {
     let dir = TempDir::new();
     dir.write("config-changes.json", "\0\0\0\0");

@@ -280,25 +280,3 @@ fn unknown_profile_error_lists_profiles() {
     let line = load_with("", sources).unwrap_err();
     assert_eq!(line, "profile egde: profile not found; available profiles: edge");
 }
-
-#[test]
-fn renamed_key_error_names_new_key() {
-    check_line("data = \"x\"\n", "robust.toml:1: the key data was renamed to data_dir");
-    check_line(
-        "[node]\nlog = \"warn\"\n",
-        "robust.toml:2: the key node.log was renamed to node.log_level",
-    );
-    check_line("[traces]\n", "robust.toml:1: the section [traces] was renamed to [tracing]");
-    let line = load(concat!("[[stream]]\nheld", "_age = \"1d\"\n")).unwrap_err();
-    assert!(line.ends_with("was renamed to stream.max_pinned_age"), "{line}");
-    let flag = ConfigSources { set: vec!["traces.ratio=1".to_owned()], ..ConfigSources::default() };
-    assert_eq!(
-        load_with("", flag).unwrap_err(),
-        "--set traces.ratio=1: the key traces.ratio was renamed to tracing.sample_ratio"
-    );
-    let environment = vec![("ROBUST_SERVER_DATA".to_owned(), "x".to_owned())];
-    assert_eq!(
-        load_with("", ConfigSources { environment, ..ConfigSources::default() }).unwrap_err(),
-        "environment ROBUST_SERVER_DATA: the variable was renamed to ROBUST_SERVER_DATA_DIR"
-    );
-}

@@ -599,7 +599,7 @@ mod tests {
             declaration,
             created_ms: 0,
             partition: 0,
-            shard: None,
+            shard: broker_api::ShardId::META,
             contents: Default::default(),
         };
         assert_eq!(StreamConfig::of(&details), config);

@@ -113,10 +113,8 @@ impl Group {
     pub(super) fn restore_share(&mut self, row: &[u8]) {
         let (topics, rest) =
             internal::decode::<Vec<Topic>>(Bytes::copy_from_slice(row)).unwrap_or_default();
-        // The rows of earlier versions end after the topics.
         let (initial, _) = internal::decode::<Vec<i32>>(rest).unwrap_or_default();
-        let consumed = topics.into_iter().enumerate().map(|(at, topic)| {
-            let initial_partitions = initial.get(at).copied().unwrap_or(topic.partitions);
+        let consumed = topics.into_iter().zip(initial).map(|(topic, initial_partitions)| {
             (topic.name.clone(), ConsumedTopic { topic, initial_partitions })
         });
         let consumed = consumed.collect();
@@ -162,7 +160,7 @@ impl GroupCoordinator {
     ) -> ShareState {
         let result = if !(1..=NAME_BYTES_MAX).contains(&id.len()) {
             Err(ErrorCode::InvalidGroupId)
-        } else if command.needs_only_settings.0 {
+        } else if command.needs_only_settings {
             Ok(Default::default())
         } else if !command.added.is_empty() && !self.create(id, now) {
             Err(ErrorCode::GroupMaxSizeReached)

@@ -5,7 +5,7 @@ use kafka_codec::Text;
 
 use super::GroupCoordinator;
 use super::heartbeat::Timing;
-use crate::internal::{AddedFlag, ShareState};
+use crate::internal::ShareState;
 use crate::settings::keys::{GROUP_PROTOCOLS, items, reset_duration_ms};
 
 /// The timestamps with which ListOffsets asks for the end and the start of a partition.
@@ -44,7 +44,7 @@ impl GroupCoordinator {
             locks_max: number("share.partition.max.record.locks"),
             allows_renewal: self.settings.group_text(group, "share.renew.acknowledge.enable")
                 == "true",
-            reads_uncommitted: AddedFlag(isolation == "read_uncommitted"),
+            reads_uncommitted: isolation == "read_uncommitted",
             start: match reset_duration_ms(&reset) {
                 Some(duration_ms) => now.unix_ms.saturating_sub(duration_ms).max(0),
                 None if reset == "earliest" => EARLIEST,

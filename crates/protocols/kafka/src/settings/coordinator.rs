@@ -7,9 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use broker_api::{
-    ConnId, Coordinator, CurrentNode, Effects, FEATURE_LEVEL_6, Node, Now, Requester, Retention,
-};
+use broker_api::{ConnId, Coordinator, CurrentNode, Effects, Node, Now, Requester, Retention};
 use bytes::Bytes;
 use kafka_codec::ErrorCode;
 use kafka_codec::messages::describe_configs_response::{
@@ -17,11 +15,9 @@ use kafka_codec::messages::describe_configs_response::{
 };
 
 use super::command::{
-    Command, ConfigError, DELETE, PAUSE_MS, SETTINGS_MODULE, Verb, changed_value, encode_reply,
+    Command, ConfigError, PAUSE_MS, SETTINGS_MODULE, Verb, changed_value, encode_reply,
 };
-use super::keys::{
-    CLIENT_KEYS, GROUP_KEYS, GROUP_PROTOCOLS, Key, LEVEL_6_CONFIGS, broker_keys, items,
-};
+use super::keys::{CLIENT_KEYS, GROUP_KEYS, GROUP_PROTOCOLS, Key, broker_keys, items};
 use super::usage::ClientUsage;
 use super::{
     BROKER, CLIENT, GROUP, SOURCE_CLUSTER, SOURCE_DEFAULT, SOURCE_GROUP, Settings, StoredSettings,
@@ -149,13 +145,6 @@ fn changed_values(
             let text = format!("config {name} is unknown or cannot be changed at run time");
             return Err((ErrorCode::InvalidConfig, text));
         };
-        if LEVEL_6_CONFIGS.contains(&key.broker)
-            && change.config_operation != DELETE
-            && !stored.node.get().topology.has_feature_level(FEATURE_LEVEL_6)
-        {
-            let text = format!("config {name} needs feature level 6; finish the upgrade first");
-            return Err((ErrorCode::InvalidConfig, text));
-        }
         let current = values.get(&name).map_or(key.default, String::as_str);
         match changed_value(key, current, change)? {
             Some(value) => values.insert(name, value),

@@ -33,8 +33,6 @@ pub(crate) struct Key {
     pub(crate) documentation: &'static str,
 }
 
-/// The broker configs that the nodes below feature level 6 would ignore.
-pub(crate) const LEVEL_6_CONFIGS: [&str; 2] = [GROUP_PROTOCOLS, PRODUCER_EXPIRATION];
 pub(crate) const GROUP_PROTOCOLS: &str = "group.coordinator.rebalance.protocols";
 pub(crate) const PRODUCER_EXPIRATION: &str = "producer.id.expiration.ms";
 

@@ -8,7 +8,6 @@ use std::collections::HashSet;
 use admin_api::{RawJson, Tool};
 use rmcp::ErrorData;
 use serde::Serialize;
-use serde_json::json;
 
 use super::builtin;
 use crate::session::Session;
@@ -24,8 +23,9 @@ struct Definition<'a> {
     input_schema: &'a RawJson,
 }
 
-fn define(tool: &Tool, input_schema: &RawJson) -> RawJson {
-    RawJson::of(&Definition { name: &tool.name, description: &tool.description, input_schema })
+fn define(tool: &Tool) -> RawJson {
+    let Tool { name, description, input_schema, .. } = tool;
+    RawJson::of(&Definition { name, description, input_schema })
 }
 
 /// The size and the name of a tool, which determine its place in the list.
@@ -49,7 +49,7 @@ pub(super) fn page(
     // A registration cannot take the place of one of the server's tools.
     let all = agents.tools(caller, "", |name| builtin::find(name).is_none()).map_err(failed)?;
     let mut positions: Vec<Position> = all
-        .map(|tool| (define(&tool, &tool.input_schema).get().len(), tool.name))
+        .map(|tool| (define(&tool).get().len(), tool.name))
         .filter(|position| *position > after)
         .collect();
     positions.sort_unstable();
@@ -64,11 +64,7 @@ pub(super) fn page(
     let mut page = if cursor.is_none() { builtin::definitions() } else { Vec::new() };
     let names: HashSet<&str> = chosen.iter().map(|(_, name)| name.as_str()).collect();
     for tool in agents.tools(caller, "", |name| names.contains(name)).map_err(failed)? {
-        // Earlier versions have stored schemas without this check.
-        page.push(match mq9::agents::check_tool_schema(&tool.input_schema) {
-            Ok(()) => define(&tool, &tool.input_schema),
-            Err(_) => define(&tool, &json!({ "type": "object" }).into()),
-        });
+        page.push(define(&tool));
     }
     Ok((page, last.map(|(size, name)| format!("{size}:{name}"))))
 }

@@ -60,18 +60,15 @@ fn has_records(header: &BatchHeader) -> bool {
     header.count > 0 && (!header.is_control() || header.producer_id >= 0)
 }
 
-/// Returns the record or marker at `offset`, with the header of its batch.
-pub(super) fn record_at(
-    mut bytes: Bytes,
-    offset: u64,
-) -> Result<Option<(BatchHeader, RecordView)>, BatchError> {
+/// Returns the record or marker at `offset`.
+pub(super) fn record_at(mut bytes: Bytes, offset: u64) -> Result<Option<RecordView>, BatchError> {
     while let Some((header, batch)) = next_batch(&mut bytes)? {
         if has_records(&header) && (header.base..=header.last()).contains(&offset) {
             let found = batch::tails_within(&batch, DECODE_LIMITS)?
                 .into_iter()
                 .find(|(at, ..)| *at == offset);
             let Some((_, timestamp_ms, tail)) = found else { break };
-            return Ok(Some((header, batch::record(offset, timestamp_ms, tail)?)));
+            return Ok(Some(batch::record(offset, timestamp_ms, tail)?));
         }
     }
     Ok(None)

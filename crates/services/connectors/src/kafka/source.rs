@@ -55,12 +55,10 @@ const OUT_OF_RANGE: i16 = ErrorCode::OffsetOutOfRange.number();
 #[derive(Debug, Serialize, Deserialize)]
 struct SourcePosition {
     topic: String,
-    /// All zeros if the broker has no topic ids. Earlier builds did not store it.
+    /// All zeros if the broker has no topic ids.
     topic_id: Option<[u8; 16]>,
     offsets: Vec<u64>,
-    #[serde(default)]
     last: Vec<Option<(u64, u32)>>,
-    #[serde(default)]
     epochs: Vec<Option<i32>>,
 }
 
@@ -240,7 +238,6 @@ impl Leader<'_> {
         &mut self,
         index: usize,
         cursor: &mut Cursor,
-        is_earlier_build: bool,
     ) -> Result<Comparison, TaskError> {
         let Some(previous) = cursor.offset.checked_sub(1) else { return Ok(Comparison::Same) };
         let offset = cursor.last.map_or(previous, |(offset, _)| offset);
@@ -259,11 +256,9 @@ impl Leader<'_> {
         let found = record_at(result.records.unwrap_or_default().into_bytes(), offset);
         let found = found.map_err(|error| self.invalid_batch(index, offset, error))?;
         // Compaction can have removed the record.
-        let Some((header, record)) = found else { return Ok(Comparison::Unverified) };
+        let Some(record) = found else { return Ok(Comparison::Unverified) };
         let last = (offset, fingerprint(&record));
-        // Earlier builds hashed the producer's timestamp in place of the log append time.
-        let is_comparable = !(is_earlier_build && header.log_append_time());
-        Ok(match cursor.last.replace(last).filter(|_| is_comparable) {
+        Ok(match cursor.last.replace(last) {
             Some(stored) if stored == last => Comparison::Same,
             Some(_) => Comparison::Diverged,
             None => Comparison::Unverified,
@@ -380,11 +375,11 @@ impl<'a> KafkaSource<'a> {
     /// Starts again in each partition that has another history. Returns the partitions whose history
     /// cannot be verified.
     async fn check_history(&mut self) -> Result<Vec<usize>, TaskError> {
-        let (is_earlier_build, mut unverified) = (self.topic_id.is_none(), Vec::new());
+        let mut unverified = Vec::new();
         for at in 0..self.leaders.len() {
             for index in self.leaders[at].partitions.clone() {
                 let (leader, cursor) = (&mut self.leaders[at], &mut self.cursors[index]);
-                match leader.compare(index, cursor, is_earlier_build).await? {
+                match leader.compare(index, cursor).await? {
                     Comparison::Same => {}
                     Comparison::Unverified => unverified.push(index),
                     Comparison::Diverged => {
@@ -563,19 +558,5 @@ fn from_kafka(RecordView { key, value, headers, timestamp_ms, .. }: RecordView) 
         headers: headers.into_iter().map(|(name, value)| Header { name, value }).collect(),
         timestamp_ms: timestamp_ms.max(0),
         ..Record::default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn position_of_earlier_builds_keeps_its_offsets() {
-        let cursors = |text| serde_json::from_str::<SourcePosition>(text).unwrap().cursors();
-        let cursor = Cursor { offset: 5, ..Cursor::default() };
-        assert_eq!(cursors(r#"{"topic":"t","offsets":[5]}"#), [cursor]);
-        let with_last = Cursor { last: Some((4, 9)), ..cursor };
-        assert_eq!(cursors(r#"{"topic":"t","offsets":[5],"last":[[4,9]]}"#), [with_last]);
     }
 }

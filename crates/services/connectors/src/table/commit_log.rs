@@ -169,8 +169,9 @@ mod tests {
 
     use super::*;
 
-    fn position(offset: u64) -> ReadPosition {
-        serde_json::from_value(json!({ "stream_id": vec![0; 16], "offsets": [offset] })).unwrap()
+    /// Returns a different position for each number. The log does not interpret it.
+    fn position(number: u64) -> ReadPosition {
+        serde_json::from_value(json!({ "streams": [], "filter": number.to_string() })).unwrap()
     }
 
     fn file(content: u8) -> Vec<File> {

@@ -163,10 +163,8 @@ pub(super) struct Position {
     #[serde(flatten)]
     pub(super) copied: CopyPosition,
     /// The number of records that were too large, or were removed before they were copied.
-    #[serde(default)]
     pub(super) dropped: u64,
     /// See [`service::task::Missed::possibly_dropped`].
-    #[serde(default)]
     pub(super) possibly_dropped: u64,
     /// The gaps of unknown size. In the buffer of a site, each has its own key, so that a restored site
     /// does not repeat an earlier count.
@@ -176,7 +174,6 @@ pub(super) struct Position {
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     pub(super) drops: DropCounts,
     /// For the buffer of a site, the offset after the last copied record.
-    #[serde(default)]
     record_end: u64,
     /// The end of the origin when the source first saw it.
     pub(super) initial_end: Option<u64>,

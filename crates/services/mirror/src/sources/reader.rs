@@ -67,7 +67,7 @@ pub(super) struct Origin {
     pub(super) start: u64,
     /// The number of partitions of a local stream.
     pub(super) partitions: u32,
-    /// `false` for nats-server and for earlier versions, which do not report epochs.
+    /// `false` for nats-server, which does not report epochs.
     pub(super) has_epochs: bool,
     /// `true` if the filters of the source select every record.
     pub(super) is_selected_whole: bool,

@@ -31,7 +31,6 @@ struct DownloadCheckpoint {
     #[serde(flatten)]
     position: DownloadPosition,
     /// The epochs of each partition.
-    #[serde(default)]
     copied: Vec<(u32, CopyPosition)>,
 }
 
@@ -127,13 +126,11 @@ async fn count_lost(
     // This checkpoint exists once any download has begun in the partition.
     let mut common =
         Stored::<bool>::read(client, stored.slot.partition().clone(), "sync/down".into()).await?;
-    let of_all = Some(common.count_lost_copies(client).await?).filter(|_| common.exists());
+    let lost = common.count_lost_copies(client).await?;
     if !common.exists() {
         common.save(client, true).await?;
+        return Ok(DownloadLosses::default());
     }
-    // An earlier version has counted only under each filter.
-    let own = stored.count_lost_copies(client).await?;
-    let lost = of_all.unwrap_or(own);
     if lost.new_gaps > 0 {
         log_destination_gap(format_args!("the download of {filter}"));
     }

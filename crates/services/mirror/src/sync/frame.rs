@@ -78,13 +78,13 @@ pub(super) enum Operation {
         /// The id of the site's buffer, which changes when the site is installed again.
         installation: String,
         report: Report,
-        /// The history of the buffer. Earlier versions send none.
-        history: Option<History>,
+        /// The history of the buffer.
+        history: History,
         /// The former names of the site, newest first.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         former: Vec<String>,
-        /// The latest of [`Report::unknown_gaps`], under random keys. Earlier versions send none. A site
-        /// sends a status before an upload whose report has further gaps.
+        /// The latest of [`Report::unknown_gaps`], under random keys. A site sends a status before an
+        /// upload whose report has further gaps.
         #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
         gaps: DropCounts,
     },
@@ -114,19 +114,15 @@ impl Operation {
         let is_valid = match self {
             Self::Attach {} => true,
             Self::Status { history, former, gaps, .. } => {
-                history.iter().all(is_short)
-                    && former.len() <= FORMER_MAX
-                    && gaps.0.len() <= GAP_COUNTS_MAX
+                is_short(history) && former.len() <= FORMER_MAX && gaps.0.len() <= GAP_COUNTS_MAX
             }
             Self::Upload(Upload { installation, position, lineage, .. }) => {
                 installation.len() <= 64
                     && position.backlog.len() <= BACKLOG_RANGES_MAX
-                    && lineage.iter().all(|own| {
-                        is_short(&own.history)
-                            && own.offsets.len() <= RUNS_MAX
-                            && own.drops.0.len() <= DROP_COUNTS_MAX
-                            && own.origins.0.len() <= RANGES_MAX
-                    })
+                    && is_short(&lineage.history)
+                    && lineage.offsets.len() <= RUNS_MAX
+                    && lineage.drops.0.len() <= DROP_COUNTS_MAX
+                    && lineage.origins.0.len() <= RANGES_MAX
             }
             Self::Download { copied, former, .. } => {
                 former.len() <= FORMER_MAX
@@ -144,11 +140,9 @@ impl Operation {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct Upload {
     pub(super) installation: String,
-    /// The [`Progress::uploads`] that this batch follows. If the hub has another value, it stores
-    /// nothing. It applies only to a batch without `lineage`.
+    /// The [`Progress::uploads`] that this batch follows, by which the hub recognizes a repeated attempt.
     pub(super) after: u64,
-    /// Earlier versions send none.
-    pub(super) lineage: Option<Lineage>,
+    pub(super) lineage: Lineage,
     /// The position after this batch.
     pub(super) position: Position,
     /// The number of records at the end of the frame that come from the backlog.
@@ -214,7 +208,6 @@ pub(super) struct Progress {
     pub(super) records: u64,
     pub(super) position: Position,
     /// It is set only in the response to a status, and not if an operator has deleted the position.
-    /// Earlier versions send none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) ledger: Option<Ledger>,
     /// If the hub knows no position for a renamed site, the one that the site has reached under its

@@ -70,15 +70,12 @@ struct SiteCheckpoint {
     uploaded: u64,
     dropped: Drops,
     /// The records that a stream of several sites has lost in repairs and recoveries.
-    #[serde(default)]
     possibly_lost: u64,
     /// The losses of each stream that `dropped` and `possibly_lost` include.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     counted_losses: DropCounts,
     /// The gaps of unknown size, and the last values of [`Report::gaps_id`] that they include.
-    #[serde(default)]
     unknown_gaps: u64,
-    #[serde(default)]
     counted_gaps: [u64; 4],
     /// The last counts of a status that they include.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
@@ -547,7 +544,7 @@ impl Hub {
         entries: &mut Vec<Entry>,
         upload: &Upload,
     ) -> Result<Vec<Option<u64>>, CopyError> {
-        let mut sent = upload.lineage.iter().flat_map(|lineage| lineage.offsets.clone()).flatten();
+        let mut sent = upload.lineage.offsets.iter().cloned().flatten();
         let (mut offsets, now_ms) = (Vec::with_capacity(entries.len()), now_ms());
         let (count, mut prefixed) = (entries.len(), Vec::with_capacity(entries.len()));
         for (index, (subject, mut record)) in entries.drain(..).enumerate() {
@@ -661,7 +658,7 @@ impl Tenant {
         installation: &str,
         report: Report,
         gaps: &DropCounts,
-        history: Option<History>,
+        history: History,
         former: &[String],
     ) -> Result<Progress, CopyError> {
         let (mut slot, was_deleted) = self.checkpoint_of(site).await?;
@@ -671,14 +668,10 @@ impl Tenant {
             self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
         }
         let mut stored = slot.value.clone();
-        let own = stored.recent.iter_mut().find(|(id, _)| id == installation);
-        let is_adopted =
-            own.zip(history.as_ref()).is_some_and(|((_, own), history)| own.adopt(history));
         // The gaps are stored, so that they show while the site is offline and raise one alarm.
         let gaps_before = stored.unknown_gaps;
         stored.set_report(report, gaps);
-        if is_adopted
-            || stored.counted_gaps != slot.value.counted_gaps
+        if stored.counted_gaps != slot.value.counted_gaps
             || report.unknown_gaps != slot.value.report.unknown_gaps
             || stored.gap_keys != slot.value.gap_keys
         {
@@ -691,7 +684,6 @@ impl Tenant {
             is_duplicated = is_recent(status.duplicated_at);
         });
         let received = stored.received(installation);
-        let Some(history) = history else { return Ok(received.progress) };
         let progress = received.progress_in(&history, 0);
         let (before, live) = (received.progress.position.live, progress.position.live);
         if live != before && WARNINGS.admit(now_ms()).is_some() {
@@ -922,7 +914,7 @@ mod tests {
     }
 
     #[test]
-    fn hub_counts_a_gap_when_a_site_of_an_earlier_version_is_restored() {
+    fn hub_counts_a_gap_for_a_new_id_without_keys() {
         assert_eq!(counts(&[(3, 1, &[]), (2, 2, &[]), (2, 2, &[]), (3, 3, &[7])]), [3, 4, 4, 5]);
     }
 }

@@ -38,8 +38,8 @@ impl<'a> Location<'a> {
         self.entry.value.was_deleted
     }
 
-    /// Reads the checkpoint, or returns `None` if its stream was deleted. Earlier versions have stored
-    /// no location, and keep the checkpoint in `target`.
+    /// Reads the checkpoint, or returns `None` if its stream was deleted. That of a site without a
+    /// stored location is read from `target`.
     pub(super) async fn find<T: Serialize + DeserializeOwned + Default>(
         &self,
         target: &TargetPartition,

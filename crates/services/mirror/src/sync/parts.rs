@@ -169,15 +169,13 @@ impl PartWriter<'_> {
         let PartCheckpoint { mut spans, skipped } = std::mem::take(&mut stored.value);
         let (count, is_complete) = (part.len(), self.received.completeness());
         spans.retain(|(id, span)| id != installation || !is_complete(span));
-        if let Some(lineage) = lineage {
-            let own = spans.iter().filter(|(id, _)| id == installation);
-            let known: Vec<_> = own.map(|(_, span)| lineage.history.own_part(span)).collect();
-            let is_known = |offset| known.iter().any(|range| range.contains(&offset));
-            part.retain(|(offset, _)| !offset.is_some_and(is_known));
-            let new = lineage.offsets.iter().flat_map(|run| lineage.history.spans(run.clone()));
-            spans.extend(new.map(|span| (installation.clone(), span)));
-            spans.drain(..spans.len().saturating_sub(SPANS_MAX));
-        }
+        let own = spans.iter().filter(|(id, _)| id == installation);
+        let known: Vec<_> = own.map(|(_, span)| lineage.history.own_part(span)).collect();
+        let is_known = |offset| known.iter().any(|range| range.contains(&offset));
+        part.retain(|(offset, _)| !offset.is_some_and(is_known));
+        let new = lineage.offsets.iter().flat_map(|run| lineage.history.spans(run.clone()));
+        spans.extend(new.map(|span| (installation.clone(), span)));
+        spans.drain(..spans.len().saturating_sub(SPANS_MAX));
         // The checkpoint of the site has not counted what the failed attempt has skipped.
         let earlier =
             if skipped.1 == *after { skipped.0.min((count - part.len()) as u64) } else { 0 };

@@ -20,46 +20,17 @@ pub(super) struct Received {
     /// The progress after the last upload.
     #[serde(flatten)]
     pub(super) progress: Progress,
-    /// `None` if the last upload came from an earlier version, or was stored by one.
-    by_epoch: Option<EpochState>,
-    #[serde(default)]
     pub(super) sourced: Ledger,
-}
-
-#[derive(Clone, Debug, Deserialize, Serialize)]
-struct EpochState {
     passed: CopyPosition,
     /// The passed records that are still in a backlog.
     deferred: Vec<Span>,
 }
 
 impl Received {
-    fn state(&self) -> EpochState {
-        self.by_epoch.clone().unwrap_or_else(|| {
-            let Position { live, backlog, .. } = self.progress.position.clone();
-            let deferred =
-                backlog.into_iter().map(|offsets| Span { epoch: None, offsets }).collect();
-            EpochState { passed: CopyPosition::at(live), deferred }
-        })
-    }
-
-    /// Adds the epochs to the state of an earlier version, so that a restore before the next upload is
-    /// recognized. Returns `false` if the state has them already.
-    pub(super) fn adopt(&mut self, history: &History) -> bool {
-        if self.by_epoch.is_some() {
-            return false;
-        }
-        let mut state = self.state();
-        state.passed.advance(history, state.passed.common_end(history), 1);
-        self.by_epoch = Some(state);
-        true
-    }
-
     /// Returns the progress of the buffer with this history, ignoring a backlog below `floor`.
     pub(super) fn progress_in(&self, history: &History, floor: u64) -> Progress {
-        let EpochState { passed, deferred } = self.state();
-        let live = passed.common_end(history);
-        let own = deferred.iter().map(|span| own_part(history, span, floor..live));
+        let live = self.passed.common_end(history);
+        let own = self.deferred.iter().map(|span| own_part(history, span, floor..live));
         let mut backlog: Vec<_> = own.filter(|range| !range.is_empty()).collect();
         backlog.sort_by_key(|range| range.start);
         backlog.dedup_by(|next, last| {
@@ -79,16 +50,14 @@ impl Received {
 
     /// Returns the progress at which the site must continue, if an upload does not follow it.
     pub(super) fn conflict(&self, upload: &Upload) -> Option<Progress> {
-        let Some(Lineage { from, history, .. }) = &upload.lineage else {
-            return (self.progress.uploads != upload.after).then(|| self.progress.clone());
-        };
+        let Lineage { from, history, .. } = &upload.lineage;
         let progress = self.progress_in(history, from.lowest());
         (progress.uploads > 0 && progress.position != *from).then_some(progress)
     }
 
     /// Returns a test for the spans whose records are all received, so that no site sends them again.
     pub(super) fn completeness(&self) -> impl Fn(&Span) -> bool + use<> {
-        let EpochState { passed, deferred } = self.state();
+        let (passed, deferred) = (self.passed.clone(), self.deferred.clone());
         move |Span { epoch, offsets }| {
             let end = epoch.map_or(Some(passed.next), |epoch| passed.end_of(epoch));
             let overlaps = |other: &Span| {
@@ -100,26 +69,23 @@ impl Received {
 
     /// Returns the state after an upload that has stored `records` records.
     pub(super) fn after(&self, upload: &Upload, records: u64) -> Self {
-        let (position, lineage) = (&upload.position, upload.lineage.as_ref());
-        let by_epoch = lineage.map(|Lineage { from, history, .. }| {
-            let EpochState { mut passed, deferred: before } = self.state();
-            passed.advance(history, position.live, 1);
-            // The upload replaces the backlog of its own history, and leaves that of the clones.
-            let mut deferred = Vec::new();
-            for span in before {
-                let own = own_part(history, &span, from.lowest()..from.live);
-                let Span { epoch, offsets } = span;
-                let rest = match own.is_empty() {
-                    true => [offsets, own],
-                    false => [offsets.start..own.start, own.end..offsets.end],
-                };
-                deferred.extend(rest.map(|offsets| Span { epoch, offsets }));
-            }
-            deferred.retain(|span| !span.offsets.is_empty());
-            deferred.extend(position.backlog.iter().flat_map(|range| history.spans(range.clone())));
-            deferred.drain(..deferred.len().saturating_sub(DEFERRED_MAX));
-            EpochState { passed, deferred }
-        });
+        let Lineage { from, history, drops, origins, .. } = &upload.lineage;
+        let (position, mut passed) = (&upload.position, self.passed.clone());
+        passed.advance(history, position.live, 1);
+        // The upload replaces the backlog of its own history, and leaves that of the clones.
+        let mut deferred = Vec::new();
+        for span in self.deferred.iter().cloned() {
+            let own = own_part(history, &span, from.lowest()..from.live);
+            let Span { epoch, offsets } = span;
+            let rest = match own.is_empty() {
+                true => [offsets, own],
+                false => [offsets.start..own.start, own.end..offsets.end],
+            };
+            deferred.extend(rest.map(|offsets| Span { epoch, offsets }));
+        }
+        deferred.retain(|span| !span.offsets.is_empty());
+        deferred.extend(position.backlog.iter().flat_map(|range| history.spans(range.clone())));
+        deferred.drain(..deferred.len().saturating_sub(DEFERRED_MAX));
         let progress = Progress {
             uploads: self.progress.uploads + 1,
             records: self.progress.records + records,
@@ -128,12 +94,10 @@ impl Received {
             inherited: None,
         };
         let mut sourced = self.sourced.clone();
-        if let Some(Lineage { drops, origins, .. }) = lineage {
-            sourced.drops.merge(drops);
-            sourced.drops.shorten();
-            origins.0.iter().for_each(|range| sourced.origins.add(range.clone()));
-        }
-        Self { progress, by_epoch, sourced }
+        sourced.drops.merge(drops);
+        sourced.drops.shorten();
+        origins.0.iter().for_each(|range| sourced.origins.add(range.clone()));
+        Self { progress, sourced, passed, deferred }
     }
 }
 
@@ -157,7 +121,7 @@ mod tests {
         Upload {
             installation: String::new(),
             after: 0,
-            lineage: Some(lineage),
+            lineage,
             position,
             from_backlog: 0,
             dropped: <_>::default(),
@@ -180,14 +144,5 @@ mod tests {
         let hub = hub.after(&upload(&clone, position(4..10), position(50..50)), 46);
         let stale = upload(&original, position(4..30), position(30..30));
         assert_eq!(hub.conflict(&stale).unwrap().position, position(10..30));
-    }
-
-    #[test]
-    fn checkpoint_of_an_earlier_version_keeps_its_backlog() {
-        let json = r#"{"uploads":1,"records":4,"position":
-            {"live":9,"backlog":[{"start":4,"end":9}],"last":3,"last_ms":5}}"#;
-        let hub: Received = serde_json::from_str(json).unwrap();
-        let history = History { end: 30, epochs: vec![(1, 20)], ..History::default() };
-        assert_eq!(hub.progress_in(&history, 0).position, position(4..9));
     }
 }

@@ -25,7 +25,7 @@ use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
 use super::upload::{BUFFER_STREAM, UploadSettings, UploadStatus, Uploader};
 use crate::error::CopyError;
-use crate::requests::{capturing_stream, find_partition, lock, note_previous_filters, stream_id};
+use crate::requests::{capturing_stream, find_partition, lock, stream_id};
 use crate::sources::dropped_by;
 
 /// The name of the stream that stores the downloads that no other stream captures.
@@ -115,7 +115,6 @@ impl Site {
         };
         let uplink = connect()?;
         let prepared = context.block_on(PREPARE_TIMEOUT, async {
-            note_filters(&uplink.client).await?;
             let unfinished = previous_sources(&uplink.client, &settings).await?;
             prepare_streams(&uplink.client, &settings, &unfinished).await
         });
@@ -420,28 +419,6 @@ async fn default_ends(client: &LocalClient) -> Result<Vec<u64>, CopyError> {
         ends.push(found.contents.end);
     }
     Ok(ends)
-}
-
-/// Notes the filters with which the streams of the site have got their records so far, before the
-/// configuration replaces them.
-async fn note_filters(client: &LocalClient) -> Result<(), CopyError> {
-    for name in OWN_STREAMS {
-        let target = PartitionRef { stream: StreamRef::Name(name.into()), partition: 0 };
-        let Some(stream) = find_partition(client, target.stream.clone(), 0).await? else {
-            continue;
-        };
-        let StreamDeclaration { filters, options, .. } = stream.declaration;
-        let previous: Vec<_> = if name == BUFFER_STREAM {
-            let sources = options.sources.into_iter().flat_map(|all| all.sources);
-            sources.map(|source| source.filters).collect()
-        } else {
-            filters.into_iter().map(|filter| vec![filter]).collect()
-        };
-        if let Err(error) = note_previous_filters(client, &target, &previous).await {
-            tracing::warn!("a changed filter of stream {name} can repeat records: {error}");
-        }
-    }
-    Ok(())
 }
 
 /// Returns the sources that the buffer had before the start, if their streams exist and their subjects

@@ -66,26 +66,19 @@ pub(super) struct Totals {
     pub(super) uploaded: u64,
     pub(super) dropped: Drops,
     /// The drops of the buffer's current and former sources.
-    #[serde(default)]
     pub(super) sourced: DropCounts,
     /// The records of unknown subjects that these sources have missed.
-    #[serde(default)]
     possibly_dropped: DropCounts,
     /// Their gaps of unknown size, and the number of those that the hub knows.
-    #[serde(default)]
     unknown_gaps: DropCounts,
-    #[serde(default)]
     pub(super) reported_gaps: u64,
     /// The latest increases of `unknown_gaps`. Each has a random key, which a restored site cannot repeat.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     recent_gaps: DropCounts,
     /// The messages that the buffer has rejected or has not captured, by [`UploadSettings::process`].
-    #[serde(default)]
     unbuffered: DropCounts,
     /// The part of both that the hub has counted.
-    #[serde(default)]
     reported: DropCounts,
-    #[serde(default)]
     baseline: Baseline,
 }
 
@@ -98,10 +91,8 @@ struct Baseline {
     position: Position,
     reported: DropCounts,
     /// The former names, newest first.
-    #[serde(default)]
     former: Vec<String>,
     /// The lowest pending offset when the site got its first name.
-    #[serde(default)]
     start: u64,
 }
 
@@ -482,7 +473,7 @@ impl Uploader {
             caught_up: None,
             reported,
         };
-        // A hub of an earlier version answers with a position that it has not checked.
+        // A hub that knows no position has not compared that of the site with the history.
         let Position { live, mut backlog, .. } = std::mem::take(&mut self.totals.position);
         let mut checked = CopyPosition::at(live);
         checked.rewind(&history, "the upload");
@@ -550,7 +541,7 @@ impl Uploader {
         installation: &str,
         report: Report,
     ) -> Result<(Progress, usize), CopyError> {
-        let history = Some(self.buffer().await?.contents.into());
+        let history = self.buffer().await?.contents.into();
         let (installation, former) = (installation.to_owned(), self.totals.baseline.former.clone());
         let gaps = self.totals.recent_gaps.clone();
         let status = Operation::Status { installation, report, history, former, gaps };
@@ -598,7 +589,7 @@ impl Uploader {
         let upload = Upload {
             installation: session.installation.clone(),
             after: session.uploads,
-            lineage: Some(Lineage { from, history, offsets, drops: drops.clone(), origins }),
+            lineage: Lineage { from, history, offsets, drops: drops.clone(), origins },
             position: position.clone(),
             from_backlog,
             dropped: dropped.clone(),

@@ -75,20 +75,6 @@ impl Environment {
         self.spawn(change).await.ok().flatten().unwrap_or_else(|| Err(closed()))
     }
 
-    /// Returns `true` if every node of the cluster can read the records of feature level 6.
-    pub(super) fn has_level_6(&self) -> bool {
-        self.context.has_feature_level(broker_api::FEATURE_LEVEL_6)
-    }
-
-    /// Fails during a rolling upgrade, if an earlier version could not continue with `feature`.
-    pub(super) fn require_level_6(&self, feature: &str) -> Result<()> {
-        if self.has_level_6() {
-            return Ok(());
-        }
-        let message = format!("{feature} needs feature level 6; upgrade all nodes of the cluster");
-        Err(Error::new(ErrorKind::Unavailable, message))
-    }
-
     /// Fails, and records the denial, unless [`permits`] is true.
     pub(super) fn authorize(
         &self,

@@ -359,16 +359,8 @@ impl Execution {
         let mut next = StoredTask { progress, deadline_ms, ..self.stored.clone() };
         next.progress.task.updated_ms = now_ms().unsigned_abs();
         change(&mut next);
-        if next.progress.task.state.is_finished() {
-            next.message = None;
-        } else if !env.has_level_6() {
-            next.message = next.to_message();
-        }
         env.store.put(&key(next.id()), &next).await?;
 
-        if next.has_input() {
-            next.message = None;
-        }
         next.progress.partials = Partials::default();
         if next.token != self.stored.token || next.deadline_ms != deadline_ms {
             let (token, deadline_ms) = (next.token.clone(), next.deadline_ms);
@@ -439,7 +431,7 @@ impl Execution {
     }
 
     fn can_move(&self) -> bool {
-        matches!(self.stored.target, Target::Capability(_)) && self.stored.has_input()
+        matches!(self.stored.target, Target::Capability(_))
     }
 
     fn schedule_check(&mut self) {
@@ -545,11 +537,6 @@ impl Execution {
 
     /// Pauses the task until the caller answers, and frees the agent's capacity.
     async fn ask(&mut self, reply: AgentReply) -> Result<()> {
-        self.table.env.require_level_6("a question of an agent")?;
-        if !self.stored.has_input() {
-            let message = "a task that was started before the upgrade cannot ask a question";
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
         let turn = TaskTurn {
             role: TurnRole::Agent,
             text: String::new(),

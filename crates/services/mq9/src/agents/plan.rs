@@ -190,19 +190,3 @@ fn target_of(step: &WorkflowStep) -> Result<Option<Target>> {
         false => Err(invalid("a step with ask cannot have task, retries or retry_delay_ms")),
     }
 }
-
-/// Returns `true` if a workflow is a plain sequence, which nodes below feature level 6 can run.
-pub(super) fn is_sequence(workflow: &Workflow) -> bool {
-    let is_whole = |from: &DataSource| match from {
-        DataSource::One(text) => {
-            text == "user" || (text.starts_with("step.") && text.split('.').count() == 3)
-        }
-        DataSource::Fields(_) => false,
-    };
-    let is_plain = |step: &WorkflowStep| {
-        let WorkflowStep { name, ask, after, when, input_from, .. } = step;
-        matches!((name, ask, after, when), (None, None, None, None))
-            && input_from.iter().all(is_whole)
-    };
-    workflow.output_from.is_none() && workflow.steps.iter().all(is_plain)
-}

@@ -60,7 +60,7 @@ impl Recovered {
         } else if key.starts_with(webhooks::KEY_PREFIX) {
             self.webhooks.insert(key, serde_json::from_slice(json)?);
         } else if key.starts_with(tasks::KEY_PREFIX) {
-            let task = serde_json::from_slice::<StoredTask>(json)?.upgraded();
+            let task = serde_json::from_slice::<StoredTask>(json)?;
             self.task_index.insert(&task.progress);
             if let Some(finished_ms) = task.finished_ms() {
                 self.unfinished_tasks.remove(&key);

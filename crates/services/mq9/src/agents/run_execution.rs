@@ -442,7 +442,6 @@ impl Execution {
 
     /// Stores the run, and repeats that until it succeeds.
     pub(super) async fn save(&mut self) {
-        self.stored.update_legacy_fields();
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         while let Err(error) = self.env.store.put(&key(self.stored.id()), &self.stored).await {
             tracing::warn!(run = self.stored.id(), "cannot store the run yet: {error}");

@@ -69,17 +69,11 @@ pub(super) struct StoredRun {
     /// The user who started the run.
     pub(super) caller: StoredCaller,
     pub(super) deadline_ms: i64,
-    /// The attempts of the first open step, which are all that builds below feature level 6 know.
-    pub(super) failures: u32,
-    pub(super) retry_at_ms: i64,
     /// The attempts of each step.
-    #[serde(default)]
     pub(super) retries: Vec<Retries>,
-    #[serde(default)]
     pub(super) ending: Option<Ending>,
     /// The user who has last sent an answer to each `ask` step. It is stored before the answer, so
     /// that a crash leaves no approval without its author.
-    #[serde(default)]
     pub(super) respondents: BTreeMap<usize, String>,
 }
 
@@ -104,36 +98,9 @@ impl StoredRun {
         }
         self
     }
-
-    fn first_open_step(&self) -> Option<usize> {
-        self.view.steps.iter().position(|step| !step.state.is_passed())
-    }
-
-    /// Fills in the fields that a build below feature level 6 has not written.
-    pub(super) fn upgrade(&mut self) {
-        if self.retries.len() == self.view.steps.len() {
-            return;
-        }
-        self.view.workflow.clone_from(&self.view.legacy_workflow);
-        for (index, step) in self.view.steps.iter_mut().enumerate() {
-            step.name = index.to_string();
-            step.after = index.checked_sub(1).iter().map(usize::to_string).collect();
-        }
-        self.retries = vec![Retries::default(); self.view.steps.len()];
-        if let Some(index) = self.first_open_step() {
-            self.retries[index] =
-                Retries { failures: self.failures, retry_at_ms: self.retry_at_ms };
-        }
-    }
-
-    /// Updates the fields from which a build below feature level 6 continues a sequence.
-    pub(super) fn update_legacy_fields(&mut self) {
-        let first = self.first_open_step().map(|index| self.retries[index]).unwrap_or_default();
-        (self.failures, self.retry_at_ms) = (first.failures, first.retry_at_ms);
-    }
 }
 
-/// The parts of a run that never change. Earlier builds did not keep them after its end.
+/// The parts of a run that never change.
 #[derive(Debug)]
 pub(super) struct RunData {
     pub(super) plan: Plan,

@@ -97,12 +97,9 @@ impl Runs {
         if !run.state.is_finished() || run.state == TaskState::Completed {
             return Err(conflict(format!("run {id} has not failed, timed out or been canceled")));
         }
-        self.env.require_level_6("a retry of a run")?;
         let old = self.load(id).await?;
         let data = RunData::of(&old);
-        let Some(input) = data.input.clone() else {
-            return Err(conflict(format!("an earlier version has not kept the input of run {id}")));
-        };
+        let input = data.input.clone().unwrap_or_default();
         let timeout_ms = (old.deadline_ms - run.created_ms).unsigned_abs().max(1);
         let new = NewWorkflowRun {
             input,
@@ -130,7 +127,6 @@ impl Runs {
         let Some(key_id) = key_id(&stored.view) else {
             return self.launch(caller, stored, original).await;
         };
-        self.env.require_level_6("an idempotency key")?;
         let _starting = self.env.key_locks.lock(&key_id).await;
         let existing = lock(&self.state).by_key.get(&key_id).cloned();
         let Some(id) = existing else { return self.launch(caller, stored, original).await };
@@ -240,8 +236,7 @@ impl Runs {
     }
 
     /// Adds a stored run, and continues it if it is unfinished.
-    pub(super) fn restore(self: &Arc<Self>, mut stored: StoredRun) {
-        stored.upgrade();
+    pub(super) fn restore(self: &Arc<Self>, stored: StoredRun) {
         if let Some(finished_ms) = stored.finished_ms() {
             retain_run(&self.env, &stored.view, finished_ms);
             self.insert(watch::channel(stored.view).1, None);
@@ -432,7 +427,6 @@ fn describe(caller: &Caller, definition: Workflow, new: NewWorkflowRun) -> Resul
         // The time counts down, so that newer runs come first in a sorted list.
         run_id: format!("{:011x}{}", (1 << 44) - now, random_id()?),
         workflow: definition.name.clone(),
-        legacy_workflow: definition.name.clone(),
         owner: caller.user().as_ref().to_owned(),
         state: TaskState::Working,
         steps: steps.collect(),
@@ -451,8 +445,6 @@ fn describe(caller: &Caller, definition: Workflow, new: NewWorkflowRun) -> Resul
         input: new.input.get().to_owned(),
         caller: encode_caller(caller),
         deadline_ms,
-        failures: 0,
-        retry_at_ms: 0,
         retries: vec![Retries::default(); plan.steps.len()],
         ending: None,
         respondents: BTreeMap::new(),

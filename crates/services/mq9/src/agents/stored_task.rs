@@ -223,7 +223,7 @@ pub(super) struct Timeouts {
     pub(super) extend_on_progress: bool,
 }
 
-/// A task as it is stored. One that an earlier version has stored has no instruction and no input.
+/// A task as it is stored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct StoredTask {
     pub(super) progress: Progress,
@@ -231,15 +231,10 @@ pub(super) struct StoredTask {
     pub(super) run: Option<String>,
     pub(super) caller: StoredCaller,
     pub(super) target: Target,
-    /// The message for the agent. Earlier versions store it until its delivery, and need it to
-    /// deliver the task, so it is written until all nodes have feature level 6.
-    pub(super) message: Option<String>,
     pub(super) token: ReplyToken,
     pub(super) deadline_ms: i64,
     /// Orders the tasks that were created in the same millisecond.
-    #[serde(default)]
     pub(super) sequence: u64,
-    #[serde(default)]
     pub(super) timeouts: Timeouts,
     /// The hash of the instruction and the input, if the task has an idempotency key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -302,7 +297,6 @@ impl StoredTask {
             run: None,
             caller: encode_caller(caller),
             target: new.target,
-            message: None,
             token: ReplyToken(random_id()?),
             deadline_ms: deadline(timeout)?,
             sequence: NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed),
@@ -315,31 +309,14 @@ impl StoredTask {
         })
     }
 
-    /// Fills in the fields that earlier versions have not stored.
-    pub(super) fn upgraded(mut self) -> Self {
-        let task = &mut self.progress.task;
-        if task.task.is_none() {
-            (task.target, task.caller) = (self.target.to_string(), self.progress.invoker.clone());
-            task.run_id.clone_from(&self.run);
-            task.updated_ms = task.updated_ms.max(task.created_ms + task.latency_ms.unwrap_or(0));
-        }
-        self
-    }
-
     pub(super) fn id(&self) -> &str {
         &self.progress.task.task_id
-    }
-
-    /// Returns `false` for a task of an earlier version, which cannot be delivered a second time.
-    pub(super) fn has_input(&self) -> bool {
-        self.progress.task.task.is_some()
     }
 
     pub(super) fn memory(&self) -> usize {
         let task = &self.progress.task;
         // The execution and the observers share the values, but each has its own texts.
         TASK_OVERHEAD
-            + self.message.as_ref().map_or(0, String::len)
             + 2 * task.task.as_ref().map_or(0, String::len)
             + raw_bytes(task.input.as_ref())
             + raw_bytes(task.metadata.as_ref())
@@ -355,11 +332,10 @@ impl StoredTask {
     /// Returns the message for the agent.
     pub(super) fn to_message(&self) -> Option<String> {
         let task = &self.progress.task;
-        let Some(instruction) = &task.task else { return self.message.clone() };
         let message = TaskMessage {
             kind: "task",
             task_id: &task.task_id,
-            task: instruction,
+            task: task.task.as_deref().unwrap_or_default(),
             tool: task.agent.as_deref().filter(|_| matches!(self.target, Target::Tool(_))),
             input: task.input.as_ref(),
             context_id: task.context_id.as_deref(),
@@ -376,11 +352,11 @@ impl StoredTask {
     }
 
     /// Returns the invocation that has started the task.
-    pub(super) fn into_invocation(self) -> Option<Invocation> {
+    pub(super) fn into_invocation(self) -> Invocation {
         let (task, timeouts) = (self.progress.task, self.timeouts);
         let duration = |ms: i64| Some(Duration::from_millis(ms.unsigned_abs()));
-        Some(Invocation {
-            task: task.task?,
+        Invocation {
+            task: task.task.unwrap_or_default(),
             timeout: duration(timeouts.turn_ms),
             extend_on_progress: timeouts.extend_on_progress,
             input_timeout: duration(timeouts.input_ms),
@@ -389,35 +365,13 @@ impl StoredTask {
             metadata: task.metadata,
             traceparent: task.traceparent,
             ..Invocation::new(self.target, task.input.unwrap_or_default())
-        })
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ReplyToken, StoredTask};
-
-    /// An undelivered task as versions below feature level 6 store it.
-    const EARLIER_RECORD: &str = r#"{
-        "progress": {
-            "task": {"task_id": "1", "agent": null, "context_id": null, "state": "queued",
-                "output": null, "reason": null, "model": null, "tokens": null, "latency_ms": null,
-                "created_ms": 7},
-            "invoker": "ada", "resource": "", "assignee": null,
-            "partials": {"first": 0, "items": [], "bytes": 0}},
-        "run": "r", "caller": {"identity": "", "scope": null}, "target": {"capability": "c"},
-        "message": "the message", "token": "secret", "deadline_ms": 9, "sequence": 0}"#;
-
-    #[test]
-    fn task_of_an_earlier_version_keeps_its_message_and_its_token() {
-        let stored = serde_json::from_str::<StoredTask>(EARLIER_RECORD).unwrap().upgraded();
-        let task = &stored.progress.task;
-        assert_eq!((&*task.target, &*task.caller), ("capability c", "ada"));
-        assert_eq!((task.run_id.as_deref(), task.updated_ms), (Some("r"), 7));
-        assert_eq!(stored.to_message().as_deref(), Some("the message"));
-        assert!(stored.token.has_secret_of("secret") && stored.token.is_current("secret"));
-        assert_eq!(stored.into_invocation(), None);
-    }
+    use super::ReplyToken;
 
     #[test]
     fn token_of_an_earlier_message_is_recognized_but_not_current() {

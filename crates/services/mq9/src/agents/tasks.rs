@@ -68,8 +68,7 @@ impl Tasks {
             return self.start(caller, stored).await;
         };
         let handle = self.open(caller, Action::Consume, &id).await?;
-        // A leader of an earlier version drops the fingerprint when it stores the task.
-        if first.is_some() && first != fingerprint {
+        if first != fingerprint {
             let message = format!(
                 "the idempotency key belongs to task {id}, which has another input; use a new key"
             );
@@ -99,9 +98,7 @@ impl Tasks {
             return Err(conflict("has not ended; cancel it first"));
         }
         let first = self.load(id).await?.ok_or_else(|| not_found("task", id))?;
-        let invocation = first.into_invocation();
-        let invocation = invocation.ok_or_else(|| conflict("was stored without its input"))?;
-        let mut stored = self.describe(caller, random_id()?, invocation)?;
+        let mut stored = self.describe(caller, random_id()?, first.into_invocation())?;
         stored.progress.task.retry_of = Some(id.to_owned());
         self.start(caller, stored).await
     }
@@ -169,7 +166,7 @@ impl Tasks {
     }
 
     async fn load(&self, id: &str) -> Result<Option<StoredTask>> {
-        Ok(self.env.store.get(&key(id)).await?.map(StoredTask::upgraded))
+        self.env.store.get(&key(id)).await
     }
 
     /// Returns the handle of a task without a permission check.

@@ -25,7 +25,7 @@ type Checked = std::result::Result<(), Mistake>;
 /// # Errors
 ///
 /// Fails with the location of the first mistake.
-pub fn check_tool_schema(schema: &RawJson) -> Result<()> {
+pub(super) fn check_tool_schema(schema: &RawJson) -> Result<()> {
     if schema.depth() > DEPTH_MAX {
         let message = format!("the schema of the tool is nested more than {DEPTH_MAX} levels deep");
         return Err(invalid(message));

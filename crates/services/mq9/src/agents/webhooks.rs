@@ -164,7 +164,6 @@ impl Webhooks {
     ///
     /// Fails if notifications are disabled, or if the settings are not accepted.
     pub fn check(&self, webhook: &Webhook) -> Result<()> {
-        self.env.require_level_6("a push notification")?;
         check_length("the id of the webhook", &webhook.id, ID_BYTES_MAX)?;
         check_length("the webhook", webhook.settings.get(), SETTINGS_BYTES_MAX)?;
         let checked = self.notifier().and_then(|notifier| notifier.check(webhook));

@@ -8,13 +8,13 @@ use security::Action;
 use service::Caller;
 
 use super::environment::{Environment, check_length, lock, not_found, permits};
-use super::plan::{Plan, is_sequence};
+use super::plan::Plan;
 use super::registration::{DOCUMENT_BYTES_MAX, WORKFLOW_PREFIX, check_name};
 use super::usage::{ObjectKind, UserCharge};
 use crate::error::{Error, Result};
 use crate::json::memory_as_json;
 
-/// The prefix of the keys of workflows in the store. It has their earlier name.
+/// The prefix of the keys of workflows in the store.
 pub(super) const KEY_PREFIX: &str = "pipeline/";
 
 /// The workflows of a tenant.
@@ -43,9 +43,6 @@ impl Workflows {
         let json = serde_json::to_string(&new).unwrap_or_default();
         check_length("the workflow", &json, DOCUMENT_BYTES_MAX)?;
         Plan::new(&new)?;
-        if !is_sequence(&new) {
-            self.env.require_level_6("a workflow that is not a plain sequence")?;
-        }
         let _changing = self.changing.lock().await;
         let owner = lock(&self.by_name).get(&new.name).map(|(old, _)| old.owner.clone());
         if let Some(owner) = owner {

@@ -76,7 +76,6 @@ pub(super) struct GroupState {
     /// The position. For a group that leases, it is a lower bound on the unacknowledged messages.
     pub(super) cursors: Cursors,
     /// The acknowledgements beyond the cursors, while several workers share a group without leases.
-    /// An earlier version ignores them, and delivers those messages again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) gaps: Option<Box<Gaps>>,
 }

@@ -244,7 +244,7 @@ impl Store {
     }
 
     /// Checks the denies of the client that has stored some work, as the broker does for its delayed
-    /// messages and routes (ADR 102). A denial is audited. Earlier versions stored no author.
+    /// messages and routes (ADR 102). A denial is audited.
     pub(super) fn check_author(
         &self,
         author: Option<Bytes>,

@@ -208,10 +208,8 @@ struct CountedLosses {
     /// The ascending offsets that are counted. A later repair can lose lower ones.
     offsets: Vec<Range<u64>>,
     records: u64,
-    #[serde(default)]
     total_gaps: u64,
     /// The last values of these fields of [`PartitionContents`].
-    #[serde(default)]
     unknown_gaps: u64,
     gap_id: Option<u64>,
     repair_id: Option<u64>,

@@ -21,7 +21,7 @@ const EPOCHS_MAX: usize = 128;
 /// The lowest share of a partition.
 const EPOCHS_PER_PARTITION_MIN: usize = 4;
 /// Stands for the offsets that were passed while the origin had no epoch. It distinguishes such a
-/// position from one of an earlier version, which may have passed epochs without knowing them.
+/// position from one of [`CopyPosition::at`], which can have passed epochs without knowing them.
 const NO_EPOCH: u64 = 0;
 
 fn epochs_max(partitions: usize) -> usize {
@@ -42,7 +42,7 @@ pub struct Span {
 pub struct GapCount {
     /// See [`PartitionContents::unknown_gaps`].
     pub count: u64,
-    /// See [`PartitionContents::gap_id`]. Earlier versions neither send nor store it.
+    /// See [`PartitionContents::gap_id`].
     pub last_id: Option<u64>,
 }
 
@@ -70,7 +70,7 @@ pub struct History {
     /// See [`PartitionContents::skipped`]. No frame has them either.
     #[serde(skip)]
     pub skipped: Vec<Range<u64>>,
-    /// See [`PartitionContents::unknown_gaps`]. Earlier versions send none.
+    /// See [`PartitionContents::unknown_gaps`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub unknown_gaps: u64,
     /// See [`GapCount::last_id`].
@@ -189,7 +189,7 @@ pub struct CopyPosition {
 }
 
 impl CopyPosition {
-    /// Creates a position without epochs, as earlier versions have stored it.
+    /// Creates a position without epochs, for a copier that starts at an offset.
     pub fn at(next: u64) -> Self {
         Self { next, ..Self::default() }
     }
@@ -254,7 +254,7 @@ impl CopyPosition {
         let is_before_epochs = history.epochs.first().is_none_or(|(_, first)| next <= *first);
         match self.epochs.last_mut() {
             None if is_before_epochs && next > 0 => self.epochs.push((NO_EPOCH, next)),
-            // An origin that was downgraded continues its last epoch without reporting it.
+            // Offsets for which the origin reports no epoch continue the last one.
             Some((_, end)) if history.epochs.is_empty() && next > self.next => {
                 *end = next.max(*end)
             }
@@ -335,15 +335,6 @@ mod tests {
         }
         // A restore to a time after the last gap adds none.
         assert_eq!(position.rewind(&History { end: 9, ..with_gaps(2, Some(5)) }, "the test"), 0);
-    }
-
-    #[test]
-    fn upgrade_or_downgrade_of_either_side_is_no_gap() {
-        let stored = r#"{"next":40,"epochs":[[1,40]],"origin_gaps":2}"#;
-        let mut position: CopyPosition = serde_json::from_str(stored).unwrap();
-        for id in [Some(7), None, Some(0)] {
-            assert_eq!(position.rewind(&with_gaps(2, id), "the test"), 0);
-        }
     }
 
     #[test]

@@ -26,36 +26,18 @@ const MERGED_PARTITIONS_MAX: usize = 64;
 /// The stored form of a reader's position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadPosition {
-    /// The first stream, which is the only one that earlier versions know.
-    #[serde(flatten)]
-    first: StreamPosition,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    others: Vec<StreamPosition>,
-    /// The filter of the input. Earlier versions have not stored it.
-    #[serde(default)]
-    filter: Option<String>,
+    streams: Vec<StreamPosition>,
+    /// The filter of the input.
+    filter: String,
     /// The position in the default stream while other streams store all subjects. The reader continues
     /// there when it needs that stream again, so that it neither repeats nor skips a record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unused_default: Option<Box<StreamPosition>>,
-    /// `false` in the position of an earlier version, which has read only one stream at a time.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    follows_all: bool,
 }
 
 impl ReadPosition {
-    fn streams(&self) -> impl Iterator<Item = &StreamPosition> {
-        std::iter::once(&self.first).chain(&self.others)
-    }
-
     fn has_filter_of(&self, input: &Input) -> bool {
-        self.filter.as_ref().is_none_or(|own| *own == input.filter.to_string())
-    }
-
-    /// Returns `true` if an earlier version can have processed records of this input in the default
-    /// stream, and has discarded that position when it changed to its current stream.
-    fn can_have_left_default(&self, input: &Input) -> bool {
-        !self.follows_all && input.stream.is_none() && self.has_filter_of(input)
+        self.filter == input.filter.to_string()
     }
 }
 
@@ -138,15 +120,8 @@ impl StreamReader {
         let is_wanted = wanted.iter().any(|stream| stream.name == DEFAULT_STREAM);
         // An input that names another stream leaves matching records unread, which `first` can want later.
         let can_keep = cx.input.start == Start::New || cx.input.stream.is_none();
-        if can_keep && !is_open && reader.unused_default.is_none() {
-            if !is_wanted {
-                reader.unused_default = default_end.ok();
-            } else if stored.as_ref().is_some_and(|stored| stored.can_have_left_default(&cx.input))
-                && wanted.iter().any(|stream| reader.reads(stream))
-            {
-                // The earlier version would not have read the older records of the default stream now.
-                reader.unused_default = Some(default_end?);
-            }
+        if can_keep && !is_open && !is_wanted && reader.unused_default.is_none() {
+            reader.unused_default = default_end.ok();
         }
         reader.report_streams();
         reader.report_position();
@@ -162,7 +137,7 @@ impl StreamReader {
     ) -> Result<(), TaskError> {
         let cx = self.cx.clone();
         let is_same = stored.has_filter_of(&cx.input);
-        for position in stored.streams() {
+        for position in &stored.streams {
             if let Some(stream) = wanted.iter().find(|stream| stream.id == position.stream_id) {
                 self.add(stream, Origin::Stored(position)).await?;
             } else if is_same && cx.input.stream.is_none() {
@@ -173,16 +148,6 @@ impl StreamReader {
             }
         }
         if !self.streams.is_empty() {
-            if !stored.follows_all {
-                // An earlier version has discarded its positions in these streams after reading them.
-                let former =
-                    cx.client.with_handle(|handle, _| handle.former_streams(&cx.input.filter));
-                for stream in wanted.iter().filter(|stream| former.contains(&stream.name)) {
-                    if !self.reads(stream) {
-                        self.add(stream, Origin::At(Start::New)).await?;
-                    }
-                }
-            }
             return self.plan_change(wanted.to_vec()).await;
         }
         for stream in wanted {
@@ -236,11 +201,9 @@ impl StreamReader {
     /// Returns the position of the first record that was not popped.
     pub fn position(&self) -> ReadPosition {
         ReadPosition {
-            first: self.streams[0].position(),
-            others: self.streams[1..].iter().map(StreamInput::position).collect(),
-            filter: Some(self.cx.input.filter.to_string()),
+            streams: self.streams.iter().map(StreamInput::position).collect(),
+            filter: self.cx.input.filter.to_string(),
             unused_default: self.unused_default.clone(),
-            follows_all: true,
         }
     }
 
@@ -254,7 +217,7 @@ impl StreamReader {
         self.cx.monitor.set_cursor(Cursor {
             client: self.cx.client.clone(),
             input: self.cx.input.clone(),
-            streams: std::iter::once(position.first).chain(position.others).collect(),
+            streams: position.streams,
             unused_default: position.unused_default,
         });
     }
@@ -472,41 +435,5 @@ async fn find_former_stream(
         Ok(stream) => Ok((stream.id == id).then_some(stream)),
         Err(RequestError::NotFound) => Ok(None),
         Err(error) => Err(TaskError::failed("open the stream of the stored position", error)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn position_of_an_earlier_version_is_read_and_written_unchanged() {
-        let stored = serde_json::json!({
-            "stream_id": vec![7_u8; 16],
-            "offsets": [3, 4],
-            "epochs": [[[u64::MAX, 0]], []],
-            "filter": "a/#",
-            "origin_gaps": { "1": 2 },
-        });
-        let position: ReadPosition = serde_json::from_str(&stored.to_string()).unwrap();
-        assert_eq!(serde_json::to_value(position).unwrap(), stored);
-    }
-
-    #[test]
-    fn only_an_earlier_version_can_have_left_the_default_stream() {
-        let input = Input {
-            filter: model::filter::Filter::nats(b">").unwrap(),
-            stream: None,
-            start: Start::First,
-        };
-        let stored = serde_json::json!({ "stream_id": vec![7_u8; 16], "offsets": [3] });
-        let earlier: ReadPosition = serde_json::from_str(&stored.to_string()).unwrap();
-        assert!(earlier.can_have_left_default(&input));
-        let changed = ReadPosition { filter: Some("a".to_owned()), ..earlier.clone() };
-        assert!(!changed.can_have_left_default(&input));
-        let current =
-            serde_json::to_string(&ReadPosition { follows_all: true, ..earlier }).unwrap();
-        let current: ReadPosition = serde_json::from_str(&current).unwrap();
-        assert!(!current.can_have_left_default(&input));
     }
 }

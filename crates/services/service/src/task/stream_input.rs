@@ -22,7 +22,6 @@ pub(super) struct StreamPosition {
     pub(super) stream_id: [u8; 16],
     pub(super) offsets: Vec<u64>,
     /// The [`CopyPosition::epochs`] of each partition.
-    #[serde(default)]
     pub(super) epochs: Vec<Vec<(u64, u64)>>,
     /// The [`CopyPosition::origin_gaps`] of the partitions that have any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -340,7 +340,7 @@ fn unreadable(error: &DataFileError) -> FetchError {
     }
     read_failure(|| match error {
         DataFileError::Io { source, .. } => format!("{error}: {source}"),
-        DataFileError::Corrupt(_) | DataFileError::TooNew { .. } => error.to_string(),
+        DataFileError::Corrupt(_) | DataFileError::OtherVersion { .. } => error.to_string(),
     })
 }
 

@@ -275,7 +275,7 @@ pub enum DataFileError {
     Corrupt(#[from] Corruption),
     /// The file was written by a newer version, with features that this one does not know.
     #[error("{file} requires a newer server version (format {format}, features {features:#x})")]
-    TooNew {
+    OtherVersion {
         /// The file's name.
         file: String,
         /// The format number.
@@ -291,7 +291,7 @@ impl DataFileError {
         match self {
             Self::Io { source, .. } => vfs::is_damage(source),
             Self::Corrupt(_) => true,
-            Self::TooNew { .. } => false,
+            Self::OtherVersion { .. } => false,
         }
     }
 
@@ -305,7 +305,7 @@ impl DataFileError {
             Self::Corrupt(Corruption { file, position, reason }) => {
                 (file, format!("{reason} at byte {position}"))
             }
-            Self::TooNew { file, .. } => (file, self.to_string()),
+            Self::OtherVersion { file, .. } => (file, self.to_string()),
         }
     }
 }

@@ -200,7 +200,6 @@ mod tag {
     pub(super) const CURSOR: u8 = 3;
     pub(super) const SETTLE: u8 = 4;
     pub(super) const ROW: u8 = 5;
-    pub(super) const PRODUCER: u8 = 6;
     pub(super) const POLICY: u8 = 7;
     pub(super) const RELEASE: u8 = 8;
     pub(super) const WAIVE: u8 = 9;
@@ -282,12 +281,6 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
             if let Some(value) = value {
                 put_bytes(out, value);
             }
-        }
-        Mutation::Producer { log, id, window } => {
-            out.put_u8(tag::PRODUCER);
-            out.put_u64_le(log.0);
-            out.put_i64_le(*id);
-            put_producer_state(out, window);
         }
         Mutation::RemoveProducers { log, ids } => {
             out.put_u8(tag::REMOVE_PRODUCERS);
@@ -412,6 +405,7 @@ pub(crate) fn put_producer_state(out: &mut Vec<u8>, window: &ProducerState) {
         out.put_u64_le(batch.base);
         out.put_u64_le(batch.last);
     }
+    out.put_i64_le(window.written_ms);
 }
 
 pub(crate) fn producer_state(fields: &mut FieldReader) -> Result<ProducerState, EntryError> {
@@ -424,7 +418,7 @@ pub(crate) fn producer_state(fields: &mut FieldReader) -> Result<ProducerState, 
             last: fields.u64()?,
         })
     })?;
-    Ok(ProducerState { epoch, batches: batches.into(), written_ms: None })
+    Ok(ProducerState { epoch, batches: batches.into(), written_ms: fields.i64()? })
 }
 
 /// Decodes the mutations in a META frame, in order.
@@ -484,10 +478,6 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
             let key = fields.bytes()?;
             let value = if fields.u8()? == 0 { None } else { Some(fields.bytes()?) };
             Mutation::Row { table, key, value }
-        }
-        tag::PRODUCER => {
-            let (log, id) = (LogId(fields.u64()?), fields.i64()?);
-            Mutation::Producer { log, id, window: producer_state(fields)? }
         }
         tag::REMOVE_PRODUCERS => Mutation::RemoveProducers {
             log: LogId(fields.u64()?),
@@ -563,12 +553,6 @@ mod tests {
 
     #[test]
     fn every_mutation_round_trips() {
-        let window = ProducerState {
-            epoch: -1,
-            written_ms: None,
-            batches: [ProducerBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 }]
-                .into(),
-        };
         let row = LogRow {
             log: LogId(1),
             mode: WriteMode::Async,
@@ -609,7 +593,6 @@ mod tests {
             },
             Mutation::Row { table: "t".into(), key: key.clone(), value: Some(Bytes::new()) },
             Mutation::Row { table: "t".into(), key, value: None },
-            Mutation::Producer { log: LogId(1), id: -7, window },
             Mutation::RemoveProducers { log: LogId(1), ids: vec![-7, 3] },
         ];
         let frame = frame(FrameKind::Meta, 0, |out| {

@@ -7,14 +7,13 @@
 //!                                            [n: u32]([base][last][file][section: u64, u32]
 //!                                            [bytes: u32][max timestamp: i64][appended: i64])*
 //! 2 [log: u64][name]                         a cursor, as in its mutation
-//! 3 [log: u64][producer: i64]                producer state, as in its mutation, and then
-//!                                            [last write: i64] if that time is known
+//! 3 [log: u64][producer: i64]                [epoch: i16][n: u32]([sequences: i32, i32][base: u64]
+//!                                            [last: u64])*[last write: i64]
 //! 4 [length: u8][table][key]                 the row's value
 //! 5 [log: u64][subject]                      [first: u64][last: u64][n: u32]([newest: u64])*
 //! 6 [queue: u64][block: u64]                 [n: u32]([queue offset: u64][log: u64][offset: u64]
 //!                                            [priority: u8][deliveries: u32][expiry: i64])*
-//! 7 [log: u64][block: u64]                   [ffff_ffff][n: u32]([first: u16][last: u16])*
-//!                                            low bits of offsets; legacy: [n: u32]([each: u16])*
+//! 7 [log: u64][block: u64]                   [n: u32]([first: u16][last: u16])*, low bits of offsets
 //! 8 [log: u64][id: u128]                     [offset: u64][appended: i64]
 //! 9 [log: u64][block: u64]                   as 7, for unpinned records
 //! 18 [log: u64][producer: i64]               [n: u32]([start: u64][end: u64])*, an open transaction
@@ -34,13 +33,10 @@ use bytes::{Buf, BufMut, Bytes};
 use model::subject::Subject;
 use storage::state::checkpoint_rows::{LogValue, RowKey, RowValue};
 use storage::state::{Extent, StoredRef};
-use storage::{LogId, Offset, RetentionPolicy, ranges};
+use storage::{LogId, Offset, RetentionPolicy};
 
 use crate::format::codec::{EntryError, FieldReader, put_length, put_numbers};
 use crate::format::entry;
-
-/// Marks a list of offset ranges. The older format, a list of single offsets, never has this count.
-const IN_RANGES: [u8; 4] = [0xff; 4];
 
 /// Encodes a key.
 pub(crate) fn put_key(key: &RowKey) -> Vec<u8> {
@@ -130,12 +126,7 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
     match value {
         RowValue::Log(value) => put_log(&mut out, value),
         RowValue::Cursor(state) => entry::put_cursor(&mut out, state),
-        RowValue::Producer(window) => {
-            entry::put_producer_state(&mut out, window);
-            if let Some(written_ms) = window.written_ms {
-                out.put_i64_le(written_ms);
-            }
-        }
+        RowValue::Producer(window) => entry::put_producer_state(&mut out, window),
         RowValue::Row(value) | RowValue::Sizes(value) => out.put_slice(value),
         RowValue::Subject { first, last, newest } => {
             out.put_u64_le(*first);
@@ -155,7 +146,6 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
             }
         }
         RowValue::Records(ranges) => {
-            out.put_slice(&IN_RANGES);
             put_length(&mut out, ranges.len());
             for range in ranges {
                 out.put_u16_le(range.start as u16);
@@ -214,11 +204,7 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
         2 => (RowKey::Cursor(rest, log), RowValue::Cursor(entry::cursor(&mut fields)?)),
         3 => {
             let id = rest.try_get_i64().map_err(|_| bad)?;
-            let mut window = entry::producer_state(&mut fields)?;
-            if !fields.rest.is_empty() {
-                window.written_ms = Some(fields.i64()?);
-            }
-            (RowKey::Producer(log, id), RowValue::Producer(window))
+            (RowKey::Producer(log, id), RowValue::Producer(entry::producer_state(&mut fields)?))
         }
         5 => {
             let subject = Subject::from_canonical(rest).map_err(|_| bad)?;
@@ -270,10 +256,6 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
 
 fn records(block: u64, fields: &mut FieldReader) -> Result<Vec<Range<Offset>>, EntryError> {
     let offset = |low: u16| block << 16 | u64::from(low);
-    if !fields.rest.starts_with(&IN_RANGES) {
-        return Ok(ranges::of(fields.list(2, FieldReader::u16)?.into_iter().map(offset)));
-    }
-    fields.take(IN_RANGES.len())?;
     fields.list(4, |fields| Ok(offset(fields.u16()?)..offset(fields.u16()?).saturating_add(1)))
 }
 
@@ -337,7 +319,7 @@ mod tests {
         let pending = vec![PendingRecord { offset: 3, deliveries: 1, deadline_ms: 9 }];
         let acked = [4..5, 7..9].to_vec();
         let batch = ProducerBatch { first_sequence: 1, last_sequence: 2, base: 3, last: 4 };
-        let window = ProducerState { epoch: 1, batches: [batch].into(), written_ms: Some(8) };
+        let window = ProducerState { epoch: 1, batches: [batch].into(), written_ms: 8 };
         let reference =
             StoredRef { log: LogId(2), offset: 8, priority: 1, deliveries: 3, expires_ms: -4 };
         let subject = Subject::from_canonical(Bytes::from_static(b"a/b")).expect("canonical");
@@ -369,17 +351,6 @@ mod tests {
             let read = row(&put_key(&key).into(), put_value(&value).into());
             assert_eq!(read, Ok((key, value)));
         }
-    }
-
-    #[test]
-    fn legacy_list_of_deleted_offsets_decodes_as_ranges() {
-        let key = put_key(&RowKey::Deleted(LogId(7), 2));
-        let mut value = Vec::new();
-        put_length(&mut value, 5);
-        [0, 3, 4, 5, u16::MAX].iter().for_each(|offset| value.put_u16_le(*offset));
-        let ranges = vec![0x2_0000..0x2_0001, 0x2_0003..0x2_0006, 0x2_ffff..0x3_0000];
-        let read = (RowKey::Deleted(LogId(7), 2), RowValue::Records(ranges));
-        assert_eq!(row(&key.into(), value.into()), Ok(read));
     }
 
     #[test]
@@ -418,10 +389,7 @@ mod tests {
             }
             for cut in 0..value_bytes.len() {
                 let result = row(&key_bytes.clone().into(), value_bytes[..cut].to_vec().into());
-                // The row of an earlier version ends before the time of a producer's last write.
-                let is_valid = matches!(value, RowValue::Row(_))
-                    || (matches!(value, RowValue::Producer(_)) && cut + 8 == value_bytes.len());
-                assert!(result.is_err() || is_valid, "{key:?} {cut}");
+                assert!(result.is_err() || matches!(value, RowValue::Row(_)), "{key:?} {cut}");
             }
         }
     }

@@ -14,8 +14,8 @@
 //! ```
 //!
 //! Integers in keys are big-endian, and those in values little-endian. An object is a
-//! [pack](crate::files::data_file) with the name `<namespace>/<shard>/<epoch>-<number>.4k.pack`, or
-//! without `.4k` from earlier versions. The extents of a log in objects do not overlap.
+//! [pack](crate::files::data_file) with the name `<namespace>/<shard>/<epoch>-<number>.4k.pack`.
+//! The extents of a log in objects do not overlap.
 
 use std::ops::Range;
 
@@ -37,8 +37,6 @@ pub(crate) const EXTENTS: Table = "tier.extents";
 const VERSION: u8 = 1;
 /// The bit that distinguishes the id of an object from the id of a local file.
 const OBJECT_BIT: u64 = 1 << 63;
-/// The bit in the number of an object that has [small blocks](crate::objects::block_bytes).
-const SMALL_BLOCKS_BIT: u32 = 1 << 31;
 
 /// A row of the object tier is invalid, or a newer version has written it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -109,14 +107,13 @@ impl TierEpoch {
 
     /// Returns the id of the object with a number in this epoch.
     pub(crate) fn object_id(&self, number: u32) -> u64 {
-        OBJECT_BIT | u64::from(self.epoch) << 32 | u64::from(SMALL_BLOCKS_BIT | number)
+        OBJECT_BIT | u64::from(self.epoch) << 32 | u64::from(number)
     }
 
     /// Returns the name and the length of an object of any epoch.
     pub fn object(&self, id: u64, length: u64) -> ObjectInfo {
-        let number = id as u32 & !SMALL_BLOCKS_BIT;
-        let suffix = if number == id as u32 { ".pack" } else { SMALL_BLOCKS_SUFFIX };
-        let name = format!("{}/{:010}-{number:010}{suffix}", self.directory(), epoch_of(id));
+        let (directory, epoch, number) = (self.directory(), epoch_of(id), id as u32);
+        let name = format!("{directory}/{epoch:010}-{number:010}{SMALL_BLOCKS_SUFFIX}");
         ObjectInfo { name, length }
     }
 
@@ -124,9 +121,7 @@ impl TierEpoch {
     pub(crate) fn parse_name(&self, name: &str) -> Option<u64> {
         let (epoch, number) = name.rsplit_once('/')?.1.split_once('.')?.0.split_once('-')?;
         let id = Self { epoch: epoch.parse().ok()?, ..*self }.object_id(number.parse().ok()?);
-        [id, id & !u64::from(SMALL_BLOCKS_BIT)]
-            .into_iter()
-            .find(|id| self.object(*id, 0).name == name)
+        (self.object(id, 0).name == name).then_some(id)
     }
 }
 
@@ -368,16 +363,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_of_earlier_versions_keep_their_names_and_blocks() {
+    fn object_name_round_trips_and_selects_small_blocks() {
         let epoch = TierEpoch { namespace: 1, epoch: 2 };
-        for (id, end, block_bytes) in [
-            (0x8000_0002_0000_0003, "/0000000002-0000000003.pack", 64 << 10),
-            (epoch.object_id(3), "/0000000002-0000000003.4k.pack", 4 << 10),
-        ] {
-            let name = epoch.object(id, 0).name;
-            assert!(name.ends_with(end), "{name}");
-            assert_eq!(epoch.parse_name(&name), Some(id));
-            assert_eq!(crate::objects::block_bytes(&name), block_bytes);
-        }
+        let name = epoch.object(epoch.object_id(3), 0).name;
+        assert!(name.ends_with("/0000000002-0000000003.4k.pack"), "{name}");
+        assert_eq!(epoch.parse_name(&name), Some(epoch.object_id(3)));
+        assert_eq!(crate::objects::block_bytes(&name), 4 << 10);
     }
 }

@@ -124,9 +124,9 @@ pub(super) fn table_corruption(error: &state_table::ReadError) -> Corruption {
         state_table::ReadError::Corrupt { id, position, reason } => {
             (id, *position, reason.to_string())
         }
-        state_table::ReadError::TooNew { id, .. } => {
+        state_table::ReadError::OtherVersion { id, .. } => {
             let (file, reason) = (state_table::name(*id), error.to_string());
-            return Corruption { file, position: 0, reason, part: FileRole::NewerVersion };
+            return Corruption { file, position: 0, reason, part: FileRole::OtherVersion };
         }
     };
     Corruption { file: state_table::name(*id), position, reason, part: FileRole::State }

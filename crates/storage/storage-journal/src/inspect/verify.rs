@@ -145,13 +145,14 @@ impl DataDir {
             let reason = "the file is referenced by the manifest but missing".to_owned();
             return vec![Corruption { file, position: 0, reason, part: FileRole::DataFile }];
         }
-        if let Err(error @ DataFileError::TooNew { .. }) = DataFile::open(&self.vfs, id, kind) {
+        if let Err(error @ DataFileError::OtherVersion { .. }) = DataFile::open(&self.vfs, id, kind)
+        {
             let (file, reason) = error.describe();
             return vec![Corruption {
                 file: file.to_owned(),
                 position: 0,
                 reason,
-                part: FileRole::NewerVersion,
+                part: FileRole::OtherVersion,
             }];
         }
         let found = data_file::verify(&self.vfs, id, kind).into_iter();
@@ -185,7 +186,7 @@ impl DataDir {
     /// Checks that the intact files can be loaded and are consistent with each other.
     fn verify_consistency(&self, report: &mut VerifyReport) {
         if report.corruptions.iter().any(|corruption| {
-            matches!(corruption.part, FileRole::Manifest | FileRole::State | FileRole::NewerVersion)
+            matches!(corruption.part, FileRole::Manifest | FileRole::State | FileRole::OtherVersion)
         }) {
             return;
         }

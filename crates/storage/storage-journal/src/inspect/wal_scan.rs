@@ -206,7 +206,7 @@ fn open(vfs: &dyn Vfs, name: &str, corruptions: &mut Vec<Corruption>) -> Option<
         }
         Err(bad) => {
             let part = match bad {
-                HeaderError::TooNew { .. } => FileRole::NewerVersion,
+                HeaderError::OtherVersion { .. } => FileRole::OtherVersion,
                 HeaderError::Invalid | HeaderError::Ambiguous => FileRole::Wal,
             };
             corruptions.push(corruption(0, bad.to_string(), part));

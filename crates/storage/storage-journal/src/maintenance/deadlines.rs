@@ -93,7 +93,7 @@ impl Deadlines {
                     all.add_erasure(limit, since_ms);
                 }
             }
-            // An earlier version has written the checkpoint, so any file can have dead records.
+            // The checkpoint of a repair can lack the row, and then any file can have dead records.
             None if state.is_checkpointed(1) => all.add_erasure(u64::MAX, wal_since_ms),
             None => {}
         }

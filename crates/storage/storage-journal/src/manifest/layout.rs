@@ -26,7 +26,8 @@ const MAGIC: &[u8; 8] = b"RMQMANIF";
 const MAGIC_MARKER: &[u8; 8] = b"RMQWITNS";
 const MAGIC_EDIT: &[u8; 4] = b"EDIT";
 const MAGIC_CURRENT: &[u8; 8] = b"RMQCURRT";
-const FORMAT: u16 = 1;
+/// Format 1 is that of the development builds before version 0.1.0.
+const FORMAT: u16 = 2;
 /// Features that a reader must know; none exist yet.
 const INCOMPAT_KNOWN: u32 = 0;
 /// Features that only a writer must know. None exist yet. Opening a manifest can write to it.
@@ -40,7 +41,7 @@ pub(super) const MARKER_BYTES: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
     Invalid,
-    TooNew { format: u16, features: u32 },
+    OtherVersion { format: u16, features: u32 },
 }
 
 /// Returns the file name of a manifest.
@@ -121,7 +122,7 @@ fn check_features(bytes: &[u8]) -> Result<(), HeaderError> {
         | u32_at(bytes, 16).unwrap_or_default() & !RO_COMPAT_KNOWN;
     let format = u32_at(bytes, 8).unwrap_or_default() as u16;
     let known = format == FORMAT && features == 0;
-    if known { Ok(()) } else { Err(HeaderError::TooNew { format, features }) }
+    if known { Ok(()) } else { Err(HeaderError::OtherVersion { format, features }) }
 }
 
 fn dir_id(bytes: &[u8]) -> Option<[u8; 16]> {

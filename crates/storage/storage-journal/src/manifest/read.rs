@@ -61,9 +61,12 @@ pub enum OpenError {
         /// The byte position of the edit.
         position: u64,
     },
-    /// Written by a newer version, with features that this one does not know.
-    #[error("{name} requires a newer server version (format {format}, features {features:#x})")]
-    TooNew {
+    /// The file has a format or features that this version does not support.
+    #[error(
+        "{name} was written by another server version (format {format}, features {features:#x}); \
+         start that version, or use a new data directory"
+    )]
+    OtherVersion {
         /// The file name.
         name: String,
         /// Format number found.
@@ -75,14 +78,14 @@ pub enum OpenError {
 
 impl OpenError {
     /// Returns the name of the file that is corrupt, missing or has a bad sector. Returns `None`
-    /// for other I/O errors and for a file of a newer version.
+    /// for other I/O errors and for a file of another version.
     pub(crate) fn damaged_file(&self) -> Option<String> {
         match self {
             Self::Io { name, source } => vfs::is_media_error(source).then(|| name.clone()),
             Self::CurrentMissing { .. } | Self::CurrentOld { .. } => Some(CURRENT.to_owned()),
             Self::ManifestMissing { number } => Some(layout::name(*number)),
             Self::Corrupt { name, .. } => Some(name.clone()),
-            Self::UnknownEdit { .. } | Self::TooNew { .. } => None,
+            Self::UnknownEdit { .. } | Self::OtherVersion { .. } => None,
         }
     }
 }
@@ -265,8 +268,8 @@ fn corrupt(name: &str, position: u64, reason: ManifestCorruption) -> OpenError {
 fn bad_header(name: &str, bad: HeaderError) -> OpenError {
     match bad {
         HeaderError::Invalid => corrupt(name, 0, ManifestCorruption::Header),
-        HeaderError::TooNew { format, features } => {
-            OpenError::TooNew { name: name.to_owned(), format, features }
+        HeaderError::OtherVersion { format, features } => {
+            OpenError::OtherVersion { name: name.to_owned(), format, features }
         }
     }
 }

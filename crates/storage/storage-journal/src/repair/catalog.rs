@@ -23,7 +23,7 @@ use crate::wal::BatchLocation;
 const SOURCE: &str = "the lost data directory";
 
 fn too_new(error: impl ToString) -> RepairError {
-    RepairError::TooNew(error.to_string())
+    RepairError::OtherVersion(error.to_string())
 }
 
 /// Writes the records of a catalog to a data file, and returns its extents.

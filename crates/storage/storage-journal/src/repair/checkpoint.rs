@@ -65,7 +65,8 @@ pub(super) fn load(
     let mut rows = Rows::new();
     for (key, value) in entries {
         let Some(value) = value else { continue };
-        let row = rows::row(&key, value).map_err(|error| RepairError::TooNew(error.to_string()))?;
+        let row =
+            rows::row(&key, value).map_err(|error| RepairError::OtherVersion(error.to_string()))?;
         rows.extend([row]);
     }
     if incomplete.is_some() {
@@ -149,8 +150,8 @@ fn restore_logs(
                 findings.note(file, reason);
                 continue;
             }
-            Err(error @ DataFileError::TooNew { .. }) => {
-                return Err(RepairError::TooNew(error.to_string()));
+            Err(error @ DataFileError::OtherVersion { .. }) => {
+                return Err(RepairError::OtherVersion(error.to_string()));
             }
             Err(error) => return Err(io::Error::other(error).into()),
         };

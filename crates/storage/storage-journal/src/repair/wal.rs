@@ -139,8 +139,8 @@ impl Chain {
                     chain.oldest = chain.oldest.max(header.oldest);
                     Some(*chain.intact.insert(header))
                 }
-                Err(error @ HeaderError::TooNew { .. }) => {
-                    return Err(RepairError::TooNew(format!("{name}: {error}")));
+                Err(error @ HeaderError::OtherVersion { .. }) => {
+                    return Err(RepairError::OtherVersion(format!("{name}: {error}")));
                 }
                 Ok(_) | Err(HeaderError::Invalid | HeaderError::Ambiguous) => {
                     findings.note(name, "the segment header is corrupt");
@@ -275,7 +275,7 @@ impl Replay<'_> {
     }
 
     fn apply(&mut self, group: &RecoveredGroup) -> Result<(), RepairError> {
-        writer::replay::replay(&mut self.state, group).map_err(RepairError::TooNew)?;
+        writer::replay::replay(&mut self.state, group).map_err(RepairError::OtherVersion)?;
         self.losses.observe(group, self.findings);
         self.lsn = group.lsn;
         self.clock_ms = self.clock_ms.max(Some(group.clock_ms));
@@ -309,7 +309,9 @@ fn salvage_frames(
         && at < end
     {
         let frame = match frame::decode(bytes, at, seed) {
-            Err(error @ FrameError::Kind(_)) => return Err(RepairError::TooNew(error.to_string())),
+            Err(error @ FrameError::Kind(_)) => {
+                return Err(RepairError::OtherVersion(error.to_string()));
+            }
             decoded => decoded.ok().or_else(|| with_damaged_records(bytes, at..at + length, seed)),
         };
         is_complete &= frame.is_some();

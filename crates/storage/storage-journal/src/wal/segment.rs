@@ -33,7 +33,8 @@ pub const FIRST_GROUP: u64 = 8192;
 
 const COPY_BYTES: usize = 4096;
 const MAGIC: &[u8; 8] = b"RMQSEGMT";
-const FORMAT: u16 = 1;
+/// Format 1 is that of the development builds before version 0.1.0.
+const FORMAT: u16 = 2;
 /// The feature flag of a WAL that is the log of a replica.
 const INCOMPAT_REPLICATED: u32 = 1 << 1;
 /// Features that a reader must know.
@@ -75,11 +76,12 @@ pub enum HeaderError {
     /// Both copies are valid and differ.
     #[error("the two copies of the segment header differ")]
     Ambiguous,
-    /// Written by a newer version, with features that this one does not know.
+    /// The segment has a format or features that this version does not support.
     #[error(
-        "the segment requires a newer server version (format {format}, features {features:#x})"
+        "the segment was written by another server version (format {format}, features \
+         {features:#x}); start that version, or use a new data directory"
     )]
-    TooNew {
+    OtherVersion {
         /// Format number found.
         format: u16,
         /// Unknown feature bits.
@@ -119,8 +121,8 @@ impl SegmentHeader {
     ///
     /// # Errors
     ///
-    /// Returns [`HeaderError`] if neither copy is valid, the copies differ, or the format is too
-    /// new.
+    /// Returns [`HeaderError`] if neither copy is valid, the copies differ, or the format is not
+    /// supported.
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let first = Self::decode_copy(bytes.get(..COPY_BYTES));
         let second = Self::decode_copy(bytes.get(COPY_BYTES..2 * COPY_BYTES));
@@ -150,7 +152,7 @@ impl SegmentHeader {
             | u32_at(copy, 16).unwrap_or_default() & !RO_COMPAT_KNOWN;
         let format = u32_at(copy, 8).unwrap_or_default() as u16;
         if format != FORMAT || features != 0 {
-            return Err(HeaderError::TooNew { format, features });
+            return Err(HeaderError::OtherVersion { format, features });
         }
         let number = |at| u64_at(copy, at).unwrap_or_default();
         let uuid = |at: usize| -> Uuid {
@@ -381,7 +383,7 @@ mod tests {
         put(&mut copy, 20, &1_u32.to_le_bytes());
         let crc = crc32c::crc32c(&copy[..COPY_BYTES - 4]);
         put(&mut copy, COPY_BYTES - 4, &crc.to_le_bytes());
-        let rejected = Err(HeaderError::TooNew { format: 1, features: 1 });
+        let rejected = Err(HeaderError::OtherVersion { format: FORMAT, features: 1 });
         assert_eq!(SegmentHeader::decode(&copy.repeat(2)), rejected);
     }
 }

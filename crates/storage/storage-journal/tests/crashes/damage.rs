@@ -9,7 +9,7 @@ use storage::{Damage, Engine, LogId, Offset, ReadLimits, WriteMode};
 use storage_journal::inspect::{DataDir, FileRole};
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::vfs::{self, Vfs};
-use storage_journal::{JournalEngine, OnDamage, OpenError, Options};
+use storage_journal::{JournalEngine, JournalReplica, OnDamage, OpenError, Options};
 
 use crate::chain::Chain;
 use crate::writes::{create, cursor, durable, put, record};
@@ -323,22 +323,34 @@ fn damaged_state_table_is_replaced_while_running() {
 }
 
 #[test]
-fn file_of_newer_version_is_never_repaired() {
+fn file_of_another_version_is_refused_and_never_repaired() {
     let (intact, _) = populated();
-    // The length of the checksummed header of each kind of file, and its number of copies.
-    let headers =
-        [("CURRENT", 64, 1), (".manifest", 4096, 1), (".state", 64, 1), (".seg", 4096, 2)];
-    for (end, length, copies) in headers {
+    // The length of the checksummed header of each kind of file, its number of copies, and a format.
+    let older = [("CURRENT", 64, 1, 1), (".manifest", 4096, 1, 1), (".seg", 4096, 2, 1)];
+    let newer = older.map(|(end, length, copies, _)| (end, length, copies, 3));
+    for (end, length, copies, format) in
+        older.into_iter().chain(newer).chain([(".state", 64, 1, 2)])
+    {
         let sim = intact.fork(1);
         let names = sim.list("").expect("alive");
         let name = names.iter().rfind(|name| name.ends_with(end)).expect("exists");
         let mut header = sim.contents(name).expect("exists")[..length - 4].to_vec();
-        header[8] = 2;
+        header[8] = format;
         header.extend(crc32c::crc32c(&header).to_le_bytes());
         assert!(sim.overwrite(name, 0, &header.repeat(copies)));
         let report = DataDir::open(Arc::new(sim.clone())).expect("unlocked").verify();
-        assert_eq!(report.expect("listed").corruptions[0].part, FileRole::NewerVersion, "{name}");
+        assert_eq!(report.expect("listed").corruptions[0].part, FileRole::OtherVersion, "{name}");
+        let contents = || Vec::from_iter(names.iter().map(|name| sim.contents(name)));
+        let before = contents();
         assert!(open(&sim, OnDamage::Fail).is_err_and(|error| !error.is_corruption()), "{name}");
+        let replica =
+            JournalReplica::open_inline(Arc::new(sim.clone()), options(&sim, OnDamage::Fail));
+        // A damaged replica would be replaced.
+        assert!(
+            replica.is_err_and(|error| !matches!(error, OpenError::DamagedReplica(_))),
+            "{name}"
+        );
+        assert!(contents() == before, "{name}: the directory has changed");
         // Real damage in another file must not lead to a repair either.
         if end != "CURRENT" {
             Harm::Flip(30).apply(&sim, "CURRENT");
@@ -347,7 +359,8 @@ fn file_of_newer_version_is_never_repaired() {
         for error in [open(&sim, OnDamage::Quarantine).err(), offline.err()] {
             let error = error.expect("refused").to_string();
             assert!(
-                error.contains("newer server version") && !error.contains("corrupt"),
+                error.contains(&format!("server version (format {format},"))
+                    && !error.contains("corrupt"),
                 "{error}"
             );
         }

@@ -203,7 +203,7 @@ fn state_table_reports_each_corrupt_block_and_reads_the_others() {
     let positions = |found: Vec<ReadError>| -> Vec<u64> {
         let position = |error| match error {
             ReadError::Corrupt { position, .. } => position,
-            ReadError::Io { .. } | ReadError::TooNew { .. } => panic!("{error}"),
+            ReadError::Io { .. } | ReadError::OtherVersion { .. } => panic!("{error}"),
         };
         found.into_iter().map(position).collect()
     };
@@ -361,7 +361,7 @@ fn state_table_rejects_incompatible_features_and_accepts_compatible_ones() {
         let other = SimFs::new(1);
         plant(&other, ID, &bytes);
         let opened = Table::open(&other, ID);
-        assert_eq!(matches!(opened, Err(ReadError::TooNew { .. })), rejected, "{opened:?}");
+        assert_eq!(matches!(opened, Err(ReadError::OtherVersion { .. })), rejected, "{opened:?}");
         assert_eq!(opened.is_ok(), !rejected);
     }
 }

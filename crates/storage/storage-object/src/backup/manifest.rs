@@ -8,11 +8,8 @@ use storage_journal::objects::{ObjectError, ObjectInfo};
 
 use crate::envelope::hex;
 
-/// The version of the manifest's format.
-pub(super) const VERSION: u32 = 1;
-/// The version of a manifest with data shards. An earlier build must not read it, because it would
-/// restore only shard 0, and would delete the parts of the others as unused.
-pub(super) const VERSION_WITH_SHARDS: u32 = 2;
+/// The version of the format. Lower ones are those of the development builds before version 0.1.0.
+pub(super) const VERSION: u32 = 3;
 
 /// The identity and the size of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,10 +25,8 @@ pub struct BackupSummary {
     /// The bytes that no earlier backup had.
     pub uploaded_bytes: u64,
     /// The number of objects of the object tier that were missing or corrupt.
-    #[serde(default)]
     pub lost_objects: u64,
     /// The number of data shards.
-    #[serde(default)]
     pub data_shards: u64,
 }
 
@@ -71,6 +66,21 @@ pub(super) struct CatalogEntry {
 }
 
 impl Manifest {
+    /// Decodes a manifest. The error is the reason why it cannot be used.
+    pub(super) fn decode(json: &[u8]) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            version: u32,
+        }
+        let invalid = |error: serde_json::Error| format!("it is not a backup manifest: {error}");
+        match serde_json::from_slice::<Versioned>(json).map_err(invalid)?.version {
+            VERSION => serde_json::from_slice(json).map_err(invalid),
+            other => Err(format!(
+                "it was written by another server version (format {other}); use that version"
+            )),
+        }
+    }
+
     /// Describes the copies of all shards. Returns `None` if shard 0 is not among them.
     pub(super) fn of_copies(summary: BackupSummary, mut shards: Vec<ShardCopy>) -> Option<Self> {
         let files = shards.iter().flat_map(|copy| &copy.files);
@@ -85,8 +95,7 @@ impl Manifest {
         };
         let meta = shards.iter().position(|copy| copy.shard == 0)?;
         let ShardCopy { files, objects, .. } = shards.remove(meta);
-        let version = if shards.is_empty() { VERSION } else { VERSION_WITH_SHARDS };
-        Some(Self { version, summary, files, objects, catalog: None, shards })
+        Some(Self { version: VERSION, summary, files, objects, catalog: None, shards })
     }
 
     /// Returns the objects of all shards.
@@ -142,4 +151,18 @@ impl Part {
 
 pub(super) fn sha256(content: &[u8]) -> String {
     hex(digest::digest(&digest::SHA256, content).as_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manifest_of_another_version_is_refused() {
+        for version in [1, 2, VERSION + 1] {
+            let json = format!(r#"{{"version":{version}}}"#);
+            let reason = Manifest::decode(json.as_bytes()).unwrap_err();
+            assert!(reason.contains("another server version"), "{reason}");
+        }
+    }
 }

@@ -140,12 +140,8 @@ impl Repository {
     }
 
     fn read_manifest(&self, object: &ObjectInfo) -> Result<Manifest, BackupError> {
-        let parsed = serde_json::from_slice::<Manifest>(&get(&*self.store, object).wait()?);
-        let known = [manifest::VERSION, manifest::VERSION_WITH_SHARDS];
-        parsed.ok().filter(|manifest| known.contains(&manifest.version)).ok_or_else(|| {
-            let reason = "it is not a backup of this server version".to_owned();
-            ObjectError::Corrupt { name: object.name.clone(), reason }.into()
-        })
+        Manifest::decode(&get(&*self.store, object).wait()?)
+            .map_err(|reason| ObjectError::Corrupt { name: object.name.clone(), reason }.into())
     }
 
     fn stored_parts(&self) -> Result<HashSet<(String, u64)>, ObjectError> {

@@ -9,7 +9,6 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
-use super::producers::ProducerState;
 use crate::engine::{
     CursorState, LogId, Offset, Producer, RefState, RetentionPolicy, SubjectOffsets, Subjects,
     WriteMode,
@@ -90,15 +89,6 @@ pub enum Mutation {
         key: Bytes,
         /// The new value, or `None` to remove the row.
         value: Option<Bytes>,
-    },
-    /// Sets the sequence state of a producer.
-    Producer {
-        /// The log.
-        log: LogId,
-        /// The producer id.
-        id: i64,
-        /// The producer's most recent batches.
-        window: ProducerState,
     },
     /// Removes the sequence state of producers.
     RemoveProducers {

@@ -12,7 +12,7 @@ pub struct ProducerState {
     /// At most [`PRODUCER_BATCHES_MAX`] batches, oldest first.
     pub batches: VecDeque<ProducerBatch>,
     /// See [`ProducerStatus::written_ms`](crate::ProducerStatus::written_ms).
-    pub written_ms: Option<i64>,
+    pub written_ms: i64,
 }
 
 /// The number of batches that a producer can have in flight, as with Kafka's

@@ -143,7 +143,7 @@ fn producer_ids(engine: &dyn Engine) -> Vec<i64> {
 
 fn expiry_forgets_only_idle_producers(engine: &dyn Engine) {
     interleave(engine);
-    let written_ms = engine.producers(LOG)[0].written_ms.expect("the time is known");
+    let written_ms = engine.producers(LOG)[0].written_ms;
     commit_ok(engine, [expire(written_ms - 1)]);
     assert_eq!(commit(engine, write([data(1, 0, 9)])), Err(SubmitError::OutOfOrder));
     commit_ok(engine, [expire(written_ms)]);

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use broker_api::{ConnId, ConsumerName, FEATURE_LEVEL_6, MemberFilter, RequestError, ShardId};
+use broker_api::{ConnId, ConsumerName, MemberFilter, RequestError, ShardId};
 use bytes::Bytes;
 use catalog::Catalog;
 use security::{Action, Permissions, ResourceKind};
@@ -379,13 +379,8 @@ impl Broker {
     ) -> (Vec<(ShardId, ConsumerKey, ConsumerFigures)>, bool) {
         let shards = &self.shared.shards;
         let query = |host: ShardId| Some((host, Query::Consumers(query_of(host)?)));
-        let mut queries: Vec<_> = self.hosts().into_iter().filter_map(query).collect();
+        let queries: Vec<_> = self.hosts().into_iter().filter_map(query).collect();
         let mut is_complete = true;
-        if !queries.is_empty()
-            && !self.shared.node.get().topology.has_feature_level(FEATURE_LEVEL_6)
-        {
-            (queries, is_complete) = (Vec::new(), false);
-        }
         let asked: Vec<_> = queries.iter().map(|(host, _)| *host).chain([shards.own()]).collect();
         let (sender, receiver) = mpsc::channel();
         shards.query_all(queries, move |answers| drop(sender.send(answers)));

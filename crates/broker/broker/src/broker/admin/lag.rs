@@ -2,7 +2,7 @@
 //!
 //! Snapshots are taken under the broker lock, so the work per call is limited.
 
-use broker_api::{FEATURE_LEVEL_6, GroupPosition, StreamRef};
+use broker_api::{GroupPosition, StreamRef};
 use bytes::Bytes;
 use catalog::Catalog;
 use storage::{LogId, NonBlocking};
@@ -117,7 +117,6 @@ impl Broker {
             shared.batches.clone(),
             shared.shards.clone(),
             shared.lag_counts.clone(),
-            shared.node.get().topology.has_feature_level(FEATURE_LEVEL_6),
         )
     }
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_api::{
-    ConnId, ConsumerName, FEATURE_LEVEL_6, GroupInfo, Member, MemberFilter, Message, RecordState,
-    RecordStatus, RequestError, StreamRef,
+    ConnId, ConsumerName, GroupInfo, Member, MemberFilter, Message, RecordState, RecordStatus,
+    RequestError, StreamRef,
 };
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
@@ -96,8 +96,7 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// Fails if the record does not exist or the caller cannot consume it. The error is
-    /// `UnsupportedFormat` if another shard stores it and the cluster lacks feature level 6.
+    /// Fails if the record does not exist or the caller cannot consume it.
     pub fn record_consumers(
         &self,
         conn: ConnId,
@@ -269,10 +268,8 @@ impl RecordSearch<'_> {
         };
         let answer = if shards.is_local(self.log) {
             Answer::Statuses(broker.consumer_statuses(&lookup))
-        } else if broker.shared.node.get().topology.has_feature_level(FEATURE_LEVEL_6) {
-            shards.query_blocking(self.log, Query::Statuses(Box::new(lookup)))?
         } else {
-            return Err(RequestError::UnsupportedFormat);
+            shards.query_blocking(self.log, Query::Statuses(Box::new(lookup)))?
         };
         let Answer::Statuses(ConsumerStatuses { consumers, is_truncated, awaits_relay }) = answer
         else {

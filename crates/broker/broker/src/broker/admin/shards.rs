@@ -25,11 +25,6 @@ impl Broker {
         self.shared.shards.home()
     }
 
-    /// Returns `true` if all nodes of the cluster have a feature level (ADR 121).
-    pub fn has_feature_level(&self, level: u32) -> bool {
-        self.shared.node.get().topology.has_feature_level(level)
-    }
-
     /// Returns `true` if this broker runs on the tenant's home. Only then can services use it.
     pub fn is_home(&self) -> bool {
         self.shared.shards.is_home()

@@ -3,7 +3,7 @@
 
 use broker_api::{
     AdvisoryKind, ConsumerAdvisory, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
-    ConsumerRequest, DeliveryMode, FEATURE_LEVEL_5, Reply, RequestError, SecureRandom,
+    ConsumerRequest, DeliveryMode, Reply, RequestError, SecureRandom,
 };
 use catalog::Catalog;
 use security::{Action, Decision, Permissions, ResourceKind};
@@ -361,10 +361,6 @@ impl ConsumerHandler<'_> {
         let stream = stream
             .filter(|stream| stream.logs.contains(&put.log.0))
             .ok_or(RequestError::NotFound)?;
-        // An older leader would ignore the isolation, and continue at a position that depends on it.
-        put.config
-            .isolation
-            .take_if(|_| !cx.shared.node.get().topology.has_feature_level(FEATURE_LEVEL_5));
         let (conn, existing) = (put.reply_to.conn, self.consumers.find(&put.name));
         // A consumer that another client has created during the read was not authorized.
         let is_other = |(id, config): (ConsumerId, &ConsumerConfig)| {

@@ -196,9 +196,7 @@ impl BrokerState {
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {
             cx.post(conn.worker, AuthEvent::Kick(conn));
         }
-        let has_level_6 =
-            cx.shared.node.get().topology.has_feature_level(broker_api::FEATURE_LEVEL_6);
-        for name in self.retention.expire(cx, &self.catalog, has_level_6) {
+        for name in self.retention.expire(cx, &self.catalog) {
             self.stream_handler().start_expiry(cx, &name);
         }
         cx.shared.retained.expire(cx.now.unix_ms, |keys| {

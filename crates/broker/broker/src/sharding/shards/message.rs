@@ -200,13 +200,12 @@ pub(crate) enum Query {
     /// Reads the records of a subject between its first and last offset.
     Subject { log: u64, subject: Subject, span: (u64, u64), max_bytes: usize, read: SubjectRead },
     /// Counts the matching records in a range. Answer: `Number`, or `Done` if the host has not finished.
-    /// It needs feature level 6.
     Count { log: u64, filters: Vec<Filter>, from: u64, to: u64 },
-    /// Describes shared consumers. Answer: `Consumers`. It needs feature level 6.
+    /// Describes shared consumers. Answer: `Consumers`.
     Consumers(ConsumerQuery),
-    /// Executes a step of a search in a partition. It needs feature level 6. Answer: `Search`.
+    /// Executes a step of a search in a partition. Answer: `Search`.
     Search(StreamRef, u32, Box<SearchRequest>),
-    /// Looks a record up in the shared consumers. It needs feature level 6. Answer: `Statuses`.
+    /// Looks a record up in the shared consumers. Answer: `Statuses`.
     Statuses(Box<RecordLookup>),
 }
 

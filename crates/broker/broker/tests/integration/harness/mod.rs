@@ -108,9 +108,6 @@ impl Protocol for HeaderProtocol {
     fn open(&self, _: Now, _: Peer) -> Box<dyn Session> {
         unreachable!("the tests open no protocol sessions")
     }
-    fn needs_single_partition(&self, metadata: &[u8]) -> bool {
-        metadata == b"single"
-    }
     fn routing_headers(&self, message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
         let headers = message.record.headers.iter();
         Some(headers.filter_map(|h| Some((h.name.clone(), h.value.clone()?))).collect())

@@ -44,7 +44,7 @@ impl TestCluster {
         let nodes =
             |index| ShardNodes { id: shard(index), leader: Some(1), ..ShardNodes::default() };
         let shards = (1..engines.len()).map(nodes).collect();
-        topology.set(Topology { shards, feature_level: u32::MAX, ..Topology::default() });
+        topology.set(Topology { shards, ..Topology::default() });
         let (kernels, shard_channels, epochs) =
             (Vec::new(), BTreeMap::new(), vec![1; engines.len()]);
         let mut cluster = Self {

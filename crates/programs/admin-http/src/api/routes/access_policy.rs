@@ -21,11 +21,10 @@ pub(super) fn texts_of(grants: &[Grant]) -> Vec<String> {
 }
 
 /// Parses grants. A subject pattern in NATS spelling is converted or rejected, because it would not
-/// match as intended. The `current` grants are exempt, because earlier versions stored such patterns.
-pub(super) fn grants_of(texts: &[String], current: &[Grant]) -> ApiResult<Vec<Grant>> {
+/// match as intended.
+pub(super) fn grants_of(texts: &[String]) -> ApiResult<Vec<Grant>> {
     let parse = |text: &String| {
-        let stored = text.parse().ok().filter(|grant| current.contains(grant));
-        let grant = stored.map_or_else(|| spelling::grant(text), Ok);
+        let grant = spelling::grant(text);
         grant.map_err(|reason| HttpError::invalid(format!("invalid grant {text:?}: {reason}")))
     };
     texts.iter().map(parse).collect()
@@ -98,7 +97,7 @@ mod tests {
 
     #[test]
     fn dotted_pattern_is_rejected_only_in_subject_grants() {
-        let parse = |text: &str| grants_of(&[text.to_owned()], &[]);
+        let parse = |text: &str| grants_of(&[text.to_owned()]);
         let error = format!("{:?}", parse("deny publish subject factory.**").unwrap_err());
         assert!(error.contains("write factory/**"), "{error}");
         assert!(parse("deny publish subject a.b").is_err());
@@ -107,11 +106,10 @@ mod tests {
     }
 
     #[test]
-    fn stored_dotted_grants_are_not_validated_again() {
-        let texts = ["deny publish subject c.*", "deny publish subject e.f"].map(str::to_owned);
-        let stored: Vec<Grant> = texts.iter().map(|text| text.parse().unwrap()).collect();
-        assert_eq!(grants_of(&texts, &stored).unwrap(), stored);
-        assert_eq!(grants_of(&texts[..1], &stored).unwrap(), stored[..1]);
-        assert!(grants_of(&texts, &stored[..1]).is_err());
+    fn listed_grant_is_accepted_again() {
+        for pattern in ["c.*", "c.>", r"e\.f", "a/+/#", r"a/\>", r"a/\+"] {
+            let stored = grants_of(&[format!("deny publish subject {pattern}")]).unwrap();
+            assert_eq!(grants_of(&[stored[0].to_string()]).unwrap(), stored);
+        }
     }
 }

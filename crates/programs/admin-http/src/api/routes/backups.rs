@@ -6,7 +6,6 @@ use admin_api::{Backup, BackupOperation, BackupOperationState, Code, NewBackup, 
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use cluster::Purpose;
 use storage_object::backup::{
     BackupError, BackupRequest, BackupSource, Backups, OperationState, OperationStatus, SingleShard,
 };
@@ -91,9 +90,6 @@ async fn create(cx: ApiContext, Body(options): Body<NewBackup>) -> Started {
     let front = cx.status().cluster.get().filter(|_| cluster::has_data_shards(&**engine));
     let source: Box<dyn BackupSource> = match front {
         Some(front) => {
-            front.node.check_level(Purpose::Backup).map_err(|reason| {
-                HttpError::new(Code::Conflict, format!("cannot back up data shards: {reason}"))
-            })?;
             Box::new(ClusterSource { node: front.node.clone(), shards: front.shards.clone() })
         }
         None => Box::new(SingleShard { journal, tier: object_storage::tier() }),

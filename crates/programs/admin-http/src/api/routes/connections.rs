@@ -328,7 +328,7 @@ fn channels(services: &Services, one: &ConnectionSnapshot, tenant: &str) -> Opti
         confirms: channel.confirms,
         prefetch: channel.prefetch,
         unacked: channel.unacked,
-        message_stats: channel.meter.as_ref().map(super::tenant::message_stats).unwrap_or_default(),
+        message_stats: super::tenant::message_stats(&channel.meter),
         consumers: channel.consumers.iter().filter_map(consumer).collect(),
     };
     Some(Channels {

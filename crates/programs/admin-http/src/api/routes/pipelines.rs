@@ -9,7 +9,6 @@ use admin_api::{
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker_api::FEATURE_LEVEL_6;
 use config::{RuleText, spelling};
 use model::record::{Header, Record, Sender};
 use node::os::sandbox::SandboxSlot;
@@ -88,7 +87,6 @@ async fn delete(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 )]
 async fn pause(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
-    cx.require_feature_level(FEATURE_LEVEL_6, "pausing a pipeline")?;
     rules::set_paused(&cx, KIND, &name, true).await
 }
 

@@ -4,7 +4,7 @@ use admin_api::{Code, RecordConsumer, RecordConsumers, RecordConsumersQuery};
 use axum::Json;
 use axum::extract::Path;
 use broker::RecordQuery;
-use broker_api::{FEATURE_LEVEL_6, RecordState, RequestError};
+use broker_api::{RecordState, RequestError};
 
 use super::lag::ref_of;
 use super::search::{ScanPermit, read_error};
@@ -53,10 +53,6 @@ async fn list(
     });
     let found = match lookup.await.map_err(|_| HttpError::unexpected_reply())? {
         Ok(found) => found,
-        Err(RequestError::UnsupportedFormat) => {
-            cx.require_feature_level(FEATURE_LEVEL_6, "a lookup of consumers on data shards")?;
-            return Err(RequestError::ShardUnavailable.into());
-        }
         Err(RequestError::NotFound) if find(&cx, &name).is_ok() => {
             let text = format!("stream {name:?} has no record {offset} in partition {partition}");
             let hint = "it may have expired, or belong to a transaction that is not committed";

@@ -64,9 +64,8 @@ async fn put(
     Path(name): Path<String>,
     Body(to): Body<RoleSpec>,
 ) -> ApiResult<Json<Role>> {
-    let current = cx.require_alter(AREA)?.broker.policy().role(&name);
-    let current = current.as_ref().map_or(&[][..], |role| &role.grants);
-    let role = security::Role { name, grants: grants_of(&to.grants, current)? };
+    cx.require_alter(AREA)?;
+    let role = security::Role { name, grants: grants_of(&to.grants)? };
     let shown = view(&role);
     change(&cx, Change::PutRole(role)).await?;
     Ok(Json(shown))

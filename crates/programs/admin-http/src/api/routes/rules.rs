@@ -5,7 +5,7 @@ use std::sync::Arc;
 use admin_api::{Code, Page, StreamTaskStatus};
 use axum::Json;
 use axum::http::StatusCode;
-use broker_api::{FEATURE_LEVEL_6, Message, StreamStatus};
+use broker_api::{Message, StreamStatus};
 use config::RuleText;
 use node::registry::rules::{Compiled, Rule, RuleError, RuleKey, RuleKind, Rules};
 use service::task::{Input, Start, TaskError, authorize_input, find_streams, recent_messages};
@@ -75,7 +75,6 @@ pub(super) async fn put(
     text: RuleText,
     create_only: bool,
 ) -> ApiResult<Json<StreamTaskStatus>> {
-    cx.require_feature_level(FEATURE_LEVEL_6, &format!("saving a {}", key.kind.noun()))?;
     let rules = rules(cx)?;
     let compiled = rules.compile(&key, &text).await.map_err(HttpError::invalid)?;
     authorize(cx, &compiled).await?;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use admin_api::{LIMIT, SEARCH_LIMIT_MAX, Search, SearchMatch, SearchResults};
 use axum::extract::Path;
 use axum::response::Response;
-use broker_api::{FEATURE_LEVEL_6, Message, RecordFilter, RequestError, SearchPage, SearchRequest};
+use broker_api::{Message, RecordFilter, RequestError, SearchPage, SearchRequest};
 use bytes::Bytes;
 use node::os::user_semaphore::UserSemaphore;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
@@ -171,9 +171,6 @@ impl Step<'_> {
             handle.search_reader(conn, &named(self.stream), at.partition, subject)
         });
         let reader = reader.ok_or_else(|| failed(RequestError::NotFound))?;
-        if reader.is_remote() {
-            cx.require_feature_level(FEATURE_LEVEL_6, "a search on data shards")?;
-        }
         let (limit, max_bytes) = match has_expression {
             true => (CANDIDATES_MAX, CANDIDATE_BYTES_MAX),
             false => (self.limit - self.matches.len(), MATCH_BYTES_MAX),

@@ -2,7 +2,7 @@
 
 use admin_api::{EventCount, MessageStats, QueueType, TenantSettings, TenantTraffic};
 use axum::Json;
-use broker_api::{FEATURE_LEVEL_5, MessageMeter};
+use broker_api::MessageMeter;
 
 use super::access_policy::commit_change;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
@@ -56,7 +56,6 @@ async fn put_settings(
     Body(to): Body<TenantSettings>,
 ) -> ApiResult<Json<TenantSettings>> {
     cx.require_alter("tenants")?;
-    cx.require_feature_level(FEATURE_LEVEL_5, "a change of a tenant's settings")?;
     let bytes = to.description.len() + to.tags.iter().map(String::len).sum::<usize>();
     if to.tags.len() > TAGS_MAX || bytes > TEXT_BYTES_MAX {
         return Err(HttpError::invalid(format!(

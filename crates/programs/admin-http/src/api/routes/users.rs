@@ -115,8 +115,7 @@ async fn put(
         #[cfg(feature = "standard")]
         super::mailboxes::check_unused_name(&cx, &tenant, &name).await?;
     }
-    let current = policy.user(&name).map_or(&[][..], |user| &user.grants);
-    let (enabled, grants) = (to.enabled, grants_of(&to.grants, current)?);
+    let (enabled, grants) = (to.enabled, grants_of(&to.grants)?);
     let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
     let nkeys = nkeys
         .transpose()
@@ -206,10 +205,8 @@ async fn change_grants(
     Path(name): Path<String>,
     Body(GrantChanges { remove, add }): Body<GrantChanges>,
 ) -> ApiResult<StatusCode> {
-    let policy = cx.require_alter(AREA)?.broker.policy();
-    let current = policy.user(&name).map_or(&[][..], |user| &user.grants);
-    let edit =
-        Edit::Grants { remove: grants_of(&remove, current)?, add: grants_of(&add, current)? };
+    cx.require_alter(AREA)?;
+    let edit = Edit::Grants { remove: grants_of(&remove)?, add: grants_of(&add)? };
     change(&cx, Change::Edit(name, edit)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -8,7 +8,6 @@ use admin_api::{
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
-use axum::routing::{get, post};
 
 use super::agents::{audit_name, audited, fill_from_headers, open, paginator, respond, wait_of};
 use super::{ApiContext, ApiResult, Routes, routes};
@@ -25,10 +24,6 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(answer_run))
         .routes(routes!(cancel_run))
         .routes(routes!(retry_run))
-        // Earlier clients use these paths, which the OpenAPI document omits.
-        .route("/agent-pipelines", get(list_workflows).post(put_workflow))
-        .route("/agent-pipelines/{name}", get(show_workflow).delete(delete_workflow))
-        .route("/agent-pipelines/{name}/runs", post(start_run))
 }
 
 /// Lists the workflows that the caller can describe, ordered by name.

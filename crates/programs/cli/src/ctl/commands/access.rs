@@ -322,8 +322,6 @@ fn fields_of(current: &Value, names: &[&str]) -> Value {
 fn parse_grant(text: &str) -> (&str, BTreeSet<&str>, &str, String) {
     let mut words = text.splitn(4, ' ');
     let [effect, actions, kind, pattern] = std::array::from_fn(|_| words.next().unwrap_or(""));
-    // Earlier versions called exchanges `space`.
-    let kind = if kind == "space" { "exchange" } else { kind };
     let actions = match (actions, kind) {
         ("all", "subject") => "publish,consume",
         ("all", "stream" | "queue") => "publish,consume,create,delete,alter,describe,purge",

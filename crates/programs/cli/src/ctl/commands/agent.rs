@@ -79,7 +79,7 @@ pub(crate) enum AgentCommand {
     #[command(subcommand, visible_alias = "tools")]
     Tool(ToolCommand),
     /// Manage and run workflows.
-    #[command(subcommand, visible_alias = "workflows", aliases = ["pipeline", "pipelines"])]
+    #[command(subcommand, visible_alias = "workflows")]
     Workflow(WorkflowCommand),
     /// List, show, answer, cancel and retry workflow runs.
     #[command(subcommand, visible_alias = "runs")]
@@ -456,7 +456,7 @@ impl WorkflowCommand {
 }
 
 impl WorkArgs {
-    /// Returns the request. It omits absent fields, which an earlier server could reject.
+    /// Returns the request, without the absent fields.
     fn body(&self) -> RawObject {
         let fields = [
             ("input", self.input.as_deref().map(json_or_text)),
@@ -555,9 +555,7 @@ fn for_table(item: &RawObject) -> Value {
             None => value.parse().unwrap_or_default(),
         }
     };
-    // A run repeats the name of its workflow in the field `pipeline`.
-    let fields = item.iter().filter(|(name, _)| *name != "pipeline");
-    Value::Object(fields.map(|(name, value)| (name.clone(), convert(name, value))).collect())
+    Value::Object(item.iter().map(|(name, value)| (name.clone(), convert(name, value))).collect())
 }
 
 /// Posts the JSON document in a file.

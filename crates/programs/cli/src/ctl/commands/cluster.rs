@@ -32,7 +32,6 @@ const NODES: &[Column] = &[
     count("lag_entries"),
     span("silent_ms").wide(),
     text("version"),
-    text("feature_level").wide(),
     text("fault"),
 ];
 

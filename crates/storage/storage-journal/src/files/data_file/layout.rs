@@ -123,7 +123,7 @@ pub(super) fn check_header(
     let format = u32_at(&bytes, 8).and_then(|both| u16::try_from(both & 0xffff).ok());
     let (format, features) = (format.unwrap_or_default(), u32_at(&bytes, 20).unwrap_or_default());
     if format != FORMAT || features & !INCOMPAT_KNOWN != 0 {
-        return Err(DataFileError::TooNew { file: file.name.clone(), format, features });
+        return Err(DataFileError::OtherVersion { file: file.name.clone(), format, features });
     }
     let (kind, base) = kind_byte(kind);
     let same = u64_at(&bytes, 24) == Some(id.0) && u64_at(&bytes, 40) == Some(base);
@@ -229,7 +229,10 @@ mod tests {
         sim.create("a").expect("new").pwrite(&bytes, 0).expect("writes");
         let file = NamedFile::open(&sim, "a".into()).expect("exists");
         let rejected = check_header(&file, FileId(7), DataFileKind::Pack);
-        assert!(matches!(rejected, Err(DataFileError::TooNew { format: 1, features: 4, .. })));
+        assert!(matches!(
+            rejected,
+            Err(DataFileError::OtherVersion { format: 1, features: 4, .. })
+        ));
     }
 
     #[test]

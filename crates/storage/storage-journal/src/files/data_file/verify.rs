@@ -194,7 +194,7 @@ impl Corruptions {
             DataFileError::Io { file, source } => {
                 Corruption { file, position: 0, reason: source.to_string().into() }
             }
-            DataFileError::TooNew { file, .. } => {
+            DataFileError::OtherVersion { file, .. } => {
                 Corruption { file, position: 0, reason: reason.into() }
             }
         });

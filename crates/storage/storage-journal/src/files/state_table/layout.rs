@@ -87,7 +87,7 @@ pub enum ReadError {
         "state table {id} requires a newer server version (format {format}, features \
          {features:#x})"
     )]
-    TooNew {
+    OtherVersion {
         /// The file id.
         id: FileId,
         /// Format number found.
@@ -103,7 +103,7 @@ impl ReadError {
         match self {
             Self::Io { source, .. } => crate::fs::vfs::is_damage(source),
             Self::Corrupt { .. } => true,
-            Self::TooNew { .. } => false,
+            Self::OtherVersion { .. } => false,
         }
     }
 }
@@ -113,7 +113,7 @@ impl From<ReadError> for io::Error {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Io { source, .. } => source,
-            ReadError::Corrupt { .. } | ReadError::TooNew { .. } => {
+            ReadError::Corrupt { .. } | ReadError::OtherVersion { .. } => {
                 Self::new(io::ErrorKind::InvalidData, error)
             }
         }
@@ -146,7 +146,7 @@ pub(super) fn read_header(bytes: &[u8], id: FileId) -> Result<u32, ReadError> {
     let format = u32_at(bytes, 8).unwrap_or_default() as u16;
     let features = u32_at(bytes, 20).unwrap_or_default() & !INCOMPAT_KNOWN;
     if format != FORMAT || features != 0 {
-        return Err(ReadError::TooNew { id, format, features });
+        return Err(ReadError::OtherVersion { id, format, features });
     }
     if u64_at(bytes, 24) == Some(id.0) { Ok(crc) } else { Err(corrupt) }
 }

@@ -13,7 +13,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
 use crate::context::message::detached;
 use crate::context::metrics::add;
-use crate::context::tables::append_error;
+use crate::context::tables::write_error;
 use crate::event::EventKind;
 use crate::publish::fan_out::{BatchDelivery, LogCommit};
 use crate::publish::pending::{AppendRole, PendingAppend, PendingPublish};
@@ -126,8 +126,7 @@ impl BrokerHandle {
         }
         if let Err(error) = &pending.result {
             add(&cx.shared.counters.publishes_rejected, 1);
-            let error = append_error(error, &cx.shared.node.get());
-            cx.reject(pending.reply_to, error);
+            cx.reject(pending.reply_to, write_error(error));
         }
         let &storage::Appended { base, last, duplicate, .. } = pending.appended()?;
         let log_start = cx.shared.engine.bounds(pending.log).map_or(0, |bounds| bounds.first);

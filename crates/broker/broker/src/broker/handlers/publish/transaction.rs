@@ -303,7 +303,7 @@ pub(crate) fn producer_details(cx: &RequestContext<'_>, log: LogId) -> Vec<Produ
     let clock_offset_ms = cx.now.unix_ms.saturating_sub(cx.engine().clock_ms());
     let details = |status: ProducerStatus| {
         let ProducerStatus { id, epoch, last_sequence, transaction_start, written_ms } = status;
-        let written_ms = written_ms.map(|at| at.saturating_add(clock_offset_ms));
+        let written_ms = written_ms.saturating_add(clock_offset_ms);
         ProducerDetails { id, epoch, last_sequence, transaction_start, written_ms }
     };
     cx.engine().producers(log).into_iter().map(details).collect()

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use broker_api::{
-    Declared, Durability, EXCHANGE_HEADER, FEATURE_LEVEL_5, Message, QueueDeclaration,
-    QueueOptions, ROUTING_KEY_HEADER, Reply, RequestError, Retention, StreamDeclaration,
-    StreamOptions, StreamRef,
+    Declared, Durability, EXCHANGE_HEADER, Message, QueueDeclaration, QueueOptions,
+    ROUTING_KEY_HEADER, Reply, RequestError, Retention, StreamDeclaration, StreamOptions,
+    StreamRef,
 };
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
@@ -72,12 +72,6 @@ impl StreamHandler<'_> {
             let max_bytes = options.max_bytes.or(stream.retention.max_bytes);
             ops.extend(self.set_stream_limits(cx, name, max_age_ms, max_bytes));
             return Ok(());
-        }
-        // An older leader could not use a stream with any other name.
-        if !catalog::is_stream_name(name)
-            && !cx.shared.node.get().topology.has_feature_level(FEATURE_LEVEL_5)
-        {
-            return Err(RequestError::InvalidName);
         }
         let (max_age_ms, max_bytes) = (effective.max_age_ms, effective.max_bytes);
         let declaration = StreamDeclaration {

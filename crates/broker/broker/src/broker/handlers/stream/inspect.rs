@@ -367,7 +367,7 @@ fn stream_details(
         consumers: consumer_count(consumers, log),
         ..PartitionContents::default()
     };
-    let shard = Some(cx.shared.shards.shard_of(log));
+    let shard = cx.shared.shards.shard_of(log);
     StreamDetails { declaration, created_ms: stream.created_ms, partition, shard, contents }
 }
 

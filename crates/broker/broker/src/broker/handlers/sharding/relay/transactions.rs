@@ -220,7 +220,7 @@ impl BrokerHandle {
         done: &HostedAppend,
     ) {
         let log_start = cx.engine().bounds(done.log).map_or(0, |bounds| bounds.first);
-        let reply = Box::new(done.reply(log_start, &cx.shared.node.get()));
+        let reply = Box::new(done.reply(log_start));
         cx.shared.shards.send(done.channel, RelayMessage::Appended { id: done.id, reply });
         let appended = done.result.as_ref().ok().and_then(|committed| committed.appended.first());
         if let Some(stored) = appended.filter(|appended| !appended.duplicate) {
