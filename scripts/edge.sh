@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the edge server: static, with only the Cargo feature `edge`.
 #
-#   scripts/edge.sh [x86_64 | aarch64] [RUSTC ARGUMENT...]     prints the path of the binary
+#   scripts/edge.sh [x86_64 | aarch64]     prints the path of the binary
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -15,11 +15,8 @@ target=${1:-x86_64}-unknown-linux-musl
 export CFLAGS="${CFLAGS:-} -fno-asynchronous-unwind-tables -fno-unwind-tables"
 # Only functions that can unwind get unwind tables, and panic messages omit the registry directory.
 export RUSTFLAGS="${RUSTFLAGS:-} -C force-unwind-tables=no --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}/registry/src/="
-# Cargo does not watch a linker script, so the name of its copy changes with its content.
-order=$CARGO_TARGET_DIR/edge-order-$(cksum <packaging/edge-order.ld | cut -d' ' -f1).ld
-install -D -m 644 packaging/edge-order.ld "$order"
 # Unlike Zig, the toolchain's own linker folds identical functions.
 RUSTFLAGS+=" -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static"
 cargo-zigbuild rustc -q --profile edge --locked --target "$target" -p server --bin robust-server \
-    --no-default-features --features edge -- -C link-arg=--icf=all -C "link-arg=-T$order" "${@:2}"
+    --no-default-features --features edge -- -C link-arg=--icf=all
 echo "$CARGO_TARGET_DIR/$target/edge/robust-server"
