@@ -202,8 +202,6 @@ def measure_footprint(running, options):
             before = server.rss()
             write_retained(server, retained)
             found["mqtt"][side]["retained"] = (server.rss() - before) / retained
-        run("strip", "-o", running.scratch / "stripped", options.server)
-        found["binary_bytes"] = (running.scratch / "stripped").stat().st_size
         found["ready_ms"] = time_to_ready(running.get("retained", "mosquitto", OURS))
     except Exception as error:
         log_progress(f"{FOOTPRINT} FAILED with {describe(error)}")

@@ -115,8 +115,7 @@ def footprint(results):
         rows.append([title, "Mosquitto" if protocol == "mqtt" else "nats-server", pair(*both, form, True)])
     return (
         f"{table(['Resident memory', 'Peer', 'RobustMQ / peer'], rows)}\n\n"
-        f"RobustMQ listens for MQTT, Kafka, NATS and AMQP here. It is ready {found['ready_ms']:.0f} ms after its start (target: 100 ms),"
-        f" and its stripped binary had {found['binary_bytes'] / MEGABYTE:.1f} MB at the time of this run."
+        f"RobustMQ listens for MQTT, Kafka, NATS and AMQP here. It is ready {found['ready_ms']:.0f} ms after its start (target: 100 ms)."
     )
 
 
