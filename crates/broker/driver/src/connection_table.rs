@@ -13,9 +13,12 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use broker::{ConnectionSink, Quota};
-use broker_api::{ConnId, Delivery, Notice, Now, PeerInfo, Reply, RequestId, SlowReceiver};
+use broker_api::{
+    ConnId, Delivery, Matched, Notice, Now, PeerInfo, Reply, RequestId, SlowReceiver,
+};
 use model::budget::{MemoryAccount, PressureLevel};
 use model::log_throttle::LogThrottle;
+use model::record::{Address, Properties, Record};
 
 use crate::client_trace::ClientTraces;
 use crate::clock::read_clocks;
@@ -32,6 +35,9 @@ use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage, WorkerQueues};
 
 /// Bytes charged per delivery in an inbox, in addition to the record.
 const DELIVERY_BYTES: usize = 64;
+
+/// The bytes that each subscription adds to a message that is sent once for all of them.
+const SUBSCRIPTION_BYTES: usize = 8;
 
 /// Total deliveries in all inboxes above which they are drained before more input is read.
 const MAX_INBOX_DELIVERIES: usize = 32 * 1024;
@@ -71,6 +77,8 @@ pub(crate) struct ConnectionTable<C> {
     pub(crate) rate_limiters: RateLimiters,
     /// An inbox is over [`INBOX_BYTES`].
     full: bool,
+    /// The size of the replies since the inboxes were last drained.
+    reply_bytes: usize,
     outgoing: Vec<(Vec<WorkerMessage<C>>, usize)>,
     outgoing_bytes: usize,
     /// Whether the pending-bytes limit is reduced because of overload.
@@ -118,6 +126,7 @@ impl<C> ConnectionTable<C> {
             pending: 0,
             rate_limiters: RateLimiters::default(),
             full: false,
+            reply_bytes: 0,
             outgoing,
             outgoing_bytes: 0,
             is_overloaded: false,
@@ -158,7 +167,7 @@ impl<C> ConnectionTable<C> {
 
     /// Takes the list of connections that have an inbox. The caller must process all of them.
     pub(crate) fn take_ready(&mut self) -> Vec<u32> {
-        self.full = false;
+        (self.full, self.reply_bytes) = (false, 0);
         std::mem::take(&mut self.with_inbox)
     }
 
@@ -321,10 +330,13 @@ impl<C> ConnectionTable<C> {
         }
         let message = &*delivery.message;
         let subject = message.subject().map_or(0, |subject| subject.as_bytes().len());
-        let mut bytes = DELIVERY_BYTES + subject + message.record.size();
-        if self.policies.get(usize::from(connection.protocol)) == Some(&SlowReceiver::Close) {
-            // Such a protocol sends the message once for each matching subscription.
-            bytes = bytes.saturating_mul(delivery.matched.as_slice().len());
+        let mut bytes = DELIVERY_BYTES + subject + record_bytes(&message.record);
+        if let Matched::Many(numbers) = &delivery.matched {
+            bytes = match self.policies.get(usize::from(connection.protocol)) {
+                // Such a protocol sends the message once for each matching subscription.
+                Some(SlowReceiver::Close) => bytes.saturating_mul(numbers.len()),
+                Some(SlowReceiver::Drop) | None => bytes + SUBSCRIPTION_BYTES * numbers.len(),
+            };
         }
         if delivery.is_live() && !self.admit_transient(conn, &delivery, bytes) {
             return;
@@ -335,6 +347,33 @@ impl<C> ConnectionTable<C> {
         inbox.bytes += bytes;
         self.pending += 1;
         self.full |= inbox.bytes > INBOX_BYTES;
+    }
+}
+
+/// Estimates the encoded size of a record, with the properties that a publisher can make large.
+#[inline]
+fn record_bytes(record: &Record) -> usize {
+    let Some(properties) = record.properties.as_deref() else { return record.size() };
+    let Properties { content_type, correlation, message_id, reply_to, raw, .. } = properties;
+    let length = |text: &Option<bytes::Bytes>| text.as_ref().map_or(0, bytes::Bytes::len);
+    let fields = record.size() + length(content_type) + length(correlation) + length(message_id);
+    // The raw block repeats the headers, and can have more.
+    fields.max(raw.as_ref().map_or(0, |raw| raw.block.len()))
+        + reply_to.as_ref().map_or(0, Address::memory)
+}
+
+/// Returns the size of a reply of which one connection can await many, or many connections one.
+fn reply_bytes(reply: &Reply) -> usize {
+    if let Reply::Read(outcomes) = reply {
+        outcomes.iter().flat_map(|outcome| &outcome.batches).map(|batch| batch.len()).sum()
+    } else if let Reply::TailBatch(batch) = reply {
+        batch.memory()
+    } else if let Reply::Service(record) = reply {
+        record.size()
+    } else if let Reply::Coordinator(body) = reply {
+        body.len()
+    } else {
+        0
     }
 }
 
@@ -367,11 +406,9 @@ impl<C> ConnectionSink for ConnectionTable<C> {
 
     fn reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
         if conn.worker == self.worker {
-            if let Reply::Read(outcomes) = &reply {
-                // Many delayed fetches can complete at once, and an inbox is not charged.
-                let batches = outcomes.iter().flat_map(|outcome| &outcome.batches);
-                self.full |= batches.map(|batch| batch.len()).sum::<usize>() > INBOX_BYTES;
-            }
+            // Many waiting requests can complete at once, and an inbox is not charged.
+            self.reply_bytes += reply_bytes(&reply);
+            self.full |= self.reply_bytes > INBOX_BYTES;
             self.push_event(conn, InboxEvent::Reply(token, self.round_trip.reply(reply)));
         } else {
             let message = WorkerMessage::Reply(conn, token, Box::new(reply));

@@ -52,7 +52,8 @@ pub(crate) struct Worker<R: BrokerApi> {
     handshakes: u8,
     /// Reusable outboxes, one per nesting level; see [`Worker::drain_inboxes`].
     outboxes: Vec<Outbox>,
-    depth: u8,
+    /// The slots of the connections that are being processed or evicted, the outermost first.
+    processing: Vec<u32>,
     acceptor: Option<Acceptor>,
     incoming: Vec<WorkerMessage<R::Completion>>,
     /// The time at which the shutdown started.
@@ -101,7 +102,7 @@ impl<R: BrokerApi> Worker<R> {
             tls_buffers: TlsBuffers::default(),
             handshakes: 0,
             outboxes: Vec::new(),
-            depth: 0,
+            processing: Vec::new(),
             acceptor,
             incoming: Vec::new(),
             draining: None,

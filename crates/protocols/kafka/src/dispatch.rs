@@ -125,6 +125,11 @@ pub(crate) fn begin(
     })
 }
 
+/// Counts 25 partition indexes as one resource, because a result takes far more memory than its index.
+fn partition_resources(counts: impl Iterator<Item = usize>) -> usize {
+    counts.sum::<usize>().div_ceil(25)
+}
+
 /// Returns the number of resources that count toward [`RESOURCES_MAX`].
 fn resource_count(request: &AnyRequest) -> usize {
     match request {
@@ -134,7 +139,18 @@ fn resource_count(request: &AnyRequest) -> usize {
         AnyRequest::DescribeConfigs(request) => request.resources.len(),
         AnyRequest::AlterConfigs(request) => request.resources.len(),
         AnyRequest::IncrementalAlterConfigs(request) => request.resources.len(),
-        AnyRequest::OffsetFetch(request) => request.groups.len(),
+        AnyRequest::OffsetFetch(request) => {
+            let old = request.topics.iter().flatten().map(|topic| topic.partition_indexes.len());
+            let topics = request.groups.iter().flat_map(|group| group.topics.iter().flatten());
+            let partitions = topics.map(|topic| topic.partition_indexes.len()).chain(old);
+            request.groups.len().max(partition_resources(partitions))
+        }
+        AnyRequest::ElectLeaders(request) => partition_resources(
+            request.topic_partitions.iter().flatten().map(|topic| topic.partitions.len()),
+        ),
+        AnyRequest::DescribeLogDirs(request) => {
+            partition_resources(request.topics.iter().flatten().map(|topic| topic.partitions.len()))
+        }
         AnyRequest::DescribeGroups(request) => request.groups.len(),
         AnyRequest::DeleteGroups(request) => request.groups_names.len(),
         AnyRequest::CreateAcls(request) => request.creations.len(),
@@ -179,10 +195,8 @@ fn resource_count(request: &AnyRequest) -> usize {
         | AnyRequest::ConsumerGroupHeartbeat(_)
         | AnyRequest::ShareGroupHeartbeat(_)
         | AnyRequest::Produce(_)
-        | AnyRequest::DescribeLogDirs(_)
         | AnyRequest::OffsetForLeaderEpoch(_)
         | AnyRequest::DescribeQuorum(_)
-        | AnyRequest::ElectLeaders(_)
         | AnyRequest::ListPartitionReassignments(_)
         | AnyRequest::ListConfigResources(_)
         | AnyRequest::OffsetDelete(_)

@@ -104,11 +104,14 @@ pub(crate) async fn handle(request: AnyRequest, body: Bytes, cx: TaskContext) ->
         AnyRequest::OffsetCommit(request) => {
             return offset_commit::handle(request, &cx).await.into();
         }
-        AnyRequest::OffsetFetch(request) if cx.version() >= FIRST_BY_ID => {
-            return offset_fetch::fetch(request, &cx).await.into();
-        }
-        AnyRequest::OffsetFetch(request) if cx.version() >= FIRST_FETCH_OF_GROUPS => {
-            return fetch_each(request, &cx).await.into();
+        AnyRequest::OffsetFetch(mut request) if cx.version() >= FIRST_FETCH_OF_GROUPS => {
+            // Duplicates would let a small request produce a very large response.
+            let mut seen = hashbrown::HashSet::new();
+            request.groups.retain(|group| seen.insert(group.group_id.clone()));
+            return match cx.version() >= FIRST_BY_ID {
+                true => offset_fetch::fetch(request, &cx).await.into(),
+                false => fetch_each(request, &cx).await.into(),
+            };
         }
         AnyRequest::OffsetFetch(request) => {
             let response = OffsetFetchResponse { error_code, ..Default::default() };
@@ -211,7 +214,10 @@ fn merge_response(merged: &mut AnyResponse, part: AnyResponse) {
     }
 }
 
-async fn describe_each(request: DescribeGroupsRequest, cx: &TaskContext) -> AnyResponse {
+async fn describe_each(mut request: DescribeGroupsRequest, cx: &TaskContext) -> AnyResponse {
+    // Duplicates would let a small request produce a very large response.
+    let mut seen = hashbrown::HashSet::new();
+    request.groups.retain(|id| seen.insert(id.clone()));
     let include_authorized_operations = request.include_authorized_operations;
     let groups = request.groups.into_iter().map(|group_id| {
         let one =

@@ -63,12 +63,12 @@ pub(crate) async fn fetch(request: OffsetFetchRequest, cx: &TaskContext) -> Offs
     names.extend(find_names(lookups, cx).await);
     let ids: HashMap<&Text, Uuid> = names.iter().map(|(id, name)| (name, *id)).collect();
     for (requested, group) in request.groups.iter().zip(&mut groups) {
-        let fetched = std::mem::take(&mut group.topics);
+        let mut fetched = std::mem::take(&mut group.topics).into_iter();
         group.topics = match &requested.topics {
             _ if group.error_code != 0 => Vec::new(),
-            None => fetched.into_iter().filter_map(|topic| with_id(topic, &ids)).collect(),
+            None => fetched.filter_map(|topic| with_id(topic, &ids)).collect(),
             Some(topics) => {
-                topics.iter().map(|topic| topic_result(&names, topic, &fetched)).collect()
+                topics.iter().map(|topic| topic_result(&names, topic, &mut fetched)).collect()
             }
         };
     }
@@ -88,15 +88,16 @@ fn group_result(id: &Text, reply: Reply) -> OffsetFetchResponseGroup {
     OffsetFetchResponseGroup { group_id: id.clone(), error_code, ..Default::default() }
 }
 
+/// Returns the result of a topic. `fetched` has those of the known topics, in the order of the request.
 fn topic_result(
     names: &TopicNames,
     requested: &OffsetFetchRequestTopics,
-    fetched: &[OffsetFetchResponseTopics],
+    fetched: &mut impl Iterator<Item = OffsetFetchResponseTopics>,
 ) -> OffsetFetchResponseTopics {
     let name = names.get(&requested.topic_id);
-    let found = name.and_then(|name| fetched.iter().find(|topic| topic.name == **name));
+    let found = name.and_then(|name| fetched.find(|topic| topic.name == **name));
     let partitions = match found {
-        Some(found) => found.partitions.clone(),
+        Some(found) => found.partitions,
         None => {
             let code = if name.is_some() { UNAVAILABLE } else { ErrorCode::UnknownTopicId };
             let unknown = |index: &i32| OffsetFetchResponsePartitions {

@@ -3,6 +3,8 @@
 //! This is the hot path. The subject, sid and sizes are written directly to the outbox, and the
 //! header block of a message is built once for all its receivers.
 
+use std::ptr;
+
 use broker_api::{ConsumerOutput, Delivery, Message, Now, Outbox, SessionRequest};
 use bytes::{Bytes, BytesMut};
 use model::record::{Address, Exchange};
@@ -14,6 +16,19 @@ use crate::{field_map, leaf_link, publish};
 
 /// Payloads above this are shared with the outbox instead of copied.
 const COPY_MAX: usize = 2048;
+
+/// The length of a subscriber's names up to which they do not make a message much larger.
+const USUAL_NAME_BYTES: usize = 128;
+
+/// Returns `true` if a message of `bytes` bytes can be written to a subscription. `name_bytes` is the
+/// length of the names that the client has chosen for it, such as the sid.
+///
+/// The driver's flow control covers the first copy. A client can multiply that output with further
+/// subscriptions or with long names, so these count against its limit of pending output.
+#[inline]
+pub(crate) fn admit(is_first: bool, name_bytes: usize, bytes: usize, out: &mut Outbox) -> bool {
+    (is_first && name_bytes <= USUAL_NAME_BYTES) || out.admit_copy(name_bytes + bytes)
+}
 
 /// The settings of the receiving connection.
 #[derive(Debug)]
@@ -34,6 +49,8 @@ impl Receiver<'_> {
         out: &mut Outbox,
     ) {
         let mut last = SubjectCache::default();
+        // Each queue group has its own delivery of a message.
+        let mut written = None;
         for delivery in deliveries {
             let message = &*delivery.message;
             if message.record.properties.is_some() && message.record.is_expired(now.unix_ms) {
@@ -44,6 +61,11 @@ impl Receiver<'_> {
             let name = original.as_deref().or_else(|| last.name(message, deliveries.len() > 1));
             for number in delivery.matched.as_slice() {
                 let Some(subscription) = subscriptions.get_mut(*number) else { continue };
+                let is_first = written.replace(message).is_none_or(|it| !ptr::eq(it, message));
+                let bytes = block.len() + message.record.value.as_ref().map_or(0, Bytes::len);
+                if !admit(is_first, subscription.sid().len(), bytes, out) {
+                    return;
+                }
                 let is_last = subscription.count();
                 self.write(message, name, subscription.sid(), &block, out);
                 if is_last && let Some(ids) = subscriptions.remove(*number) {

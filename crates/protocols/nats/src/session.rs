@@ -34,7 +34,7 @@ use nats_codec::{ClientDecoder, ClientOp, Connect, DecodeError, Limits, encode, 
 
 use crate::activity::Activity;
 use crate::auth;
-use crate::deliver::{Receiver, unsubscribe};
+use crate::deliver::{Receiver, admit, unsubscribe};
 use crate::info;
 use crate::publish::{self, SubjectReader};
 use crate::subscriptions::{SubscriptionIds, Subscriptions};
@@ -672,7 +672,9 @@ impl NatsSession {
         let Ok(inbox) = render::nats::parse(reply) else { return };
         let Some(sid) = self.subscriptions.for_reply(&inbox) else { return };
         let block = headers::no_responders(subject);
-        encode::message(out.buffer(), reply, &sid, None, &block, b"");
+        if admit(true, sid.len(), block.len(), out) {
+            encode::message(out.buffer(), reply, &sid, None, &block, b"");
+        }
     }
 
     fn ok(&self, out: &mut Outbox) {

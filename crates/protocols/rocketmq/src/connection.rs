@@ -17,6 +17,7 @@ use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
 use tokio::sync::oneshot;
 
+use crate::error::{Error, ErrorKind};
 use crate::shared::Shared;
 
 /// A connection to the broker.
@@ -188,7 +189,18 @@ impl Connection {
 
     /// Returns `true` if the peer must read its responses before it gets more messages.
     pub(crate) fn is_output_full(&self) -> bool {
-        self.unsent.load(Ordering::Relaxed) > self.peer.node.limits.max_pending_bytes
+        let unsent = self.unsent.load(Ordering::Relaxed) + self.buffers().output.len();
+        unsent > self.peer.node.limits.max_pending_bytes
+    }
+
+    /// Refuses a request with a large response while the output is full.
+    pub(crate) fn check_output(&self) -> Result<(), Error> {
+        match self.is_output_full() {
+            true => {
+                Err(Error::new(ErrorKind::Busy, "the connection has too many unread responses"))
+            }
+            false => Ok(()),
+        }
     }
 
     /// Returns the bytes that are charged.

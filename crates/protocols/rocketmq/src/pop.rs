@@ -26,6 +26,8 @@ use crate::{deliveries, produce, pull, waits};
 
 /// Maximum number of messages that one request receives.
 pub(crate) const BATCH_MAX: u32 = 32;
+/// Maximum size of these messages in bytes. Remoting clients accept frames of 16 MiB.
+pub(crate) const BYTES_MAX: u64 = 8 << 20;
 /// Maximum number of messages in a queue of a FIFO group that are unacknowledged, or that wait for
 /// an earlier message of their message group.
 const FIFO_PENDING_MAX: u32 = 4_096;

@@ -242,9 +242,7 @@ async fn dispatch(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
 /// connection executes one at a time, and only while its peer reads the responses.
 async fn inspect(caller: &Arc<Caller>, request: &Command) -> Result<Command> {
     let (client, _turn) = (&caller.client, caller.inspection.lock().await);
-    if client.is_output_full() {
-        return Err(Error::new(ErrorKind::Busy, "the connection has too many unread responses"));
-    }
+    client.check_output()?;
     let response = match request.code {
         12 => query::by_key(client, request).await,
         21 => admin::topic_configs(client).await,

@@ -15,7 +15,12 @@ const COPY_MAX: usize = 2048;
 #[derive(Debug, Default)]
 pub struct Outbox {
     ready: Vec<Bytes>,
+    /// The total size of the chunks that [`Outbox::frame`] has added to `ready`.
+    ready_bytes: usize,
     buffer: BytesMut,
+    /// The bytes by which the connection's pending output is below its limit, if it has one.
+    room: Option<isize>,
+    has_overflowed: bool,
     paused: bool,
     deliveries_paused: bool,
     queued_bytes: usize,
@@ -45,11 +50,36 @@ impl Outbox {
         if frame.len() <= COPY_MAX {
             self.buffer.extend_from_slice(frame);
         } else {
+            self.ready_bytes += self.buffer.len() + frame.len();
             if !self.buffer.is_empty() {
                 self.ready.push(self.buffer.split().freeze());
             }
             self.ready.push(frame.clone());
         }
+    }
+
+    /// Sets the connection's pending output and its limit for the next input, in bytes. Called by
+    /// the driver.
+    #[inline]
+    pub fn set_pending(&mut self, pending: usize, limit: usize) {
+        self.room = isize::try_from(limit).ok().map(|limit| limit - pending.cast_signed());
+        self.has_overflowed = false;
+    }
+
+    /// Returns `true` if the session can write a further copy of a message with this size. One such
+    /// message is allowed beyond the limit, so that the limit does not depend on the message size.
+    ///
+    /// After a refusal, the driver closes the connection as that of a slow consumer.
+    pub fn admit_copy(&mut self, bytes: usize) -> bool {
+        let written = (self.ready_bytes + self.buffer.len()).cast_signed();
+        self.has_overflowed |= self.room.is_some_and(|room| written - bytes.cast_signed() > room);
+        !self.has_overflowed
+    }
+
+    /// Returns `true` if [`Outbox::admit_copy`] has refused a copy during this input.
+    #[inline]
+    pub fn has_overflowed(&self) -> bool {
+        self.has_overflowed
     }
 
     /// Queues a request whose reply arrives as [`crate::Input::Reply`] with the same id.
@@ -106,15 +136,16 @@ impl Outbox {
     }
 
     /// Returns the completed chunks in order. Bytes encoded after the last large frame are still in
-    /// [`Outbox::buffer`]. Called by the driver.
+    /// [`Outbox::buffer`]. Called by the driver, which takes the chunks.
     pub fn ready(&mut self) -> &mut Vec<Bytes> {
+        self.ready_bytes = 0;
         &mut self.ready
     }
 
     /// Removes and concatenates all outgoing bytes. Intended for tests.
     pub fn take_bytes(&mut self) -> Bytes {
         let mut all = BytesMut::new();
-        for chunk in self.ready.drain(..) {
+        for chunk in self.ready().drain(..) {
             all.extend_from_slice(&chunk);
         }
         all.extend_from_slice(&self.buffer.split());

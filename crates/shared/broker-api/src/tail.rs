@@ -81,3 +81,10 @@ pub struct TailBatch {
     /// The offset at which to resume in each partition.
     pub next_offsets: Vec<PartitionOffset>,
 }
+
+impl TailBatch {
+    /// Returns the approximate memory of the messages in bytes.
+    pub fn memory(&self) -> usize {
+        self.messages.iter().map(|(_, message)| message.memory()).sum()
+    }
+}

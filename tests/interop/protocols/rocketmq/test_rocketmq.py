@@ -423,9 +423,11 @@ def test_waiting_pulls_do_not_multiply_a_message(robustmq, remoting, token):
         assert sender.send(token, bytes(900_000))["code"] == 0
         # A further write makes sure that the pulls are answered before their responses are read.
         assert sender.send(token, b"x", queue=1)["code"] == 0
+    connections = Api(robustmq).request("GET", "connections")[1]["items"]
+    assert max(it["pending_bytes"] for it in connections) < 20 * 900_000
+    # The other pulls continue to wait until the client reads, or tell it to ask again.
     headers = [remoting.response()[0] for _ in range(100)]
-    postponed = [one["extFields"]["nextBeginOffset"] for one in headers if one["code"] == RETRY_IMMEDIATELY]
-    assert len(postponed) >= 50 and set(postponed) == {"0"}
+    assert {(it["code"], it["extFields"]["nextBeginOffset"]) for it in headers} <= {(0, "1"), (RETRY_IMMEDIATELY, "0")}
     assert len(remoting.pull(token, token)[1]) == 1
 
 

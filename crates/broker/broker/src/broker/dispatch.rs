@@ -87,7 +87,7 @@ impl BrokerHandle {
     }
 
     /// Executes an authorized request.
-    #[inline]
+    #[inline(always)]
     fn execute(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, request: Request) {
         // A settlement needs no order with the publishes, because it can overtake queued writes.
         if !matches!(request, Request::Publish(_) | Request::Session(SessionRequest::Settle(_))) {
@@ -440,9 +440,7 @@ impl BrokerHandle {
             state.delivery_handler().set_paused(&mut cx, conn, paused);
             state.tail_readers.of_connection(conn)
         };
-        for key in tail_readers {
-            self.read_handler().poll_tail_reader(&mut cx, key);
-        }
+        self.read_handler().poll_tail_readers(&mut cx, tail_readers);
         self.read_handler().catch_up(&mut cx);
         self.publish_dead_letters(&mut cx);
     }
@@ -572,7 +570,7 @@ impl BrokerHandle {
                 self.broker.lock().delivery_handler().on_committed(cx, log, last);
                 self.read_handler().wake_readers(cx, log, bytes);
             }
-            StreamEvent::PollTailReader(key) => self.read_handler().poll_tail_reader(cx, key),
+            StreamEvent::PollTailReader(key) => self.read_handler().poll_tail_readers(cx, [key]),
             StreamEvent::ProducerIdsReserved { upto, failed } => {
                 self.broker.lock().producers.on_reserved(cx, upto, failed)
             }

@@ -26,18 +26,28 @@ const LINGER: Duration = Duration::from_secs(2);
 const CAUSE_CHARS_MAX: usize = 300;
 
 impl<R: BrokerApi> Worker<R> {
-    /// Closes the largest connections, on any worker, while they cause memory pressure. No
-    /// connection may be in processing.
-    pub(super) fn shed(&mut self) {
+    /// Closes the largest connections, on any worker, while they cause memory pressure.
+    ///
+    /// A connection that is being processed is closed in the next iteration. If it is the innermost
+    /// one, the limit is returned, so that the caller can close it sooner.
+    pub(super) fn shed(&mut self) -> Option<MemoryLimit> {
+        let mut reached = None;
         while let Some((conn, limit)) = self.table.next_eviction() {
-            if conn.worker == self.table.worker {
+            let is_local = conn.worker == self.table.worker;
+            if is_local && !self.processing.contains(&conn.slot) {
+                self.processing.push(conn.slot);
                 self.evict(conn, limit);
-            } else {
-                let message = WorkerMessage::Evict(conn, limit);
-                self.table.post(usize::from(conn.worker), message, MESSAGE_OVERHEAD);
-                self.table.flush_to_worker_queues();
+                self.processing.pop();
+                continue;
             }
+            if is_local && self.processing.last() == Some(&conn.slot) {
+                reached = Some(limit);
+            }
+            let message = WorkerMessage::Evict(conn, limit);
+            self.table.post(usize::from(conn.worker), message, MESSAGE_OVERHEAD);
+            self.table.flush_to_worker_queues();
         }
+        reached
     }
 
     /// Closes the connections with the oldest small incomplete frames while these frames cause

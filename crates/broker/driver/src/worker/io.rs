@@ -36,6 +36,9 @@ const FLUSH_BYTES: usize = 64 * 1024;
 /// The number of deliveries after which an input to a session ends with the current message.
 const DELIVERY_BATCH: usize = 256;
 
+/// The size of an inbox above which each message is an input of its own.
+const BATCHED_BYTES_MAX: usize = 4 << 20;
+
 /// Maximum buffer capacity that a reused outbox keeps.
 const OUTBOX_BYTES: usize = 256 * 1024;
 
@@ -52,7 +55,7 @@ impl<R: BrokerApi> Worker<R> {
         let slice = TimeSlice::new(self.slice_length, reads_from);
         let outer_slice = std::mem::replace(&mut self.slice, slice);
         self.slice.end_if(self.table.is_suspended(slot));
-        self.depth += 1;
+        self.processing.push(slot);
         if has_ended {
             self.resume_close(slot, reads);
         } else {
@@ -61,14 +64,18 @@ impl<R: BrokerApi> Worker<R> {
                 self.feed_inputs(slot, reads, &mut out).and_then(|()| self.flush(slot, &mut out));
             match outcome {
                 Ok(()) => self.finish_connection(slot),
+                Err(reason @ CloseReason::Memory(_)) => {
+                    self.close(slot, reason, &mut out);
+                    self.remove(slot);
+                }
                 Err(reason) => self.close(slot, reason, &mut out),
             }
             trim(&mut out);
             self.outboxes.push(out);
         }
-        self.depth -= 1;
+        self.processing.pop();
         self.slice = outer_slice;
-        if self.depth == 0 && self.table.has_grown() {
+        if self.table.has_grown() {
             self.shed();
         }
     }
@@ -113,10 +120,22 @@ impl<R: BrokerApi> Worker<R> {
                 return Ok(());
             }
             if out.outbound_bytes() >= FLUSH_BYTES {
-                self.flush(slot, out)?;
+                self.flush_and_charge(slot, out)?;
                 self.update_output_full(slot);
             }
         }
+    }
+
+    /// Writes the output between two inputs. Pending output above its limit is charged at once,
+    /// because the remaining inputs can produce more than the memory budget allows.
+    fn flush_and_charge(&mut self, slot: u32, out: &mut Outbox) -> Result<(), CloseReason> {
+        self.flush(slot, out)?;
+        let output = self.table.slab.get(slot).map_or(0, |connection| connection.pending_bytes());
+        if output <= self.table.pending_limit(slot) {
+            return Ok(());
+        }
+        self.table.account(slot);
+        self.shed().map_or(Ok(()), |limit| Err(CloseReason::Memory(limit)))
     }
 
     /// Stops or resumes reading according to the pending output.
@@ -182,7 +201,9 @@ impl<R: BrokerApi> Worker<R> {
         input: Input<'_>,
         out: &mut Outbox,
     ) -> Result<(), CloseReason> {
+        let limit = self.table.pending_limit(slot);
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        out.set_pending(connection.pending_bytes(), limit);
         let session = connection.session.as_mut().ok_or(CloseReason::Gone)?;
         let now = self.now;
         // Unwinding is safe: a session that panics is never used again and shares no state.
@@ -208,7 +229,8 @@ impl<R: BrokerApi> Worker<R> {
                     self.report_client(slot, out);
                 }
                 self.dispatch_requests(slot, out);
-                result.map_err(CloseReason::Closed)
+                result.map_err(CloseReason::Closed)?;
+                if out.has_overflowed() { Err(CloseReason::Slow) } else { Ok(()) }
             }
             Err(_) => {
                 out.requests.clear();
@@ -263,16 +285,20 @@ impl<R: BrokerApi> Worker<R> {
         }
         self.table.shared.counters.count_delivered(&inbox.deliveries);
         let mut rest = inbox.deliveries.as_slice();
+        let batch = if inbox.bytes > BATCHED_BYTES_MAX { 1 } else { DELIVERY_BATCH };
         let mut before = 0;
         for entry in inbox.events.drain(..) {
             let (first, others) = rest.split_at(entry.after - before);
             (rest, before) = (others, entry.after);
-            self.feed_deliveries(slot, first, out)?;
+            self.feed_deliveries(slot, first, batch, out)?;
             match entry.event {
                 InboxEvent::Reply(token, reply) => {
                     self.count_reply(slot, &reply);
                     self.table.shared.counters.count_tailed(&reply);
                     self.feed(slot, Input::Reply(token, reply), out)?;
+                    if out.outbound_bytes() >= FLUSH_BYTES {
+                        self.flush_and_charge(slot, out)?;
+                    }
                 }
                 InboxEvent::Notice(notice) => {
                     let reason = match notice {
@@ -308,7 +334,7 @@ impl<R: BrokerApi> Worker<R> {
                 }
             }
         }
-        self.feed_deliveries(slot, rest, out)
+        self.feed_deliveries(slot, rest, batch, out)
     }
 
     fn count_reply(&mut self, slot: u32, reply: &Reply) {
@@ -329,15 +355,17 @@ impl<R: BrokerApi> Worker<R> {
         &mut self,
         slot: u32,
         deliveries: &[Delivery],
+        batch: usize,
         out: &mut Outbox,
     ) -> Result<(), CloseReason> {
         let mut rest = deliveries;
         while !rest.is_empty() {
             // The deliveries of one message stay together, because a shard connection sends them as
-            // one.
-            let is_boundary =
-                |end: &usize| !Arc::ptr_eq(&rest[end - 1].message, &rest[*end].message);
-            let end = (DELIVERY_BATCH..rest.len()).find(is_boundary).unwrap_or(rest.len());
+            // one. Those from queues are independent of each other.
+            let is_boundary = |end: &usize| {
+                rest[*end].queued || !Arc::ptr_eq(&rest[end - 1].message, &rest[*end].message)
+            };
+            let end = (batch..rest.len()).find(is_boundary).unwrap_or(rest.len());
             let slice;
             (slice, rest) = rest.split_at(end);
             self.feed(slot, Input::Deliveries(slice), out)?;
@@ -346,7 +374,7 @@ impl<R: BrokerApi> Worker<R> {
                 self.table.charge(slot, |limiter| limiter.sent(now, slice.len(), 0));
             }
             if out.outbound_bytes() >= FLUSH_BYTES {
-                self.flush(slot, out)?;
+                self.flush_and_charge(slot, out)?;
             }
         }
         Ok(())

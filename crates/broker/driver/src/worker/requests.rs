@@ -103,7 +103,7 @@ impl<R: BrokerApi> Worker<R> {
             self.broker.request(self.now, conn, token, request, &mut self.table);
         }
         let deliveries = self.table.delivered().wrapping_sub(before);
-        if self.depth == 1 && self.table.should_drain() {
+        if self.processing.len() == 1 && self.table.should_drain() {
             self.drain_inboxes(Some(conn.slot));
         }
         self.slice.spend(if is_publish { 1 + deliveries } else { CHECK_UNITS });

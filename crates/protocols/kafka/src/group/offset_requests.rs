@@ -67,18 +67,21 @@ pub(super) fn fetch_response(
     group: Option<&Group>,
     request: &OffsetFetchRequestGroup,
 ) -> OffsetFetchResponseGroup {
+    // An offset can have long metadata, so it is reported once however often it is requested.
+    let mut seen = hashbrown::HashSet::new();
     let topics = match &request.topics {
         Some(topics) => topics
             .iter()
             .map(|topic| {
                 let one = |partition: &i32| {
                     let found = group.and_then(|it| it.offsets.get(&topic.name, *partition));
-                    partition_offset(*partition, found)
+                    let is_new = found.is_none() || seen.insert((&topic.name, *partition));
+                    is_new.then(|| partition_offset(*partition, found))
                 };
                 OffsetFetchResponseTopics {
                     name: topic.name.clone(),
                     topic_id: topic.topic_id,
-                    partitions: topic.partition_indexes.iter().map(one).collect(),
+                    partitions: topic.partition_indexes.iter().filter_map(one).collect(),
                 }
             })
             .collect(),

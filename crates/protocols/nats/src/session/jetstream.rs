@@ -1,7 +1,7 @@
 //! Connects a session to the JetStream API, and sends the API's responses.
 
 use broker_api::{AckLevel, Now, Outbox, Publish, Reply, Request, RequestId};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use jetstream::{
     Connection, ErrorCode, IncomingMessage, JetStream, PublishAck, PublishHeaders, Response,
 };
@@ -10,7 +10,7 @@ use model::render;
 use nats_codec::encode;
 
 use super::{NatsSession, PendingReply};
-use crate::deliver::unsubscribe;
+use crate::deliver::{admit, unsubscribe};
 use crate::{field_map, publish};
 
 impl NatsSession {
@@ -174,6 +174,9 @@ impl NatsSession {
     /// Otherwise it is published with the connection's permissions, so that a reply subject cannot
     /// make the server publish where the client could not.
     pub(super) fn respond(&mut self, now: Now, response: Response, out: &mut Outbox) {
+        if out.has_overflowed() {
+            return;
+        }
         let Response { to, reply, headers, payload } = response;
         let Ok(subject) = render::nats::parse(&to) else { return };
         let numbers = self.subscriptions.matching(&subject);
@@ -185,11 +188,32 @@ impl NatsSession {
             return out.send_oneway(Request::Publish(Publish::new(to, record)));
         }
         let headers = if self.options.headers { headers } else { Bytes::new() };
-        for number in numbers {
+        let bytes = headers.len() + payload.len();
+        let write_subject = |out: &mut BytesMut| out.extend_from_slice(&to);
+        let write_reply = |out: &mut BytesMut| {
+            if let Some(reply) = &reply {
+                out.extend_from_slice(reply);
+                out.extend_from_slice(b" ");
+            }
+        };
+        for (copy, number) in numbers.into_iter().enumerate() {
             let Some(subscription) = self.subscriptions.get_mut(number) else { continue };
             let is_last = subscription.count();
             let sid = subscription.sid();
-            encode::message(out.buffer(), &to, sid, reply.as_deref(), &headers, &payload);
+            if !admit(copy == 0, to.len() + sid.len(), bytes, out) {
+                return;
+            }
+            encode::message_head(
+                out.buffer(),
+                write_subject,
+                sid,
+                write_reply,
+                headers.len(),
+                bytes,
+            );
+            out.frame(&headers);
+            out.frame(&payload);
+            out.buffer().extend_from_slice(b"\r\n");
             if is_last && let Some(ids) = self.subscriptions.remove(number) {
                 unsubscribe(ids, out);
             }

@@ -16,6 +16,7 @@ use nats_codec::encode;
 use nats_codec::headers::Headers;
 
 use super::NatsSession;
+use crate::deliver::admit;
 
 const PREFIX: &[u8] = b"$mq9.AI.";
 const SUBSCRIPTION_PREFIX: &[u8] = b"$mq9.AI.MAILBOX.MSG.";
@@ -272,6 +273,9 @@ impl NatsSession {
         for Header { name, value } in record.headers {
             let Some(subscription) = self.subscriptions.get_mut(number) else { break };
             let (is_last, payload) = (subscription.count(), value.unwrap_or_default());
+            if !admit(true, subscription.sid().len(), payload.len(), out) {
+                return;
+            }
             encode::message(out.buffer(), &name, subscription.sid(), None, b"", &payload);
             state.unconfirmed_bytes += name.len() + payload.len();
             if is_last {

@@ -631,3 +631,20 @@ fn slow_consumer_is_closed_without_err() {
     assert_eq!(broker.take_output("a"), "");
     assert!(matches!(broker.closed("a"), Some(Close::Rejected(_))));
 }
+
+#[test]
+fn copies_for_many_subscriptions_end_at_the_output_limit() {
+    let mut requests = vec!["PUB inbox 0\r\n\r\n"];
+    // An empty direct get has a response without a request to the broker.
+    requests
+        .extend(cfg!(feature = "jetstream").then_some("PUB $JS.API.DIRECT.GET.s inbox 0\r\n\r\n"));
+    for request in requests {
+        let mut broker =
+            TestBroker::with_limits(Limits { slow_consumer_bytes: 1000, ..Limits::default() });
+        (0..500).for_each(|sid| broker.send("a", format!("SUB inbox {sid}\r\n").as_bytes()));
+        broker.take_output("a");
+        broker.send("a", request.as_bytes());
+        let bytes = broker.take_output("a").len();
+        assert!((1000..1100).contains(&bytes), "{bytes} bytes for {request}");
+    }
+}

@@ -226,6 +226,7 @@ impl TestBroker {
         let mut out = Outbox::new();
         let client = self.clients.get_mut(name).expect("an open client");
         assert!(client.closed.is_none(), "{name} is closed: {:?}", client.closed);
+        out.set_pending(client.output.len(), self.limits.slow_consumer_bytes);
         let was_paused = client.paused;
         let ended = feed(&mut *client.session, self.now, &mut client.buffer, &mut out);
         client.output.push_str(&String::from_utf8_lossy(&out.take_bytes()));

@@ -14,7 +14,7 @@ use rocketmq_codec::grpc::{
 use super::convert::{
     self, DELAY, FIFO, MESSAGE_NOT_FOUND, NORMAL, OK, TRANSACTION, name_of, status,
 };
-use super::transport::Call;
+use super::transport::{Call, SMALL_RESPONSE_BYTES};
 use super::{Caller, telemetry};
 use crate::commands::{ClientDetails, TopicSettings};
 use crate::error::{Argument, Error, Result};
@@ -88,6 +88,10 @@ async fn queues(
         broker: Some(broker.clone()),
         accept_message_types: vec![NORMAL, FIFO, DELAY, TRANSACTION],
     };
+    // Each queue repeats the access point, and one input can have hundreds of these calls.
+    if topic.queues as usize * prost::Message::encoded_len(&queue(0)) > SMALL_RESPONSE_BYTES {
+        client.check_output()?;
+    }
     Ok((0..topic.queues).map(queue).collect())
 }
 
@@ -234,7 +238,7 @@ pub(super) async fn receive_message(caller: &Caller, call: &mut Call) -> Result<
         reads_other_queues: !request.auto_renew,
         filter: &filter,
         messages_max: request.batch_size.max(1).cast_unsigned().min(pop::BATCH_MAX),
-        bytes_max: None,
+        bytes_max: Some(pop::BYTES_MAX),
         invisible_ms: (!request.auto_renew)
             .then(|| pop::invisible_ms(invisible_ms, 1))
             .transpose()?,

@@ -21,6 +21,8 @@ use crate::produce;
 
 /// The bytes by which a request can exceed the size limit of a message.
 const OVERHEAD_BYTES: usize = 256 << 10;
+/// The size up to which a response does not count against the limit of unread output.
+pub(super) const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
 /// The session's buffers as the byte stream of `h2`. Writes never wait, because the driver stops
 /// reading from a peer that does not read its output.
@@ -131,8 +133,9 @@ impl Call {
             head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
             self.response = Some(self.respond.send_response(head, false).ok()?);
         }
-        let (response, mut rest) =
-            (self.response.as_mut()?, std::mem::take(&mut self.output).freeze());
+        let (response, output) = (self.response.as_mut()?, std::mem::take(&mut self.output));
+        let is_small = output.len() <= SMALL_RESPONSE_BYTES;
+        let mut rest = if is_small { output.freeze() } else { self.client.track_output(output) };
         let _charge = self.client.charge(rest.len());
         while !rest.is_empty() {
             response.reserve_capacity(rest.len());

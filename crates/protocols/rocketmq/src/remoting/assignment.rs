@@ -22,8 +22,6 @@ use crate::{filter, registrations};
 const POLLING_TIMEOUT: i32 = 210;
 /// The queue of an assignment or a POP request that stands for all queues.
 const ALL_QUEUES: i64 = -1;
-/// Maximum size of the messages of a POP response in bytes. Clients accept frames of 16 MiB.
-const POP_BYTES_MAX: u64 = 8 << 20;
 
 /// Selects whether the members of a group pull from a topic or use POP.
 pub(super) async fn set_mode(client: &Client, request: &Command) -> Result<Command> {
@@ -106,9 +104,7 @@ pub(super) async fn receive(client: &Arc<Client>, request: &Command) -> Result<C
     let invisible_ms = pop::invisible_ms(request.required("invisibleTime")?, 1)?;
     let queue = u32::try_from(request.required::<i64>("queueId")?).ok();
     let wait = Duration::from_millis(request.optional("pollTime").unwrap_or(0)).min(WAIT_MAX);
-    if client.is_output_full() {
-        return Err(Error::new(ErrorKind::Busy, "the connection has too many unread responses"));
-    }
+    client.check_output()?;
     let pop = Pop {
         group: request.text("consumerGroup"),
         topic: &topic.name,
@@ -117,7 +113,7 @@ pub(super) async fn receive(client: &Arc<Client>, request: &Command) -> Result<C
         reads_other_queues: queue.is_none(),
         filter: &filter,
         messages_max: request.required::<u32>("maxMsgNums")?.clamp(1, pop::BATCH_MAX),
-        bytes_max: Some(POP_BYTES_MAX),
+        bytes_max: Some(pop::BYTES_MAX),
         invisible_ms: Some(invisible_ms),
         deadline: client.now().instant + wait,
     };

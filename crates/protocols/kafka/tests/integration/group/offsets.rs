@@ -387,3 +387,13 @@ fn offset_fetch_returns_the_committed_leader_epoch() {
     let AnyResponse::OffsetFetch(response) = harness.call(conn, 7, all) else { panic!() };
     assert_eq!(response.topics[0].partitions[0].committed_leader_epoch, 4);
 }
+
+#[test]
+fn offset_fetch_reports_a_repeated_offset_once() {
+    check(
+        "a commit t-0=5:meta gen=-1
+         < a t-0:None
+         a fetch v1 t-0 t-0
+         < a t-0=5:meta",
+    );
+}

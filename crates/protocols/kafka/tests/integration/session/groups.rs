@@ -449,3 +449,17 @@ fn offset_fetch_of_all_topics_returns_topic_ids() {
     let AnyResponse::OffsetFetch(response) = client.response() else { panic!() };
     assert_eq!(response.groups[0].topics[0].topic_id, Uuid(id("a")));
 }
+
+#[test]
+fn repeated_group_causes_one_command() {
+    let groups = vec!["g".into(); 3];
+    let mut client = TestClient::new();
+    client.send(DescribeGroupsRequest { groups, ..Default::default() }, 5).unwrap();
+    assert_eq!(client.requests.len(), 1);
+    for version in [8, 10] {
+        let (mut client, mut request) = (TestClient::new(), offset_fetch(None));
+        request.groups.extend(offset_fetch(None).groups);
+        client.send(request, version).unwrap();
+        assert_eq!(client.requests.len(), 1, "version {version}");
+    }
+}

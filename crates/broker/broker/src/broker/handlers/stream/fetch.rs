@@ -183,9 +183,7 @@ impl ReadHandler<'_> {
         {
             self.send_step(cx, log);
         }
-        for key in tail_readers {
-            self.poll_tail_reader(cx, key);
-        }
+        self.poll_tail_readers(cx, tail_readers);
         for id in fetches {
             self.try_complete_fetch(cx, id);
         }

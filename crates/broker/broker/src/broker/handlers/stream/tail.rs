@@ -28,6 +28,8 @@ use crate::streams::tail::{REPLY_BYTES, TailKey, TailRead, TailReader};
 
 /// The number of a connection's readers that is enough to exceed its guaranteed memory.
 const COUNTED_READERS: usize = 32;
+/// The size of the replies in bytes after which one event polls no further readers.
+const EVENT_BYTES: usize = 4 << 20;
 
 impl StreamHandler<'_> {
     /// Makes the tail readers of subjects that a new stream captures repeat their requests, which
@@ -141,24 +143,44 @@ impl ReadHandler<'_> {
         cx.post(cx.worker, StreamEvent::PollTailReader(key));
     }
 
-    /// Replies to a tail reader if it has new messages and its connection is not paused.
-    pub(crate) fn poll_tail_reader(&self, cx: &mut RequestContext<'_>, key: TailKey) {
+    /// Polls tail readers. Each reply has its own messages, so after [`EVENT_BYTES`] each reader gets
+    /// an event on its connection's worker, which can write the output or pause between two events.
+    pub(crate) fn poll_tail_readers(
+        &self,
+        cx: &mut RequestContext<'_>,
+        keys: impl IntoIterator<Item = TailKey>,
+    ) {
+        let mut bytes = 0;
+        for key @ (conn, _) in keys {
+            if bytes < EVENT_BYTES {
+                bytes += self.poll_tail_reader(cx, key);
+            } else {
+                cx.post(conn.worker, StreamEvent::PollTailReader(key));
+            }
+        }
+    }
+
+    /// Replies to a tail reader if it has new messages and its connection is not paused. Returns the
+    /// memory of these messages in bytes.
+    fn poll_tail_reader(&self, cx: &mut RequestContext<'_>, key: TailKey) -> usize {
         let (conn, _) = key;
         let reader = {
             let mut state = self.broker.lock();
             if state.tail_readers.defer_poll(key) {
-                return;
+                return 0;
             }
             match state.tail_readers.get(key) {
                 Some(reader) if state.connections.is_ready(conn) => reader.clone(),
-                Some(_) | None => return,
+                Some(_) | None => return 0,
             }
         };
         let epoch = cx.shared.authorizer.epoch();
         let permissions = cx.shared.authorizer.permissions(conn);
         let result = reader.read(cx.counters(), &permissions);
         if !matches!(result, Err(ReadError::NotResident)) || cx.loader().is_full() {
-            return self.finish_tail_read(cx, key, &reader, result);
+            let bytes = result.iter().flatten().map(TailBatch::memory).sum();
+            self.finish_tail_read(cx, key, &reader, result);
+            return bytes;
         }
         if self.broker.lock().tail_readers.begin_load(key) {
             let shared = cx.shared.clone();
@@ -167,6 +189,7 @@ impl ReadHandler<'_> {
                 StreamEvent::TailLoaded(key, Box::new(TailRead { reader, epoch, result }))
             });
         }
+        0
     }
 
     /// Continues a tail reader with the result of its load. The result is discarded if permissions

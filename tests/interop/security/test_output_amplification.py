@@ -1,0 +1,109 @@
+"""A client that asks for many copies of the same data cannot exceed the memory budget."""
+
+import contextlib
+import json
+import select
+import struct
+
+import pika
+import pytest
+
+from harness import amqp
+from harness.api import Api
+from harness.nats import RawClient
+from harness.waiting import TIMEOUT
+
+pytestmark = [pytest.mark.performance, pytest.mark.single_node("it measures one process")]
+
+MIB = 1 << 20
+BUDGET = 128 * MIB
+# Waiting output has its own copy of a message of this size.
+BODY = b"a" * 30_000
+
+
+@pytest.fixture
+def server(configured):
+    server = configured(f"[memory]\nbudget = {BUDGET}\n", workers=1)
+    server.idle_bytes = server.rss_bytes()
+    return server
+
+
+def assert_bounded(server, socket):
+    """Checks the peak of the memory once the socket has output and the worker has finished its step."""
+    assert select.select([socket], [], [], TIMEOUT)[0]
+    Api(server).request("GET", "connections")
+    assert (server.rss_bytes(peak=True) - server.idle_bytes) // MIB < 1.25 * BUDGET // MIB
+
+
+def publish(subject, body, reply=""):
+    body = body if isinstance(body, bytes) else json.dumps(body).encode()
+    return f"PUB {subject} {reply} {len(body)}\r\n".encode() + body + b"\r\n"
+
+
+@pytest.mark.parametrize(
+    ("subscription", "subject", "body"),
+    [
+        ("{0}", "STREAM.CREATE.x", {"x" * 250_000: 1}),
+        ("{0}", "DIRECT.GET.s", {"seq": 1, "batch": 10}),
+        ("{0}", "CONSUMER.MSG.NEXT.s.c", {"batch": 10}),
+        ("group{0} {0}", "CONSUMER.MSG.NEXT.s.c", {"batch": 10}),
+    ],
+    ids=["error", "direct get", "consumer", "queue groups"],
+)
+def test_jetstream_output_for_many_subscriptions(server, subscription, subject, body):
+    with RawClient(server.address("nats")) as client:
+        client.send("SUB setup setup\r\n")
+        for request in (
+            ("$JS.API.STREAM.CREATE.s", {"name": "s", "allow_direct": True}),
+            ("$JS.API.CONSUMER.CREATE.s.c", {"stream_name": "s", "config": {"durable_name": "c"}}),
+            *[("s", BODY)] * 10,
+        ):
+            assert b"error" not in client.send(publish(*request, "setup")).message()[4]
+        client.send("".join(f"SUB inbox {subscription.format(sid)}\r\n" for sid in range(2000))).ping().ping()
+        assert_bounded(server, client.send(publish(f"$JS.API.{subject}", body, "inbox")).socket)
+
+
+HEADERS = b"NATS/1.0\r\na: " + BODY * 30 + b"\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("connections", "sids", "messages"),
+    [
+        (1, [f"{sid:04000}" for sid in range(500)], publish("a", b"") * 300),
+        (40, range(15), b"HPUB a %d %d\r\n%s\r\n" % (len(HEADERS), len(HEADERS), HEADERS)),
+    ],
+    ids=["long sids", "many connections"],
+)
+def test_nats_messages_for_many_subscriptions(server, connections, sids, messages):
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(RawClient(server.address("nats"))) for _ in range(connections)]
+        for client in clients:
+            client.send("".join(f"SUB a {sid}\r\n" for sid in sids)).ping().ping()
+        assert_bounded(server, client.send(messages).socket)
+
+
+def consume(client, queues):
+    client.send(amqp.method(1, 60, 10, struct.pack(">IHB", 0, 100, 0))).method()
+    for queue in queues:
+        assert client.send(amqp.method(1, 60, 20, bytes(2) + amqp.short(queue) + bytes(6))).method()[:2] == (60, 21)
+
+
+@pytest.mark.parametrize("kind", ["classic", "stream"])
+def test_amqp_message_for_many_consumers(server, kind):
+    queues = [f"q{number if kind == 'classic' else 0}" for number in range(2000 if kind == "classic" else 990)]
+    with amqp.connect(server.address("amqp")) as connection, amqp.RawClient(server.address("amqp")) as client:
+        client.handshake().open_channel()
+        channel = connection.channel()
+        for queue in set(queues):
+            channel.queue_declare(queue, durable=True, arguments={"x-queue-type": kind})
+            channel.queue_bind(queue, "amq.fanout")
+        consume(client, queues)
+        properties = pika.BasicProperties(delivery_mode=2, headers={"a": "a" * 90_000})
+        channel.tx_select()
+        for _ in range(3):
+            channel.basic_publish("amq.fanout", "", BODY, properties)
+        channel.tx_commit()
+        # When the client has read its pending output, all consumers continue at once.
+        for _ in range(2000):
+            client.receive(30_000)
+        assert_bounded(server, client.socket)
