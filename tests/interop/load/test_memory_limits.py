@@ -51,7 +51,7 @@ def test_amqp_rejects_bindings_beyond_the_budget(server):
         channel.queue_declare("q", durable=True)
         with pytest.raises(pika.exceptions.ChannelClosedByBroker, match=r"406.*memory\.budget"):
             for n in range(400):
-                channel.queue_bind("q", "amq.headers", arguments={f"h{n}": "x" * 30_000})
+                channel.queue_bind("q", "amq.headers", arguments={f"h{n}": "x" * 16_000})
 
 
 def test_tenant_at_its_memory_quota_does_not_lock_out_others(tmp_path):

@@ -1,13 +1,13 @@
 //! Validates and compares the x-arguments of queues, exchanges and consumers.
 //!
 //! An argument with an invalid type or value gets RabbitMQ's error (406). As in RabbitMQ, unknown
-//! arguments are accepted and ignored, also in equivalence checks.
+//! arguments are stored and reported, but have no effect and are not part of equivalence checks.
 //!
 //! Classic and quorum queues have the same implementation, so each type accepts the other's
 //! arguments (`x-max-priority`, `x-delivery-limit`). A quorum queue also stores transient messages,
 //! and has a delivery limit and two priority levels by default.
 
-use amqp_codec::{Table, TableRef, TableWriter, Value};
+use amqp_codec::{ReplyCode, Table, TableRef, TableWriter, Value};
 use broker_api::{DeadLetter, Overflow, QueueDeclaration, QueueOptions, QueueType};
 use bytes::Bytes;
 use model::record::Address;
@@ -20,6 +20,12 @@ pub(crate) use crate::exchange_arguments::{exchange, exchange_difference};
 pub(crate) const MILLISECONDS_MAX: i64 = 315_360_000_000;
 /// The delivery limit of a quorum queue without `x-delivery-limit`, as in RabbitMQ 4.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
+/// Maximum encoded size of the arguments of a queue, an exchange or a binding.
+const BYTES_MAX: usize = 16 << 10;
+/// Maximum number of their values, including nested ones. It bounds the memory of their JSON form.
+const VALUES_MAX: usize = 128;
+/// The argument with which a plugin of RabbitMQ drops duplicate messages.
+const DEDUPLICATION: &str = "x-message-deduplication";
 
 /// The type and range of an argument's value.
 #[derive(Clone, Copy, Debug)]
@@ -156,11 +162,65 @@ pub(crate) fn applies(argument: &str, is_stream: bool) -> bool {
     !QUEUE_ARGUMENTS.iter().any(|(name, _, support)| *name == argument && *support == excluded)
 }
 
+fn count_values(value: Value<'_>) -> usize {
+    1 + if let Value::Table(table) = value {
+        table.iter().map(|(_, value)| count_values(value)).sum()
+    } else if let Value::Array(items) = value {
+        items.iter().map(count_values).sum()
+    } else {
+        0
+    }
+}
+
+/// Checks the size of arguments that a client wants to store.
+///
+/// # Errors
+///
+/// Returns 406 if they exceed a limit.
+pub(crate) fn check_size(object: &Resource<'_>, arguments: TableRef<'_>) -> Result<(), AmqpError> {
+    let bytes = arguments.as_bytes().len();
+    let values: usize = arguments.iter().map(|(_, value)| count_values(value)).sum();
+    if bytes <= BYTES_MAX && values <= VALUES_MAX {
+        return Ok(());
+    }
+    let text = format!(
+        "the arguments for {} have {bytes} bytes and {values} values; use at most {BYTES_MAX} \
+         bytes and {VALUES_MAX} values",
+        object.description()
+    );
+    Err(AmqpError::new(ReplyCode::PreconditionFailed, text))
+}
+
+/// Refuses the arguments that promise a guarantee which the server does not give.
+pub(crate) fn check_guarantees(
+    object: &Resource<'_>,
+    arguments: TableRef<'_>,
+) -> Result<(), AmqpError> {
+    match arguments.get(DEDUPLICATION) {
+        None | Some(Value::Bool(false) | Value::LongStr(b"false") | Value::Void) => Ok(()),
+        Some(_) => {
+            let reason = "deduplication is not supported; remove the argument";
+            Err(object.invalid_argument(DEDUPLICATION, reason))
+        }
+    }
+}
+
+/// Encodes arguments in the order of their names. Of a repeated name, only the first value has an
+/// effect, so only that is kept.
+pub(crate) fn sorted(arguments: TableRef<'_>) -> Bytes {
+    let mut entries: Vec<_> = arguments.iter().collect();
+    entries.sort_by_key(|(name, _)| *name);
+    entries.dedup_by_key(|(name, _)| *name);
+    let mut table = TableWriter::new();
+    entries.into_iter().for_each(|(name, value)| table.push(name, value));
+    table.finish().as_bytes().clone()
+}
+
 /// The validated arguments of a queue.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) struct QueueArguments {
-    /// The arguments that are part of the equivalence check, in canonical order.
-    pub(crate) compared: Bytes,
+    /// All arguments, as [`sorted`] encodes them.
+    pub(crate) stored: Bytes,
     pub(crate) options: Option<Box<QueueOptions>>,
 }
 
@@ -188,25 +248,20 @@ pub(crate) fn queue(
         return Err(object.invalid_argument(argument, "routing_key_but_no_dlx_defined"));
     }
     let kind = queue_type(&object, arguments)?;
-    let mut compared = TableWriter::new();
+    check_guarantees(&object, arguments)?;
     for (argument, ..) in QUEUE_ARGUMENTS {
-        let Some(value) = arguments.get(argument) else { continue };
-        if !applies(argument, kind == QueueType::Stream) {
+        if arguments.get(argument).is_some() && !applies(argument, kind == QueueType::Stream) {
             return Err(object.invalid_argument(argument, "the queue type does not support it"));
         }
-        compared.push(argument.as_bytes(), value);
     }
     for (property, wrong) in [("exclusive-owner", exclusive), ("non-durable", !durable)] {
         if kind != QueueType::Classic && wrong {
             return Err(object.invalid_property(property));
         }
     }
-    if kind != QueueType::Classic {
-        compared.push(QUEUE_TYPE.as_bytes(), Value::LongStr(kind.name().as_bytes()));
-    }
     let options = options(arguments, kind)?;
     Ok(QueueArguments {
-        compared: compared.finish().as_bytes().clone(),
+        stored: sorted(arguments),
         options: (options != QueueOptions::default()).then(|| Box::new(options)),
     })
 }
@@ -218,12 +273,16 @@ pub(crate) fn has_default_type(declare: &amqp_codec::queue::Declare) -> bool {
     is_lasting && declare.arguments.view().get(QUEUE_TYPE).is_none()
 }
 
-/// Like [`queue`], for a durable queue that gets the default type `kind`.
+/// Like [`queue`], for a durable queue that gets the default type `kind`. A type other than classic
+/// is added to the arguments.
 pub(crate) fn queue_of_type(
     arguments: TableRef<'_>,
     name: &[u8],
     kind: QueueType,
 ) -> Result<QueueArguments, AmqpError> {
+    if kind == QueueType::Classic {
+        return queue(arguments, name, true, false);
+    }
     let mut typed = TableWriter::new().with(QUEUE_TYPE, Value::LongStr(kind.name().as_bytes()));
     arguments.iter().for_each(|(argument, value)| typed.push(argument, value));
     queue(typed.view(), name, true, false)
@@ -244,16 +303,16 @@ pub fn queue_arguments(limits: &QueueOptions) -> Bytes {
         ("x-max-length", limits.max_messages.map(number)),
         ("x-max-length-bytes", limits.max_bytes.map(number)),
     ];
-    let mut compared = TableWriter::new();
+    let mut table = TableWriter::new();
     for (name, value) in arguments {
         if let Some(value) = value {
-            compared.push(name.as_bytes(), value);
+            table.push(name.as_bytes(), value);
         }
     }
     if limits.overflow == Overflow::RejectPublish {
-        compared.push(b"x-overflow", Value::LongStr(b"reject-publish"));
+        table.push(b"x-overflow", Value::LongStr(b"reject-publish"));
     }
-    compared.finish().as_bytes().clone()
+    sorted(table.view())
 }
 
 fn queue_type(object: &Resource<'_>, arguments: TableRef<'_>) -> Result<QueueType, AmqpError> {
@@ -374,8 +433,9 @@ pub(crate) fn argument_difference<'a>(
     let tables = tables.map(|arguments| Table::checked(arguments.clone()).unwrap_or_default());
     for name in names {
         let default = (name == QUEUE_TYPE).then_some(Value::LongStr(CLASSIC));
-        let [received, existing] =
-            tables.each_ref().map(|table| table.view().get(name).or(default));
+        let [received, existing] = tables
+            .each_ref()
+            .map(|table| table.view().get(name).filter(|it| *it != Value::Void).or(default));
         match (received, existing) {
             (None, None) => {}
             (Some(received), Some(existing)) => {
@@ -419,7 +479,6 @@ fn with_type(value: Option<Value<'_>>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use amqp_codec::ReplyCode;
     use broker_api::DeadLetter;
     use model::record::{Address, Exchange};
     use model::render;
@@ -468,16 +527,12 @@ mod tests {
     }
 
     #[test]
-    fn neutral_queue_arguments_are_accepted() {
+    fn neutral_queue_arguments_are_only_stored() {
         for (name, value) in [
             ("x-queue-mode", Value::LongStr(b"lazy")),
             ("x-queue-type", Value::LongStr(b"classic")),
             ("x-delayed-retry-type", Value::LongStr(b"all")),
             ("x-something-of-mine", Value::Void),
-        ] {
-            assert_eq!(declare(name, value), Ok(QueueArguments::default()), "{name}");
-        }
-        for (name, value) in [
             ("x-single-active-consumer", Value::Bool(false)),
             ("x-overflow", Value::LongStr(b"drop-head")),
             ("x-delivery-limit", Value::I32(-1)),
@@ -485,7 +540,22 @@ mod tests {
         ] {
             let got = declare(name, value).expect("accepted");
             assert_eq!(got.options, None, "{name} sets no option");
-            assert!(!got.compared.is_empty(), "{name} is still compared");
+            assert_eq!(got.stored, TableWriter::new().with(name, value).view().as_bytes());
+        }
+    }
+
+    #[test]
+    fn repeated_argument_is_stored_with_the_value_that_applies() {
+        let first = || TableWriter::new().with("x-max-length", Value::I8(1));
+        assert_eq!(checked(&first().with("x-max-length", Value::I8(2))), checked(&first()));
+    }
+
+    #[test]
+    fn deduplication_is_refused_unless_it_is_off() {
+        for is_on in [false, true] {
+            let table = TableWriter::new().with(DEDUPLICATION, Value::Bool(is_on));
+            assert_eq!(checked(&table).is_err(), is_on);
+            assert_eq!(exchange(table.view(), b"x", b"direct").is_err(), is_on);
         }
     }
 
@@ -578,7 +648,7 @@ mod tests {
             durable: true,
             exclusive: false,
             auto_delete: false,
-            arguments: arguments.compared,
+            arguments: arguments.stored,
             options: arguments.options,
             default_type: None,
         }
@@ -625,9 +695,9 @@ mod tests {
             .with("x-message-ttl", Value::I64(700));
         let parsed = checked(&table).expect("accepted");
         let limits = parsed.options.expect("limits");
-        assert_eq!(queue_arguments(&limits), parsed.compared);
+        assert_eq!(queue_arguments(&limits), parsed.stored);
         let plain = checked(&TableWriter::new()).expect("accepted");
-        assert_eq!(queue_arguments(&QueueOptions::default()), plain.compared);
+        assert_eq!(queue_arguments(&QueueOptions::default()), plain.stored);
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //! As in RabbitMQ, header values are compared after normalization: integers of different widths are
 //! equal, but `1` and `"1"` are not. The normalized form is a type letter followed by the value.
 
-use amqp_codec::{ReplyCode, TableRef, Value};
+use amqp_codec::table::ArrayWriter;
+use amqp_codec::{ReplyCode, TableRef, TableWriter, Value};
 use broker_api::{BindTarget, Binding, HeaderMatch, HeaderMatchMode};
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -45,19 +46,30 @@ fn weight(key: &[u8]) -> Result<u32, AmqpError> {
     })
 }
 
-/// Returns the bytes that identify a binding: its key and its arguments sorted by name.
+/// Returns the bytes that identify a binding: the length of its key, the key, and a table of its
+/// arguments, sorted by name.
 fn identity(key: &[u8], arguments: TableRef<'_>) -> Bytes {
     let mut entries: Vec<(&[u8], Value<'_>)> = arguments.iter().collect();
     entries.sort_by_key(|(name, _)| *name);
-    let mut out = BytesMut::with_capacity(key.len() + arguments.as_bytes().len() + 1);
-    out.put_u8(u8::try_from(key.len()).unwrap_or(u8::MAX));
-    out.put_slice(key);
+    let mut table = TableWriter::new();
     for (name, value) in entries {
-        out.put_u8(u8::try_from(name.len()).unwrap_or(u8::MAX));
-        out.put_slice(name);
-        out.put_slice(&normalize(value));
+        with_widest(value, &mut |value| table.push(name, value));
     }
-    out.freeze()
+    let length = [u8::try_from(key.len()).unwrap_or(u8::MAX)];
+    [&length[..], key, table.view().as_bytes()].concat().into()
+}
+
+/// Passes on a value whose numbers have their widest type, so that equal values have equal bytes.
+fn with_widest(value: Value<'_>, take: &mut dyn FnMut(Value<'_>)) {
+    if let Value::Array(items) = value {
+        let mut array = ArrayWriter::new();
+        items.iter().for_each(|item| with_widest(item, &mut |item| array.push(item)));
+        take(Value::Array(array.view()));
+    } else if let Value::F32(number) = value {
+        take(Value::F64(number.into()));
+    } else {
+        take(value.as_integer().map_or(value, Value::I64));
+    }
 }
 
 fn condition(arguments: TableRef<'_>) -> Result<HeaderMatch, AmqpError> {

@@ -123,7 +123,7 @@ impl Resource<'_> {
     }
 
     /// `queue 'q' in vhost '/'`
-    fn description(&self) -> String {
+    pub(crate) fn description(&self) -> String {
         format!("{} '{}' in vhost '{VHOST}'", self.kind(), self.name())
     }
 

@@ -7,12 +7,12 @@
 //! | `x-delayed-type` | `x-delayed-message` | the type by which the exchange routes |
 //! | `hash-header`, `hash-property` | `x-consistent-hash` | the value to hash instead of the routing key |
 
-use amqp_codec::{ReplyCode, TableRef, TableWriter, Value};
+use amqp_codec::{ReplyCode, Table, TableRef, Value};
 use broker_api::{ExchangeDeclaration, ExchangeOptions, Selector};
 use bytes::Bytes;
 use model::filter::Filter;
 
-use crate::arguments::{argument_difference, text_of};
+use crate::arguments::{argument_difference, check_guarantees, sorted, text_of};
 use crate::error::{AmqpError, Resource, quoted};
 use crate::exchange::{DELAYED, ExchangeType, exchange_id_of};
 
@@ -27,8 +27,8 @@ const ARGUMENTS: [&str; 5] = [ALTERNATE, SHARED_SUBJECTS, DELAYED_TYPE, HASH_HEA
 /// The validated arguments of an exchange.
 #[derive(Debug)]
 pub(crate) struct ExchangeArguments {
-    /// The arguments that have an effect, in canonical order.
-    pub(crate) compared: Bytes,
+    /// All arguments, as [`sorted`] encodes them.
+    pub(crate) stored: Bytes,
     pub(crate) options: Option<Box<ExchangeOptions>>,
 }
 
@@ -36,6 +36,16 @@ pub(crate) struct ExchangeArguments {
 pub(crate) fn routing_type(kind: &[u8], arguments: TableRef<'_>) -> Option<ExchangeType> {
     let kind = if kind == DELAYED { arguments.get(DELAYED_TYPE).and_then(text_of)? } else { kind };
     ExchangeType::from_name(kind)
+}
+
+/// Returns the names of the arguments that have an effect on an exchange of the declared type `kind`.
+fn effective_arguments(kind: &[u8], arguments: TableRef<'_>) -> impl Iterator<Item = &'static str> {
+    let is_hashed = routing_type(kind, arguments) == Some(ExchangeType::ConsistentHash);
+    ARGUMENTS.into_iter().filter(move |argument| match *argument {
+        DELAYED_TYPE => kind == DELAYED,
+        HASH_HEADER | HASH_PROPERTY => is_hashed,
+        _ => true,
+    })
 }
 
 /// Validates the type and the arguments of an exchange.
@@ -58,23 +68,17 @@ pub(crate) fn exchange(
         };
         return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
     };
-    let mut compared = TableWriter::new();
-    for argument in ARGUMENTS {
-        let applies = match argument {
-            DELAYED_TYPE => kind == DELAYED,
-            HASH_HEADER | HASH_PROPERTY => routing == ExchangeType::ConsistentHash,
-            _ => true,
-        };
-        match arguments.get(argument).filter(|_| applies) {
-            None | Some(Value::Void) => {}
-            Some(value @ Value::LongStr(_)) => compared.push(argument.as_bytes(), value),
+    check_guarantees(&object, arguments)?;
+    for argument in effective_arguments(kind, arguments) {
+        match arguments.get(argument) {
+            None | Some(Value::Void | Value::LongStr(_)) => {}
             Some(value) => {
                 let reason = format!("{{unacceptable_type,{}}}", value.type_name());
                 return Err(object.invalid_argument(argument, &reason));
             }
         }
     }
-    let text = |name| compared.view().get(name).and_then(text_of);
+    let text = |name| arguments.get(name).and_then(text_of);
     let alternate = text(ALTERNATE).filter(|name| !name.is_empty()).map(|name| {
         std::str::from_utf8(name).map_err(|_| object.invalid_argument(ALTERNATE, "not UTF-8"))
     });
@@ -93,7 +97,7 @@ pub(crate) fn exchange(
         },
     };
     Ok(ExchangeArguments {
-        compared: compared.finish().as_bytes().clone(),
+        stored: sorted(arguments),
         options: (options != ExchangeOptions::default()).then(|| Box::new(options)),
     })
 }
@@ -143,6 +147,10 @@ pub(crate) fn exchange_difference(
         Some((field, received, existing)) => {
             Some(object.inequivalent(field, &quoted(received), &quoted(existing)))
         }
-        None => argument_difference(&object, ARGUMENTS, [&requested.arguments, &current.arguments]),
+        None => {
+            let arguments = Table::checked(current.arguments.clone()).unwrap_or_default();
+            let names = effective_arguments(&current.kind, arguments.view());
+            argument_difference(&object, names, [&requested.arguments, &current.arguments])
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use amqp_codec::table::ArrayWriter;
 use amqp_codec::{Table, TableRef, TableWriter, Value};
-use broker_api::{Binding, HeaderMatchMode};
+use broker_api::Binding;
 use bytes::Bytes;
 use model::json_memory::RESERVED_KEY;
 use serde_json::Value as Json;
@@ -81,45 +81,10 @@ fn with_value(json: &Json, take: &mut dyn FnMut(Value<'_>)) -> Option<()> {
     Some(())
 }
 
-/// Returns the key of a binding, and the arguments on which it matches headers.
+/// Returns the key and the arguments of a binding.
 pub fn binding(binding: &Binding) -> (String, Object) {
     let identity = binding.identity.split_first();
     let parts = identity.and_then(|(length, rest)| rest.split_at_checked(usize::from(*length)));
     let (routing_key, rest) = parts.unwrap_or_default();
-    let mut arguments = Object::new();
-    if let Some(condition) = &binding.headers {
-        for (name, value) in &condition.headers {
-            arguments.insert(key(name), value.as_deref().and_then(denormalize).unwrap_or_default());
-        }
-        let mode = if condition.mode == HeaderMatchMode::All { "all" } else { "any" };
-        let is_given = |mode: &String| {
-            let entry = format!("\x07x-matchS{mode}");
-            rest.windows(entry.len()).any(|window| window == entry.as_bytes())
-        };
-        let given = [format!("{mode}-with-x"), mode.to_owned()].into_iter().find(is_given);
-        arguments.extend(given.map(|mode| ("x-match".to_owned(), mode.into())));
-    }
-    (text(routing_key), arguments)
-}
-
-/// Reverses the normalization of a header value in `bind`.
-fn denormalize(value: &[u8]) -> Option<Json> {
-    let (letter, mut rest) = value.split_first()?;
-    Some(match letter {
-        b'S' | b'x' => text(rest).into(),
-        b't' => (rest == [1]).into(),
-        b'i' | b'T' => i64::from_be_bytes(rest.try_into().ok()?).into(),
-        b'd' => f64::from_be_bytes(rest.try_into().ok()?).into(),
-        b'F' => arguments(&Bytes::copy_from_slice(rest)).into_iter().collect(),
-        b'A' => {
-            let mut items = Vec::new();
-            while let Some((length, tail)) = rest.split_first_chunk() {
-                let (item, tail) = tail.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-                items.push(denormalize(item).unwrap_or_default());
-                rest = tail;
-            }
-            items.into()
-        }
-        _ => return None,
-    })
+    (text(routing_key), arguments(&binding.identity.slice_ref(rest)))
 }

@@ -209,7 +209,7 @@ pub(crate) fn apply(declared: &Declare, matching: &[&ResourcePolicy]) -> Option<
 
 /// Returns the arguments with the settings that apply to a type of resource.
 fn merge(arguments: TableRef<'_>, definition: &PolicyDefinition, kind: &str) -> TableWriter {
-    let mut merged: Vec<(&[u8], Value<'_>)> = arguments.iter().collect();
+    let mut merged: Vec<_> = arguments.iter().filter(|(_, value)| *value != Value::Void).collect();
     for (key, argument, ..) in KEYS.iter().filter(|(_, _, kinds, _)| kinds.contains(&kind)) {
         let Some(value) = definition.get(*key).map(to_value) else { continue };
         let position = |name: &str| merged.iter().position(|(own, _)| *own == name.as_bytes());

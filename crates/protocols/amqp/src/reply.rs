@@ -374,7 +374,7 @@ impl OpenConnection {
                 if let Some(difference) = arguments::queue_difference(declaration, existing) {
                     return Err(difference);
                 }
-                // The arguments differ only in their encoding, such as the width of an integer.
+                // The arguments differ only in those without an effect, or in the width of an integer.
                 let id = (queue::CLASS_ID, queue::Declare::METHOD_ID);
                 let request = Request::Queue(QueueRequest::Describe(name.clone().into_bytes()));
                 self.submit(cx, number, id, Continuation::CheckQueue { name, nowait }, request);

@@ -175,13 +175,14 @@ impl OpenConnection {
             return Err(default_exchange());
         }
         let object = Resource::Exchange(name.as_bytes());
+        arguments::check_size(&object, declare.arguments.view())?;
         let declaration = ExchangeDeclaration {
             name: name.clone().into_bytes(),
             kind: Bytes::copy_from_slice(kind),
             durable: declare.durable,
             auto_delete: declare.auto_delete,
             internal: declare.internal,
-            arguments: arguments.compared,
+            arguments: arguments.stored,
             options: arguments.options,
             builtin: false,
         };
@@ -250,6 +251,7 @@ impl OpenConnection {
         if bind.source.is_empty() || to_default {
             return Err(default_exchange());
         }
+        arguments::check_size(&Resource::Exchange(bind.source.as_bytes()), bind.arguments.view())?;
         match predeclared(bind.source.as_bytes()) {
             Some(source) => self.bind_from(cx, number, &source, bind),
             None => {
@@ -342,6 +344,7 @@ impl OpenConnection {
         }
         let durable = declare.durable && !declare.exclusive;
         let table = declare.arguments.view();
+        arguments::check_size(&Resource::Queue(name.as_bytes()), table)?;
         let of_type = |kind| {
             arguments::queue_of_type(table, name.as_bytes(), kind).map(|it| (it, Some(kind)))
         };
@@ -364,7 +367,7 @@ impl OpenConnection {
             durable,
             exclusive: declare.exclusive,
             auto_delete: declare.auto_delete,
-            arguments: arguments.compared,
+            arguments: arguments.stored,
             options: arguments.options,
             default_type,
         };

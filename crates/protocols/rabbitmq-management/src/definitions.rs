@@ -141,11 +141,17 @@ async fn import_topic_permission(
     Err(error)
 }
 
-/// Returns a queue whose `x-queue-type` argument is its `type`, unless it has that argument.
-fn with_type_argument(queue: &Value) -> Value {
+/// Returns a queue whose `x-queue-type` argument is its `type`, unless it has that argument or is
+/// classic without it.
+async fn with_type_argument(admin: Admin<'_>, vhost: &str, queue: &Value) -> Value {
     let mut queue = queue.clone();
     let kind = text(&queue, "type").to_owned();
+    let is_implied = kind == "classic"
+        && access::vhost_definition(admin, vhost)
+            .await
+            .is_ok_and(|it| it["default_queue_type"] == kind);
     if !kind.is_empty()
+        && !is_implied
         && let Some(fields) = queue.as_object_mut()
         && let Some(arguments) =
             fields.entry("arguments").or_insert_with(|| json!({})).as_object_mut()
@@ -222,7 +228,7 @@ impl Import<'_> {
                 topology::declare_exchange(&mut channel, text(item, "name"), item).await?
             }
             "queues" => {
-                let queue = with_type_argument(item);
+                let queue = with_type_argument(self.admin, vhost, item).await;
                 topology::declare_queue(&mut channel, text(item, "name"), &queue).await?
             }
             _ => {

@@ -26,13 +26,11 @@ pub(crate) fn exchange_name(segment: &str) -> &str {
 
 fn queue_view(queue: &Queue, vhost: &str, node: &str) -> Value {
     let applied = &queue.policies;
-    let mut arguments = queue.arguments.clone();
-    let kind =
-        arguments.entry("x-queue-type".to_owned()).or_insert_with(|| "classic".into()).clone();
+    let kind = queue.arguments.get("x-queue-type").and_then(Value::as_str).unwrap_or("classic");
     let view = json!({
         "name": queue.name, "vhost": vhost, "node": node, "type": kind, "state": "running",
         "durable": queue.durable, "auto_delete": queue.auto_delete, "exclusive": queue.exclusive,
-        "arguments": arguments, "consumers": queue.consumers,
+        "arguments": queue.arguments, "consumers": queue.consumers,
         "messages": queue.ready + queue.unacked, "messages_ready": queue.ready,
         "messages_unacknowledged": queue.unacked, "message_bytes_ready": queue.ready_bytes,
         "policy": applied.policy, "operator_policy": applied.operator_policy,

@@ -230,6 +230,42 @@ def test_policymaker_changes_only_policies_of_own_virtual_hosts(server, admin):
     assert mo.request("PUT", paths[0], body)[0] == mo.request("DELETE", "queues/other/q")[0] == 401
 
 
+def test_accepted_arguments_are_reported_unchanged_after_a_restart(server, guest):
+    arguments = {"x-queue-mode": "lazy", "x-max-length": 9, "hash-header": 1, "own": {"list": [True, None, "1", 2**40]}}
+    with amqp.connect(server.address("amqp")) as connection:
+        channel = connection.channel()
+        # A later declaration without the arguments that are only stored succeeds, and changes nothing.
+        for given in (arguments, {"x-max-length": 9}):
+            channel.queue_declare("amqp", durable=True, arguments=given)
+            channel.exchange_declare("amqp", "direct", durable=True, arguments=given)
+        channel.queue_bind("amqp", "amqp", arguments=arguments)
+    guest.put("queues", "/", "http", arguments=arguments)
+    guest.put("exchanges", "/", "http", type="headers", arguments=arguments)
+    guest.post("bindings", "/", "e", "http", "q", "http", arguments=arguments)
+    item = {"name": "file", "arguments": arguments}
+    binding = item | {"source": "file", "destination": "file", "destination_type": "queue"}
+    queue, exchange = item | {"type": "classic"}, item | {"type": "topic"}
+    guest.post("definitions", queues=[queue], exchanges=[exchange], bindings=[binding])
+    server.stop()
+    server.start()
+    exported = Management.of(server).get("definitions")
+    for section in ("queues", "exchanges", "bindings"):
+        assert [it["arguments"] for it in exported[section]] == [arguments] * 3, section
+
+
+def test_arguments_are_limited_per_object_and_per_page(server, guest):
+    def declare(name, value):
+        body = {"type": "direct", "routing_key": name, "arguments": {"own": value}}
+        puts = [guest.request("PUT", (kind, "/", name), body)[0] for kind in ("queues", "exchanges")]
+        return [*puts, guest.request("POST", "bindings/%2F/e/0/q/0", body)[0]]
+
+    assert [declare(str(number), "a" * 16_000) for number in range(20)] == [[201] * 3] * 20
+    assert declare("long", "a" * 16_384) == declare("many", [0] * 128) == [400] * 3
+    for kind in ("queues", "exchanges", "bindings"):
+        assert len(Api(server).request("GET", kind)[1]["items"]) == 17, kind
+        assert sum("own" in it["arguments"] for it in guest.get(kind)) == 20, kind
+
+
 def test_topology_and_messages_round_trip(guest):
     arguments = {"x-queue-type": "quorum", "x-max-length": 9}
     assert [guest.request("PUT", "queues/%2F/a%2Fq", {"arguments": arguments})[0] for _ in "12"] == [201, 204]

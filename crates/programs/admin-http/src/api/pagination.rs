@@ -11,6 +11,9 @@ use super::cursors::CursorTable;
 
 /// Maximum length of a `match` pattern in bytes.
 const PATTERN_MAX: usize = 1024;
+/// The encoded size of AMQP arguments at which a page ends. Their JSON form can take a hundred times
+/// as much memory.
+pub(super) const PAGE_ARGUMENT_BYTES: usize = 256 << 10;
 
 /// Limits the work of one list request. A request that has spent its budget returns the items found
 /// so far with a cursor, so a selective filter can yield a short or empty page.

@@ -21,7 +21,7 @@ use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::declarations;
 use crate::api::encoding::{Spelling, binding_filter, queue_key, queue_name, text};
 use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use crate::api::pagination::{PAGE_ARGUMENT_BYTES, Paginator};
 use node::registry::protocols;
 
 pub(super) fn routes() -> Routes {
@@ -62,11 +62,13 @@ fn view(cx: &ApiContext, exchange: &ExchangeDeclaration) -> Exchange {
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Exchange>>> {
     let paginator = Paginator::of(request.page)?;
     let look = |after: &[u8], limit| {
-        let BrokerPage { items, next } =
-            cx.with_handle(|handle, conn| handle.exchanges_after(conn, after, limit));
-        BrokerPage { items: items.iter().map(|exchange| view(&cx, exchange)).collect(), next }
+        cx.with_handle(|handle, conn| handle.exchanges_after(conn, after, limit))
     };
-    Ok(Json(paginator.collect(look, |exchange| exchange.name.clone()).await))
+    let name = |exchange: &ExchangeDeclaration| text(&exchange.name);
+    let size = |exchange: &ExchangeDeclaration| exchange.arguments.len();
+    let Page { items, next } =
+        paginator.collect_with_size(look, name, size, PAGE_ARGUMENT_BYTES).await;
+    Ok(Json(Page { items: items.iter().map(|exchange| view(&cx, exchange)).collect(), next }))
 }
 
 /// Returns an exchange.
@@ -147,7 +149,7 @@ async fn bindings(
     };
     let mut after =
         if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
-    let (mut items, mut budget) = (Vec::new(), paginator.budget());
+    let (mut items, mut bytes, mut budget) = (Vec::new(), 0, paginator.budget());
     loop {
         let limit = paginator.limit - items.len();
         let BrokerPage { items: found, next } = cx.with_handle(|handle, conn| {
@@ -161,9 +163,17 @@ async fn bindings(
             });
             page
         });
-        let shown = found.iter().map(binding_view).filter(is_from_source);
-        items.extend(shown.filter(|binding| paginator.matches(&binding.filter)));
         after = next;
+        for binding in found {
+            let view = binding_view(&binding);
+            if is_from_source(&view) && paginator.matches(&view.filter) {
+                bytes += if view.arguments.is_empty() { 0 } else { binding.identity.len() };
+                items.push(view);
+            }
+            if bytes >= PAGE_ARGUMENT_BYTES {
+                return Ok(Json(Page { items, next: Some(paginator.opaque(id(&binding))) }));
+            }
+        }
         if after.is_none() || items.len() == paginator.limit || budget.spend(limit) {
             break;
         }

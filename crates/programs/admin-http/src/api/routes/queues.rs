@@ -17,7 +17,7 @@ use model::record::{Address, Exchange};
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{Spelling, queue_key, queue_name};
 use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
-use crate::api::pagination::Paginator;
+use crate::api::pagination::{PAGE_ARGUMENT_BYTES, Paginator};
 use node::registry::protocols;
 
 pub(super) fn routes() -> Routes {
@@ -81,9 +81,13 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
         let BrokerPage { items, next } =
             cx.with_handle(|handle, conn| handle.queues_after(conn, &after, limit));
         let next = next.map(|key| broker::queue_label(&key).into_owned().into());
-        BrokerPage { items: items.iter().map(|queue| view(&cx, queue)).collect(), next }
+        BrokerPage { items, next }
     };
-    Ok(Json(paginator.collect(look, |queue| queue.name.clone()).await))
+    let name = |queue: &QueueSummary| queue_name(&queue.status.declaration.name);
+    let size = |queue: &QueueSummary| queue.status.declaration.arguments.len();
+    let Page { items, next } =
+        paginator.collect_with_size(look, name, size, PAGE_ARGUMENT_BYTES).await;
+    Ok(Json(Page { items: items.iter().map(|queue| view(&cx, queue)).collect(), next }))
 }
 
 /// Returns a queue.
