@@ -280,6 +280,11 @@ def test_messages_are_found_by_key_and_id(remoting, token):
     assert remoting.request(VIEW, topic=token, offset=int(delayed["msgId"][16:], 16))[0]["code"]
 
 
+def test_names_of_the_cluster_and_the_broker_have_a_route_for_creating_topics(remoting, token):
+    codes = [remoting.request(ROUTE, topic=name)[0]["code"] for name in ("DefaultCluster", "robustmq", token)]
+    assert codes == [0, 0, TOPIC_NOT_FOUND]
+
+
 def test_reply_reaches_only_the_sender_of_the_request(remoting, other, token):
     def reply(correlation):
         return other.request(REPLY, b"pong", i=f"CORRELATION_ID\1{correlation}\2REPLY_TO_CLIENT\1asker\2")[0]["code"]

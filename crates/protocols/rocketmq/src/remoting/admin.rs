@@ -78,12 +78,18 @@ fn queue_data(queues: u32, settings: TopicSettings) -> Value {
 
 /// Returns the route of a topic. A producer that gets none uses that of [`TEMPLATE_TOPIC`], and its
 /// first message creates the topic.
+///
+/// As in Apache RocketMQ, the names of the cluster and of the broker always have a route, with which
+/// `createTopic` finds the brokers. A topic of that name has precedence if the client can see it.
 pub(super) async fn route(client: &Client, request: &Command) -> Result<Command> {
     let (queues, settings) = match request.text("topic") {
         TEMPLATE_TOPIC if client.peer.node.auto_create_streams => {
             (QUEUES_MIN, TopicSettings::default())
         }
         REPLY_TOPIC => (1, TopicSettings::default()),
+        name @ (CLUSTER_NAME | BROKER_NAME) => {
+            visible(shape(client, name).await)?.unwrap_or((1, TopicSettings::default()))
+        }
         name => shape(client, name).await?,
     };
     let mut queues = queue_data(queues, settings);
