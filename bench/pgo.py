@@ -25,7 +25,8 @@ from benchlib.servers import start_robust
 
 ASYNC = {"ROBUST_SERVER_DEFAULT_STREAM_DURABILITY": "async"}
 KEY = "signing key for the training tokens"
-USERS = {"ROBUST_SERVER_JWT_SECRET": KEY}
+JWT = {"SECRET": KEY, "ISSUER": "bench", "AUDIENCE": "robustmq", "GRANTS_CLAIM": "grants"}
+USERS = {f"ROBUST_SERVER_JWT_{key}": value for key, value in JWT.items()}
 GRANTS = ["allow publish,consume subject bench/**", "allow consume subject notices/*", "deny publish subject */*/stop"]
 
 # Each load is (protocol, robust-bench arguments, server settings).
@@ -52,7 +53,7 @@ LOADS = [
 
 def token():
     """Returns a JWT (RFC 7519) with narrow permissions, which clients send as their password."""
-    claims = {"sub": "ada", "exp": int(time.time()) + 3600, "grants": GRANTS}
+    claims = {"sub": "ada", "iss": "bench", "aud": "robustmq", "exp": int(time.time()) + 3600, "grants": GRANTS}
     parts = [json.dumps(part).encode() for part in ({"alg": "HS256"}, claims)]
     signed = b".".join(base64.urlsafe_b64encode(part).rstrip(b"=") for part in parts)
     signature = hmac.digest(KEY.encode(), signed, hashlib.sha256)

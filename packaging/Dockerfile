@@ -1,4 +1,5 @@
-# The image holds only the static binary and runs as an unprivileged user. `scripts/image.sh` builds it.
+# The image holds the static server, robust-ctl and CA certificates, and runs as an unprivileged user.
+# `scripts/image.sh` builds it.
 #
 # The listeners are open to the container's network, where clients must authenticate. Create the first
 # user in the volume, or allow anonymous clients for a trial:
@@ -7,10 +8,12 @@
 #   docker run -v robust:/data -p 1883:1883 -p 9092:9092 -p 4222:4222 -p 5672:5672 -p 8081:8081 robustmq
 #
 #   docker run -e ROBUST_SERVER_SECURITY_ALLOW_REMOTE_WITHOUT_AUTHENTICATION=true \
-#       -p 1883:1883 -p 4222:4222 robustmq
+#       -p 127.0.0.1:1883:1883 -p 127.0.0.1:4222:4222 robustmq
 FROM scratch
 
 COPY robust-server /robust-server
+COPY robust-ctl /usr/local/bin/robust-ctl
+COPY ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 COPY --chown=65532:65532 data /data
 
 ENV ROBUST_SERVER_DATA_DIR=/data \

@@ -17,6 +17,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
         "nats-codec",
         "amqp-codec",
         "rocketmq-codec",
+        "client-tls",
         "history",
         "wire",
         "wire-derive",

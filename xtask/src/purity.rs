@@ -17,6 +17,7 @@ const IO_CRATES: &[&str] = &[
     "consensus",
     "cluster",
     "driver",
+    "client-tls",
     "service",
     "agent-search",
     "mirror",

@@ -48,6 +48,7 @@ def test_first_run_from_init_to_logout(tmp_path, home):
     ca = certificates / "ca.pem"
     tls = instructions[: instructions.index("[mqtt]")]
     more = f'{tls}\n[security]\nanonymous = "never"\n\n[jwt]\nsecret = "{CONFIGURED}"\n'
+    more += 'issuer = "test"\naudience = "mq"\n'
     server = Server(tmp_path, more=more, tls=True)
     try:
         administer(server, ctl, ca, password, lambda: ctl.run("cert", "dev", "--out", certificates))

@@ -28,6 +28,7 @@ from harness.agents import AgentClient
 from harness.http_routes import Target
 from harness.kafka import cache
 from harness.paths import CLIENTS
+from harness.certificates import CertificateAuthority
 from harness.server import HOST
 from harness.servers import start_server
 from harness.waiting import TIMEOUT, wait_until
@@ -355,6 +356,17 @@ def test_pattern_does_not_let_a_push_reach_an_internal_address(configured, stack
     agent.reply(output="done")
     wait_until(lambda: metric(server.http("/metrics?scope=cluster")[1], FAILED_PUSHES), "it is given up")
     assert receiver.requests.empty()
+
+
+def test_push_trusts_its_ca_file(configured, stack, tmp_path):
+    authority, receiver = CertificateAuthority(tmp_path), stack.enter_context(Receiver())
+    authority.secure(receiver)
+    threading.Thread(target=receiver.serve_forever, args=[0.01], daemon=True).start()
+    stack.callback(receiver.shutdown)
+    agent = Agent(configured(f'{PUSH}push_ca_file = "{authority.ca}"\n'), stack, "a")
+    agent.send(push={"url": receiver.url.replace("http:", "https:")})
+    agent.reply(output="done")
+    assert receiver.next()[0] == "/hook"
 
 
 def test_push_that_outlasts_its_task_is_counted_as_failed(configured, stack, receiver):

@@ -11,6 +11,7 @@ from harness.agents import AgentClient
 from harness.api import Api
 from harness.ctl import Ctl
 from harness.kafka import cache
+from harness.certificates import CertificateAuthority
 from harness.server import HOST, Server, run_cli
 from harness.waiting import wait_until
 
@@ -342,12 +343,15 @@ class Embeddings(BaseHTTPRequestHandler):
         pass
 
 
-def test_semantic_search_uses_the_endpoint_and_falls_back(start):
+def test_semantic_search_uses_the_endpoint_and_falls_back(start, tmp_path):
+    authority = CertificateAuthority(tmp_path)
     with ThreadingHTTPServer((HOST, 0), Embeddings) as endpoint:
+        authority.secure(endpoint)
         endpoint.seen, endpoint.status = set(), 200
         threading.Thread(target=endpoint.serve_forever, daemon=True).start()
-        url = f"http://{HOST}:{endpoint.server_port}/v1/embeddings"
+        url = f"https://{HOST}:{endpoint.server_port}/v1/embeddings"
         keys = f'embeddings = "openai"\nembeddings_url = "{url}"\nembeddings_model = "m"\nembeddings_api_key = "k"\n'
+        keys += f'embeddings_ca_file = "{authority.ca}"\n'
         with AgentClient(start("[agents]\n" + keys)) as client:
             client.register("chef", description="Suggests recipes")
             client.register("weather", description="Forecasts rain")

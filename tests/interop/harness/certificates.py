@@ -28,6 +28,12 @@ class CertificateAuthority:
         for step in [*(["-revoke", one] for one in certificates), ["-gencrl", "-crldays", "7", "-out", self.crl]]:
             subprocess.run(command + step, cwd=self.directory, capture_output=True, check=True, timeout=20)
 
+    def secure(self, server):
+        """Makes a server of `http.server`, which must not be serving yet, use TLS with a certificate of this CA."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(*self.sign("https", "localhost", f"IP:{server.server_address[0]}"))
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+
     def sign(self, name, common, *names, organization=None):
         """Issues a certificate for `names` (such as `DNS:localhost`). Returns the certificate and key paths."""
         subject = f"/CN={common}" + (f"/O={organization}" if organization else "")

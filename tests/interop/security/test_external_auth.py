@@ -30,6 +30,7 @@ from harness.server import Server, reserve_port
 from harness.waiting import TIMEOUT, wait_until
 
 ROLE = '[security]\nanonymous = "never"\nexternal_roles = ["anonymous"]\n'
+JWT = '[jwt]\nissuer = "test"\naudience = "mq"\n'
 BAD, UNAVAILABLE = "Bad user name or password", "Server busy"
 
 
@@ -343,7 +344,7 @@ def test_parallel_guesses_do_not_reach_the_http_backend(tmp_path, denial):
 
 
 # All JWT logins wait for a single JWKS request.
-@pytest.mark.parametrize("key, request_count", [("[http_auth]\nurl", 10), ("[jwt]\njwks", 1)], ids=["http_auth", "jwt"])
+@pytest.mark.parametrize("key, request_count", [("[http_auth]\nurl", 10), (f"{JWT}jwks", 1)], ids=["http_auth", "jwt"])
 def test_hanging_http_backend_does_not_block_other_logins(tmp_path, key, request_count):
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))
@@ -359,21 +360,17 @@ def test_hanging_http_backend_does_not_block_other_logins(tmp_path, key, request
 
 
 KEYS = {
-    "RS256": rsa.generate_private_key(65537, 2048),
+    **dict.fromkeys(["RS256", "RS512", "PS256", "PS512"], rsa.generate_private_key(65537, 2048)),
+    "ES512": ec.generate_private_key(ec.SECP521R1()),
     "ES256": ec.generate_private_key(ec.SECP256R1()),
     "EdDSA": ed25519.Ed25519PrivateKey.generate(),
 }
 
 
 def key_set():
-    forms = {
-        "RS256": jwt.algorithms.RSAAlgorithm,
-        "ES256": jwt.algorithms.ECAlgorithm,
-        "EdDSA": jwt.algorithms.OKPAlgorithm,
-    }
     keys = []
     for name, key in KEYS.items():
-        result = forms[name].to_jwk(key.public_key())
+        result = jwt.get_algorithm_by_name(name).to_jwk(key.public_key())
         keys.append(
             {**(json.loads(result) if isinstance(result, str) else result), "kid": name, "alg": name, "use": "sig"}
         )
@@ -381,14 +378,14 @@ def key_set():
 
 
 def token(alg="ES256", key=None, kid=None, seconds=60, **claims):
-    claims = {"sub": "ada", "iss": "test", "exp": time.time() + seconds, **claims}
+    claims = {"sub": "ada", "iss": "test", "aud": "mq", "exp": time.time() + seconds, **claims}
     return jwt.encode(claims, key or KEYS[alg], alg, headers={"kid": kid or alg})
 
 
 @pytest.fixture(scope="module")
 def issuer(tmp_path_factory):
     with service(lambda _: key_set()) as backend:
-        more = f'[jwt]\njwks = "{backend.url}/keys"\nissuer = "test"\n'
+        more = f'{JWT}jwks = "{backend.url}/keys"\n'
         directory = tmp_path_factory.mktemp("jwt")
         password = init_admin(directory)
         with running(directory, more) as server:
@@ -400,10 +397,23 @@ def issuer(tmp_path_factory):
 def test_jwt_is_validated(issuer, alg):
     client(issuer, "ignored", token(alg)).disconnect()
     client(issuer, "ada", token(alg)).disconnect()
-    assert_rejected(issuer, "ada", token(alg, iss="other"))
-    assert_rejected(issuer, "ada", token(alg, seconds=-60))
-    assert_rejected(issuer, "ada", token(alg, kid="other"))
+    forged = token(alg, sub="eve").rpartition(".")[0] + "." + token(alg).rpartition(".")[2]
+    assert_rejected(issuer, alg, forged)
+    assert_rejected(issuer, alg, token(alg, kid="other"))
     assert len(issuer.backend.requests) <= 2, "the JWKS is cached"
+
+
+def test_jwt_key_verifies_only_its_own_algorithm(issuer):
+    assert_rejected(issuer, "ada", token("PS256", kid="RS256"))
+
+
+def test_jwt_gives_only_mapped_roles_to_its_audience(tmp_path):
+    more = f'{JWT}jwks = "{tmp_path}/keys"\nroles_claim = "realm_access.roles"\nroles = ["ops -> admin"]\n'
+    (tmp_path / "keys").write_text(json.dumps(key_set()))
+    with running(tmp_path, more) as server:
+        for audience, role, status in [("mq", "ops", 200), ("wiki", "ops", 401), ("mq", "admin", 401)]:
+            api = Api(server, token=token(aud=audience, realm_access={"roles": [role]}))
+            assert api.request("GET", "users")[0] == status
 
 
 def test_jwt_user_cannot_create_longer_lived_credentials(issuer):
@@ -424,7 +434,7 @@ def authority(tmp_path_factory):
 
 def test_jwks_url_uses_configured_ca(authority, tmp_path):
     with service(lambda _: key_set(), authority.localhost) as backend:
-        more = f'[jwt]\njwks = "{backend.url}/keys"\n'
+        more = f'{JWT}jwks = "{backend.url}/keys"\n'
         with running(tmp_path / "known", f'{more}ca_file = "{authority.ca}"\n') as server:
             client(server, "ada", token()).disconnect()
         with running(tmp_path / "unknown", more) as server:
@@ -434,7 +444,7 @@ def test_jwks_url_uses_configured_ca(authority, tmp_path):
 def test_jwks_file_is_reloaded_on_unknown_key_id(tmp_path):
     file, keys = tmp_path / "keys", key_set()["keys"]
     file.write_text(json.dumps({"keys": keys[:1]}))
-    with running(tmp_path, f'[jwt]\njwks = "{file}"\n') as server:
+    with running(tmp_path, f'{JWT}jwks = "{file}"\n') as server:
         client(server, "ada", token(keys[0]["kid"])).disconnect()
         file.write_text(json.dumps({"keys": keys[1:]}))
         client(server, "ada", token(keys[1]["kid"])).disconnect()

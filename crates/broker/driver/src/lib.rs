@@ -92,10 +92,10 @@ pub use transport::certificate;
 pub use transport::listener::{Listener, ListenerInfo};
 #[cfg(feature = "memory-transport")]
 pub use transport::memory::MemoryPeer;
-pub use transport::proxy_protocol::fuzz_proxy_header;
+pub use transport::proxy_protocol::{fuzz_proxy_header, proxied_client};
 #[cfg(feature = "cluster")]
 pub use transport::shard_connection_stream::ShardConnectionStream;
-pub use transport::state::{BridgedPeer, Outgoing};
+pub use transport::state::{BridgedPeer, Outgoing, forwarded_client};
 pub use transport::tls::TlsProvider;
 pub use worker_queue::{DeliveryQueue, Polls, WorkerQueues, worker_queues};
 

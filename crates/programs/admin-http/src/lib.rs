@@ -153,6 +153,10 @@ pub struct NodeServices {
     pub ports: Vec<Option<u16>>,
     /// The directory that replaces the embedded files of the console.
     pub console_dir: Option<PathBuf>,
+    /// The value of `node.trusted_proxies`.
+    pub trusted_proxies: Arc<[security::IpNet]>,
+    /// The value of `node.proxy_protocol_ports`.
+    pub proxy_protocol_ports: Vec<u16>,
     /// The value of `http.path_prefix`.
     pub path_prefix: String,
     /// The time without activity after which a login session ends.
@@ -165,6 +169,12 @@ pub struct NodeServices {
     pub config: Arc<ConfigManager>,
     /// The OpenTelemetry tracer, if tracing is enabled.
     pub tracer: Option<Arc<Tracer>>,
+}
+
+impl NodeServices {
+    fn is_trusted_proxy(&self, address: std::net::IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|network| network.contains(address))
+    }
 }
 
 /// The state that the HTTP handlers share.

@@ -18,8 +18,8 @@ use futures_util::{StreamExt as _, stream};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use node::net::tls::CertificateStore;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpListener;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
@@ -27,7 +27,7 @@ use tokio::time::{Instant, Sleep};
 use crate::api::RequestLimits;
 use crate::connections::Connection;
 use crate::stream::HttpStream;
-use crate::{ServerStatus, health, path_prefix};
+use crate::{NodeServices, ServerStatus, health, path_prefix};
 
 /// Maximum size of the request line and the headers in bytes, and of a connection's buffers.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
@@ -47,6 +47,7 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The peer of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Peer {
+    /// The client's address, which a trusted proxy may have reported.
     pub(super) address: SocketAddr,
     pub(super) encrypted: bool,
     /// Whether the cluster node that has forwarded the request has verified the cluster secret.
@@ -83,7 +84,11 @@ impl HttpServer {
                     let peer =
                         Peer { address, encrypted: tls.is_some(), has_cluster_secret: false };
                     let before = connections.count();
-                    self.serve(HttpStream::new(stream, tls.as_ref()), peer);
+                    if self.expects_proxy_header(&stream, address) {
+                        self.serve_proxied(stream, tls.clone(), peer);
+                    } else {
+                        self.serve(HttpStream::new(stream, tls.as_ref()), peer);
+                    }
                     if connections.count() <= before {
                         // The evicted connection must close before another one takes a descriptor.
                         tokio::task::yield_now().await;
@@ -95,6 +100,32 @@ impl HttpServer {
                 }
             }
         }
+    }
+
+    fn expects_proxy_header(&self, stream: &TcpStream, remote: SocketAddr) -> bool {
+        let Some(node) = self.status.node() else { return false };
+        node.is_trusted_proxy(remote.ip())
+            && stream.local_addr().is_ok_and(|own| node.proxy_protocol_ports.contains(&own.port()))
+    }
+
+    /// Serves a connection after its PROXY protocol header. It needs a slot while it waits for that.
+    fn serve_proxied(&self, mut stream: TcpStream, tls: Option<Arc<CertificateStore>>, peer: Peer) {
+        let (server, proxy, limit) = (self.clone(), peer.address, self.connection_limit());
+        let slot = self.status.connections.open(proxy.ip().to_canonical(), CONNECTION_BYTES, limit);
+        let Some(slot) = slot else { return };
+        tokio::spawn(async move {
+            let client = tokio::select! {
+                client = read_proxy_header(&mut stream, proxy) => client,
+                () = slot.evicted() => None,
+                () = tokio::time::sleep(REQUEST_TIME) => None,
+            };
+            drop(slot);
+            if let Some(address) = client {
+                server.serve(HttpStream::new(stream, tls.as_ref()), Peer { address, ..peer });
+            } else {
+                tracing::debug!(%proxy, "closed HTTP connection without a PROXY protocol header");
+            }
+        });
     }
 
     /// Returns the configured limit, or the number of file descriptors that protocol clients leave.
@@ -123,11 +154,13 @@ impl HttpServer {
         let (server, own, is_forwarded) = (self.clone(), connection.clone(), stream.is_forwarded());
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Body::new);
-            request.extensions_mut().insert(ConnectInfo(peer));
-            // The node that forwards a request has already removed the prefix.
+            let mut peer = peer;
+            // The node that forwards a request has already removed the prefix and found the client.
             if let Some(node) = server.status.node().filter(|_| !is_forwarded) {
                 path_prefix::strip(&mut request, &node.path_prefix);
+                peer.address = client_address(node, peer.address, &request);
             }
+            request.extensions_mut().insert(ConnectInfo(peer));
             let is_probe = request.uri().path() == health::LIVE_PATH;
             let memory = server.status.requests.clone();
             let limits = RequestLimits::new(own.clone(), memory, server.request_limit());
@@ -156,6 +189,27 @@ impl HttpServer {
             }
         });
     }
+}
+
+/// Returns the client address of a PROXY protocol header. It reads single bytes, because those
+/// after the header must stay in the socket.
+async fn read_proxy_header(stream: &mut TcpStream, proxy: SocketAddr) -> Option<SocketAddr> {
+    let mut header = Vec::new();
+    loop {
+        header.push(stream.read_u8().await.ok()?);
+        if let Poll::Ready(client) = driver::proxied_client(&header, proxy) {
+            return client;
+        }
+    }
+}
+
+/// Returns the address of the client of one request. A proxy uses a connection for many clients.
+fn client_address(node: &NodeServices, remote: SocketAddr, request: &Request) -> SocketAddr {
+    if !node.is_trusted_proxy(remote.ip()) {
+        return remote;
+    }
+    let lines = request.headers().get_all("x-forwarded-for").into_iter().map(AsRef::as_ref);
+    driver::forwarded_client(lines, |address| node.is_trusted_proxy(address)).unwrap_or(remote)
 }
 
 /// Computes a response and the parts of a streaming body for a connection, until that has closed.

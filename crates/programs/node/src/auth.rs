@@ -41,8 +41,6 @@ use bytes::Bytes;
 use security::{AccessPolicy, Grant, Identity, PasswordHash};
 use tokio::sync::oneshot;
 
-#[cfg(feature = "standard")]
-use crate::net::tls::TlsConfigError;
 use builtin::BuiltinAuthenticator;
 use config::{AuthConfig, CertificateUser, SecurityConfig};
 #[cfg(feature = "standard")]
@@ -158,13 +156,6 @@ impl AuthConfigError {
     /// Returns the key of the setting.
     pub(crate) fn key(&self) -> &'static str {
         self.key
-    }
-}
-
-#[cfg(feature = "standard")]
-impl From<TlsConfigError> for AuthConfigError {
-    fn from(TlsConfigError { key, path, reason }: TlsConfigError) -> Self {
-        Self { key, message: format!("{path}: {reason}") }
     }
 }
 

@@ -281,6 +281,8 @@ impl Process<'_> {
             console_dir: Some(&config.http.console_dir)
                 .filter(|dir| !dir.is_empty())
                 .map(Into::into),
+            trusted_proxies: settings.trusted_proxies.clone(),
+            proxy_protocol_ports: config.transport.proxy_protocol_ports.0.clone(),
             path_prefix: config.http.path_prefix.clone(),
             session_idle_timeout: Duration::from_millis(config.http.session_idle_timeout.0),
             monitor,

@@ -1,11 +1,9 @@
 //! The interface of embedding models, and the HTTP client that they share.
 
 use std::fmt::Debug;
-use std::sync::Arc;
 
-use rustls::crypto::CryptoProvider;
 use ureq::Agent;
-use ureq::tls::{RootCerts, TlsConfig};
+use ureq::tls::TlsConfig;
 
 /// The reason why embeddings could not be computed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -22,17 +20,13 @@ pub trait Embedder: Debug + Send + Sync {
     fn embed(&self, texts: &[&str]) -> Result<Vec<Vec<f32>>, EmbedError>;
 }
 
-/// An HTTP client that trusts the system's CA certificates and honors `HTTPS_PROXY`.
+/// An HTTP client that honors `HTTPS_PROXY`.
 #[derive(Debug, Clone)]
 pub struct HttpClient(pub(crate) Agent);
 
 impl HttpClient {
-    /// Creates a client that uses `provider` for TLS.
-    pub fn new(provider: Arc<CryptoProvider>) -> Self {
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::PlatformVerifier)
-            .unversioned_rustls_crypto_provider(provider)
-            .build();
+    /// Creates a client with these TLS settings.
+    pub fn new(tls: TlsConfig) -> Self {
         Self(Agent::config_builder().tls_config(tls).build().new_agent())
     }
 }

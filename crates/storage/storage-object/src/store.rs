@@ -8,15 +8,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use client_tls::CaCertificates;
 use futures_util::TryStreamExt;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
-use object_store::client::HttpError;
+use object_store::client::{HttpClient, HttpConnector, HttpError, ReqwestConnector};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, ObjectStoreExt, RetryConfig};
+use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStoreExt, RetryConfig};
 use storage_journal::objects::{
     ObjectCallback, ObjectError, ObjectInfo, ObjectStore, PendingRequest, block_bytes,
 };
@@ -38,6 +39,8 @@ type Backend = Arc<dyn object_store::ObjectStore>;
 pub struct StoreOptions {
     /// The URL of a service that is not the provider's own.
     pub endpoint: Option<String>,
+    /// The certificates that verify the service.
+    pub ca_certificates: CaCertificates,
     /// The region of an S3 bucket.
     pub region: Option<String>,
     /// The access key id for S3, or the account name for Azure.
@@ -252,6 +255,22 @@ pub fn open_plain(
     backend(url, options).map_err(|error| describe(&*error))
 }
 
+/// Gives the HTTP clients of a store its CA certificates. Setting the [`ClientOptions`] of a builder
+/// instead would discard those from the environment.
+#[derive(Debug)]
+struct CaConnector(CaCertificates);
+
+impl HttpConnector for CaConnector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let mut options = options.clone();
+        for der in self.0.certificates().unwrap_or_default() {
+            let certificate = Certificate::from_der(der)?;
+            options = options.with_no_system_certificates(true).with_root_certificate(certificate);
+        }
+        ReqwestConnector::default().connect(&options)
+    }
+}
+
 fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>> {
     let invalid = || {
         format!(
@@ -271,6 +290,7 @@ fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>>
     let client = [(ClientConfigKey::Timeout, timeout)];
     let client =
         client.into_iter().chain(is_http.then(|| (ClientConfigKey::AllowHttp, "true".into())));
+    let connector = CaConnector(options.ca_certificates.clone());
     let store: Backend = match scheme {
         "file" => {
             std::fs::create_dir_all(rest)?;
@@ -283,7 +303,10 @@ fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>>
                 (AmazonS3ConfigKey::AccessKeyId, access_key_id),
                 (AmazonS3ConfigKey::SecretAccessKey, secret_access_key),
             ];
-            let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+            let builder = AmazonS3Builder::from_env()
+                .with_bucket_name(bucket)
+                .with_retry(retry)
+                .with_http_connector(connector);
             let settings = given(own).chain(client.map(|(k, v)| (AmazonS3ConfigKey::Client(k), v)));
             Arc::new(
                 settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,
@@ -294,8 +317,10 @@ fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>>
                 (GoogleConfigKey::BaseUrl, endpoint),
                 (GoogleConfigKey::ServiceAccountKey, secret_access_key),
             ];
-            let builder =
-                GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry);
+            let builder = GoogleCloudStorageBuilder::from_env()
+                .with_bucket_name(bucket)
+                .with_retry(retry)
+                .with_http_connector(connector);
             let settings = given(own).chain(client.map(|(k, v)| (GoogleConfigKey::Client(k), v)));
             Arc::new(
                 settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,
@@ -307,8 +332,10 @@ fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>>
                 (AzureConfigKey::AccountName, access_key_id),
                 (AzureConfigKey::AccessKey, secret_access_key),
             ];
-            let builder =
-                MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry);
+            let builder = MicrosoftAzureBuilder::from_env()
+                .with_container_name(bucket)
+                .with_retry(retry)
+                .with_http_connector(connector);
             let settings = given(own).chain(client.map(|(k, v)| (AzureConfigKey::Client(k), v)));
             Arc::new(
                 settings.fold(builder, |all, (key, value)| all.with_config(key, value)).build()?,

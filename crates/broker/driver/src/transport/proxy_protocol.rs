@@ -4,6 +4,7 @@
 //! TLVs are skipped and are never used for authentication.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::task::Poll;
 
 use bytes::Buf;
 
@@ -44,6 +45,16 @@ pub(crate) fn read(bytes: &[u8]) -> ProxyHeader {
         read_text(bytes)
     } else {
         ProxyHeader::Missing
+    }
+}
+
+/// Returns the client address in a PROXY protocol header, or `proxy` if the header has none. The
+/// result is pending while the header is incomplete, and `None` if it is invalid.
+pub fn proxied_client(bytes: &[u8], proxy: SocketAddr) -> Poll<Option<SocketAddr>> {
+    match read(bytes) {
+        ProxyHeader::Partial => Poll::Pending,
+        ProxyHeader::Complete(_, addrs) => Poll::Ready(Some(addrs.map_or(proxy, |it| it.remote))),
+        ProxyHeader::Missing => Poll::Ready(None),
     }
 }
 

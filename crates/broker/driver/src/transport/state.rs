@@ -137,14 +137,16 @@ impl TransportState {
     }
 }
 
-/// Returns the client address from an `X-Forwarded-For` list, in which the nearest proxy is last.
-/// The result is the last entry that is not a trusted proxy, because earlier entries can be forged.
-pub(crate) fn forwarded_client(
-    names: &[String],
+/// Returns the client address from the lines of `X-Forwarded-For`, in which the nearest proxy is
+/// last. The result is the last entry that is not a trusted proxy, because earlier entries can be
+/// forged. The lines are bytes, so that invalid text from a client cannot hide what a proxy appends.
+pub fn forwarded_client<'a>(
+    lines: impl DoubleEndedIterator<Item = &'a [u8]>,
     trusted: impl Fn(IpAddr) -> bool,
 ) -> Option<SocketAddr> {
     let mut found = None;
-    for name in names.iter().rev() {
+    for entry in lines.flat_map(|line| line.split(|byte| *byte == b',')).rev() {
+        let name = str::from_utf8(entry).unwrap_or_default().trim();
         let address = name.parse().or_else(|_| {
             let name = name.trim_start_matches('[').trim_end_matches(']');
             name.parse().map(|address| SocketAddr::new(address, 0))
@@ -165,14 +167,20 @@ mod tests {
     #[test]
     fn forwarded_client_is_the_last_untrusted_address() {
         let behind = |names: &[&str]| {
-            let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
-            let found = forwarded_client(&names, |address| address.to_string().starts_with("10."));
+            let lines = names.iter().map(|name| name.as_bytes());
+            let found = forwarded_client(lines, |address| address.to_string().starts_with("10."));
             found.map(|address| address.to_string())
         };
-        assert_eq!(behind(&["1.1.1.1", "203.0.113.7", "10.0.0.1"]).unwrap(), "203.0.113.7:0");
+        assert_eq!(behind(&["1.1.1.1, 203.0.113.7", "10.0.0.1"]).unwrap(), "203.0.113.7:0");
         assert_eq!(behind(&["203.0.113.7:9000"]).unwrap(), "203.0.113.7:9000");
         assert_eq!(behind(&["[2001:db8::1]"]).unwrap(), "[2001:db8::1]:0");
         assert_eq!(behind(&["unknown", "10.0.0.1"]).unwrap(), "10.0.0.1:0");
         assert_eq!(behind(&["unknown"]), None);
+    }
+
+    #[test]
+    fn forwarded_client_is_found_after_invalid_text() {
+        let found = forwarded_client([&b"\xff, 203.0.113.7"[..]].into_iter(), |_| false);
+        assert_eq!(found.unwrap().to_string(), "203.0.113.7:0");
     }
 }

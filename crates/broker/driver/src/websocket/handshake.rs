@@ -39,8 +39,8 @@ pub struct HandshakeResponse {
     pub bytes: Vec<u8>,
     /// The reason if the request was rejected, in which case the connection must be closed.
     pub error: Option<&'static str>,
-    /// The entries of `X-Forwarded-For`, with the nearest proxy last.
-    pub forwarded_for: Vec<String>,
+    /// The lines of `X-Forwarded-For`, with the nearest proxy last.
+    pub forwarded_for: Vec<Vec<u8>>,
     /// Whether the request has any of [`PROXY_HEADERS`].
     pub proxied: bool,
     /// The kind of page that sent the request.
@@ -120,8 +120,12 @@ pub fn respond(request: &[u8], config: &HandshakeConfig) -> Option<HandshakeResp
         Err(httparse::Error::TooManyHeaders) => Err(TOO_LONG),
         Err(_) => Err((BAD, "malformed HTTP request")),
     };
-    let forwarded_for =
-        header_values(parsed.headers, "x-forwarded-for").map(str::to_owned).collect();
+    let forwarded_for = parsed
+        .headers
+        .iter()
+        .filter(|header| header.name.eq_ignore_ascii_case("x-forwarded-for"))
+        .map(|header| header.value.to_vec())
+        .collect();
     let is_proxy_header = |header: &Header<'_>| {
         PROXY_HEADERS.iter().any(|name| name.eq_ignore_ascii_case(header.name))
     };

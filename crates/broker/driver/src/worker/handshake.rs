@@ -214,7 +214,8 @@ impl<R: BrokerApi> Worker<R> {
         if let Some(transport) = &mut connection.transport {
             transport.upgrade();
             if trusted(transport.addrs.remote.ip())
-                && let Some(remote) = forwarded_client(&response.forwarded_for, trusted)
+                && let Some(remote) =
+                    forwarded_client(response.forwarded_for.iter().map(Vec::as_slice), trusted)
             {
                 transport.addrs.remote = remote;
             } else if response.proxied

@@ -102,7 +102,7 @@ fn forwarded_for_entries_keep_their_order() {
     let more = "X-Forwarded-For: 203.0.113.7, 10.0.0.1\r\nx-forwarded-for: 10.0.0.2\r\nUpgrade:";
     let request = REQUEST.replacen("Upgrade:", more, 1);
     let response = respond(request.as_bytes(), &config()).unwrap();
-    assert_eq!(response.forwarded_for, ["203.0.113.7", "10.0.0.1", "10.0.0.2"]);
+    assert_eq!(response.forwarded_for, ["203.0.113.7, 10.0.0.1", "10.0.0.2"].map(str::as_bytes));
     assert!(response.proxied);
 }
 

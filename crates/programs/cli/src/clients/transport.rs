@@ -6,12 +6,12 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
+use client_tls::{CaCertificates, parse_certificates};
 use rustls::client::WantsClientCert;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, ConfigBuilder, RootCertStore, StreamOwned};
-use rustls_platform_verifier::BuilderVerifierExt as _;
+use rustls::{ClientConfig, ClientConnection, ConfigBuilder, StreamOwned};
 
 use super::error::ClientError;
 use super::target::{Protocol, Target};
@@ -23,21 +23,9 @@ pub(crate) type Encryption = Option<Arc<ClientConfig>>;
 pub(crate) fn tls_config_builder(
     ca_file: Option<&Path>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, ClientError> {
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("the provider supports the default TLS versions");
-    let Some(ca_file) = ca_file else {
-        let trusted = config.with_platform_verifier();
-        return trusted.map_err(|error| {
-            ClientError::Config(format!("failed to load the system's CA certificates: {error}"))
-        });
-    };
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(ca_file)? {
-        roots.add(certificate).map_err(|error| invalid_file(ca_file, &error))?;
-    }
-    Ok(config.with_root_certificates(roots))
+    CaCertificates::load(ca_file.unwrap_or(Path::new("")))
+        .and_then(|roots| roots.rustls(aws_lc_rs::default_provider()))
+        .map_err(ClientError::Config)
 }
 
 /// Loads a TLS configuration that trusts `ca_file` and presents an optional client certificate,
@@ -57,8 +45,7 @@ pub(crate) fn load_tls_config(
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-    found.map_err(|error| invalid_file(path, &error))
+    parse_certificates(&read(path)?).map_err(|error| invalid_file(path, &error))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, ClientError> {

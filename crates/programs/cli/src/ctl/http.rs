@@ -3,16 +3,15 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use client_tls::CaCertificates;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde_json::Value;
 use ureq::http::{Method, Request, Uri, header, request};
-use ureq::tls::{PemItem, RootCerts, TlsConfig};
 use ureq::{AsSendBody, BodyReader, SendBody};
 
 use super::error::{CliError, ErrorClass};
@@ -108,6 +107,8 @@ impl Client {
     ) -> Result<Self, CliError> {
         server.url.truncate(server.url.trim_end_matches('/').len());
         check_address(&server.url)?;
+        let roots = CaCertificates::load(server.ca.clone().unwrap_or_default())
+            .map_err(|reason| CliError::new(ErrorClass::Failed, reason))?;
         let agent = ureq::Agent::config_builder()
             .timeout_global(Some(server.timeout))
             .http_status_as_error(false)
@@ -115,7 +116,7 @@ impl Client {
             .max_redirects(0)
             .proxy(None)
             .user_agent(concat!("robust-ctl/", env!("CARGO_PKG_VERSION")))
-            .tls_config(tls(server.ca.as_deref())?)
+            .tls_config(roots.http().build())
             .build()
             .into();
         let authorization = credentials.map(|credentials| match credentials {
@@ -340,6 +341,13 @@ impl Client {
         Ok((response.status().as_u16(), text.map_err(|error| self.unreachable(&error))?))
     }
 
+    /// Returns `true` if the URL of the server has a loopback host.
+    pub(crate) fn is_loopback(&self) -> bool {
+        let uri: Option<Uri> = self.server.url.parse().ok();
+        let host = uri.as_ref().and_then(Uri::host).unwrap_or_default();
+        host == "localhost" || host.starts_with("127.") || host == "[::1]"
+    }
+
     fn unreachable(&self, error: &ureq::Error) -> CliError {
         let url = &self.server.url;
         if let ureq::Error::Timeout(_) = error {
@@ -352,6 +360,12 @@ impl Client {
             CliError::new(ErrorClass::Unreachable, format!("failed to connect to {url}: {error}"));
         if is_untrusted(error) {
             return failure.hint("use --ca to trust the server's CA certificate");
+        }
+        if !self.is_loopback() {
+            return failure.hint(
+                "a server listens only on loopback by default; start it with `--listen ADDRESS`, \
+                 and check the firewall and --url",
+            );
         }
         failure.hint(
             "start the server with `robust-server start`, or use --url to select another \
@@ -419,30 +433,6 @@ fn check_address(url: &str) -> Result<(), CliError> {
         (Some("http" | "https"), Some(_)) => Ok(()),
         _ => wrong("it must start with http:// or https://"),
     }
-}
-
-fn tls(ca: Option<&Path>) -> Result<TlsConfig, CliError> {
-    let roots = match ca {
-        None => RootCerts::PlatformVerifier,
-        Some(path) => {
-            let name = path.display();
-            let pem = std::fs::read(path).map_err(|error| CliError::local(&name, error))?;
-            let mut certificates = Vec::new();
-            for item in ureq::tls::parse_pem(&pem) {
-                if let PemItem::Certificate(found) =
-                    item.map_err(|error| CliError::local(&name, error))?
-                {
-                    certificates.push(found);
-                }
-            }
-            if certificates.is_empty() {
-                return Err(CliError::local(&name, "no PEM certificate found"));
-            }
-            RootCerts::new_with_certs(&certificates)
-        }
-    };
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    Ok(TlsConfig::builder().root_certs(roots).unversioned_rustls_crypto_provider(provider).build())
 }
 
 #[cfg(test)]

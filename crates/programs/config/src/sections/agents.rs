@@ -32,6 +32,9 @@ section! {
         /// Hosts to which A2A callers can have push notifications sent, in the syntax of
         /// `security.allowed_hosts`. An empty list disables push notifications.
         pub push_hosts: AllowedHosts = AllowedHosts::default(),
+        /// PEM file with the CA certificates that verify the receivers of push notifications.
+        /// An empty value selects the system's CA certificates.
+        pub push_ca_file: String = String::new(),
         /// Time for which finished tasks and workflow runs can be read. At least 1 second.
         pub result_retention: ConfigDuration = ConfigDuration(86_400_000),
         /// Source of the embeddings for semantic discovery: `none`, `openai` for an
@@ -42,6 +45,9 @@ section! {
         pub embeddings_model: String = "sentence-transformers/all-MiniLM-L6-v2".to_owned(),
         /// URL for `openai`, such as `https://api.openai.com/v1/embeddings`.
         pub embeddings_url: String = String::new(),
+        /// PEM file with the CA certificates that verify `embeddings_url` or the model hub.
+        /// An empty value selects the system's CA certificates.
+        pub embeddings_ca_file: String = String::new(),
         /// Bearer token for `openai`.
         pub embeddings_api_key: Secret = Secret::default(),
         /// Directory with the files of the model for `local`. If it is empty, the model is

@@ -55,8 +55,8 @@ section! {
     /// `[jwt]`.
     pub struct JwtConfig in "jwt" at Config.auth.jwt {
         /// Path or `https://` URL of the key set (JWKS) that verifies JSON Web Tokens signed with
-        /// RS256, ES256 or EdDSA. Keys and key URLs inside a token are never used. An empty value
-        /// disables these algorithms.
+        /// RSA, RSA-PSS, ECDSA or EdDSA. Keys and key URLs inside a token are never used. An empty
+        /// value disables these algorithms.
         pub jwks: String = String::new(),
         /// PEM file with the CA certificates that verify the remote server. It is read at startup.
         /// An empty value selects the system's CA certificates.
@@ -64,20 +64,30 @@ section! {
         /// Interval at which the key set is fetched again. A token with an unknown key id causes an
         /// earlier fetch. The previous keys stay in use if a fetch fails.
         pub jwks_refresh_interval: ConfigDuration = ConfigDuration(600_000),
-        /// Secret for tokens that are signed with HS256. An empty value disables HS256.
+        /// Secret for tokens that are signed with HS256, HS384 or HS512. Use at least 32 random
+        /// characters. An empty value disables these algorithms.
         pub secret: Secret = Secret::default(),
-        /// Required issuer (`iss`) of a token. An empty value accepts any issuer.
+        /// Issuer (`iss`) that a token must have. It is required with `jwks` or `secret`.
         pub issuer: String = String::new(),
-        /// Required audience (`aud`) of a token. An empty value accepts any audience.
+        /// Name of this server, which a token must have in its audience (`aud`). It is required with
+        /// `jwks` or `secret`.
         pub audience: String = String::new(),
-        /// Claim that contains the user name.
+        /// Claim that contains the user name. Users must not be able to choose its value. The claim
+        /// `email` is accepted only with `email_verified`.
         pub user_claim: String = "sub".to_owned(),
-        /// Claim that contains the tenant name. Users of the default tenant do not need it.
-        pub tenant_claim: String = "tenant".to_owned(),
-        /// Claim that contains the roles, as a list or as a space-separated string.
+        /// Claim that contains the tenant name, or `/` for the default tenant. A token without it is
+        /// rejected. With an empty value, tokens select no tenant.
+        pub tenant_claim: String = String::new(),
+        /// Claim that contains the user's roles or groups at the issuer, as a list or as a
+        /// space-separated string. Dots select a nested claim, as in `realm_access.roles`.
         pub roles_claim: String = "roles".to_owned(),
-        /// Claim that contains grants, such as `["allow publish subject a/**"]`.
-        pub grants_claim: String = "grants".to_owned(),
+        /// Mapping from a value of `roles_claim` to a role, with items such as
+        /// `"operators -> admin"`. A token with none of these values is rejected. With an empty list,
+        /// the claim is ignored.
+        pub roles: Vec<String> = Vec::new(),
+        /// Claim that contains grants, such as `["allow publish subject a/**"]`. It lets the issuer
+        /// give any permission. With an empty value, tokens have no grants.
+        pub grants_claim: String = String::new(),
     }
 }
 
@@ -150,7 +160,8 @@ section! {
         /// Claim that contains the user name. Users must not be able to choose its value. The claim
         /// `email` is accepted only with `email_verified`.
         pub user_claim: String = "sub".to_owned(),
-        /// Claim that contains the user's groups.
+        /// Claim that contains the user's groups. Dots select a nested claim, as in
+        /// `realm_access.roles`.
         pub groups_claim: String = "groups".to_owned(),
         /// Claim that contains the tenant name, or `/` for the default tenant. A user without it is
         /// refused. With an empty value, all users belong to the default tenant.

@@ -221,10 +221,10 @@ section! {
     /// The keys of `[node]` for proxies and WebSocket.
     pub struct TransportConfig in "node" at Config.transport {
         /// Proxies and load balancers that are trusted to report the client's address, in the PROXY
-        /// protocol header on `proxy_protocol_ports` and in `X-Forwarded-For` over WebSocket. Bans,
-        /// authentication and logs then use the reported address.
+        /// protocol header on `proxy_protocol_ports` and in `X-Forwarded-For` over HTTP and
+        /// WebSocket. Bans, grants, the login throttle and logs then use the reported address.
         pub trusted_proxies: Networks = Networks::default(),
-        /// Protocol ports on which each connection from `trusted_proxies` starts with a PROXY
+        /// Ports on which each connection from `trusted_proxies` starts with a PROXY
         /// protocol header (version 1 or 2), before TLS. The header is not accepted from other
         /// peers.
         pub proxy_protocol_ports: Ports = Ports::default(),

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use client_tls::CaCertificates;
 use storage_object::{Keys, StoreOptions};
 
 use crate::schema::section;
@@ -64,6 +65,9 @@ section! {
         /// URL of the service, such as `http://127.0.0.1:8333` for an S3-compatible server. An
         /// empty value selects the provider's own.
         pub endpoint: String = String::new(),
+        /// PEM file with the CA certificates that verify the store and the service that issues its
+        /// credentials. An empty value selects the system's CA certificates.
+        pub ca_file: String = String::new(),
         /// Region of the S3 buckets. The default is `AWS_REGION`, or else `us-east-1`.
         pub region: String = String::new(),
         /// Access key id for S3, or account name for Azure. Without credentials, the server uses
@@ -92,7 +96,7 @@ impl ObjectStoreConfig {
     ///
     /// # Errors
     ///
-    /// Returns a message for the operator if the secret cannot be read.
+    /// Returns a message for the operator if the secret or the CA file cannot be read.
     pub fn access(&self) -> Result<StoreOptions, String> {
         let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let secret = self.secret_access_key.read().and_then(|bytes| {
@@ -100,6 +104,8 @@ impl ObjectStoreConfig {
         });
         Ok(StoreOptions {
             endpoint: given(&self.endpoint),
+            ca_certificates: CaCertificates::load(&self.ca_file)
+                .map_err(|reason| format!("object_store.ca_file: {reason}"))?,
             region: given(&self.region),
             access_key_id: given(&self.access_key_id),
             secret_access_key: secret

@@ -36,6 +36,9 @@ section! {
         /// a network, each with an optional port. A pattern reaches only public addresses and those
         /// of the listed networks.
         pub allowed_hosts: AllowedHosts = AllowedHosts::default(),
+        /// PEM file with the CA certificates that verify the remote servers of connectors that are
+        /// created at run time. An empty value selects the system's CA certificates.
+        pub connector_ca_file: String = String::new(),
         /// Locations such as `s3://lake/` or `file:///srv/lake/` below which a connector that is
         /// created at run time can write Parquet files, with the access of `[object_store]`.
         pub allowed_stores: Vec<String> = Vec::new(),

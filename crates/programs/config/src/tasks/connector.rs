@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_tls::CaCertificates;
 use connectors::{Definition, Kind, Login, Mechanism, Remote, TlsSettings, WebhookFormat};
 use service::task::SubjectTemplate;
 
@@ -264,11 +265,12 @@ fn tls(table: &Connector) -> Result<Arc<TlsSettings>, ConfigError> {
         let bytes = (!path.is_empty()).then(|| std::fs::read(path)).transpose();
         bytes.map_err(|error| table.invalid(key, format!("failed to read {path}: {error}")))
     };
-    let authorities = read("ca_file", &keys.ca_file)?;
+    let authorities =
+        CaCertificates::load(&keys.ca_file).map_err(|reason| table.invalid("ca_file", reason))?;
     let (chain, key) = (read("cert_file", &keys.cert_file)?, read("key_file", &keys.key_file)?);
     if chain.is_some() != key.is_some() {
         return Err(table.invalid("cert_file", "set both `cert_file` and `key_file`, or neither"));
     }
-    let settings = TlsSettings::new(authorities.as_deref(), chain.as_deref().zip(key.as_deref()));
+    let settings = TlsSettings::new(&authorities, chain.as_deref().zip(key.as_deref()));
     settings.map(Arc::new).map_err(|(key, message)| table.invalid(key, message))
 }

@@ -145,6 +145,7 @@ impl RuleText {
     ) -> Result<connectors::Definition, String> {
         let mut table = self.table::<ConnectorConfig>()?;
         tenant.clone_into(&mut table.values.tenant);
+        table.values.ca_file.clone_from(&config.security.connector_ca_file);
         let allowed = &config.security.allowed_hosts;
         let confine = || {
             // These checks precede the conversion, which would read the files.

@@ -6,10 +6,12 @@
 //!  ldap    an LDAP server
 //!  oidc    an OpenID provider, for single sign-on
 //!
+//!  claims       the user that the claims of `jwt` and `oidc` describe
 //!  client       the HTTP client of `jwt`, `http` and `oidc`
-//!  group_roles  the roles of the groups of `ldap` and `oidc`
+//!  group_roles  the roles of the groups of `jwt`, `ldap` and `oidc`
 //! ```
 
+mod claims;
 mod client;
 mod group_roles;
 mod http;

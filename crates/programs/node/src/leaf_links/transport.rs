@@ -76,7 +76,6 @@ pub(super) fn has_tls_settings(config: &RemoteConfig) -> bool {
 pub(super) fn tls_config(config: &RemoteConfig) -> Result<Arc<ClientConfig>, String> {
     tls::client_config(&config.ca_file, config.cert_file.as_str(), config.key_file.as_str())
         .map(Arc::new)
-        .map_err(|error| error.to_string())
 }
 
 impl Reached {

@@ -35,8 +35,6 @@ use files::{LoadedCertificates, PemFiles};
 
 pub use files::TlsConfigError;
 pub(crate) use files::client_config;
-#[cfg(feature = "standard")]
-pub(crate) use files::load_ca_file;
 
 /// Interval at which the files are checked for changes.
 const INTERVAL: Duration = Duration::from_secs(5);

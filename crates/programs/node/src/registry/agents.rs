@@ -5,15 +5,13 @@ use std::time::Duration;
 
 use agent_gateway::PushSender;
 use agent_search::{Embedder, HttpClient, OpenAiEmbedder};
+use client_tls::CaCertificates;
 use mq9::agents::{AgentOptions, Notifier};
-#[cfg(feature = "standard")]
-use rustls::crypto::aws_lc_rs::default_provider;
-#[cfg(not(feature = "standard"))]
-use rustls::crypto::ring::default_provider;
+use ureq::tls::TlsConfig;
 
 use config::Config;
 
-/// Returns the options of a validated configuration. Fails if the API key cannot be read.
+/// Returns the options of a validated configuration. Fails if a file or a secret is unreadable.
 pub(super) fn options(config: &Config) -> Result<AgentOptions, String> {
     let agents = &config.agents;
     Ok(AgentOptions {
@@ -27,30 +25,36 @@ pub(super) fn options(config: &Config) -> Result<AgentOptions, String> {
         max_calls_per_user: agents.max_calls_per_user as usize,
         result_retention: Duration::from_millis(agents.result_retention.0),
         embedder: embedder(config)?,
-        notifier: notifier(config),
+        notifier: notifier(config)?,
         metrics: Arc::default(),
     })
 }
 
-fn notifier(config: &Config) -> Option<Arc<dyn Notifier>> {
+fn notifier(config: &Config) -> Result<Option<Arc<dyn Notifier>>, String> {
     let hosts = &config.agents.push_hosts;
     if hosts.entries().is_empty() {
-        return None;
+        return Ok(None);
     }
-    Some(Arc::new(PushSender::new(hosts.clone(), Arc::new(default_provider()))))
+    let tls = tls("agents.push_ca_file", &config.agents.push_ca_file)?;
+    Ok(Some(Arc::new(PushSender::new(hosts.clone(), tls))))
 }
 
 fn embedder(config: &Config) -> Result<Option<Arc<dyn Embedder>>, String> {
     match config.agents.embeddings.as_str() {
         "openai" => endpoint(config).map(Some),
         #[cfg(feature = "local-embeddings")]
-        "local" => Ok(Some(local(config))),
+        "local" => local(config).map(Some),
         _ => Ok(None),
     }
 }
 
-fn client() -> HttpClient {
-    HttpClient::new(Arc::new(default_provider()))
+fn tls(key: &str, ca_file: &str) -> Result<TlsConfig, String> {
+    let roots = CaCertificates::load(ca_file).map_err(|reason| format!("{key}: {reason}"))?;
+    Ok(roots.http().build())
+}
+
+fn client(config: &Config) -> Result<HttpClient, String> {
+    tls("agents.embeddings_ca_file", &config.agents.embeddings_ca_file).map(HttpClient::new)
 }
 
 fn endpoint(config: &Config) -> Result<Arc<dyn Embedder>, String> {
@@ -59,20 +63,20 @@ fn endpoint(config: &Config) -> Result<Arc<dyn Embedder>, String> {
     let key = agents.embeddings_api_key.read();
     let key = key.map_err(|error| format!("agents.embeddings_api_key: {error}"))?;
     let key = key.map(|key| String::from_utf8_lossy(&key).into_owned());
-    Ok(Arc::new(OpenAiEmbedder::new(client(), url, agents.embeddings_model.clone(), key)))
+    Ok(Arc::new(OpenAiEmbedder::new(client(config)?, url, agents.embeddings_model.clone(), key)))
 }
 
 #[cfg(feature = "local-embeddings")]
-fn local(config: &Config) -> Arc<dyn Embedder> {
+fn local(config: &Config) -> Result<Arc<dyn Embedder>, String> {
     use agent_search::{LocalEmbedder, ModelSource};
 
     let source = match config.agents.embeddings_directory.as_str() {
         "" => ModelSource::Hub {
             model: config.agents.embeddings_model.clone(),
             cache: config.data_dir.join("models"),
-            client: client(),
+            client: client(config)?,
         },
         path => ModelSource::Directory(path.into()),
     };
-    Arc::new(LocalEmbedder::new(source))
+    Ok(Arc::new(LocalEmbedder::new(source)))
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use service::AllowedHosts;
 use tokio::sync::Semaphore;
 use ureq::Agent;
-use ureq::tls::{RootCerts, TlsConfig};
+use ureq::tls::TlsConfig;
 
 use super::rpc::Version;
 use super::task::View;
@@ -119,13 +119,10 @@ pub struct PushSender {
 }
 
 impl PushSender {
-    /// Creates a sender that trusts the system's CA certificates, and uses `provider` for TLS.
-    pub fn new(hosts: AllowedHosts, provider: Arc<rustls::crypto::CryptoProvider>) -> Self {
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::PlatformVerifier)
-            .unversioned_rustls_crypto_provider(provider);
+    /// Creates a sender with these TLS settings.
+    pub fn new(hosts: AllowedHosts, tls: TlsConfig) -> Self {
         let config = Agent::config_builder()
-            .tls_config(tls.build())
+            .tls_config(tls)
             .max_redirects(0)
             .proxy(None)
             .http_status_as_error(false)

@@ -1,14 +1,13 @@
 //! An HTTP client for one configured URL. Redirects are not followed.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustls::crypto::aws_lc_rs::default_provider;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use client_tls::CaCertificates;
+use driver::websocket::is_loopback_host;
 use ureq::{Agent, RequestBuilder};
+use url::Url;
 
 use super::AuthConfigError;
-use crate::net::tls::load_ca_file;
 
 /// Maximum size of a response body.
 const RESPONSE_BYTES_MAX: u64 = 256 << 10;
@@ -27,26 +26,16 @@ impl HttpClient {
     /// Creates a client. An empty `ca_file` selects the system's CA certificates.
     pub(super) fn new(
         (key, url): KeyValue<'_>,
-        ca_file: KeyValue<'_>,
+        (ca_key, ca_file): KeyValue<'_>,
     ) -> Result<Self, AuthConfigError> {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         if rest.is_none_or(|rest| rest.is_empty() || rest.contains('@')) {
             return Err(AuthConfigError::new(key, "expected a URL such as https://host/path"));
         }
-        let roots = match ca_file {
-            (_, "") => RootCerts::PlatformVerifier,
-            (key, path) => {
-                let (certificates, _) = load_ca_file(key, path)?;
-                let own = |der| Certificate::from_der(der).to_owned();
-                certificates.iter().map(|der| own(der)).collect::<Vec<_>>().into()
-            }
-        };
-        let tls = TlsConfig::builder()
-            .root_certs(roots)
-            .unversioned_rustls_crypto_provider(Arc::new(default_provider()))
-            .build();
+        let roots = CaCertificates::load(ca_file)
+            .map_err(|reason| AuthConfigError::new(ca_key, &reason))?;
         let config = Agent::config_builder()
-            .tls_config(tls)
+            .tls_config(roots.http().build())
             .max_redirects(0)
             .http_status_as_error(false)
             .proxy(None)
@@ -106,6 +95,16 @@ impl HttpClient {
         let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
         body.map_err(|error| with_url(error.to_string()))
     }
+}
+
+/// Parses a URL whose traffic is encrypted or stays on one machine.
+pub(super) fn secure_url(text: &str) -> Result<Url, String> {
+    let is_secure = |url: &Url| {
+        url.scheme() == "https"
+            || (url.scheme() == "http" && url.host_str().is_some_and(is_loopback_host))
+    };
+    let url = Url::parse(text).ok().filter(is_secure);
+    url.ok_or_else(|| format!("{text:?} is not an https:// URL; only localhost can use http://"))
 }
 
 fn prepare<B>(

@@ -17,6 +17,11 @@ impl GroupRoles {
         pairs.collect::<Option<_>>().map(Self).ok_or_else(invalid)
     }
 
+    /// Returns `true` if no group has a role.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the roles of a member of these groups.
     pub(super) fn of(&self, groups: &[String]) -> Vec<String> {
         let matching = self.0.iter().filter(|(group, _)| groups.contains(group));

@@ -4,16 +4,19 @@
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::jwk::{Jwk, JwkSet};
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, Validation, decode, decode_header};
+use jsonwebtoken::jwk::{Jwk, JwkSet, KeyAlgorithm, PublicKeyUse};
+use jsonwebtoken::{AlgorithmFamily, DecodingKey};
 use model::json_memory::check_keys;
-use security::Grant;
-use serde_json::{Map, Value};
+use model::log_throttle::LogThrottle;
+use serde::Deserialize as _;
+use serde_json::Value;
 
-use super::client::HttpClient;
+use super::claims::{self, ClaimError, ClaimMapping, Claims};
+use super::client::{HttpClient, secure_url};
+use super::group_roles::GroupRoles;
 use super::{AuthConfigError, ExternalUser};
 use config::JwtConfig;
 
@@ -25,16 +28,17 @@ const REFETCH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a token with an unknown key waits for a fetch that another attempt started.
 const FETCH_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The tolerated difference between the clocks of the issuer and the server.
+const LEEWAY_SECONDS: f64 = 5.0;
 
-/// The accepted algorithms. Each key accepts only the algorithms of its own family.
-const ALGORITHMS: [Algorithm; 4] =
-    [Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA, Algorithm::HS256];
-
-/// The claims of a token.
-pub(super) type Claims = Map<String, Value>;
-
-/// Verifies tokens.
+/// The backend of `[jwt]`.
 pub(super) struct JwtAuthenticator {
+    verifier: JwtVerifier,
+    mapping: ClaimMapping,
+}
+
+/// Verifies the tokens of one issuer for one audience.
+pub(super) struct JwtVerifier {
     config: JwtConfig,
     secret: Option<DecodingKey>,
     source: Option<JwksSource>,
@@ -89,6 +93,13 @@ impl JwtAuthenticator {
         if secret.is_none() && keys.jwks.is_empty() {
             return Ok(None);
         }
+        for (key, value) in [("jwt.issuer", &keys.issuer), ("jwt.audience", &keys.audience)] {
+            if value.is_empty() {
+                let message = "a value is required when jwt.jwks or jwt.secret is set, so that the \
+                               tokens of other applications are rejected";
+                return Err(AuthConfigError::new(key, message));
+            }
+        }
         let secret = secret.map(|secret| DecodingKey::from_secret(&secret)).transpose();
         let secret =
             secret.map_err(|reason| AuthConfigError::new("jwt.secret", &reason.to_string()))?;
@@ -98,6 +109,7 @@ impl JwtAuthenticator {
         let source = if keys.jwks.is_empty() {
             None
         } else if is_address {
+            secure_url(&keys.jwks).map_err(|reason| AuthConfigError::new("jwt.jwks", &reason))?;
             Some(JwksSource::Http(HttpClient::new(("jwt.jwks", &keys.jwks), ca_file)?))
         } else {
             let file = JwksSource::File(keys.jwks.clone());
@@ -109,93 +121,95 @@ impl JwtAuthenticator {
             Some(file)
         };
         let (cache, fetch_done) = (Mutex::new(cache), Condvar::new());
-        Ok(Some(Self { config: keys.clone(), secret, source, cache, fetch_done }))
+        let verifier = JwtVerifier { config: keys.clone(), secret, source, cache, fetch_done };
+        let mapping = ClaimMapping {
+            user_claim: keys.user_claim.clone(),
+            tenant_claim: keys.tenant_claim.clone(),
+            roles: GroupRoles::parse("jwt.roles", &keys.roles)?,
+        };
+        Ok(Some(Self { verifier, mapping }))
     }
 
+    /// Verifies a token and returns its user.
+    pub(super) fn read(&self, token: &[u8], until: Instant) -> Result<ExternalUser, JwtError> {
+        let (claims, config) = (self.verifier.verify(token, until)?, &self.verifier.config);
+        let groups = match claims::find(&claims, &config.roles_claim) {
+            // The claim `scope` has this form (RFC 8693 §4.2).
+            Some(Value::String(text)) => text.split(' ').map(str::to_owned).collect(),
+            other => claims::strings(other),
+        };
+        let mut user = self.mapping.user(&claims, &groups).map_err(|error| {
+            let reason = match error {
+                ClaimError::InvalidName => "it has no valid user name; check jwt.user_claim",
+                ClaimError::UnverifiedEmail => "its e-mail address is not verified",
+                ClaimError::NoMappedRole => "it has no role of jwt.roles; check jwt.roles_claim",
+                ClaimError::MissingTenant => "it has no tenant; check jwt.tenant_claim",
+            };
+            reject(&claims, reason)
+        })?;
+        for item in claims::items(claims::find(&claims, &config.grants_claim)) {
+            // An unparsable grant could be a denial, so it invalidates the token.
+            let grant = config::spelling::grant(item.as_str().unwrap_or_default());
+            let invalid = |reason| reject(&claims, &format!("invalid grant {item}: {reason}"));
+            user.grants.push(grant.map_err(invalid)?);
+        }
+        #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]
+        let expires_ms = claims.get("exp").and_then(Value::as_f64).map(|end| (end * 1000.0) as i64);
+        Ok(ExternalUser { expires_ms, ..user })
+    }
+}
+
+impl JwtVerifier {
     /// Creates a verifier that accepts only the public keys at a URL.
     pub(super) fn with_remote_keys(config: JwtConfig, keys: HttpClient) -> Self {
         let source = Some(JwksSource::Http(keys));
         Self { config, secret: None, source, cache: Mutex::default(), fetch_done: Condvar::new() }
     }
 
-    /// Verifies a token and returns its user.
-    pub(super) fn read(&self, token: &[u8], until: Instant) -> Result<ExternalUser, JwtError> {
-        self.user(&self.verify(token, until)?)
-    }
-
     /// Checks the signature, the issuer, the audience and the times of a token.
     pub(super) fn verify(&self, token: &[u8], until: Instant) -> Result<Claims, JwtError> {
-        let is_safe =
-            |part| URL_SAFE_NO_PAD.decode(part).is_ok_and(|json| check_keys(&json).is_ok());
-        if token.len() > TOKEN_MAX || !token.split(|byte| *byte == b'.').take(2).all(is_safe) {
-            return Err(JwtError::Invalid);
+        let claims = self.signed_claims(token, until)?;
+        let JwtConfig { issuer, audience, .. } = &self.config;
+        if claims.get("iss").is_none_or(|given| given != issuer) {
+            return Err(reject(&claims, &format!("its issuer (iss) is not {issuer:?}")));
         }
-        let header = decode_header(token).map_err(|_| JwtError::Invalid)?;
-        if !ALGORITHMS.contains(&header.alg) {
-            return Err(JwtError::Invalid);
+        if !claims::strings(claims.get("aud")).contains(audience) {
+            return Err(reject(&claims, &format!("its audience (aud) lacks {audience:?}")));
         }
-        if header.alg.family() == AlgorithmFamily::Hmac {
-            let secret = self.secret.as_ref().ok_or(JwtError::Invalid)?;
-            return self.claims(token, header.alg, secret);
+        let now = Duration::from_secs(jsonwebtoken::get_current_timestamp()).as_secs_f64();
+        let start = claims.get("nbf").map_or(Some(0.0), Value::as_f64);
+        let end = claims.get("exp").and_then(Value::as_f64);
+        match start.zip(end) {
+            // Expiry is routine, so it is not logged.
+            Some((_, end)) if end < now - LEEWAY_SECONDS => Err(JwtError::Invalid),
+            Some((start, _)) if start <= now + LEEWAY_SECONDS => Ok(claims),
+            _ => Err(reject(&claims, "it is not valid yet (nbf), or has no expiry (exp)")),
         }
-        let kid = header.kid.as_deref();
-        let key = self.key(kid, until)?.ok_or(JwtError::Invalid)?;
-        let key = DecodingKey::from_jwk(&key);
-        self.claims(token, header.alg, &key.map_err(|_| JwtError::Invalid)?)
     }
 
-    fn claims(&self, token: &[u8], alg: Algorithm, key: &DecodingKey) -> Result<Claims, JwtError> {
-        let mut rules = Validation::new(alg);
-        rules.validate_nbf = true;
-        rules.leeway = 5;
-        let mut needed = vec!["exp"];
-        if !self.config.issuer.is_empty() {
-            rules.set_issuer(&[&self.config.issuer]);
-            needed.push("iss");
-        }
-        if self.config.audience.is_empty() {
-            rules.validate_aud = false;
+    /// Returns the claims if the signature is valid (RFC 7515 §5.2). The library's `decode` is not
+    /// used, because it rejects the algorithm ES512.
+    fn signed_claims(&self, token: &[u8], until: Instant) -> Result<Claims, JwtError> {
+        use JwtError::Invalid;
+
+        let token = str::from_utf8(token).ok().filter(|token| token.len() <= TOKEN_MAX);
+        let (message, signature) = token.and_then(|token| token.rsplit_once('.')).ok_or(Invalid)?;
+        let (header, payload) = message.split_once('.').ok_or(Invalid)?;
+        // No critical extension is supported (RFC 7515 §4.1.11).
+        let header = decode(header).filter(|header| !header.contains_key("crit")).ok_or(Invalid)?;
+        let text = |name: &str| header.get(name).and_then(Value::as_str);
+        let algorithm = text("alg").ok_or(Invalid)?;
+        let key = if algorithm.starts_with("HS") {
+            self.secret.clone()
         } else {
-            rules.set_audience(&[&self.config.audience]);
-            needed.push("aud");
-        }
-        rules.set_required_spec_claims(&needed);
-        decode::<Claims>(token, key, &rules).map(|token| token.claims).map_err(|error| {
-            if *error.kind() != ErrorKind::ExpiredSignature {
-                tracing::debug!(%error, "rejected JSON Web Token");
-            }
-            JwtError::Invalid
-        })
-    }
-
-    fn user(&self, claims: &Claims) -> Result<ExternalUser, JwtError> {
-        let user = claims.get(&self.config.user_claim).and_then(Value::as_str);
-        let user =
-            user.filter(|user| security::check_name(user).is_ok()).ok_or(JwtError::Invalid)?;
-        let parse = |text: &String| {
-            let rejected = |reason: &String| {
-                tracing::warn!(
-                    user,
-                    grant = text,
-                    reason,
-                    "rejected JSON Web Token: invalid grant"
-                );
-            };
-            config::spelling::grant(text).inspect_err(rejected).ok()
+            let key = self.key(text("kid"), until)?.filter(|key| is_for(key, &header["alg"]));
+            key.and_then(|key| DecodingKey::from_jwk(&key).ok())
         };
-        let grants: Option<Vec<Grant>> =
-            words(claims.get(&self.config.grants_claim)).iter().map(parse).collect();
-        let tenant = claims.get(&self.config.tenant_claim).and_then(Value::as_str);
-        let end = claims.get("exp").and_then(Value::as_f64).ok_or(JwtError::Invalid)?;
-        Ok(ExternalUser {
-            user: user.to_owned(),
-            tenant: tenant.unwrap_or_default().to_owned(),
-            roles: words(claims.get(&self.config.roles_claim)),
-            // An unparsable grant could be a denial, so it invalidates the token.
-            grants: grants.ok_or(JwtError::Invalid)?,
-            #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]
-            expires_ms: Some((end * 1000.0) as i64),
-        })
+        if !key.is_some_and(|key| is_signed(message.as_bytes(), signature, algorithm, &key)) {
+            tracing::debug!(algorithm, "rejected JSON Web Token: no key matches its signature");
+            return Err(Invalid);
+        }
+        decode(payload).ok_or(Invalid)
     }
 
     /// Returns the key with this id, or the only key. The key set is fetched again if it is stale
@@ -241,15 +255,41 @@ impl JwtAuthenticator {
     }
 }
 
-/// Reads a claim that is a list of strings or one space-separated string.
-fn words(claim: Option<&Value>) -> Vec<String> {
-    match claim {
-        Some(Value::String(text)) => text.split(' ').map(str::to_owned).collect(),
-        Some(Value::Array(items)) => {
-            items.iter().filter_map(|item| item.as_str().map(str::to_owned)).collect()
-        }
-        _ => Vec::new(),
+/// Decodes the header or the payload of a token.
+fn decode(part: &str) -> Option<Claims> {
+    let json = URL_SAFE_NO_PAD.decode(part).ok().filter(|json| check_keys(json).is_ok())?;
+    serde_json::from_slice(&json).ok()
+}
+
+/// Returns `false` if the key set reserves a key for another use or algorithm (RFC 8725 §3.1).
+fn is_for(Jwk { common, .. }: &Jwk, algorithm: &Value) -> bool {
+    let algorithm = KeyAlgorithm::deserialize(algorithm).ok();
+    matches!(common.public_key_use, None | Some(PublicKeyUse::Signature))
+        && (common.key_algorithm.is_none() || common.key_algorithm == algorithm)
+}
+
+/// Verifies a signature. A key accepts only the algorithms of its own family.
+fn is_signed(message: &[u8], signature: &str, algorithm: &str, key: &DecodingKey) -> bool {
+    if algorithm == "ES512"
+        && key.family() == AlgorithmFamily::Ec
+        && let (Ok(point), Ok(signature)) =
+            (key.try_get_as_bytes(), URL_SAFE_NO_PAD.decode(signature))
+    {
+        let key = UnparsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point);
+        return key.verify(message, &signature).is_ok();
     }
+    let verify = |algorithm| jsonwebtoken::crypto::verify(signature, message, key, algorithm);
+    algorithm.parse().and_then(verify).unwrap_or(false)
+}
+
+/// Logs why a token with a valid signature is rejected, because its client does not learn that.
+fn reject(claims: &Claims, reason: &str) -> JwtError {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
+    if let Some(suppressed) = THROTTLE.admit(crate::auth::unix_ms()) {
+        let sub = claims.get("sub").and_then(Value::as_str);
+        tracing::warn!(sub, reason, suppressed, "rejected JSON Web Token");
+    }
+    JwtError::Invalid
 }
 
 impl JwksSource {
@@ -270,7 +310,7 @@ mod tests {
     use std::io::Write as _;
     use std::net::TcpListener;
 
-    use jsonwebtoken::{EncodingKey, Header, encode};
+    use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
     use serde_json::json;
 
     use super::*;
@@ -278,12 +318,21 @@ mod tests {
 
     const SECRET: &[u8] = b"a secret of thirty-two characters";
 
-    fn jwt() -> JwtAuthenticator {
-        let keys = JwtConfig {
+    fn minimal() -> JwtConfig {
+        JwtConfig {
             secret: Secret::new(std::str::from_utf8(SECRET).unwrap()),
             issuer: "https://issuer".to_owned(),
             audience: "robust".to_owned(),
             ..JwtConfig::default()
+        }
+    }
+
+    fn jwt() -> JwtAuthenticator {
+        let keys = JwtConfig {
+            tenant_claim: "tenant".to_owned(),
+            grants_claim: "grants".to_owned(),
+            roles: vec!["fleet -> devices".to_owned()],
+            ..minimal()
         };
         JwtAuthenticator::open(&keys).unwrap().unwrap()
     }
@@ -295,7 +344,7 @@ mod tests {
     fn claims() -> Value {
         json!({
             "sub": "ada", "iss": "https://issuer", "aud": "robust", "exp": 4e9, "tenant": "acme",
-            "roles": ["devices"],
+            "roles": ["fleet", "admin"],
         })
     }
 
@@ -313,6 +362,35 @@ mod tests {
     }
 
     #[test]
+    fn unsafe_settings_are_refused() {
+        for (key, config) in [
+            ("jwt.issuer", JwtConfig { issuer: String::new(), ..minimal() }),
+            ("jwt.audience", JwtConfig { audience: String::new(), ..minimal() }),
+            ("jwt.jwks", JwtConfig { jwks: "http://login.example".to_owned(), ..minimal() }),
+        ] {
+            assert_eq!(JwtAuthenticator::open(&config).err().unwrap().key, key);
+        }
+    }
+
+    #[test]
+    fn token_gives_no_role_grant_or_tenant_by_default() {
+        let mut claims = claims();
+        claims["grants"] = json!(["allow all admin **"]);
+        let jwt = JwtAuthenticator::open(&minimal()).unwrap().unwrap();
+        let user = jwt.read(token(&claims, Algorithm::HS256).as_bytes(), Instant::now()).unwrap();
+        assert_eq!((user.roles.len(), user.grants.len(), &*user.tenant), (0, 0, ""));
+    }
+
+    #[test]
+    fn token_can_have_several_audiences_and_space_separated_roles() {
+        let mut claims = claims();
+        claims["aud"] = json!(["account", "robust"]);
+        claims["roles"] = json!("admin fleet");
+        let user = jwt().read(token(&claims, Algorithm::HS512).as_bytes(), Instant::now());
+        assert_eq!(user.unwrap().roles, ["devices"]);
+    }
+
+    #[test]
     fn token_with_invalid_claims_or_signature_is_rejected() {
         let jwt = jwt();
         let assert_invalid = |token: &str| {
@@ -325,6 +403,14 @@ mod tests {
         for (claim, value) in [
             ("iss", json!("https://other")),
             ("aud", json!("other")),
+            ("iss", Value::Null),
+            ("aud", Value::Null),
+            ("aud", json!([])),
+            ("aud", json!(["other"])),
+            ("nbf", json!("0")),
+            ("roles", json!(["admin", "devices"])),
+            ("tenant", Value::Null),
+            ("grants", json!([{ "deny": "all" }])),
             ("exp", json!(1000)),
             ("exp", Value::Null),
             ("nbf", json!(4e9)),
@@ -337,10 +423,19 @@ mod tests {
             claims[claim] = value;
             assert_invalid(&token(&claims, Algorithm::HS256));
         }
-        assert_invalid(&token(&claims(), Algorithm::HS512));
         let good = token(&claims(), Algorithm::HS256);
         let (rest, _) = good.rsplit_once('.').unwrap();
         assert_invalid(&format!("{rest}."));
+        let (_, payload) = rest.split_once('.').unwrap();
+        assert_invalid(&format!("{}.{payload}.", URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#)));
+        let critical = Header { crit: Some(vec!["other".to_owned()]), ..Header::default() };
+        assert_invalid(
+            &encode(&critical, &claims(), &EncodingKey::from_secret(SECRET).unwrap()).unwrap(),
+        );
+        assert_invalid(
+            &encode(&Header::default(), &claims(), &EncodingKey::from_secret(b"other").unwrap())
+                .unwrap(),
+        );
         assert_invalid("secret");
     }
 
@@ -348,9 +443,8 @@ mod tests {
     fn known_key_is_served_while_jwks_fetch_hangs() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let jwks = format!("http://{}", listener.local_addr().unwrap());
-        let keys =
-            JwtConfig { jwks, jwks_refresh_interval: ConfigDuration(0), ..JwtConfig::default() };
-        let jwt = JwtAuthenticator::open(&keys).unwrap().unwrap();
+        let keys = JwtConfig { jwks, jwks_refresh_interval: ConfigDuration(0), ..minimal() };
+        let jwt = JwtAuthenticator::open(&keys).unwrap().unwrap().verifier;
         let set = json!({"keys": [{"kty": "oct", "kid": "known", "k": "AAAA"}]});
         jwt.cache.lock().unwrap().set = serde_json::from_value(set).unwrap();
         let until = Instant::now() + Duration::from_secs(5);
@@ -369,7 +463,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let jwks = format!("http://{}", listener.local_addr().unwrap());
         let jwt =
-            JwtAuthenticator::open(&JwtConfig { jwks, ..JwtConfig::default() }).unwrap().unwrap();
+            JwtAuthenticator::open(&JwtConfig { jwks, ..minimal() }).unwrap().unwrap().verifier;
         let until = Instant::now() + Duration::from_secs(5);
         std::thread::scope(|scope| {
             let logins = [(); 4].map(|()| scope.spawn(|| jwt.key(Some("new"), until)));

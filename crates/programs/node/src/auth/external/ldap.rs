@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use client_tls::CaCertificates;
 use ldap3::{
     Ldap, LdapConnAsync, LdapConnSettings, LdapError, Scope, SearchEntry, SearchOptions, dn_escape,
     ldap_escape,
@@ -13,7 +14,6 @@ use rustls::crypto::aws_lc_rs::default_provider;
 
 use super::group_roles::GroupRoles;
 use super::{AuthConfigError, BackendResult, ExternalUser};
-use crate::net::tls::load_ca_file;
 use config::LdapConfig;
 
 /// The LDAP result code for a wrong name or password.
@@ -166,9 +166,7 @@ fn limited(ldap: &mut Ldap) -> &mut Ldap {
 
 /// Builds a TLS configuration that trusts the certificates of a CA file.
 fn tls_config(path: &str) -> Result<Arc<ClientConfig>, AuthConfigError> {
-    let (_, roots) = load_ca_file("ldap.ca_file", path)?;
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| AuthConfigError::new("ldap.ca_file", &error.to_string()))?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
+    let config = CaCertificates::load(path).and_then(|roots| roots.rustls(default_provider()));
+    let config = config.map_err(|reason| AuthConfigError::new("ldap.ca_file", &reason))?;
+    Ok(Arc::new(config.with_no_client_auth()))
 }

@@ -8,16 +8,16 @@ use admin_api::OidcCallback;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use config::{JwtConfig, OidcConfig};
-use driver::websocket::is_loopback_host;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use url::{Url, form_urlencoded};
 
-use super::client::HttpClient;
+use super::claims::{self, ClaimError, ClaimMapping, Claims};
+use super::client::{HttpClient, secure_url};
 use super::group_roles::GroupRoles;
-use super::jwt::{Claims, JwtAuthenticator, JwtError};
+use super::jwt::{JwtError, JwtVerifier};
 use super::{AuthConfigError, ExternalUser};
 
 /// The page of the console that receives the provider's response.
@@ -93,7 +93,7 @@ struct Provider {
     authorization: Url,
     token: HttpClient,
     userinfo: Option<HttpClient>,
-    verifier: JwtAuthenticator,
+    verifier: JwtVerifier,
     accepts_basic: bool,
 }
 
@@ -101,7 +101,7 @@ struct Provider {
 pub(in crate::auth) struct OidcClient {
     config: OidcConfig,
     client_secret: Option<String>,
-    roles: GroupRoles,
+    mapping: ClaimMapping,
     redirect_urls: Vec<Url>,
     discovery: HttpClient,
     /// Set by the first login, so that the server starts while the provider is down.
@@ -132,7 +132,11 @@ impl OidcClient {
         Ok(Some(Self {
             config: config.clone(),
             client_secret: secret.map(|secret| String::from_utf8_lossy(&secret).into_owned()),
-            roles: GroupRoles::parse("oidc.roles", &config.roles)?,
+            mapping: ClaimMapping {
+                user_claim: config.user_claim.clone(),
+                tenant_claim: config.tenant_claim.clone(),
+                roles: GroupRoles::parse("oidc.roles", &config.roles)?,
+            },
             redirect_urls: redirect_urls.map_err(invalid("oidc.redirect_urls"))?,
             discovery: HttpClient::new(("oidc.issuer", &url), ("oidc.ca_file", &config.ca_file))?,
             provider: OnceLock::new(),
@@ -177,7 +181,7 @@ impl OidcClient {
         let tokens = self.redeem(provider, flow, &callback.code, until)?;
         let mut claims = self.verify(provider, flow, &tokens.id_token, until)?;
         let OidcConfig { user_claim, groups_claim, tenant_claim, .. } = &self.config;
-        let is_missing = |name: &String| !name.is_empty() && !claims.contains_key(name);
+        let is_missing = |name: &String| !name.is_empty() && claims::find(&claims, name).is_none();
         if let Some(endpoint) = &provider.userinfo
             && [user_claim, groups_claim, tenant_claim].into_iter().any(is_missing)
         {
@@ -220,7 +224,7 @@ impl OidcClient {
             authorization: secure_url(&metadata.authorization_endpoint)?,
             token: client(&metadata.token_endpoint)?,
             userinfo: metadata.userinfo_endpoint.as_deref().map(client).transpose()?,
-            verifier: JwtAuthenticator::with_remote_keys(rules, client(&metadata.jwks_uri)?),
+            verifier: JwtVerifier::with_remote_keys(rules, client(&metadata.jwks_uri)?),
             accepts_basic: methods
                 .is_none_or(|all| all.iter().any(|one| one == "client_secret_basic")),
         })
@@ -295,61 +299,31 @@ impl OidcClient {
     }
 
     fn user(&self, claims: &Claims) -> Result<ExternalUser, OidcError> {
-        let OidcConfig { user_claim, groups_claim, tenant_claim, .. } = &self.config;
-        let text = |name: &str| claims.get(name).and_then(Value::as_str);
-        let user = text(user_claim).filter(|user| security::check_name(user).is_ok());
-        let user = user.ok_or(rejected(
-            "the provider sent no valid user name; check oidc.user_claim and oidc.scopes",
-        ))?;
-        let refused = |reason| OidcError::Rejected { user: Some(user.to_owned()), reason };
-        let is_true = |value: &Value| *value == true || *value == "true";
-        if user_claim == "email" && !claims.get("email_verified").is_some_and(is_true) {
-            return Err(refused("the provider has not verified the user's e-mail address"));
-        }
         // A single string is one group, because the name of a group can contain spaces.
-        let groups = match claims.get(groups_claim) {
-            Some(Value::Array(groups)) => groups.as_slice(),
-            other => other.map(std::slice::from_ref).unwrap_or_default(),
-        };
-        let groups: Vec<_> = groups.iter().filter_map(Value::as_str).map(str::to_owned).collect();
-        let roles = self.roles.of(&groups);
-        if roles.is_empty() {
-            return Err(refused(
-                "none of the user's groups has a role in oidc.roles; ask an administrator for access",
-            ));
-        }
-        let tenant = if tenant_claim.is_empty() {
-            Some("")
-        } else {
-            text(tenant_claim).filter(|name| !name.is_empty())
-        };
-        let tenant = tenant
-            .ok_or_else(|| refused("the provider sent no tenant; check oidc.tenant_claim"))?;
-        let tenant = if tenant == security::DEFAULT_TENANT { "" } else { tenant };
-        Ok(ExternalUser {
-            user: user.to_owned(),
-            tenant: tenant.to_owned(),
-            roles,
-            expires_ms: Some(
-                crate::auth::unix_ms().saturating_add_unsigned(self.config.session_lifetime.0),
-            ),
-            ..ExternalUser::default()
-        })
+        let groups = claims::strings(claims::find(claims, &self.config.groups_claim));
+        let user = self.mapping.user(claims, &groups).map_err(|error| {
+            let reason = match error {
+                ClaimError::InvalidName => {
+                    "the provider sent no valid user name; check oidc.user_claim and oidc.scopes"
+                }
+                ClaimError::UnverifiedEmail => {
+                    "the provider has not verified the user's e-mail address"
+                }
+                ClaimError::NoMappedRole => {
+                    "none of the user's groups has a role in oidc.roles; ask an administrator for \
+                     access"
+                }
+                ClaimError::MissingTenant => "the provider sent no tenant; check oidc.tenant_claim",
+            };
+            OidcError::Rejected { user: self.mapping.name(claims).map(str::to_owned), reason }
+        })?;
+        let end = crate::auth::unix_ms().saturating_add_unsigned(self.config.session_lifetime.0);
+        Ok(ExternalUser { expires_ms: Some(end), ..user })
     }
 }
 
 fn parse<T: DeserializeOwned>(what: &str, body: Result<Vec<u8>, String>) -> Result<T, String> {
     serde_json::from_slice(&body?).map_err(|error| format!("the {what} is not valid: {error}"))
-}
-
-/// Parses a URL whose traffic is encrypted or stays on one machine.
-fn secure_url(text: &str) -> Result<Url, String> {
-    let is_secure = |url: &Url| {
-        url.scheme() == "https"
-            || (url.scheme() == "http" && url.host_str().is_some_and(is_loopback_host))
-    };
-    let url = Url::parse(text).ok().filter(is_secure);
-    url.ok_or_else(|| format!("{text:?} is not an https:// URL; only localhost can use http://"))
 }
 
 fn callback_url(text: &str) -> Result<Url, String> {

@@ -5,6 +5,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::sync::Arc;
 
+use client_tls::{CaCertificates, parse_certificates};
+use rustls::client::WantsClientCert;
 use rustls::crypto::CryptoProvider;
 #[cfg(feature = "standard")]
 use rustls::crypto::aws_lc_rs as crypto_backend;
@@ -16,7 +18,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{Error, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, ConfigBuilder, Error, RootCertStore, ServerConfig};
 
 use super::Expiry;
 use super::expiry::expires_at;
@@ -202,16 +204,7 @@ fn certificates(
     path: &str,
     text: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    match found {
-        Ok(chain) if !chain.is_empty() => Ok(chain),
-        Ok(_) => Err(config_error(
-            key,
-            path,
-            "no \"BEGIN CERTIFICATE\" section found; expected a PEM file",
-        )),
-        Err(error) => Err(config_error(key, path, format!("invalid PEM file: {error}"))),
-    }
+    parse_certificates(text).map_err(|reason| config_error(key, path, reason))
 }
 
 fn roots(
@@ -226,46 +219,30 @@ fn roots(
     Ok(roots)
 }
 
-/// Loads a CA file for outgoing connections, as certificates and as a root store.
-///
-/// # Errors
-///
-/// Returns a [`TlsConfigError`] if the file contains no valid certificates.
-#[cfg(feature = "standard")]
-pub(crate) fn load_ca_file(
-    key: &'static str,
-    path: &str,
-) -> Result<(Vec<CertificateDer<'static>>, RootCertStore), TlsConfigError> {
-    let authorities = certificates(key, path, &read(key, path)?)?;
-    let roots = roots(key, path, authorities.clone())?;
-    Ok((authorities, roots))
-}
-
 /// Builds the configuration of an outgoing connection. An empty `ca_file` selects the system's CA
 /// certificates, and an empty `cert_file` no client certificate.
 ///
 /// # Errors
 ///
-/// Returns a [`TlsConfigError`] for the first unreadable or invalid file.
+/// Returns a message about the first unreadable or invalid file.
 pub(crate) fn client_config(
     ca_file: &str,
     cert_file: &str,
     key_file: &str,
-) -> Result<rustls::ClientConfig, TlsConfigError> {
-    use rustls_platform_verifier::BuilderVerifierExt as _;
-
-    let no_roots = |error: Error| config_error("ca_file", ca_file, error.to_string());
-    let client = rustls::ClientConfig::builder_with_provider(Arc::new(provider()));
-    let client = client.with_safe_default_protocol_versions().map_err(no_roots)?;
-    let client = if ca_file.is_empty() {
-        client.with_platform_verifier().map_err(no_roots)?
-    } else {
-        let authorities = certificates("ca_file", ca_file, &read("ca_file", ca_file)?)?;
-        client.with_root_certificates(roots("ca_file", ca_file, authorities)?)
-    };
+) -> Result<ClientConfig, String> {
+    let client = CaCertificates::load(ca_file).and_then(|roots| roots.rustls(provider()));
+    let client = client.map_err(|reason| format!("ca_file: {reason}"))?;
     if cert_file.is_empty() {
         return Ok(client.with_no_client_auth());
     }
+    with_certificate(client, cert_file, key_file).map_err(|error| error.to_string())
+}
+
+fn with_certificate(
+    client: ConfigBuilder<ClientConfig, WantsClientCert>,
+    cert_file: &str,
+    key_file: &str,
+) -> Result<ClientConfig, TlsConfigError> {
     let chain = certificates("cert_file", cert_file, &read("cert_file", cert_file)?)?;
     let invalid = |reason: String| config_error("key_file", key_file, reason);
     let key = PrivateKeyDer::from_pem_slice(&read("key_file", key_file)?);
