@@ -33,7 +33,7 @@ def assert_one_line_error(done, *words):
 def test_version_flag_prints_version():
     done = run_cli("--version")
     assert done.returncode == 0
-    assert re.fullmatch(r"robust-server \d+\.\d+\.\d+\S*", done.stdout.strip()), done.stdout
+    assert re.fullmatch(r"robust-server \d+\.\d+\.\d+\S*( \(quick build; .*\))?", done.stdout.strip()), done.stdout
 
 
 def test_empty_configuration_is_valid(tmp_path):
@@ -46,6 +46,13 @@ def test_empty_configuration_is_valid(tmp_path):
     assert effective["limits"]["max_message_bytes"] == 16 << 20
     # The output is itself a valid configuration.
     assert run_cli("config", "check", "--config", write(tmp_path, done.stdout)).returncode == 0
+
+
+@pytest.mark.parametrize("command", [["config", "check"], ["init", "--if-needed"]])
+def test_ignored_file_in_working_directory_causes_warning(tmp_path, command):
+    path = write(tmp_path, "")
+    assert "pass --config robust.toml" in run_cli(*command, cwd=tmp_path).stderr
+    assert run_cli(*command, "--config", path, cwd=tmp_path).stderr == ""
 
 
 def test_flags_override_environment_and_environment_overrides_file(tmp_path):

@@ -2,11 +2,13 @@
 //! each value.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::parse::{self, all, bad_value, find, unknown};
 use super::schema::path;
+use super::sections::http::HTTP_PORT;
 use super::{
     Config, ConfigError, ConfigHistory, PROFILES, ProtocolSection, Secret, ValueSource, profile,
 };
@@ -20,6 +22,12 @@ pub(super) const FILE_VARIABLE: &str = "ROBUST_SERVER_CONFIG";
 /// The variable that names the profile.
 pub(super) const PROFILE_VARIABLE: &str = "ROBUST_SERVER_PROFILE";
 
+/// The usual name of the file. The server reads it only on request, like any other.
+const USUAL_FILE: &str = "robust.toml";
+
+/// The flag that sets the host of all default listeners.
+const LISTEN_FLAG: &str = "--listen";
+
 /// The inputs from which the configuration is loaded.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigSources {
@@ -29,6 +37,8 @@ pub struct ConfigSources {
     pub file: Option<PathBuf>,
     /// `--data-dir`.
     pub data_dir: Option<String>,
+    /// `--listen`.
+    pub listen: Option<IpAddr>,
     /// The `key=value` arguments of `--set`.
     pub set: Vec<String>,
     /// All environment variables.
@@ -57,6 +67,12 @@ impl LoadedConfig {
     /// Returns the source of a key's value.
     pub fn source(&self, path: &str) -> ValueSource {
         self.origins.get(path).cloned().unwrap_or(ValueSource::Default)
+    }
+
+    /// Returns `true` if the operator has not chosen the port of a listener key.
+    pub fn has_default_port(&self, path: &str) -> bool {
+        let flag = ValueSource::Flag(LISTEN_FLAG.to_owned());
+        self.origins.get(path).is_none_or(|source| *source == flag)
     }
 
     /// Returns the configuration with another history applied, without reading the file again.
@@ -179,6 +195,10 @@ fn without_changes(
             message: format!("failed to read the configuration file: {error}"),
         })?;
         parse::read(&mut loaded, sections, &name, &text)?;
+    } else if Path::new(USUAL_FILE).exists() {
+        loaded.warnings.push(format!(
+            "{USUAL_FILE} in the working directory is ignored; pass --config {USUAL_FILE} to use it"
+        ));
     }
     environment(&mut loaded, sections, &sources.environment)?;
     if let Some(data_dir) = &sources.data_dir {
@@ -207,8 +227,37 @@ fn without_changes(
         }
         set(&mut loaded, sections, section, name, value, origin)?;
     }
+    if let Some(address) = sources.listen {
+        listen_on(&mut loaded, sections, address)?;
+    }
     loaded.unchanged = Arc::new((loaded.config.clone(), loaded.origins.clone()));
     Ok(loaded)
+}
+
+/// Applies `--listen` to the `listen` keys that have their default value. A key that is set stays as
+/// it is, because an operator can have restricted an unencrypted listener on purpose.
+fn listen_on(
+    loaded: &mut LoadedConfig,
+    sections: &[ProtocolSection],
+    address: IpAddr,
+) -> Result<(), ConfigError> {
+    let second = match address {
+        // An IPv6 socket of the server accepts no IPv4 clients.
+        IpAddr::V6(_) if address.is_unspecified() => Some(Ipv4Addr::UNSPECIFIED),
+        _ if address.is_unspecified() || address.is_loopback() => None,
+        // `robust-ctl` and the health check connect to this address by default.
+        IpAddr::V4(_) | IpAddr::V6(_) => Some(Ipv4Addr::LOCALHOST),
+    };
+    let protocols = sections.iter().map(|section| (section.name, section.port));
+    for (section, port) in protocols.chain([("http", HTTP_PORT)]) {
+        if port != 0 && loaded.source(&path(section, "listen")) == ValueSource::Default {
+            let hosts = [address].into_iter().chain(second.map(IpAddr::V4));
+            let list: Vec<_> = hosts.map(|host| SocketAddr::new(host, port).to_string()).collect();
+            let origin = ValueSource::Flag(LISTEN_FLAG.to_owned());
+            set(loaded, sections, section, "listen", &list.join(","), origin)?;
+        }
+    }
+    Ok(())
 }
 
 fn set(

@@ -185,7 +185,7 @@ const INTRODUCTION: &str = "\
 `robust-server start --config robust.toml` reads one TOML file, in which every key is optional. Environment
 variables override the file, and flags (`--data-dir DIR`, `--set section.key=value`) override both.
 `robust-server config check` validates a configuration. `robust-server config show` prints the effective values
-and their sources.
+and their sources. `--listen ADDRESS` sets the host in the `listen` keys of the protocols and HTTP that are not set otherwise.
 
 A running server reloads the file on SIGHUP or `robust-ctl config reload`. Keys that can be changed at runtime can
 also be set through the admin API. Unless its description says otherwise, a key requires a restart.

@@ -11,6 +11,7 @@ mod storage;
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -94,6 +95,10 @@ struct ConfigArgs {
     /// Path of the data directory.
     #[arg(long, alias = "data", value_name = "DIR")]
     data_dir: Option<String>,
+    /// Accept all protocols and HTTP at this IP address, except where a `listen` key is set; 0.0.0.0
+    /// means all IPv4 addresses, and :: adds IPv6. Other machines need a user: see `init`.
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<IpAddr>,
     /// Override one key of the file and environment: --set mqtt.listen=127.0.0.1:1884
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
@@ -108,6 +113,7 @@ impl ConfigArgs {
             profile: self.profile,
             file: self.config,
             data_dir: self.data_dir,
+            listen: self.listen,
             set: self.set,
             environment,
         }

@@ -681,8 +681,9 @@ fn bind(
     transport: Transport,
     Endpoints(endpoints): &Endpoints,
 ) -> Result<Vec<BoundSocket>, BindError> {
-    let source = loaded.source(&format!("{what}.{}", transport.key()));
-    let is_optional = source == ValueSource::Default && protocols::has_optional_port(what);
+    let key = format!("{what}.{}", transport.key());
+    let source = loaded.source(&key);
+    let is_optional = loaded.has_default_port(&key) && protocols::has_optional_port(what);
     let mut bound = Vec::new();
     for endpoint in endpoints {
         match bind::bind(what, transport, endpoint) {

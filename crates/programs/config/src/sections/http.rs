@@ -3,12 +3,15 @@
 use crate::schema::section;
 use crate::{Addresses, Config, ConfigDuration, loopback_addresses};
 
+/// The default port of `http.listen`.
+pub(crate) const HTTP_PORT: u16 = 8088;
+
 section! {
     /// `[http]`.
     pub struct HttpConfig in "http" at Config.http {
         /// Addresses of the web console, the admin API, the health endpoints and the metrics. An
         /// empty list disables plain HTTP.
-        pub listen: Addresses = loopback_addresses(8088),
+        pub listen: Addresses = loopback_addresses(HTTP_PORT),
         /// Addresses at which the same endpoints are served over TLS, with the certificates of
         /// `[tls]`.
         pub tls_listen: Addresses = Addresses::default(),

@@ -58,7 +58,7 @@ impl BindError {
                 address.port()
             ),
             Endpoint::Ip(_) if kind == io::ErrorKind::AddrNotAvailable => {
-                format!("this host does not have that address; correct {key}")
+                format!("this host does not have that address; correct {key} or --listen")
             }
             Endpoint::Ip(_) | Endpoint::Unix(_) => format!("{error}; check {key}"),
         };

@@ -11,7 +11,7 @@ use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use security::{ADMIN, User};
 
-use super::{ConfigArgs, one_line, print};
+use super::{ConfigArgs, one_line, print, print_error};
 use config::{EngineKind, ProtocolSection};
 use node::auth;
 use node::registry::engines;
@@ -46,6 +46,9 @@ pub(super) struct PasswordSource {
 
 pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), String> {
     let (loaded, _) = args.config.load(sections).map_err(one_line)?;
+    for warning in &loaded.warnings {
+        print_error(warning);
+    }
     let config = &loaded.config;
     let obstacle = if config.cluster.is_enabled() {
         Some(

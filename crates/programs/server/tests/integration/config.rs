@@ -210,6 +210,26 @@ fn flags_override_environment_and_environment_overrides_file() {
 }
 
 #[test]
+fn listen_flag_changes_only_default_listeners() {
+    for (address, expected) in [
+        ("0.0.0.0", "0.0.0.0:PORT"),
+        ("::", "[::]:PORT,0.0.0.0:PORT"),
+        ("192.0.2.1", "192.0.2.1:PORT,127.0.0.1:PORT"),
+        ("127.0.0.2", "127.0.0.2:PORT"),
+    ] {
+        let sources = ConfigSources { listen: address.parse().ok(), ..ConfigSources::default() };
+        let loaded = load_with("[nats]\nlisten = [\"127.0.0.1:7\"]\n", sources).unwrap();
+        let values = config::values(&loaded.config, &sections());
+        let value = |key: &str| values.iter().find(|(name, _)| name == key).unwrap().1.clone();
+        assert_eq!(value("mqtt.listen"), expected.replace("PORT", "1883"));
+        assert_eq!(value("http.listen"), expected.replace("PORT", "8088"));
+        assert_eq!(value("nats.listen"), "127.0.0.1:7");
+        assert_eq!(value("leafnode.listen"), "");
+        assert!(loaded.has_default_port("mqtt.listen") && !loaded.has_default_port("nats.listen"));
+    }
+}
+
+#[test]
 fn invalid_flag_or_variable_error_is_one_line() {
     let set = |text: &str| {
         let sources = ConfigSources { set: vec![text.to_owned()], ..ConfigSources::default() };

@@ -1,5 +1,6 @@
 //! `robust-ctl doctor`: checks a server, or each node of its cluster, for conditions that commonly lead to outages.
 
+use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use serde_json::{Value, json};
@@ -54,7 +55,7 @@ impl Finding {
 
 /// Runs all checks and prints the findings. Fails if any check finds a problem.
 pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
-    let mut findings = vec![version(cx)?, readiness(cx)?, address(cx.api.url())];
+    let mut findings = vec![version(cx)?, readiness(cx)?, address(cx)];
     findings.extend(cx.api.server_time()?.map(clock));
     let metrics = MetricsSnapshot::fetch_cluster(cx)?;
     let (nodes, missing) = (metrics.nodes(), metrics.missing_nodes());
@@ -65,7 +66,8 @@ pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
         findings.extend(check_node(cx, name.as_deref(), metrics));
     }
     findings.extend(users(cx));
-    cx.printer.list(&findings.iter().map(Finding::to_json).collect::<Vec<_>>(), COLUMNS)?;
+    let rows: Vec<_> = findings.iter().map(Finding::to_json).chain(loopback_note(cx)).collect();
+    cx.printer.list(&rows, COLUMNS)?;
     match findings.iter().filter(|finding| !finding.is_ok).count() {
         0 => Ok(()),
         1 => Err(CliError::new(ErrorClass::CheckFailed, "1 problem found")),
@@ -130,13 +132,11 @@ fn readiness(cx: &CommandContext) -> Result<Finding, CliError> {
     })
 }
 
-fn address(url: &str) -> Finding {
-    let uri: Option<ureq::http::Uri> = url.parse().ok();
-    let host = uri.as_ref().and_then(ureq::http::Uri::host).unwrap_or_default();
-    let is_loopback = host == "localhost" || host.starts_with("127.") || host == "[::1]";
+fn address(cx: &CommandContext) -> Finding {
+    let url = cx.api.url();
     Finding {
         check: "address",
-        is_ok: is_loopback || url.starts_with("https:"),
+        is_ok: cx.api.is_loopback() || url.starts_with("https:"),
         found: url.to_owned(),
         target: "https:// or loopback".to_owned(),
         advice: "tokens are sent in plain text: set http.tls_listen and use an https:// URL",
@@ -282,6 +282,27 @@ fn users(cx: &CommandContext) -> Option<Finding> {
         found: if is_empty { "none; clients are anonymous" } else { "configured" }.to_owned(),
         target: "at least 1 user".to_owned(),
         advice: "create an administrator with `robust-ctl setup`",
+    })
+}
+
+/// Explains a server that other machines cannot reach. This is often intended, so it is not a problem.
+fn loopback_note(cx: &CommandContext) -> Option<Value> {
+    let keys = cx.api.get(&Resource::new(["config"]).with("match", Some("*listen"))).ok()?;
+    let keys = keys.get("items")?.as_array()?.iter();
+    let is_loopback_only = keys
+        .filter(|item| item.get("key").is_some_and(|key| key != "cluster.listen"))
+        .filter_map(|item| item.get("value")?.as_str())
+        .flat_map(|list| list.split(','))
+        .filter_map(|address| address.parse::<SocketAddr>().ok())
+        .all(|address| address.ip().is_loopback());
+    is_loopback_only.then(|| {
+        json!({
+            "check": "listeners",
+            "result": "note",
+            "found": "only on loopback",
+            "target": "reachable by all clients",
+            "advice": "other machines cannot connect: start the server with `--listen 0.0.0.0`",
+        })
     })
 }
 
