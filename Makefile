@@ -24,6 +24,11 @@ ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_
 CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts cross_protocol rocketmq rocketmq_operators
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
+# `make test` runs these files with Python clients, and `make test-ci` adds all others.
+CORE_TESTS := $(ONE_WORKER_TESTS) rocketmq end_to_end
+CORE_CLUSTER_FILES := tests/cluster/test_failover.py tests/cluster/test_kafka_failover.py
+EVERYDAY := not performance and not jvm and not differential and not databases
+EVERYDAY_CLUSTER := not slow and not performance
 
 RUN_ARGS ?= start
 PYTEST_ARGS ?=
@@ -38,19 +43,21 @@ SEEDS ?= 0..1000
 FAULTS ?= 20
 SOAK_NODES ?= 1
 SOAK_MINUTES ?= 60
-# While this file exists, the release build includes the local embedding model.
+# While this file exists, both builds include the local embedding model.
 LOCAL_EMBEDDINGS := bin/.local-embeddings
+BUILD_PROGRAMS := --locked -p server -p cli $$(test ! -e $(LOCAL_EMBEDDINGS) || echo --features server/local-embeddings)
 
-TEST_STEPS := test-build lint unit interop interop-one-worker console-test crash-smoke cluster-smoke upgrade-test
-FULL_STEPS := lint-full interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
+TEST_STEPS := test-build static-checks unit interop-core crash-core cluster-core
+CI_STEPS := lint interop-rest interop-one-worker console-test crash-rest cluster-rest
+FULL_STEPS := lint-full upgrade-test interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
-.PHONY: help run cluster local-embeddings test test-full fmt advisories release-check soak bench build-notice console screenshots pictures toolchain clients
-.PHONY: $(TEST_STEPS) $(FULL_STEPS)
+.PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
+.PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 20
 
-run: build ## build and start the server (RUN_ARGS="start --config my.toml")
+run: quick-build ## make the quick build and start the server (RUN_ARGS="start --config my.toml")
 	@scripts/install-clients.sh try
 	@printf '%s\n' '' 'Starting the server; Ctrl-C stops it. The web console is at http://localhost:8088.' \
 		'Try these in another terminal:' '' \
@@ -61,51 +68,59 @@ run: build ## build and start the server (RUN_ARGS="start --config my.toml")
 		'' 'docs/start.md continues from there.' ''
 	@exec bin/robust-server $(RUN_ARGS)
 
-cluster: build ## build and start three nodes with three data shards on 127.0.0.1 to 127.0.0.3, in data/cluster
+cluster: quick-build ## make the quick build and start three nodes with three data shards on 127.0.0.1 to 127.0.0.3, in data/cluster
 	@exec scripts/cluster.sh
 
-build: build-notice toolchain console ## build the release binaries into ./bin
-	$(WITH_RELEASE_FLAGS) cargo build --release --locked -p server -p cli \
-		$$(test ! -e $(LOCAL_EMBEDDINGS) || echo --features server/local-embeddings)
+quick-build: toolchain console ## build the programs into ./bin, and optimize only the message path
+	@test -x $(CARGO_TARGET_DIR)/debug/robust-server || \
+		echo 'The first build compiles about 500 crates, in 7 to 23 minutes on two cores. Later builds compile only what changed.'
+	cargo build --config .cargo/quick.toml $(BUILD_PROGRAMS)
+	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/debug/,$(PROGRAMS))
+
+build: toolchain console ## build fully optimized programs into ./bin, for production and benchmarks
+	$(WITH_RELEASE_FLAGS) cargo build --release $(BUILD_PROGRAMS)
 	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/release/,$(PROGRAMS))
 	@echo "built $(addprefix bin/,$(PROGRAMS))"
 
 local-embeddings: ## add the local model for the semantic discovery of agents to this and all later builds
 	@install -D -m 644 /dev/null $(LOCAL_EMBEDDINGS)
-	@$(MAKE) --no-print-directory build
+	@$(MAKE) --no-print-directory quick-build
 	@printf '%s\n' 'Turn the model on with agents.embeddings = "local", or start the server with:' '' \
 		'  ROBUST_SERVER_AGENTS_EMBEDDINGS=local make run' '' \
 		'Later builds keep the model until you delete $(LOCAL_EMBEDDINGS).'
 
-build-notice:
-	@test -x $(CARGO_TARGET_DIR)/release/robust-server || \
-		echo 'The first build takes about 20 minutes on two cores, and less on more. Later builds compile only what changed.'
-
 console: ## build the web console into console/dist, if its sources changed
 	@scripts/console.sh build
 
-test: ## the everyday run, also in CI: lint, unit, interoperability, browser and short crash tests
+test: ## a contributor's run: formatting, Rust tests, all five protocols, a crash and a cluster
 	@scripts/timed-steps.sh $(TEST_STEPS)
 
-test-full: ## `make test` and the slow groups: release build, documentation, fuzzing, packages
-	@scripts/timed-steps.sh $(TEST_STEPS) $(FULL_STEPS)
+test-ci: ## `make test`, the linters, the browser and all other clients (installs Java, Go and servers)
+	@scripts/timed-steps.sh $(TEST_STEPS) $(CI_STEPS)
 
-fmt: toolchain clients ## format the Rust, Python and TypeScript sources
+test-full: ## `make test-ci` and the slow groups: release build, documentation, fuzzing, packages
+	@scripts/timed-steps.sh $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
+
+fmt: toolchain python-clients ## format the Rust, Python and TypeScript sources
 	cargo fmt --all
 	$(CACHE)/venv/bin/ruff format -q
 	scripts/console.sh run format
-	npm run --silent --prefix sdk/typescript format
+	test ! -d sdk/typescript/node_modules || npm run --silent --prefix sdk/typescript format
 
 test-build: toolchain console
 	cargo test -q --workspace --locked --no-run
 
-lint: toolchain clients ## formatting, layers, clippy, and the Python, TypeScript and shell linters
+static-checks: toolchain python-clients ## formatting, layers and wording
 	cargo fmt --all --check
 	cargo xtask ci-static
-	cargo metadata -q --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
-	cargo clippy -q --workspace --all-targets --locked -- -D warnings
+	scripts/wording.py
+	scripts/shared-dependencies.sh
 	$(CACHE)/venv/bin/ruff format -q --check
 	$(CACHE)/venv/bin/ruff check -q
+
+lint: toolchain clients ## clippy, and the Python, TypeScript and shell linters
+	cargo metadata -q --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
+	cargo clippy -q --workspace --all-targets --locked -- -D warnings
 	$(CACHE)/venv/bin/mypy --strict --no-error-summary --cache-dir $(CACHE)/mypy sdk/python/src docs/examples/agent-sdk
 	scripts/console.sh run lint
 	npm run --silent --prefix sdk/typescript lint
@@ -116,10 +131,19 @@ lint-full: toolchain ## clippy for the edge feature set, and rustdoc
 	RUSTDOCFLAGS="-D warnings" cargo doc -q --workspace --no-deps --locked
 
 unit: toolchain ## the tests of all crates
-	cargo test -q --workspace --locked --no-fail-fast
+	scripts/rust-tests.py
+	cargo test -q --workspace --locked --no-fail-fast --doc
 
 interop: test-build clients ## test the server with real clients (PYTEST_ARGS="-k mqtt")
-	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "not performance and not jvm and not differential and not databases" $(PYTEST_ARGS)
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY)" $(PYTEST_ARGS)
+
+interop-core: test-build python-clients ## the main protocol tests, with Python clients only
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(CORE_TESTS)) \
+		$(PARALLEL) -m "$(EVERYDAY) and not other_programs" $(PYTEST_ARGS)
+
+interop-rest: test-build clients
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY)" \
+		-k "$(CORE_TESTS:%=not test_%.py and) test_ or other_programs"
 
 interop-one-worker: test-build clients ## the main protocol tests on a server with one I/O worker instead of four
 	INTEROP_WORKERS=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(ONE_WORKER_TESTS)) \
@@ -175,8 +199,11 @@ console-test: test-build clients ## test the console in Chromium (PLAYWRIGHT_ARG
 screenshots: test-build clients ## save every page of the console, with sample data, in console/screenshots
 	$(WITH_TEST_BUILD) scripts/console.sh browser screenshots -- $(PLAYWRIGHT_ARGS)
 
-crash-smoke: test-build clients
-	$(WITH_TEST_BUILD) $(PYTEST) tests/crash --rounds 5 --fork-steps 2
+crash-core: test-build python-clients
+	$(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
+
+crash-rest: test-build clients
+	$(WITH_TEST_BUILD) $(PYTEST) tests/crash --ignore tests/crash/test_crash.py --rounds 5 --fork-steps 2
 
 crash-test: build clients ## kill -9 under load, KILL_ROUNDS (20) times per workload
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/crash
@@ -189,10 +216,13 @@ rocksdb: toolchain console clients ## test the RocksDB engine (ROCKSDB_LIB_DIR l
 	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/interop/protocols/test_cross_protocol.py tests/interop/storage/test_engines.py
 	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
 
-cluster-smoke: test-build clients
-	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster $(PARALLEL_CLUSTERS) -m "not slow and not performance"
+cluster-core: test-build python-clients
+	$(WITH_TEST_BUILD) $(PYTEST) $(CORE_CLUSTER_FILES) $(PARALLEL_CLUSTERS) -m "$(EVERYDAY_CLUSTER)"
 
-upgrade-test: test-build clients ## open the data directories that earlier versions wrote
+cluster-rest: test-build clients
+	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster $(CORE_CLUSTER_FILES:%=--ignore %) $(PARALLEL_CLUSTERS) -m "$(EVERYDAY_CLUSTER)"
+
+upgrade-test: test-build clients ## open the data directories of the releases, or else those of this build
 	$(WITH_TEST_BUILD) $(PYTEST) tests/upgrade $(PYTEST_ARGS)
 
 cluster-test: build clients ## all tests of clusters, then FAULTS (20) random faults in network namespaces (needs root)
@@ -221,9 +251,10 @@ site: build ## build the documentation into target/book and run its commands
 pictures: build clients ## regenerate the diagrams and screenshots in docs/images
 	$(WITH_RELEASE_BUILD) scripts/pictures.sh
 
-packages: build clients ## licenses, SBOM, Debian package, Helm chart and install script (needs root)
+packages: build clients ## licenses, SBOM, Debian package, Helm chart, install script and workflows (needs root)
 	scripts/release.sh --check
-	scripts/install-packers.sh deny helm
+	scripts/install-packers.sh deny helm actionlint
+	$(CACHE)/bin/actionlint
 	$(CACHE)/bin/cargo-deny --locked check --hide-inclusion-graph bans licenses sources
 	scripts/sbom.sh $(CARGO_TARGET_DIR)/sbom
 	scripts/test-deb.sh
@@ -237,6 +268,9 @@ fuzz: toolchain ## run every fuzz target for FUZZ_SECONDS (60)
 
 advisories: toolchain ## check the dependencies against a local clone of the RustSec database (ADVISORY_DB)
 	@scripts/advisories.sh
+
+release: ## build the packages and images of a release (needs ROBUSTMQ_RELEASE_URL)
+	scripts/release.sh
 
 release-check: advisories clients ## before a release: check the advisories, build all packages and install them as documented
 	scripts/release.sh --snapshot
@@ -252,6 +286,9 @@ bench-workers: build clients ## compare the CPU time per message with 1, 4 and 1
 
 toolchain:
 	@scripts/install-toolchain.sh
+
+python-clients:
+	@scripts/install-clients.sh python
 
 clients:
 	@scripts/install-clients.sh

@@ -2,7 +2,8 @@
 # Installs client libraries and tools into $ROBUSTMQ_CACHE.
 #
 #   install-clients.sh try     the mosquitto and Python clients that the README uses
-#   install-clients.sh         also the clients and linters of `make test`
+#   install-clients.sh python  only Python packages: those clients, and what `make test` needs
+#   install-clients.sh         all clients, servers and linters of `make test-ci`
 #   install-clients.sh docs    also mdBook, jq and the Go dependencies of the documentation's examples
 #   install-clients.sh natsgo  also the test suites of nats.go and the monitoring tools of NATS
 #   install-clients.sh kgo     also the test suite of franz-go
@@ -16,20 +17,8 @@ mkdir -p "$CACHE"
 exec 9>"$CACHE/clients.lock"
 flock 9
 
-only=${1:-test}
-packages_for python3:python3 mosquitto_pub:mosquitto-clients
-[ "$only" = try ] || packages_for kcat:kcat curl:curl ip:iproute2 javac:default-jdk-headless mvn:maven \
-    node:nodejs npm:npm go:golang-go promtool:prometheus openssl:openssl \
-    /usr/sbin/slapd:slapd shellcheck:shellcheck faketime:faketime
-if [ "$only" != try ] && [ ! -x /usr/sbin/mosquitto ] && ! command -v mosquitto >/dev/null 2>&1; then
-    install_packages mosquitto
-    # Tests start it themselves; as a service it would take the port of `make run`.
-    [ ! -d /run/systemd/system ] || as_root systemctl disable --quiet --now mosquitto
-fi
-if [ "$only" != try ] && ! compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null && ! command -v initdb >/dev/null; then
-    install_packages postgresql
-    [ ! -d /run/systemd/system ] || as_root systemctl disable --quiet --now postgresql
-fi
+only=${1:-ci}
+packages_for python3:python3
 # Debian's Python comes without ensurepip.
 python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
 
@@ -40,18 +29,33 @@ if ! stamped venv "$clients/requirements.txt" || ! "$CACHE/venv/bin/python" -c '
     say "installing Python clients"
     rm -rf "$CACHE/venv"
     python3 -m venv "$CACHE/venv"
-    "$CACHE/venv/bin/pip" install -q -r "$clients/requirements.txt" </dev/null
+    "$CACHE/venv/bin/pip" install -q --no-compile -r "$clients/requirements.txt" </dev/null
     stamp venv "$clients/requirements.txt"
 fi
 ln -sfn "$CACHE/venv" .venv
-[ "$only" != try ] || exit 0
+if [ "$only" = try ]; then
+    # The server does not need these programs, so they are no reason to ask for a password.
+    if [ "$(id -u)" -eq 0 ] || sudo -n true 2>/dev/null; then packages_for mosquitto_pub:mosquitto-clients || true; fi
+    command -v mosquitto_pub >/dev/null || say "The examples use mosquitto_pub. Install the package mosquitto-clients for them."
+    exit 0
+fi
 
 # The stamp is inside the virtual environment, so it is removed together with these packages.
 if ! CACHE=$CACHE/venv stamped tests "$clients/requirements-tests.txt"; then
     say "installing the Python packages of the tests"
     "$CACHE/venv/bin/pip" install -q -r "$clients/requirements.txt" -r "$clients/requirements-tests.txt" </dev/null
+    # `make run` saves the time for this step, but the tests start Python hundreds of times.
+    "$CACHE/venv/bin/python" -m compileall -qq -j 0 "$CACHE/venv/lib" || true
     CACHE=$CACHE/venv stamp tests "$clients/requirements-tests.txt"
 fi
+
+[ "$only" != python ] || exit 0
+
+packages_for mosquitto_pub:mosquitto-clients kcat:kcat curl:curl ip:iproute2 javac:default-jdk-headless mvn:maven \
+    node:nodejs npm:npm go:golang-go promtool:prometheus openssl:openssl \
+    /usr/sbin/slapd:slapd shellcheck:shellcheck faketime:faketime
+[ -x /usr/sbin/mosquitto ] || packages_for mosquitto:mosquitto
+compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || packages_for initdb:postgresql
 
 if ! stamped a2a-0.3 "$clients/a2a-0.3/requirements.txt"; then
     say "installing version 0.3 of the A2A SDK"

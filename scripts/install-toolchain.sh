@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 
 packages_for cc:gcc ld:binutils git:git
 # The C library's headers have no command of their own.
-[ -e /usr/include/stdlib.h ] || install_packages libc6-dev
+cc -E - <<<'#include <stdlib.h>' >/dev/null 2>&1 || install_packages libc6-dev
 
 if ! command -v cargo >/dev/null 2>&1; then
     # Newer Debian releases package rustup.

@@ -15,8 +15,8 @@ scripts/install-toolchain.sh
 scripts/install-packers.sh static deb clang
 scripts/console.sh build
 
-# Only packages take the time for link-time optimization and for optimizing every crate for speed (ADR 97).
-export CARGO_PROFILE_RELEASE_LTO=thin CARGO_PROFILE_RELEASE_OPT_LEVEL=2
+# Only packages take the time for link-time optimization (ADR 97).
+export CARGO_PROFILE_RELEASE_LTO=thin
 
 dist=$CARGO_TARGET_DIR/dist
 [ $# -gt 0 ] || set -- x86_64 aarch64

@@ -16,8 +16,24 @@ as_root() {
     if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo "$@"; fi
 }
 
+has_service() { [ -e "/etc/init.d/$1" ] || [ -e "/lib/systemd/system/$1.service" ]; }
+
+# Debian starts a server when it is installed, and at every boot. The tests start their own.
+disable_service() {
+    [ ! -d /run/systemd/system ] || as_root systemctl stop "$1"
+    if [ -e "/etc/init.d/$1" ]; then
+        as_root invoke-rc.d --quiet "$1" stop
+        as_root update-rc.d "$1" disable
+    fi
+    ! command -v systemctl >/dev/null || as_root systemctl disable --quiet "$1"
+}
+
+# install_packages PACKAGE... installs Debian packages, and disables the services that they add.
 install_packages() {
-    local log
+    local log package without_service=()
+    for package in "$@"; do
+        has_service "$package" || without_service+=("$package")
+    done
     command -v apt-get >/dev/null 2>&1 || {
         say "missing: $* (no apt-get here: install them by hand)"
         return 1
@@ -37,6 +53,12 @@ install_packages() {
         rm -f "$log"
         return 1
     fi
+    for package in "${without_service[@]}"; do
+        if has_service "$package" && ! disable_service "$package" </dev/null >"$log" 2>&1; then
+            cat "$log" >&2
+            say "failed to disable the new service $package: stop and disable it by hand"
+        fi
+    done
     rm -f "$log"
 }
 

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Sets the environment of release builds. Source this file from the repository root.
 
-# The built-in CPU profiler walks frame pointers.
+# This variable replaces the flags in .cargo/config.toml. The built-in CPU profiler walks frame pointers.
 export RUSTFLAGS="${RUSTFLAGS:-} -C force-frame-pointers=yes"
 # robust-bench records the commit in its reports. A source archive has none.
 ROBUST_COMMIT=$(git rev-parse --short=12 HEAD 2>/dev/null || true)

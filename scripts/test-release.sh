@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the output of scripts/release.sh in each way that the documentation shows.
+# Tests the output of scripts/release.sh end to end, and installs it in each way that the documentation shows.
 #
 #   scripts/test-release.sh [PYTEST ARGUMENTS]
 #
@@ -14,6 +14,14 @@ export PATH=$cache/bin:$PATH:$cache/kubernetes/bin
 packages_for ip:iproute2 qemu-aarch64-static:qemu-user-static buildah:buildah dockerd:docker.io \
     docker-registry:docker-registry
 scripts/install-packers.sh helm kubernetes
+
+emulated=$(mktemp)
+trap 'rm -f "$emulated"' EXIT
+chmod +x "$emulated"
+for machine in x86_64 aarch64; do
+    printf '#!/bin/bash\nexec %q %q "$@"\n' "qemu-$machine-static" "$CARGO_TARGET_DIR/dist/$machine/robust-server" >"$emulated"
+    ROBUST_SERVER_BIN=$emulated "$cache/venv/bin/pytest" tests/interop/protocols/test_end_to_end.py
+done
 
 scripts/test-deb.sh "$CARGO_TARGET_DIR"/dist/robustmq_*_"$(dpkg --print-architecture)".deb
 # shellcheck disable=SC2016 # The inner shell expands the variables.

@@ -31,7 +31,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["driver"],
     &["service", "agent-search", "cluster", "rabbitmq-management"],
     &["mirror", "imports", "pipeline", "connectors", "mq9"],
-    &["agent-gateway", "config"],
+    &["agent-gateway", "config", "allocator"],
     &["node"],
     &["admin-http"],
     &["server", "cli", "simulation"],

@@ -27,6 +27,7 @@ const IO_CRATES: &[&str] = &[
     "mq9",
     "agent-gateway",
     "config",
+    "allocator",
     "node",
     "admin-http",
     "server",

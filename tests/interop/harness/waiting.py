@@ -1,12 +1,16 @@
 """Polling for conditions. A timeout always fails the test."""
 
+import os
 import time
 
-TIMEOUT = 10.0
+# A slow or busy machine can multiply the timeouts with this variable.
+SCALE = float(os.environ.get("TEST_TIMEOUT_SCALE", "1"))
+TIMEOUT = 10.0 * SCALE
 
 
-def wait_until(condition, what, seconds=TIMEOUT, interval=0.01):
-    """Returns the first true value of `condition()`, or fails after `seconds`."""
+def wait_until(condition, what, seconds=10.0, interval=0.01):
+    """Returns the first true value of `condition()`, or fails after `seconds` times `SCALE`."""
+    seconds *= SCALE
     end = time.monotonic() + seconds
     while True:
         value = condition()

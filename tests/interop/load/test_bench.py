@@ -8,7 +8,7 @@ import pytest
 from harness.certificates import CertificateAuthority
 from harness.config import PROTOCOLS
 from harness.paths import ROOT
-from harness.server import HOST, Server, binary
+from harness.server import HOST, Server, binary, run_cli
 from harness.terminal import Terminal
 
 SCENARIOS = ROOT / "bench/scenarios"
@@ -152,3 +152,13 @@ def test_tls_works_with_each_protocol(tmp_path):
             assert_no_errors(result("pairs", *load, "--tls-ca", authority.ca)["traffic"])
     finally:
         server.close()
+
+
+@pytest.mark.parametrize("option", ["--server-pid", "--server-metrics"])
+def test_report_warns_only_about_the_quick_build(robustmq, option):
+    is_quick = "quick build" in run_cli("--version").stdout
+    assert is_quick == {"debug": True, "release": False}.get(binary().parent.name, is_quick)
+    server = robustmq.process.pid if option == "--server-pid" else f"{HOST}:{robustmq.ports['http']}"
+    done = bench("pairs", *target(robustmq, "nats"), *SHORT, option, server)
+    assert done.returncode == 0, done.stderr
+    assert ("is the quick build" in done.stdout) == is_quick

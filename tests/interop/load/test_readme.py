@@ -30,7 +30,7 @@ STATEMENTS = {
         "a message broker for {protocols}.",
         "| Stable | A single node with {protocols},",
         "| Missing | AMQP 1.0, STOMP, MQTT-SN, CoAP, Kerberos,",
-        "The first build takes about {build_minutes} minutes on two cores.",
+        "The first build takes about {build_minutes[0]} minutes on two fast cores, and an estimated {build_minutes[1]} ",
         "on these ports: {ports}.",
         "<http://localhost:{http_port}>",
         "that of {peers}]",
@@ -47,7 +47,7 @@ STATEMENTS = {
         "同时支持 {protocols} 的消息中间件",
         "| 稳定 | 单节点上的 {protocols}，",
         "| 不支持 | AMQP 1.0、STOMP、MQTT-SN、CoAP、Kerberos、",
-        "在双核机器上，首次构建约需 {build_minutes} 分钟。",
+        "约需 {build_minutes[0]} 分钟，在较慢的双核机器上估计需要 {build_minutes[1]} 分钟。",
         "端口如下：{ports}。",
         "<http://localhost:{http_port}>",
         "相对于 {peers} 的倍数",
@@ -67,7 +67,7 @@ CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
 
 def build_minutes():
-    return re.search(r"The first build takes about (\d+) minutes on two cores", (ROOT / "Makefile").read_text())[1]
+    return re.search(r"in (\d+) to (\d+) minutes on two cores", (ROOT / "Makefile").read_text()).groups()
 
 
 def default_ports(listeners):
@@ -155,7 +155,7 @@ def test_diagram_shows_the_protocols():
 
 
 def test_quick_start_has_the_build_time_of_the_makefile():
-    assert f"about {build_minutes()} minutes on two cores" in " ".join((ROOT / "docs/start.md").read_text().split())
+    assert "{} to {} minutes".format(*build_minutes()) in " ".join((ROOT / "docs/start.md").read_text().split())
 
 
 @pytest.mark.parametrize("name", STATEMENTS)

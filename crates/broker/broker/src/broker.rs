@@ -81,6 +81,8 @@ pub struct Broker {
     pub(crate) tenant_brokers: Mutex<Vec<Weak<Self>>>,
 }
 
+model::thread_safe!(Broker { shared, state, change_lock, policies_lock, tenant_brokers });
+
 impl Broker {
     /// Opens a broker and recovers its state from the engine. It blocks, so call it before serving
     /// clients.

@@ -44,8 +44,10 @@ impl NotReady {
 }
 
 pub(super) async fn live(State(status): State<Arc<ServerStatus>>) -> Response {
+    // `robust-bench` reads this header.
+    let build = node::os::IS_QUICK_BUILD.then_some([("robust-build", "quick")]);
     match status.stall_reason() {
-        None => Json(json!({ "status": "live" })).into_response(),
+        None => (build, Json(json!({ "status": "live" }))).into_response(),
         Some(reason) => unavailable("stuck", &reason),
     }
 }

@@ -26,6 +26,7 @@ mod connections;
 mod console;
 #[cfg(feature = "standard")]
 mod definitions;
+mod erased_handler;
 #[cfg(feature = "standard")]
 mod forwarded;
 #[cfg(feature = "standard")]
@@ -66,6 +67,7 @@ pub use api::{serve_sandbox_job, start_history};
 use connections::Connections;
 #[cfg(feature = "standard")]
 pub use definitions::Definitions;
+use erased_handler::erased;
 #[cfg(feature = "standard")]
 pub use forwarded::KernelRuntime;
 #[cfg(feature = "standard")]
@@ -209,6 +211,31 @@ pub struct ServerStatus {
     #[cfg(feature = "standard")]
     gateway: agent_gateway::Gateway,
 }
+
+model::thread_safe!(ServerStatus {
+    version,
+    stage,
+    services,
+    #[cfg(feature = "standard")]
+    cluster,
+    started_ms,
+    logins,
+    cursors,
+    responses,
+    requests,
+    connections,
+    max_connections,
+    other_shards,
+    nodes,
+    history,
+    sandbox,
+    #[cfg(feature = "standard")]
+    objects,
+    #[cfg(feature = "standard")]
+    management,
+    #[cfg(feature = "standard")]
+    gateway,
+});
 
 impl ServerStatus {
     /// Creates the status of a server that is starting.
@@ -374,16 +401,16 @@ fn start_runtime(name: &str) -> io::Result<Handle> {
 fn router(status: Arc<ServerStatus>) -> Router {
     let registries = Arc::new(Registries::new(&status));
     #[cfg(feature = "standard")]
-    let fallback = console::serve;
+    let fallback = erased!(console::serve);
     #[cfg(not(feature = "standard"))]
     let fallback = api::not_found;
     Router::new()
-        .route(health::LIVE_PATH, get(health::live))
-        .route("/health/ready", get(health::ready))
-        .route("/health/available", get(health::available))
-        .route("/health/stoppable", get(health::stoppable))
-        .route("/health/startup", get(health::startup))
-        .route("/metrics", get(serve_metrics).layer(Extension(registries)))
+        .route(health::LIVE_PATH, get(erased!(health::live)))
+        .route("/health/ready", get(erased!(health::ready)))
+        .route("/health/available", get(erased!(health::available)))
+        .route("/health/stoppable", get(erased!(health::stoppable)))
+        .route("/health/startup", get(erased!(health::startup)))
+        .route("/metrics", get(erased!(serve_metrics)).layer(Extension(registries)))
         .merge(api::router(&status))
         .layer(axum::middleware::from_fn_with_state(status.responses.clone(), api::charge_response))
         .fallback(fallback)

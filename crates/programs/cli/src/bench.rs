@@ -8,6 +8,7 @@
 //! scenario      scenario files
 //! report        the result as text and JSON
 //! server_usage  CPU time and memory of the server, from /proc or /metrics
+//! quick_build   detects a server that is not fully optimized
 //! options       the command line
 //! pacing        open-loop and closed-loop rate control
 //! payload       the payload header, and detection of loss, duplicates and corruption
@@ -27,6 +28,7 @@ mod pacing;
 mod payload;
 mod plan;
 mod progress;
+mod quick_build;
 mod report;
 mod run;
 mod scenario;

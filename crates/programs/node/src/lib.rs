@@ -11,7 +11,7 @@
 //!            dials the hubs of a leaf node
 //!  net       listening sockets, TLS and QUIC
 //!  registry  the protocols, services and storage engines of this build
-//!  os        the allocator, logging, process statistics and systemd
+//!  os        logging, process statistics and systemd
 //! ```
 //!
 //! Protocol logic is in the protocol crates, and routing and authorization are in `broker`.

@@ -212,7 +212,7 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
         loop {
             limits.write(Instant::now());
             poll(&sources, &mut progress, &mut damage, &seen);
-            crate::os::allocator::purge_freed_memory();
+            allocator::purge_freed_memory();
             std::thread::sleep(POLL_INTERVAL);
         }
     })?;

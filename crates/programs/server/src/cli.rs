@@ -23,12 +23,12 @@ use serde_json::{Value, json};
 
 use crate::startup;
 use config::{self, ConfigError, ConfigSources, LoadedConfig, ProtocolSection, ValidatedConfig};
-use node::os::{VERSION, logging};
+use node::os::{VERSION_TEXT, logging};
 use node::registry::protocols;
 
 /// One message broker for MQTT, Kafka, NATS, AMQP and RocketMQ.
 #[derive(Debug, Parser)]
-#[command(name = "robust-server", version = VERSION, arg_required_else_help = true)]
+#[command(name = "robust-server", version = VERSION_TEXT, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -178,7 +178,7 @@ pub fn run() -> ExitCode {
         Command::Sandbox { kind } => {
             admin_http::serve_sandbox_job(&kind).map_err(|error| error.to_string())
         }
-        Command::Version => print(&format!("robust-server {VERSION}\n")),
+        Command::Version => print(&format!("robust-server {VERSION_TEXT}\n")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -49,7 +49,7 @@ use node::net::bind::{self, BindError, BoundSocket};
 #[cfg(feature = "standard")]
 use node::net::quic;
 use node::net::tls::{self, CertificateStore};
-use node::os::{VERSION, allocator, code_pages, systemd};
+use node::os::{VERSION, code_pages, systemd};
 use node::registry::services::ServiceStartError;
 use node::registry::{engines, protocols};
 use node::reload::{self, ConfigManager, ReloadTargets};

@@ -13,10 +13,12 @@ pub(crate) const VAR_INT_MAX: usize = 268_435_455;
 pub(crate) trait Sink {
     fn put(&mut self, bytes: &[u8]);
 
+    #[inline]
     fn u8(&mut self, value: u8) {
         self.put(&[value]);
     }
 
+    #[inline]
     fn u16(&mut self, value: u16) {
         self.put(&value.to_be_bytes());
     }
@@ -38,6 +40,7 @@ pub(crate) trait Sink {
     }
 
     /// Writes a two-byte length and the bytes. Callers guarantee that the length fits.
+    #[inline]
     fn field(&mut self, bytes: &[u8]) {
         debug_assert!(
             bytes.len() <= crate::text::FIELD_BYTES_MAX,
@@ -49,6 +52,7 @@ pub(crate) trait Sink {
     }
 
     /// A Variable Byte Integer of at most [`VAR_INT_MAX`].
+    #[inline]
     fn var_int(&mut self, mut value: usize) {
         debug_assert!(value <= VAR_INT_MAX, "the caller checked the range");
         loop {
@@ -104,6 +108,7 @@ pub(crate) fn write_packet(
 }
 
 /// Writes `[first byte][remaining length]` and reserves `reserve` more bytes.
+#[inline]
 pub(crate) fn write_header(
     first: u8,
     remaining: usize,

@@ -43,5 +43,6 @@ mod small_set;
 pub mod sorted_set;
 pub mod subject;
 pub mod system_subjects;
+mod thread_safe;
 pub mod transform;
 pub mod tree;

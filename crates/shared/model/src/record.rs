@@ -154,6 +154,7 @@ impl Record {
     }
 
     /// Returns the size that counts against limits and budgets: key, payload and headers, in bytes.
+    #[inline]
     pub fn size(&self) -> usize {
         let headers: usize = self
             .headers

@@ -36,6 +36,7 @@ pub mod replica;
 pub mod sizes;
 pub mod state;
 mod statistics;
+#[cfg(any(test, feature = "suite"))]
 pub mod suite;
 mod tenant;
 mod transaction;

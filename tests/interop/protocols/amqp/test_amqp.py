@@ -77,6 +77,7 @@ NODE = {
 
 
 @pytest.mark.parametrize("scenario", NODE)
+@pytest.mark.other_programs
 def test_node_client_scenario(address, scenario):
     done = subprocess.run(
         [

@@ -422,6 +422,7 @@ def test_topic_id_is_stable_and_changes_after_deletion(address, token):
         assert wait_until(lambda: topic_id(raw), "the topic is known again") != first
 
 
+@pytest.mark.other_programs
 def test_kcat_produces_consumes_and_lists(address, token):
     kcat(address, "-P", "-t", token, "-K", ":", "-z", "snappy", given="k1:one\nk2:two\n")
     out = kcat(address, "-C", "-t", token, "-e", "-o", "beginning", "-f", "%p %o %k %s\n")
@@ -431,6 +432,7 @@ def test_kcat_produces_consumes_and_lists(address, token):
     assert len(listed["topics"][0]["partitions"]) == 1
 
 
+@pytest.mark.other_programs
 def test_kcat_consumes_in_group(address, token):
     kcat(address, "-P", "-t", token, given="a\nb\nc\n")
     # kcat expects the group name after all other options.
@@ -438,6 +440,7 @@ def test_kcat_consumes_in_group(address, token):
     assert out.splitlines() == ["a", "b", "c"]
 
 
+@pytest.mark.other_programs
 def test_java_console_tools_produce_consume_and_describe_group(address, token):
     given = "".join(f"k{n}:v{n}\n" for n in range(50))
     create(address, token, 2)
@@ -477,6 +480,7 @@ def test_java_console_tools_produce_consume_and_describe_group(address, token):
     assert sum(int(row[5]) for row in rows) == 0, described
 
 
+@pytest.mark.other_programs
 def test_java_idempotent_producer_and_offset_reset(address, token):
     producing = java(
         CONSOLE_PRODUCER,

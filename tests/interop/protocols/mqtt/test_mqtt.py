@@ -40,6 +40,7 @@ def address(server):
 # covers: [MQTT-4.2-1] [MQTT311-7.0.0-2] [MQTT311-7.1.1-1]
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.other_programs
 def test_mosquitto_pub_to_mosquitto_sub(address, token, version, qos):
     sub = MosquittoSub(address, f"{token}/#", version, qos)
     try:
@@ -50,6 +51,7 @@ def test_mosquitto_pub_to_mosquitto_sub(address, token, version, qos):
 
 
 @pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])
+@pytest.mark.other_programs
 def test_mosquitto_bridge_forwards_in_both_directions(address, token, tmp_path, version):
     bridge = (
         f"connection {token}\naddress {address[0]}:{address[1]}\nbridge_protocol_version {version}\n"

@@ -420,6 +420,7 @@ def test_stream_changes_are_published_as_advisories(server, js, token):
         assert [json.loads(watcher.message()[4])["action"] for _ in range(3)] == ["create", "modify", "delete"]
 
 
+@pytest.mark.other_programs
 def test_stream_is_a_kafka_topic_and_captures_other_protocols(robustmq, js, token):
     js.create(token)
     js.publish(f"{token}.nats", b"from nats")
@@ -569,6 +570,7 @@ def test_grants_and_denies_apply_to_the_api(tmp_path):
         server.close()
 
 
+@pytest.mark.other_programs
 def test_nats_cli_manages_streams_and_keys(server, token):
     def cli(*arguments):
         command = [kafka.cache() / "bin/nats", "-s", "nats://{}:{}".format(*server.address("nats")), *arguments]

@@ -94,6 +94,8 @@ def test_sources_are_renamed_and_name_their_origin(js, token):
     first, second = js.messages(f"{token}S")
     assert (first["subject"], second["subject"], second["seq"]) == ("renamed", f"{token}.c", 2)
     assert f"Nats-Stream-Source: {token} 1 {token}.a renamed {token}.a\r\n" in first["hdrs"]
+    # The records are readable before the copier learns of their commit.
+    wait_until(lambda: js.info(f"{token}S")["sources"][0]["lag"] == 0, "the source has no lag")
     (source,) = js.info(f"{token}S")["sources"]
     assert (source["name"], source["lag"], source.get("error")) == (token, 0, None) and source["active"] >= 0
 

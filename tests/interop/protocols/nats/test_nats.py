@@ -32,6 +32,7 @@ GO = {
 
 
 @pytest.mark.parametrize("scenario", GO)
+@pytest.mark.other_programs
 def test_go_client_scenario(address, scenario):
     done = subprocess.run(
         [cache() / "bin/nats-go-client", f"nats://{address[0]}:{address[1]}", scenario],

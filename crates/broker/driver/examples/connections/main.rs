@@ -7,7 +7,7 @@
 //!
 //! `docs/guides/deploy/scale.md` explains the output.
 
-#[path = "../../../../programs/node/src/os/allocator.rs"]
+#[path = "../../../../programs/allocator/src/lib.rs"]
 #[allow(dead_code, unreachable_pub, reason = "the module belongs to the server")]
 mod allocator;
 mod clients;
@@ -21,9 +21,6 @@ use clap::Parser;
 
 use self::clients::Clients;
 use self::server::Server;
-
-#[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 

@@ -103,6 +103,18 @@ pub(super) struct ApiContext {
     limits: Option<RequestLimits>,
 }
 
+model::thread_safe!(ApiContext {
+    client,
+    admin_client,
+    broker,
+    identity,
+    has_token,
+    session,
+    peer,
+    status,
+    limits,
+});
+
 impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
     type Rejection = HttpError;
 

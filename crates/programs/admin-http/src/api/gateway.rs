@@ -22,6 +22,7 @@ use service::Caller;
 use super::pagination::{PageRequest, Paginator};
 use super::routes::{consumers, groups, mailboxes, streams};
 use super::{ApiContext, ApiResult, HttpError, RequestLimits};
+use crate::erased_handler::erased;
 use crate::{Peer, ServerStatus};
 
 /// The path of an agent's card below its endpoint (A2A 1.0 §8.2).
@@ -32,10 +33,10 @@ const SMALL_BODY_CHARGE: usize = 32 << 10;
 
 pub(super) fn router() -> Router<Arc<ServerStatus>> {
     Router::new()
-        .route("/mcp", post(mcp))
-        .route("/a2a/{agent}", post(a2a))
-        .route("/a2a/{agent}/", post(a2a))
-        .route(&format!("/a2a/{{agent}}{CARD_PATH}"), get(agent_card))
+        .route("/mcp", post(erased!(mcp)))
+        .route("/a2a/{agent}", post(erased!(a2a)))
+        .route("/a2a/{agent}/", post(erased!(a2a)))
+        .route(&format!("/a2a/{{agent}}{CARD_PATH}"), get(erased!(agent_card)))
 }
 
 /// The admin API as one caller of the gateway sees it.

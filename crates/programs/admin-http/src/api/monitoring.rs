@@ -27,6 +27,7 @@ pub use self::system::system_service;
 use super::extract::PlainQuery;
 use super::routes::{ConnectionScan, client_infos};
 use super::{ApiContext, ApiResult, HttpError, authorize_metrics};
+use crate::erased_handler::erased;
 use crate::metrics::totals;
 use crate::{ServerStatus, Services};
 use node::registry::protocols;
@@ -40,12 +41,15 @@ const CPU_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn router() -> Router<Arc<ServerStatus>> {
     let router = Router::new();
-    let router = router.route("/leafz", get(leafz::show));
+    let router = router.route("/leafz", get(erased!(leafz::show)));
     router
-        .route("/varz", get(varz).layer(Extension(Arc::new(Mutex::new(CpuUse::default())))))
-        .route("/connz", get(connz))
-        .route("/jsz", get(jsz::show))
-        .route("/healthz", get(healthz))
+        .route(
+            "/varz",
+            get(erased!(varz)).layer(Extension(Arc::new(Mutex::new(CpuUse::default())))),
+        )
+        .route("/connz", get(erased!(connz)))
+        .route("/jsz", get(erased!(jsz::show)))
+        .route("/healthz", get(erased!(healthz)))
 }
 
 /// Returns the registry index of the monitored protocol.

@@ -11,7 +11,7 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Components, Content, OpenApi, Ref, RefOr, ResponseBuilder};
 use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-pub(super) use utoipa_axum::routes;
+pub(super) use utoipa_axum::routes as path_routes;
 
 use super::{OPENAPI_PATH, ROOT, ServerStatus, resources};
 

@@ -32,7 +32,7 @@ pub(super) fn serve(resources: Routes) -> Router<Arc<ServerStatus>> {
 }
 
 /// Returns the path from the handlers' attributes and a method router for them.
-macro_rules! routes {
+macro_rules! path_routes {
     ($first:ident $(, $more:ident)*) => {
         utoipa_axum::paste! {{
             use utoipa::Path as _;
@@ -48,4 +48,4 @@ macro_rules! routes {
         }}
     };
 }
-pub(super) use routes;
+pub(super) use path_routes;

@@ -83,9 +83,18 @@ pub(super) use connections::{ConnectionScan, client_infos};
 use super::context::ApiContext;
 use super::error::{ApiResult, HttpError};
 #[cfg(feature = "standard")]
-use super::openapi::{Routes, routes};
+use super::openapi::{Routes, path_routes};
 #[cfg(not(feature = "standard"))]
-use super::openapi_disabled::{Routes, routes};
+use super::openapi_disabled::{Routes, path_routes};
+
+/// Returns the routes of the handlers of one path.
+macro_rules! routes {
+    ($($handler:ident),+) => {{
+        $(let $handler = $crate::erased_handler::erased!($handler);)+
+        $crate::api::routes::path_routes!($($handler),+)
+    }};
+}
+use routes;
 
 /// Returns the routes of all resources.
 pub(super) fn resources() -> Routes {

@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 
 use super::{ApiContext, ApiResult, HttpError, sandbox};
 use crate::ServerStatus;
+use crate::erased_handler::erased;
 
 const PREFIX: &str = "/schema-registry";
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -31,9 +32,9 @@ static WORKERS: Semaphore = Semaphore::const_new(2);
 
 pub(super) fn router() -> Router<Arc<ServerStatus>> {
     Router::new()
-        .route(PREFIX, any(handle))
-        .route(&format!("{PREFIX}/"), any(handle))
-        .route(&format!("{PREFIX}/{{*path}}"), any(handle))
+        .route(PREFIX, any(erased!(handle)))
+        .route(&format!("{PREFIX}/"), any(erased!(handle)))
+        .route(&format!("{PREFIX}/{{*path}}"), any(erased!(handle)))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 

@@ -58,6 +58,9 @@ pub struct Report {
     /// The server's resource usage, if `--server-pid` or `--server-metrics` was given.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerUsage>,
+    /// The process or the HTTP address of the server, if it is the quick build of `make run`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quick_build: Option<String>,
     /// CPU time of the load generator. A value near `seconds` times the thread count means that the
     /// generator was the bottleneck.
     pub bench_cpu_seconds: f64,
@@ -189,6 +192,7 @@ impl Report {
             traffic: None,
             connections: None,
             server: None,
+            quick_build: None,
             bench_cpu_seconds: 0.0,
         }
     }
@@ -266,6 +270,10 @@ impl Report {
             );
         }
         let _ = write!(text, "generator  {:.2} CPU s", self.bench_cpu_seconds);
+        if let Some(server) = &self.quick_build {
+            let advice = "measure with the programs of `make build`";
+            let _ = write!(text, "\nwarning    the server ({server}) is the quick build; {advice}");
+        }
         text
     }
 }

@@ -35,6 +35,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     let credentials = options.credentials()?;
     let encryption = options.encryption()?;
     server_usage::usage(options)?;
+    let quick_build = super::quick_build::find(options, publish.address);
     let log = options.hlog.as_ref().map(|path| {
         File::create(path).map_err(BenchError::io(format!("failed to create {}", path.display())))
     });
@@ -87,7 +88,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     // The progress thread ends when the last worker drops its sender.
     drop(latencies);
 
-    let mut report = Report::new(options, publishers, subscribers);
+    let mut report = Report { quick_build, ..Report::new(options, publishers, subscribers) };
     let runner = Runner { shared: &shared, options };
     let outcome = match options.scenario {
         Scenario::Connections => runner.connections(total, &mut report),

@@ -273,8 +273,11 @@ impl Model {
                         let known = known.unwrap_or_default();
                         let passed = before.map_or(state.floor, |before| before.floor)..state.floor;
                         let is_new = |at: &Offset| !known.iter().any(|range| range.contains(at));
-                        let new = passed.chain(state.acked.iter().flat_map(Clone::clone));
-                        let new: Vec<_> = new.filter(is_new).collect();
+                        // A range can span millions of offsets that a crash has skipped.
+                        let ranges = || state.acked.iter().chain([&passed]);
+                        let is_acked = |at: &Offset| ranges().any(|range| range.contains(at));
+                        let stored = self.log(*log)?.records.keys().copied();
+                        let new: Vec<_> = stored.filter(is_acked).filter(is_new).collect();
                         self.expire_acked(*log, &new);
                     }
                     None => {

@@ -21,6 +21,7 @@ use crate::api::objects::download;
 use crate::api::objects::store::{ObjectStore, bucket_name};
 use crate::api::objects::upload::Upload;
 use crate::api::pagination::Paginator;
+use crate::erased_handler::erased;
 use node::registry::protocols::objects::{BucketName, STREAM_PREFIX};
 
 /// The number of metadata records per read.
@@ -36,7 +37,9 @@ pub(super) fn routes() -> Routes {
 
 /// Returns the route for object names with unescaped slashes, which OpenAPI cannot describe.
 pub(in crate::api) fn nested_names() -> Router<Arc<ServerStatus>> {
-    let methods = axum::routing::get(get_object).put(put_object).delete(remove_object);
+    let methods = axum::routing::get(erased!(get_object))
+        .put(erased!(put_object))
+        .delete(erased!(remove_object));
     Router::new().route(&format!("{ROOT}/buckets/{{bucket}}/objects/{{name}}/{{*rest}}"), methods)
 }
 

@@ -248,6 +248,7 @@ impl<'a> RawTail<'a> {
     }
 }
 
+#[inline]
 fn nullable<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BatchError> {
     match varint(rest)? {
         -1 => Ok(None),
@@ -261,6 +262,7 @@ fn take<'a>(rest: &mut &'a [u8], length: i32) -> Result<&'a [u8], BatchError> {
 }
 
 /// Reads a zigzag number of at most 5 bytes.
+#[inline]
 fn varint(rest: &mut &[u8]) -> Result<i32, BatchError> {
     let number = unsigned(rest, 5)?;
     let number = u32::try_from(number).map_err(|_| BatchError::Record)?;
@@ -268,12 +270,26 @@ fn varint(rest: &mut &[u8]) -> Result<i32, BatchError> {
 }
 
 /// Reads a zigzag number of at most 10 bytes.
+#[inline]
 fn varlong(rest: &mut &[u8]) -> Result<i64, BatchError> {
     let number = unsigned(rest, 10)?;
     Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
 }
 
+#[inline]
 fn unsigned(rest: &mut &[u8], bytes_max: u32) -> Result<u64, BatchError> {
+    // Most lengths and deltas of a record have one or two bytes.
+    let number;
+    (number, *rest) = match *rest {
+        [low @ ..0x80, after @ ..] => (u64::from(*low), after),
+        [low, high @ ..0x80, after @ ..] => (u64::from(low & 0x7f) | u64::from(*high) << 7, after),
+        _ => return long_unsigned(rest, bytes_max),
+    };
+    Ok(number)
+}
+
+#[inline(never)]
+fn long_unsigned(rest: &mut &[u8], bytes_max: u32) -> Result<u64, BatchError> {
     let mut number = 0_u64;
     for index in 0..bytes_max {
         let byte = *rest.split_off_first().ok_or(BatchError::Record)?;

@@ -48,9 +48,14 @@ unsafe extern "C" {
     safe fn getpagesize() -> c_int;
 }
 
-/// The allocator of the program (ADR 7).
-#[derive(Clone, Copy, Debug)]
-pub struct Allocator;
+/// mimalloc is faster than the system allocator, especially that of musl (ADR 7).
+///
+/// The entry points are compiled where this static is. It has a crate of its own so that the quick
+/// build can optimize them without optimizing the server's other code (ADR 97).
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
+struct Allocator;
 
 /// Sets the delay in milliseconds before freed memory is returned to the operating system, and
 /// returns the previous delay.
