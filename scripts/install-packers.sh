@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that build and check packages into $ROBUSTMQ_CACHE.
 #
-#   install-packers.sh clang | deb | deny | sbom | static | helm | kubernetes ...
+#   install-packers.sh clang | deb | deny | sbom | static | helm | actionlint | kubernetes ...
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -44,6 +44,13 @@ for tool in "$@"; do
             say "building helm"
             packages_for go:golang-go
             GOBIN="$CACHE/bin" go install helm.sh/helm/v3/cmd/helm@v3.22.1 </dev/null
+        fi
+        ;;
+    actionlint)
+        if ! "$CACHE/bin/actionlint" -version 2>/dev/null | grep -qF 1.7.12; then
+            say "building actionlint"
+            packages_for go:golang-go
+            GOBIN="$CACHE/bin" "$(go_command)" install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12 </dev/null
         fi
         ;;
     kubernetes)

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Builds a release into $CARGO_TARGET_DIR/dist: packages, checksums and software bills of materials.
+# Builds a release into $CARGO_TARGET_DIR/dist: packages, images, checksums and software bills of materials.
 #
 #   scripts/release.sh            a release; the newest entry of CHANGELOG.md must have a date
-#   scripts/release.sh --snapshot a trial release of the working tree
+#   scripts/release.sh --snapshot a trial release of the working tree, without images
 #   scripts/release.sh --check    only check that all files name the same version
 #
 # ROBUSTMQ_RELEASE_URL is the address under which releases are published; install.sh downloads from it.
@@ -38,6 +38,12 @@ fi
 
 rm -rf "$dist"
 scripts/package.sh x86_64 aarch64
+if [ "${1:-}" != --snapshot ]; then
+    for machine in x86_64 aarch64; do
+        scripts/image.sh "$machine" "robustmq-$machine"
+        buildah push "robustmq-$machine" "docker-archive:$dist/robustmq-$machine-image.tar:robustmq:latest"
+    done
+fi
 scripts/sbom.sh "$dist"
 sed "s|{ROBUSTMQ_RELEASE_URL:-}|{ROBUSTMQ_RELEASE_URL:-${ROBUSTMQ_RELEASE_URL:-}}|" scripts/install.sh >"$dist/install.sh"
 # shellcheck disable=SC2094 # find excludes the file that is written.

@@ -1,0 +1,70 @@
+# Runs `make test-ci` for each change, and `make test-full` each night and on request.
+name: Test
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+  schedule:
+    - cron: "17 1 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: test-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 355
+    # The tests install Debian's packages, and need root for mounts and network namespaces.
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init --shm-size 2g --sysctl net.ipv6.conf.lo.disable_ipv6=0
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
+        - /usr/local/.ghcup:/unused/haskell
+    env:
+      MAKE_TARGET: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'test-ci' || 'test-full' }}
+      CARGO_INCREMENTAL: "0"
+      CACHED_PATHS: |
+        ~/.cache/robustmq
+        /usr/local/cargo/registry
+    steps:
+      - name: Free disk space on the runner
+        run: rm -rf /unused/*/*
+      - name: Prepare the container
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq zstd
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 24
+      - uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        if: env.MAKE_TARGET == 'test-full'
+        with:
+          init-shell: none
+      - uses: actions/cache/restore@v5
+        id: cache
+        with:
+          path: ${{ env.CACHED_PATHS }}
+          key: test-${{ hashFiles('rust-toolchain.toml', 'Cargo.*', 'scripts/install-*.sh', 'tests/interop/clients/*.txt') }}
+      - run: make "$MAKE_TARGET"
+      # Pull requests and the much larger nightly builds would evict the cache of the main branch.
+      - uses: actions/cache/save@v5
+        if: github.event_name == 'push' && steps.cache.outputs.cache-hit != 'true'
+        with:
+          path: ${{ env.CACHED_PATHS }}
+          key: ${{ steps.cache.outputs.cache-primary-key }}
