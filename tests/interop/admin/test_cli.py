@@ -4,11 +4,13 @@ import json
 import re
 import signal
 import socket
+import subprocess
 import tomllib
 
 import pytest
 
 from harness.config import PROTOCOLS, render
+from harness.ctl import Ctl
 from harness.server import HOST, Server, run_cli
 
 
@@ -245,3 +247,10 @@ def test_field_map_prints_json_and_text():
             assert {"name", "header", "reads", "rule"} <= set(row[protocol])
     text = run_cli("field-map")
     assert text.returncode == 0 and "correlation" in text.stdout.lower()
+
+
+def test_doctor_names_the_listen_flag_without_a_login(own_server, tmp_path_factory):
+    admin, stranger = (Ctl(tmp_path_factory.mktemp("ctl"), own_server) for _ in range(2))
+    admin.run("setup", "--password-stdin", text="admin-password\n")
+    done = subprocess.run(stranger.command(["doctor"]), env=stranger.environment(), capture_output=True, text=True)
+    assert "--listen" in done.stdout, done

@@ -287,7 +287,20 @@ fn users(cx: &CommandContext) -> Option<Finding> {
 
 /// Explains a server that other machines cannot reach. This is often intended, so it is not a problem.
 fn loopback_note(cx: &CommandContext) -> Option<Value> {
-    let keys = cx.api.get(&Resource::new(["config"]).with("match", Some("*listen"))).ok()?;
+    let note = |found: &str, advice: &str| {
+        json!({
+            "check": "listeners",
+            "result": "note",
+            "found": found,
+            "target": "reachable by all clients",
+            "advice": advice,
+        })
+    };
+    let Ok(keys) = cx.api.get(&Resource::new(["config"]).with("match", Some("*listen"))) else {
+        let advice = "other machines cannot connect unless the server was started with `--listen`; \
+                      run `robust-ctl login` as an administrator to check that";
+        return cx.api.is_loopback().then(|| note("unknown", advice));
+    };
     let keys = keys.get("items")?.as_array()?.iter();
     let is_loopback_only = keys
         .filter(|item| item.get("key").is_some_and(|key| key != "cluster.listen"))
@@ -295,15 +308,8 @@ fn loopback_note(cx: &CommandContext) -> Option<Value> {
         .flat_map(|list| list.split(','))
         .filter_map(|address| address.parse::<SocketAddr>().ok())
         .all(|address| address.ip().is_loopback());
-    is_loopback_only.then(|| {
-        json!({
-            "check": "listeners",
-            "result": "note",
-            "found": "only on loopback",
-            "target": "reachable by all clients",
-            "advice": "other machines cannot connect: start the server with `--listen 0.0.0.0`",
-        })
-    })
+    let advice = "other machines cannot connect: start the server with `--listen 0.0.0.0`";
+    is_loopback_only.then(|| note("only on loopback", advice))
 }
 
 #[cfg(test)]
