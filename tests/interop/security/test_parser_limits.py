@@ -166,3 +166,9 @@ def test_unique_items_quickly_refuses_many_arrays_that_differ_only_in_nesting(se
     assert rejection_of(server, token, items[:4096])
     assert time.monotonic() - began < 2
     assert rejection_of(server, token, items[:20]) is None
+
+
+@pytest.mark.parametrize("schema", [json.loads('{"items":' * 62 + "{}" + "}" * 62), {"pattern": "a" + "+" * 240}])
+def test_worker_has_the_stack_for_a_schema_that_the_sandbox_accepts(server, token, schema):
+    require(server, token, schema)
+    assert rejection_of(server, token, {}) is None

@@ -105,6 +105,10 @@ use shared::Shared;
 use worker::Worker;
 use worker::acceptor::Acceptor;
 
+/// The stack of a worker, of which only the used pages take memory. A worker builds the validators of
+/// schemas, so it needs more stack than the sandbox that has accepted them (ADR 106).
+const STACK_BYTES: usize = 16 << 20;
+
 /// The running workers.
 #[derive(Debug)]
 pub struct Driver<C: Send + 'static> {
@@ -196,8 +200,10 @@ impl<C: Send + 'static> Driver<C> {
                 acceptor.take(),
             )?;
             prepare(&mut worker);
-            let thread =
-                std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
+            let thread = std::thread::Builder::new()
+                .name(format!("worker-{number}"))
+                .stack_size(STACK_BYTES)
+                .spawn(move || {
                     let _scope = storage::NonBlocking::enter();
                     worker.run();
                 })?;

@@ -39,7 +39,10 @@ impl KernelRuntime {
     ///
     /// Fails if the runtime or its thread cannot be created.
     pub fn start() -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .thread_stack_size(pipeline::STACK_BYTES)
+            .enable_all()
+            .build()?;
         let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
         let thread = std::thread::Builder::new().stack_size(pipeline::STACK_BYTES);
         let thread = thread.name("services".to_owned()).spawn(move || {

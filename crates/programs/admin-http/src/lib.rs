@@ -388,7 +388,10 @@ pub fn serve(
 
 /// Starts a runtime on a thread that runs until the process exits.
 fn start_runtime(name: &str) -> io::Result<Handle> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .thread_stack_size(pipeline::STACK_BYTES)
+        .enable_all()
+        .build()?;
     let handle = runtime.handle().clone();
     let thread = std::thread::Builder::new().stack_size(pipeline::STACK_BYTES);
     thread.name(name.to_owned()).spawn(move || {
