@@ -4,6 +4,7 @@ import contextlib
 import json
 import select
 import struct
+from socket import create_connection
 
 import pika
 import pytest
@@ -80,6 +81,29 @@ def test_nats_messages_for_many_subscriptions(server, connections, sids, message
         for client in clients:
             client.send("".join(f"SUB a {sid}\r\n" for sid in sids)).ping().ping()
         assert_bounded(server, client.send(messages).socket)
+
+
+def repeated_partition(entry):
+    return struct.pack(">ihci", 1, 1, b"t", 240_000) + entry * 240_000
+
+
+@pytest.mark.parametrize(
+    ("key", "version", "body"),
+    [
+        (2, 1, struct.pack(">i", -1) + repeated_partition(struct.pack(">iq", 0, -1))),
+        (21, 0, repeated_partition(bytes(12)) + bytes(4)),
+        (23, 2, repeated_partition(bytes(12))),
+        # The compact lengths are those of a name of 32,000 bytes and of 9,000 partitions.
+        (90, 0, b"\0\2\2g\2\x81\xfa\x01" + b"t" * 32_000 + b"\xa9\x46" + bytes(4 * 9_000 + 3)),
+    ],
+    ids=["ListOffsets", "DeleteRecords", "OffsetForLeaderEpoch", "DescribeShareGroupOffsets"],
+)
+def test_kafka_request_for_many_partitions(server, key, version, body):
+    request = struct.pack(">hhih", key, version, 1, 0) + body
+    with create_connection(server.address("kafka"), TIMEOUT) as client:
+        client.sendall(struct.pack(">i", len(request)) + request)
+        assert_bounded(server, client)
+        assert client.recv(4)
 
 
 def consume(client, queues):

@@ -15,7 +15,7 @@ pub(crate) async fn handle(
     request: DeleteRecordsRequest,
     cx: TaskContext,
 ) -> DeleteRecordsResponse {
-    let (mut topics, mut pending) = (Vec::new(), Vec::new());
+    let (mut topics, mut streams, mut pending) = (Vec::new(), Vec::new(), Vec::new());
     for topic in request.topics {
         let stream = StreamRef::Name(topic.name.bytes().clone());
         let mut results = Vec::with_capacity(topic.partitions.len());
@@ -32,27 +32,29 @@ pub(crate) async fn handle(
             let number =
                 u32::try_from(partition.partition_index).map_err(|_| error::unknown_topic(&stream));
             match number.and_then(|number| Ok((number, below?))) {
-                Ok((number, below)) => {
-                    let selector = PurgeSelector::Below(below);
-                    let purge = PurgeStream { stream: stream.clone(), partition: number, selector };
-                    let reply = cx.call(WriteRequest::Purge(purge));
-                    pending.push((topics.len(), results.len(), reply));
-                }
+                Ok((number, below)) => pending.push((topics.len(), results.len(), number, below)),
                 Err(code) => result.error_code = code.into(),
             }
             results.push(result);
         }
         topics.push(DeleteRecordsTopicResult { name: topic.name, partitions: results });
+        streams.push(stream);
     }
-    for (topic, partition, reply) in pending {
-        let (topic, reply) = (&mut topics[topic], reply.await);
-        let result = &mut topic.partitions[partition];
-        if let Reply::StreamPurged(purged) = reply {
-            result.low_watermark = signed(purged.first);
-        } else {
-            let stream = StreamRef::Name(topic.name.bytes().clone());
-            result.error_code = error::code(&error::from_reply(reply), &stream).into();
-        }
-    }
+    cx.call_each(
+        pending,
+        |&(topic, _, partition, below)| {
+            let (stream, selector) = (streams[topic].clone(), PurgeSelector::Below(below));
+            WriteRequest::Purge(PurgeStream { stream, partition, selector }).into()
+        },
+        |&(topic, partition, ..), reply| {
+            let result = &mut topics[topic].partitions[partition];
+            if let Reply::StreamPurged(purged) = reply {
+                result.low_watermark = signed(purged.first);
+            } else {
+                result.error_code = error::code(&error::from_reply(reply), &streams[topic]).into();
+            }
+        },
+    )
+    .await;
     DeleteRecordsResponse { topics, ..Default::default() }
 }

@@ -151,6 +151,21 @@ fn resource_count(request: &AnyRequest) -> usize {
         AnyRequest::DescribeLogDirs(request) => {
             partition_resources(request.topics.iter().flatten().map(|topic| topic.partitions.len()))
         }
+        AnyRequest::OffsetForLeaderEpoch(request) => {
+            partition_resources(request.topics.iter().map(|topic| topic.partitions.len()))
+        }
+        AnyRequest::ListOffsets(request) => {
+            partition_resources(request.topics.iter().map(|topic| topic.partitions.len()))
+        }
+        AnyRequest::DeleteRecords(request) => {
+            partition_resources(request.topics.iter().map(|topic| topic.partitions.len()))
+        }
+        AnyRequest::OffsetDelete(request) => {
+            partition_resources(request.topics.iter().map(|topic| topic.partitions.len()))
+        }
+        AnyRequest::DescribeQuorum(request) => {
+            partition_resources(request.topics.iter().map(|topic| topic.partitions.len()))
+        }
         AnyRequest::DescribeGroups(request) => request.groups.len(),
         AnyRequest::DeleteGroups(request) => request.groups_names.len(),
         AnyRequest::CreateAcls(request) => request.creations.len(),
@@ -195,14 +210,9 @@ fn resource_count(request: &AnyRequest) -> usize {
         | AnyRequest::ConsumerGroupHeartbeat(_)
         | AnyRequest::ShareGroupHeartbeat(_)
         | AnyRequest::Produce(_)
-        | AnyRequest::OffsetForLeaderEpoch(_)
-        | AnyRequest::DescribeQuorum(_)
         | AnyRequest::ListPartitionReassignments(_)
         | AnyRequest::ListConfigResources(_)
-        | AnyRequest::OffsetDelete(_)
         | AnyRequest::Fetch(_)
-        | AnyRequest::ListOffsets(_)
-        | AnyRequest::DeleteRecords(_)
         | AnyRequest::Metadata(_)
         | AnyRequest::OffsetCommit(_)
         | AnyRequest::JoinGroup(_)

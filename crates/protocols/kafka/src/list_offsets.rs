@@ -39,7 +39,7 @@ fn parse_timestamp(timestamp: i64, is_uncommitted: bool) -> OffsetQuery {
 
 pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> ListOffsetsResponse {
     let is_uncommitted = request.isolation_level != READ_COMMITTED;
-    let (mut topics, mut pending) = (Vec::new(), Vec::new());
+    let (mut topics, mut streams, mut pending) = (Vec::new(), Vec::new(), Vec::new());
     for topic in request.topics {
         let stream = StreamRef::Name(topic.name.bytes().clone());
         let mut results = Vec::with_capacity(topic.partitions.len());
@@ -61,29 +61,33 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
                         result.error_code = ErrorCode::UnsupportedVersion.into();
                     }
                     OffsetQuery::Position(position) => {
-                        let reply =
-                            cx.call(ReadRequest::ListOffset(stream.clone(), number, position));
-                        pending.push((topics.len(), results.len(), reply));
+                        pending.push((topics.len(), results.len(), number, position));
                     }
                 },
             }
             results.push(result);
         }
         topics.push(ListOffsetsTopicResponse { name: topic.name, partitions: results });
+        streams.push(stream);
     }
-    for (topic, partition, reply) in pending {
-        let (topic, reply) = (&mut topics[topic], reply.await);
-        let result = &mut topic.partitions[partition];
-        if let Reply::Located(located) = reply {
-            if let Some(located) = located {
-                result.offset = signed(located.offset);
-                result.timestamp = located.timestamp_ms;
-                result.leader_epoch = LEADER_EPOCH;
+    cx.call_each(
+        pending,
+        |&(topic, _, number, position)| {
+            ReadRequest::ListOffset(streams[topic].clone(), number, position).into()
+        },
+        |&(topic, partition, ..), reply| {
+            let result = &mut topics[topic].partitions[partition];
+            if let Reply::Located(located) = reply {
+                if let Some(located) = located {
+                    result.offset = signed(located.offset);
+                    result.timestamp = located.timestamp_ms;
+                    result.leader_epoch = LEADER_EPOCH;
+                }
+            } else {
+                result.error_code = error::code(&error::from_reply(reply), &streams[topic]).into();
             }
-        } else {
-            let stream = StreamRef::Name(topic.name.bytes().clone());
-            result.error_code = error::code(&error::from_reply(reply), &stream).into();
-        }
-    }
+        },
+    )
+    .await;
     ListOffsetsResponse { topics, ..Default::default() }
 }

@@ -132,36 +132,37 @@ pub(crate) async fn find_epoch_ends(
     request: OffsetForLeaderEpochRequest,
     cx: TaskContext,
 ) -> OffsetForLeaderEpochResponse {
-    let (mut topics, mut pending) = (Vec::new(), Vec::new());
+    let (mut topics, mut streams, mut pending) = (Vec::new(), Vec::new(), Vec::new());
     for (at, topic) in request.topics.into_iter().enumerate() {
+        streams.push(StreamRef::Name(topic.topic.bytes().clone()));
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for asked in topic.partitions {
             let mut result = EpochEndOffset { partition: asked.partition, ..Default::default() };
             let number = u32::try_from(asked.partition).or(Err(ErrorCode::UnknownTopicOrPartition));
             match check_epoch(asked.current_leader_epoch, cx.node()).and(number) {
                 Err(code) => result.error_code = code.into(),
-                Ok(number) => {
-                    let stream = StreamRef::Name(topic.topic.bytes().clone());
-                    let reply =
-                        cx.call(ReadRequest::ListOffset(stream, number, Position::HighWatermark));
-                    pending.push((at, partitions.len(), asked.leader_epoch, reply));
-                }
+                Ok(number) => pending.push((at, partitions.len(), number, asked.leader_epoch)),
             }
             partitions.push(result);
         }
         topics.push(OffsetForLeaderTopicResult { topic: topic.topic, partitions });
     }
-    for (topic, partition, epoch, reply) in pending {
-        let (topic, reply) = (&mut topics[topic], reply.await);
-        let result = &mut topic.partitions[partition];
-        if let Reply::Error(cause) = &reply {
-            let stream = StreamRef::Name(topic.topic.bytes().clone());
-            result.error_code = error::code(cause, &stream).into();
-        } else if let Reply::Located(Some(end)) = reply
-            && (0..=leader_epoch(cx.node())).contains(&epoch)
-        {
-            (result.leader_epoch, result.end_offset) = (epoch, signed(end.offset));
-        }
-    }
+    cx.call_each(
+        pending,
+        |&(topic, _, number, _)| {
+            ReadRequest::ListOffset(streams[topic].clone(), number, Position::HighWatermark).into()
+        },
+        |&(topic, partition, _, epoch), reply| {
+            let result = &mut topics[topic].partitions[partition];
+            if let Reply::Error(cause) = &reply {
+                result.error_code = error::code(cause, &streams[topic]).into();
+            } else if let Reply::Located(Some(end)) = reply
+                && (0..=leader_epoch(cx.node())).contains(&epoch)
+            {
+                (result.leader_epoch, result.end_offset) = (epoch, signed(end.offset));
+            }
+        },
+    )
+    .await;
     OffsetForLeaderEpochResponse { topics, ..Default::default() }
 }

@@ -21,8 +21,10 @@ use kafka_codec::messages::{
     DescribeShareGroupOffsetsResponse,
 };
 use kafka_codec::{ErrorCode, Text};
+use model::render::kafka::TOPIC_BYTES_MAX;
 
 use crate::error;
+use crate::group::limits::GROUP_ID_BYTES_MAX;
 use crate::internal::{self, FoundTopics, ShareCommand, Topic, by_name, look_up, share_request};
 use crate::metadata::LEADER_EPOCH;
 use crate::produce::signed;
@@ -32,7 +34,7 @@ use crate::share_session::{
 use crate::task::TaskContext;
 
 /// Maximum number of partitions that one description covers.
-const DESCRIBED_MAX: usize = 100_000;
+const DESCRIBED_MAX: usize = 10_000;
 
 /// Returns the code of a failed operation on a consumer. A missing consumer is no failure.
 fn code_of(reply: &Reply, topic: &Text) -> i16 {
@@ -154,6 +156,13 @@ async fn list_partitions(
         };
         let topics = known.and_then(|known| {
             let topics = group.topics.unwrap_or_else(|| known.into_iter().map(whole).collect());
+            // The request for each partition has a copy of both names.
+            if result.group_id.len() > GROUP_ID_BYTES_MAX {
+                return Err(ErrorCode::InvalidGroupId.number());
+            }
+            if topics.iter().any(|topic| topic.topic_name.len() > TOPIC_BYTES_MAX) {
+                return Err(ErrorCode::InvalidTopicException.number());
+            }
             count += topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
             if count > DESCRIBED_MAX { Err(ErrorCode::InvalidRequest.number()) } else { Ok(topics) }
         });

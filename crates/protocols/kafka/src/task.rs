@@ -11,6 +11,9 @@ use kafka_codec::{ApiKey, RequestHeader};
 
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
+/// The number of broker requests that [`TaskContext::call_each`] has in flight. Each takes about 1 KiB.
+const CALLS_MAX: usize = 1024;
+
 /// Gives an `async` handler access to the connection's identity and to the broker.
 #[derive(Debug)]
 pub(crate) struct TaskContext {
@@ -23,6 +26,20 @@ impl TaskContext {
     /// Sends a request to the broker at once.
     pub(crate) fn call(&self, request: impl Into<Request>) -> ReplyFuture<'_> {
         self.calls.call(request.into())
+    }
+
+    /// Sends one request for each item, [`CALLS_MAX`] at a time, and handles the replies in order.
+    pub(crate) async fn call_each<T>(
+        &self,
+        items: Vec<T>,
+        request: impl Fn(&T) -> Request,
+        mut on_reply: impl FnMut(&T, Reply),
+    ) {
+        for chunk in items.chunks(CALLS_MAX) {
+            let requests = chunk.iter().map(&request).collect();
+            let replies = self.calls.call_all(requests).await;
+            chunk.iter().zip(replies).for_each(|(item, reply)| on_reply(item, reply));
+        }
     }
 
     /// Describes streams, or all with `None`. The result is empty if the request fails as a whole.
