@@ -79,7 +79,8 @@ section! {
         /// rejected. With an empty value, tokens select no tenant.
         pub tenant_claim: String = String::new(),
         /// Claim that contains the user's roles or groups at the issuer, as a list or as a
-        /// space-separated string. Dots select a nested claim, as in `realm_access.roles`.
+        /// string. Spaces separate names only in `scope` and `scp`.
+        /// Dots select a nested claim, as in `realm_access.roles`.
         pub roles_claim: String = "roles".to_owned(),
         /// Mapping from a value of `roles_claim` to a role, with items such as
         /// `"operators -> admin"`. A token with none of these values is rejected. With an empty list,

@@ -134,8 +134,10 @@ impl JwtAuthenticator {
     pub(super) fn read(&self, token: &[u8], until: Instant) -> Result<ExternalUser, JwtError> {
         let (claims, config) = (self.verifier.verify(token, until)?, &self.verifier.config);
         let groups = match claims::find(&claims, &config.roles_claim) {
-            // The claim `scope` has this form (RFC 8693 §4.2).
-            Some(Value::String(text)) => text.split(' ').map(str::to_owned).collect(),
+            // Spaces separate scopes (RFC 8693 §4.2), but can be part of a group's name.
+            Some(Value::String(text)) if matches!(&*config.roles_claim, "scope" | "scp") => {
+                text.split(' ').map(str::to_owned).collect()
+            }
             other => claims::strings(other),
         };
         let mut user = self.mapping.user(&claims, &groups).map_err(|error| {
@@ -382,11 +384,13 @@ mod tests {
     }
 
     #[test]
-    fn token_can_have_several_audiences_and_space_separated_roles() {
+    fn token_can_have_several_audiences_and_space_separated_scopes() {
         let mut claims = claims();
         claims["aud"] = json!(["account", "robust"]);
-        claims["roles"] = json!("admin fleet");
-        let user = jwt().read(token(&claims, Algorithm::HS512).as_bytes(), Instant::now());
+        claims["scope"] = json!("admin fleet");
+        let mut jwt = jwt();
+        jwt.verifier.config.roles_claim = "scope".to_owned();
+        let user = jwt.read(token(&claims, Algorithm::HS512).as_bytes(), Instant::now());
         assert_eq!(user.unwrap().roles, ["devices"]);
     }
 
@@ -409,6 +413,7 @@ mod tests {
             ("aud", json!(["other"])),
             ("nbf", json!("0")),
             ("roles", json!(["admin", "devices"])),
+            ("roles", json!("wiki fleet")),
             ("tenant", Value::Null),
             ("grants", json!([{ "deny": "all" }])),
             ("exp", json!(1000)),
