@@ -234,7 +234,7 @@ def test_amqp_password_authentication(secured):
 def test_loopback_credentials_are_optional_but_verified(tmp_path):
     assert init(tmp_path).returncode == 0
     server = Server(tmp_path)
-    assert "loopback listeners allow anonymous connections" in server.log()
+    assert "loopback address allows anonymous connections" in server.log()
     mqtt_client(server).disconnect()
     amqp.connect(server.address("amqp")).close()
     with pytest.raises(AssertionError, match="Bad user name"):

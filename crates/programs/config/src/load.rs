@@ -249,13 +249,24 @@ fn listen_on(
         IpAddr::V4(_) | IpAddr::V6(_) => Some(Ipv4Addr::LOCALHOST),
     };
     let protocols = sections.iter().map(|section| (section.name, section.port));
-    for (section, port) in protocols.chain([("http", HTTP_PORT)]) {
-        if port != 0 && loaded.source(&path(section, "listen")) == ValueSource::Default {
+    let mut skipped = Vec::new();
+    for (section, port) in protocols.chain([("http", HTTP_PORT)]).filter(|(_, port)| *port != 0) {
+        let key = path(section, "listen");
+        if loaded.source(&key) == ValueSource::Default {
             let hosts = [address].into_iter().chain(second.map(IpAddr::V4));
             let list: Vec<_> = hosts.map(|host| SocketAddr::new(host, port).to_string()).collect();
             let origin = ValueSource::Flag(LISTEN_FLAG.to_owned());
             set(loaded, sections, section, "listen", &list.join(","), origin)?;
+        } else {
+            skipped.push(key);
         }
+    }
+    if !skipped.is_empty() {
+        loaded.warnings.push(format!(
+            "--listen {address} does not apply to keys that are set: {}; change or remove these \
+             keys, whose sources `robust-server config show` names",
+            skipped.join(", ")
+        ));
     }
     Ok(())
 }

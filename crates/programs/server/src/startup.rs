@@ -524,8 +524,8 @@ fn check_authentication(
     }
     if !security.requires_authentication(true) {
         tracing::info!(
-            "loopback listeners allow anonymous connections; set security.anonymous = \
-                 \"never\" to require authentication"
+            "a listener that is bound to a loopback address allows anonymous connections; set \
+             security.anonymous = \"never\" to require authentication there too"
         );
     }
     for (address, encrypted) in remote {
