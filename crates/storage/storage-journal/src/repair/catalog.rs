@@ -22,7 +22,7 @@ use crate::wal::BatchLocation;
 /// The name under which the list of damage has the records that were not uploaded.
 const SOURCE: &str = "the lost data directory";
 
-fn too_new(error: impl ToString) -> RepairError {
+fn other_version(error: impl ToString) -> RepairError {
     RepairError::OtherVersion(error.to_string())
 }
 
@@ -57,8 +57,9 @@ pub(super) fn load(
     for rest in parts.into_iter().filter(|part| !part.starts_with(TAIL_PREFIX)) {
         let mut fields = FieldReader { rest, field: "catalog" };
         while !fields.rest.is_empty() {
-            let (key, value) = (fields.bytes().map_err(too_new)?, fields.bytes().map_err(too_new)?);
-            match rows::row(&key, value).map_err(too_new)? {
+            let (key, value) =
+                (fields.bytes().map_err(other_version)?, fields.bytes().map_err(other_version)?);
+            match rows::row(&key, value).map_err(other_version)? {
                 // A lost message must not count as a duplicate when it is published again.
                 (RowKey::DedupId(log, _), RowValue::DedupId(offset, _))
                     if !tails.contains_key(&log)
@@ -90,7 +91,7 @@ fn keep_uploaded(
 ) -> Result<(), RepairError> {
     let evicted = |extent| Extent { file: Extent::EVICTED, section: (0, 0), ..extent };
     let uploaded = object_extents(state, log, 0).map(|found| found.map(|found| found.extent));
-    let uploaded = uploaded.collect::<Result<Vec<_>, _>>().map_err(too_new)?;
+    let uploaded = uploaded.collect::<Result<Vec<_>, _>>().map_err(other_version)?;
     let end = uploaded.last().map_or(0, |extent| extent.last + 1);
     let (unflushed, mut local) = (state.unflushed_offsets(log), state.extents(log));
     local.retain(|extent| !extent.is_evicted());
