@@ -66,7 +66,7 @@ def test_idle_memory_is_small(edge):
     time.sleep(IDLE_S)
     memory = anonymous_memory(process)
     print(f"idle anonymous memory {memory / MB:.2f} MB")
-    assert memory <= 12 * MB or len(command()) > 1
+    assert memory <= 6 * MB or len(command()) > 1
 
 
 def test_binary_is_small():
