@@ -1,5 +1,6 @@
 """RocketMQ for the tests: the Python gRPC client, a raw remoting client, the Java programs and Apache RocketMQ."""
 
+import asyncio
 import base64
 import contextlib
 import hmac
@@ -56,6 +57,9 @@ def configuration(address, key="", secret="", namespace=""):
 
 @contextlib.contextmanager
 def started(client):
+    # The startup sometimes asks for the event loop of this thread, which `asyncio.run` removes. The client logs the
+    # error, and continues without its telemetry stream.
+    asyncio.set_event_loop(client.rpc_client.get_channel_io_loop())
     client.startup()
     try:
         yield client
