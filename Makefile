@@ -49,7 +49,7 @@ BUILD_PROGRAMS := --locked -p server -p cli $$(test ! -e $(LOCAL_EMBEDDINGS) || 
 
 TEST_STEPS := test-build static-checks unit interop-core crash-core cluster-core
 CI_STEPS := lint interop-rest interop-one-worker console-test crash-rest cluster-rest
-FULL_STEPS := lint-full upgrade-test interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
+FULL_STEPS := lint-full upgrade-test interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
 
 .PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
 .PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
@@ -280,6 +280,9 @@ release-check: advisories clients ## before a release: check the advisories, bui
 bench: ## compare with other brokers in about twenty minutes (installs them; BENCH_ARGS=--help)
 	bench/compare.py $(BENCH_ARGS)
 	$(if $(BENCH_ARGS),,bench/latency.py)
+
+bench-instructions: build python-clients ## fail if the instructions per message have risen by more than 5 % (installs Valgrind; BENCH_ARGS=--help)
+	$(CACHE)/venv/bin/python bench/instructions.py $(CARGO_TARGET_DIR)/release/robust-server --check $(BENCH_ARGS)
 
 bench-workers: build clients ## compare the CPU time per message with 1, 4 and 16 I/O workers (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/resources/workers.py $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)

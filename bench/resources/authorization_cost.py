@@ -10,19 +10,17 @@ exits with 1 if authorization adds more than 5 %.
 """
 
 import argparse
-import os
 import sys
 import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from benchlib.callgrind import PASSWORD, CallgrindServer
 from benchlib.environment import ROOT
-from instructions import CallgrindServer
 from benchlib.section import put_measured
 
 sys.path.insert(0, str(ROOT / "tests/interop"))
-from harness.api import Api
-from harness.probes import MqttProbe, init_admin, set_password, text
+from harness.probes import MqttProbe, text
 
 TOPIC = b"plant/line-4/press-7/temperature"
 GRANTS = [
@@ -57,20 +55,13 @@ def pump(sender, receiver, count):
 
 def count(directory, binary, messages, permissions):
     """Returns the instructions per message for a user with these permissions, or for a server without users."""
-    os.environ["ROBUST_SERVER_BIN"] = str(binary)
-    password = permissions and init_admin(directory)
-    server = CallgrindServer(directory, binary)
+    server = CallgrindServer(directory, binary, permissions)
     try:
-        if permissions:
-            status, answer = Api(server, "admin", password).request("PUT", "users/ada", permissions)
-            assert status < 300, answer
-            set_password(server, password, "ada", "bench-only")
-        user = "ada" if permissions else None
-        sender = MqttProbe(server.address("mqtt"), user, "bench-only", "sender")
-        receiver = MqttProbe(server.address("mqtt"), user, "bench-only", "receiver")
+        sender = MqttProbe(server.address("mqtt"), server.user, PASSWORD, "sender")
+        receiver = MqttProbe(server.address("mqtt"), server.user, PASSWORD, "receiver")
         assert receiver.subscribe(TOPIC.decode(), keep=True)
         pump(sender, receiver, WARM_UP)
-        return server.count(lambda: pump(sender, receiver, messages)) / messages
+        return server.profile(lambda: pump(sender, receiver, messages)).instructions.total() / messages
     finally:
         server.close()
 
