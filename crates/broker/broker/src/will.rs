@@ -73,7 +73,7 @@ impl SessionWill {
     /// Estimates the memory of the will in bytes.
     pub(crate) fn memory(&self) -> usize {
         let publish = &self.will.publish;
-        size_of::<Self>() + publish.to.memory() + publish.record.memory()
+        size_of::<Self>() + publish.extras.memory() + publish.to.memory() + publish.record.memory()
     }
 
     /// Returns the time of the will's timer, or `None` while its client is connected.
@@ -108,7 +108,7 @@ impl SessionWill {
     ) -> Option<Op> {
         let key = session_cursor_name(self.row?);
         let principal = authorizer.encode_principal(&self.will.principal);
-        let row = self.will.write_fields(&principal)?.number(self.will.publish.delay_ms);
+        let row = self.will.write_fields(&principal)?.number(self.will.publish.extras.delay_ms);
         let value = row.number(session.0).bytes(name).optional_number(self.delay_ms()).finish();
         Some(Op::Put { table: table::WILLS, key, value })
     }
@@ -127,7 +127,7 @@ impl WillRow {
     pub(crate) fn read(id: SessionId, value: Bytes) -> Option<Self> {
         let mut row = Reader::new(value).ok()?;
         let mut will = DelayedMessage::read_fields(&mut row)?;
-        will.publish.delay_ms = row.number().ok()?;
+        will.publish = will.publish.with_delay(row.number().ok()?);
         let (session, name) = (SessionId(row.number().ok()?), row.bytes().ok()?);
         let delay_ms = row.optional_number().ok()?;
         let scheduled = WillState::Scheduled { due_ms: will.at_ms };

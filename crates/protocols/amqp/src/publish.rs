@@ -10,7 +10,8 @@
 
 use amqp_codec::{ContentHeader, Properties, ReplyCode, ShortStr, Value, basic};
 use broker_api::{
-    AckLevel, MessageEvent, Publish, QueueRequest, Reply, Request, RequestError, WriteRequest,
+    AckLevel, MessageEvent, Publish, PublishExtras, QueueRequest, Reply, Request, RequestError,
+    WriteRequest,
 };
 use bytes::Bytes;
 use model::reached_limits::exceeds;
@@ -207,7 +208,7 @@ impl OpenConnection {
             let returned =
                 method.mandatory.then_some(ReturnableMessage { routing_key, properties, body });
             // The default exchange has no bindings, and a delayed message is routed when it is due.
-            let find = (!method.exchange.is_empty() && publish.delay_ms == 0).then(|| {
+            let find = (!method.exchange.is_empty() && publish.extras.delay_ms == 0).then(|| {
                 let mut probe = Box::new(publish.clone());
                 probe.record.value = None;
                 Request::Write(WriteRequest::FindQueues(probe))
@@ -370,13 +371,9 @@ fn build_publish(
             routing_headers = bind::routing_headers(headers);
         }
     }
-    Ok(Publish {
-        routing_headers,
-        ack_level,
-        delay_ms,
-        extra_addresses,
-        ..Publish::new(to, record)
-    })
+    let extras =
+        PublishExtras { routing_headers, delay_ms, extra_addresses, ..PublishExtras::default() };
+    Ok(Publish { ack_level, extras: extras.into(), ..Publish::new(to, record) })
 }
 
 /// Parses the value of `x-delay`, which is an integer or its digits. Returns `None` for no delay.

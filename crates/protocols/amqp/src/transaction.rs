@@ -56,13 +56,10 @@ impl Transaction {
         returned: Option<ReturnableMessage>,
         received_ms: i64,
     ) -> usize {
-        let routing =
-            publish.routing_headers.iter().map(|(name, value)| 96 + name.len() + value.len());
-        let extra = publish.extra_addresses.iter().map(|to| size_of_val(to) + to.memory());
         let bytes = 2 * size_of::<UncommittedPublish>()
             + publish.to.memory()
             + publish.record.memory()
-            + routing.chain(extra).sum::<usize>();
+            + publish.extras.memory();
         let (first, has_others) = self.exchange.get_or_insert_with(|| (exchange.clone(), false));
         *has_others |= *first != exchange;
         self.mandatory.extend(returned.map(|message| (self.publishes.len(), exchange, message)));

@@ -10,7 +10,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
-use broker_api::{AckLevel, Publish, Rollup, StreamDeclaration, StreamRef, StreamWrite};
+use broker_api::{
+    AckLevel, BoxedExtras, Publish, Rollup, StreamDeclaration, StreamRef, StreamWrite,
+};
 use bytes::Bytes;
 use model::fields::SourceProtocol;
 use model::filter::Filter;
@@ -131,7 +133,7 @@ pub(crate) fn captured_publish(
     let write = StreamWrite { expected_stream: Some((stream, 0)), ..write };
     Publish {
         ack_level: AckLevel::Captured,
-        stream_write: Some(Box::new(write)),
+        extras: BoxedExtras::of_write(Some(Box::new(write))),
         ..Publish::new(to, record)
     }
 }

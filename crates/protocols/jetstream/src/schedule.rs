@@ -6,7 +6,9 @@
 #[cfg(feature = "cron")]
 mod cron;
 
-use broker_api::{Publish, Rollup, Schedule, ScheduleRecord, ScheduleSubjects, StreamWrite};
+use broker_api::{
+    BoxedExtras, Publish, Rollup, Schedule, ScheduleRecord, ScheduleSubjects, StreamWrite,
+};
 use bytes::Bytes;
 use model::fields::SourceProtocol;
 use model::record::{Address, Exchange, Header, Record};
@@ -243,7 +245,7 @@ impl Schedule for StoredSchedule {
         let rollup = has_rollup.then_some(Rollup::Subject);
         let stream_write = Some(Box::new(StreamWrite { rollup, ..StreamWrite::default() }));
         let to = Address::Subject(self.exchange.clone(), target.clone());
-        Publish { stream_write, ..Publish::new(to, record) }
+        Publish { extras: BoxedExtras::of_write(stream_write), ..Publish::new(to, record) }
     }
 }
 

@@ -147,7 +147,7 @@ pub(crate) async fn create(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     let (max_bytes, is_memory) = config.size_limit();
     crate::account::check_stream(&cx.peer.node, max_bytes, is_memory)?;
     let declaration = config.declaration(&name, &cx.private)?;
-    let reply = cx.call(StreamRequest::Declare(declaration)).await;
+    let reply = cx.call(StreamRequest::Declare(Box::new(declaration))).await;
     if matches!(reply, Reply::Declared(_)) {
         announce(cx, &name, StreamAction::Create);
     } else if matches!(reply, Reply::Error(RequestError::Exists)) {
@@ -181,7 +181,7 @@ pub(crate) async fn update(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     if config.consumer_limits != old.consumer_limits {
         check_consumers(cx, &name, config.consumer_limits).await?;
     }
-    let reply = cx.call(StreamRequest::Alter(alter)).await;
+    let reply = cx.call(StreamRequest::Alter(Box::new(alter))).await;
     if !matches!(reply, Reply::Declared(_)) {
         return Err(failure(&name, &reply, ErrorCode::STREAM_UPDATE));
     }

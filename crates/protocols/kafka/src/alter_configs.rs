@@ -151,13 +151,13 @@ async fn alter_all(
 }
 
 fn alter_request(stream: StreamRef, retention: Retention, dry_run: bool) -> Request {
-    Request::Stream(StreamRequest::Alter(Alter {
+    Request::Stream(StreamRequest::Alter(Box::new(Alter {
         stream,
         retention,
         filters: None,
         options: None,
         dry_run,
-    }))
+    })))
 }
 
 /// Gives the brokers' new defaults to the topics that inherit them.

@@ -45,7 +45,7 @@ pub(crate) async fn create(request: CreateTopicsRequest, cx: TaskContext) -> Cre
         };
         match checked {
             Ok(declaration) => {
-                let reply = cx.call(StreamRequest::Declare(declaration));
+                let reply = cx.call(StreamRequest::Declare(Box::new(declaration)));
                 pending.push((topics.len(), reply));
             }
             Err((code, text)) => {

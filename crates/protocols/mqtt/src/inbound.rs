@@ -137,7 +137,10 @@ impl Inbound {
         let at_ms = cx.now.unix_ms.saturating_add_unsigned(delay_ms);
         let qos = publish_qos.level();
         let record = fields::record(payload, qos, retain, properties.as_deref(), at_ms);
-        let mut request = broker_api::Publish { delay_ms, ..broker_api::Publish::new(to, record) };
+        let mut request = broker_api::Publish::new(to, record);
+        if delay_ms > 0 {
+            request.extras.to_mut().delay_ms = delay_ms;
+        }
         let id = match publish_qos {
             PublishQos::AtMostOnce => {
                 cx.out.send_oneway(Request::Publish(request));
@@ -160,7 +163,9 @@ impl Inbound {
                         return Ok(());
                     }
                 }
-                request.session_state = durable.then(|| resume::inbound_row(id, content));
+                if durable {
+                    request.extras.to_mut().session_state = Some(resume::inbound_row(id, content));
+                }
                 id
             }
         };

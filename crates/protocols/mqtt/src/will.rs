@@ -31,7 +31,7 @@ pub(crate) fn convert(will: &mqtt_codec::Will) -> Result<Option<Will>, (ReasonCo
     // The message expiry starts after any `$delayed/` delay.
     let start_ms = postponed_ms.cast_signed();
     let record = fields::record(payload, will.qos, will.retain, properties.as_ref(), start_ms);
-    let publish = Publish { delay_ms: postponed_ms, ..Publish::new(to, record) };
+    let publish = Publish::new(to, record).with_delay(postponed_ms);
     Ok(Some(Will { delay_ms: u64::from(will.delay_secs) * 1000, publish }))
 }
 

@@ -92,7 +92,7 @@ impl Converter {
         let expires_at_ms = publish.record.properties.as_ref().and_then(|it| it.expires_at_ms);
         let ttl_ms = expires_at_ms.map(|at| at.saturating_sub(now.unix_ms));
         let PublishHeaders { write, invalid, .. } = PublishHeaders::parse(&block, &subject, ttl_ms);
-        publish.stream_write = write;
+        publish.extras = broker_api::BoxedExtras::of_write(write);
         (publish, invalid)
     }
 

@@ -1,8 +1,8 @@
 //! Stores normal, FIFO and delayed messages, and dead letters.
 
 use broker_api::{
-    AckLevel, Checkpoint, FindPartition, NewRecord, PartitionRef, Publish, Reply, Request,
-    RequestError, StreamViolation, WriteRecords, WriteRequest, WriteTarget,
+    AckLevel, Checkpoint, FindPartition, NewRecord, PartitionRef, Publish, PublishExtras, Reply,
+    Request, RequestError, StreamViolation, WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
 use model::limits::SizeLimit;
@@ -154,7 +154,8 @@ async fn publish(
         find_queue(client, topic, &message).await?;
     }
     let publish = Publish::new(address(topic)?, message.into_record());
-    let publish = Publish { ack_level: AckLevel::Captured, delay_ms, delayed_partition, ..publish };
+    let extras = PublishExtras { delay_ms, delayed_partition, ..PublishExtras::default() }.into();
+    let publish = Publish { ack_level: AckLevel::Captured, extras, ..publish };
     match client.call(Request::Publish(publish)).await {
         Ok(Reply::Stored(stored)) => Ok(stored.offset),
         Ok(_) if delay_ms > 0 => Ok(0),

@@ -274,7 +274,7 @@ async fn declare(client: &Client, name: &str, queues: u32) -> Result<bool> {
         options: StreamOptions::default(),
         dry_run: false,
     };
-    match client.call(Request::Stream(StreamRequest::Declare(declaration))).await {
+    match client.call(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await {
         Ok(_) => Ok(true),
         Err(RequestError::Exists) => Ok(false),
         Err(RequestError::Overlap(other)) => {

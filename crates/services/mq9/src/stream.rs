@@ -102,7 +102,8 @@ impl InternalStream {
             options: StreamOptions { private_exchange, ..StreamOptions::default() },
             dry_run: false,
         };
-        let declared = client.send(Request::Stream(StreamRequest::Declare(declaration))).await;
+        let declared =
+            client.send(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await;
         declared.map(drop).map_err(|error| failed(&error))
     }
 

@@ -84,7 +84,7 @@ impl Request {
     #[inline]
     pub fn destination(&self, publishes_directly: bool) -> Destination<'_> {
         match self {
-            Self::Publish(publish) if publishes_directly && publish.delay_ms == 0 => {
+            Self::Publish(publish) if publishes_directly && publish.extras.delay_ms == 0 => {
                 Destination::Address(&publish.to, publish.record.key.as_ref())
             }
             Self::Write(request) => request.destination(publishes_directly),

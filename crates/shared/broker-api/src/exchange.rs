@@ -4,7 +4,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
 
-/// Maximum number of [`crate::Publish::extra_addresses`].
+/// Maximum number of [`crate::PublishExtras::extra_addresses`].
 pub const EXTRA_ADDRESSES_MAX: usize = 64;
 /// The header in which a record of a stream queue keeps the name of its exchange. It is empty for a
 /// message that was published to the queue, and absent for the shared exchange.

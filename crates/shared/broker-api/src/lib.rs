@@ -102,12 +102,12 @@ pub use reply::{
     QueueStatus, ReadOutcome, Reply, RequestError, SessionAttached, StreamPurged, StreamStatus,
 };
 pub use request::{
-    AckLevel, AddPartitions, Alter, Append, AttachSession, BindTarget, Binding, Consume,
-    CoordinatorCommand, DeadLetter, Declare, Delete, DetachSession, ExchangeDeclaration, Expiry,
-    HeaderMatch, HeaderMatchMode, OFFSETS_MAX, Operation, Overflow, Position, Publish, Pull,
-    PurgeSelector, PurgeStream, PutSessionState, QueueDeclaration, QueueOptions, Read, ReadItem,
-    SendRetained, SessionClaim, Settle, Settlement, StreamDeclaration, StreamRef, Subscribe,
-    SubscriptionGroup, ViewDeclaration, Will,
+    AckLevel, AddPartitions, Alter, Append, AttachSession, BindTarget, Binding, BoxedExtras,
+    Consume, CoordinatorCommand, DeadLetter, Declare, Delete, DetachSession, ExchangeDeclaration,
+    Expiry, HeaderMatch, HeaderMatchMode, OFFSETS_MAX, Operation, Overflow, Position, Publish,
+    PublishExtras, Pull, PurgeSelector, PurgeStream, PutSessionState, QueueDeclaration,
+    QueueOptions, Read, ReadItem, SendRetained, SessionClaim, Settle, Settlement,
+    StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup, ViewDeclaration, Will,
 };
 pub use request_group::{
     AccessRequest, QueueRequest, ReadRequest, Request, ServiceRequest, SessionRequest,

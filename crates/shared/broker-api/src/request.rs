@@ -30,20 +30,8 @@ pub struct Publish {
     pub to: Address,
     /// The message. `timestamp_ms` 0 is replaced by the time of arrival.
     pub record: Record,
-    /// The names and values that header bindings are matched against, in a normalized form defined
-    /// by the publishing protocol.
-    pub routing_headers: Vec<(Bytes, Bytes)>,
     /// The point at which the reply is sent.
     pub ack_level: AckLevel,
-    /// A key and value of the attached session's state that is persisted atomically with the
-    /// message, such as a QoS 2 receipt.
-    pub session_state: Option<(Bytes, Bytes)>,
-    /// The delay before publishing, in milliseconds. It survives restarts. If the delayed publish
-    /// is rejected later, the publisher is not notified.
-    pub delay_ms: u64,
-    /// The partition that stores a delayed message, if its stream captures a single subject and has
-    /// this partition when the message is due.
-    pub delayed_partition: Option<u32>,
     /// If `true`, the message is neither stored nor published unless it matches a subscriber or
     /// queue.
     pub mandatory: bool,
@@ -60,6 +48,53 @@ pub struct Publish {
     /// Set by a session whose client answers a request that it has received, within its
     /// [`security::ResponsePermission`]. A session must never take it from a client's input.
     pub is_response: bool,
+    /// The options that few messages have.
+    pub extras: BoxedExtras,
+}
+
+impl Publish {
+    /// Creates a publish with default options.
+    #[inline]
+    pub fn new(to: Address, record: Record) -> Self {
+        Self {
+            to,
+            record,
+            ack_level: AckLevel::Routed,
+            mandatory: false,
+            block_when_full: false,
+            report_queue_drops: false,
+            retain_only: false,
+            is_response: false,
+            extras: BoxedExtras(None),
+        }
+    }
+
+    /// Returns the publish with a [`PublishExtras::delay_ms`].
+    #[must_use]
+    pub fn with_delay(mut self, delay_ms: u64) -> Self {
+        if delay_ms != self.extras.delay_ms {
+            self.extras.to_mut().delay_ms = delay_ms;
+        }
+        self
+    }
+}
+
+/// The options of a [`Publish`] that few messages have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct PublishExtras {
+    /// The names and values that header bindings are matched against, in a normalized form defined
+    /// by the publishing protocol.
+    pub routing_headers: Vec<(Bytes, Bytes)>,
+    /// A key and value of the attached session's state that is persisted atomically with the
+    /// message, such as a QoS 2 receipt.
+    pub session_state: Option<(Bytes, Bytes)>,
+    /// The delay before publishing, in milliseconds. It survives restarts. If the delayed publish
+    /// is rejected later, the publisher is not notified.
+    pub delay_ms: u64,
+    /// The partition that stores a delayed message, if its stream captures a single subject and has
+    /// this partition when the message is due.
+    pub delayed_partition: Option<u32>,
     /// The conditions and effects of the write, if a stream captures the message.
     pub stream_write: Option<Box<StreamWrite>>,
     /// Further addresses whose queues get the message, each queue once: other queues, or other
@@ -70,25 +105,64 @@ pub struct Publish {
     pub extra_addresses: Vec<Address>,
 }
 
-impl Publish {
-    /// Creates a publish with default options.
-    pub fn new(to: Address, record: Record) -> Self {
-        Self {
-            to,
-            record,
-            routing_headers: Vec::new(),
-            ack_level: AckLevel::Routed,
-            session_state: None,
-            delay_ms: 0,
-            delayed_partition: None,
-            mandatory: false,
-            block_when_full: false,
-            report_queue_drops: false,
-            retain_only: false,
-            is_response: false,
-            stream_write: None,
-            extra_addresses: Vec::new(),
-        }
+static NO_EXTRAS: PublishExtras = PublishExtras {
+    routing_headers: Vec::new(),
+    session_state: None,
+    delay_ms: 0,
+    delayed_partition: None,
+    stream_write: None,
+    extra_addresses: Vec::new(),
+};
+
+/// A pointer to [`PublishExtras`], which needs no allocation for the defaults.
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct BoxedExtras(Option<Box<PublishExtras>>);
+
+impl BoxedExtras {
+    /// Returns the extras that consist of a [`PublishExtras::stream_write`].
+    #[inline]
+    pub fn of_write(write: Option<Box<StreamWrite>>) -> Self {
+        let extras =
+            |write| PublishExtras { stream_write: Some(write), ..PublishExtras::default() };
+        Self(write.map(|write| Box::new(extras(write))))
+    }
+
+    /// Returns `true` if no option has been set.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Returns the approximate heap memory in bytes.
+    #[inline]
+    pub fn memory(&self) -> usize {
+        let Some(extras) = &self.0 else { return 0 };
+        let headers =
+            extras.routing_headers.iter().map(|(name, value)| 96 + name.len() + value.len());
+        let addresses = extras.extra_addresses.iter().map(|to| size_of_val(to) + to.memory());
+        size_of::<PublishExtras>() + headers.chain(addresses).sum::<usize>()
+    }
+
+    /// Returns the options for a change, and allocates them if necessary.
+    pub fn to_mut(&mut self) -> &mut PublishExtras {
+        self.0.get_or_insert_default()
+    }
+}
+
+impl From<PublishExtras> for BoxedExtras {
+    #[inline]
+    fn from(extras: PublishExtras) -> Self {
+        Self((extras != NO_EXTRAS).then(|| Box::new(extras)))
+    }
+}
+
+impl std::ops::Deref for BoxedExtras {
+    type Target = PublishExtras;
+
+    #[inline]
+    fn deref(&self) -> &PublishExtras {
+        self.0.as_deref().unwrap_or(&NO_EXTRAS)
     }
 }
 
@@ -679,7 +753,7 @@ pub struct Binding {
     pub weight: u32,
 }
 
-/// A condition on [`Publish::routing_headers`].
+/// A condition on [`PublishExtras::routing_headers`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct HeaderMatch {

@@ -39,6 +39,9 @@ pub enum Request {
     Shard(Box<ShardRequest>),
 }
 
+// Every message is moved as a request, so a larger variant must be boxed.
+const _: () = assert!(size_of::<Request>() <= 240);
+
 /// A request that changes the records of partitions, or prepares such a change.
 #[derive(Debug)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
@@ -95,7 +98,7 @@ pub enum ReadRequest {
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum StreamRequest {
     /// Creates a stream. Reply: `Declared` or `Error`.
-    Declare(StreamDeclaration),
+    Declare(Box<StreamDeclaration>),
     /// Creates a view over a filter. Reply: `Declared` or `Error`.
     DeclareView(ViewDeclaration),
     /// Adds partitions to a stream. Reply: `Declared` or `Error`.
@@ -103,7 +106,7 @@ pub enum StreamRequest {
     /// Deletes a stream and its records. Reply: `Deleted` or `Error`.
     Delete(StreamRef),
     /// Changes the settings of a stream. Reply: `Declared` or `Error`.
-    Alter(Alter),
+    Alter(Box<Alter>),
     /// Describes streams by name or id. Reply: `Streams`.
     Describe {
         /// The streams to describe, or `None` for all streams and named views.

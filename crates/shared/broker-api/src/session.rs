@@ -465,13 +465,13 @@ pub trait Protocol: Send + Sync {
         None
     }
 
-    /// Reconstructs [`crate::Publish::routing_headers`] for a message that is being dead-lettered.
+    /// Reconstructs [`crate::PublishExtras::routing_headers`] for a message that is being dead-lettered.
     /// Returns `None` if the message was published through another protocol.
     fn routing_headers(&self, _message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
         None
     }
 
-    /// Reconstructs [`crate::Publish::extra_addresses`] for a dead letter or a delayed message, with
+    /// Reconstructs [`crate::PublishExtras::extra_addresses`] for a dead letter or a delayed message, with
     /// the exchange of its current address.
     fn extra_addresses(&self, _message: &Message) -> Vec<Address> {
         Vec::new()

@@ -622,7 +622,7 @@ impl StreamHandler<'_> {
             StreamRequest::DeclareView(view) => self.declare_view(cx, reply_to, &view),
             StreamRequest::AddPartitions(add) => self.add_partitions(cx, reply_to, &add),
             StreamRequest::Delete(stream) => self.delete_stream(cx, reply_to, &stream),
-            StreamRequest::Alter(alter) => self.alter_stream(cx, reply_to, alter),
+            StreamRequest::Alter(alter) => self.alter_stream(cx, reply_to, *alter),
             StreamRequest::Describe { streams, create } => {
                 self.describe_streams(cx, reply_to, streams, create);
             }

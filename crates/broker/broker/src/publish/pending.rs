@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use broker_api::{AckLevel, ConnId, Message, Publish, RequestId, StreamWrite};
+use broker_api::{AckLevel, BoxedExtras, ConnId, Message, Publish, PublishExtras, RequestId};
 use bytes::Bytes;
-use model::record::Address;
 use model::subject::Subject;
 use storage::{Committed, LogId, Op, SubmitError};
 
@@ -170,13 +169,10 @@ impl PendingPublish {
 /// The options of a publish.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PublishOptions {
-    pub(crate) routing_headers: Vec<(Bytes, Bytes)>,
     pub(crate) ack_level: AckLevel,
-    pub(crate) session_state: Option<(Bytes, Bytes)>,
     pub(crate) block_when_full: bool,
     pub(crate) report_queue_drops: bool,
-    pub(crate) stream_write: Option<Box<StreamWrite>>,
-    pub(crate) extra_addresses: Vec<Address>,
+    pub(crate) extras: BoxedExtras,
     /// The number of times that the publish was submitted again for its condition.
     pub(crate) retries: u8,
     /// The number of streams that have republished the message in a row.
@@ -213,18 +209,19 @@ impl PublishOptions {
         let message = detached(message);
         let copied = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
         let record = message.record.clone();
+        let headers = self.extras.routing_headers.iter();
+        let extras = PublishExtras {
+            routing_headers: headers.map(|(name, value)| (copied(name), copied(value))).collect(),
+            session_state: self.extras.session_state.clone(),
+            stream_write: self.extras.stream_write.clone(),
+            extra_addresses: self.extras.extra_addresses.iter().map(detached_address).collect(),
+            ..PublishExtras::default()
+        };
         Publish {
-            routing_headers: self
-                .routing_headers
-                .iter()
-                .map(|(n, v)| (copied(n), copied(v)))
-                .collect(),
             ack_level: self.ack_level,
-            session_state: self.session_state,
             block_when_full: self.block_when_full,
             report_queue_drops: self.report_queue_drops,
-            stream_write: self.stream_write,
-            extra_addresses: self.extra_addresses.iter().map(detached_address).collect(),
+            extras: extras.into(),
             ..Publish::new(message.address.clone(), record)
         }
     }

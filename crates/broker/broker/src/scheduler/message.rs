@@ -43,8 +43,8 @@ impl DelayedMessage {
         principal: Option<Arc<Principal>>,
         is_will: bool,
     ) -> Self {
-        let [at_ms, due_unix_ms] =
-            [cx.engine().clock_ms(), cx.now().unix_ms].map(|now| add_ms(now, publish.delay_ms));
+        let [at_ms, due_unix_ms] = [cx.engine().clock_ms(), cx.now().unix_ms]
+            .map(|now| add_ms(now, publish.extras.delay_ms));
         Self { publish, principal, at_ms, due_unix_ms, is_will }
     }
 
@@ -52,7 +52,7 @@ impl DelayedMessage {
     pub(crate) fn encode(&self, publisher: Option<u64>) -> Option<Bytes> {
         let principal = self.principal.as_ref().map(|principal| principal.encode_with_client());
         let row = self.write_fields(&principal.unwrap_or_default())?;
-        let partition = self.publish.delayed_partition.map(u64::from);
+        let partition = self.publish.extras.delayed_partition.map(u64::from);
         let row = row.optional_number(partition).optional_number(publisher);
         let properties = self.publish.record.properties.as_ref();
         Some(match properties.and_then(|all| all.expires_at_ms) {
@@ -66,7 +66,8 @@ impl DelayedMessage {
         let mut row = Reader::new(value).ok()?;
         let mut message = Self::read_fields(&mut row)?;
         let partition = row.optional_number().ok()?;
-        message.publish.delayed_partition = partition.map(u32::try_from).transpose().ok()?;
+        message.publish.extras.to_mut().delayed_partition =
+            partition.map(u32::try_from).transpose().ok()?;
         let publisher = row.optional_number().ok()?;
         if !row.is_done() {
             message.due_unix_ms = row.number().ok()?.cast_signed();

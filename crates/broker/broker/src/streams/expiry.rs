@@ -16,7 +16,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_api::{DeleteMarkers, FoundRecord, MessageTtl, Protocol, Publish, Rollup, StreamWrite};
+use broker_api::{
+    BoxedExtras, DeleteMarkers, FoundRecord, MessageTtl, Protocol, Publish, Rollup, StreamWrite,
+};
 use bytes::Bytes;
 use catalog::Stream;
 use hashbrown::HashMap;
@@ -532,5 +534,8 @@ fn marker(
         ..StreamWrite::default()
     };
     let to = Address::Subject(stream.exchange_of(filter), last.subject);
-    Some(Publish { stream_write: Some(Box::new(write)), ..Publish::new(to, record) })
+    Some(Publish {
+        extras: BoxedExtras::of_write(Some(Box::new(write))),
+        ..Publish::new(to, record)
+    })
 }

@@ -206,7 +206,7 @@ fn run(
     let next_ms = if is_single { None } else { schedule.next_after(unix_ms) };
     let source = reader.source_record(&**schedule)?;
     let mut message = schedule.message(source.as_ref().unwrap_or(record), unix_ms, next_ms);
-    let write = message.stream_write.get_or_insert_default();
+    let write = message.extras.to_mut().stream_write.get_or_insert_default();
     write.expected_stream = Some((reader.stream.name.clone(), 0));
     write.expected_subject_end = Some((Filter::literal(subject), offset + 1));
     write.replaces = is_single.then_some(offset);

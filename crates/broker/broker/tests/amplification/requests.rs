@@ -84,7 +84,7 @@ fn stream_declaration(name: Bytes, partitions: u32) -> StreamDeclaration {
 
 pub fn declare_resources(broker: &mut TestBroker) {
     for declare in [
-        Request::Stream(StreamRequest::Declare(stream_declaration(wire(STREAM), 1))),
+        Request::Stream(StreamRequest::Declare(Box::new(stream_declaration(wire(STREAM), 1)))),
         Request::Queue(QueueRequest::Declare(Declare::Queue(queues::queue(DURABLE, true)))),
         Request::Queue(QueueRequest::Declare(Declare::Queue(queues::queue(TRANSIENT, false)))),
     ] {
@@ -247,7 +247,7 @@ pub fn retained_tombstones(step: &mut Step<'_>) -> Sent {
 }
 
 pub fn delayed(step: &mut Step<'_>) -> Sent {
-    send(Request::Publish(Publish { delay_ms: 1 << 30, ..step.rich_message("a", AtLeastOnce) }))
+    send(Request::Publish(step.rich_message("a", AtLeastOnce).with_delay(1 << 30)))
 }
 
 pub fn find_queues(step: &mut Step<'_>) -> Sent {
@@ -258,7 +258,7 @@ pub fn atomic_publishes(step: &mut Step<'_>) -> Sent {
     if step.number == 0 {
         step.broker.publish(conn(0), STREAM, "the subject of the other client", AtLeastOnce);
     }
-    let delayed = Publish { delay_ms: 1 << 30, ..step.rich_message("a", AtLeastOnce) };
+    let delayed = step.rich_message("a", AtLeastOnce).with_delay(1 << 30);
     let publishes = vec![step.message(&step.text(STRING), AtLeastOnce), delayed];
     let atomic = broker_api::AtomicPublish { publishes, ..Default::default() };
     send(WriteRequest::PublishAtomic(Box::new(atomic)))
@@ -276,7 +276,8 @@ pub fn durable_queue(step: &mut Step<'_>) -> Sent {
 
 pub fn receipts(step: &mut Step<'_>) -> Sent {
     let session_state = Some((wire(step.number.to_be_bytes()), wire("hash")));
-    let publish = Publish { session_state, ..step.message("a", AtMostOnce) };
+    let mut publish = step.message("a", AtMostOnce);
+    publish.extras.to_mut().session_state = session_state;
     (step.with_session(), Request::Publish(publish))
 }
 
@@ -347,7 +348,7 @@ pub fn durable_filters(step: &mut Step<'_>) -> Sent {
 pub fn durable_catch_all(step: &mut Step<'_>) -> Sent {
     if step.number == 0 {
         let wide = stream_declaration(wire("wide"), step.pick(1, 256));
-        step.prepare(send(StreamRequest::Declare(wide)));
+        step.prepare(send(StreamRequest::Declare(Box::new(wide))));
     }
     let attach = offline_sessions(step);
     let client = attach.0;
@@ -481,7 +482,7 @@ pub fn requeues(step: &mut Step<'_>) -> Sent {
 
 pub fn streams(step: &mut Step<'_>) -> Sent {
     let declaration = stream_declaration(step.name(TOPIC), step.pick(1, 1_024));
-    send(StreamRequest::Declare(declaration))
+    send(StreamRequest::Declare(Box::new(declaration)))
 }
 
 pub fn exchanges(step: &mut Step<'_>) -> Sent {
@@ -507,13 +508,13 @@ pub fn exclusive_queues(step: &mut Step<'_>) -> Sent {
 pub fn alter(step: &mut Step<'_>) -> Sent {
     let retention =
         Retention { max_age_ms: Some(u64::from(step.number) + 1), ..Retention::default() };
-    send(StreamRequest::Alter(Alter {
+    send(StreamRequest::Alter(Box::new(Alter {
         stream: stream(),
         retention,
         filters: None,
         options: None,
         dry_run: false,
-    }))
+    })))
 }
 
 pub fn delete(step: &mut Step<'_>) -> Sent {
@@ -563,7 +564,7 @@ pub fn views(step: &mut Step<'_>) -> Sent {
     if step.number == 0 {
         let filters = vec![filter("viewed/#")];
         let viewed = StreamDeclaration { filters, ..stream_declaration(wire("viewed"), 1) };
-        step.prepare(send(StreamRequest::Declare(viewed)));
+        step.prepare(send(StreamRequest::Declare(Box::new(viewed))));
     }
     let name = StreamRef::Name(wire(format!("viewed.{}", step.text(TOPIC - 8))));
     send(StreamRequest::Describe { streams: Some(vec![name]), create: true })
@@ -580,7 +581,7 @@ pub fn describe_exchange(step: &mut Step<'_>) -> Sent {
 pub fn stream_metadata(step: &mut Step<'_>) -> Sent {
     let mut declaration = stream_declaration(step.name(20), 1);
     declaration.options.metadata = wire(step.text(broker_api::STREAM_METADATA_BYTES_MAX));
-    send(StreamRequest::Declare(declaration))
+    send(StreamRequest::Declare(Box::new(declaration)))
 }
 
 pub fn call_service(step: &mut Step<'_>) -> Sent {

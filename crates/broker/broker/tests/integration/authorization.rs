@@ -152,7 +152,7 @@ fn binding(source: Exchange, to: BindTarget) -> Binding {
 pub fn prepare(broker: &mut TestBroker) {
     let root = conn(8);
     let declarations = [
-        Request::Stream(StreamRequest::Declare(stream("st.a"))),
+        Request::Stream(StreamRequest::Declare(Box::new(stream("st.a")))),
         Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange_declaration("sp.a")))),
         Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange_declaration("sp.b")))),
         Request::Queue(QueueRequest::Declare(Declare::Queue(queue("qu.a", false)))),
@@ -232,20 +232,25 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
                 create: false,
             })
         }),
-        (&["create stream st.b"], || Request::Stream(StreamRequest::Declare(stream("st.b")))),
+        (&["create stream st.b"], || {
+            Request::Stream(StreamRequest::Declare(Box::new(stream("st.b"))))
+        }),
         (&["create stream st.b", "consume subject s/x"], || {
             let filters = vec![Filter::mqtt(&bytes("s/x")).unwrap()];
-            Request::Stream(StreamRequest::Declare(StreamDeclaration { filters, ..stream("st.b") }))
+            Request::Stream(StreamRequest::Declare(Box::new(StreamDeclaration {
+                filters,
+                ..stream("st.b")
+            })))
         }),
         (&["alter stream st.a"], || {
             let retention = Retention::default();
-            Request::Stream(StreamRequest::Alter(Alter {
+            Request::Stream(StreamRequest::Alter(Box::new(Alter {
                 stream: name("st.a"),
                 retention,
                 filters: None,
                 options: None,
                 dry_run: false,
-            }))
+            })))
         }),
         (&["delete stream st.a"], || Request::Stream(StreamRequest::Delete(name("st.a")))),
         (&["purge stream st.a"], || {
@@ -544,7 +549,7 @@ fn users_and_roles_survive_restart() {
 #[test]
 fn stream_listing_shows_only_permitted_streams() {
     let (mut broker, ada) = setup_as_ada(&["allow describe stream st.**"]);
-    broker.request(conn(8), StreamRequest::Declare(stream("other")));
+    broker.request(conn(8), StreamRequest::Declare(Box::new(stream("other"))));
     let all = Request::Stream(StreamRequest::Describe { streams: None, create: false });
     let Some(Reply::Streams(streams)) = broker.request(ada, all) else {
         panic!("expected a stream list")

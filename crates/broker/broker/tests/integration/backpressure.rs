@@ -100,7 +100,11 @@ fn full_disk_rolls_back_failed_creates() {
     let stream = StreamRef::Name(Bytes::from_static(b"b"));
     let creates = [
         Request::Queue(QueueRequest::Declare(Declare::Queue(queue("q", true)))),
-        Request::Stream(StreamRequest::Declare(declaration("t", "a/#", Retention::default()))),
+        Request::Stream(StreamRequest::Declare(Box::new(declaration(
+            "t",
+            "a/#",
+            Retention::default(),
+        )))),
         Request::Session(SessionRequest::Subscribe(share)),
     ];
     broker.attach(conn(1), "s", false, 10);

@@ -135,7 +135,7 @@ fn declare_streams(broker: &mut TestBroker, count: usize) {
     for number in 0..count {
         let name = format!("s{number}").into();
         let declaration = StreamDeclaration { name, partitions: 1_000, ..stream("") };
-        let reply = broker.request(conn(0), StreamRequest::Declare(declaration));
+        let reply = broker.request(conn(0), StreamRequest::Declare(Box::new(declaration)));
         assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
     }
 }

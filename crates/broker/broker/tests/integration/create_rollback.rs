@@ -146,7 +146,7 @@ fn new_stream_keeps_messages_of_others_when_create_request_fails() {
     broker.disconnect(conn(1));
     engine.hold_writes(true);
     let stream = declaration("t", "t", Retention::default());
-    let request_id = broker.start(conn(2), StreamRequest::Declare(stream));
+    let request_id = broker.start(conn(2), StreamRequest::Declare(Box::new(stream)));
     engine.release_one();
     engine.hold_writes(false);
     let reply = broker.publish(conn(3), "t", "stored", AtLeastOnce);
@@ -174,7 +174,7 @@ fn failed_promotion_restores_view_with_its_id_and_offsets() {
     commit_offset(&mut broker, 1);
     engine.set_full(true);
     let stream = declaration("t", "t", Retention::default());
-    let reply = broker.request(conn(1), StreamRequest::Declare(stream));
+    let reply = broker.request(conn(1), StreamRequest::Declare(Box::new(stream)));
     assert!(matches!(reply, Some(Reply::Error(RequestError::ResourceExhausted))), "{reply:?}");
     assert_eq!(broker.inner.consumer_lags(1).records, 2);
     assert_eq!(describe(&mut broker, "t", false).id, before.id);
@@ -274,7 +274,7 @@ fn large_queue_is_deleted_in_several_writes() {
     let all = Filter::everything(WildcardScope::All);
     broker.request(conn(1), QueueRequest::Bind(binding(Exchange::SHARED, "q", all)));
     let stream = declaration("t", "t", Retention::default());
-    broker.request(conn(1), StreamRequest::Declare(stream));
+    broker.request(conn(1), StreamRequest::Declare(Box::new(stream)));
     let tail = Bytes::from_static(&[1, 2, b'x', 0]);
     let batch = storage::batch::build((0..100_000).map(|offset| (offset, 0, &tail)), false);
     let append = Append {

@@ -21,7 +21,7 @@ use crate::retention::{declare, visible};
 const SECOND: Duration = Duration::from_secs(1);
 
 fn publish_delayed(broker: &mut TestBroker, body: &str, delay_ms: u64) -> Option<Reply> {
-    let publish = Publish { delay_ms, ..message("a", body, DeliveryGuarantee::AtLeastOnce) };
+    let publish = message("a", body, DeliveryGuarantee::AtLeastOnce).with_delay(delay_ms);
     broker.request(conn(1), Request::Publish(publish))
 }
 
@@ -31,8 +31,7 @@ fn lifetime_of_a_delayed_message_does_not_depend_on_steps_of_the_wall_clock() {
         let mut broker = TestBroker::new();
         broker.subscribe(conn(2), 1, "a", false);
         broker.now.unix_ms += before;
-        let mut publish =
-            Publish { delay_ms: 1_000, ..message("a", "x", DeliveryGuarantee::AtLeastOnce) };
+        let mut publish = message("a", "x", DeliveryGuarantee::AtLeastOnce).with_delay(1_000);
         publish.record.properties_mut().expires_at_ms = Some(broker.now.unix_ms + 3_000);
         broker.request(conn(1), Request::Publish(publish));
         broker.now.unix_ms += during;
@@ -170,7 +169,7 @@ fn message_and_will_wait_for_full_stream_without_blocking_others() {
     declare(&mut broker, "jobs", "jobs", retention);
     let job = |body| message("jobs", body, DeliveryGuarantee::AtLeastOnce);
     broker.request(conn(1), Request::Publish(job("old")));
-    broker.request(conn(1), Request::Publish(Publish { delay_ms: 500, ..job("delayed") }));
+    broker.request(conn(1), Request::Publish(job("delayed").with_delay(500)));
     broker.attach_with_will(conn(3), "c", Expiry::After(0), 0, job("will"));
     broker.disconnect(conn(3));
     broker.subscribe(conn(2), 1, "a", false);
@@ -206,7 +205,7 @@ fn due_messages_wait_for_full_queue_and_are_counted_without_one() {
     for body in ["1", "2", "3", "4", "5"] {
         let to = Address::Subject(source.clone(), Subject::from_canonical("a".into()).unwrap());
         let publish = message("a", body, DeliveryGuarantee::AtLeastOnce);
-        broker.request(conn(1), Request::Publish(Publish { to, delay_ms: 1, ..publish }));
+        broker.request(conn(1), Request::Publish(Publish { to, ..publish.with_delay(1) }));
     }
     for expected in [["1", "2"], ["3", "4"]] {
         (0..2).for_each(|_| broker.advance(2 * SECOND));
@@ -229,7 +228,7 @@ fn burst_of_due_messages_is_not_delayed_by_one_small_queue() {
     }
     for body in ["1", "2", "3", "4"] {
         let publish = message("a", body, DeliveryGuarantee::AtLeastOnce);
-        broker.request(conn(1), Request::Publish(Publish { delay_ms: 1, ..publish }));
+        broker.request(conn(1), Request::Publish(publish.with_delay(1)));
     }
     broker.advance(SECOND / 10);
     assert_eq!(drain(&mut broker, "large"), ["1", "2", "3", "4"]);
@@ -249,7 +248,7 @@ fn due_message_for_many_queues_stays_within_the_memory_for_transient_messages() 
         broker.request(conn(1), QueueRequest::Bind(bound));
     }
     let publish = message("a", &"x".repeat(200_000), DeliveryGuarantee::AtLeastOnce);
-    broker.request(conn(1), Request::Publish(Publish { delay_ms: 1, ..publish }));
+    broker.request(conn(1), Request::Publish(publish.with_delay(1)));
     broker.advance(SECOND);
     let copies: usize = names.into_iter().map(|name| drain(&mut broker, name).len()).sum();
     assert!((1..5).contains(&copies), "{copies} queues have the message");

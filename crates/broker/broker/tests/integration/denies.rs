@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use broker::Change;
 use broker_api::{
-    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Notice, Publish, PurgeSelector,
-    PurgeStream, QueueOptions, QueueRequest, Reply, Request, Retention, StreamRequest,
-    WriteRequest,
+    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Notice, PurgeSelector, PurgeStream,
+    QueueOptions, QueueRequest, Reply, Request, Retention, StreamRequest, WriteRequest,
 };
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use security::{Action, Decision, Identity, ResourceKind};
@@ -60,7 +59,7 @@ fn delayed_publish_is_dropped_when_any_name_is_denied() {
             if is_before {
                 deny(&mut broker, &[&grant]);
             }
-            let publish = Publish { delay_ms: 1_000, ..message("pay/x", "1", STORED) };
+            let publish = message("pay/x", "1", STORED).with_delay(1_000);
             broker.request(ada, Request::Publish(publish));
             deny(&mut broker, &[&grant]);
             broker.advance(Duration::from_secs(2));
@@ -74,10 +73,7 @@ fn delayed_publish_outlives_its_user_and_its_allow_but_not_a_deny_for_everyone()
     for (is_deleted, is_denied) in [(false, false), (true, false), (true, true)] {
         let (mut broker, ada) = setup();
         bind(&mut broker, conn(8), "pay/x");
-        broker.request(
-            ada,
-            Request::Publish(Publish { delay_ms: 1_000, ..message("pay/x", "1", STORED) }),
-        );
+        broker.request(ada, Request::Publish(message("pay/x", "1", STORED).with_delay(1_000)));
         put_user(&broker, "ada", &[]);
         if is_deleted {
             broker.inner.change_policy(Change::RemoveUser("ada".to_owned()), "root", 1).unwrap();
@@ -98,7 +94,7 @@ fn deleted_user_keeps_its_denies_and_those_of_its_roles_after_a_restart() {
     let (mut broker, ada) = setup();
     for subject in ["own", "role", "allowed"] {
         bind(&mut broker, conn(8), subject);
-        let publish = Publish { delay_ms: 1_000, ..message(subject, subject, STORED) };
+        let publish = message(subject, subject, STORED).with_delay(1_000);
         broker.request(ada, Request::Publish(publish));
     }
     bind(&mut broker, ada, "bound");

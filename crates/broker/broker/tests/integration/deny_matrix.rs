@@ -93,7 +93,7 @@ matrix! {
         |it| ReadRequest::ListOffset(name(it), 0, Position::Latest);
     Request::Consumer(_) => consume stream, consumer;
     Request::Stream(StreamRequest::Declare(_)) => create stream,
-        |it| StreamRequest::Declare(stream(it));
+        |it| StreamRequest::Declare(Box::new(stream(it)));
     Request::Stream(StreamRequest::DeclareView(_)) => create stream, view;
     Request::Stream(StreamRequest::AddPartitions(_)) => alter stream, add_partitions;
     Request::Stream(StreamRequest::Alter(_)) => alter stream, alter;
@@ -196,7 +196,13 @@ fn add_partitions(stream: &'static str) -> StreamRequest {
 
 fn alter(stream: &'static str) -> StreamRequest {
     let (stream, retention) = (name(stream), Retention::default());
-    StreamRequest::Alter(Alter { stream, retention, filters: None, options: None, dry_run: false })
+    StreamRequest::Alter(Box::new(Alter {
+        stream,
+        retention,
+        filters: None,
+        options: None,
+        dry_run: false,
+    }))
 }
 
 fn describe(stream: &'static str) -> StreamRequest {
@@ -221,13 +227,16 @@ fn consume(queue: &'static str) -> QueueRequest {
 /// Returns the declarations of the resources. The gate knows the stream of a service by its name.
 fn resources() -> [Request; 9] {
     let capturing = |name, text| {
-        StreamRequest::Declare(StreamDeclaration { filters: vec![filter(text)], ..stream(name) })
+        StreamRequest::Declare(Box::new(StreamDeclaration {
+            filters: vec![filter(text)],
+            ..stream(name)
+        }))
     };
     let mirror = |name, origin| {
         let sources = vec![StreamSource { stream: bytes(origin), ..StreamSource::default() }];
         let sources = Some(StreamSources { sources, is_mirror: true, ..Default::default() }.into());
         let options = StreamOptions { no_capture: true, sources, ..StreamOptions::default() };
-        StreamRequest::Declare(StreamDeclaration { options, ..stream(name) })
+        StreamRequest::Declare(Box::new(StreamDeclaration { options, ..stream(name) }))
     };
     let queue = |name: &'static str| {
         let options = QueueOptions {

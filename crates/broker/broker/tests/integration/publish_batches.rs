@@ -90,7 +90,7 @@ fn full_stream_rejects_only_the_publishes_that_do_not_fit() {
     declare(&mut broker, "t", "t", retention.clone());
     let stream = StreamRef::Name(Bytes::from_static(b"_default"));
     let alter = Alter { stream, retention, filters: None, options: None, dry_run: false };
-    broker.request(conn(1), StreamRequest::Alter(alter));
+    broker.request(conn(1), StreamRequest::Alter(Box::new(alter)));
     for subject in ["t", "other"] {
         let ids = broker.start_batch([publish(2, subject, "1"), publish(4, subject, "2")]);
         assert_eq!(outcomes(&mut broker, &ids), [Some(true), Some(false)], "{subject}");

@@ -283,7 +283,7 @@ fn exchange_binding_cycle_delivers_once_per_queue() {
     let mut publish = |attributes: Vec<(Bytes, Bytes)>| {
         let mut publish = message("x", "hit", AtLeastOnce);
         publish.to = Address::Subject(Exchange::named("exchange/one"), Subject::NONE);
-        publish.routing_headers = attributes;
+        publish.extras.to_mut().routing_headers = attributes;
         match broker.request(conn(9), Request::Publish(publish)) {
             Some(Reply::Published(published)) => published.queues,
             other => panic!("{other:?}"),
@@ -335,7 +335,7 @@ fn header_bindings_between_exchanges_are_evaluated_independently() {
     for (colors, arrives) in ways {
         let mut publish = message("x", "hit", AtLeastOnce);
         publish.to = Address::Subject(Exchange::named("exchange/one"), Subject::NONE);
-        publish.routing_headers = colors.iter().copied().map(color).collect();
+        publish.extras.to_mut().routing_headers = colors.iter().copied().map(color).collect();
         broker.request(conn(9), Request::Publish(publish));
         assert_eq!(pull(&mut broker, 1, "q").is_some(), arrives, "{colors:?}");
         assert_eq!(pull(&mut broker, 1, "q"), None, "at most one copy: {colors:?}");
@@ -363,7 +363,8 @@ fn header_binding_to_shared_exchange_stores_messages_for_sessions() {
         let mut publish = message("a/b", "x", AtLeastOnce);
         let Address::Subject(_, subject) = publish.to else { unreachable!() };
         publish.to = Address::Subject(Exchange::named("exchange/private"), subject);
-        publish.routing_headers = vec![(Bytes::from_static(b"k"), Bytes::from_static(b"v"))];
+        publish.extras.to_mut().routing_headers =
+            vec![(Bytes::from_static(b"k"), Bytes::from_static(b"v"))];
         broker.request(conn(9), Request::Publish(publish));
         if here {
             assert_eq!(broker.take(conn(2)), ["x"]);

@@ -113,7 +113,7 @@ fn connection_over_port_limit_cannot_authenticate() {
             is_limit_error(Some(&log_in(&mut broker, conn, "ada", "wrong"))),
             "the password is not checked"
         );
-        let stream = Request::Stream(StreamRequest::Declare(stream("s")));
+        let stream = Request::Stream(StreamRequest::Declare(Box::new(stream("s"))));
         let rejected = broker.request(conn, stream);
         assert!(
             matches!(rejected, Some(Reply::Error(RequestError::PermissionDenied))),
@@ -151,7 +151,7 @@ fn tenant_quota_is_shared_by_its_users() {
         assert!(matches!(log_in(&mut broker, conn, name, "secret"), Reply::Authenticated(_)));
     }
     assert!(is_limit_error(Some(&log_in(&mut broker, conn(4), "ada", "secret"))));
-    let create = |name| Request::Stream(StreamRequest::Declare(stream(name)));
+    let create = |name| Request::Stream(StreamRequest::Declare(Box::new(stream(name))));
     assert!(matches!(broker.request(ada, create("a")), Some(Reply::Declared(_))));
     assert!(
         is_limit_error(broker.request(bob, create("b")).as_ref()),
@@ -224,7 +224,7 @@ fn with_stream_owners(engine: Arc<MemoryEngine>) -> (TestBroker, [ConnId; 2]) {
     for (conn, name) in [(ada, "ada"), (eve, "eve")] {
         put_user(&broker, name, ALL);
         log_in(&mut broker, conn, name, "secret");
-        let created = broker.request(conn, StreamRequest::Declare(stream(name)));
+        let created = broker.request(conn, StreamRequest::Declare(Box::new(stream(name))));
         assert!(matches!(created, Some(Reply::Declared(_))), "{created:?}");
     }
     (broker, [ada, eve])
@@ -291,7 +291,7 @@ fn user_over_storage_quota_cannot_create_streams() {
     let view = broker.request(ada, StreamRequest::Describe { streams, create });
     assert!(matches!(view, Some(Reply::Streams(_))), "{view:?}");
     assert!(is_over_quota(append(&mut broker, ada, "temp").as_ref()));
-    let created = broker.request(ada, StreamRequest::Declare(stream("more")));
+    let created = broker.request(ada, StreamRequest::Declare(Box::new(stream("more"))));
     assert!(is_over_quota(created.as_ref()), "{created:?}");
     let reply = publish(&mut broker);
     assert!(
@@ -305,7 +305,7 @@ fn storage_quota_is_checked_when_delayed_message_is_accepted() {
     let (mut broker, [ada, eve]) = with_stream_owners(Arc::new(memory()));
     let later = |broker: &mut TestBroker| {
         let publish = message("ada", "late", DeliveryGuarantee::AtLeastOnce);
-        broker.request(eve, Request::Publish(Publish { delay_ms: 5_000, ..publish }))
+        broker.request(eve, Request::Publish(publish.with_delay(5_000)))
     };
     assert!(matches!(later(&mut broker), Some(Reply::Published(_))));
     set_storage_quota(&mut broker, 0);
@@ -322,7 +322,7 @@ fn offline_external_user_has_default_storage_quota() {
     let mut broker = setup_on(Arc::new(memory()));
     broker.inner.set_quota(Quota { stored_bytes: Some(1), ..Quota::default() });
     log_in(&mut broker, conn(1), GUEST, "");
-    let created = broker.request(conn(1), StreamRequest::Declare(stream("guests")));
+    let created = broker.request(conn(1), StreamRequest::Declare(Box::new(stream("guests"))));
     assert!(matches!(created, Some(Reply::Declared(_))), "{created:?}");
     broker.disconnect(conn(1));
     let publish = |broker: &mut TestBroker| {
@@ -365,7 +365,7 @@ fn resource_quota_counts_across_restarts_until_deletion() {
     let ada = conn(1);
     let create = |name: &'static str| {
         [
-            Request::from(StreamRequest::Declare(stream(name))),
+            Request::from(StreamRequest::Declare(Box::new(stream(name)))),
             QueueRequest::Declare(Declare::Queue(queue(name, true))).into(),
         ]
     };

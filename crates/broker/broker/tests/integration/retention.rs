@@ -48,7 +48,7 @@ pub(crate) fn declaration(stream: &str, filter: &str, retention: Retention) -> S
 }
 
 pub(crate) fn declare(broker: &mut TestBroker, stream: &str, filter: &str, retention: Retention) {
-    let declare = StreamRequest::Declare(declaration(stream, filter, retention));
+    let declare = StreamRequest::Declare(Box::new(declaration(stream, filter, retention)));
     let reply = broker.request(conn(9), declare);
     assert!(matches!(reply, Some(Reply::Declared(Declared::Stream(_)))), "{reply:?}");
 }
@@ -173,7 +173,7 @@ fn retention_change_applies_on_next_append_and_survives_restart() {
         options: None,
         dry_run: false,
     };
-    match broker.request(conn(9), StreamRequest::Alter(alter)) {
+    match broker.request(conn(9), StreamRequest::Alter(Box::new(alter))) {
         Some(Reply::Declared(Declared::Stream(status))) => assert_eq!(status.retention, retention),
         other => panic!("{other:?}"),
     }
@@ -193,7 +193,7 @@ fn retention_change_applies_on_next_append_and_survives_restart() {
             options: None,
             dry_run: false,
         };
-        match broker.request(conn(9), StreamRequest::Alter(alter)) {
+        match broker.request(conn(9), StreamRequest::Alter(Box::new(alter))) {
             Some(Reply::Error(rejected)) => assert_eq!(rejected, error),
             other => panic!("{other:?}"),
         }

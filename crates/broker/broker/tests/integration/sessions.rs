@@ -347,7 +347,7 @@ fn session_state_is_stored_with_its_publish() {
     broker.attach(conn(1), "s", true, 10);
     let mut publish = message("q2", "x", DeliveryGuarantee::ExactlyOnce);
     let row = (Bytes::from_static(b"in/7"), Bytes::from_static(b"x"));
-    publish.session_state = Some(row.clone());
+    publish.extras.to_mut().session_state = Some(row.clone());
     broker.request(conn(1), Request::Publish(publish));
     let mut broker = broker.restarted();
     let attached = broker.attach(conn(2), "s", false, 10);

@@ -74,7 +74,7 @@ impl Jobs {
             options: StreamOptions { consumption, ..StreamOptions::default() },
             dry_run: false,
         };
-        let reply = broker.request(conn(8), StreamRequest::Declare(stream));
+        let reply = broker.request(conn(8), StreamRequest::Declare(Box::new(stream)));
         assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
         broker.subscribe(conn(1), 1, "inbox", false);
         Self { broker, client: conn(2) }

@@ -150,7 +150,7 @@ fn tail_reads_partitions_round_robin() {
         options: broker_api::StreamOptions::default(),
         dry_run: false,
     };
-    broker.request(conn(9), StreamRequest::Declare(stream));
+    broker.request(conn(9), StreamRequest::Declare(Box::new(stream)));
     for n in 0..1500 {
         broker.publish(conn(1), &format!("t/{n}"), &n.to_string(), DeliveryGuarantee::AtLeastOnce);
     }
@@ -234,7 +234,7 @@ fn tail_of_view_continues_in_all_partitions_after_promotion() {
     let before = tail_batch(broker.request(conn(READER), tail("#", at(0))));
     let stream = declaration("t", "t", Retention::default());
     let stream = StreamDeclaration { partitions: 3, ..stream };
-    broker.request(conn(9), StreamRequest::Declare(stream));
+    broker.request(conn(9), StreamRequest::Declare(Box::new(stream)));
     for partition in 0..3_u32 {
         let batch = producer_batch(&[&partition.to_string()]);
         let record = Append {

@@ -166,7 +166,7 @@ fn subject_spread_over_partitions_has_no_view() {
     let mut broker = TestBroker::new();
     let stream = declaration("orders", "shop/orders", Retention::default());
     let stream = StreamDeclaration { partitions: 3, ..stream };
-    broker.request(conn(9), StreamRequest::Declare(stream));
+    broker.request(conn(9), StreamRequest::Declare(Box::new(stream)));
     broker.publish(conn(1), "shop/orders", "x", AtLeastOnce);
     let overlap = RequestError::Overlap(Bytes::from_static(b"orders"));
     for (create, error) in [(false, RequestError::NotFound), (true, overlap)] {

@@ -55,7 +55,7 @@ fn declare_copy(broker: &mut TestBroker, durability: Durability) {
     let options = StreamOptions { no_capture: true, ..StreamOptions::default() };
     let plain = declaration("copy", "unused", Retention::default());
     let stream = StreamDeclaration { filters: Vec::new(), options, durability, ..plain };
-    let reply = broker.request(conn(9), StreamRequest::Declare(stream));
+    let reply = broker.request(conn(9), StreamRequest::Declare(Box::new(stream)));
     assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
 }
 

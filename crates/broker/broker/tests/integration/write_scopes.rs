@@ -18,7 +18,7 @@ fn age_retention_writes_each_partition_separately() {
     for name in ["a", "b", "c"] {
         let retention = Retention { max_age_ms: Some(1_000), ..Retention::default() };
         let declaration = StreamDeclaration { retention, ..stream(name) };
-        broker.request(conn(0), StreamRequest::Declare(declaration));
+        broker.request(conn(0), StreamRequest::Declare(Box::new(declaration)));
         broker.publish(conn(0), name, "old", AtLeastOnce);
     }
     engine.hold_writes(true);

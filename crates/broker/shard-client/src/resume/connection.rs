@@ -442,7 +442,7 @@ impl ResumableConnection {
         let rows: BTreeMap<_, _> = attached.state.iter().map(|(key, value)| (key, value)).collect();
         self.retain_held(|held| {
             let Request::Publish(publish) = &held.request else { return true };
-            let receipt = publish.session_state.as_ref().filter(|_| held.is_repeat);
+            let receipt = publish.extras.session_state.as_ref().filter(|_| held.is_repeat);
             let is_stored = receipt.is_some_and(|(key, value)| rows.get(key) == Some(&value));
             if let Some(id) = held.id.filter(|_| is_stored) {
                 output(Output::Reply(id, Reply::Published(Published { matched: 1, queues: 0 })));

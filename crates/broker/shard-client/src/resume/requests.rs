@@ -105,9 +105,10 @@ pub(crate) fn repeatable_copy(request: &Request) -> Option<(Box<Request>, usize)
 /// absorbs the repetition.
 fn can_repeat(publish: &Publish, has_session: bool) -> bool {
     if has_session {
-        publish.record.guarantee < DeliveryGuarantee::ExactlyOnce || publish.session_state.is_some()
+        publish.record.guarantee < DeliveryGuarantee::ExactlyOnce
+            || publish.extras.session_state.is_some()
     } else {
-        let write = publish.stream_write.as_deref();
+        let write = publish.extras.stream_write.as_deref();
         write.is_some_and(|write| write.message_id.is_some() && !write.reject_duplicate)
             && publish.ack_level == AckLevel::Captured
     }

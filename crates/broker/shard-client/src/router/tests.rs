@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
 use broker_api::{
-    AccessRequest, AckLevel, ApiCall, Append, ConnId, ConsumerName, ConsumerOperation,
+    AccessRequest, AckLevel, ApiCall, Append, BoxedExtras, ConnId, ConsumerName, ConsumerOperation,
     ConsumerRequest, Isolation, Login, Notice, Now, PartitionOffset, PlacementChange, Publish,
     Read, ReadItem, ReadOutcome, ReadRequest, Reply, Request, RequestError, RequestId,
     ServiceRequest, SessionRequest, ShardId, ShardNotice, ShardRequest, ShardRouting,
@@ -388,7 +388,7 @@ fn publish_with_id(value: &'static str) -> Request {
     let Request::Publish(publish) = publish(value) else { panic!("not a publish") };
     let write = StreamWrite { message_id: Some(value.into()), ..StreamWrite::default() };
     let (stream_write, ack_level) = (Some(Box::new(write)), AckLevel::Captured);
-    Request::Publish(Publish { stream_write, ack_level, ..publish })
+    Request::Publish(Publish { extras: BoxedExtras::of_write(stream_write), ack_level, ..publish })
 }
 
 #[test]

@@ -63,7 +63,7 @@ impl Cluster {
         let mut publish = message("a", number.into());
         publish.record.guarantee = DeliveryGuarantee::ExactlyOnce;
         publish.ack_level = AckLevel::Stored;
-        publish.session_state = Some((vec![number].into(), "receipt".into()));
+        publish.extras.to_mut().session_state = Some((vec![number].into(), "receipt".into()));
         self.broker.request(self.now, conn, Some(number.into()), Request::Publish(publish));
     }
 

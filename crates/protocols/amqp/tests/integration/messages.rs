@@ -265,10 +265,10 @@ fn publish_carries_routing_headers() {
     let headers = TableWriter::new().with("run", Value::I8(1)).finish();
     let view = PropertyView { headers: Some(headers.view()), ..PLAIN };
     harness.publish(to("amq.headers", ""), &view, b"x");
-    assert_eq!(publish(harness.take_oneway()).routing_headers.len(), 1);
+    assert_eq!(publish(harness.take_oneway()).extras.routing_headers.len(), 1);
     harness.publish(to("", "q"), &view, b"x");
     assert!(
-        publish(harness.take_oneway()).routing_headers.is_empty(),
+        publish(harness.take_oneway()).extras.routing_headers.is_empty(),
         "the default exchange does not match headers"
     );
 }

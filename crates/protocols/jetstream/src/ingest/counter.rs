@@ -104,7 +104,8 @@ fn write(
     let original = &step.message.publish;
     let mut publish = Publish::new(original.to.clone(), original.record.clone());
     publish.record.value = Some(format!(r#"{{"val":"{total}"}}"#).into());
-    (publish.ack_level, publish.stream_write) = (AckLevel::Captured, Some(Box::new(write)));
+    publish.ack_level = AckLevel::Captured;
+    publish.extras.to_mut().stream_write = Some(Box::new(write));
     Ok(Next::Request(Request::Publish(publish), super::Step::Counter(step)))
 }
 

@@ -164,7 +164,7 @@ impl Restore {
             has_trailer: false,
             record_bytes: 0,
         };
-        Ok((Box::new(restore), Request::Stream(StreamRequest::Declare(check))))
+        Ok((Box::new(restore), Request::Stream(StreamRequest::Declare(Box::new(check)))))
     }
 
     pub(super) fn memory(&self) -> usize {
@@ -206,14 +206,15 @@ impl Restore {
         let (filters, options) = (Some(filters), Some(options));
         let alter =
             Alter { stream: StreamRef::Id(id), retention, filters, options, dry_run: false };
-        self.request(Request::Stream(StreamRequest::Alter(alter)), Stage::Activate)
+        self.request(Request::Stream(StreamRequest::Alter(Box::new(alter))), Stage::Activate)
     }
 
     /// Continues with the broker's reply.
     pub(super) fn resume(&mut self, cx: &mut Context<'_, '_>, reply: Reply) -> Progress {
         match (std::mem::replace(&mut self.stage, Stage::Store), reply) {
             (Stage::Validate, Reply::Declared(_)) => {
-                let create = Request::Stream(StreamRequest::Declare(self.inactive_declaration()));
+                let create =
+                    Request::Stream(StreamRequest::Declare(Box::new(self.inactive_declaration())));
                 self.request(create, Stage::Create)
             }
             (Stage::Create, Reply::Declared(Declared::Stream(status))) => {

@@ -147,7 +147,7 @@ impl LeafLinkSession {
             (Some(block), Address::Subject(_, to)) => PublishHeaders::parse(block, to, ttl_ms),
             (None, _) | (_, Address::Queue(_)) => PublishHeaders::default(),
         };
-        publish.stream_write = write;
+        publish.extras = broker_api::BoxedExtras::of_write(write);
         // The reply subject of a consumer's record expects the acknowledgement of a client.
         let reply = message.reply.filter(|to| !to.starts_with(b"$JS.ACK."));
         if IncomingMessage::is_special(reply.as_ref(), invalid) && self.peer.node.stream_api {

@@ -469,10 +469,10 @@ fn show_published(publish: &broker_api::Publish) -> String {
     if publish.ack_level == broker_api::AckLevel::Stored {
         output += " stored";
     }
-    if publish.delay_ms > 0 {
-        let _ = write!(output, " in {} ms", publish.delay_ms);
+    if publish.extras.delay_ms > 0 {
+        let _ = write!(output, " in {} ms", publish.extras.delay_ms);
     }
-    if let Some((key, _)) = &publish.session_state {
+    if let Some((key, _)) = &publish.extras.session_state {
         let _ = write!(output, " +{}", show_key(key));
     }
     output

@@ -42,7 +42,7 @@ impl NatsSession {
             (Some(block), Address::Subject(_, to)) => PublishHeaders::parse(block, to, ttl_ms),
             (None, _) | (_, Address::Queue(_)) => PublishHeaders::default(),
         };
-        publish.stream_write = write;
+        publish.extras = broker_api::BoxedExtras::of_write(write);
         if IncomingMessage::is_special(reply.as_ref(), invalid) && self.peer.node.stream_api {
             let headers = headers.cloned().unwrap_or_default();
             let message = IncomingMessage { publish, subject, reply, headers, invalid };

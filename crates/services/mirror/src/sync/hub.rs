@@ -750,8 +750,10 @@ impl Tenant {
                 options: StreamOptions::default(),
                 dry_run: false,
             };
-            let created =
-                self.client.send(Request::Stream(StreamRequest::Declare(declaration))).await;
+            let created = self
+                .client
+                .send(Request::Stream(StreamRequest::Declare(Box::new(declaration))))
+                .await;
             target = target_of(&self.client, site).await?;
             // Streams for some kinds of records leave the others to the default stream.
             if let Err(error) = created

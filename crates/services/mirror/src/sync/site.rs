@@ -584,14 +584,16 @@ async fn put_stream(
         return Ok(());
     }
     let request = match is_new {
-        true => Request::Stream(StreamRequest::Declare(StreamDeclaration { filters, ..new })),
-        false => Request::Stream(StreamRequest::Alter(Alter {
+        true => {
+            Request::Stream(StreamRequest::Declare(Box::new(StreamDeclaration { filters, ..new })))
+        }
+        false => Request::Stream(StreamRequest::Alter(Box::new(Alter {
             stream: StreamRef::Name(name.into()),
             retention: new.retention,
             filters: (filters != new.filters).then_some(filters),
             options: Some(new.options),
             dry_run: false,
-        })),
+        }))),
     };
     // The change takes effect at once, and a rejection is answered before a later read. Its commit is
     // not awaited, because the workers of a single node are not running yet.

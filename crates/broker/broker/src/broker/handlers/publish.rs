@@ -76,10 +76,10 @@ impl BrokerHandle {
             return reject_publish(cx, reply_to, rejection);
         }
         let is_schedule =
-            publish.stream_write.as_ref().is_some_and(|write| write.schedule.is_some());
+            publish.extras.stream_write.as_ref().is_some_and(|write| write.schedule.is_some());
         let author = reply_to.filter(|_| is_schedule).map(|reply_to| reply_to.conn);
         reset_broker_properties(cx, &mut publish.record, author);
-        if let Some(reply_to) = reply_to.filter(|_| publish.delay_ms > 0) {
+        if let Some(reply_to) = reply_to.filter(|_| publish.extras.delay_ms > 0) {
             self.add_delayed_sender(cx, reply_to.conn, &mut publish);
             return self.publish_delayed(cx, reply_to, publish);
         }
@@ -182,12 +182,12 @@ fn admit(cx: &RequestContext<'_>, publish: &mut Publish) -> Result<(), RequestEr
     if publish.record.headers.len() > limits.max_headers {
         return Err(RequestError::Limit("headers per message"));
     }
-    if publish.extra_addresses.len() > broker_api::EXTRA_ADDRESSES_MAX {
+    if publish.extras.extra_addresses.len() > broker_api::EXTRA_ADDRESSES_MAX {
         return Err(RequestError::Limit("addresses per message"));
     }
     add(&cx.shared.counters.messages_in, 1);
     add(&cx.shared.counters.bytes_in, publish.record.size());
-    if publish.record.timestamp_ms == 0 && publish.delay_ms == 0 {
+    if publish.record.timestamp_ms == 0 && publish.extras.delay_ms == 0 {
         publish.record.timestamp_ms = cx.now.unix_ms;
     }
     Ok(())

@@ -187,7 +187,7 @@ impl TestCluster {
 
     /// Creates a stream in the default tenant.
     pub fn declare(&mut self, declaration: StreamDeclaration) -> StreamStatus {
-        match self.request(0, conn(9), StreamRequest::Declare(declaration)) {
+        match self.request(0, conn(9), StreamRequest::Declare(Box::new(declaration))) {
             Some(Reply::Declared(Declared::Stream(status))) => *status,
             other => panic!("{other:?}"),
         }

@@ -132,7 +132,7 @@ fn with_tenant(home: usize) -> TestCluster {
         assert!(matches!(adopt(&mut cluster, index, ADA, login), Some(Reply::Done)));
     }
     let declaration = broker_api::StreamDeclaration { partitions: 2, ..stream("orders") };
-    let reply = cluster.request(home, ADA, StreamRequest::Declare(declaration));
+    let reply = cluster.request(home, ADA, StreamRequest::Declare(Box::new(declaration)));
     assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
     cluster
 }

@@ -119,7 +119,7 @@ fn stream_with_a_home_setting_stays_at_home_and_a_spread_one_cannot_get_it() {
     cluster.declare(stream("spread"));
     let (stream, retention) = (name("spread"), Retention::default());
     let alter = Alter { stream, retention, filters: None, options: Some(options), dry_run: false };
-    let reply = cluster.request(0, CLIENT, StreamRequest::Alter(alter));
+    let reply = cluster.request(0, CLIENT, StreamRequest::Alter(Box::new(alter)));
     assert!(matches!(reply, Some(Reply::Error(RequestError::InvalidRecord(_)))), "{reply:?}");
 }
 
@@ -130,7 +130,7 @@ fn changed_retention_applies_on_the_shard_of_the_partition() {
     let (stream, retention) =
         (name("orders"), Retention { max_records: Some(1), ..<_>::default() });
     let alter = Alter { stream, retention, filters: None, options: None, dry_run: false };
-    cluster.request(0, CLIENT, StreamRequest::Alter(alter)).unwrap();
+    cluster.request(0, CLIENT, StreamRequest::Alter(Box::new(alter))).unwrap();
     for value in ["a", "b"] {
         cluster.request(1, CLIENT, append_to("orders", 0, &[value]));
     }
@@ -143,7 +143,7 @@ fn changed_retention_applies_on_the_shard_of_the_partition() {
 fn declaration_waits_for_an_unreachable_shard_only_once() {
     let mut cluster = TestCluster::new(2);
     cluster.isolate(2);
-    let declare = Request::Stream(StreamRequest::Declare(partitioned("orders", 2)));
+    let declare = Request::Stream(StreamRequest::Declare(Box::new(partitioned("orders", 2))));
     let id = cluster.kernels[0].start(CLIENT, declare);
     cluster.advance_seconds(2);
     assert!(!cluster.kernels[0].sink.replies.contains_key(&id));
@@ -203,7 +203,7 @@ fn copy_is_completed_after_its_write_has_failed() {
     let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
     cluster.heal();
     faulty.set_busy(true);
-    cluster.request(0, CLIENT, StreamRequest::Declare(stream("orders")));
+    cluster.request(0, CLIENT, StreamRequest::Declare(Box::new(stream("orders"))));
     assert_eq!(hosted_logs(&*faulty), 0);
     faulty.set_busy(false);
     cluster.heal();
@@ -228,7 +228,7 @@ fn stream_is_deleted_while_the_disks_are_full() {
 fn large_catalog_is_copied_in_pages_and_within_the_window() {
     let mut cluster = TestCluster::new(1);
     cluster.isolate(1);
-    cluster.request(0, CLIENT, StreamRequest::Declare(stream("first")));
+    cluster.request(0, CLIENT, StreamRequest::Declare(Box::new(stream("first"))));
     cluster.advance_seconds(4);
     let options = StreamOptions { metadata: vec![0; 20_000].into(), ..StreamOptions::default() };
     for number in 0..600 {

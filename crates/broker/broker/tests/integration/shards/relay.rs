@@ -47,7 +47,7 @@ impl Relay {
         let mut relay = Self::new();
         let alter =
             Alter { stream: name("t"), retention, filters: None, options: None, dry_run: false };
-        let reply = relay.cluster.request(HOME, conn(4), StreamRequest::Alter(alter));
+        let reply = relay.cluster.request(HOME, conn(4), StreamRequest::Alter(Box::new(alter)));
         assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
         relay
     }

@@ -137,19 +137,14 @@ fn live_subject(request: &Request) -> Option<&Subject> {
     let Publish {
         to: Address::Subject(exchange, subject),
         record,
-        routing_headers: _,
         ack_level: AckLevel::Routed,
-        session_state: None,
-        delay_ms: 0,
-        delayed_partition: _,
         mandatory: false,
         block_when_full: _,
         report_queue_drops: _,
         // It needs the retain flag.
         retain_only: _,
         is_response: false,
-        stream_write: None,
-        extra_addresses,
+        extras,
     } = publish
     else {
         return None;
@@ -160,7 +155,10 @@ fn live_subject(request: &Request) -> Option<&Subject> {
         && record.properties.as_ref().is_none_or(|properties| {
             properties.reply_to.is_none() && properties.forwarded.is_none()
         })
-        && extra_addresses.is_empty();
+        && extras.session_state.is_none()
+        && extras.delay_ms == 0
+        && extras.stream_write.is_none()
+        && extras.extra_addresses.is_empty();
     (is_plain && exchange.is_shared() && !subject.is_inbox() && !subject.is_private())
         .then_some(subject)
 }

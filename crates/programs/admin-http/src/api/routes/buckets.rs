@@ -131,7 +131,7 @@ async fn create(
     let declaration = bucket.declaration(spec.max_bytes, spec.max_age_ms).map_err(|error| {
         HttpError::invalid(format!("invalid limits for bucket {name:?}: {}", error.description))
     })?;
-    let declared = cx.request(Request::Stream(StreamRequest::Declare(declaration))).await;
+    let declared = cx.request(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await;
     declared.map_err(|error| error.for_resource("bucket", &name))?;
     Ok((StatusCode::CREATED, Json(find(&cx, &bucket)?)))
 }

@@ -303,7 +303,7 @@ async fn publish(cx: &ApiContext, copy: MessageCopy) -> ApiResult<bool> {
     let mut publish = broker_api::Publish::new(address, record);
     if matches!(publish.to, Address::Subject(..)) {
         // The other queues and the subscribers of the subject have already got the message.
-        publish.extra_addresses.push(Address::Queue(queue.clone()));
+        publish.extras.to_mut().extra_addresses.push(Address::Queue(queue.clone()));
     }
     publish.ack_level = AckLevel::Stored;
     publish.mandatory = true;

@@ -157,7 +157,7 @@ async fn put(
         options: broker_api::StreamOptions::default(),
         dry_run: false,
     };
-    let created = cx.request(Request::Stream(StreamRequest::Declare(declaration))).await;
+    let created = cx.request(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await;
     created.map_err(|error| error.for_resource("stream", &name))?;
     Ok((StatusCode::CREATED, Json(view(&find(&cx, &name)?, true))))
 }
@@ -214,7 +214,7 @@ async fn patch(
         options: None,
         dry_run: false,
     };
-    let done = cx.request(Request::Stream(StreamRequest::Alter(alter))).await;
+    let done = cx.request(Request::Stream(StreamRequest::Alter(Box::new(alter)))).await;
     done.map_err(|error| error.for_resource("stream", &name))?;
     Ok(Json(view(&find(&cx, &name)?, true)))
 }

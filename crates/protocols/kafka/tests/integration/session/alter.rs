@@ -56,10 +56,8 @@ fn amended(
         return Err((answer.error_code, answer.error_message.unwrap().to_string()));
     }
     let (token, request) = client.take_request();
-    let Request::Stream(StreamRequest::Alter(Alter { stream, retention, dry_run, .. })) = request
-    else {
-        panic!()
-    };
+    let Request::Stream(StreamRequest::Alter(alter)) = request else { panic!() };
+    let Alter { stream, retention, dry_run, .. } = *alter;
     assert_eq!((stream, dry_run), (name("t"), false));
     client.reply(token, Reply::Declared(Declared::Stream(Box::new(status)))).unwrap();
     let AnyResponse::IncrementalAlterConfigs(response) = client.response() else { panic!() };

@@ -190,7 +190,7 @@ fn declared(topic: CreatableTopic) -> Result<StreamDeclaration, (i16, String)> {
     let Request::Stream(StreamRequest::Declare(declaration)) = request else {
         panic!("{request:?}")
     };
-    Ok(declaration)
+    Ok(*declaration)
 }
 
 #[test]

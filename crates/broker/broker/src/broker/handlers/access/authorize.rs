@@ -64,8 +64,8 @@ impl BrokerHandle {
         let authorizer = &cx.shared.authorizer;
         let mut permissions = self.permissions.get(authorizer, conn);
         // A schedule could direct the message to other subjects.
-        if let Request::Publish(Publish { is_response: true, stream_write, .. }) = request
-            && stream_write.as_ref().is_none_or(|write| write.schedule.is_none())
+        if let Request::Publish(Publish { is_response: true, extras, .. }) = request
+            && extras.stream_write.as_ref().is_none_or(|write| write.schedule.is_none())
             && let Some(for_responses) = permissions.for_responses()
         {
             permissions = for_responses.clone();
@@ -186,11 +186,11 @@ impl BrokerHandle {
                 return Err(describe_permission((Action::Publish, kind, name)));
             }
         }
-        for extra in publish.extra_addresses.iter().take(broker_api::EXTRA_ADDRESSES_MAX) {
+        for extra in publish.extras.extra_addresses.iter().take(broker_api::EXTRA_ADDRESSES_MAX) {
             check_publish_address(permissions, extra)?;
         }
         self.check_publish_denies(cx, Some(conn), permissions, address, publish)?;
-        if let Some(write) = &publish.stream_write {
+        if let Some(write) = &publish.extras.stream_write {
             self.check_schedule(cx, permissions, write.schedule.as_ref())?;
         }
         cx.reply_target = target;

@@ -43,7 +43,13 @@ impl BrokerHandle {
             denies::check_address(permissions, Action::Publish, reply_to)?;
             denies::check_routing_key(permissions, reply_to)?;
         }
-        self.check_routes(cx, permissions, to, &publish.extra_addresses, &publish.routing_headers)
+        self.check_routes(
+            cx,
+            permissions,
+            to,
+            &publish.extras.extra_addresses,
+            &publish.extras.routing_headers,
+        )
     }
 
     /// Checks the route of a batch that is appended to a stream or view.

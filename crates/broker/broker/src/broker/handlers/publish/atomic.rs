@@ -84,8 +84,8 @@ pub(super) fn can_append_directly(routed: &RoutedPublish, options: &PublishOptio
     routed.reply_to.is_some()
         && has_own_exchange(&routed.message)
         && !routed.message.record.retain
-        && options.session_state.is_none()
-        && options.stream_write.is_none()
+        && options.extras.session_state.is_none()
+        && options.extras.stream_write.is_none()
 }
 
 /// Returns `false` for a message on the shared exchange. Only some of those could be appended
@@ -116,8 +116,8 @@ fn check_request(publishes: &[Publish]) -> Result<(), RequestError> {
     }
     let is_plain = |publish: &Publish| {
         !(publish.record.retain || publish.mandatory || publish.block_when_full)
-            && publish.session_state.is_none()
-            && publish.stream_write.is_none()
+            && publish.extras.session_state.is_none()
+            && publish.extras.stream_write.is_none()
     };
     match publishes.iter().all(is_plain) {
         true => Ok(()),
@@ -168,7 +168,7 @@ impl BrokerHandle {
             }
             cx.check_schema_steps()?;
             admit(cx, &mut publish)?;
-            if publish.delay_ms > 0 {
+            if publish.extras.delay_ms > 0 {
                 self.check_delayed(cx, &publish)?;
                 delayed.push(publish);
                 continue;

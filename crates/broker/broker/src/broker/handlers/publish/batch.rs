@@ -64,13 +64,10 @@ impl BrokerHandle {
     ) -> Option<(ReplyTo, LogId)> {
         // The pattern names every option, so that a new one cannot be ignored by mistake.
         let PublishOptions {
-            routing_headers,
             ack_level,
-            session_state: None,
             block_when_full,
             report_queue_drops: _,
-            stream_write: None,
-            extra_addresses,
+            extras,
             retries: _,
             republished: 0,
             sequence: _,
@@ -87,7 +84,7 @@ impl BrokerHandle {
         let reply_to = (*reply_to)?;
         let is_single_record = !message.record.retain
             && dead_letter.is_none()
-            && extra_addresses.is_empty()
+            && extras.session_state.is_none() && extras.stream_write.is_none() && extras.extra_addresses.is_empty()
             // During a broadcast, a publisher is limited by the number of its writes (ADR 49).
             && cx.shared.broadcast_bytes.load(Ordering::Relaxed) == 0
             && message.record.memory() <= RECORD_BYTES_MAX
@@ -99,7 +96,7 @@ impl BrokerHandle {
         if !targets.accepted.is_empty() {
             let waits = *ack_level == AckLevel::Stored || targets.must_store;
             // A batch does not keep the headers, which a blocked publish needs to be routed again.
-            let can_retry = routing_headers.is_empty() || !block_when_full;
+            let can_retry = extras.routing_headers.is_empty() || !block_when_full;
             return (waits && can_retry && is_for_spool(cx, routed))
                 .then(|| (reply_to, spool_log(cx, &message.address)));
         }
@@ -116,7 +113,7 @@ impl BrokerHandle {
         let is_plain = (is_persistent || route.stream.is_some())
             && !checks_each_record
             && (waits_for_commit || reply_to.request_id.is_none())
-            && routing_headers.is_empty()
+            && extras.routing_headers.is_empty()
             && route.queues.is_empty()
             && route.conditional.is_empty()
             && route.large.is_none()

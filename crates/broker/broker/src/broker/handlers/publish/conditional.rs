@@ -26,7 +26,7 @@ pub(super) fn needs_options(write: &StreamWrite) -> bool {
 /// Returns `true` if subscribers get a message although its stream has rejected it.
 pub(super) fn is_delivered_anyway(options: &PublishOptions, rejection: &RequestError) -> bool {
     use broker_api::StreamViolation::{WrongEnd, WrongLastId};
-    options.stream_write.as_ref().is_some_and(|write| write.deliver_unexpected)
+    options.extras.stream_write.as_ref().is_some_and(|write| write.deliver_unexpected)
         && matches!(rejection, RequestError::Stream(WrongEnd(_) | WrongLastId))
 }
 
@@ -53,8 +53,8 @@ impl BrokerHandle {
             return reply_to_publisher(cx, &pending, pending.request_id());
         }
         let options = pending.options.as_ref().filter(|options| options.retries < RETRIES_MAX);
-        let expected =
-            options.and_then(|options| options.stream_write.as_ref()?.expected_subject_end.clone());
+        let expected = options
+            .and_then(|options| options.extras.stream_write.as_ref()?.expected_subject_end.clone());
         let Some((filter, _)) = expected else {
             return reject_publish(cx, pending.reply_to, RequestError::ResourceExhausted);
         };

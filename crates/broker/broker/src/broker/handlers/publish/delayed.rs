@@ -117,7 +117,7 @@ pub(super) fn accept_delayed(
     mut publish: Publish,
 ) -> Result<(Vec<Op>, i64), RequestError> {
     check_quotas(owners, cx, &publish.to)?;
-    let receipt = publish.session_state.take();
+    let receipt = publish.extras.to_mut().session_state.take();
     let principal = cx.shared.authorizer.principal(conn);
     let message = DelayedMessage::new(cx, publish, principal, false);
     let publisher =

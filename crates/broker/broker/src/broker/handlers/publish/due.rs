@@ -53,7 +53,7 @@ impl BrokerHandle {
 
     /// Publishes a will that can no longer be cancelled.
     pub(crate) fn publish_will(&mut self, cx: &mut RequestContext<'_>, will: DueWill) {
-        if will.publish.delay_ms > 0 {
+        if will.publish.extras.delay_ms > 0 {
             return self.postpone_will(cx, will);
         }
         let DueWill { publish, principal, row, client: will_client } = will;
@@ -84,11 +84,12 @@ impl BrokerHandle {
         }
         // The stored form has neither the extra addresses nor the routing headers.
         let message = Message::new(publish.to.clone(), std::mem::take(&mut publish.record), None);
-        publish.extra_addresses = extra_addresses_of(cx, &message);
-        let route = self.route_with(cx, &message.address, &publish.extra_addresses);
-        publish.routing_headers = routing_headers_of(cx, &route, &message);
+        publish.extras.to_mut().extra_addresses = extra_addresses_of(cx, &message);
+        let route = self.route_with(cx, &message.address, &publish.extras.extra_addresses);
+        publish.extras.to_mut().routing_headers = routing_headers_of(cx, &route, &message);
         publish.record = message.record;
-        let entry = DueEntry { entry, at_ms, partition: publish.delayed_partition, publisher };
+        let entry =
+            DueEntry { entry, at_ms, partition: publish.extras.delayed_partition, publisher };
         let due = Some(DueSource::Scheduler(Arc::new(entry)));
         let options = PublishOptions { due, principal, ..PublishOptions::default() };
         self.publish_due(cx, publish, options, is_will);
@@ -212,7 +213,7 @@ impl BrokerHandle {
                 let publish = options.into_publish(message);
                 let mut will = DueWill { publish, principal, row: Some(row), client };
                 if is_full {
-                    will.publish.delay_ms = RETRY_MIN_MS.unsigned_abs();
+                    will.publish.extras.to_mut().delay_ms = RETRY_MIN_MS.unsigned_abs();
                     self.postpone_will(cx, will);
                 } else {
                     self.broker.lock().sessions.put_back_will(will);

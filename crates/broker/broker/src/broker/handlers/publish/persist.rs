@@ -150,7 +150,7 @@ impl BrokerHandle {
         pending.dead_letter = dead_letter;
         pending.options = retry_options(&options);
         pending.principal = options.principal;
-        let (ops, conditions) = (&mut write.ops, options.stream_write.as_deref());
+        let (ops, conditions) = (&mut write.ops, options.extras.stream_write.as_deref());
         ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), conditions));
         if let Some((exchange, subject)) = &retained {
             let authorizer = &cx.shared.authorizer;
@@ -158,12 +158,12 @@ impl BrokerHandle {
             ops.push(retained_op(authorizer, exchange, subject, &pending.message, &principal));
             pending.principal = principal;
         }
-        if let Some((key, value)) = options.session_state {
+        if let Some((key, value)) = &options.extras.session_state {
             // The session was detached while the publish was blocked. The client sends it again.
             let Some(session) = self.session_of(conn) else {
                 return reject_publish(cx, reply_to, RequestError::NotFound);
             };
-            ops.push(session_state_op(session, &key, value));
+            ops.push(session_state_op(session, key, value.clone()));
         }
         if let Some(dead) = pending.dead_letter.as_ref().filter(|_| !ops.is_empty()) {
             ops.extend(dead.settle_op());
@@ -268,7 +268,7 @@ fn is_only_in_memory(routed: &RoutedPublish, options: &PublishOptions) -> bool {
         && routed.dead_letter.is_none()
         && !routed.targets.must_wait
         && !routed.message.record.retain
-        && options.session_state.is_none()
+        && options.extras.session_state.is_none()
         && options.due.is_none()
 }
 
@@ -281,7 +281,7 @@ fn chosen_log(route: &Route, options: &PublishOptions) -> Option<LogId> {
 
 /// Returns a copy of the options if the publish can be retried after a failed write.
 fn retry_options(options: &PublishOptions) -> Option<PublishOptions> {
-    let is_conditional = options.stream_write.as_deref().is_some_and(needs_options);
+    let is_conditional = options.extras.stream_write.as_deref().is_some_and(needs_options);
     (options.block_when_full || options.due.is_some() || is_conditional).then(|| options.clone())
 }
 

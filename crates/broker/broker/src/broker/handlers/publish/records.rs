@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use broker_api::{
-    CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, ConnId, FindPartition, Message,
-    NewRecord, PartitionRef, Publish, ReadCheckpoint, Reply, RequestError, Rollup, StreamViolation,
-    StreamWrite, TargetPartition, WRITE_BYTES_MAX, WRITE_RECORDS_MAX, WriteRecords, WriteTarget,
-    Written, WrittenRecord,
+    BoxedExtras, CHECKPOINT_BYTES_MAX, CHECKPOINT_KEY_BYTES_MAX, Checkpoint, ConnId, FindPartition,
+    Message, NewRecord, PartitionRef, Publish, ReadCheckpoint, Reply, RequestError, Rollup,
+    StreamViolation, StreamWrite, TargetPartition, WRITE_BYTES_MAX, WRITE_RECORDS_MAX,
+    WriteRecords, WriteTarget, Written, WrittenRecord,
 };
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
@@ -399,7 +399,10 @@ impl BrokerHandle {
         let (reply_to, message) = (Some(ReplyTo::silent(conn)), Arc::new(message));
         let routed =
             RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None };
-        let options = PublishOptions { stream_write: new.write, ..PublishOptions::default() };
+        let options = PublishOptions {
+            extras: BoxedExtras::of_write(new.write),
+            ..PublishOptions::default()
+        };
         let publish = self.plan_message(cx, write, routed, Some(to.log), &options)?;
         write.push_publish(publish);
         Ok(())

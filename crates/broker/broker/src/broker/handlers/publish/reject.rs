@@ -95,7 +95,7 @@ impl BrokerHandle {
         let shared = shared_route(&routed.route, &routed.chained_routes);
         let to_disk = persistent
             || routed.message.record.retain
-            || options.session_state.is_some()
+            || options.extras.session_state.is_some()
             || shared.stream.is_some()
             || shared.capture_lease.is_some();
         let rejection = if options.scheduled().is_some() {

@@ -94,7 +94,7 @@ impl BrokerHandle {
         let conn = reply_to.map(|to| to.conn);
         let mut message = Message::new(publish.to, publish.record, conn);
         self.create_reply_alias(cx, &message, &options.principal);
-        let mut route = self.route_with(cx, &message.address, &publish.extra_addresses);
+        let mut route = self.route_with(cx, &message.address, &publish.extras.extra_addresses);
         if publish.retain_only {
             route = Arc::new(route.for_retaining());
         }
@@ -106,7 +106,7 @@ impl BrokerHandle {
             return RouteOutcome::Stopped;
         }
         let (mut queues, chained_routes) =
-            resolve_header_bindings(&route, &publish.routing_headers, Some(&message.record));
+            resolve_header_bindings(&route, &publish.extras.routing_headers, Some(&message.record));
         if let Some(names) = found {
             queues = Cow::Owned(self.with_found_queues(&queues, names));
         }
@@ -127,7 +127,7 @@ impl BrokerHandle {
         let live_only = queues.is_empty()
             && shared.stream.is_none()
             && !message.record.retain
-            && publish.session_state.is_none()
+            && publish.extras.session_state.is_none()
             && options.due.is_none()
             && !message.record.is_persistent()
             && shared.capture_lease.is_none();
@@ -180,19 +180,10 @@ impl BrokerHandle {
         let message = Arc::new(message);
         let routed =
             RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None };
-        let Publish { routing_headers, ack_level, session_state, block_when_full, .. } = publish;
+        let Publish { ack_level, block_when_full, report_queue_drops, extras, .. } = publish;
         RouteOutcome::Persist(
             routed,
-            PublishOptions {
-                routing_headers,
-                ack_level,
-                session_state,
-                block_when_full,
-                report_queue_drops: publish.report_queue_drops,
-                stream_write: publish.stream_write,
-                extra_addresses: publish.extra_addresses,
-                ..options
-            },
+            PublishOptions { ack_level, block_when_full, report_queue_drops, extras, ..options },
         )
     }
 
@@ -206,12 +197,12 @@ impl BrokerHandle {
         if let Some(target) = cx.reply_target.take() {
             target.redirect(&mut publish);
         }
-        let route = self.route_with(cx, &publish.to, &publish.extra_addresses);
+        let route = self.route_with(cx, &publish.to, &publish.extras.extra_addresses);
         if let Err(rejection) = self.check_exchange(&route, &publish.to) {
             return cx.reject(reply_to, rejection);
         }
         let (ids, _) =
-            resolve_header_bindings(&route, &publish.routing_headers, Some(&publish.record));
+            resolve_header_bindings(&route, &publish.extras.routing_headers, Some(&publish.record));
         let queues = &self.broker.lock().queues;
         let names = ids.iter().filter_map(|id| {
             let name = &queues.get(*id)?.declaration.name;
@@ -277,7 +268,7 @@ impl BrokerHandle {
         }
     }
 
-    /// Returns the route of a message with [`Publish::extra_addresses`]. Such a route is not cached.
+    /// Returns the route of a message with extra addresses. Such a route is not cached.
     pub(crate) fn route_with(
         &mut self,
         cx: &RequestContext<'_>,

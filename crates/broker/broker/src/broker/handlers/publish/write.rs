@@ -90,7 +90,7 @@ impl BrokerHandle {
     ) -> Result<Box<PendingPublish>, RequestError> {
         let (conn, message) = (routed.reply_to.map(|to| to.conn), &routed.message);
         let stream = shared_route(&routed.route, &routed.chained_routes).stream.as_deref();
-        let conditions = options.stream_write.as_deref();
+        let conditions = options.extras.stream_write.as_deref();
         let rules = WriteRules::new(stream, log, conditions).map_err(RequestError::Stream)?;
         if conditions.is_some_and(|conditions| conditions.rollup == Some(Rollup::All))
             && let Some((conn, stream)) = conn.zip(stream)
@@ -123,7 +123,12 @@ impl BrokerHandle {
         let stored_in = Some(pending.log).filter(|log| *log != LogId(0));
         // A dead letter replaces a message that is already stored.
         if conn.is_some() || options.will_client.is_some() || options.due.is_some() {
-            self.admit_stored(cx, &pending.message, stored_in, options.session_state.is_some())?;
+            self.admit_stored(
+                cx,
+                &pending.message,
+                stored_in,
+                options.extras.session_state.is_some(),
+            )?;
         }
         if let Some(conn) = conn {
             cx.sink.count_routed(conn, usize::from(log.is_some()), queues.min(1));

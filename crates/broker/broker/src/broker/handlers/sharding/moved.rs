@@ -154,12 +154,12 @@ impl BrokerHandle {
         let shards = &cx.shared.shards;
         let needs_home = publish.record.retain
             || publish.mandatory
-            || publish.delay_ms > 0
-            || publish.session_state.is_some()
-            || !publish.extra_addresses.is_empty();
+            || publish.extras.delay_ms > 0
+            || publish.extras.session_state.is_some()
+            || !publish.extras.extra_addresses.is_empty();
         let is_direct = !shards.is_home()
             || publish.ack_level == AckLevel::Captured
-            || publish.stream_write.is_some()
+            || publish.extras.stream_write.is_some()
             || self.direct_publishers.contains(&conn);
         if needs_home || !is_direct {
             return shards.home();

@@ -79,7 +79,9 @@ impl BrokerHandle {
         for run in std::mem::take(&mut pass.scheduled) {
             if self.authorize_run(cx, &run) {
                 self.publish(cx, None, run.message);
-            } else if let Some(single) = run.message.stream_write.and_then(|write| write.replaces) {
+            } else if let Some(single) =
+                run.message.extras.stream_write.as_ref().and_then(|write| write.replaces)
+            {
                 pass.delete(single);
             }
         }
