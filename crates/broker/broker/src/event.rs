@@ -107,7 +107,7 @@ pub(crate) enum EventKind {
     /// The same for a write of several records. Contains the number of retries.
     RetryWrite(ReplyTo, Box<broker_api::WriteRecords>, u8),
     /// The next slice of a batch of this log can be delivered.
-    ResumeFanOut(storage::LogId),
+    ResumeFanOut(Option<storage::LogId>),
     /// More messages of this publisher are ready to enter their queues.
     ResumeOrdered(Publisher),
     /// A delayed message that is due at `at_ms` is durable.

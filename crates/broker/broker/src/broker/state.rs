@@ -61,7 +61,7 @@ pub(crate) struct BrokerState {
     pub(super) scheduler: Scheduler,
     pub(super) coordinators: Coordinators,
     pub(super) id_archive: IdArchive,
-    pub(super) reorder: ReorderBuffers<Box<PendingPublish>>,
+    pub(super) reorder: ReorderBuffers<PendingPublish>,
     pub(super) groups: SubscriptionGroups,
     pub(super) bindings: BindingIds,
     pub(super) exclusive: ExclusiveFilters,

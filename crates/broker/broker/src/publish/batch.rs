@@ -5,21 +5,13 @@
 //! or a spool. The engine has no reason to accept one of them and reject another. Its commit is one
 //! event.
 
-use std::sync::Arc;
-
-use broker_api::{AckLevel, ConnId, Message};
+use broker_api::Message;
 use bytes::BytesMut;
-use model::subject::Subject;
-use storage::{Committed, LogId, StoredRecord, SubmitError};
+use storage::{Appended, Committed, LogId, StoredRecord, SubmitError};
 
-use crate::context::ids::SessionId;
 use crate::context::message::stored_record;
-use crate::context::sink::ReplyTo;
 use crate::publish::order::WriteTicket;
-use crate::publish::pending::{PendingPublish, PublishOptions};
-use crate::publish::reorder::SlotId;
-use crate::queues::dispatch::QueueTarget;
-use crate::routing::router::Route;
+use crate::publish::pending::{AckKind, PendingPublish};
 
 /// The number of publishes at which a batch is submitted.
 const PUBLISHES_MAX: usize = 256;
@@ -27,67 +19,51 @@ const PUBLISHES_MAX: usize = 256;
 /// output while it handles the commit of a batch.
 const BYTES_MAX: usize = 64 * 1024;
 
-/// A publish in a batch. It is the part of a [`PendingPublish`] that such a publish needs.
-#[derive(Debug)]
-pub(crate) struct BatchedPublish {
-    pub(crate) reply_to: ReplyTo,
-    pub(crate) message: Arc<Message>,
-    pub(crate) route: Arc<Route>,
-    /// The publisher's session, if the route includes sessions.
-    pub(crate) session: Option<SessionId>,
-    /// The entry in the publisher's order. Adjacent publishes of a connection share one, which the
-    /// last of them has.
-    pub(crate) ticket: Option<WriteTicket>,
-    /// [`PublishOptions::sequence`], if the publish blocks when its write fails.
-    pub(crate) retry_sequence: Option<u64>,
-    /// See [`PendingPublish::reports_position`].
-    pub(crate) reports_position: bool,
-    /// The queues that get a reference to the record. Only a record in a spool has any.
-    pub(crate) queues: Vec<QueueTarget>,
-    /// See [`PendingPublish::reorder_slot`].
-    pub(crate) reorder_slot: Option<SlotId>,
-    /// See [`PendingPublish::report_queue_drops`].
-    pub(crate) report_queue_drops: bool,
-}
-
-impl BatchedPublish {
-    /// Converts the publish to one that had its own write with this result.
-    pub(crate) fn into_pending(
-        self,
-        log: LogId,
-        result: Result<Committed, SubmitError>,
-    ) -> Box<PendingPublish> {
-        let options = self.retry_sequence.map(|sequence| PublishOptions {
-            ack_level: if self.reports_position { AckLevel::Captured } else { AckLevel::Stored },
-            block_when_full: true,
-            report_queue_drops: self.report_queue_drops,
-            sequence,
-            ..PublishOptions::default()
-        });
-        Box::new(PendingPublish {
-            reply_to: Some(self.reply_to),
-            session: self.session,
-            durable: self.queues,
-            report_queue_drops: self.report_queue_drops,
-            log,
-            reorder_slot: self.reorder_slot,
-            ticket: self.ticket,
-            delivered: false,
-            reports_position: self.reports_position,
-            options,
-            result,
-            ..PendingPublish::unstored(self.message, self.route, Vec::new())
-        })
-    }
-}
-
-/// A batch whose write was submitted.
+/// The publishes of one append. A publish with a write of its own is a batch of one.
 #[derive(Debug)]
 pub(crate) struct PendingBatch {
-    pub(crate) log: LogId,
-    pub(crate) publishes: Vec<BatchedPublish>,
-    /// The offsets of the records and of their references, in the order of the publishes.
+    /// The log in whose order the commit is handled.
+    pub(crate) log: Option<LogId>,
+    pub(crate) publishes: Vec<PendingPublish>,
+    /// The entries in the order of the publishers, which end after the delivery.
+    pub(crate) tickets: Vec<WriteTicket>,
+    pub(crate) visibility: Visibility,
+    /// The position of the records, followed by that of their copy in a spool.
     pub(crate) result: Result<Committed, SubmitError>,
+}
+
+/// The time at which subscribers get a message that has a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Visibility {
+    BeforeCommit,
+    AtCommit,
+}
+
+impl PendingBatch {
+    pub(crate) fn new(publishes: Vec<PendingPublish>) -> Self {
+        let (log, result) = (publishes[0].record.log(), Ok(Committed::default()));
+        Self { log, publishes, tickets: Vec::new(), visibility: Visibility::AtCommit, result }
+    }
+
+    /// Returns the results of the appends, which are empty if the write has failed.
+    pub(crate) fn appended(&self) -> &[Appended] {
+        self.result.as_ref().map_or(&[], |committed| &committed.appended)
+    }
+
+    /// Gives each publish the offsets of its record and of its queue references.
+    pub(crate) fn assign_offsets(&mut self) {
+        let Ok(Committed { appended }) = &self.result else { return };
+        let Some((own, queued)) = appended.first().zip(appended.last()) else { return };
+        let mut queue_offsets = queued.queue_offsets.iter();
+        for (publish, index) in self.publishes.iter_mut().zip(0..) {
+            publish.record.commit(own.base + index);
+            let Some(queues) = &mut publish.queues else { continue };
+            queues.copy.commit(queued.base + index);
+            for (target, offset) in queues.durable.iter_mut().zip(&mut queue_offsets) {
+                target.offset = *offset;
+            }
+        }
+    }
 }
 
 /// The batch that a worker is collecting. It holds no memory while it is empty.
@@ -95,8 +71,9 @@ pub(crate) struct PendingBatch {
 pub(crate) struct PublishBatch {
     /// The driver will end the batch. Otherwise each publish is submitted at once.
     pub(crate) is_open: bool,
-    log: Option<LogId>,
-    publishes: Vec<BatchedPublish>,
+    /// Adjacent publishes of a connection share one ticket.
+    pub(crate) tickets: Vec<WriteTicket>,
+    publishes: Vec<PendingPublish>,
     records: Vec<StoredRecord>,
     /// The unused part of the allocation that the encoded records share.
     block: BytesMut,
@@ -106,9 +83,9 @@ pub(crate) struct PublishBatch {
 }
 
 impl PublishBatch {
-    /// Returns the log of the collected publishes, or `None` if there are none.
-    pub(crate) fn log(&self) -> Option<LogId> {
-        self.log
+    /// Returns the newest publish.
+    pub(crate) fn last(&self) -> Option<&PendingPublish> {
+        self.publishes.last()
     }
 
     /// Returns `true` if the batch must be submitted now.
@@ -116,21 +93,18 @@ impl PublishBatch {
         !self.is_open || self.publishes.len() >= PUBLISHES_MAX || self.bytes >= BYTES_MAX
     }
 
-    /// Returns the newest publish if it is from this connection.
-    pub(crate) fn last_of(&mut self, conn: ConnId) -> Option<&mut BatchedPublish> {
-        self.publishes.last_mut().filter(|last| last.reply_to.conn == conn)
-    }
-
-    /// Adds a publish to `subject`. The batch must be empty or be for the same log.
-    pub(crate) fn push(&mut self, log: LogId, subject: Subject, publish: BatchedPublish) {
-        debug_assert!(self.log.is_none_or(|own| own == log), "a batch has one log");
-        if self.log.replace(log).is_none() {
+    /// Adds a publish. The batch must be empty or be for the same log.
+    #[inline]
+    pub(crate) fn push(&mut self, publish: PendingPublish) {
+        debug_assert!(self.last().is_none_or(|last| last.record == publish.record));
+        if self.publishes.is_empty() {
             self.publishes.reserve_exact(self.previous.0);
             self.records.reserve_exact(self.previous.0);
         }
         let Message { address, record, .. } = &*publish.message;
-        let record =
-            &stored_record(record, publish.reports_position && publish.route.answers_requests());
+        let subject = publish.message.subject().cloned().unwrap_or_default();
+        let is_answered = publish.ack == AckKind::Position && publish.route.answers_requests();
+        let record = &stored_record(record, is_answered);
         let block_bytes = self.previous.1.max(self.bytes).min(BYTES_MAX);
         let tail = storage::record::encode_in(&mut self.block, block_bytes, address, record);
         self.bytes += tail.len();
@@ -138,11 +112,11 @@ impl PublishBatch {
         self.publishes.push(publish);
     }
 
-    /// Takes the collected publishes and their records.
-    pub(crate) fn take(&mut self) -> (Vec<BatchedPublish>, Vec<StoredRecord>) {
+    /// Takes the collected publishes, of which there must be at least one, and their records.
+    pub(crate) fn take(&mut self) -> (PendingBatch, Vec<StoredRecord>) {
         let previous = (self.publishes.len(), self.bytes);
         let next = Self { is_open: self.is_open, previous, ..Self::default() };
-        let Self { publishes, records, .. } = std::mem::replace(self, next);
-        (publishes, records)
+        let Self { publishes, tickets, records, .. } = std::mem::replace(self, next);
+        (PendingBatch { tickets, ..PendingBatch::new(publishes) }, records)
     }
 }

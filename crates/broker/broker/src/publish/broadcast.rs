@@ -163,6 +163,7 @@ impl Broadcasts {
 
     /// Keeps a barrier until all queued messages were delivered. The queue must not be empty.
     pub(crate) fn keep_barrier(&mut self, barrier: Barrier) {
+        debug_assert!(!self.is_empty(), "a barrier waits only behind a message");
         if let Some(last) = self.batches.back_mut() {
             last.barriers.push(barrier);
         }
@@ -204,7 +205,9 @@ impl Broadcasts {
 }
 
 fn decrement<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: K) {
-    let Some(count) = counts.get_mut(&key) else { return };
+    let Some(count) = counts.get_mut(&key) else {
+        return debug_assert!(false, "each decrement follows an increment");
+    };
     *count -= 1;
     if *count == 0 {
         counts.remove(&key);

@@ -19,8 +19,7 @@ use crate::publish::pending_relay::PendingAck;
 /// A part of a write that is handled in the order of its log.
 #[derive(Debug)]
 pub(crate) enum LogCommit {
-    Publish(Box<PendingPublish>),
-    Batched(Box<PendingBatch>),
+    Publishes(Box<PendingBatch>),
     Append(Box<PendingAppend>),
     Copied(Box<CopiedRecords>),
     /// The withheld records of the log below this offset have been released.
@@ -30,26 +29,25 @@ pub(crate) enum LogCommit {
 }
 
 impl LogCommit {
-    pub(crate) fn log(&self) -> LogId {
+    /// Returns the log, or `None` for a publish whose write has no record.
+    pub(crate) fn log(&self) -> Option<LogId> {
         match self {
-            Self::Publish(pending) => pending.log,
-            Self::Batched(batch) => batch.log,
-            Self::Append(pending) => pending.log,
-            Self::Copied(copied) => copied.log,
-            Self::Released(log, _) => *log,
-            Self::Relayed((_, ack)) => LogId(ack.log),
+            Self::Publishes(batch) => batch.log,
+            Self::Append(pending) => Some(pending.log),
+            Self::Copied(copied) => Some(copied.log),
+            Self::Released(log, _) => Some(*log),
+            Self::Relayed((_, ack)) => Some(LogId(ack.log)),
         }
     }
 
-    pub(crate) fn as_publish(&mut self) -> Option<&mut PendingPublish> {
-        if let Self::Publish(pending) = self { Some(pending) } else { None }
+    pub(crate) fn as_publishes(&mut self) -> Option<&mut PendingBatch> {
+        if let Self::Publishes(batch) = self { Some(batch) } else { None }
     }
 
     /// Returns the result of the commit's own appends, if it has records.
     pub(crate) fn result(&mut self) -> Option<&mut Result<Committed, SubmitError>> {
         match self {
-            Self::Publish(pending) => Some(&mut pending.result),
-            Self::Batched(batch) => Some(&mut batch.result),
+            Self::Publishes(batch) => Some(&mut batch.result),
             Self::Append(pending) => Some(&mut pending.result),
             Self::Copied(copied) => Some(&mut copied.result),
             Self::Released(..) | Self::Relayed(_) => None,
@@ -58,10 +56,7 @@ impl LogCommit {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Batched(batch) => {
-                batch.publishes.iter().map(|one| size_of_val(one) + one.message.record.size()).sum()
-            }
-            Self::Publish(pending) => size_of::<PendingPublish>() + pending.message.record.size(),
+            Self::Publishes(batch) => batch.publishes.iter().map(PendingPublish::size).sum(),
             Self::Append(pending) => size_of::<PendingAppend>() + pending.batch.len(),
             Self::Copied(copied) => size_of::<CopiedRecords>() + copied.bytes,
             Self::Released(..) | Self::Relayed(_) => size_of::<Self>(),
@@ -79,7 +74,7 @@ pub(crate) struct BatchDelivery {
 /// The logs whose commits wait for a later event-loop iteration.
 #[derive(Debug, Default)]
 pub(crate) struct FanOuts {
-    logs: HashMap<LogId, LogFanOut>,
+    logs: HashMap<Option<LogId>, LogFanOut>,
     waiting_bytes: usize,
 }
 
@@ -96,7 +91,7 @@ impl FanOuts {
     }
 
     /// Returns `true` if the commits of a log must wait.
-    pub(crate) fn is_suspended(&self, log: LogId) -> bool {
+    pub(crate) fn is_suspended(&self, log: Option<LogId>) -> bool {
         self.logs.contains_key(&log)
     }
 
@@ -109,17 +104,17 @@ impl FanOuts {
     }
 
     /// Makes later commits of the log wait. `batch` is the unfinished delivery, if there is one.
-    pub(crate) fn suspend(&mut self, log: LogId, batch: Option<BatchDelivery>) {
+    pub(crate) fn suspend(&mut self, log: Option<LogId>, batch: Option<BatchDelivery>) {
         self.logs.entry(log).or_default().batch = batch;
     }
 
     /// Takes the unfinished delivery of a log.
-    pub(crate) fn take_batch(&mut self, log: LogId) -> Option<BatchDelivery> {
+    pub(crate) fn take_batch(&mut self, log: Option<LogId>) -> Option<BatchDelivery> {
         self.logs.get_mut(&log)?.batch.take()
     }
 
     /// Takes the oldest waiting commit of a log. If there is none, later commits no longer wait.
-    pub(crate) fn take_commit(&mut self, log: LogId) -> Option<LogCommit> {
+    pub(crate) fn take_commit(&mut self, log: Option<LogId>) -> Option<LogCommit> {
         let commit = self.logs.get_mut(&log)?.waiting.pop_front();
         match &commit {
             Some(commit) => self.waiting_bytes -= commit.bytes(),

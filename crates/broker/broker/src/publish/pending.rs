@@ -3,9 +3,10 @@
 //! A handler creates one of these values, submits the write, and receives the value back in an
 //! event.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use broker_api::{AckLevel, BoxedExtras, ConnId, Message, Publish, PublishExtras, RequestId};
+use broker_api::{AckLevel, BoxedExtras, ConnId, Message, Publish, PublishExtras};
 use bytes::Bytes;
 use model::subject::Subject;
 use storage::{Committed, LogId, Op, SubmitError};
@@ -14,12 +15,12 @@ use crate::auth::principal::Principal;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::message::{detached, detached_address};
 use crate::context::sink::ReplyTo;
-use crate::publish::order::WriteTicket;
 use crate::publish::reorder::SlotId;
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::QueueTarget;
 use crate::queues::room::{QueueGrowth, Reservation};
-use crate::routing::router::{Route, count_receivers};
+use crate::routing::router::{Route, count_receivers, shared_route};
+use crate::routing::target::TargetStream;
 use crate::scheduler::{DueEntry, DueSource};
 use crate::will::WillClient;
 
@@ -28,69 +29,126 @@ use crate::will::WillClient;
 pub(crate) struct PendingFlush {
     pub(crate) flush: u64,
     pub(crate) sessions: Vec<SessionId>,
-    /// The ids of shared consumers.
     /// The operations on queue references.
     pub(crate) queues: Vec<Op>,
 }
 
-/// A publish whose write is in flight.
+/// A routed message that waits for its commit, or for its turn to be delivered.
 #[derive(Debug)]
 pub(crate) struct PendingPublish {
     /// `None` for a message that the server originates.
     pub(crate) reply_to: Option<ReplyTo>,
+    pub(crate) ack: AckKind,
     /// The publisher's session, if the route includes sessions.
     pub(crate) session: Option<SessionId>,
-
     pub(crate) message: Arc<Message>,
     pub(crate) route: Arc<Route>,
-    pub(crate) chained_routes: Vec<Arc<Route>>,
+    pub(crate) record: StorageState,
+    /// [`PublishOptions::sequence`], if the publish blocks when the write of its batch fails.
+    pub(crate) retry_sequence: Option<NonZeroU64>,
+    pub(crate) queues: Option<Box<QueuedPublish>>,
+    pub(crate) extras: Option<Box<PendingExtras>>,
+}
+
+// The compiler moves a value of this size without a call of `memcpy`.
+const _: () = assert!(size_of::<PendingPublish>() <= 128);
+
+/// The content of the acknowledgement of a publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AckKind {
+    /// The number of receivers. A full queue fails the publish only if there is no other receiver.
+    Receivers,
+    /// The same, but any full queue fails the publish.
+    AllQueues,
+    /// The position of the record in its stream.
+    Position,
+}
+
+/// The progress of a record on its way into a log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum StorageState {
+    #[default]
+    Unstored,
+    Writing(LogId),
+    Committed(LogId, u64),
+}
+
+impl StorageState {
+    pub(crate) fn log(self) -> Option<LogId> {
+        match self {
+            Self::Unstored => None,
+            Self::Writing(log) | Self::Committed(log, _) => Some(log),
+        }
+    }
+
+    /// Returns the log and the offset of a committed record.
+    pub(crate) fn position(self) -> Option<(LogId, u64)> {
+        if let Self::Committed(log, offset) = self { Some((log, offset)) } else { None }
+    }
+
+    pub(crate) fn commit(&mut self, offset: u64) {
+        if let Self::Writing(log) = *self {
+            *self = Self::Committed(log, offset);
+        }
+    }
+}
+
+/// The part of a publish that concerns queues.
+#[derive(Debug, Default)]
+pub(crate) struct QueuedPublish {
     /// The queues that get a durable reference, in the order of the write's queue offsets.
     pub(crate) durable: Vec<QueueTarget>,
     /// The queues that keep the message in memory.
     pub(crate) transient: Vec<QueueTarget>,
+    /// The number of stream queues whose copies are in the same write.
+    pub(crate) stream_queues: u32,
     /// At least one full queue rejected the message.
     pub(crate) rejected: bool,
-    /// See [`Publish::report_queue_drops`].
-    pub(crate) report_queue_drops: bool,
     /// The room of the message in its queues, if they cannot reject it.
     pub(crate) reservation: Option<Box<Reservation>>,
     /// The original, if this message is a dead letter.
     pub(crate) dead_letter: Option<Box<PendingDeadLetter>>,
-    pub(crate) log: LogId,
-    /// The spool that holds a second copy for the durable queues, if `log` is not on disk.
-    pub(crate) spool: Option<LogId>,
-    /// The publish order among retained messages (0 if it is not retained), and the publisher.
-    pub(crate) retained_order: u64,
-    pub(crate) principal: Option<Arc<Principal>>,
-    /// The slot in the publisher's reorder buffer, if the message must keep its order on the way
-    /// into queues.
-    pub(crate) reorder_slot: Option<SlotId>,
-    /// The write's entry in the publisher's order, if subscribers get the message on commit.
-    pub(crate) ticket: Option<WriteTicket>,
-    /// The message was delivered before the commit, so only the log's readers remain to be woken.
-    pub(crate) delivered: bool,
-    /// The publisher is told the position of the record.
-    pub(crate) reports_position: bool,
-    /// See [`PublishOptions::republished`].
-    pub(crate) republished: u8,
-    /// The publish options, kept if the publish can be retried after a failed write.
-    pub(crate) options: Option<PublishOptions>,
-    /// The part that the publish takes in a write of several messages.
-    pub(crate) atomic: Option<AtomicRole>,
-    pub(crate) result: Result<Committed, SubmitError>,
+    /// A second copy in a spool, if the durable queues cannot refer to the stream's record.
+    pub(crate) copy: StorageState,
+    pub(crate) order: QueueOrder,
 }
 
-/// The part that a publish takes in a write of several messages (ADR 80).
-#[derive(Debug)]
-pub(crate) enum AtomicRole {
-    /// The write also has copies of the message for this number of stream queues.
-    Original { stream_queues: usize },
-    /// The publish has no message. It sends the reply after the members have entered their queues.
-    Reply(Box<broker_api::AtomicPublished>),
+/// The time at which a message enters its queues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum QueueOrder {
+    /// The message waits for no other one.
+    #[default]
+    Direct,
+    /// The message has this slot in its publisher's reorder buffer. Adjacent publishes of a batch
+    /// can share a slot.
+    Slot(SlotId),
+    Entered,
+}
+
+/// The parts that few publishes have.
+#[derive(Debug, Default)]
+pub(crate) struct PendingExtras {
+    pub(crate) chained_routes: Vec<Arc<Route>>,
+    pub(crate) retained: Option<RetainedWrite>,
+    /// The connection whose order a message of the server is part of.
+    pub(crate) caused_by: Option<ConnId>,
+    /// The options, if they are needed after the write.
+    pub(crate) options: Option<PublishOptions>,
+    /// The reply to a transaction, which follows its messages through the reorder buffer (ADR 80).
+    pub(crate) atomic_reply: Option<broker_api::AtomicPublished>,
+}
+
+/// A change of a retained message, which applies when the message is delivered.
+#[derive(Clone, Debug)]
+pub(crate) struct RetainedWrite {
+    /// The publish order among retained messages.
+    pub(crate) order: u64,
+    pub(crate) principal: Option<Arc<Principal>>,
 }
 
 impl PendingPublish {
     /// Creates a publish that only goes to the subscribers of its routes.
+    #[inline]
     pub(crate) fn unstored(
         message: Arc<Message>,
         route: Arc<Route>,
@@ -98,71 +156,106 @@ impl PendingPublish {
     ) -> Self {
         Self {
             reply_to: None,
+            ack: AckKind::Receivers,
             session: None,
             message,
             route,
-            chained_routes,
-            durable: Vec::new(),
-            transient: Vec::new(),
-            rejected: false,
-            report_queue_drops: false,
-            reservation: None,
-            dead_letter: None,
-            log: LogId(0),
-            spool: None,
-            retained_order: 0,
-            principal: None,
-            reorder_slot: None,
-            ticket: None,
-            delivered: true,
-            reports_position: false,
-            republished: 0,
-            options: None,
-            atomic: None,
-            result: Ok(Committed::default()),
+            record: StorageState::Unstored,
+            retry_sequence: None,
+            queues: None,
+            extras: (!chained_routes.is_empty())
+                .then(|| Box::new(PendingExtras { chained_routes, ..PendingExtras::default() })),
         }
     }
 
-    /// Returns the connection of the publisher.
+    /// Returns a copy for the subscribers of `route` that can wait in the order of `conn`.
+    pub(crate) fn for_later(&self, conn: ConnId, route: &Arc<Route>) -> Box<Self> {
+        let chained_routes = self.chained_routes().to_vec();
+        let copy = Self::unstored(detached(&self.message), route.clone(), chained_routes);
+        Box::new(Self { reply_to: Some(ReplyTo::silent(conn)), session: self.session, ..copy })
+    }
+
+    /// Returns the connection whose order the message is part of.
     pub(crate) fn conn(&self) -> Option<ConnId> {
-        self.reply_to.map(|to| to.conn)
+        self.reply_to.map(|to| to.conn).or_else(|| self.extras.as_ref()?.caused_by)
     }
 
-    /// Returns the request that still waits for its reply.
-    pub(crate) fn request_id(&self) -> Option<RequestId> {
-        self.reply_to?.request_id
+    pub(crate) fn queues_mut(&mut self) -> &mut QueuedPublish {
+        self.queues.get_or_insert_default()
     }
 
-    pub(crate) fn appended(&self) -> Option<&storage::Appended> {
-        self.result.as_ref().ok()?.appended.first()
+    pub(crate) fn extras_mut(&mut self) -> &mut PendingExtras {
+        self.extras.get_or_insert_default()
     }
 
-    /// Returns the log and the position of the record that the durable queues reference.
-    pub(crate) fn queued_record(&self) -> Option<(LogId, &storage::Appended)> {
-        match self.spool {
-            Some(spool) => Some((spool, self.result.as_ref().ok()?.appended.get(1)?)),
-            None => Some((self.log, self.appended()?)),
+    pub(crate) fn chained_routes(&self) -> &[Arc<Route>] {
+        self.extras.as_ref().map_or(&[], |extras| &extras.chained_routes)
+    }
+
+    pub(crate) fn retained(&self) -> Option<&RetainedWrite> {
+        self.extras.as_ref()?.retained.as_ref()
+    }
+
+    pub(crate) fn options(&self) -> Option<&PublishOptions> {
+        self.extras.as_ref()?.options.as_ref()
+    }
+
+    pub(crate) fn dead_letter(&self) -> Option<&PendingDeadLetter> {
+        self.queues.as_ref()?.dead_letter.as_deref()
+    }
+
+    pub(crate) fn reorder_slot(&self) -> Option<SlotId> {
+        if let QueueOrder::Slot(slot) = self.queues.as_ref()?.order { Some(slot) } else { None }
+    }
+
+    pub(crate) fn durable_queues(&self) -> &[QueueTarget] {
+        self.queues.as_ref().map_or(&[], |queues| &queues.durable)
+    }
+
+    /// Returns the number of queues that get the message.
+    pub(crate) fn queue_count(&self) -> usize {
+        let Some(queues) = &self.queues else { return 0 };
+        queues.durable.len() + queues.transient.len() + queues.stream_queues as usize
+    }
+
+    /// Returns the number of subscribers and queues that get the message.
+    pub(crate) fn receivers(&self) -> u32 {
+        count_receivers(&self.route, self.chained_routes(), self.queue_count())
+    }
+
+    /// Returns the stream that captures the message.
+    pub(crate) fn stream(&self) -> Option<&TargetStream> {
+        shared_route(&self.route, self.chained_routes()).stream.as_deref()
+    }
+
+    /// Returns the options with which the message is published again after a failed write.
+    pub(crate) fn retry_options(&self) -> PublishOptions {
+        let Some(sequence) = self.retry_sequence else {
+            return self.options().cloned().unwrap_or_default();
+        };
+        let is_captured = self.ack == AckKind::Position;
+        PublishOptions {
+            ack_level: if is_captured { AckLevel::Captured } else { AckLevel::Stored },
+            block_when_full: true,
+            report_queue_drops: self.ack == AckKind::AllQueues,
+            sequence: sequence.get(),
+            ..PublishOptions::default()
         }
     }
 
     /// Returns the memory size in bytes, including the message.
     pub(crate) fn size(&self) -> usize {
-        size_of::<Self>() + self.message.record.size()
+        let queues = self.queues.as_deref().map_or(0, size_of_val);
+        let extras = self.extras.as_deref().map_or(0, size_of_val);
+        size_of::<Self>() + queues + extras + size_of::<Message>() + self.message.record.size()
     }
 
     /// Iterates over the amounts by which the message makes its queues grow.
     pub(crate) fn growth(&self) -> impl Iterator<Item = (QueueId, QueueGrowth)> {
-        [(&self.durable, false), (&self.transient, true)].into_iter().flat_map(
-            move |(all, is_transient)| {
-                all.iter().map(move |to| (to.queue, QueueGrowth::of(&self.message, is_transient)))
-            },
-        )
-    }
-
-    /// Returns `true` if the message reaches no subscriber, queue or stream.
-    pub(crate) fn is_unrouted(&self) -> bool {
-        let queues = self.durable.len() + self.transient.len();
-        self.log == LogId(0) && count_receivers(&self.route, &self.chained_routes, queues) == 0
+        let lists = self.queues.iter().flat_map(|to| [(&to.durable, false), (&to.transient, true)]);
+        lists.flat_map(move |(all, is_transient)| {
+            all.iter().map(move |to| (to.queue, QueueGrowth::of(&self.message, is_transient)))
+        })
     }
 }
 
@@ -194,6 +287,17 @@ impl PublishOptions {
     /// Returns options that only wait for the message to be stored.
     pub(crate) fn stored() -> Self {
         Self { ack_level: AckLevel::Stored, ..Self::default() }
+    }
+
+    /// Returns the kind of the acknowledgement. `is_captured` says whether a stream stores the message.
+    pub(crate) fn ack_kind(&self, is_captured: bool) -> AckKind {
+        if is_captured && self.ack_level == AckLevel::Captured {
+            AckKind::Position
+        } else if self.report_queue_drops {
+            AckKind::AllQueues
+        } else {
+            AckKind::Receivers
+        }
     }
 
     /// Returns the entry of a message that comes from the scheduler's log.

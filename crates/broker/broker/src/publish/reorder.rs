@@ -30,7 +30,7 @@ pub(crate) enum Publisher {
 }
 
 /// The position of a message in the reorder buffer of its publisher.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SlotId {
     pub(crate) publisher: Publisher,
     sequence: u64,
@@ -55,7 +55,7 @@ impl<T> ReorderBuffers<T> {
         self.ready_bytes
     }
 
-    /// Reserves a slot for a message.
+    /// Reserves a slot for consecutive messages.
     pub(crate) fn reserve(&mut self, publisher: Publisher) -> SlotId {
         let buffer = self
             .map
@@ -65,34 +65,30 @@ impl<T> ReorderBuffers<T> {
         SlotId { publisher, sequence: buffer.first + buffer.slots.len() as u64 - 1 }
     }
 
-    /// Fills a slot with its message and size, or with `None` if the write failed.
-    pub(crate) fn complete(&mut self, id: SlotId, pending: Option<(T, usize)>) {
-        let Some(buffer) = self.map.get_mut(&id.publisher) else { return };
-        let index = usize::try_from(id.sequence - buffer.first).unwrap_or(usize::MAX);
-        let Some(slot) = buffer.slots.get_mut(index) else { return };
-        self.ready_bytes += pending.as_ref().map_or(0, |(_, bytes)| *bytes);
-        *slot = pending
-            .map_or(ReorderSlot::Failed, |(pending, bytes)| ReorderSlot::Ready(pending, bytes));
+    /// Fills a slot with its messages and their size. After a failed write, there are none.
+    pub(crate) fn complete(&mut self, id: SlotId, messages: Vec<T>, bytes: usize) {
+        let slot = self.map.get_mut(&id.publisher).and_then(|buffer| {
+            buffer.slots.get_mut(usize::try_from(id.sequence - buffer.first).ok()?)
+        });
+        let Some(slot @ ReorderSlot::InFlight) = slot else {
+            return debug_assert!(false, "a slot is completed once");
+        };
+        self.ready_bytes += bytes;
+        *slot = ReorderSlot::Ready(messages, bytes);
     }
 
-    /// Takes a publisher's next message if it is ready.
-    pub(crate) fn next(&mut self, publisher: Publisher) -> Option<T> {
+    /// Takes the messages of a publisher's next slot if it is ready.
+    pub(crate) fn next(&mut self, publisher: Publisher) -> Option<Vec<T>> {
         let buffer = self.map.get_mut(&publisher)?;
-        let mut next = None;
-        while next.is_none()
-            && let Some(slot) =
-                buffer.slots.pop_front_if(|slot| !matches!(slot, ReorderSlot::InFlight))
-        {
-            buffer.first += 1;
-            if let ReorderSlot::Ready(pending, bytes) = slot {
-                self.ready_bytes -= bytes;
-                next = Some(pending);
-            }
-        }
+        let ReorderSlot::Ready(messages, bytes) = buffer.slots.front_mut()? else { return None };
+        let messages = std::mem::take(messages);
+        self.ready_bytes -= *bytes;
+        buffer.slots.pop_front();
+        buffer.first += 1;
         if buffer.slots.is_empty() {
             self.map.remove(&publisher);
         }
-        next
+        Some(messages)
     }
 }
 
@@ -113,8 +109,6 @@ struct ReorderBuffer<T> {
 #[derive(Debug)]
 enum ReorderSlot<T> {
     InFlight,
-    /// The message and its size in bytes.
-    Ready(T, usize),
-    /// The write failed.
-    Failed,
+    /// The messages and their size in bytes.
+    Ready(Vec<T>, usize),
 }

@@ -43,6 +43,8 @@ pub(crate) struct QueueTarget {
     pub(crate) priority: u8,
     /// The queue also stores non-persistent messages.
     pub(crate) store_all: bool,
+    /// The queue offset of a published message, once its reference is stored.
+    pub(crate) offset: Option<u64>,
 }
 
 /// The decisions of all target queues about a message that is being published.
@@ -125,7 +127,7 @@ impl Queues {
                 (queue.priority_level(priority), options.store_all && id.is_durable());
             targets.must_store |= store_all;
             targets.has_streams |= options.is_stream;
-            targets.accepted.push(QueueTarget { queue: *id, priority, store_all });
+            targets.accepted.push(QueueTarget { queue: *id, priority, store_all, offset: None });
         }
         Ok(targets)
     }
@@ -170,7 +172,9 @@ impl Queues {
     pub(crate) fn durable_targets(&self, queues: &[QueueId]) -> Vec<QueueTarget> {
         let takes = |id: &QueueId| self.get(*id).is_some_and(|queue| !queue.would_drop(0));
         let accepting = queues.iter().copied().filter(|id| id.is_durable() && takes(id));
-        accepting.map(|queue| QueueTarget { queue, priority: 0, store_all: false }).collect()
+        accepting
+            .map(|queue| QueueTarget { queue, priority: 0, store_all: false, offset: None })
+            .collect()
     }
 
     /// Appends a message to a queue and dispatches it.

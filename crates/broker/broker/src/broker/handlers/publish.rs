@@ -45,16 +45,15 @@ mod write;
 
 use broker_api::{Publish, Published, Reply, RequestError};
 use bytes::Bytes;
-use model::record::Address;
 
-use self::reply::{reject_publish, reply_to_publisher};
+use self::reply::reject_publish;
 use self::route::RouteOutcome;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::authorize_schedule::reset_broker_properties;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
-use crate::publish::pending::{PendingPublish, PublishOptions};
+use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
 
 impl BrokerHandle {
@@ -114,60 +113,6 @@ impl BrokerHandle {
             }
             RouteOutcome::Persist(routed, options) => self.persist(cx, routed, options),
             RouteOutcome::Stopped => {}
-        }
-    }
-
-    /// Handles the result of a publish's write.
-    pub(crate) fn on_publish_committed(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        mut pending: Box<PendingPublish>,
-    ) {
-        self.delete_superseded(cx, &mut pending);
-        let ticket = pending.ticket;
-        let sets =
-            (pending.retained_order > 0).then(|| (pending.message.clone(), !pending.delivered));
-        if conditional::is_not_stored(&pending) {
-            self.on_not_stored(cx, pending);
-        } else if pending.result.is_err() {
-            self.on_publish_failed(cx, pending);
-        } else {
-            if pending.options.as_ref().is_some_and(|options| options.scheduled().is_some()) {
-                self.broker.lock().scheduler.finish_one(cx);
-            }
-            self.republish_published(cx, &pending);
-            let delivered = if pending.delivered {
-                if let Some(appended) = pending.appended() {
-                    self.broker.lock().delivery_handler().on_committed(
-                        cx,
-                        pending.log,
-                        appended.last,
-                    );
-                    self.read_handler().wake_readers(
-                        cx,
-                        pending.log,
-                        pending.message.record.size(),
-                    );
-                }
-                match pending.reorder_slot {
-                    Some(_) => self.broker.lock().delivery_handler().enqueue(cx, pending),
-                    None => Some(pending),
-                }
-            } else {
-                self.deliver_committed(cx, pending)
-            };
-            if let Some(mut pending) = delivered {
-                reply_to_publisher(cx, &pending, pending.request_id());
-                self.finish_dead_letter(cx, &mut pending);
-            }
-        }
-        if let Some((message, was_hidden)) = sets
-            && let Address::Subject(exchange, subject) = &message.address
-        {
-            cx.shared.retained.end_write(exchange, subject, was_hidden);
-        }
-        if let Some(ticket) = ticket {
-            self.end_write(cx, ticket);
         }
     }
 }

@@ -407,7 +407,7 @@ impl DeliveryHandler<'_> {
 /// Returns the queues among `routed` that accept a message, and starts its TTL if it has one.
 pub(crate) fn select_queues(
     queues: &Queues,
-    reorder: &ReorderBuffers<Box<PendingPublish>>,
+    reorder: &ReorderBuffers<PendingPublish>,
     cx: &RequestContext<'_>,
     routed: &[QueueId],
     message: &mut Message,
@@ -426,7 +426,7 @@ pub(crate) fn select_queues(
 /// message, unless the disk is full.
 pub(crate) fn select_or_spill(
     queues: &Queues,
-    reorder: &ReorderBuffers<Box<PendingPublish>>,
+    reorder: &ReorderBuffers<PendingPublish>,
     cx: &RequestContext<'_>,
     routed: &[QueueId],
     message: &mut Message,

@@ -15,15 +15,13 @@ use hashbrown::HashMap;
 use model::limits::TRANSACTION_BYTES_MAX;
 use model::record::{Address, Record};
 use model::subject::Subject;
-use storage::{Append, Body, LogId, Op, SubmitError, WriteMode};
+use storage::{Append, Body, Op, SubmitError, WriteMode};
 
 use super::admit;
 use super::builder::WriteBuilder;
-use super::persist::target_log;
+use super::persist::{has_own_exchange, target_log};
 use super::reply::reject_publish;
-use super::route::{
-    RouteOutcome, RoutedPublish, counted_exchange, is_for_subscribers, shared_route,
-};
+use super::route::{RouteOutcome, RoutedPublish, counted_exchange, is_for_subscribers};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::delayed::accept_delayed;
 use crate::context::ids::QueueId;
@@ -32,7 +30,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::limits::commit_charge::CommitCharge;
-use crate::publish::pending::{AtomicRole, PendingPublish, PublishOptions};
+use crate::publish::pending::{PendingPublish, PublishOptions, QueueOrder};
 use crate::publish::pending_atomic::{PendingAtomic, PendingCounts};
 use crate::publish::reorder::Publisher;
 use crate::publish::write::WriteEffect;
@@ -40,7 +38,7 @@ use crate::queues::dispatch::QueueTargets;
 use crate::queues::push_settles;
 use crate::queues::room::{QueueGrowth, Reservation};
 use crate::request_context::RequestContext;
-use crate::routing::router::count_receivers;
+use crate::routing::router::{count_receivers, shared_route};
 
 /// Maximum size of the stored records of one write in bytes, including the copies for stream queues.
 /// A write of one record can exceed it, and a transaction by the size of its own messages.
@@ -76,22 +74,6 @@ impl AtomicPlan {
         }
         growth.into_iter().collect()
     }
-}
-
-/// Returns `true` if the write of a message can include its copies for stream queues. Otherwise the
-/// message is stored in these queues first, and they move it to their streams.
-pub(super) fn can_append_directly(routed: &RoutedPublish, options: &PublishOptions) -> bool {
-    routed.reply_to.is_some()
-        && has_own_exchange(&routed.message)
-        && !routed.message.record.retain
-        && options.extras.session_state.is_none()
-        && options.extras.stream_write.is_none()
-}
-
-/// Returns `false` for a message on the shared exchange. Only some of those could be appended
-/// directly, which would change their order.
-fn has_own_exchange(message: &Message) -> bool {
-    !matches!(&message.address, Address::Subject(exchange, _) if exchange.is_shared())
 }
 
 /// Replaces the value of a message with its copy in the record that `append` stores, if that frees the
@@ -206,7 +188,7 @@ impl BrokerHandle {
         for publish in plan.write.publishes() {
             let mut reservation = Box::<Reservation>::default();
             state.queues.reserve_room(&mut reservation, publish.growth());
-            publish.reservation = Some(reservation);
+            publish.queues_mut().reservation = Some(reservation);
         }
         if delayed.len() > 1 {
             state.scheduler.check_space(cx, delayed.iter().map(|it| it.record.size()).sum())?;
@@ -278,11 +260,10 @@ impl BrokerHandle {
     pub(super) fn persist_with_copies(
         &mut self,
         cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
         routed: RoutedPublish,
         options: PublishOptions,
     ) {
-        let Some(reply_to) = routed.reply_to else { return };
-        self.submit_batch(cx.sink);
         let mut plan = AtomicPlan::new();
         if let Err(error) = self.plan_with_copies(cx, reply_to.conn, routed, &mut plan) {
             return reject_publish(cx, Some(reply_to), error);
@@ -290,8 +271,8 @@ impl BrokerHandle {
         let (mut pending, records) = (PendingAtomic::new(reply_to), plan.write.records.len());
         if let Some(original) = plan.write.publishes().next_back() {
             original.reply_to = Some(reply_to);
-            original.report_queue_drops = options.report_queue_drops;
-            original.atomic = Some(AtomicRole::Original { stream_queues: records - 1 });
+            original.ack = options.ack_kind(false);
+            original.queues_mut().stream_queues = u32::try_from(records - 1).unwrap_or(u32::MAX);
             pending.retry = Some((original.message.clone(), options));
         }
         self.submit_atomic(cx, plan, pending, None);
@@ -337,7 +318,7 @@ impl BrokerHandle {
             let freed = share_value(&mut publish.message, write.ops.get(before));
             charge.add_message(encoded, freed.unwrap_or(0));
         }
-        if publish.log != LogId(0) {
+        if publish.record.log().is_some() {
             *stored_bytes += publish.message.record.memory();
         }
         if write.stored > 1 && *stored_bytes > *stored_bytes_max {
@@ -358,7 +339,9 @@ impl BrokerHandle {
         let conn = pending.reply_to.conn;
         {
             let (reorder, client) = (&mut self.broker.lock().reorder, Publisher::Client(conn));
-            write.publishes().for_each(|one| one.reorder_slot = Some(reorder.reserve(client)));
+            for publish in write.publishes() {
+                publish.queues_mut().order = QueueOrder::Slot(reorder.reserve(client));
+            }
             pending.reply = reply.map(|reply| (reorder.reserve(client), reply));
         }
         pending.counts = counts;
@@ -382,12 +365,10 @@ impl BrokerHandle {
         let deliveries = write.deliveries.into_iter().map(|(_, one, outcome)| (one, outcome));
         state.delivery_handler().settle_taken(cx, conn, deliveries);
         let message = Message::new(Address::shared(Subject::NONE), Record::default(), None);
-        let reply = PendingPublish {
-            reply_to: Some(write.reply_to),
-            atomic: Some(AtomicRole::Reply(Box::new(result))),
-            ..PendingPublish::unstored(Arc::new(message), Arc::default(), Vec::new())
-        };
-        state.delivery_handler().complete_reorder_slot(cx, slot, Some(Box::new(reply)));
+        let mut reply = PendingPublish::unstored(Arc::new(message), Arc::default(), Vec::new());
+        reply.reply_to = Some(write.reply_to);
+        reply.extras_mut().atomic_reply = Some(result);
+        state.delivery_handler().complete_reorder_slot(cx, slot, vec![reply]);
     }
 
     /// Returns the deliveries of a failed write to their connection, and blocks or rejects it.
@@ -409,7 +390,7 @@ impl BrokerHandle {
                 orphans.into_iter().map(|orphan| (orphan, Settlement::Requeue)),
             );
             if let Some((slot, _)) = write.reply {
-                state.delivery_handler().complete_reorder_slot(cx, slot, None);
+                state.delivery_handler().complete_reorder_slot(cx, slot, Vec::new());
             }
         }
         let (reply_to, rejection) = (Some(write.reply_to), write_error(error));

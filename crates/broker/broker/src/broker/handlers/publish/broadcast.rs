@@ -21,7 +21,6 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::publish::deliver::position_of;
 use crate::connections::ConnectionStates;
 use crate::context::message::detached;
-use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::event::{BroadcastEvent, OrderEvent};
 use crate::publish::broadcast::{ChosenMember, QueuedMessage};
@@ -47,35 +46,19 @@ const STEP_BYTES: usize = 16 << 10;
 const MESSAGE_BYTES: usize = 512;
 
 impl BrokerHandle {
-    /// Takes over the delivery of a message that cannot be delivered in the ordinary way. Returns
-    /// `false` if it can. `direct` is the publisher if it is on this worker and has no undelivered
-    /// messages.
-    #[inline]
+    /// Takes over the delivery of a message for which [`Self::needs_queue`] holds. `direct` is the
+    /// publisher if it is on this worker and has no undelivered messages.
     pub(super) fn intercept(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &PendingPublish,
         route: &Arc<Route>,
         direct: Option<ConnId>,
-    ) -> bool {
-        let PendingPublish { message, chained_routes, session, .. } = pending;
-        if !self.needs_queue(route, chained_routes, direct) {
-            return false;
+    ) {
+        match direct {
+            Some(conn) => self.forward(cx, conn, pending.for_later(conn, route)),
+            None => self.enqueue_delivery(cx, pending, route, pending.record.position()),
         }
-        if let Some(conn) = direct {
-            let routes = chained_routes.clone();
-            let copy = PendingPublish::unstored(detached(message), route.clone(), routes);
-            let reply_to = Some(ReplyTo::silent(conn));
-            self.forward(
-                cx,
-                conn,
-                Box::new(PendingPublish { reply_to, session: *session, ..copy }),
-            );
-        } else {
-            let stored = pending.appended().map(|appended| (pending.log, appended.base));
-            self.enqueue_delivery(cx, pending, route, stored);
-        }
-        true
     }
 
     /// Returns `true` if a message is a broadcast, or may have to wait for one.
@@ -130,7 +113,7 @@ impl BrokerHandle {
         let mut queued = QueuedMessage {
             message: pending.message.clone(),
             position,
-            publisher: pending.ticket.map(|ticket| ticket.conn).or(pending.conn()),
+            publisher: pending.conn(),
             session: pending.session,
             bytes: MESSAGE_BYTES
                 + pending.message.record.size()
@@ -160,7 +143,7 @@ impl BrokerHandle {
         route: &Arc<Route>,
     ) -> (Vec<Arc<Route>>, Vec<ChosenMember>) {
         let mut routes: Vec<_> =
-            std::iter::once(route).chain(&pending.chained_routes).cloned().collect();
+            std::iter::once(route).chain(pending.chained_routes()).cloned().collect();
         let mut members = Vec::new();
         for route in &routes {
             for (group, target) in route.groups.iter().enumerate() {

@@ -10,19 +10,19 @@ use broker_api::Message;
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
-use storage::{
-    Append, AppendRules, Body, Committed, LogId, Op, Producer, RefTarget, StoredRecord, WriteMode,
-};
+use storage::{Append, AppendRules, Body, LogId, Op, Producer, RefTarget, StoredRecord, WriteMode};
 
-use super::route::RoutedPublish;
+use super::route::{RoutedPublish, is_stored_in};
 use crate::context::message::stored_record;
 use crate::context::write_scope::CrossScopeWrite;
-use crate::publish::batch::{BatchedPublish, PendingBatch};
+use crate::publish::batch::PendingBatch;
 use crate::publish::fan_out::LogCommit;
-use crate::publish::pending::{PendingAppend, PendingPublish, SpoolCopy};
+use crate::publish::pending::{
+    PendingAppend, PendingPublish, QueuedPublish, SpoolCopy, StorageState,
+};
 use crate::publish::pending_records::CopiedRecords;
 use crate::publish::write::{PendingRecord, WriteEffect};
-use crate::queues::dispatch::QueueTarget;
+use crate::queues::dispatch::{QueueTarget, QueueTargets};
 use crate::request_context::RequestContext;
 use crate::routing::target::hash;
 use crate::streams::schedules::parse_schedule;
@@ -80,8 +80,7 @@ pub(super) struct BatchPlacement {
 impl WriteBuilder {
     /// Starts a write. Without a `kind`, it must have one scope (ADR 47).
     pub(crate) fn new(kind: Option<CrossScopeWrite>, mode: WriteMode) -> Self {
-        // Most writes have one record, and an empty vector would grow to four large elements.
-        let (ops, records) = (Vec::with_capacity(1), Vec::with_capacity(1));
+        let (ops, records) = (Vec::new(), Vec::new());
         Self { ops, effect: WriteEffect::None, records, kind, mode, references: 0, stored: 0 }
     }
 
@@ -92,7 +91,8 @@ impl WriteBuilder {
 
     /// Iterates over the publishes of the write.
     pub(super) fn publishes(&mut self) -> impl DoubleEndedIterator<Item = &mut PendingPublish> {
-        self.records.iter_mut().filter_map(|record| record.commit.as_publish())
+        let batches = self.records.iter_mut().filter_map(|record| record.commit.as_publishes());
+        batches.flat_map(|batch| &mut batch.publishes)
     }
 
     /// Adds the appends of a message. The caller completes the returned publish, and passes it to
@@ -102,17 +102,11 @@ impl WriteBuilder {
         cx: &RequestContext<'_>,
         routed: RoutedPublish,
         placement: Placement,
-    ) -> Box<PendingPublish> {
+    ) -> PendingPublish {
         let is_persistent = routed.is_persistent();
-        let RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter } =
-            routed;
-        let is_stored = placement.is_captured || message.record.is_persistent();
-        let mut durable = targets.accepted;
-        self.references += durable.len();
-        let transient = match durable.iter().any(|target| is_stored_in(target, is_stored)) {
-            true => durable.extract_if(.., |target| !is_stored_in(target, is_stored)).collect(),
-            false => std::mem::take(&mut durable),
-        };
+        self.references += routed.targets.accepted.len();
+        let mut publish = pending_publish(routed, placement.is_captured);
+        let (message, durable) = (&publish.message, publish.durable_queues());
         if is_persistent && !durable.is_empty() {
             self.mode = WriteMode::Durable;
         }
@@ -130,53 +124,53 @@ impl WriteBuilder {
             {
                 record.to_mut().properties_mut().published_subject = published.cloned();
             }
-            let queues = if spool.is_some() { &[][..] } else { &durable };
+            let queues = if spool.is_some() { &[][..] } else { durable };
             let mut append = record_append(log, address, &record, queues);
             placement.rules.apply(&mut append, &message.address);
             self.ops.push(Op::Append(append));
         }
         if let Some(spool) = spool {
-            self.ops.push(Op::Append(record_append(spool, &message.address, &record, &durable)));
+            self.ops.push(Op::Append(record_append(spool, &message.address, &record, durable)));
         }
-        Box::new(PendingPublish {
-            reply_to,
-            durable,
-            transient,
-            rejected: targets.rejected,
-            reservation: targets.reservation,
-            dead_letter,
-            log: placement.log.or(spool).unwrap_or(LogId(0)),
-            spool: placement.log.and(spool),
-            delivered: false,
-            ..PendingPublish::unstored(message, route, chained_routes)
-        })
+        publish.record = placement.log.or(spool).map(StorageState::Writing).unwrap_or_default();
+        if let Some(spool) = placement.log.and(spool) {
+            publish.queues_mut().copy = StorageState::Writing(spool);
+        }
+        publish
     }
 
     /// Adds a publish that [`Self::append_message`] has returned.
-    pub(super) fn push_publish(&mut self, publish: Box<PendingPublish>) {
-        let appends = usize::from(publish.log != LogId(0)) + usize::from(publish.spool.is_some());
-        self.push(LogCommit::Publish(publish), appends);
+    pub(super) fn push_publish(&mut self, publish: PendingPublish) {
+        self.push_publishes(PendingBatch::new(vec![publish]));
+    }
+
+    /// Adds publishes whose appends are the last ones of the write.
+    pub(super) fn push_publishes(&mut self, batch: PendingBatch) {
+        let first = &batch.publishes[0];
+        let copy = first.queues.as_ref().and_then(|queues| queues.copy.log());
+        let appends = usize::from(first.record.log().is_some()) + usize::from(copy.is_some());
+        self.push(LogCommit::Publishes(Box::new(batch)), appends);
     }
 
     /// Adds publishes that share one append (ADR 48). `records` has the encoded record of each.
     pub(super) fn push_batched(
         &mut self,
         log: LogId,
-        publishes: Vec<BatchedPublish>,
+        batch: PendingBatch,
         records: Vec<StoredRecord>,
     ) {
-        let mut targets = Vec::with_capacity(publishes.iter().map(|one| one.queues.len()).sum());
-        for (publish, record) in publishes.iter().zip(0..) {
-            targets.extend(references(record, &publish.queues));
-        }
-        if !targets.is_empty() {
+        let (first, mut targets) = (&batch.publishes[0], Vec::new());
+        if first.queues.is_some() {
             self.mode = WriteMode::Durable;
+            targets.reserve(records.len());
+            for (publish, record) in batch.publishes.iter().zip(0..) {
+                targets.extend(references(record, publish.durable_queues()));
+            }
         }
         self.stored += records.len();
-        let rules = publishes.first().and_then(|first| first.route.stream.as_ref()?.rules.clone());
+        let rules = first.stream().and_then(|stream| stream.rules.clone());
         self.ops.push(Op::Append(Append { rules, ..append(log, Body::Records(records), targets) }));
-        let batch = PendingBatch { log, publishes, result: Ok(Committed::default()) };
-        self.push(LogCommit::Batched(Box::new(batch)), 1);
+        self.push_publishes(batch);
     }
 
     /// Adds a client's batch, which stays opaque. Its durable queues refer to the records with the
@@ -229,9 +223,32 @@ impl WriteBuilder {
     }
 
     /// Adds a record to which the last `appends` appends belong.
-    pub(super) fn push(&mut self, commit: LogCommit, appends: usize) {
+    fn push(&mut self, commit: LogCommit, appends: usize) {
         self.records.push(PendingRecord { commit, appends });
     }
+}
+
+/// Converts a routed message to a publish without a record, and divides its queues into those that
+/// get a stored reference and the others.
+#[inline]
+pub(super) fn pending_publish(routed: RoutedPublish, is_captured: bool) -> PendingPublish {
+    let RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter } = routed;
+    let is_stored = is_captured || message.record.is_persistent();
+    let mut publish = PendingPublish::unstored(message, route, chained_routes);
+    publish.reply_to = reply_to;
+    let QueueTargets { accepted: mut durable, rejected, reservation, .. } = targets;
+    if !durable.is_empty() || rejected || dead_letter.is_some() {
+        let transient = match durable.iter().filter(|to| is_stored_in(to, is_stored)).count() {
+            0 => std::mem::take(&mut durable),
+            all if all == durable.len() => Vec::new(),
+            _ => durable.extract_if(.., |to| !is_stored_in(to, is_stored)).collect(),
+        };
+        let rest = QueuedPublish::default();
+        let queues =
+            QueuedPublish { durable, transient, rejected, reservation, dead_letter, ..rest };
+        publish.queues = Some(Box::new(queues));
+    }
+    publish
 }
 
 /// Keeps a record from running as a schedule unless a client was authorized to publish it as one.
@@ -249,11 +266,6 @@ fn disable_unauthorized_schedule(
         let properties = record.to_mut().properties_mut();
         (properties.raw, properties.schedule_author) = (None, None);
     }
-}
-
-/// Returns `true` if a queue gets a stored reference to a message.
-pub(super) fn is_stored_in(target: &QueueTarget, is_stored: bool) -> bool {
-    target.store_all || (is_stored && target.queue.is_durable())
 }
 
 /// Returns the spool log for a message that only queues reference.

@@ -2,19 +2,23 @@
 
 use std::sync::Arc;
 
-use broker_api::{Appended, Message, Reply};
-use storage::{LogId, WriteMode, batch};
+use broker_api::{Appended, Message, Reply, Stored};
+use model::record::Address;
+use storage::{FailedCondition, LogId, SubmitError, WriteMode, batch};
 
 use super::broadcast::PUBLISHER_MESSAGES_MAX;
 use super::reorder::count_unreported_drop;
+use super::reply::{reply_to_publisher, reported_position};
 use super::republish::CommittedRecord;
 use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::handlers::stream::fetch::RECORD_BYTES;
 use crate::context::Context;
 use crate::context::message::detached;
 use crate::context::metrics::add;
 use crate::context::tables::write_error;
 use crate::event::EventKind;
+use crate::publish::batch::{PendingBatch, Visibility};
 use crate::publish::fan_out::{BatchDelivery, LogCommit};
 use crate::publish::pending::{AppendRole, PendingAppend, PendingPublish};
 use crate::queues::dispatch::{PushResult, QueueTarget};
@@ -50,7 +54,7 @@ impl BrokerHandle {
     }
 
     /// Delivers the next slice of a log's batch, and then handles the commits that waited for it.
-    pub(crate) fn resume_fan_out(&mut self, cx: &mut RequestContext<'_>, log: LogId) {
+    pub(crate) fn resume_fan_out(&mut self, cx: &mut RequestContext<'_>, log: Option<LogId>) {
         let mut credit = SLICE_DELIVERIES;
         let batch = self.fan_outs.take_batch(log);
         let is_broadcast = batch.as_ref().is_some_and(|batch| batch.pending.route.large.is_some());
@@ -68,7 +72,7 @@ impl BrokerHandle {
     fn suspend_fan_out(
         &mut self,
         cx: &RequestContext<'_>,
-        log: LogId,
+        log: Option<LogId>,
         rest: Option<BatchDelivery>,
     ) {
         self.fan_outs.suspend(log, rest);
@@ -83,12 +87,7 @@ impl BrokerHandle {
         credit: &mut usize,
     ) -> Option<BatchDelivery> {
         match commit {
-            LogCommit::Publish(pending) => {
-                *credit = credit.saturating_sub(1 + receivers(&pending.route));
-                self.on_publish_committed(cx, pending);
-                None
-            }
-            LogCommit::Batched(batch) => {
+            LogCommit::Publishes(batch) => {
                 let cost = batch.publishes.iter().map(|publish| 1 + receivers(&publish.route));
                 *credit = credit.saturating_sub(cost.sum());
                 self.on_batch_committed(cx, *batch);
@@ -112,6 +111,75 @@ impl BrokerHandle {
                 self.deliver_slice(cx, batch, credit)
             }
         }
+    }
+
+    /// Handles the result of a write of publishes.
+    fn on_batch_committed(&mut self, cx: &mut RequestContext<'_>, mut batch: PendingBatch) {
+        batch.assign_offsets();
+        let PendingBatch { mut publishes, tickets, visibility, result, .. } = batch;
+        // Only a batch of one can have a retained message, a condition or a duplicate.
+        let retained = publishes[0].retained().map(|_| publishes[0].message.clone());
+        match result.as_ref().map(|committed| &committed.appended[..]) {
+            Ok([own, copy @ ..]) if own.duplicate => {
+                debug_assert_eq!(publishes.len(), 1);
+                self.cancel_slots(cx, &publishes);
+                acknowledge_duplicate(cx, &publishes[0], copy.first().unwrap_or(own));
+            }
+            Ok(appended) => {
+                if let [only] = &mut publishes[..] {
+                    self.apply_effects(cx, only, appended.first());
+                }
+                self.deliver_committed(cx, publishes, visibility);
+            }
+            Err(SubmitError::Condition(FailedCondition::Unresolved)) => {
+                self.cancel_slots(cx, &publishes);
+                publishes.into_iter().for_each(|pending| self.resolve_condition(cx, pending));
+            }
+            Err(error) => {
+                for pending in &mut publishes {
+                    self.on_publish_failed(cx, pending, visibility, error);
+                }
+                self.cancel_slots(cx, &publishes);
+            }
+        }
+        if let Some(Address::Subject(exchange, subject)) = retained.as_ref().map(|it| &it.address) {
+            cx.shared.retained.end_write(exchange, subject, visibility == Visibility::AtCommit);
+        }
+        tickets.into_iter().for_each(|ticket| self.end_write(cx, ticket));
+    }
+
+    /// Does the work that follows the commit of a publish with its own write, besides its delivery.
+    fn apply_effects(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: &mut PendingPublish,
+        appended: Option<&storage::Appended>,
+    ) {
+        if appended.is_some_and(|appended| appended.has_superseded) {
+            self.delete_superseded(cx, pending);
+        }
+        if pending.options().is_some_and(|options| options.scheduled().is_some()) {
+            self.broker.lock().scheduler.finish_one(cx);
+        }
+        self.republish_published(cx, pending, appended.and_then(|appended| appended.previous));
+    }
+
+    /// Delivers the publishes of one append to subscribers, queues and the readers of the log.
+    fn deliver_committed(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        publishes: Vec<PendingPublish>,
+        visibility: Visibility,
+    ) {
+        if visibility == Visibility::AtCommit {
+            self.deliver_to_subscribers(cx, &publishes, None);
+        }
+        if let Some((log, last)) = publishes.last().and_then(|last| last.record.position()) {
+            let sizes = publishes.iter().map(|one| one.message.record.size() + RECORD_BYTES);
+            self.broker.lock().delivery_handler().on_committed(cx, log, last);
+            self.read_handler().wake_readers(cx, log, sizes.sum::<usize>() - RECORD_BYTES);
+        }
+        self.finish_publishes(cx, publishes);
     }
 
     /// Replies to the producer. Returns the records to deliver, if the batch is new.
@@ -220,7 +288,9 @@ impl DeliveryHandler<'_> {
         offset: u64,
         message: &Arc<Message>,
     ) {
-        let Some(queued) = pending.queued() else { return };
+        let Some(queued) = pending.queued() else {
+            return debug_assert!(false, "only a committed batch is delivered");
+        };
         let stored = match pending.spool {
             Some(copy) => (copy.log, queued.base + u64::from(copy.skipped) + index as u64),
             None => (pending.log, offset),
@@ -247,12 +317,21 @@ impl DeliveryHandler<'_> {
     }
 }
 
-/// Removes the references to the spool copy of a record that its stream has skipped as a duplicate.
-pub(super) fn settle_duplicate(
-    cx: &RequestContext<'_>,
-    queues: &[QueueTarget],
-    copy: &storage::Appended,
+/// Acknowledges a message that its stream already has. `queued` is the append with its references.
+fn acknowledge_duplicate(
+    cx: &mut RequestContext<'_>,
+    pending: &PendingPublish,
+    queued: &storage::Appended,
 ) {
+    settle_duplicate(cx, pending.durable_queues(), queued);
+    match pending.reply_to.zip(reported_position(pending)) {
+        Some((to, stored)) => cx.reply(to, Reply::Stored(Stored { duplicate: true, ..stored })),
+        None => reply_to_publisher(cx, pending),
+    }
+}
+
+/// Removes the references to the spool copy of a record that its stream has skipped as a duplicate.
+fn settle_duplicate(cx: &RequestContext<'_>, queues: &[QueueTarget], copy: &storage::Appended) {
     if copy.queue_offsets.is_empty() {
         return;
     }

@@ -1,6 +1,6 @@
 //! Step 3 of the publish path: delivers a message to subscribers, sessions, queues and log readers.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Message};
 use model::record::Address;
@@ -9,7 +9,6 @@ use storage::LogId;
 use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::client_hash;
-use crate::broker::state::BrokerState;
 use crate::context::ids::SessionId;
 use crate::context::random::next_random;
 use crate::publish::pending::PendingPublish;
@@ -20,57 +19,40 @@ use crate::sessions::waiting::LogPosition;
 use crate::streams::commits::CommitOffsets;
 
 impl BrokerHandle {
-    /// Delivers a message to all receivers at the moment it becomes visible. Returns `None` if it
-    /// is waiting in the reorder buffer; the publisher then gets its reply when the message enters
-    /// its queues.
-    pub(super) fn deliver_committed(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        pending: Box<PendingPublish>,
-    ) -> Option<Box<PendingPublish>> {
-        let (log, last) = (pending.log, pending.appended().map(|appended| appended.last));
-        let bytes = pending.message.record.size();
-        let mut state = self.deliver_to_subscribers(cx, &pending, None);
-        let pending = state.delivery_handler().enqueue(cx, pending);
-        if let Some(last) = last {
-            state.delivery_handler().on_committed(cx, log, last);
-        }
-        drop(state);
-        if last.is_some() {
-            self.read_handler().wake_readers(cx, log, bytes);
-        }
-        pending
-    }
-
-    /// Delivers a message to subscriptions and sessions. Returns the broker lock, under which the
-    /// caller must update the queues and the log's position. For `direct`, see [`Self::intercept`].
+    /// Delivers messages to subscriptions and sessions. For `direct`, see [`Self::intercept`].
     pub(super) fn deliver_to_subscribers(
         &mut self,
         cx: &mut RequestContext<'_>,
-        pending: &PendingPublish,
+        publishes: &[PendingPublish],
         direct: Option<ConnId>,
-    ) -> MutexGuard<'_, BrokerState> {
-        let message = &pending.message;
-        let route = self.visible_route(cx, pending);
-        if self.intercept(cx, pending, &route, direct) {
-            return self.broker.lock();
+    ) {
+        let broker = self.local.clone();
+        // Consecutive deliveries to sessions share the lock. All other steps can take it themselves.
+        let mut state = None;
+        for pending in publishes {
+            let (message, stored) = (&pending.message, pending.record.position());
+            let route =
+                if pending.retained().is_none() && cx.shared.router.is_current(&pending.route) {
+                    &pending.route
+                } else {
+                    state = None;
+                    &self.visible_route(cx, pending)
+                };
+            if self.needs_queue(route, pending.chained_routes(), direct) {
+                state = None;
+                self.intercept(cx, pending, route, direct);
+                continue;
+            }
+            let routes = || std::iter::once(route).chain(pending.chained_routes());
+            for route in routes().filter(|to| !to.live.is_empty() || !to.groups.is_empty()) {
+                state = None;
+                self.deliver_live(cx, message, route, stored);
+            }
+            for route in routes().filter(|to| !to.sessions.is_empty()) {
+                let mut handler = state.get_or_insert_with(|| broker.lock()).delivery_handler();
+                handler.deliver_to_sessions(cx, message, route, stored, pending.session);
+            }
         }
-        let stored = pending.appended().map(|appended| (pending.log, appended.base));
-        self.deliver_live(cx, message, &route, stored);
-        for route in &pending.chained_routes {
-            self.deliver_live(cx, message, route, stored);
-        }
-        let mut state = self.broker.lock();
-        for route in std::iter::once(&route).chain(&pending.chained_routes) {
-            state.delivery_handler().deliver_to_sessions(
-                cx,
-                message,
-                route,
-                stored,
-                pending.session,
-            );
-        }
-        state
     }
 
     /// Returns the route at the moment the message becomes visible. A retained message is set under
@@ -80,21 +62,19 @@ impl BrokerHandle {
         let Address::Subject(exchange, subject) = &message.address else {
             return pending.route.clone();
         };
-        if pending.retained_order == 0 {
-            let is_current = cx.shared.router.is_current(&pending.route);
+        let Some(retained) = pending.retained() else {
             // The copy for a stream queue is not a message to its subject.
-            let is_copy =
-                || pending.route.stream.as_ref().is_some_and(|stream| stream.options.no_capture);
-            return if is_current || is_copy() {
+            let is_copy = pending.route.stream.as_ref().is_some_and(|to| to.options.no_capture);
+            return if is_copy {
                 pending.route.clone()
             } else {
                 self.subject_route(cx, exchange, subject)
             };
-        }
+        };
         let value = (!message.record.payload().is_empty())
-            .then(|| (message.clone(), pending.principal.clone()));
+            .then(|| (message.clone(), retained.principal.clone()));
         let router = cx.shared.router.read();
-        cx.shared.retained.set(exchange, subject, pending.retained_order, value);
+        cx.shared.retained.set(exchange, subject, retained.order, value);
         if pending.route.is_retain_only {
             return pending.route.clone();
         }
@@ -143,10 +123,6 @@ impl BrokerHandle {
             let state = &mut *self.broker.lock();
             matched +=
                 state.delivery_handler().deliver_to_sessions(cx, message, route, stored, None);
-            if let Some((log, offset)) = stored {
-                // A session that is catching up has skipped the record, and must now read it.
-                state.commits.advance(log, offset);
-            }
         }
         matched
     }
@@ -265,10 +241,12 @@ impl DeliveryHandler<'_> {
         stored: Option<(LogId, u64)>,
         from: Option<SessionId>,
     ) -> u32 {
-        if route.sessions.is_empty() {
-            return 0;
-        }
         let position = position_of(self.commits, cx, message, stored);
+        if let Some((log, offset)) = stored {
+            message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
+            // A session that is catching up skips the record, and must then be able to read it.
+            self.commits.advance(log, offset);
+        }
         self.sessions.require_catch_up(cx, self.commits, route, position);
         self.sessions.deliver(cx, self.connections, message, route, position, from)
     }
@@ -286,6 +264,10 @@ impl DeliveryHandler<'_> {
         };
         let position =
             position.unwrap_or_else(|| position_of(self.commits, cx, &delivery.message, None));
+        if position.is_stored && position.offset > 0 {
+            // The backlog must be readable up to the message, which can be in the middle of a batch.
+            self.commits.advance(position.log, position.offset - 1);
+        }
         self.sessions.deliver_behind(cx, id, conn, position, delivery);
     }
 

@@ -10,7 +10,7 @@ use storage::WriteMode;
 
 use super::admit;
 use super::records::check_publish_address;
-use super::route::{RouteOutcome, RoutedPublish, shared_route};
+use super::route::{RouteOutcome, RoutedPublish};
 use crate::auth::permissions::resource_of;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
@@ -21,7 +21,7 @@ use crate::publish::pending::PublishOptions;
 use crate::queues::room::Reservation;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
-use crate::routing::router::count_receivers;
+use crate::routing::router::{count_receivers, shared_route};
 use crate::scheduler::entry::LogEntry;
 use crate::scheduler::message::DelayedMessage;
 use crate::scheduler::{self, DueEntry, DueSource, RETRY_MIN_MS, SchedulerEvent};

@@ -4,15 +4,11 @@
 //! commit. Whenever a publisher changes between these paths, the worker of the old path flushes its
 //! output first, so that the subscriber's worker queue receives the messages in order.
 
-use std::sync::MutexGuard;
-
 use broker_api::{AttachSession, ConnId, DetachSession, Message, RequestError};
 use model::record::Address;
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::session::will::has_will;
-use crate::broker::state::BrokerState;
-use crate::context::message::detached;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::event::{OrderEvent, TimerEvent};
@@ -49,19 +45,17 @@ impl BrokerHandle {
         publisher_of(cx, message).filter(|conn| conn.worker == self.worker)
     }
 
-    /// Delivers a message that does not wait for a write to its subscribers, or holds it. Returns
-    /// the broker lock.
+    /// Delivers a message that does not wait for a write to its subscribers, or holds it.
     pub(super) fn deliver_or_hold(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &PendingPublish,
-    ) -> MutexGuard<'_, BrokerState> {
-        let Some(conn) = self.must_hold(cx, &pending.message) else {
-            let direct = self.own_publisher(cx, &pending.message);
-            return self.deliver_to_subscribers(cx, pending, direct);
-        };
-        self.hold(cx, conn, pending);
-        self.broker.lock()
+    ) {
+        if let Some(conn) = self.must_hold(cx, &pending.message) {
+            return self.hold(cx, conn, pending);
+        }
+        let direct = self.own_publisher(cx, &pending.message);
+        self.deliver_to_subscribers(cx, std::slice::from_ref(pending), direct);
     }
 
     /// Holds the delivery of a message to its subscribers.
@@ -71,22 +65,18 @@ impl BrokerHandle {
         conn: ConnId,
         pending: &PendingPublish,
     ) {
-        let PendingPublish { message, route, chained_routes, retained_order, .. } = pending;
-        if *retained_order > 0
-            && let Address::Subject(exchange, subject) = &message.address
-        {
-            cx.shared.retained.extend_write(exchange, subject);
-        } else if count_receivers(route, chained_routes, 0) == 0 {
+        let subscribers = count_receivers(&pending.route, pending.chained_routes(), 0);
+        if subscribers == 0 && pending.retained().is_none() {
             return;
         }
-        let held = Box::new(PendingPublish {
-            reply_to: Some(ReplyTo::silent(conn)),
-            session: pending.session,
-            retained_order: *retained_order,
-            principal: pending.principal.clone(),
-            ..PendingPublish::unstored(detached(message), route.clone(), chained_routes.clone())
-        });
-        let bytes = held.size() + size_of::<Message>();
+        let mut held = pending.for_later(conn, &pending.route);
+        if let Some(retained) = pending.retained()
+            && let Address::Subject(exchange, subject) = &pending.message.address
+        {
+            cx.shared.retained.extend_write(exchange, subject);
+            held.extras_mut().retained = Some(retained.clone());
+        }
+        let bytes = held.size();
         self.order.hold(conn, held, bytes);
         self.release_held(cx, conn, RELEASE_PER_PUBLISH);
     }
@@ -185,8 +175,8 @@ impl BrokerHandle {
         held: &PendingPublish,
         direct: Option<ConnId>,
     ) {
-        drop(self.deliver_to_subscribers(cx, held, direct));
-        if held.retained_order > 0
+        self.deliver_to_subscribers(cx, std::slice::from_ref(held), direct);
+        if held.retained().is_some()
             && let Address::Subject(exchange, subject) = &held.message.address
         {
             cx.shared.retained.end_write(exchange, subject, false);

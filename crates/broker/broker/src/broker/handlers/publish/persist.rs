@@ -3,6 +3,7 @@
 //! The record, its queue references, the retained message and the publisher's session state are one
 //! atomic write. For a dead letter, the same write settles the original.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{AckLevel, ConnId, Message, RequestError, StreamViolation, StreamWrite};
@@ -12,13 +13,12 @@ use model::subject::Subject;
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
-use super::atomic::can_append_directly;
 use super::builder::WriteBuilder;
-use super::conditional::needs_options;
 use super::order::publisher_of;
 use super::reply::{reject_publish, reply_to_publisher};
-use super::route::{RoutedPublish, shared_route};
+use super::route::RoutedPublish;
 use crate::auth::permissions::{describe_permission, is_reserved, resource_of};
+use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::client_hash;
 use crate::context::ids::SessionId;
@@ -26,12 +26,12 @@ use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
-use crate::publish::pending::{PendingPublish, PublishOptions};
-use crate::publish::reorder::Publisher;
+use crate::publish::batch::{PendingBatch, Visibility};
+use crate::publish::pending::{AckKind, PendingPublish, PublishOptions, RetainedWrite};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
-use crate::routing::router::Route;
+use crate::routing::router::{Route, count_receivers, shared_route};
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash};
 use crate::scheduler::DueSource;
 use crate::streams::gate::can_access_stream;
@@ -53,39 +53,10 @@ impl BrokerHandle {
         {
             return self.handle_no_capacity(cx, routed, options, rejection);
         }
-        if routed.targets.has_streams && can_append_directly(&routed, &options) {
-            return self.persist_with_copies(cx, routed, options);
-        }
-        if is_only_in_memory(&routed, &options) {
-            return self.enqueue_unstored(cx, routed, &options);
-        }
         match self.batch_target(cx, &routed, &options) {
-            Some((reply_to, log)) => self.add_to_batch(cx, reply_to, log, routed, &options),
+            Some((conn, log)) => self.add_to_batch(cx, conn, log, routed, &options),
             None => self.persist_alone(cx, routed, options),
         }
-    }
-
-    /// Puts a message that [`is_only_in_memory`] into its queues, and replies.
-    fn enqueue_unstored(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        RoutedPublish { reply_to, message, route, targets, .. }: RoutedPublish,
-        options: &PublishOptions,
-    ) {
-        // A full queue can dead-letter a message, and that write must follow the collected ones.
-        self.submit_batch(cx.sink);
-        if let Some(ReplyTo { conn, .. }) = reply_to {
-            cx.sink.count_routed(conn, 0, usize::from(!targets.accepted.is_empty()));
-        }
-        let mut pending = PendingPublish {
-            reply_to,
-            transient: targets.accepted,
-            rejected: targets.rejected,
-            report_queue_drops: options.report_queue_drops,
-            ..PendingPublish::unstored(message, route, Vec::new())
-        };
-        self.broker.lock().delivery_handler().fill_queues(cx, &mut pending);
-        reply_to_publisher(cx, &pending, pending.request_id());
     }
 
     /// Checks that a publisher can replace all records of a stream.
@@ -104,7 +75,8 @@ impl BrokerHandle {
         Ok(())
     }
 
-    /// Gives a message a write of its own.
+    /// Gives a message a write of its own, which is empty if only transient queues keep it.
+    #[inline(never)]
     fn persist_alone(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -112,6 +84,9 @@ impl BrokerHandle {
         options: PublishOptions,
     ) {
         self.submit_batch(cx.sink);
+        if let Some(reply_to) = routed.reply_to.filter(|_| has_copies(&routed, &options)) {
+            return self.persist_with_copies(cx, reply_to, routed, options);
+        }
         let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
             return reject_publish(cx, routed.reply_to, RequestError::Limit("retained messages"));
         };
@@ -147,17 +122,14 @@ impl BrokerHandle {
                 return reject_publish(cx, reply_to, rejection);
             }
         };
-        pending.dead_letter = dead_letter;
-        pending.options = retry_options(&options);
-        pending.principal = options.principal;
         let (ops, conditions) = (&mut write.ops, options.extras.stream_write.as_deref());
         ops.extend(replaced_op(log.filter(|_| captured && conn.is_none()), conditions));
-        if let Some((exchange, subject)) = &retained {
+        let retained = retained.map(|(exchange, subject)| {
             let authorizer = &cx.shared.authorizer;
-            let principal = pending.principal.take().or_else(|| authorizer.principal(conn?));
-            ops.push(retained_op(authorizer, exchange, subject, &pending.message, &principal));
-            pending.principal = principal;
-        }
+            let principal = options.principal.clone().or_else(|| authorizer.principal(conn?));
+            ops.push(retained_op(authorizer, &exchange, &subject, &pending.message, &principal));
+            (exchange, subject, principal)
+        });
         if let Some((key, value)) = &options.extras.session_state {
             // The session was detached while the publish was blocked. The client sends it again.
             let Some(session) = self.session_of(conn) else {
@@ -165,61 +137,74 @@ impl BrokerHandle {
             };
             ops.push(session_state_op(session, key, value.clone()));
         }
-        if let Some(dead) = pending.dead_letter.as_ref().filter(|_| !ops.is_empty()) {
-            ops.extend(dead.settle_op());
+        if let Some(dead) = dead_letter {
+            if !ops.is_empty() {
+                ops.extend(dead.settle_op());
+            }
+            pending.queues_mut().dead_letter = Some(dead);
         }
         ops.extend(options.due.as_ref().map(DueSource::remove_op));
-        let log = Some(pending.log).filter(|log| *log != LogId(0));
-        let (retained_order, worker, delivered) =
-            begin_delivery(cx, log, retained.as_ref(), persistent || captured);
-        (pending.retained_order, pending.delivered) = (retained_order, delivered);
-        if !delivered {
-            prevent_overtaking(ops);
-        }
-        let is_queued = pending.durable.len() + pending.transient.len() > 0;
-        let needs_ordering = must_wait || (is_queued && !delivered && !ops.is_empty());
-        let source = pending.dead_letter.as_ref().map(|dead| Publisher::Queue(dead.queue));
-        let source = source.or(conn.map(Publisher::Client)).filter(|_| needs_ordering);
-        pending.reorder_slot = source.map(|source| self.broker.lock().reorder.reserve(source));
-        // A write for which other messages wait must not be a lazy one.
-        if !persistent && !captured && (pending.reorder_slot.is_some() || !delivered) {
-            write.mode = WriteMode::Durable;
-        }
         let session = self.session_of(conn.filter(|_| pending.route.may_reach_sessions()));
         pending.session = session.or(will_client.map(|client| client.session));
-        let waits = options.ack_level == AckLevel::Stored || pending.reports_position || must_store;
-        self.submit_publish(cx, pending, write, worker, waits);
+        if must_wait {
+            self.reserve_slot(&mut pending);
+        }
+        if ops.is_empty() {
+            if count_receivers(&pending.route, pending.chained_routes(), 0) > 0 {
+                self.deliver_or_hold(cx, &pending);
+            }
+            return self.finish_publishes(cx, vec![pending]);
+        }
+        let (worker, visibility) =
+            begin_delivery(cx, &mut pending, retained, persistent || captured);
+        // A write for which a transient message waits must not be a lazy one.
+        let is_awaited = must_wait || visibility == Visibility::AtCommit;
+        if is_awaited && !(persistent || captured) {
+            write.mode = WriteMode::Durable;
+        }
+        let waits =
+            options.ack_level == AckLevel::Stored || pending.ack == AckKind::Position || must_store;
+        if are_needed_after_write(&options) {
+            pending.extras_mut().options = Some(options);
+        }
+        self.submit_publish(cx, pending, write, worker, visibility, waits);
     }
 
-    /// Submits the write of a publish, if it needs one. A message that need not wait for the commit
-    /// is delivered first. With `reply_waits`, the publisher is answered only after the commit.
+    /// Submits the write of a publish, whose commit `worker` handles. With `reply_waits`, the
+    /// publisher is answered only after the commit.
     fn submit_publish(
         &mut self,
         cx: &mut RequestContext<'_>,
-        mut pending: Box<PendingPublish>,
+        mut pending: PendingPublish,
         mut write: WriteBuilder,
         worker: u16,
+        visibility: Visibility,
         reply_waits: bool,
     ) {
-        let has_write = !write.ops.is_empty();
-        if pending.delivered && pending.reorder_slot.is_some() && has_write {
-            // The message enters its queues after it is stored and all earlier ones have entered.
-            drop(self.deliver_or_hold(cx, &pending));
-        } else if pending.delivered || !has_write {
-            let mut state = self.deliver_or_hold(cx, &pending);
-            let Some(delivered) = state.delivery_handler().enqueue(cx, pending) else { return };
-            pending = delivered;
+        let lacks_slot = pending.queues.is_some() && pending.reorder_slot().is_none();
+        match visibility {
+            Visibility::BeforeCommit => {
+                self.deliver_or_hold(cx, &pending);
+                if lacks_slot {
+                    self.broker.lock().delivery_handler().fill_queues(cx, &mut pending);
+                }
+            }
+            Visibility::AtCommit => {
+                prevent_overtaking(&mut write.ops);
+                if lacks_slot && pending.queue_count() > 0 {
+                    self.reserve_slot(&mut pending);
+                }
+            }
         }
-        if !reply_waits || !has_write {
-            let request_id = pending.reply_to.as_mut().and_then(|to| to.request_id.take());
-            reply_to_publisher(cx, &pending, request_id);
+        if !reply_waits {
+            reply_to_publisher(cx, &pending);
+            pending.reply_to = pending.reply_to.map(|to| ReplyTo::silent(to.conn));
         }
-        if !has_write {
-            return self.finish_dead_letter(cx, &mut pending);
+        if pending.dead_letter().is_some() {
+            self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
         }
-        self.on_dead_letter_submitted(&pending);
         let publisher = publisher_of(cx, &pending.message);
-        write.push_publish(pending);
+        write.push_publishes(PendingBatch { visibility, ..PendingBatch::new(vec![pending]) });
         self.submit_in_order(cx, publisher, write, worker);
     }
 
@@ -260,18 +245,6 @@ impl BrokerHandle {
     }
 }
 
-/// Returns `true` if a client's message needs no write, and can enter its queues at once.
-fn is_only_in_memory(routed: &RoutedPublish, options: &PublishOptions) -> bool {
-    !routed.is_persistent()
-        && routed.is_only_for_queues()
-        && routed.reply_to.is_some()
-        && routed.dead_letter.is_none()
-        && !routed.targets.must_wait
-        && !routed.message.record.retain
-        && options.extras.session_state.is_none()
-        && options.due.is_none()
-}
-
 /// Returns the log of the partition that the producer of a delayed message has chosen.
 fn chosen_log(route: &Route, options: &PublishOptions) -> Option<LogId> {
     let partition = options.scheduled()?.partition?;
@@ -279,35 +252,45 @@ fn chosen_log(route: &Route, options: &PublishOptions) -> Option<LogId> {
     stream.logs.get(partition as usize).copied()
 }
 
-/// Returns a copy of the options if the publish can be retried after a failed write.
-fn retry_options(options: &PublishOptions) -> Option<PublishOptions> {
-    let is_conditional = options.extras.stream_write.as_deref().is_some_and(needs_options);
-    (options.block_when_full || options.due.is_some() || is_conditional).then(|| options.clone())
-}
-
 fn session_state_op(session: SessionId, key: &[u8], value: Bytes) -> Op {
     Op::Put { table: table::SESSION_STATE, key: session_key(session, key), value }
 }
 
-/// Returns the order of a message among the retained ones, the worker that handles its commit, and
-/// `true` if it is delivered before that.
+/// Returns `true` if the options decide on a retry after a failed write, or on a republish.
+fn are_needed_after_write(options: &PublishOptions) -> bool {
+    let is_conditional =
+        |write: &StreamWrite| write.expected_subject_end.is_some() || write.deliver_unexpected;
+    options.block_when_full
+        || options.due.is_some()
+        || options.republished > 0
+        || options.extras.stream_write.as_deref().is_some_and(is_conditional)
+}
+
+/// Gives a retained message its place among those of its subject. Returns the worker that handles
+/// the commit of a message, and the time of its delivery.
 ///
 /// A non-persistent message is delivered without waiting for the disk, with two exceptions. If a
 /// stream captures it (`must_wait`), its offset must not be visible before the commit. A retained
 /// message must not overtake an earlier one with the same subject.
 fn begin_delivery(
     cx: &RequestContext<'_>,
-    log: Option<LogId>,
-    retained: Option<&(Exchange, Subject)>,
+    pending: &mut PendingPublish,
+    retained: Option<(Exchange, Subject, Option<Arc<Principal>>)>,
     must_wait: bool,
-) -> (u64, u16, bool) {
+) -> (u16, Visibility) {
+    let log = pending.record.log();
     let worker = log.map_or_else(|| cx.shared.default_worker(), |log| cx.shared.worker_of(log));
-    let delivering = must_wait.then_some(worker);
-    let (retained_order, delivering) = match retained {
-        Some((exchange, subject)) => cx.shared.retained.begin_write(exchange, subject, delivering),
-        None => (0, delivering),
-    };
-    (retained_order, delivering.filter(|_| log.is_none()).unwrap_or(worker), delivering.is_none())
+    let mut delivering = must_wait.then_some(worker);
+    if let Some((exchange, subject, principal)) = retained {
+        let order;
+        (order, delivering) = cx.shared.retained.begin_write(&exchange, &subject, delivering);
+        pending.extras_mut().retained = Some(RetainedWrite { order, principal });
+    }
+    match delivering {
+        Some(delivering) if log.is_none() => (delivering, Visibility::AtCommit),
+        Some(_) => (worker, Visibility::AtCommit),
+        None => (worker, Visibility::BeforeCommit),
+    }
 }
 
 /// Keeps a write that only clears a retained message behind the queued writes. The engine lets a
@@ -380,4 +363,20 @@ pub(crate) fn target_log(
 /// Returns the deletion of the record that a message of the server replaces.
 fn replaced_op(log: Option<LogId>, write: Option<&StreamWrite>) -> Option<Op> {
     Some(Op::Delete { log: log?, ranges: storage::ranges::of(vec![write?.replaces?]) })
+}
+
+/// Returns `true` if the write of a client's message includes copies for stream queues. Otherwise the
+/// message is stored in these queues first, and they move it to their streams.
+pub(super) fn has_copies(routed: &RoutedPublish, options: &PublishOptions) -> bool {
+    routed.targets.has_streams
+        && has_own_exchange(&routed.message)
+        && !routed.message.record.retain
+        && options.extras.session_state.is_none()
+        && options.extras.stream_write.is_none()
+}
+
+/// Returns `false` for a message on the shared exchange. Only some of those could be appended
+/// directly, which would change their order.
+pub(super) fn has_own_exchange(message: &Message) -> bool {
+    !matches!(&message.address, Address::Subject(exchange, _) if exchange.is_shared())
 }

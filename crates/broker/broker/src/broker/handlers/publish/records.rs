@@ -482,8 +482,8 @@ impl BrokerHandle {
             |at: &storage::Appended| WrittenRecord { offset: at.base, duplicate: at.duplicate };
         let mut positions = Vec::new();
         for commit in &commits {
-            if let LogCommit::Publish(publish) = commit {
-                positions.extend(publish.appended().map(position));
+            if let LogCommit::Publishes(batch) = commit {
+                positions.extend(batch.appended().first().map(position));
             } else if let LogCommit::Copied(copied) = commit {
                 positions.extend(copied.appended().iter().map(position));
             }

@@ -4,11 +4,11 @@ use std::sync::atomic::Ordering;
 
 use broker_api::{ConnId, Message, Publish, Published, Reply, RequestError, SYNC_UP_STREAM};
 use model::record::DeliveryGuarantee;
-use storage::{Committed, SubmitError, WriteMode};
+use storage::{SubmitError, WriteMode};
 
 use super::persist::target_log;
 use super::reply::reject_publish;
-use super::route::{RoutedPublish, shared_route};
+use super::route::RoutedPublish;
 use crate::broker::handle::BrokerHandle;
 use crate::context::metrics::{add, set};
 use crate::context::sink::ReplyTo;
@@ -16,9 +16,11 @@ use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
 use crate::limits::LimitEvent;
 use crate::limits::blocked::{BYTES_MAX, BlockedPublishes, SHARE};
-use crate::publish::pending::{PendingPublish, PublishOptions};
+use crate::publish::batch::Visibility;
+use crate::publish::pending::{AckKind, PendingPublish, PublishOptions};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
+use crate::routing::router::shared_route;
 use crate::routing::target::TargetStream;
 
 /// Maximum number of publishes retried per event-loop iteration.
@@ -36,9 +38,8 @@ pub(crate) fn drop_blocked(blocked: &mut BlockedPublishes, cx: &RequestContext<'
 
 /// Returns `true` for a message to the buffer of a site whose publisher would not notice its loss.
 fn is_unconfirmed_upload(pending: &PendingPublish) -> bool {
-    let stream = &shared_route(&pending.route, &pending.chained_routes).stream;
-    stream.as_ref().is_some_and(|stream| stream.name == SYNC_UP_STREAM)
-        && !pending.reports_position
+    pending.stream().is_some_and(|stream| stream.name == SYNC_UP_STREAM)
+        && pending.ack != AckKind::Position
         && pending.message.record.guarantee == DeliveryGuarantee::AtMostOnce
 }
 
@@ -98,7 +99,10 @@ impl BrokerHandle {
             || options.extras.session_state.is_some()
             || shared.stream.is_some()
             || shared.capture_lease.is_some();
-        let rejection = if options.scheduled().is_some() {
+        let rejection = if self.batch.last().is_some() {
+            // The first publish of the batch has just passed these checks, and a batch is small.
+            None
+        } else if options.scheduled().is_some() {
             resources.disk_or_memory_error()
         } else if to_disk {
             resources.storage_error()
@@ -206,45 +210,40 @@ impl BrokerHandle {
     pub(super) fn on_publish_failed(
         &mut self,
         cx: &mut RequestContext<'_>,
-        mut pending: Box<PendingPublish>,
+        pending: &mut PendingPublish,
+        visibility: Visibility,
+        error: &SubmitError,
     ) {
-        let Err(error) = std::mem::replace(&mut pending.result, Ok(Committed::default())) else {
-            return;
+        if let Some(dead) = pending.queues.as_mut().and_then(|queues| queues.dead_letter.take()) {
+            let mut state = self.broker.lock();
+            return state.delivery_handler().on_dead_letter_failed(cx, pending, *dead, error);
+        }
+        if matches!(error, SubmitError::Limit(_)) && is_unconfirmed_upload(pending) {
+            cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
+        }
+        let (options, rejection) = (pending.retry_options(), write_error(error));
+        if is_delivered_anyway(&options, &rejection) {
+            self.deliver_unstored(cx, &pending.message, &pending.route, pending.chained_routes());
+        }
+        if visibility == Visibility::BeforeCommit {
+            return self.block_or_reject(
+                cx,
+                pending.reply_to,
+                &pending.message,
+                options,
+                rejection,
+            );
+        }
+        let must_store = pending.durable_queues().iter().any(|target| target.store_all);
+        let routed = RoutedPublish {
+            reply_to: pending.reply_to,
+            message: pending.message.clone(),
+            route: pending.route.clone(),
+            targets: QueueTargets { must_store, ..QueueTargets::default() },
+            chained_routes: pending.chained_routes().to_vec(),
+            dead_letter: None,
         };
-        let (reply_to, rejection) = (pending.reply_to, write_error(&error));
-        if pending.dead_letter.is_some() {
-            self.broker.lock().delivery_handler().on_dead_letter_failed(cx, &mut pending, &error);
-        } else {
-            if matches!(error, SubmitError::Limit(_)) && is_unconfirmed_upload(&pending) {
-                cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
-            }
-            let options = pending.options.take().unwrap_or_default();
-            if super::conditional::is_delivered_anyway(&options, &rejection) {
-                self.deliver_unstored(
-                    cx,
-                    &pending.message,
-                    &pending.route,
-                    &pending.chained_routes,
-                );
-            }
-            if pending.delivered {
-                self.block_or_reject(cx, reply_to, &pending.message, options, rejection);
-            } else {
-                let must_store = pending.durable.iter().any(|target| target.store_all);
-                let routed = RoutedPublish {
-                    reply_to,
-                    message: pending.message.clone(),
-                    route: pending.route.clone(),
-                    targets: QueueTargets { must_store, ..QueueTargets::default() },
-                    chained_routes: std::mem::take(&mut pending.chained_routes),
-                    dead_letter: None,
-                };
-                self.handle_no_capacity(cx, routed, options, rejection);
-            }
-        }
-        if let Some(slot) = pending.reorder_slot {
-            self.broker.lock().delivery_handler().complete_reorder_slot(cx, slot, None);
-        }
+        self.handle_no_capacity(cx, routed, options, rejection);
     }
 
     /// Retries a blocked publish.
@@ -258,4 +257,11 @@ impl BrokerHandle {
         let options = PublishOptions { sequence, was_blocked: true, ..PublishOptions::default() };
         self.publish_admitted(cx, Some(reply_to), options, publish);
     }
+}
+
+/// Returns `true` if subscribers get a message although its stream has rejected it.
+fn is_delivered_anyway(options: &PublishOptions, rejection: &RequestError) -> bool {
+    use broker_api::StreamViolation::{WrongEnd, WrongLastId};
+    options.extras.stream_write.as_ref().is_some_and(|write| write.deliver_unexpected)
+        && matches!(rejection, RequestError::Stream(WrongEnd(_) | WrongLastId))
 }

@@ -12,17 +12,17 @@ use model::subject::Subject;
 use storage::batch;
 
 use super::builder::{BatchPlacement, Placement, WriteBuilder};
-use super::route::{RoutedPublish, resolve_header_bindings, shared_route};
+use super::route::{RoutedPublish, resolve_header_bindings};
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::select_queues;
 use crate::context::message::detach;
 use crate::context::metrics::add;
-use crate::publish::fan_out::LogCommit;
+use crate::publish::batch::PendingBatch;
 use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::publish::pending_relay::PendingStep;
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
-use crate::routing::router::count_receivers;
+use crate::routing::router::{count_receivers, shared_route};
 use crate::routing::spread_demand::Demand;
 use crate::sharding::relay::step::part_of;
 use crate::sharding::shards::relay_message::RelayEntry;
@@ -139,10 +139,10 @@ impl BrokerHandle {
             // The partition has already applied the rules of the stream.
             let stored_in = plan.is_stored.then_some(log);
             let placement = Placement { log: stored_in, is_captured: true, ..Placement::default() };
-            let mut publish = plan.write.append_message(cx, routed, placement);
+            let publish = plan.write.append_message(cx, routed, placement);
             // A record that is not stored also keeps its place in the order of the log.
-            publish.log = log;
-            plan.write.push(LogCommit::Publish(publish), usize::from(plan.is_stored));
+            let batch = PendingBatch { log: Some(log), ..PendingBatch::new(vec![publish]) };
+            plan.write.push_publishes(batch);
             plan.step.count += 1;
         }
         Ok(None)

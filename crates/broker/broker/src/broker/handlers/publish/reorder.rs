@@ -1,85 +1,131 @@
 //! Puts messages into their queues in the order in which each publisher sent them.
 
+use broker_api::DeliveryTag;
 use model::log_throttle::LogThrottle;
-use storage::LogId;
 
 use super::reply::reply_to_publisher;
 use crate::broker::borrow::DeliveryHandler;
+use crate::broker::handle::BrokerHandle;
 use crate::context::EventContext;
 use crate::context::metrics::add;
 use crate::event::EventKind;
-use crate::publish::pending::PendingPublish;
+use crate::publish::pending::{AckKind, PendingPublish, QueueOrder};
 use crate::publish::reorder::{Publisher, SlotId};
 use crate::queues::dead_letters::count_lost_dead_letter;
-use crate::queues::dispatch::PushResult;
+use crate::queues::dispatch::{PushResult, QueueTarget};
 use crate::queues::entry::QueueEntry;
 use crate::request_context::RequestContext;
-use crate::routing::router::count_receivers;
+use crate::routing::router::{count_receivers, shared_route};
 
-/// Maximum number of reordered messages that enter their queues per event-loop iteration.
+/// The number of reordered messages after which the others wait for the next event-loop iteration.
 const REORDER_RELEASE_MAX: usize = 256;
 
-impl DeliveryHandler<'_> {
-    /// Puts a message into its queues. Returns `None` if it goes through the reorder buffer
-    /// instead.
-    pub(super) fn enqueue(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        mut pending: Box<PendingPublish>,
-    ) -> Option<Box<PendingPublish>> {
-        if let Some(slot) = pending.reorder_slot {
-            self.complete_reorder_slot(cx, slot, Some(pending));
-            return None;
+impl BrokerHandle {
+    /// Keeps the place of a message among those of its publisher, or of the queue that has dropped it.
+    pub(super) fn reserve_slot(&self, pending: &mut PendingPublish) {
+        let source = pending.dead_letter().map(|dead| Publisher::Queue(dead.queue));
+        if let Some(source) = source.or(pending.conn().map(Publisher::Client)) {
+            pending.queues_mut().order =
+                QueueOrder::Slot(self.broker.lock().reorder.reserve(source));
         }
-        self.fill_queues(cx, &mut pending);
-        Some(pending)
     }
 
-    /// Fills a slot of a publisher's reorder buffer (`None` if the write failed) and releases the
-    /// messages that are now in order.
+    /// Frees the slots of messages that will not enter their queues.
+    pub(super) fn cancel_slots(&self, cx: &mut RequestContext<'_>, publishes: &[PendingPublish]) {
+        let runs = publishes.chunk_by(|one, next| one.reorder_slot() == next.reorder_slot());
+        for slot in runs.filter_map(|run| run[0].reorder_slot()) {
+            self.broker.lock().delivery_handler().complete_reorder_slot(cx, slot, Vec::new());
+        }
+    }
+
+    /// Puts messages into their queues and replies to their publishers, as soon as the earlier
+    /// messages of these publishers have entered theirs.
+    pub(super) fn finish_publishes(
+        &self,
+        cx: &mut RequestContext<'_>,
+        publishes: Vec<PendingPublish>,
+    ) {
+        if publishes.iter().all(|pending| pending.queues.is_none()) {
+            return publishes.iter().for_each(|pending| reply_to_publisher(cx, pending));
+        }
+        let mut state = self.broker.lock();
+        let (mut handler, mut rest) = (state.delivery_handler(), publishes.into_iter());
+        while let Some(first) = rest.as_mut_slice().first_mut() {
+            if let Some(slot) = first.reorder_slot() {
+                let sharing =
+                    rest.as_slice().iter().take_while(|it| it.reorder_slot() == Some(slot));
+                let count = sharing.count();
+                handler.complete_reorder_slot(cx, slot, rest.by_ref().take(count).collect());
+            } else {
+                handler.finish_publish(cx, first);
+                rest.next();
+            }
+        }
+    }
+}
+
+impl DeliveryHandler<'_> {
+    /// Fills a slot of a publisher's reorder buffer, and releases the messages that are now in order.
     pub(super) fn complete_reorder_slot(
         &mut self,
         cx: &mut RequestContext<'_>,
         slot: SlotId,
-        pending: Option<Box<PendingPublish>>,
+        publishes: Vec<PendingPublish>,
     ) {
-        let pending = pending.map(|pending| {
-            let bytes = pending.size();
-            (pending, bytes)
-        });
-        self.reorder.complete(slot, pending);
+        let bytes = publishes.iter().map(PendingPublish::size).sum();
+        self.reorder.complete(slot, publishes, bytes);
         self.queues.set_reorder_bytes(self.reorder.bytes());
         self.release_in_order(cx, slot.publisher);
     }
 
     /// Moves a publisher's in-order messages into their queues, up to the limit per iteration.
     pub(crate) fn release_in_order(&mut self, cx: &mut RequestContext<'_>, publisher: Publisher) {
-        for _ in 0..REORDER_RELEASE_MAX {
-            let Some(mut pending) = self.reorder.next(publisher) else { return };
+        let mut released = 0;
+        while released < REORDER_RELEASE_MAX {
+            let Some(mut publishes) = self.reorder.next(publisher) else { return };
             self.queues.set_reorder_bytes(self.reorder.bytes());
-            if pending.dead_letter.is_some() {
-                self.queues.retry_dead_letters(cx);
+            released += publishes.len();
+            for pending in &mut publishes {
+                if pending.dead_letter().is_some() {
+                    self.queues.retry_dead_letters(cx);
+                }
+                self.finish_publish(cx, pending);
             }
-            self.fill_queues(cx, &mut pending);
-            reply_to_publisher(cx, &pending, pending.request_id());
-            self.finish_dead_letter(cx, &mut pending);
         }
         cx.post(cx.worker, EventKind::ResumeOrdered(publisher));
     }
 
-    /// Puts a message into its queues now, and notes in it whether one of them rejected it.
+    fn finish_publish(&mut self, cx: &mut RequestContext<'_>, pending: &mut PendingPublish) {
+        self.fill_queues(cx, pending);
+        reply_to_publisher(cx, pending);
+        if let Some(dead) = pending.dead_letter() {
+            self.finish_dead_letter(cx, pending, dead);
+        }
+    }
+
+    /// Puts a message into its queues unless it has entered them, and notes in it whether one of
+    /// them rejected it.
     pub(super) fn fill_queues(
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &mut PendingPublish,
     ) {
-        let (message, is_admitted) =
-            (pending.message.clone(), pending.reservation.take().is_some());
-        let record = pending.queued_record();
-        let stored = record.map(|(log, appended)| (log, appended.base));
+        if shared_route(&pending.route, pending.chained_routes()).shared
+            && let Some((log, offset)) = pending.record.position()
+        {
+            // The admin API finds a stream's record in queues by this position.
+            pending.message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
+        }
+        let has_other_receivers = pending.route.stream.is_some()
+            || count_receivers(&pending.route, pending.chained_routes(), 0) > 0;
+        let waiting = pending.queues.as_deref_mut().filter(|to| to.order != QueueOrder::Entered);
+        let Some(queues) = waiting else { return };
+        queues.order = QueueOrder::Entered;
+        let (message, is_admitted) = (&pending.message, queues.reservation.take().is_some());
+        let stored = queues.copy.position().or(pending.record.position());
         let (mut taken, mut rejected, mut full, mut deleted) = (false, false, false, false);
         // A queue counts the messages that it dead-letters.
-        let mut is_dropped = pending.rejected;
+        let mut is_dropped = queues.rejected;
         let mut note = |pushed| match pushed {
             PushResult::Accepted => taken = true,
             PushResult::Rejected => (rejected, is_dropped) = (true, true),
@@ -87,47 +133,35 @@ impl DeliveryHandler<'_> {
             PushResult::NoMemory => full = true,
             PushResult::NoQueue => deleted = true,
         };
-        for (index, target) in pending.durable.iter().enumerate() {
-            let queue_offset =
-                record.and_then(|(_, appended)| appended.queue_offsets.get(index).copied()?);
-            note(
-                self.push(
-                    cx,
-                    target.queue,
-                    QueueEntry::stored(&message, stored, queue_offset, target.priority)
-                        .admitted(is_admitted),
-                ),
-            );
+        for QueueTarget { queue, priority, offset, .. } in &queues.durable {
+            let entry = QueueEntry::stored(message, stored, *offset, *priority);
+            note(self.push(cx, *queue, entry.admitted(is_admitted)));
         }
-        for target in &pending.transient {
-            note(self.push(
-                cx,
-                target.queue,
-                QueueEntry::transient(message.clone(), target.priority).admitted(is_admitted),
-            ));
+        for QueueTarget { queue, priority, .. } in &queues.transient {
+            let entry = QueueEntry::transient(message.clone(), *priority);
+            note(self.push(cx, *queue, entry.admitted(is_admitted)));
         }
         if deleted {
             // The deletion has not seen the message, so its publisher must learn that it is unrouted.
-            for targets in [&mut pending.durable, &mut pending.transient] {
+            for targets in [&mut queues.durable, &mut queues.transient] {
                 targets.retain(|target| self.queues.get(target.queue).is_some());
             }
         }
         // A publisher that does not address queues must not fail because one of them is full. Its
         // retry would repeat the message for the stream and for the other receivers.
-        let is_received = taken
-            || pending.route.stream.is_some()
-            || count_receivers(&pending.route, &pending.chained_routes, 0) > 0;
+        let is_received = taken || has_other_receivers;
         let is_lost = !is_received && stored.is_none();
-        pending.rejected |= rejected || (full && (pending.report_queue_drops || is_lost));
-        if is_received && !pending.report_queue_drops && pending.reply_to.is_some() {
-            pending.rejected = false;
+        queues.rejected |= rejected || (full && (pending.ack == AckKind::AllQueues || is_lost));
+        if is_received && pending.ack != AckKind::AllQueues && pending.reply_to.is_some() {
+            queues.rejected = false;
         }
         // The original is settled with the write. A deletion has counted the copies with a reservation.
-        let is_gone = deleted && !is_received && !is_admitted && pending.log != LogId(0);
-        if let Some(dead) = pending.dead_letter.as_deref().filter(|_| is_gone) {
+        let is_gone = deleted && !is_received && !is_admitted && pending.record.log().is_some();
+        if let Some(dead) = queues.dead_letter.as_deref().filter(|_| is_gone) {
             count_lost_dead_letter(cx, dead);
         }
-        let is_reported = pending.rejected && pending.request_id().is_some();
+        let is_reported =
+            queues.rejected && pending.reply_to.is_some_and(|to| to.request_id.is_some());
         if is_dropped && !is_reported {
             count_unreported_drop(cx);
         } else if full && !is_reported {

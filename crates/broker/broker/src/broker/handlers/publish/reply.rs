@@ -1,62 +1,34 @@
 //! Replies to publishers.
 
-use broker_api::{Message, Published, Reply, RequestError, RequestId, Stored, is_site_stream};
+use broker_api::{Published, Reply, RequestError, Stored, is_site_stream};
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
-use storage::LogId;
 
-use super::route::shared_route;
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
-use crate::publish::pending::{AtomicRole, PendingPublish};
+use crate::publish::pending::{AckKind, PendingPublish};
 use crate::request_context::RequestContext;
-use crate::routing::router::{Route, count_receivers};
+use crate::routing::router::shared_route;
 
-/// Sends the result of a publish to the publisher.
-pub(super) fn reply_to_publisher(
-    cx: &mut RequestContext<'_>,
-    pending: &PendingPublish,
-    request_id: Option<RequestId>,
-) {
-    let (Some(conn), Some(request_id)) = (pending.conn(), request_id) else { return };
-    if let Some(reply) = stored_reply(pending) {
-        return cx.sink.reply(conn, request_id, reply);
+/// Sends the result of a publish to the publisher, if it waits for one.
+pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingPublish) {
+    let Some(reply_to) = pending.reply_to.filter(|to| to.request_id.is_some()) else { return };
+    if let Some(stored) = reported_position(pending) {
+        return cx.reply(reply_to, Reply::Stored(stored));
     }
-    if pending.rejected {
-        return reject_publish(
-            cx,
-            Some(ReplyTo { conn, request_id: Some(request_id) }),
-            RequestError::Limit("messages per queue"),
-        );
+    if pending.queues.as_ref().is_some_and(|queues| queues.rejected) {
+        return reject_publish(cx, Some(reply_to), RequestError::Limit("messages per queue"));
     }
-    let stream_queues = match &pending.atomic {
-        Some(AtomicRole::Reply(result)) => {
-            return cx.sink.reply(conn, request_id, Reply::AtomicPublished((**result).clone()));
-        }
-        Some(AtomicRole::Original { stream_queues }) => *stream_queues,
-        None => 0,
-    };
-    let queues = pending.durable.len() + pending.transient.len() + stream_queues;
-    let matched = count_receivers(&pending.route, &pending.chained_routes, queues);
-    let queues = u32::try_from(queues).unwrap_or(u32::MAX);
-    let stored = pending.appended().map(|appended| (pending.log, appended.last));
-    let reply_to = ReplyTo { conn, request_id: Some(request_id) };
-    acknowledge(cx, reply_to, stored, Published { matched, queues });
-}
-
-/// Acknowledges a publish. If its record is in a relay log, the reply waits until the partition has
-/// stored it, so that the publisher can read its own write (ADR 92).
-#[inline]
-pub(super) fn acknowledge(
-    cx: &mut RequestContext<'_>,
-    reply_to: ReplyTo,
-    stored: Option<(LogId, u64)>,
-    published: Published,
-) {
-    let is_held = stored.is_some_and(|(log, offset)| {
-        reply_to.request_id.is_some()
-            && cx.shared.shards.is_relay_log(log)
+    if let Some(result) = pending.extras.as_ref().and_then(|extras| extras.atomic_reply.as_ref()) {
+        return cx.reply(reply_to, Reply::AtomicPublished(result.clone()));
+    }
+    let queues = u32::try_from(pending.queue_count()).unwrap_or(u32::MAX);
+    let published = Published { matched: pending.receivers(), queues };
+    // The reply for a record in a relay log waits until the partition has stored it, so that the
+    // publisher can read its own write (ADR 92).
+    let is_held = pending.record.position().is_some_and(|(log, offset)| {
+        cx.shared.shards.is_relay_log(log)
             && cx.shared.forwarding.hold(log, (offset, reply_to, published))
     });
     if !is_held {
@@ -64,34 +36,25 @@ pub(super) fn acknowledge(
     }
 }
 
-/// Returns the reply with the position of a committed record, if its publisher has asked for it.
-pub(super) fn stored_reply(pending: &PendingPublish) -> Option<Reply> {
-    let appended = pending.reports_position.then(|| pending.appended())??;
-    let route = shared_route(&pending.route, &pending.chained_routes);
-    position_reply(route, &pending.message, pending.log, appended.base, appended.duplicate)
-}
-
-/// Returns the reply with the position of a record in the stream of its route.
-pub(super) fn position_reply(
-    route: &Route,
-    message: &Message,
-    log: LogId,
-    offset: u64,
-    duplicate: bool,
-) -> Option<Reply> {
+/// Returns the position of a committed record in its stream, if its publisher has asked for it.
+#[inline]
+pub(super) fn reported_position(pending: &PendingPublish) -> Option<Stored> {
+    let (log, offset) = pending.record.position().filter(|_| pending.ack == AckKind::Position)?;
+    let (message, route) =
+        (&pending.message, shared_route(&pending.route, pending.chained_routes()));
     let stream = route.stream.as_ref()?;
     let partition = stream.logs.iter().position(|partition_log| *partition_log == log)?;
     let has_id = || message.record.properties.as_ref().is_some_and(|own| own.message_id.is_some());
     let request = message.subject().filter(|_| is_site_stream(&stream.name) && !has_id());
-    Some(Reply::Stored(Stored {
+    Some(Stored {
         stream: stream.name.clone(),
         partition: u32::try_from(partition).ok()?,
         partitions: u32::try_from(stream.logs.len()).ok()?,
         offset,
-        duplicate,
+        duplicate: false,
         no_ack: stream.options.no_ack,
         responders: request.and_then(|subject| route.responders(subject)),
-    }))
+    })
 }
 
 /// Logs that a message exceeds a size limit, and returns the error for its publisher.

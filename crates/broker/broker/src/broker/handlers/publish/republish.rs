@@ -5,10 +5,9 @@ use model::record::{DeliveryGuarantee, Record};
 use model::subject::Subject;
 use storage::LogId;
 
-use super::route::shared_route;
 use crate::broker::handle::BrokerHandle;
 use crate::context::metrics::add;
-use crate::publish::pending::{PendingPublish, PublishOptions};
+use crate::publish::pending::{AckKind, PendingPublish, PublishOptions};
 use crate::request_context::RequestContext;
 use crate::routing::target::{TargetStream, is_private};
 
@@ -32,17 +31,17 @@ impl BrokerHandle {
         &mut self,
         cx: &mut RequestContext<'_>,
         pending: &PendingPublish,
+        previous: Option<u64>,
     ) {
-        let stream = shared_route(&pending.route, &pending.chained_routes).stream.as_deref();
-        if let Some(stream) = stream.filter(|stream| stream.options.republish.is_some())
-            && let (Some(appended), Some(subject)) = (pending.appended(), pending.message.subject())
+        if let Some(stream) = pending.stream().filter(|stream| stream.options.republish.is_some())
+            && let Some((log, offset)) = pending.record.position()
+            && let Some(subject) = pending.message.subject()
         {
-            let (log, republished) = (pending.log, pending.republished);
-            let (offset, previous) = (appended.base, appended.previous);
+            let republished = pending.options().map_or(0, |options| options.republished);
             let position = CommittedRecord { log, offset, previous, republished };
             let subject = stream.stored_subject(subject);
             let mut record = pending.message.record.clone();
-            if pending.reports_position {
+            if pending.ack == AckKind::Position {
                 // Only the stream's acknowledgement has made the original persistent.
                 record.guarantee = DeliveryGuarantee::AtMostOnce;
             }

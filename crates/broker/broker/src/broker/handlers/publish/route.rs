@@ -10,7 +10,6 @@ use hashbrown::HashSet;
 use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 
-use super::builder::is_stored_in;
 use super::reply::reject_publish;
 use crate::auth::permissions::is_inbox;
 use crate::auth::principal::Principal;
@@ -23,7 +22,7 @@ use crate::context::message::{detach, detached_address, remove_reply_address, re
 use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
 use crate::queues::dead_letters::PendingDeadLetter;
-use crate::queues::dispatch::QueueTargets;
+use crate::queues::dispatch::{QueueTarget, QueueTargets};
 use crate::queues::room::QueueGrowth;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
@@ -31,7 +30,7 @@ use crate::routing::exchange_rules::BindingDestination;
 use crate::routing::groups::is_shared_queue;
 use crate::routing::headers::RoutingHeaders;
 use crate::routing::reply_alias::ReplyTarget;
-use crate::routing::router::{Route, count_receivers};
+use crate::routing::router::{Route, count_receivers, shared_route};
 
 /// The next step for a message that has been routed.
 pub(crate) enum RouteOutcome {
@@ -430,8 +429,7 @@ pub(crate) fn resolve_header_bindings<'a>(
     (Cow::Owned(queues), chained_routes)
 }
 
-/// Returns the route that passes through the shared exchange, where streams capture messages.
-pub(crate) fn shared_route<'a>(route: &'a Route, chained_routes: &'a [Arc<Route>]) -> &'a Route {
-    let chained = || chained_routes.iter().map(|route| &**route).find(|route| route.shared);
-    if route.shared { route } else { chained().unwrap_or(route) }
+/// Returns `true` if a queue gets a stored reference to a message.
+pub(super) fn is_stored_in(target: &QueueTarget, is_stored: bool) -> bool {
+    target.store_all || (is_stored && target.queue.is_durable())
 }

@@ -4,19 +4,21 @@
 //! plan_message -> WriteBuilder -> submit_in_order -> engine -> on_written -> records and effect
 //! ```
 
-use broker_api::{AckLevel, ConnId, RequestError, Rollup};
+use broker_api::{ConnId, RequestError, Rollup};
 use storage::{Committed, LogId, SubmitError};
 
 use super::builder::{Placement, WriteBuilder, references_max};
 use super::record_rules::check_can_fit;
-use super::route::{RoutedPublish, shared_route};
+use super::route::RoutedPublish;
 use crate::broker::handle::BrokerHandle;
 use crate::context::metrics::add;
 use crate::event::{BrokerEvent, EventKind, OrderEvent};
+use crate::publish::batch::Visibility;
 use crate::publish::fan_out::LogCommit;
-use crate::publish::pending::{PendingPublish, PublishOptions};
+use crate::publish::pending::{AckKind, PendingPublish, PublishOptions};
 use crate::publish::write::{PendingRecord, PendingWrite, WriteEffect};
 use crate::request_context::RequestContext;
+use crate::routing::router::shared_route;
 use crate::shared::SharedState;
 use crate::streams::write_rules::WriteRules;
 
@@ -33,11 +35,11 @@ impl WriteBuilder {
     }
 
     /// Returns the worker that delivers a record of `log`, if `worker` handles the write's result.
-    fn worker_of(&self, shared: &SharedState, log: LogId, worker: u16) -> u16 {
+    fn worker_of(&self, shared: &SharedState, log: Option<LogId>, worker: u16) -> u16 {
         match (log, &self.effect) {
-            (LogId(0), WriteEffect::Atomic(_)) => shared.default_worker(),
-            (LogId(0), _) => worker,
-            _ => shared.worker_of(log),
+            (None, WriteEffect::Atomic(_)) => shared.default_worker(),
+            (None, _) => worker,
+            (Some(log), _) => shared.worker_of(log),
         }
     }
 
@@ -87,7 +89,7 @@ impl BrokerHandle {
         routed: RoutedPublish,
         log: Option<LogId>,
         options: &PublishOptions,
-    ) -> Result<Box<PendingPublish>, RequestError> {
+    ) -> Result<PendingPublish, RequestError> {
         let (conn, message) = (routed.reply_to.map(|to| to.conn), &routed.message);
         let stream = shared_route(&routed.route, &routed.chained_routes).stream.as_deref();
         let conditions = options.extras.stream_write.as_deref();
@@ -109,18 +111,18 @@ impl BrokerHandle {
             return Err(RequestError::Limit("queue references per write"));
         }
         let is_captured = stream.is_some() && log.is_some();
-        let reports_position = is_captured && options.ack_level == AckLevel::Captured;
+        let ack = options.ack_kind(is_captured);
         let placement = Placement {
             log,
             rules,
             transformed: stream.and_then(|stream| stream.transformed(&message.address)),
             is_captured,
             is_volatile: stream.unwrap_or(&cx.shared.default_stream).is_volatile,
-            is_answered: reports_position && routed.route.answers_requests(),
+            is_answered: ack == AckKind::Position && routed.route.answers_requests(),
             is_rerouted: conn.is_none(),
         };
         let mut pending = write.append_message(cx, routed, placement);
-        let stored_in = Some(pending.log).filter(|log| *log != LogId(0));
+        let stored_in = pending.record.log();
         // A dead letter replaces a message that is already stored.
         if conn.is_some() || options.will_client.is_some() || options.due.is_some() {
             self.admit_stored(
@@ -134,9 +136,7 @@ impl BrokerHandle {
             cx.sink.count_routed(conn, usize::from(log.is_some()), queues.min(1));
         }
         write.stored += usize::from(stored_in.is_some());
-        pending.reports_position = reports_position;
-        pending.report_queue_drops = options.report_queue_drops;
-        pending.republished = options.republished;
+        pending.ack = ack;
         Ok(pending)
     }
 
@@ -153,13 +153,19 @@ impl BrokerHandle {
         let (mut earlier, mut has_ticket, mut changes_worker) = (Vec::new(), false, false);
         // Adjacent records of one log are delivered in order, so the last one has their ticket.
         for run in records.chunk_by_mut(|one, next| one.commit.log() == next.commit.log()) {
-            let mut publishes = run.iter_mut().filter_map(|record| record.commit.as_publish());
-            let last = publishes.rfind(|one| !one.delivered && one.message.subject().is_some());
+            let mut batches = run.iter_mut().filter_map(|record| record.commit.as_publishes());
+            let last = batches.rfind(|one| {
+                one.visibility == Visibility::AtCommit
+                    && one.publishes[0].message.subject().is_some()
+            });
             let Some(last) = last else { continue };
             let delivering = write.worker_of(cx.shared, last.log, worker);
             let (ticket, held) =
                 self.order.begin_write(conn, delivering == cx.shared.default_worker());
-            last.ticket = Some(ticket);
+            last.tickets.push(ticket);
+            if last.publishes[0].reply_to.is_none() {
+                last.publishes[0].extras_mut().caused_by = Some(conn);
+            }
             earlier.extend(held.into_iter().map(OrderEvent::Deliver));
             has_ticket = true;
             changes_worker |= delivering != cx.worker;
@@ -210,13 +216,9 @@ impl BrokerHandle {
 
     /// Removes the records of a failed write from the order of their publisher.
     fn abandon(&mut self, cx: &mut RequestContext<'_>, mut records: Vec<PendingRecord>) {
-        for publish in records.iter_mut().filter_map(|record| record.commit.as_publish()) {
-            if let Some(slot) = publish.reorder_slot {
-                self.broker.lock().delivery_handler().complete_reorder_slot(cx, slot, None);
-            }
-            if let Some(ticket) = publish.ticket {
-                self.end_write(cx, ticket);
-            }
+        for batch in records.iter_mut().filter_map(|record| record.commit.as_publishes()) {
+            self.cancel_slots(cx, &batch.publishes);
+            batch.tickets.iter().for_each(|ticket| self.end_write(cx, *ticket));
         }
     }
 }

@@ -18,20 +18,18 @@ use storage::SubmitError;
 
 use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::publish::route::{
-    RoutedPublish, resolve_header_bindings, shared_route,
-};
+use crate::broker::handlers::publish::route::{RoutedPublish, resolve_header_bindings};
 use crate::broker::handlers::queue::select_queues;
 use crate::context::EventContext;
 use crate::context::message::detach;
 use crate::context::metrics::add;
-use crate::publish::pending::{PendingPublish, PublishOptions};
+use crate::publish::pending::{PendingPublish, PublishOptions, QueueOrder};
 use crate::publish::reorder::Publisher;
 use crate::queues::QueueEvent;
 use crate::queues::dead_letters::{PendingDeadLetter, count_lost_dead_letter};
 use crate::queues::entry::load_entry;
 use crate::request_context::RequestContext;
-use crate::routing::router::{Route, count_receivers};
+use crate::routing::router::{Route, count_receivers, shared_route};
 use crate::streams::single_records::LoadResult;
 
 /// Maximum number of messages dead-lettered per event-loop iteration.
@@ -178,24 +176,6 @@ impl BrokerHandle {
         }
         has_room
     }
-
-    /// Accounts for a dead letter whose write has been submitted.
-    pub(crate) fn on_dead_letter_submitted(&mut self, pending: &PendingPublish) {
-        if pending.dead_letter.is_some() {
-            self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
-        }
-    }
-
-    /// See [`DeliveryHandler::finish_dead_letter`].
-    pub(crate) fn finish_dead_letter(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        pending: &mut PendingPublish,
-    ) {
-        if pending.dead_letter.is_some() {
-            self.broker.lock().delivery_handler().finish_dead_letter(cx, pending);
-        }
-    }
 }
 
 impl DeliveryHandler<'_> {
@@ -204,18 +184,18 @@ impl DeliveryHandler<'_> {
     pub(crate) fn finish_dead_letter(
         &mut self,
         cx: &mut RequestContext<'_>,
-        pending: &mut PendingPublish,
+        pending: &PendingPublish,
+        dead: &PendingDeadLetter,
     ) {
-        let Some(dead) = pending.dead_letter.take() else { return };
-        if pending.appended().is_some() {
-            self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
+        if pending.record.position().is_some() {
+            self.queues.end_dead_letter_write(cx, dead, pending.message.record.size());
             add(&cx.shared.counters.dead_lettered, usize::from(!dead.is_for_stream));
             self.queues.reset_backoff(dead.queue);
             self.queues.release(dead.queue, &dead.entry);
-        } else if pending.is_unrouted() && !dead.is_kept {
-            self.queues.discard_dead_letter(cx, self.timers, &dead);
+        } else if pending.receivers() == 0 && !dead.is_kept {
+            self.queues.discard_dead_letter(cx, self.timers, dead);
         } else {
-            self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
+            self.queues.on_dead_letter_delivered(cx, self.timers, dead);
         }
     }
 
@@ -223,15 +203,15 @@ impl DeliveryHandler<'_> {
     pub(crate) fn on_dead_letter_failed(
         &mut self,
         cx: &mut RequestContext<'_>,
-        pending: &mut PendingPublish,
+        pending: &PendingPublish,
+        dead: PendingDeadLetter,
         error: &SubmitError,
     ) {
-        let Some(dead) = pending.dead_letter.take() else { return };
         self.queues.end_dead_letter_write(cx, &dead, pending.message.record.size());
-        if pending.delivered && pending.reorder_slot.is_none() {
+        if pending.queues.as_ref().is_some_and(|queues| queues.order == QueueOrder::Entered) {
             self.queues.on_dead_letter_delivered(cx, self.timers, &dead);
         } else {
-            self.queues.on_dead_letter_failed(cx, self.timers, *dead, error);
+            self.queues.on_dead_letter_failed(cx, self.timers, dead, error);
         }
     }
 }
