@@ -18,6 +18,7 @@
 mod adopt;
 mod damage;
 pub(crate) mod deadlines;
+mod draining;
 mod erasure;
 mod eviction;
 pub(crate) mod flush;
@@ -108,6 +109,7 @@ pub(crate) struct Maintenance {
     logs: HashMap<FileId, LogId>,
     /// Files in which records may have died since the last check.
     touched: HashSet<FileId>,
+    draining: draining::DrainingFiles,
     page_cache: PageCacheWindow,
     evictor: Evictor,
     deadlines: Deadlines,
@@ -216,6 +218,7 @@ impl Maintenance {
             unmergeable: HashSet::new(),
             logs: HashMap::new(),
             touched: HashSet::new(),
+            draining: draining::DrainingFiles::default(),
             page_cache: PageCacheWindow::default(),
             evictor: Evictor::default(),
             deadlines,
@@ -694,6 +697,7 @@ impl Maintenance {
         for (id, kind) in data_files {
             self.logs.remove(id);
             self.finder.forget(*id);
+            self.draining.forget(*id);
             self.read_state.data_files.remove(*id);
             if damaged.contains(id) {
                 data_file::names(*id, *kind)
@@ -725,6 +729,9 @@ impl Maintenance {
                 bytes: data_file.bytes,
             })
             .collect();
+        let is_full = self.status.health_state.health() == Health::Full;
+        let interval = if is_full { Duration::ZERO } else { self.options.retry };
+        self.touched.extend(self.draining.files());
         while let Some(id) = self.touched.iter().next().copied() {
             self.touched.remove(&id);
             let Some(data_file) = data_files.iter().find(|data_file| data_file.id == id) else {
@@ -733,7 +740,9 @@ impl Maintenance {
             match merge::needed_records(&self.read_state, data_file) {
                 Ok((needed, all)) => {
                     let held = self.live_records_after_merge.get(&id).copied().unwrap_or(all);
-                    if needed * 100 < held * NEEDED_PERCENT_MIN {
+                    if needed * 100 < held * NEEDED_PERCENT_MIN
+                        && !self.draining.postpones(id, needed, interval, Instant::now())
+                    {
                         return Ok(Some(vec![*data_file]));
                     }
                 }

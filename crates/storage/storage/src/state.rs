@@ -622,26 +622,44 @@ impl<P: Location> State<P> {
     }
 
     fn apply_settle(&mut self, queue: LogId, queue_offsets: &[u64]) {
-        for queue_offset in queue_offsets {
+        let mut records = Vec::with_capacity(queue_offsets.len());
+        for block in queue_offsets.chunk_by(|one, next| refs_block(*one) == refs_block(*next)) {
             if self.logs.get(queue).is_none_or(|log| log.extra().refs.is_empty()) {
-                return;
+                break;
             }
-            let removed = self.change_refs(queue, |log| log.extra_mut().refs.remove(*queue_offset));
-            let Some((id, offset)) = removed.flatten() else { continue };
-            self.dirty.add(RowKey::Refs(queue, refs_block(*queue_offset)));
-            if self.change_refs(id, |log| log.remove_ref(offset)) == Some(true) {
-                self.free(id, offset, offset + 1);
-                self.remove_if_dropped(id);
+            let before = records.len();
+            self.change_refs(queue, |log| {
+                let refs = &mut log.extra_mut().refs;
+                records.extend(block.iter().filter_map(|queue_offset| refs.remove(*queue_offset)));
+            });
+            if records.len() > before {
+                self.dirty.add(RowKey::Refs(queue, refs_block(block[0])));
             }
+        }
+        for of_log in records.chunk_by(|(one, _), (next, _)| one == next) {
+            let (id, offsets) = (of_log[0].0, of_log.iter().map(|(_, offset)| *offset));
+            let released = self.change_refs(id, |log| {
+                ranges::of(offsets.filter(|offset| log.remove_ref(*offset)))
+            });
+            for range in released.unwrap_or_default() {
+                self.free(id, range.start, range.end);
+            }
+            self.remove_if_dropped(id);
         }
     }
 
     fn apply_update_refs(&mut self, queue: LogId, states: &[RefState]) {
-        for RefState { queue_offset, deliveries, expires_ms } in states.iter().copied() {
-            let state = (deliveries, expires_ms);
-            let set = |log: &mut Log<P>| log.extra_mut().refs.set_state(queue_offset, state);
-            if self.change_refs(queue, set) == Some(true) {
-                self.dirty.add(RowKey::Refs(queue, refs_block(queue_offset)));
+        let block_of = |state: &RefState| refs_block(state.queue_offset);
+        for block in states.chunk_by(|one, next| block_of(one) == block_of(next)) {
+            let mut has_changed = false;
+            self.change_refs(queue, |log| {
+                let refs = &mut log.extra_mut().refs;
+                for RefState { queue_offset, deliveries, expires_ms } in block.iter().copied() {
+                    has_changed |= refs.set_state(queue_offset, (deliveries, expires_ms));
+                }
+            });
+            if has_changed {
+                self.dirty.add(RowKey::Refs(queue, block_of(&block[0])));
             }
         }
     }

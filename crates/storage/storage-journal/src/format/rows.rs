@@ -12,7 +12,8 @@
 //! 4 [length: u8][table][key]                 the row's value
 //! 5 [log: u64][subject]                      [first: u64][last: u64][n: u32]([newest: u64])*
 //! 6 [queue: u64][block: u64]                 [n: u32]([queue offset: u64][log: u64][offset: u64]
-//!                                            [priority: u8][deliveries: u32][expiry: i64])*
+//!                                            [priority: u8][deliveries: u32][expiry: i64]
+//!                                            [length: u32][gaps: varints])*, runs of references
 //! 7 [log: u64][block: u64]                   [n: u32]([first: u16][last: u16])*, low bits of offsets
 //! 8 [log: u64][id: u128]                     [offset: u64][appended: i64]
 //! 9 [log: u64][block: u64]                   as 7, for unpinned records
@@ -30,6 +31,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
+use model::packed::{put_varint, take_varint};
 use model::subject::Subject;
 use storage::state::checkpoint_rows::{LogValue, RowKey, RowValue};
 use storage::state::{Extent, StoredRef};
@@ -134,17 +136,7 @@ pub(crate) fn put_value(value: &RowValue) -> Vec<u8> {
             put_numbers(&mut out, newest);
         }
         RowValue::History(offsets) => put_numbers(&mut out, offsets),
-        RowValue::Refs(refs) => {
-            put_length(&mut out, refs.iter_from(0).count());
-            for (place, reference) in refs.iter_from(0) {
-                out.put_u64_le(place);
-                out.put_u64_le(reference.log.0);
-                out.put_u64_le(reference.offset);
-                out.put_u8(reference.priority);
-                out.put_u32_le(reference.deliveries);
-                out.put_i64_le(reference.expires_ms);
-            }
-        }
+        RowValue::Refs(refs) => put_refs(&mut out, &refs.iter_from(0).collect::<Vec<_>>()),
         RowValue::Records(ranges) => {
             put_length(&mut out, ranges.len());
             for range in ranges {
@@ -214,14 +206,8 @@ pub(crate) fn row(key: &Bytes, value: Bytes) -> Result<(RowKey, RowValue), Entry
         }
         6 => {
             let block = rest.try_get_u64().map_err(|_| bad)?;
-            let refs = fields.list(37, |fields| {
-                let place = fields.u64()?;
-                let (log, offset) = (LogId(fields.u64()?), fields.u64()?);
-                let (priority, deliveries) = (fields.u8()?, fields.u32()?);
-                let expires_ms = fields.i64()?;
-                Ok((place, StoredRef { log, offset, priority, deliveries, expires_ms }))
-            })?;
-            (RowKey::Refs(log, block), RowValue::Refs(refs.into_iter().collect()))
+            let runs = fields.list(41, run_of_refs)?;
+            (RowKey::Refs(log, block), RowValue::Refs(runs.into_iter().flatten().collect()))
         }
         7 | 9 => {
             let block = rest.try_get_u64().map_err(|_| bad)?;
@@ -281,6 +267,47 @@ fn log_value(fields: &mut FieldReader) -> Result<LogValue, EntryError> {
             })
         })?,
     })
+}
+
+/// Appends references in runs. The references of a run have consecutive queue offsets and differ
+/// only in their ascending record offsets, so each after the first usually takes one byte.
+fn put_refs(out: &mut Vec<u8>, refs: &[(u64, StoredRef)]) {
+    let runs = refs.chunk_by(|(place, one), (next_place, next)| {
+        place + 1 == *next_place
+            && one.offset <= next.offset
+            && *next == StoredRef { offset: next.offset, ..*one }
+    });
+    let runs: Vec<_> = runs.collect();
+    put_length(out, runs.len());
+    for run in runs {
+        let (place, first) = run[0];
+        out.put_u64_le(place);
+        out.put_u64_le(first.log.0);
+        out.put_u64_le(first.offset);
+        out.put_u8(first.priority);
+        out.put_u32_le(first.deliveries);
+        out.put_i64_le(first.expires_ms);
+        let mut gaps = Vec::new();
+        run.windows(2).for_each(|pair| put_varint(&mut gaps, pair[1].1.offset - pair[0].1.offset));
+        put_length(out, gaps.len());
+        out.put_slice(&gaps);
+    }
+}
+
+/// Reads one run of [`put_refs`].
+fn run_of_refs(fields: &mut FieldReader) -> Result<Vec<(u64, StoredRef)>, EntryError> {
+    let mut place = fields.u64()?;
+    let (log, offset) = (LogId(fields.u64()?), fields.u64()?);
+    let (priority, deliveries, expires_ms) = (fields.u8()?, fields.u32()?, fields.i64()?);
+    let mut reference = StoredRef { log, offset, priority, deliveries, expires_ms };
+    let mut run = vec![(place, reference)];
+    let mut gaps = &fields.bytes()?[..];
+    while !gaps.is_empty() {
+        place = place.wrapping_add(1);
+        reference.offset = reference.offset.wrapping_add(take_varint(&mut gaps));
+        run.push((place, reference));
+    }
+    Ok(run)
 }
 
 #[cfg(test)]
@@ -351,6 +378,19 @@ mod tests {
             let read = row(&put_key(&key).into(), put_value(&value).into());
             assert_eq!(read, Ok((key, value)));
         }
+    }
+
+    #[test]
+    fn waiting_references_take_about_two_bytes_each() {
+        let reference = |at: u64| {
+            let (offset, deliveries) = (at % 200 * 3, u32::from(at == 7));
+            (at, StoredRef { log: LogId(1), offset, priority: 0, deliveries, expires_ms: 0 })
+        };
+        let key = RowKey::Refs(LogId(2), 0);
+        let value = RowValue::Refs((0..256).filter(|at| *at != 99).map(reference).collect());
+        let bytes = put_value(&value);
+        assert!(bytes.len() < 2 * 256);
+        assert_eq!(row(&put_key(&key).into(), bytes.into()), Ok((key, value)));
     }
 
     #[test]

@@ -136,7 +136,7 @@ impl<P: Location> State<P> {
         } else {
             log.live_in(&(base.max(log.row.first)..last.saturating_add(1)))
         };
-        let referred = log.referenced_offsets(base, last).take(100_000).count() as u64;
+        let referred = log.extra().ref_counts.count(base, last);
         visible.max(log.pinned_by_cursors_in(base, last)) + referred
     }
 

@@ -264,25 +264,35 @@ impl ReferenceCounts {
         was_last
     }
 
+    /// Iterates over words of 64 offsets, each with its first offset. A word has a bit for each
+    /// offset in `base..=last` that has references.
+    fn words(&self, base: Offset, last: Offset) -> impl Iterator<Item = (Offset, u64)> {
+        let bits_from = |bit: u64| if bit < 64 { u64::MAX << bit } else { 0 };
+        let blocks = self.blocks.range(refs_block(base)..=refs_block(last));
+        blocks.flat_map(move |(number, digits)| {
+            WORDS.map(move |word| {
+                let start = number << BLOCK_SHIFT | (word as u64) << 6;
+                let bits = digits.iter().fold(0, |bits, digit| bits | digit[word]);
+                let beyond = bits_from(last.saturating_add(1).saturating_sub(start));
+                (start, bits & bits_from(base.saturating_sub(start)) & !beyond)
+            })
+        })
+    }
+
+    /// Returns the number of offsets in `base..=last` that have references.
+    pub(super) fn count(&self, base: Offset, last: Offset) -> u64 {
+        self.words(base, last).map(|(_, bits)| u64::from(bits.count_ones())).sum()
+    }
+
     /// Iterates in order over the offsets in `base..=last` that have references.
     pub(super) fn offsets(&self, base: Offset, last: Offset) -> impl Iterator<Item = Offset> {
-        let blocks = self.blocks.range(refs_block(base)..=refs_block(last));
-        let words = blocks.flat_map(|(number, digits)| {
-            WORDS.map(move |word| {
-                let bits = digits.iter().fold(0, |bits, digit| bits | digit[word]);
-                (number << BLOCK_SHIFT | (word as u64) << 6, bits)
-            })
-        });
-        let offsets = words.flat_map(move |(start, bits)| {
-            let skipped = u32::try_from(base.saturating_sub(start)).unwrap_or(u32::MAX);
-            let mut bits = bits & u64::MAX.checked_shl(skipped).unwrap_or(0);
+        self.words(base, last).flat_map(|(start, mut bits)| {
             std::iter::from_fn(move || {
                 let lowest = (bits != 0).then(|| bits.trailing_zeros())?;
                 bits &= bits - 1;
                 Some(start + u64::from(lowest))
             })
-        });
-        offsets.take_while(move |offset| *offset <= last)
+        })
     }
 }
 
@@ -348,6 +358,7 @@ mod tests {
             }
             let (base, last) = (offset, offset + random.below(300));
             let within = (base..=last).filter(|at| at % 7 == 0 && expected.contains(at));
+            assert_eq!(counts.count(base, last), within.clone().count() as u64);
             assert!(counts.offsets(base, last).eq(within));
         }
     }
