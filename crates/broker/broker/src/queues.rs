@@ -14,6 +14,7 @@ pub(crate) mod ack;
 mod assignments;
 mod awaited;
 pub(crate) mod backlog;
+mod cache;
 pub(crate) mod clients;
 pub(crate) mod consumers;
 pub(crate) mod dead_letters;
@@ -48,6 +49,7 @@ use storage::{LogId, Op, RefState};
 use self::assignments::WorkerAssignments;
 use self::awaited::AwaitedMessages;
 use self::backlog::Backlog;
+use self::cache::{CacheShare, MessageCache};
 use self::clients::{QueueClients, UnackedDelivery};
 use self::consumers::QueueConsumers;
 use self::dead_letters::{DeadLetterBuffer, RetryBackoff};
@@ -179,7 +181,7 @@ impl Queue {
     pub(crate) fn memory(&self) -> usize {
         let entries = (self.backlog.ready() * size_of::<QueueEntry>())
             .saturating_sub(self.backlog.saved_bytes());
-        let payloads = self.transient_bytes.max(self.backlog.resident());
+        let payloads = self.transient_bytes + self.backlog.cached.bytes();
         declared_memory(&self.declaration) + entries + payloads
     }
 
@@ -268,8 +270,9 @@ pub(crate) struct Queues {
     reserved: Arc<ReservedRoom>,
     /// The number of messages in all queues, including unacknowledged ones.
     entries: usize,
-    /// The bytes of messages that durable queues cache or that are assigned, as of the last update.
-    resident: usize,
+    cache: Arc<MessageCache>,
+    /// The bytes of the assigned messages, as of the last update.
+    assigned_memory: usize,
     /// The bytes that packing saves over ordinary entries, as of the last update.
     saved_bytes: usize,
     /// The estimated memory of the queues without their messages, in bytes.
@@ -299,7 +302,9 @@ pub(crate) struct Queues {
 impl Queues {
     /// Creates an empty set of queues that accounts its memory to `budget`.
     pub(crate) fn new(budget: Arc<MemoryAccount>, seed: u64) -> Self {
-        Self { budget, random: seed, ..Self::default() }
+        let queues = Self { budget, random: seed, ..Self::default() };
+        queues.cache.update_limit(&queues.budget);
+        queues
     }
 
     /// Returns the memory limit for transient messages.
@@ -307,12 +312,14 @@ impl Queues {
         self.budget.share(TRANSIENT_SHARE, usize::MAX)
     }
 
-    /// Recomputes the bytes that durable queues cache, and those that packing saves.
+    /// Recomputes the estimates, and evicts idle queues if the others lack room in the cache.
     pub(crate) fn measure_memory(&mut self) {
         self.saved_bytes = self.iter().map(|queue| queue.backlog.saved_bytes()).sum();
-        let durable = self.map.iter().filter(|(id, _)| id.is_durable());
-        let cached: usize = durable.map(|(_, queue)| queue.backlog.resident()).sum();
-        self.resident = cached + self.assigned_bytes();
+        self.assigned_memory = self.assigned_bytes();
+        self.cache.update_limit(&self.budget);
+        if !self.cache.admits(true) {
+            self.map.values_mut().for_each(|queue| queue.backlog.evict_if_idle());
+        }
         self.account();
     }
 
@@ -328,7 +335,8 @@ impl Queues {
 
     /// Estimates the memory of all queued messages in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let payloads = self.transient_bytes + self.resident + self.reorder_bytes;
+        let payloads =
+            self.transient_bytes + self.cache.bytes() + self.assigned_memory + self.reorder_bytes;
         let entries = (self.entries * size_of::<QueueEntry>()).saturating_sub(self.saved_bytes);
         payloads + entries + self.dead_letters.memory()
     }
@@ -372,7 +380,8 @@ impl Queues {
         self.entries
     }
 
-    fn insert(&mut self, id: QueueId, queue: Queue) {
+    fn insert(&mut self, id: QueueId, mut queue: Queue) {
+        queue.backlog.cached = CacheShare::of(&self.cache);
         self.declared_bytes += declared_memory(&queue.declaration);
         self.by_name.insert(queue.declaration.name.clone(), id);
         self.map.insert(id, queue);

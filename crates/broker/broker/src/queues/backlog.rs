@@ -8,18 +8,18 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use broker_api::Message;
-use storage::LogId;
-
+use super::cache::CacheShare;
 use super::entry::QueueEntry;
 use super::ready::{ReadyList, WINDOW_ENTRIES};
-use crate::context::message::detached;
+use crate::context::Context;
 use crate::routing::balance::BalanceKey;
 use crate::streams::single_records::{LoadedRecords, RecordId};
 
-/// Maximum bytes of stored messages that a queue also caches in memory.
+/// The number of entries that one load covers, and the same while the cache is full.
+pub(super) const LOAD_ENTRIES_MAX: usize = 256;
+const LOAD_ENTRIES_MIN: usize = 16;
+/// Maximum bytes of new messages that one queue has in the cache.
 const RESIDENT_BYTES: usize = 1 << 20;
 /// Maximum number of entries that one batch read from a log fills.
 const FILL_MAX: usize = WINDOW_ENTRIES;
@@ -76,7 +76,9 @@ pub(crate) struct Backlog {
     transient: usize,
     /// The payload bytes of those messages.
     bytes: u64,
-    resident: usize,
+    pub(super) cached: CacheShare,
+    /// A message was taken since the last [`Self::evict_if_idle`].
+    is_active: bool,
     /// The position in the cycle of [`Self::take_fairly`].
     turn: u8,
 }
@@ -97,11 +99,6 @@ impl Backlog {
         self.bytes
     }
 
-    /// Returns the bytes of the messages that are in memory.
-    pub(crate) fn resident(&self) -> usize {
-        self.resident
-    }
-
     /// Returns the bytes that packing saves over ordinary entries.
     pub(super) fn saved_bytes(&self) -> usize {
         self.levels().map(|level| level.ready.saved_bytes()).sum()
@@ -111,6 +108,9 @@ impl Backlog {
     pub(super) fn push(&mut self, mut entry: QueueEntry) {
         entry.order = self.next_order;
         self.next_order += 1;
+        if !self.level(entry.priority).ready.is_short() {
+            entry.evict();
+        }
         self.admit(&mut entry);
         self.level(entry.priority).ready.push(entry);
     }
@@ -122,10 +122,10 @@ impl Backlog {
     }
 
     fn admit(&mut self, entry: &mut QueueEntry) {
-        if self.resident + entry.resident() > RESIDENT_BYTES {
-            entry.evict();
+        match self.cached.bytes() + entry.cached_bytes() {
+            bytes @ ..=RESIDENT_BYTES => self.cached.set(bytes),
+            _ => entry.evict(),
         }
-        self.resident += entry.resident();
         self.count += 1;
         self.transient += usize::from(entry.queue_offset().is_none());
         self.bytes += entry.bytes();
@@ -215,13 +215,20 @@ impl Backlog {
         self.count -= 1;
         self.transient -= usize::from(entry.queue_offset().is_none());
         self.bytes -= entry.bytes();
-        self.resident = self.resident.saturating_sub(entry.resident());
+        self.is_active = true;
+        self.cached.set(match self.count {
+            0 => 0,
+            _ => self.cached.bytes().saturating_sub(entry.cached_bytes()),
+        });
     }
 
     /// Takes all messages.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = QueueEntry> + use<> {
-        let mut all =
-            std::mem::replace(self, Self { next_order: self.next_order, ..Self::default() });
+        let cached = CacheShare::of(&self.cached.cache);
+        let mut all = std::mem::replace(
+            self,
+            Self { next_order: self.next_order, cached, ..Self::default() },
+        );
         std::iter::from_fn(move || all.take())
     }
 
@@ -283,29 +290,38 @@ impl Backlog {
         self.levels().filter_map(|level| level.head()?.expires_ms()).min()
     }
 
+    /// Returns the records that must be read to know the expiry of all head messages.
+    pub(super) fn unknown_heads(&self) -> Vec<RecordId> {
+        let heads = self.levels().filter_map(PriorityLevel::head);
+        heads.filter(|entry| !entry.is_expiry_known()).filter_map(QueueEntry::unloaded).collect()
+    }
+
     /// Returns `true` if the expiry of a head message is not known yet.
     pub(super) fn has_unknown(&self) -> bool {
         self.levels().any(|level| level.head().is_some_and(|entry| !entry.is_expiry_known()))
     }
 
     /// Calls the closure for each head message whose expiry is not known yet.
-    pub(super) fn each_unknown(&mut self, mut resolve: impl FnMut(&mut QueueEntry)) {
+    pub(super) fn each_unknown(&mut self, resolve: impl FnMut(&mut QueueEntry)) {
         let levels = self.raised.values_mut().chain(std::iter::once(&mut self.base));
-        for entry in
-            levels.filter_map(PriorityLevel::head_mut).filter(|entry| !entry.is_expiry_known())
-        {
-            let before = entry.resident();
-            resolve(entry);
-            self.resident = self.resident - before + entry.resident();
-        }
+        let heads = levels.filter_map(PriorityLevel::head_mut);
+        heads.filter(|entry| !entry.is_expiry_known()).for_each(resolve);
     }
 
-    /// Returns the records of the next `limit` messages that are not in memory.
-    pub(super) fn unloaded(&self, limit: usize) -> Vec<RecordId> {
-        // The message that a dispatch has just put back is among the requeued ones of any level.
+    /// Returns a record, and then those of the next messages that are not in memory.
+    pub(super) fn wanted(&self, first: RecordId) -> Vec<RecordId> {
+        let limit = if self.cached.cache.is_full() { LOAD_ENTRIES_MIN } else { LOAD_ENTRIES_MAX };
         let returned = self.levels().flat_map(|level| level.returned.values());
         let entries = returned.chain(self.levels().flat_map(|level| &level.ready.front));
-        entries.take(limit).filter_map(QueueEntry::unloaded).collect()
+        std::iter::once(first).chain(entries.take(limit).filter_map(QueueEntry::unloaded)).collect()
+    }
+
+    /// Reads a record and those of the next messages, as far as they are resident, and caches them.
+    /// Each message can have a batch of its own, so single reads would read a block many times.
+    pub(super) fn read_ahead(&mut self, cx: &impl Context, first: RecordId) -> LoadedRecords {
+        let loaded = LoadedRecords::read_resident(cx, &self.wanted(first));
+        self.supply(&loaded);
+        loaded
     }
 
     /// Caches the messages of a load in the next entries that reference them.
@@ -313,39 +329,49 @@ impl Backlog {
         for level in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
             for entry in level.upcoming().take(FILL_MAX).filter(|entry| entry.message().is_none()) {
                 entry.supply_from(loaded);
-                self.resident += entry.resident();
+                self.cached.set(self.cached.bytes() + entry.cached_bytes());
             }
         }
     }
 
-    /// Caches the messages of a batch in the next entries that reference them.
-    pub(super) fn fill(&mut self, priority: u8, log: LogId, batch: &[(u64, Arc<Message>)]) {
-        let (Some((first, _)), Some((last, _))) = (batch.first(), batch.last()) else { return };
-        let mut resident = self.resident;
-        for entry in self.level(priority).upcoming().take(FILL_MAX) {
-            let Some(offset) = entry.stored_at().filter(|at| at.0 == log).map(|at| at.1) else {
-                break;
-            };
-            if offset < *first || offset > *last {
-                break;
-            }
-            let Ok(at) = batch.binary_search_by_key(&offset, |(offset, _)| *offset) else {
-                continue;
-            };
-            if entry.message().is_some() {
-                continue;
-            }
-            let message = &batch[at].1;
-            if resident + message.record.size() > RESIDENT_BYTES {
-                break;
-            }
-            // Copy the message, because a slice would keep the whole batch in memory.
-            entry.cache(detached(message));
-            resident += entry.resident();
+    /// Drops the cached messages, unless a message was taken since the last call.
+    pub(super) fn evict_if_idle(&mut self) {
+        if !std::mem::take(&mut self.is_active) && self.cached.bytes() > 0 {
+            let levels = self.raised.values_mut().chain(std::iter::once(&mut self.base));
+            levels.flat_map(PriorityLevel::upcoming).for_each(QueueEntry::evict);
+            self.cached.set(0);
         }
-        self.resident = resident;
-        if priority > 0 && self.level(priority).is_empty() {
-            self.raised.remove(&priority);
-        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use broker_api::Message;
+    use model::record::{Address, Record};
+    use storage::LogId;
+
+    use super::*;
+
+    #[test]
+    fn cache_gets_back_the_memory_of_idle_purged_and_deleted_queues() {
+        let cache = Arc::default();
+        let message = Arc::new(Message::new(Address::Queue("q".into()), Record::default(), None));
+        let entry = QueueEntry::stored(&message, Some((LogId(1), 0)), Some(0), 0);
+        let [mut idle, mut busy, deleted] = [(); 3].map(|()| {
+            let mut backlog = Backlog { cached: CacheShare::of(&cache), ..Backlog::default() };
+            (0..3).for_each(|_| backlog.push(entry.clone()));
+            backlog
+        });
+        assert_eq!(cache.bytes(), 9 * entry.cost());
+        drop((deleted, busy.take()));
+        idle.evict_if_idle();
+        busy.evict_if_idle();
+        assert_eq!(cache.bytes(), 2 * entry.cost());
+        assert!(idle.take().is_some_and(|entry| entry.unloaded().is_some()));
+        drop(busy.take_all());
+        busy.push(entry.clone());
+        assert_eq!(cache.bytes(), entry.cost());
     }
 }

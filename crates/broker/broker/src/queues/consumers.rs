@@ -73,7 +73,11 @@ impl QueueConsumers {
         connections: &ConnectionStates,
         clients: &QueueClients,
     ) -> Option<usize> {
-        let best = self.all.iter().find(|c| in_flight(c, connections, clients).is_some())?.priority;
+        // The consumers of the lowest priority are only examined by the strategy.
+        let lowest = self.all.last()?.priority;
+        let mut higher = self.all.iter().take_while(|consumer| consumer.priority > lowest);
+        let best = higher.find(|consumer| in_flight(consumer, connections, clients).is_some());
+        let best = best.map_or(lowest, |consumer| consumer.priority);
         let of_best = |consumer: &&QueueConsumer| consumer.priority == best;
         strategy.choose(self.all.len(), self.round_robin, key, |at| {
             in_flight(self.all.get(at).filter(of_best)?, connections, clients)
@@ -171,7 +175,7 @@ impl Queues {
         session: SessionId,
     ) {
         for (tag, mut delivery_state) in self.held.remove(&session).unwrap_or_default() {
-            let LoadResult::Found(message, _) = load_entry(cx, &delivery_state.entry) else {
+            let LoadResult::Found(message) = load_entry(cx, &delivery_state.entry) else {
                 self.settle_one(cx, timers, delivery_state, Settlement::Requeue);
                 continue;
             };

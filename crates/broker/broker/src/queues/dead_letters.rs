@@ -16,19 +16,18 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broker_api::{DeadLetter, Message};
+use broker_api::DeadLetter;
 use bytes::Bytes;
 use catalog::Catalog;
 use model::log_throttle::LogThrottle;
 use model::record::DeadLetterReason;
 use storage::SubmitError;
 
+use super::backlog::LOAD_ENTRIES_MAX;
 use super::entry::{OVERFLOW_MARK, QueueEntry};
-use super::load::LOAD_ENTRIES_MAX;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::auth::creators::DeadLetterCreators;
 use crate::context::ids::QueueId;
-use crate::context::message::detached;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
@@ -553,22 +552,14 @@ impl Queues {
         buffer.load(cx, wanted);
     }
 
-    /// Caches the messages that were decoded together with a dead letter in the next ones.
-    pub(crate) fn fill_dead_letters(
-        &mut self,
-        cx: &impl Context,
-        read: &PendingDeadLetter,
-        batch: &[(u64, Arc<Message>)],
-    ) {
-        let own_log = read.entry.stored_at().map(|(log, _)| log);
-        for dead in self.dead_letters.of_worker(cx.worker()).values_mut().take(batch.len()) {
-            if let Some((_, offset)) =
-                dead.entry.unloaded().filter(|(log, _)| Some(*log) == own_log)
-                && let Ok(at) = batch.binary_search_by_key(&offset, |(offset, _)| *offset)
-            {
-                dead.entry.cache(detached(&batch[at].1));
-            }
-        }
+    /// Reads the messages of a dead letter and of the next ones, as far as they are resident.
+    pub(crate) fn read_dead_letters(&mut self, cx: &impl Context, first: &mut PendingDeadLetter) {
+        let next = self.dead_letters.of_worker(cx.worker()).values_mut().take(LOAD_ENTRIES_MAX);
+        let mut entries = vec![&mut first.entry];
+        entries.extend(next.map(|dead| &mut dead.entry));
+        let wanted: Vec<_> = entries.iter().filter_map(|entry| entry.unloaded()).collect();
+        let loaded = LoadedRecords::read_resident(cx, &wanted);
+        entries.into_iter().for_each(|entry| entry.supply_from(&loaded));
     }
 
     /// Stores the result of a load in the waiting dead letters, and continues to publish them.

@@ -10,11 +10,9 @@ use model::budget::PressureLevel;
 use model::record::DeadLetterReason;
 
 use super::assignments::{ASSIGNED_BYTES, ASSIGNED_BYTES_MAX, Assignment};
-use super::backlog::Backlog;
 use super::clients::UnackedDelivery;
-use super::entry::{OVERFLOW_MARK, QueueEntry, load_entry};
+use super::entry::{OVERFLOW_MARK, QueueEntry};
 use super::expiry::EXPIRE_MAX;
-use super::load::LOAD_ENTRIES_MAX;
 use super::room::Reservation;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
@@ -25,7 +23,6 @@ use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::groups::is_shared_queue;
-use crate::streams::single_records::LoadResult;
 
 /// Maximum number and size of one queue's deliveries per event-loop iteration. Between iterations,
 /// a connection with a full socket can be paused.
@@ -85,18 +82,6 @@ pub(crate) enum PushResult {
     NoQueue,
 }
 
-impl Backlog {
-    /// Loads the message of an entry that was just taken, and caches the following messages of its
-    /// batch.
-    fn load(&mut self, cx: &impl Context, entry: &QueueEntry) -> LoadResult {
-        let loaded = load_entry(cx, entry);
-        if let (LoadResult::Found(_, batch), Some((log, _))) = (&loaded, entry.stored_at()) {
-            self.fill(entry.priority, log, batch);
-        }
-        loaded
-    }
-}
-
 impl Queues {
     /// Determines which of the queues accept a message, and its priority level in each.
     pub(crate) fn select_targets(
@@ -112,7 +97,8 @@ impl Queues {
         let bytes = message.record.value.as_ref().map_or(0, Bytes::len) as u64;
         let has_ttl = properties.is_some_and(|p| p.expires_at_ms.is_some());
 
-        let mut targets = QueueTargets { has_ttl, ..QueueTargets::default() };
+        let accepted = Vec::with_capacity(queues.len());
+        let mut targets = QueueTargets { accepted, has_ttl, ..QueueTargets::default() };
         for id in queues {
             let Some(queue) = self.get(*id) else { continue };
             let options = queue.declaration.options();
@@ -217,12 +203,16 @@ impl Queues {
             let clock = if clocked { cx.engine().clock_ms() } else { 0 };
             entry.set_expiry(&message, ttl, clock);
         }
-        if cx.budget().level() >= PressureLevel::ShrinkCaches {
+        let (is_only, has_consumers) = (queue.backlog.ready() == 0, queue.consumers() > 0);
+        let is_next = is_only && has_consumers && !self.cache.is_full();
+        let has_room = || {
+            self.cache.admits(has_consumers) && cx.budget().level() < PressureLevel::ShrinkCaches
+        };
+        if !is_next && !has_room() {
             entry.evict();
         }
         let timed = entry.expires_ms().is_some();
         queue.timed |= timed;
-        let is_only = queue.backlog.ready() == 0;
         // A client's batch is stored unchanged, so the reference must keep the expiry time.
         let unstamped = (timed && !is_stamped).then(|| entry.clone());
         queue.backlog.push(entry);
@@ -383,25 +373,21 @@ impl Queues {
                 true => queue.backlog.take_fairly()?,
                 false => queue.backlog.take()?,
             };
-            let read = match self.loads.contains(id) && entry.unloaded().is_some() {
-                true => LoadResult::NotResident,
-                false => queue.backlog.load(cx, &entry),
-            };
-            let message = match read {
-                LoadResult::Found(message, _) => message,
-                LoadResult::Missing => {
-                    self.acknowledge(id, &entry);
-                    timers.flush_soon(cx);
-                    add(&cx.counters().undecodable, 1);
-                    continue;
+            if let Some(record) = entry.unloaded().filter(|_| !self.loads.contains(id)) {
+                entry.supply_from(&queue.backlog.read_ahead(cx, record));
+            }
+            if let Some(record) = entry.unloaded() {
+                if !self.loads.contains(id) {
+                    self.loads.start(cx, id, queue.backlog.wanted(record));
                 }
-                LoadResult::NotResident => {
-                    queue.backlog.put_back(entry);
-                    if !self.loads.contains(id) {
-                        self.loads.start(cx, id, queue.backlog.unloaded(LOAD_ENTRIES_MAX));
-                    }
-                    return None;
-                }
+                queue.backlog.put_back(entry);
+                return None;
+            }
+            let Some(message) = entry.message().cloned() else {
+                self.acknowledge(id, &entry);
+                timers.flush_soon(cx);
+                add(&cx.counters().undecodable, 1);
+                continue;
             };
             // A restored entry may have no size yet, and it can be requeued.
             entry.set_bytes(message.record.value.as_ref().map_or(0, Bytes::len));

@@ -8,7 +8,7 @@ use storage::{LogId, Reference};
 use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::routing::balance::BalanceKey;
-use crate::streams::single_records::{LoadResult, LoadedRecords, RecordId, load_at};
+use crate::streams::single_records::{LoadResult, LoadedRecords, RecordId};
 
 /// Marks an absent queue offset or log id.
 const NONE: u64 = u64::MAX;
@@ -193,8 +193,9 @@ impl QueueEntry {
         self.resident() + MESSAGE_OVERHEAD
     }
 
-    pub(super) fn cache(&mut self, message: Arc<Message>) {
-        self.message = Some(message);
+    /// Returns the bytes that [`Self::evict`] would free.
+    pub(super) fn cached_bytes(&self) -> usize {
+        if self.log != NONE && self.message.is_some() { self.cost() } else { 0 }
     }
 
     /// Returns the record that must be read to get the message, unless the message is in memory.
@@ -205,7 +206,7 @@ impl QueueEntry {
     /// Stores the result of a read, so that [`load_entry`] returns it without reading.
     pub(super) fn supply(&mut self, read: LoadResult) {
         match read {
-            LoadResult::Found(message, _) => self.cache(message),
+            LoadResult::Found(message) => self.message = Some(message),
             LoadResult::Missing => self.log = NONE,
             LoadResult::NotResident => {}
         }
@@ -219,7 +220,7 @@ impl QueueEntry {
     }
 
     /// Drops the in-memory message if it can be read from a log.
-    pub(super) fn evict(&mut self) {
+    pub(crate) fn evict(&mut self) {
         if self.log != NONE {
             self.message = None;
         }
@@ -249,10 +250,10 @@ impl QueueEntry {
 /// Returns the message of an entry, reading it from its log if it is not in memory.
 pub(crate) fn load_entry(cx: &impl Context, entry: &QueueEntry) -> LoadResult {
     if let Some(message) = entry.message() {
-        return LoadResult::Found(message.clone(), Vec::new());
+        return LoadResult::Found(message.clone());
     }
-    let Some((log, offset)) = entry.stored_at() else { return LoadResult::Missing };
-    load_at(cx, log, offset, true)
+    let Some(record) = entry.stored_at() else { return LoadResult::Missing };
+    LoadedRecords::read_resident(cx, &[record]).get(record)
 }
 
 #[cfg(test)]

@@ -7,13 +7,10 @@ use std::time::Duration;
 
 use model::record::DeadLetterReason;
 
-use super::entry::load_entry;
 use super::{QueueEvent, QueueTimer, Queues};
 use crate::context::ids::QueueId;
-use crate::context::message::detached;
 use crate::context::timers::{Timers, add_ms};
 use crate::context::{Context, EventContext};
-use crate::streams::single_records::LoadResult;
 
 /// Maximum number of one queue's messages that expire in one step.
 pub(super) const EXPIRE_MAX: usize = 256;
@@ -107,16 +104,16 @@ impl Queues {
             let clock = cx.engine().clock_ms();
             if queue.backlog.has_unknown() {
                 let mut backlog = std::mem::take(&mut queue.backlog);
-                let mut wanted = Vec::new();
-                backlog.each_unknown(|entry| match load_entry(cx, entry) {
-                    LoadResult::Found(message, _) => {
+                for record in backlog.unknown_heads() {
+                    backlog.read_ahead(cx, record);
+                }
+                // Dispatch handles a missing record when it takes the entry.
+                backlog.each_unknown(|entry| {
+                    if let Some(message) = entry.message().cloned() {
                         queue.restore_expiry(entry, &message);
-                        entry.cache(detached(&message));
                     }
-                    // Dispatch handles the error when it takes this entry.
-                    LoadResult::Missing => {}
-                    LoadResult::NotResident => wanted.extend(entry.stored_at()),
                 });
+                let wanted = backlog.unknown_heads();
                 queue.backlog = backlog;
                 if !wanted.is_empty() {
                     self.loads.start(cx, id, wanted);

@@ -16,8 +16,6 @@ use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::streams::single_records::{LOAD_BYTES, LoadResult, LoadedRecords, RecordId};
 
-/// Maximum number of entries that one load covers.
-pub(super) const LOAD_ENTRIES_MAX: usize = 256;
 /// Maximum number of pull requests that wait for loads, over all queues.
 const PULLS_MAX: usize = 4_096;
 /// Delay before an unreadable log is read again.

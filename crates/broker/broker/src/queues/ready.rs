@@ -101,8 +101,13 @@ impl ReadyList {
         self.tail.as_ref().map_or(0, |tail| tail.saved_bytes)
     }
 
+    /// Returns `true` if the next new entry joins the front.
+    pub(super) fn is_short(&self) -> bool {
+        self.tail.is_none() && self.front.len() < 2 * WINDOW_ENTRIES
+    }
+
     pub(super) fn push(&mut self, entry: QueueEntry) {
-        if self.tail.is_none() && self.front.len() < 2 * WINDOW_ENTRIES {
+        if self.is_short() {
             return self.front.push_back(entry);
         }
         let tail = self.tail.get_or_insert_default();

@@ -15,7 +15,7 @@ pub(crate) const LOAD_BYTES: usize = 256 * 1024;
 const DECODE_LIMITS: StepLimits = StepLimits { records: 256, bytes: LOAD_BYTES };
 /// Maximum number of storage reads of one load, so that scattered records do not delay the first.
 const READS_MAX: usize = 16;
-/// Bytes to read for each wanted record that closely follows the first.
+/// Bytes to read for each offset up to the last wanted record that closely follows the first.
 const RECORD_BYTES: usize = 256;
 /// Smaller messages are copied, because a slice would keep the whole read in memory.
 const COPIED_BYTES: usize = 64 * 1024;
@@ -25,34 +25,11 @@ pub(crate) type RecordId = (LogId, u64);
 
 /// The result of reading one message without waiting for the disk.
 pub(crate) enum LoadResult {
-    /// The message, and the next messages of its batch if one was read.
-    Found(Arc<Message>, Vec<(u64, Arc<Message>)>),
+    Found(Arc<Message>),
     /// The record no longer exists or cannot be decoded.
     Missing,
     /// The record must be read by a load. See [`LoadedRecords`].
     NotResident,
-}
-
-/// Reads the message at an offset. The flag selects whether pinned records are read too.
-pub(crate) fn load_at(
-    cx: &impl Context,
-    log: LogId,
-    offset: u64,
-    include_pinned: bool,
-) -> LoadResult {
-    let limits = ReadLimits { max_bytes: 1, include_pinned };
-    let batches = match cx.engine().read(log, offset, limits) {
-        Ok(batches) => batches,
-        Err(ReadError::NoLog | ReadError::OutOfRange { .. }) => return LoadResult::Missing,
-        Err(ReadError::NotResident | ReadError::Unreadable(_)) => return LoadResult::NotResident,
-    };
-    let batch = batches.iter().find(|batch| batch.base <= offset && offset <= batch.last);
-    let batch = batch.map_or(&[][..], std::slice::from_ref);
-    let batch = cx.batches().decode(batch, offset, DECODE_LIMITS).messages;
-    match batch.first() {
-        Some((at, message)) if *at == offset => LoadResult::Found(message.clone(), batch),
-        Some(_) | None => LoadResult::Missing,
-    }
 }
 
 /// The records that a load has read. A record without a message no longer exists.
@@ -83,6 +60,11 @@ impl LoadedRecords {
         loaded
     }
 
+    /// Like [`Self::read`] with pinned records, on a worker. It stops where it would have to wait.
+    pub(crate) fn read_resident(cx: &impl Context, wanted: &[RecordId]) -> Self {
+        Self::read(cx.engine(), cx.batches(), wanted, true)
+    }
+
     /// Reads all wanted records that are readable, including pinned ones.
     pub(crate) fn read_all(engine: &dyn Engine, batches: &BatchCache, wanted: &[RecordId]) -> Self {
         let mut loaded = Self::default();
@@ -94,8 +76,8 @@ impl LoadedRecords {
         loaded
     }
 
-    /// Reads the first wanted record, and those that the same read covers. Returns the size of
-    /// their messages, or `None` if the log is unreadable.
+    /// Reads the first wanted record, and those that the same read covers. Returns the bytes
+    /// that were read or decoded, or `None` if the log is unreadable.
     fn read_first(
         &mut self,
         engine: &dyn Engine,
@@ -109,24 +91,23 @@ impl LoadedRecords {
         let near = near.map(|(_, offset)| *offset).filter(|offset| {
             offset.checked_sub(from).is_some_and(|ahead| ahead < DECODE_LIMITS.records as u64)
         });
-        let limits = ReadLimits { max_bytes: near.clone().count() * RECORD_BYTES, include_pinned };
+        let records = usize::try_from(near.clone().max()? - from + 1).ok()?;
+        let limits = ReadLimits { max_bytes: records * RECORD_BYTES, include_pinned };
         let stored = match engine.read(log, from, limits) {
             Ok(stored) => stored,
             Err(ReadError::NoLog | ReadError::OutOfRange { .. }) => Vec::new(),
             Err(ReadError::NotResident | ReadError::Unreadable(_)) => return None,
         };
-        let step = batches.decode(&stored, from, DECODE_LIMITS);
-        let mut bytes = 0;
+        let step = batches.decode(&stored, from, StepLimits { records, ..DECODE_LIMITS });
         for offset in near.filter(|offset| *offset == from || Some(*offset) < step.next) {
             let at = step.messages.binary_search_by_key(&offset, |(offset, _)| *offset).ok();
             let message = at.map(|at| &step.messages[at].1).map(|message| {
                 let size = message.record.size();
-                bytes += size;
                 if size < COPIED_BYTES { detached(message) } else { message.clone() }
             });
             self.0.insert((log, offset), message);
         }
-        Some(bytes)
+        Some(step.bytes)
     }
 
     /// Returns `true` if nothing could be read.
@@ -137,7 +118,7 @@ impl LoadedRecords {
     /// Returns the message of a record. It is not resident if the load did not cover it.
     pub(crate) fn get(&self, id: RecordId) -> LoadResult {
         match self.0.get(&id) {
-            Some(Some(message)) => LoadResult::Found(message.clone(), Vec::new()),
+            Some(Some(message)) => LoadResult::Found(message.clone()),
             Some(None) => LoadResult::Missing,
             None => LoadResult::NotResident,
         }

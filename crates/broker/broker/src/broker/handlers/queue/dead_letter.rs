@@ -58,11 +58,17 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         mut dead: PendingDeadLetter,
     ) {
-        let copy = match load_entry(cx, &dead.entry) {
-            LoadResult::Found(message, batch) => {
-                if batch.len() > 1 {
-                    self.broker.lock().queues.fill_dead_letters(cx, &dead, &batch);
-                }
+        let is_unloaded = dead.entry.message().is_none();
+        if is_unloaded {
+            self.broker.lock().queues.read_dead_letters(cx, &mut dead);
+        }
+        let read = load_entry(cx, &dead.entry);
+        if is_unloaded {
+            // The dead letter can wait for a retry, and its buffer does not count the message.
+            dead.entry.evict();
+        }
+        let copy = match read {
+            LoadResult::Found(message) => {
                 // The size limits the work of retries, and is unknown for a restored entry.
                 dead.entry.set_bytes(message.record.payload().len());
                 if dead.is_for_stream {
