@@ -7,7 +7,7 @@
 //! Properties are kept in encoded form, including the flags, so that a message is stored and
 //! forwarded exactly as it was published. [`Properties::view`] decodes them on demand.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::error::FieldError;
 use crate::table::{self, TableRef};
@@ -29,6 +29,15 @@ pub struct Properties(Bytes);
 impl std::fmt::Debug for Properties {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.view().fmt(f)
+    }
+}
+
+impl std::ops::Deref for Properties {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        &self.0
     }
 }
 
@@ -182,7 +191,7 @@ pub(crate) enum HeaderError {
 }
 
 impl ContentHeader {
-    pub(crate) fn take(payload: &Bytes) -> Result<Self, HeaderError> {
+    pub(crate) fn take(mut payload: Bytes) -> Result<Self, HeaderError> {
         let Some(&[c0, c1, _, _, size @ ..]) = payload.first_chunk::<HEADER_FIXED>() else {
             return Err(HeaderError::Short);
         };
@@ -190,8 +199,8 @@ impl ContentHeader {
         if class_id != crate::basic::CLASS_ID {
             return Err(HeaderError::Class(class_id));
         }
-        let properties =
-            Properties::checked(payload.slice(HEADER_FIXED..)).map_err(HeaderError::Property)?;
+        payload.advance(HEADER_FIXED);
+        let properties = Properties::checked(payload).map_err(HeaderError::Property)?;
         Ok(Self { body_size: u64::from_be_bytes(size), properties })
     }
 
@@ -205,15 +214,15 @@ impl ContentHeader {
     }
 }
 
-pub(crate) fn header_len(properties: &Properties) -> u32 {
-    wire_len(HEADER_FIXED + properties.0.len())
+pub(crate) fn header_len(properties: &[u8]) -> u32 {
+    wire_len(HEADER_FIXED + properties.len())
 }
 
-pub(crate) fn put_header(out: &mut BytesMut, body_size: u64, properties: &Properties) {
-    out.put_u16(crate::basic::CLASS_ID);
-    out.put_u16(0);
-    out.put_u64(body_size);
-    out.put_slice(&properties.0);
+pub(crate) fn put_header(out: &mut BytesMut, body_size: u64, properties: &[u8]) {
+    let [c0, c1] = crate::basic::CLASS_ID.to_be_bytes();
+    out.extend_from_slice(&[c0, c1, 0, 0]);
+    out.extend_from_slice(&body_size.to_be_bytes());
+    out.extend_from_slice(properties);
 }
 
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], FieldError> {
@@ -230,6 +239,7 @@ fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], FieldError> {
 
 /// Decodes a property block and returns the remaining bytes. The contents of the header table are
 /// not validated.
+#[inline(always)]
 fn take_view(mut rest: &[u8]) -> Result<(PropertyView<'_>, &[u8]), FieldError> {
     let flags = u16::from_be_bytes(take_array(&mut rest)?);
     if flags == 0 {

@@ -74,6 +74,7 @@ impl Default for Limits {
 /// Returns [`DecodeError`] with the reply code for connection.close: 501 for an oversized frame, an
 /// unknown frame type or a missing end marker, 502 for a malformed field, 503 for an unknown
 /// method, and 505 for a heartbeat on a channel other than 0.
+#[inline]
 pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, DecodeError> {
     let Some(&[kind, c0, c1, s0, s1, s2, s3]) = buffer.first_chunk::<FRAME_HEAD>() else {
         return Ok(None);
@@ -95,7 +96,7 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, D
     payload.truncate(size);
     let frame = match kind {
         METHOD => Frame::Method { channel, method: take_method(channel, &payload)? },
-        HEADER => Frame::Header { channel, header: take_header(channel, &payload)? },
+        HEADER => Frame::Header { channel, header: take_header(channel, payload)? },
         BODY => Frame::Body { channel, payload },
         _ if channel != 0 => {
             let error = DecodeError::frame(channel, "heartbeat on a channel");
@@ -107,6 +108,7 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, D
     Ok(Some(frame))
 }
 
+#[inline]
 fn take_method(channel: u16, payload: &Bytes) -> Result<Method, DecodeError> {
     Method::take(payload).map_err(|error| match error {
         MethodError::Short => DecodeError::frame(channel, "method frame too short"),
@@ -121,7 +123,8 @@ fn take_method(channel: u16, payload: &Bytes) -> Result<Method, DecodeError> {
     })
 }
 
-fn take_header(channel: u16, payload: &Bytes) -> Result<ContentHeader, DecodeError> {
+#[inline]
+fn take_header(channel: u16, payload: Bytes) -> Result<ContentHeader, DecodeError> {
     ContentHeader::take(payload).map_err(|error| match error {
         HeaderError::Short => DecodeError::frame(channel, "content header too short"),
         HeaderError::Class(class_id) => {
@@ -158,10 +161,10 @@ impl Frame {
     }
 }
 
+#[inline]
 pub(crate) fn put_head(out: &mut BytesMut, kind: u8, channel: u16, size: u32) {
-    out.put_u8(kind);
-    out.put_u16(channel);
-    out.put_u32(size);
+    let ([c0, c1], [s0, s1, s2, s3]) = (channel.to_be_bytes(), size.to_be_bytes());
+    out.extend_from_slice(&[kind, c0, c1, s0, s1, s2, s3]);
 }
 
 /// Writes a method frame.

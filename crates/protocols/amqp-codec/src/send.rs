@@ -1,11 +1,12 @@
 //! Writes method, header and body frames directly to an output buffer.
 //!
 //! Every delivery passes through this module, so it builds no intermediate frame structs and
-//! reserves the buffer once.
+//! reserves the buffer once. It avoids `BufMut`, whose methods call `memcpy` for each field.
+//! Properties are passed in their encoded form.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
-use crate::content::{self, Properties};
+use crate::content;
 use crate::frame::{BODY, FRAME_END, FRAME_OVERHEAD, HEADER, METHOD, put_head, put_method};
 use crate::method::{Method, basic};
 use crate::wire::wire_len;
@@ -33,11 +34,11 @@ pub fn put_deliver(
     out: &mut BytesMut,
     channel: u16,
     delivery: &Delivery<'_>,
-    properties: &Properties,
+    properties: &[u8],
     body: &[u8],
     frame_max: u32,
 ) {
-    out.reserve(128 + properties.as_bytes().len() + body.len());
+    out.reserve(128 + properties.len() + body.len());
     put_deliver_method(out, channel, delivery);
     put_content(out, channel, properties, body, frame_max);
 }
@@ -52,18 +53,18 @@ pub fn put_deliver_method(out: &mut BytesMut, channel: u16, delivery: &Delivery<
     // The class and method IDs, three length octets, the delivery tag and the flags octet.
     let size = 4 + 3 + 8 + 1 + texts;
     let put_short = |out: &mut BytesMut, len: u8, text: &[u8]| {
-        out.put_u8(len);
-        out.put_slice(text.get(..usize::from(len)).unwrap_or(text));
+        out.extend_from_slice(&[len]);
+        out.extend_from_slice(text.get(..usize::from(len)).unwrap_or(text));
     };
     put_head(out, METHOD, channel, size);
-    out.put_u16(basic::CLASS_ID);
-    out.put_u16(basic::Deliver::METHOD_ID);
+    out.extend_from_slice(&basic::CLASS_ID.to_be_bytes());
+    out.extend_from_slice(&basic::Deliver::METHOD_ID.to_be_bytes());
     put_short(out, tag_len, delivery.consumer_tag);
-    out.put_u64(delivery.delivery_tag);
-    out.put_u8(u8::from(delivery.redelivered));
+    out.extend_from_slice(&delivery.delivery_tag.to_be_bytes());
+    out.extend_from_slice(&[u8::from(delivery.redelivered)]);
     put_short(out, exchange_len, delivery.exchange);
     put_short(out, key_len, delivery.routing_key);
-    out.put_u8(FRAME_END);
+    out.extend_from_slice(&[FRAME_END]);
 }
 
 /// Writes any method that has content (publish, return, get-ok) with its content.
@@ -71,7 +72,7 @@ pub fn put_message(
     out: &mut BytesMut,
     channel: u16,
     method: &Method,
-    properties: &Properties,
+    properties: &[u8],
     body: &[u8],
     frame_max: u32,
 ) {
@@ -83,28 +84,23 @@ pub fn put_message(
 pub fn put_content(
     out: &mut BytesMut,
     channel: u16,
-    properties: &Properties,
+    properties: &[u8],
     body: &[u8],
     frame_max: u32,
 ) {
     put_content_header(out, channel, properties, body.len() as u64);
     for part in body.chunks(body_part_max(frame_max)) {
         put_head(out, BODY, channel, wire_len(part.len()));
-        out.put_slice(part);
-        out.put_u8(FRAME_END);
+        out.extend_from_slice(part);
+        out.extend_from_slice(&[FRAME_END]);
     }
 }
 
 /// Writes only the header frame, for callers that send a large body without copying it.
-pub fn put_content_header(
-    out: &mut BytesMut,
-    channel: u16,
-    properties: &Properties,
-    body_size: u64,
-) {
+pub fn put_content_header(out: &mut BytesMut, channel: u16, properties: &[u8], body_size: u64) {
     put_head(out, HEADER, channel, content::header_len(properties));
     content::put_header(out, body_size, properties);
-    out.put_u8(FRAME_END);
+    out.extend_from_slice(&[FRAME_END]);
 }
 
 /// Splits a body into frame payloads without copying.

@@ -1,6 +1,6 @@
 //! The state of a channel, including the assembly of published content.
 
-use amqp_codec::{ContentHeader, Properties, ShortStr};
+use amqp_codec::{Properties, ShortStr};
 use broker_api::{MessageEvent, MessageMeter};
 use bytes::{Bytes, BytesMut};
 use foldhash::fast::RandomState;
@@ -9,7 +9,6 @@ use model::record::Address;
 use model::subject::Subject;
 
 use crate::confirm::Confirms;
-use crate::consume::detached;
 use crate::error::{AmqpError, unexpected_frame};
 use crate::transaction::Transaction;
 use crate::unacked::UnackedDeliveries;
@@ -47,26 +46,17 @@ pub(crate) struct Channel {
     pub(crate) window: Option<u32>,
     /// The last declared queue, to which an empty queue name refers.
     pub(crate) last_queue: Option<ShortStr>,
-    pub(crate) last_route: Option<CachedRoute>,
+    pub(crate) last_publish: Option<PublishMethod>,
     /// The direct reply-to address of this channel.
     pub(crate) reply_address: Option<Subject>,
     pub(crate) meter: MessageMeter,
-}
-
-/// The resolved address of the last publish. Publishers usually repeat the exchange and routing
-/// key.
-#[derive(Debug)]
-pub(crate) struct CachedRoute {
-    pub(crate) exchange: ShortStr,
-    pub(crate) routing_key: ShortStr,
-    pub(crate) address: Address,
 }
 
 impl Channel {
     pub(crate) fn new(generation: u64) -> Self {
         Self {
             generation,
-            assembler: ContentAssembler::Idle,
+            assembler: ContentAssembler::default(),
             last_delivery: 0,
             unacked: UnackedDeliveries::default(),
             consumers: HashMap::default(),
@@ -77,7 +67,7 @@ impl Channel {
             prefetch_shared: 0,
             window: None,
             last_queue: None,
-            last_route: None,
+            last_publish: None,
             reply_address: None,
             meter: MessageMeter::default(),
         }
@@ -109,7 +99,8 @@ impl Channel {
     }
 }
 
-/// A basic.publish method whose content is still arriving.
+/// The latest basic.publish of a channel. It is kept after its content has arrived, because
+/// publishers usually repeat the exchange and the routing key.
 #[derive(Debug)]
 pub(crate) struct PublishMethod {
     pub(crate) exchange: ShortStr,
@@ -120,140 +111,93 @@ pub(crate) struct PublishMethod {
     pub(crate) is_delayed: bool,
 }
 
-impl PublishMethod {
-    fn detach(&mut self) {
-        (self.exchange, self.routing_key) = (detached(&self.exchange), detached(&self.routing_key));
-    }
-}
-
-/// Assembles a message from its method, header and body frames.
-#[derive(Debug, Default)]
-pub(crate) enum ContentAssembler {
+/// The kind of frame that a channel expects next.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Expected {
     #[default]
-    Idle,
-    Header(PublishMethod),
-    Body(Box<PartialBody>),
+    Method,
+    Header,
+    Body,
 }
 
-/// A message whose body is incomplete.
-#[derive(Debug)]
-pub(crate) struct PartialBody {
-    method: PublishMethod,
+/// Assembles a message from its header and body frames.
+#[derive(Debug, Default)]
+pub(crate) struct ContentAssembler {
+    pub(crate) expected: Expected,
     properties: Properties,
     remaining: u64,
     /// The received body. The buffer grows with the data, not with the announced size.
     parts: BytesMut,
 }
 
-/// A completely received message.
-#[derive(Debug)]
-pub(crate) struct Content {
-    pub(crate) method: PublishMethod,
-    pub(crate) properties: Properties,
-    pub(crate) body: Bytes,
-}
-
 impl ContentAssembler {
     /// Returns the size of the incomplete body.
     pub(crate) fn buffered_bytes(&self) -> usize {
-        match self {
-            Self::Body(body) => body.parts.len(),
-            Self::Idle | Self::Header(_) => 0,
-        }
+        self.parts.len()
     }
 
     /// Returns the memory that the incomplete message uses, in bytes.
     fn memory(&self) -> usize {
-        match self {
-            Self::Body(body) => {
-                size_of::<PartialBody>() + body.properties.as_bytes().len() + body.parts.capacity()
-            }
-            Self::Idle | Self::Header(_) => 0,
-        }
+        self.properties.len() + self.parts.capacity()
     }
 
-    /// Copies the method and the properties of an incomplete message, which would otherwise keep
-    /// whole read buffers alive.
+    /// Copies the properties of an incomplete message, which would otherwise keep a whole read
+    /// buffer alive.
     pub(crate) fn detach(&mut self) {
-        match self {
-            Self::Idle => {}
-            Self::Header(method) => method.detach(),
-            Self::Body(body) => {
-                body.method.detach();
-                let block = Bytes::copy_from_slice(body.properties.as_bytes());
-                body.properties = Properties::from_stored(block);
-            }
+        if self.expected == Expected::Body {
+            self.properties = Properties::from_stored(Bytes::copy_from_slice(&self.properties));
         }
     }
 
     /// Returns an error if a content frame is expected instead of a method.
     pub(crate) fn check_method_allowed(&self) -> Result<(), AmqpError> {
-        match self {
-            Self::Idle => Ok(()),
-            Self::Header(_) => Err(unexpected_frame(
-                "expected content header for class 60, got non content header frame instead",
-            )),
-            Self::Body(_) => {
-                Err(unexpected_frame("expected content body, got non content body frame instead"))
-            }
-        }
+        self.check(Expected::Method)
     }
 
-    /// Handles a header frame. Returns the message if its body is empty.
-    pub(crate) fn header(&mut self, header: ContentHeader) -> Result<Option<Content>, AmqpError> {
-        match std::mem::take(self) {
-            Self::Header(method) => {
-                let ContentHeader { body_size, properties } = header;
-                if body_size == 0 {
-                    return Ok(Some(Content { method, properties, body: Bytes::new() }));
-                }
-                let parts = BytesMut::new();
-                *self = Self::Body(Box::new(PartialBody {
-                    method,
-                    properties,
-                    remaining: body_size,
-                    parts,
-                }));
-                Ok(None)
-            }
-            Self::Idle => {
-                Err(unexpected_frame("expected method frame, got non method frame instead"))
-            }
-            Self::Body(_) => {
-                Err(unexpected_frame("expected content body, got non content body frame instead"))
-            }
+    #[inline]
+    fn check(&self, received: Expected) -> Result<(), AmqpError> {
+        if received == self.expected {
+            return Ok(());
         }
+        Err(unexpected_frame(match self.expected {
+            Expected::Method => "expected method frame, got non method frame instead",
+            Expected::Header => {
+                "expected content header for class 60, got non content header frame instead"
+            }
+            Expected::Body => "expected content body, got non content body frame instead",
+        }))
+    }
+
+    /// Handles a header frame.
+    pub(crate) fn header(
+        &mut self,
+        body_size: u64,
+        properties: Properties,
+    ) -> Result<(), AmqpError> {
+        self.check(Expected::Header)?;
+        (self.expected, self.properties, self.remaining) = (Expected::Body, properties, body_size);
+        Ok(())
     }
 
     /// Handles a body frame. Returns the message if it is complete. A single-frame body is not
     /// copied.
-    pub(crate) fn body(&mut self, part: Bytes) -> Result<Option<Content>, AmqpError> {
-        match std::mem::take(self) {
-            Self::Body(mut body) => {
-                let Some(remaining) = body.remaining.checked_sub(part.len() as u64) else {
-                    return Err(unexpected_frame("content body is larger than announced"));
-                };
-                body.remaining = remaining;
-                if remaining > 0 {
-                    body.parts.extend_from_slice(&part);
-                    *self = Self::Body(body);
-                    return Ok(None);
-                }
-                let PartialBody { method, properties, mut parts, .. } = *body;
-                let body = if parts.is_empty() {
-                    part
-                } else {
-                    parts.extend_from_slice(&part);
-                    parts.freeze()
-                };
-                Ok(Some(Content { method, properties, body }))
-            }
-            Self::Idle => {
-                Err(unexpected_frame("expected method frame, got non method frame instead"))
-            }
-            Self::Header(_) => Err(unexpected_frame(
-                "expected content header for class 60, got non content header frame instead",
-            )),
+    pub(crate) fn body(
+        &mut self,
+        mut part: Bytes,
+    ) -> Result<Option<(Properties, Bytes)>, AmqpError> {
+        self.check(Expected::Body)?;
+        let Some(remaining) = self.remaining.checked_sub(part.len() as u64) else {
+            return Err(unexpected_frame("content body is larger than announced"));
+        };
+        self.remaining = remaining;
+        if remaining > 0 {
+            self.parts.extend_from_slice(&part);
+            return Ok(None);
+        } else if !self.parts.is_empty() {
+            self.parts.extend_from_slice(&part);
+            part = std::mem::take(&mut self.parts).freeze();
         }
+        self.expected = Expected::Method;
+        Ok(Some((std::mem::take(&mut self.properties), part)))
     }
 }

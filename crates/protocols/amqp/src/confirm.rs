@@ -4,9 +4,6 @@ use amqp_codec::basic;
 
 use crate::session::Context;
 
-/// The size of a basic.ack frame in bytes.
-const ACK_BYTES: usize = 21;
-
 /// The confirms of one channel.
 #[derive(Debug, Default)]
 pub(crate) struct Confirms {
@@ -52,12 +49,15 @@ impl LastAck {
         delivery_tag: u64,
         covers_earlier: bool,
     ) {
-        let length = cx.out.buffer().len();
-        let multiple = covers_earlier && self.0 == Some((channel, length));
-        if multiple {
-            cx.out.buffer().truncate(length - ACK_BYTES);
+        let buffer = cx.out.buffer();
+        if covers_earlier
+            && self.0 == Some((channel, buffer.len()))
+            && let Some([tag @ .., multiple, _frame_end]) = buffer.last_chunk_mut::<10>()
+        {
+            (*tag, *multiple) = (delivery_tag.to_be_bytes(), 1);
+            return;
         }
-        cx.send(channel, basic::Ack { delivery_tag, multiple });
+        cx.send(channel, basic::Ack { delivery_tag, multiple: false });
         self.0 = Some((channel, cx.out.buffer().len()));
     }
 }

@@ -59,7 +59,7 @@ pub(crate) struct OpenConnection {
     pub(crate) last_ack: LastAck,
     /// The time of the next check of the consumer timeouts.
     pub(crate) timeout_check: Option<Instant>,
-    /// The channel of the last basic.publish or content header, if it was in the current input.
+    /// The channel of the last content header, if it was in the current input.
     last_assembled: Option<u16>,
     generations: u64,
     /// The last number assigned to a consumer, subscription or window.

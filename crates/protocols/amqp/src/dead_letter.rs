@@ -45,7 +45,7 @@ pub(crate) fn with_server_headers(
     deliveries: Option<u32>,
 ) -> Properties {
     let (deaths, deliveries) = (deaths(message), deliveries.filter(|count| *count > 0));
-    if deaths.is_empty() && deliveries.is_none() {
+    if !has_server_headers(message, deliveries) {
         return plain;
     }
     let view = plain.view();
@@ -131,6 +131,11 @@ pub(crate) fn routing_headers(message: &Message) -> Option<Vec<(Bytes, Bytes)>> 
     }
     let block = with_server_headers(field_map::properties(message, 0), message, None);
     Some(block.view().headers.map(bind::routing_headers).unwrap_or_default())
+}
+
+/// Returns `true` if [`with_server_headers`] changes the properties of a delivery.
+pub(crate) fn has_server_headers(message: &Message, deliveries: Option<u32>) -> bool {
+    !deaths(message).is_empty() || deliveries.is_some_and(|count| count > 0)
 }
 
 #[cfg(test)]

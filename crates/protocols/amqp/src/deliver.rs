@@ -1,14 +1,18 @@
 //! Encodes deliveries and basic.get results as frames.
 
+use std::borrow::Cow;
+
 use amqp_codec::frame::FRAME_END;
 use amqp_codec::send::{self, Delivery as Head};
-use amqp_codec::{Properties, ShortStr, basic};
+use amqp_codec::{ShortStr, basic};
 use broker_api::{Delivery, DeliveryTag, MessageEvent, Outbox, Pulled, Settlement};
 use bytes::{BufMut, Bytes};
+use model::record::Address;
 
 use crate::connection::OpenConnection;
 use crate::dead_letter;
 use crate::exchange;
+use crate::extra_keys;
 use crate::field_map;
 use crate::session::Context;
 use crate::settle::settle;
@@ -20,7 +24,7 @@ const COPY_MAX: usize = 2048;
 pub(crate) fn put_content(
     out: &mut Outbox,
     channel: u16,
-    properties: &Properties,
+    properties: &[u8],
     body: &Bytes,
     frame_max: u32,
 ) {
@@ -36,18 +40,25 @@ pub(crate) fn put_content(
     }
 }
 
-/// Returns the properties of a delivery.
-fn properties(delivery: &Delivery, unix_ms: i64) -> Properties {
-    let plain = field_map::properties(&delivery.message, unix_ms);
-    dead_letter::with_server_headers(plain, &delivery.message, delivery.deliveries)
+/// Returns the encoded properties of a delivery.
+fn properties(delivery: &Delivery, unix_ms: i64) -> Cow<'_, Bytes> {
+    let message = &*delivery.message;
+    if let Some(block) = field_map::raw_block(&message.record)
+        && !extra_keys::may_have_bcc(block)
+        && !dead_letter::has_server_headers(message, delivery.deliveries)
+    {
+        return Cow::Borrowed(block);
+    }
+    let plain = field_map::properties(message, unix_ms);
+    let changed = dead_letter::with_server_headers(plain, message, delivery.deliveries);
+    Cow::Owned(changed.as_bytes().clone())
 }
 
-/// The content of one basic.deliver.
+/// The content of one basic.deliver. It is borrowed, because the first clone of `Bytes` allocates.
 pub(crate) struct Outgoing<'a> {
     /// The exchange and the routing key.
-    pub(crate) origin: (&'a [u8], Bytes),
-    pub(crate) properties: Properties,
-    /// It is borrowed, because the first clone of a payload allocates.
+    pub(crate) origin: (&'a [u8], &'a [u8]),
+    pub(crate) properties: &'a [u8],
     pub(crate) body: Option<&'a Bytes>,
     /// The tag with which the delivery is settled.
     pub(crate) tag: Option<DeliveryTag>,
@@ -75,15 +86,22 @@ impl OpenConnection {
 
     fn deliver(&mut self, cx: &mut Context<'_>, number: u32, delivery: &Delivery) -> bool {
         let message = &*delivery.message;
-        let mut origin = exchange::origin(&message.address);
-        if let Some(inbox) = message.subject().filter(|subject| subject.is_inbox())
-            && self.consumers.get(&number).is_some_and(|consumer| consumer.direct_reply_to)
-        {
-            origin.1 = exchange::direct_reply_key(inbox).unwrap_or_default();
-        }
+        let mut rendered;
+        let origin = match &message.address {
+            Address::Queue(name) => (&[][..], &name[..]),
+            Address::Subject(_, subject) => {
+                rendered = exchange::origin(&message.address);
+                if subject.is_inbox()
+                    && self.consumers.get(&number).is_some_and(|consumer| consumer.direct_reply_to)
+                {
+                    rendered.1 = exchange::direct_reply_key(subject).unwrap_or_default();
+                }
+                (rendered.0, &rendered.1[..])
+            }
+        };
         let outgoing = Outgoing {
             origin,
-            properties: properties(delivery, cx.now.unix_ms),
+            properties: &properties(delivery, cx.now.unix_ms),
             body: message.record.value.as_ref(),
             tag: delivery.tag,
             redelivered: delivery.redelivered,
@@ -120,14 +138,14 @@ impl OpenConnection {
             delivery_tag,
             redelivered,
             exchange,
-            routing_key: &routing_key,
+            routing_key,
         };
         if body.len() <= COPY_MAX {
             let out = cx.out.buffer();
-            send::put_deliver(out, consumer.channel, &head, &properties, body, frame_max);
+            send::put_deliver(out, consumer.channel, &head, properties, body, frame_max);
         } else {
             send::put_deliver_method(cx.out.buffer(), consumer.channel, &head);
-            put_content(cx.out, consumer.channel, &properties, body, frame_max);
+            put_content(cx.out, consumer.channel, properties, body, frame_max);
         }
         if due.is_some() {
             self.watch_timeout(due);
@@ -146,7 +164,7 @@ impl OpenConnection {
         let frame_max = self.params.frame_max;
         let Some(channel) = self.channel(number) else {
             let tag = pulled.and_then(|pulled| pulled.delivery.tag);
-            return settle(cx, tag.into_iter().collect(), Settlement::RequeueUndelivered);
+            return settle(cx, tag, Settlement::RequeueUndelivered);
         };
         let Some(pulled) = pulled else {
             channel.meter.add(cx.now.unix_ms, MessageEvent::GetEmpty, 1);

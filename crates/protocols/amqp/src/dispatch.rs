@@ -5,7 +5,7 @@ use broker_api::{
     AccessRequest, Close, Delete, QueueRequest, Request, SessionRequest, Settle, Settlement,
 };
 
-use crate::channel::{Channel, ChannelSlot, ContentAssembler};
+use crate::channel::{Channel, ChannelSlot, Expected};
 use crate::connection::{Continuation, OpenConnection, PendingMethod, UncheckedPublishes};
 use crate::error::{AmqpError, not_implemented, unexpected_frame};
 use crate::session::{Context, Termination};
@@ -15,57 +15,59 @@ impl OpenConnection {
     pub(crate) fn on_frame(
         &mut self,
         cx: &mut Context<'_>,
-        frame: Frame,
+        frame: &mut Frame,
     ) -> Result<(), Termination> {
-        let (number, frame) = match frame {
+        let number = match frame {
             Frame::Heartbeat => return Ok(()),
-            Frame::Method { channel: 0, method } => return self.connection_method(cx, method),
+            Frame::Method { channel: 0, method } => {
+                return self.execute_after_publishes(cx, 0, method.clone());
+            }
             Frame::Header { channel: 0, .. } | Frame::Body { channel: 0, .. } => {
                 return Err(unexpected_frame("content on channel 0").into());
             }
             Frame::Method { channel, .. }
             | Frame::Header { channel, .. }
-            | Frame::Body { channel, .. } => (channel, frame),
+            | Frame::Body { channel, .. } => *channel,
         };
-        match self.channels.get_mut(&number) {
-            None => self.on_unopened_channel(cx, number, &frame),
+        let channel = match self.channels.get_mut(&number) {
+            None => return self.on_unopened_channel(cx, number, frame),
             Some(ChannelSlot::Closing) => {
-                self.on_closing_channel(cx, number, &frame);
-                Ok(())
+                self.on_closing_channel(cx, number, frame);
+                return Ok(());
             }
-            Some(ChannelSlot::Open(channel)) => match frame {
-                Frame::Heartbeat => Ok(()),
-                Frame::Method { method, .. } => {
-                    channel.assembler.check_method_allowed()?;
-                    self.execute_after_publishes(cx, number, method)
-                }
-                Frame::Header { header, .. } => {
-                    let result = self.content_header(cx, number, header);
-                    self.check_publish_result(cx, number, result)
-                }
-                Frame::Body { payload, .. } => {
-                    let result = self.content_body(cx, number, payload);
-                    self.check_publish_result(cx, number, result)
-                }
-            },
-        }
+            Some(ChannelSlot::Open(channel)) => channel,
+        };
+        let result = match frame {
+            Frame::Heartbeat => Ok(()),
+            Frame::Method { method, .. } => {
+                channel.assembler.check_method_allowed()?;
+                // The methods of each message never wait, so they need no copy.
+                let result = if let Method::Basic(basic::Method::Publish(publish)) = method {
+                    self.publish_method(cx, number, publish)
+                } else if let Method::Basic(basic::Method::Ack(ack)) = method {
+                    self.ack(cx, number, ack)
+                } else {
+                    return self.execute_after_publishes(cx, number, method.clone());
+                };
+                return result.or_else(|error| self.on_error(cx, number, method.id(), error));
+            }
+            Frame::Header { header, .. } => {
+                let size = header.body_size;
+                channel
+                    .assembler
+                    .header(size, std::mem::take(&mut header.properties))
+                    .and_then(|()| self.content_header(cx, number, size))
+            }
+            Frame::Body { payload, .. } => self.content_body(cx, number, std::mem::take(payload)),
+        };
+        result.or_else(|error| self.on_error(cx, number, Self::publish_id(), error))
     }
 
     /// Returns the error for a content header on a channel that does not expect one.
     pub(crate) fn unexpected_header(&mut self, number: u16) -> Option<AmqpError> {
         let assembler = &self.channel(number)?.assembler;
         let text = "expected method frame, got non method frame instead";
-        (!matches!(assembler, ContentAssembler::Header(_))).then(|| unexpected_frame(text))
-    }
-
-    fn check_publish_result(
-        &mut self,
-        cx: &mut Context<'_>,
-        number: u16,
-        result: Result<(), AmqpError>,
-    ) -> Result<(), Termination> {
-        let publish = (basic::CLASS_ID, basic::Publish::METHOD_ID);
-        result.or_else(|error| self.on_error(cx, number, publish, error))
+        (assembler.expected != Expected::Header).then(|| unexpected_frame(text))
     }
 
     /// Handles a frame on a channel that is not open.
@@ -237,7 +239,7 @@ impl OpenConnection {
         method: basic::Method,
     ) -> Result<(), AmqpError> {
         match method {
-            basic::Method::Publish(publish) => self.publish_method(cx, number, publish),
+            basic::Method::Publish(publish) => self.publish_method(cx, number, &publish),
             basic::Method::Ack(ack) => self.ack(cx, number, &ack),
             basic::Method::Nack(nack) => self.nack(cx, number, &nack),
             basic::Method::Reject(reject) => self.reject(cx, number, &reject),
@@ -264,14 +266,6 @@ impl OpenConnection {
             | basic::Method::GetEmpty(_)
             | basic::Method::RecoverOk(_) => Err(unimplemented_method()),
         }
-    }
-
-    fn connection_method(
-        &mut self,
-        cx: &mut Context<'_>,
-        method: Method,
-    ) -> Result<(), Termination> {
-        self.execute_after_publishes(cx, 0, method)
     }
 
     fn execute_connection_method(

@@ -67,10 +67,14 @@ pub(crate) fn of_message(message: &Message) -> Vec<Address> {
     all.filter(|all| !all.is_empty() && !are_replaced(message)).unwrap_or_default()
 }
 
+/// Returns `false` for most encoded properties without the header `BCC`, and does not decode them.
+pub(crate) fn may_have_bcc(properties: &[u8]) -> bool {
+    properties.windows(5).any(|entry| entry == b"\x03BCCA")
+}
+
 /// Removes the header `BCC`.
 pub(crate) fn without_bcc(properties: Properties) -> Properties {
-    // Most messages are passed on without being decoded.
-    if !properties.as_bytes().windows(5).any(|entry| entry == b"\x03BCCA") {
+    if !may_have_bcc(&properties) {
         return properties;
     }
     let view = properties.view();

@@ -83,8 +83,13 @@ pub(crate) fn with_header(properties: &Properties, name: &str, value: Value<'_>)
 
 /// Returns the properties with which a message was published, if it was published through AMQP.
 pub(crate) fn raw_properties(record: &Record) -> Option<Properties> {
+    raw_block(record).cloned().map(Properties::from_stored)
+}
+
+/// Like [`raw_properties`], but borrows their encoding.
+pub(crate) fn raw_block(record: &Record) -> Option<&Bytes> {
     let raw = record.properties.as_ref()?.raw.as_ref()?;
-    (raw.protocol == SourceProtocol::Amqp).then(|| Properties::from_stored(raw.block.clone()))
+    (raw.protocol == SourceProtocol::Amqp).then_some(&raw.block)
 }
 
 /// Returns the names and values of the basic properties that the field map does not carry.
@@ -105,11 +110,20 @@ pub fn own_fields(record: &Record) -> Vec<(&'static str, String)> {
 
 /// Builds the record of a published message.
 pub(crate) fn to_record(properties: &Properties, body: Bytes, unix_ms: i64) -> Record {
-    let view = properties.view();
+    record_of_view(properties, &properties.view(), body, unix_ms)
+}
+
+/// Like [`to_record`], for a caller that has decoded the properties.
+pub(crate) fn record_of_view(
+    properties: &Properties,
+    view: &PropertyView<'_>,
+    body: Bytes,
+    unix_ms: i64,
+) -> Record {
     let block = properties.as_bytes();
     let shared = |part: &[u8]| block.slice_ref(part);
     let mut record = Record { value: Some(body), ..Record::default() };
-    if is_persistent(&view) {
+    if is_persistent(view) {
         record.guarantee = DeliveryGuarantee::AtLeastOnce;
     }
     if let Some(seconds) = view.timestamp.filter(|seconds| *seconds <= SECONDS_MAX) {

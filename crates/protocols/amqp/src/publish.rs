@@ -8,7 +8,7 @@
 //!              declared a quorum queue
 //! ```
 
-use amqp_codec::{ContentHeader, Properties, ReplyCode, ShortStr, Value, basic};
+use amqp_codec::{Properties, PropertyView, ReplyCode, ShortStr, Value, basic};
 use broker_api::{
     AckLevel, MessageEvent, Publish, PublishExtras, QueueRequest, Reply, Request, RequestError,
     WriteRequest,
@@ -18,7 +18,7 @@ use model::reached_limits::exceeds;
 use model::record::Address;
 
 use crate::bind;
-use crate::channel::{CachedRoute, ChannelSlot, Content, ContentAssembler, PublishMethod};
+use crate::channel::{ChannelSlot, Expected, PublishMethod};
 use crate::confirm::Confirms;
 use crate::connection::{
     Continuation, OpenConnection, PendingPublish, ReturnableMessage, UncheckedPublishes,
@@ -47,105 +47,71 @@ impl OpenConnection {
         &mut self,
         cx: &mut Context<'_>,
         number: u16,
-        publish: basic::Publish,
+        publish: &basic::Publish,
     ) -> Result<(), AmqpError> {
         if publish.immediate {
             return Err(not_implemented("immediate=true"));
         }
         self.on_publish_started(cx);
         if publish.exchange.is_empty() {
-            let address = match self.last_route(number, &publish) {
-                Some(address) => address,
-                None => exchange::default_address(publish.routing_key.as_bytes()),
-            };
-            self.expect_content(number, publish, address, false);
-            return Ok(());
+            return self.publish_to(number, None, publish);
         }
         match self.exchanges.get(&publish.exchange, cx.now.instant) {
-            Some(exchange) => self.publish_to(number, &exchange, publish),
+            Some(exchange) => self.publish_to(number, Some(&exchange), publish),
             None => {
                 let name = Bytes::copy_from_slice(publish.exchange.as_bytes());
-                let step = Continuation::PublishTo(publish);
+                let step = Continuation::PublishTo(publish.clone());
                 self.submit(cx, number, PUBLISH, step, QueueRequest::DescribeExchange(name));
                 Ok(())
             }
         }
     }
 
-    /// Continues basic.publish once the exchange is known.
+    /// Continues basic.publish once the exchange is known. `None` is the default exchange.
     pub(crate) fn publish_to(
         &mut self,
         number: u16,
-        exchange: &ExchangeInfo,
-        publish: basic::Publish,
+        target: Option<&ExchangeInfo>,
+        publish: &basic::Publish,
     ) -> Result<(), AmqpError> {
-        if exchange.internal {
-            return Err(exchange_resource(&publish.exchange).internal());
+        let &basic::Publish { ref exchange, ref routing_key, mandatory, .. } = publish;
+        if target.is_some_and(|target| target.internal) {
+            return Err(exchange_resource(exchange).internal());
         }
-        let address = match self.last_route(number, &publish) {
-            Some(address) => address,
-            None => exchange::address(&exchange.id, publish.routing_key.as_bytes())?,
-        };
-        self.expect_content(number, publish, address, exchange.is_delayed);
+        let Some(channel) = self.channel(number) else { return Ok(()) };
+        let is_delayed = target.is_some_and(|target| target.is_delayed);
+        if let Some(last) = &mut channel.last_publish
+            && last.routing_key == *routing_key
+            && last.exchange == *exchange
+        {
+            (last.mandatory, last.is_delayed) = (mandatory, is_delayed);
+        } else {
+            let address = match target {
+                Some(target) => exchange::address(&target.id, routing_key.as_bytes())?,
+                None => exchange::default_address(routing_key.as_bytes()),
+            };
+            let (exchange, routing_key) = (detached(exchange), detached(routing_key));
+            channel.last_publish =
+                Some(PublishMethod { exchange, routing_key, address, mandatory, is_delayed });
+        }
+        channel.assembler.expected = Expected::Header;
         Ok(())
     }
 
-    fn last_route(&mut self, number: u16, publish: &basic::Publish) -> Option<Address> {
-        let route = self.channel(number)?.last_route.as_ref()?;
-        let same = route.routing_key == publish.routing_key && route.exchange == publish.exchange;
-        same.then(|| route.address.clone())
-    }
-
-    fn expect_content(
-        &mut self,
-        number: u16,
-        publish: basic::Publish,
-        address: Address,
-        is_delayed: bool,
-    ) {
-        self.set_last_assembled(Some(number));
-        let Some(channel) = self.channel(number) else { return };
-        let basic::Publish { exchange, routing_key, mandatory, .. } = publish;
-        let known = channel.last_route.as_ref().is_some_and(|route| route.address == address);
-        if !known {
-            let copy = |text: &ShortStr| {
-                ShortStr::new(Bytes::copy_from_slice(text.as_bytes())).unwrap_or_default()
-            };
-            let (exchange, routing_key) = (copy(&exchange), copy(&routing_key));
-            channel.last_route =
-                Some(CachedRoute { exchange, routing_key, address: address.clone() });
-        }
-        channel.assembler = ContentAssembler::Header(PublishMethod {
-            exchange,
-            routing_key,
-            address,
-            mandatory,
-            is_delayed,
-        });
-    }
-
+    /// Continues after the channel has accepted a content header. An empty body has no frame.
     pub(crate) fn content_header(
         &mut self,
         cx: &mut Context<'_>,
         number: u16,
-        header: ContentHeader,
+        body_size: u64,
     ) -> Result<(), AmqpError> {
         let limit = self.node.limits.message_limit();
-        let size = header.body_size;
         self.set_last_assembled(Some(number));
-        let user = (!self.client.is_impersonator).then_some(&self.client.user[..]);
-        let checked = field_map::check(&header.properties.view(), user);
-        let Some(channel) = self.channel(number) else { return Ok(()) };
-        let content = channel.assembler.header(header)?;
-        checked?;
-        if size > limit.bytes as u64 {
+        if body_size > limit.bytes as u64 {
             cx.out.oversized = Some(limit);
-            return Err(too_large(Some(size), limit.bytes));
+            return Err(too_large(Some(body_size), limit.bytes));
         }
-        match content {
-            Some(content) => self.publish(cx, number, content),
-            None => Ok(()),
-        }
+        if body_size == 0 { self.content_body(cx, number, Bytes::new()) } else { Ok(()) }
     }
 
     pub(crate) fn content_body(
@@ -159,10 +125,9 @@ impl OpenConnection {
         let content = channel.assembler.body(payload)?;
         let after = channel.assembler.buffered_bytes();
         self.assembling = (self.assembling + after).saturating_sub(before);
-        self.check_buffered()?;
         match content {
-            Some(content) => self.publish(cx, number, content),
-            None => Ok(()),
+            Some((properties, body)) => self.publish(cx, number, properties, body),
+            None => self.check_buffered(),
         }
     }
 
@@ -179,32 +144,35 @@ impl OpenConnection {
         &mut self,
         cx: &mut Context<'_>,
         number: u16,
-        content: Content,
+        mut properties: Properties,
+        mut body: Bytes,
     ) -> Result<(), AmqpError> {
-        let Content { method, mut properties, mut body } = content;
+        let mut view = properties.view();
+        field_map::check(&view, (!self.client.is_impersonator).then_some(&self.client.user[..]))?;
         let uses_quorum = self.uses_quorum;
         self.check_uncommitted(number)?;
         let Some(ChannelSlot::Open(channel)) = self.channels.get_mut(&number) else {
             return Ok(());
         };
+        let method = channel.last_publish.as_ref().expect("content follows a basic.publish");
         if channel.transaction.is_none() {
             channel.meter.add(cx.now.unix_ms, MessageEvent::Publish, 1);
         }
-        if properties.view().reply_to == Some(field_map::DIRECT_REPLY_TO) {
+        if view.reply_to == Some(field_map::DIRECT_REPLY_TO) {
             let Some(address) = channel.reply_address.as_ref().and_then(exchange::direct_reply_key)
             else {
                 let text = "fast reply consumer does not exist";
                 return Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
             };
             properties = field_map::with_reply_to(&properties, &address);
+            view = properties.view();
         }
         if let Some(transaction) = &mut channel.transaction {
             // The message waits for the commit, so it must not keep the read buffer alive.
             properties = Properties::from_stored(Bytes::copy_from_slice(properties.as_bytes()));
             body = Bytes::copy_from_slice(&body);
-            let address = broker_api::detached_address(&method.address);
-            let publish = build_publish(cx, address, &method, &properties, body.clone())?;
-            let routing_key = detached(&method.routing_key);
+            let publish = build_publish(cx, method, &properties, &properties.view(), body.clone())?;
+            let routing_key = method.routing_key.clone();
             let returned =
                 method.mandatory.then_some(ReturnableMessage { routing_key, properties, body });
             // The default exchange has no bindings, and a delayed message is routed when it is due.
@@ -213,7 +181,7 @@ impl OpenConnection {
                 probe.record.value = None;
                 Request::Write(WriteRequest::FindQueues(probe))
             });
-            let exchange = detached(&method.exchange);
+            let exchange = method.exchange.clone();
             self.uncommitted +=
                 transaction.add(publish, exchange.clone(), returned, cx.now.unix_ms);
             if let Some(find) = find {
@@ -221,8 +189,11 @@ impl OpenConnection {
             }
             return Ok(());
         }
-        let publish =
-            build_publish(cx, method.address.clone(), &method, &properties, body.clone())?;
+        let returned = method.mandatory.then(|| {
+            let (routing_key, properties) = (method.routing_key.clone(), properties.clone());
+            Box::new(ReturnableMessage { routing_key, properties, body: body.clone() })
+        });
+        let publish = build_publish(cx, method, &properties, &view, body)?;
         let persistent = publish.ack_level == AckLevel::Stored;
         // Without confirms the publisher cannot be told about a rejection, so the broker waits for
         // capacity instead.
@@ -238,10 +209,7 @@ impl OpenConnection {
             return Ok(());
         }
         let generation = channel.generation;
-        let returned = method.mandatory.then(|| {
-            Box::new(ReturnableMessage { routing_key: method.routing_key, properties, body })
-        });
-        let exchange = method.exchange;
+        let exchange = method.exchange.clone();
         let pending = PendingPublish {
             channel: number,
             generation,
@@ -324,7 +292,7 @@ impl OpenConnection {
             let is_sender = match self.unchecked {
                 UncheckedPublishes::One(generation) => generation == channel.generation,
                 UncheckedPublishes::None | UncheckedPublishes::Several => {
-                    channel.last_route.as_ref().is_some_and(|route| route.address == *address)
+                    channel.last_publish.as_ref().is_some_and(|last| last.address == *address)
                 }
             };
             is_sender.then_some(*number)
@@ -345,17 +313,17 @@ impl OpenConnection {
 /// Builds the broker's request for a complete message.
 fn build_publish(
     cx: &Context<'_>,
-    to: Address,
     method: &PublishMethod,
     properties: &Properties,
+    view: &PropertyView<'_>,
     body: Bytes,
 ) -> Result<Publish, AmqpError> {
-    let view = properties.view();
+    let to = method.address.clone();
     let ack_level =
-        if field_map::is_persistent(&view) { AckLevel::Stored } else { AckLevel::Routed };
+        if field_map::is_persistent(view) { AckLevel::Stored } else { AckLevel::Routed };
     let delay = view.headers.filter(|_| method.is_delayed).and_then(|headers| headers.get(DELAY));
     let (record, delay_ms) = match delay.and_then(delay_ms) {
-        None => (field_map::to_record(properties, body, cx.now.unix_ms), 0),
+        None => (field_map::record_of_view(properties, view, body, cx.now.unix_ms), 0),
         Some(delay_ms) => {
             // RabbitMQ's plugin negates the header, so that a republished message is not delayed
             // again. The TTL starts when the delay ends.

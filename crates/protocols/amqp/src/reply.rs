@@ -258,7 +258,7 @@ impl OpenConnection {
         reply: &Reply,
     ) -> MethodResult {
         let exchange = self.cache_exchange(cx, &publish.exchange, reply)?;
-        self.publish_to(number, &exchange, publish)
+        self.publish_to(number, Some(&exchange), &publish)
     }
 
     fn on_declare_exchange(

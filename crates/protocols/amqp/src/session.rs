@@ -121,7 +121,7 @@ impl AmqpSession {
             let header_channel = content_header_channel(buffer);
             match decode(buffer, &self.limits()) {
                 Ok(None) => break,
-                Ok(Some(frame)) => self.frame(cx, frame)?,
+                Ok(Some(ref mut frame)) => self.frame(cx, frame)?,
                 Err(error) => {
                     let lost = error.code == ReplyCode::FrameError;
                     let unexpected = match (&mut self.stage, header_channel) {
@@ -166,7 +166,7 @@ impl AmqpSession {
         }
     }
 
-    fn frame(&mut self, cx: &mut Context<'_>, frame: Frame) -> Result<(), Close> {
+    fn frame(&mut self, cx: &mut Context<'_>, frame: &mut Frame) -> Result<(), Close> {
         let result = match &mut self.stage {
             Stage::Open(open_connection) => open_connection.on_frame(cx, frame),
             Stage::Closing(reason) => {
@@ -185,7 +185,7 @@ impl AmqpSession {
             | Stage::Authenticating(_)
             | Stage::Tuning(_)
             | Stage::Opening(..)
-            | Stage::SelectingVhost(..) => self.handshake(cx, frame),
+            | Stage::SelectingVhost(..) => self.handshake(cx, frame.clone()),
         };
         self.handle_result(cx, result)
     }

@@ -34,23 +34,26 @@ pub(crate) fn must_send(tag: &DeliveryTag, outcome: Settlement) -> bool {
 }
 
 /// Settles deliveries. Consecutive settlements of the same kind are merged into one request.
-pub(crate) fn settle(cx: &mut Context<'_>, mut tags: Vec<DeliveryTag>, outcome: Settlement) {
-    tags.retain(|tag| must_send(tag, outcome));
-    if tags.is_empty() {
-        return;
+pub(crate) fn settle(
+    cx: &mut Context<'_>,
+    tags: impl IntoIterator<Item = DeliveryTag>,
+    outcome: Settlement,
+) {
+    for tag in tags.into_iter().filter(|tag| must_send(tag, outcome)) {
+        if let Some((None, Request::Session(SessionRequest::Settle(last)))) =
+            cx.out.requests.last_mut()
+            && last.outcome == outcome
+        {
+            last.tags.push(tag);
+        } else {
+            cx.out.send_oneway(SessionRequest::Settle(Settle { tags: vec![tag], outcome }));
+        }
     }
-    if let Some((None, Request::Session(SessionRequest::Settle(last)))) = cx.out.requests.last_mut()
-        && last.outcome == outcome
-    {
-        last.tags.append(&mut tags);
-        return;
-    }
-    cx.out.send_oneway(SessionRequest::Settle(Settle { tags, outcome }));
 }
 
 /// Requeues deliveries that were never sent to a consumer.
 pub(crate) fn requeue_all(cx: &mut Context<'_>, deliveries: &[Delivery]) {
-    let tags = deliveries.iter().filter_map(|delivery| delivery.tag).collect();
+    let tags = deliveries.iter().filter_map(|delivery| delivery.tag);
     settle(cx, tags, Settlement::RequeueUndelivered);
 }
 
@@ -85,6 +88,7 @@ impl OpenConnection {
     }
 
     /// Settles the deliveries that a delivery tag selects, or adds them to the channel's transaction.
+    /// Tag 0 with `multiple` selects all.
     fn settle_deliveries(
         &mut self,
         cx: &mut Context<'_>,
@@ -97,14 +101,29 @@ impl OpenConnection {
         if let Some(transaction) = &mut channel.transaction {
             let selected = channel.unacked.peek(delivery_tag, multiple);
             transaction.settled.extend(selected.into_iter().map(|entry| (entry, outcome)));
-            return self.collect(number, delivery_tag, multiple).map(drop);
         }
-        let tags = self.collect(number, delivery_tag, multiple)?;
-        if outcome == Settlement::Ack {
-            self.count(cx, number, MessageEvent::Ack, tags.len());
+        let unknown = || unknown_delivery_tag(delivery_tag);
+        let (one, mut many);
+        let tags: &[DeliveryTag] = if !multiple {
+            one = [channel.unacked.take(delivery_tag).ok_or_else(unknown)?];
+            &one
+        } else if delivery_tag == 0 {
+            many = channel.unacked.take_all();
+            &many
+        } else {
+            many = Vec::new();
+            if !channel.unacked.take_through(delivery_tag, &mut many) {
+                return Err(unknown());
+            }
+            &many
+        };
+        if channel.transaction.is_some() {
+            return Ok(());
+        } else if outcome == Settlement::Ack {
+            channel.meter.add(cx.now.unix_ms, MessageEvent::Ack, tags.len());
         }
         self.return_credit(cx, tags.iter().copied());
-        settle(cx, tags, outcome);
+        settle(cx, tags.iter().copied(), outcome);
         Ok(())
     }
 
@@ -152,27 +171,6 @@ impl OpenConnection {
         self.return_credit(cx, tags.iter().copied());
         settle(cx, tags, Settlement::Requeue);
         Ok(())
-    }
-
-    /// Removes and returns the deliveries that a delivery tag selects. Tag 0 with `multiple`
-    /// selects all.
-    fn collect(
-        &mut self,
-        number: u16,
-        delivery_tag: u64,
-        multiple: bool,
-    ) -> Result<Vec<DeliveryTag>, AmqpError> {
-        let Some(channel) = self.channel(number) else { return Ok(Vec::new()) };
-        let unsettled = &mut channel.unacked;
-        if multiple && delivery_tag == 0 {
-            return Ok(unsettled.take_all());
-        }
-        let unknown = || unknown_delivery_tag(delivery_tag);
-        if !multiple {
-            return unsettled.take(delivery_tag).map(|tag| vec![tag]).ok_or_else(unknown);
-        }
-        let mut tags = Vec::new();
-        if unsettled.take_through(delivery_tag, &mut tags) { Ok(tags) } else { Err(unknown()) }
     }
 }
 

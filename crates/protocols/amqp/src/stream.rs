@@ -197,9 +197,10 @@ impl OpenConnection {
             let plain = field_map::properties(&message, cx.now.unix_ms);
             let plain = dead_letter::with_server_headers(plain, &message, None);
             let offset = Value::I64(i64::try_from(offset).unwrap_or(i64::MAX));
+            let (exchange, routing_key) = origin(&message);
             let outgoing = Outgoing {
-                origin: origin(&message),
-                properties: field_map::with_header(&plain, OFFSET, offset),
+                origin: (exchange, &routing_key),
+                properties: &field_map::with_header(&plain, OFFSET, offset),
                 body: message.record.value.as_ref(),
                 tag: Some(stream_tag(number)),
                 redelivered: false,

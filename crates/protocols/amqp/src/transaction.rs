@@ -76,7 +76,7 @@ impl Transaction {
     /// Requeues the deliveries that the transaction would have settled.
     pub(crate) fn abandon(self, cx: &mut Context<'_>) {
         let tags = self.settled.into_iter().filter_map(|(entry, _)| entry.tag);
-        settle(cx, tags.collect(), Settlement::Requeue);
+        settle(cx, tags, Settlement::Requeue);
     }
 
     fn take_request(&mut self, unix_ms: i64) -> AtomicPublish {

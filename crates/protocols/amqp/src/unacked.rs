@@ -76,8 +76,10 @@ impl UnackedDeliveries {
     }
 
     fn position(&self, delivery_tag: u64) -> Option<usize> {
-        let found = self.entries.binary_search_by_key(&delivery_tag, |entry| entry.delivery_tag);
-        let at = found.ok()?;
+        let at = match self.entries.front()?.delivery_tag == delivery_tag {
+            true => 0,
+            false => self.entries.binary_search_by_key(&delivery_tag, |it| it.delivery_tag).ok()?,
+        };
         self.entries.get(at)?.tag.map(|_| at)
     }
 

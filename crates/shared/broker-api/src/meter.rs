@@ -83,6 +83,7 @@ struct Counter {
 impl Counter {
     /// Makes an interval the current one. The time of a worker can be slightly behind that of
     /// another, so the interval before the current one changes nothing.
+    #[inline]
     fn advance(&mut self, unix_ms: i64) {
         let interval = unix_ms.max(0).unsigned_abs() / METER_INTERVAL_MS;
         if interval == self.interval || interval + 1 == self.interval {
