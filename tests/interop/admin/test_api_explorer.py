@@ -378,7 +378,7 @@ def test_lists_answer_quickly_with_many_sessions(tmp_path):
                     # A reset leaves no port in TIME_WAIT.
                     peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         api = Api(server)
-        for path in ("overview", "sessions", "sessions?match=none", "sessions?slowest=true", "subscriptions?match=x"):
+        for path in ("overview", "sessions", "sessions?match=none", "sessions?sort=-lag", "subscriptions?match=x"):
             assert_fast(api, path)
         assert [one["client"] for one in listed(api, "sessions", match="c49999")] == ["c49999"]
         assert len(listed(api, "subscriptions", match="cmd/*999")) == 50

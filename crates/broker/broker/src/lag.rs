@@ -177,6 +177,19 @@ impl LagCounter {
         unread.sum::<Lag>() + Lag::exact(session.taken)
     }
 
+    /// Returns an upper bound for [`Self::session`], without reading a record.
+    pub fn session_bound(&mut self, session: &SessionStatus) -> u64 {
+        let unread = session.unread.iter().map(|unread| {
+            let reader = Reader::Session { has_transform: unread.has_transform };
+            let search = Search { log: unread.log, filters: &unread.filters, reader };
+            match self.engine.bounds(unread.log).filter(|_| skips_others(search)) {
+                Some(bounds) => self.bound(search, &bounds, unread.offsets.clone()),
+                None => unread.offsets.end - unread.offsets.start,
+            }
+        });
+        unread.sum::<u64>() + session.taken
+    }
+
     /// Returns the number of records of a partition from an offset on.
     pub(crate) fn partition(&mut self, source: &PartitionSource, from: u64) -> Lag {
         let older = source.older().map(|(log, until, subject)| {

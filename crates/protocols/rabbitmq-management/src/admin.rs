@@ -72,15 +72,19 @@ pub(crate) fn check_count(count: usize) -> ApiResult<()> {
     if count <= ITEMS_MAX { Ok(()) } else { Err(ApiError::invalid(reason)) }
 }
 
+/// Parses a response of the admin API.
+pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> ApiResult<T> {
+    let unexpected = |error| ApiError { status: 500, reason: format!("admin API: {error}") };
+    serde_json::from_slice(body).map_err(unexpected)
+}
+
 /// The admin API, as the caller.
 #[derive(Clone, Copy)]
 pub(crate) struct Admin<'a>(pub(crate) &'a dyn Backend);
 
 impl Admin<'_> {
     pub(crate) async fn get<T: DeserializeOwned>(self, vhost: &str, path: String) -> ApiResult<T> {
-        let body = self.0.call("GET", vhost, path, None).await?;
-        let unexpected = |error| ApiError { status: 500, reason: format!("admin API: {error}") };
-        serde_json::from_slice(&body).map_err(unexpected)
+        parse(&self.0.call("GET", vhost, path, None).await?)
     }
 
     /// Returns all pages of a list.

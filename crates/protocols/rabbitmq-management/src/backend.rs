@@ -23,6 +23,14 @@ pub trait Backend: Sync {
         body: Option<Value>,
     ) -> BoxFuture<'a, Result<Bytes, ApiError>>;
 
+    /// Reads one page of a list, of which the request keeps only text. It counts less against the
+    /// caller's memory than the result of [`Self::call`].
+    fn read_page<'a>(
+        &'a self,
+        vhost: &'a str,
+        path: String,
+    ) -> BoxFuture<'a, Result<Bytes, ApiError>>;
+
     /// Connects to the broker of a virtual host.
     fn connect<'a>(
         &'a self,
@@ -73,7 +81,7 @@ pub struct Response {
     /// The status code.
     pub status: u16,
     /// The JSON body.
-    pub body: Option<Value>,
+    pub body: Option<String>,
     /// The `Location` header.
     pub location: Option<String>,
 }
@@ -85,7 +93,7 @@ impl Response {
     }
 
     pub(crate) fn with_status(status: u16, body: Value) -> Self {
-        Self { status, body: Some(body), location: None }
+        Self { status, body: Some(body.to_string()), location: None }
     }
 }
 

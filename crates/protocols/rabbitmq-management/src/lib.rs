@@ -25,6 +25,7 @@ mod backend;
 mod channel;
 mod definitions;
 mod listing;
+mod long_lists;
 mod messages;
 mod monitoring;
 mod permissions;

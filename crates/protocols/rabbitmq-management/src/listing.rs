@@ -1,6 +1,7 @@
 //! The query parameters of lists: filtering, sorting, pagination and the choice of columns.
 
 use std::cmp::Ordering;
+use std::ops::Range;
 use std::task::Poll;
 
 use security::NameRegex;
@@ -18,7 +19,7 @@ const COLUMNS_MAX: usize = 2_048;
 pub(crate) struct Query<'a>(pub(crate) &'a str);
 
 impl Query<'_> {
-    fn get(self, name: &str) -> Option<String> {
+    pub(crate) fn get(self, name: &str) -> Option<String> {
         let value = self.0.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
         value.filter(|value| !value.is_empty()).map(|value| decode(&value.replace('+', " ")))
     }
@@ -35,53 +36,92 @@ impl Query<'_> {
         self.get(name).map(parse).transpose()
     }
 
-    /// Applies the parameters to a list, or `columns` to a single object.
-    pub(crate) async fn apply(self, body: Value) -> ApiResult<Value> {
+    pub(crate) fn columns(self) -> ApiResult<Option<String>> {
         let columns = self.get("columns");
         if columns.as_ref().is_some_and(|columns| columns.len() > COLUMNS_MAX) {
             return Err(ApiError::invalid(format!("columns is longer than {COLUMNS_MAX} bytes")));
         }
-        let select = |item| select_columns(item, columns.as_deref());
-        let Value::Array(mut items) = body else { return Ok(select(body)) };
+        Ok(columns)
+    }
+
+    /// Returns the positions of the items of the requested page, or `None` for the whole list.
+    pub(crate) fn window(self) -> ApiResult<Option<Range<usize>>> {
+        let Some(page) = self.number("page", u32::MAX as usize / PAGE_SIZE_MAX)? else {
+            return Ok(None);
+        };
+        let size = self.number("page_size", PAGE_SIZE_MAX)?.unwrap_or(100);
+        Ok(Some((page - 1) * size..page * size))
+    }
+
+    /// Returns the filter on the names of a page as a regular expression.
+    pub(crate) fn name_regex(self) -> Option<String> {
+        let (mut regex, is_literal) = ("(?i)".to_owned(), !self.is_set("use_regex"));
+        for character in self.get("name")?.chars() {
+            if is_literal && r"\.+*?()|[]{}^$".contains(character) {
+                regex.push('\\');
+            }
+            regex.push(character);
+        }
+        Some(regex)
+    }
+
+    /// Sorts items. Equal ones keep their order in both directions, as in the admin API.
+    pub(crate) fn sort(self, items: &mut [Value]) {
+        let is_reversed = self.is_set("sort_reverse");
         if let Some(path) = self.get("sort") {
             let pointer = format!("/{}", path.replace('.', "/"));
-            items.sort_by(|one, other| compare(one.pointer(&pointer), other.pointer(&pointer)));
-        }
-        if self.is_set("sort_reverse") {
+            items.sort_by(|one, other| {
+                let order = compare(one.pointer(&pointer), other.pointer(&pointer));
+                if is_reversed { order.reverse() } else { order }
+            });
+        } else if is_reversed {
             items.reverse();
         }
-        let Some(page) = self.number("page", u32::MAX as usize / PAGE_SIZE_MAX)? else {
-            return Ok(items.into_iter().map(select).collect());
-        };
-        let (total, size) = (items.len(), self.number("page_size", PAGE_SIZE_MAX)?.unwrap_or(100));
-        match self.get("name") {
-            Some(name) if self.is_set("use_regex") => {
-                let regex =
-                    NameRegex::parse_small(&format!("(?i){name}")).map_err(ApiError::invalid)?;
-                for item in std::mem::take(&mut items) {
-                    if regex.is_match(text(&item, "name").as_bytes()) {
-                        items.push(item);
-                    }
-                    // A match can take a millisecond, and other requests share this thread.
-                    yield_now().await;
-                }
-            }
-            Some(name) => {
-                let name = name.to_lowercase();
-                items.retain(|item| text(item, "name").to_lowercase().contains(&name));
-            }
-            None => {}
-        }
-        let (filtered, pages) = (items.len(), items.len().div_ceil(size));
-        if page > pages.max(1) {
+    }
+
+    /// Builds the response for a window, from the items at its start and the lengths of the list.
+    pub(crate) fn page(
+        self,
+        window: &Range<usize>,
+        items: impl Iterator<Item = Value>,
+        total: usize,
+        filtered: usize,
+    ) -> ApiResult<Value> {
+        if window.start >= filtered.max(1) {
             return Err(ApiError::invalid("page_out_of_range"));
         }
+        let (columns, size) = (self.columns()?, window.len());
         let items: Vec<_> =
-            items.into_iter().skip((page - 1) * size).take(size).map(select).collect();
+            items.take(size).map(|item| select_columns(item, columns.as_deref())).collect();
         Ok(json!({
             "total_count": total, "filtered_count": filtered, "item_count": items.len(),
-            "page": page, "page_size": size, "page_count": pages, "items": items,
+            "page": window.end / size, "page_size": size, "page_count": filtered.div_ceil(size),
+            "items": items,
         }))
+    }
+
+    /// Applies the parameters to a whole list, or `columns` to a single object.
+    pub(crate) async fn apply(self, body: Value) -> ApiResult<Value> {
+        let columns = self.columns()?;
+        let select = |item| select_columns(item, columns.as_deref());
+        let Value::Array(mut items) = body else { return Ok(select(body)) };
+        self.sort(&mut items);
+        let Some(window) = self.window()? else {
+            return Ok(items.into_iter().map(select).collect());
+        };
+        let total = items.len();
+        if let Some(regex) = self.name_regex() {
+            let regex = NameRegex::parse_small(&regex).map_err(ApiError::invalid)?;
+            for item in std::mem::take(&mut items) {
+                if regex.is_match(text(&item, "name").as_bytes()) {
+                    items.push(item);
+                }
+                // A match can take a millisecond, and other requests share this thread.
+                yield_now().await;
+            }
+        }
+        let filtered = items.len();
+        self.page(&window, items.into_iter().skip(window.start), total, filtered)
     }
 }
 
@@ -100,8 +140,9 @@ pub(crate) async fn yield_now() {
 
 fn compare(one: Option<&Value>, other: Option<&Value>) -> Ordering {
     let (one, other) = (one.unwrap_or(&Value::Null), other.unwrap_or(&Value::Null));
-    let key = |value: &Value| (value.as_bool(), value.as_i64());
-    key(one).cmp(&key(other)).then_with(|| one.as_str().cmp(&other.as_str()))
+    let number = |value: &Value| value.as_f64().unwrap_or(0.0);
+    let rest = (one.as_bool(), one.as_str()).cmp(&(other.as_bool(), other.as_str()));
+    number(one).total_cmp(&number(other)).then(rest)
 }
 
 /// Keeps the fields with these comma-separated paths, such as `name,arguments.x-expires`.

@@ -8,7 +8,7 @@ use crate::backend::{ApiError, ApiResult, Backend, BoxFuture, Request, Response}
 use crate::listing::Query;
 use crate::permissions::{self, Selection};
 use crate::topology::{self, Ends, exchange_name};
-use crate::{definitions, messages, monitoring, policies};
+use crate::{definitions, long_lists, messages, monitoring, policies};
 
 /// The first segments of all paths.
 const RESOURCES: &[&str] = &[
@@ -71,6 +71,9 @@ async fn route(admin: Admin<'_>, request: Request<'_>) -> ApiResult<Response> {
             monitoring::health(&admin.0.state(), check)
         }
         ("GET" | "HEAD", path) => {
+            if let Some(response) = Box::pin(long_lists::get(admin, path, query)).await? {
+                return Ok(response);
+            }
             let found = match Box::pin(list(admin, path)).await? {
                 Some(items) => items.into(),
                 None => Box::pin(show(admin, path)).await?,

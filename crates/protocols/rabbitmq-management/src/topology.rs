@@ -24,7 +24,7 @@ pub(crate) fn exchange_name(segment: &str) -> &str {
     if segment == DEFAULT_EXCHANGE { "" } else { segment }
 }
 
-fn queue_view(queue: &Queue, vhost: &str, node: &str) -> Value {
+pub(crate) fn queue_view(queue: &Queue, vhost: &str, node: &str) -> Value {
     let applied = &queue.policies;
     let kind = queue.arguments.get("x-queue-type").and_then(Value::as_str).unwrap_or("classic");
     let view = json!({
@@ -101,7 +101,7 @@ pub(crate) async fn purge(admin: Admin<'_>, vhost: &str, name: &str) -> ApiResul
     Channel::open(admin, vhost).await?.call(purge).await.map(drop)
 }
 
-fn exchange_view(exchange: &Exchange, vhost: &str) -> Value {
+pub(crate) fn exchange_view(exchange: &Exchange, vhost: &str) -> Value {
     let view = json!({
         "name": exchange.name, "vhost": vhost, "type": exchange.kind, "durable": exchange.durable,
         "auto_delete": exchange.auto_delete, "internal": exchange.internal,
@@ -217,27 +217,33 @@ async fn stored_bindings(
     vhost: &str,
     ends: Ends<'_>,
 ) -> ApiResult<Vec<(Value, String)>> {
-    let path = match ends.destination {
+    let mut path = match ends.destination {
         Some(("queue", name)) => format!("bindings?queue={}", encode(name)),
-        Some(_) | None => "bindings".to_owned(),
+        Some(_) | None => "bindings?".to_owned(),
     };
+    path.extend(ends.source.map(|name| format!("&source={}", encode(name))));
     let bindings: Vec<Binding> = admin.list(vhost, &path).await?;
-    let view = |binding: Binding| {
-        let source =
-            binding.source.as_deref().filter(|_| !binding.private).unwrap_or(SHARED_EXCHANGE);
-        let destination = match (&binding.queue, binding.exchange.as_deref()) {
-            (Some(name), _) => ("queue", name.as_str()),
-            (None, None | Some("")) => ("exchange", SHARED_EXCHANGE),
-            (None, Some(name)) => ("exchange", name),
-        };
-        let is_selected = ends.source.is_none_or(|name| name == source)
-            && ends.destination.is_none_or(|selected| selected == destination);
-        let (kind, name) = destination;
-        let view =
-            || binding_view(vhost, source, kind, name, &binding.key, &json!(binding.arguments));
-        is_selected.then(|| (view(), binding.id.clone()))
+    let is_selected = |(view, _): &(Value, String)| {
+        let destination = (text(view, "destination_type"), text(view, "destination"));
+        ends.destination.is_none_or(|selected| selected == destination)
     };
-    Ok(bindings.into_iter().filter_map(view).collect())
+    let all = bindings.into_iter().map(|binding| (stored_view(&binding, vhost), binding.id));
+    Ok(all.filter(is_selected).collect())
+}
+
+pub(crate) fn stored_view(binding: &Binding, vhost: &str) -> Value {
+    let source = binding.source.as_deref().filter(|_| !binding.private).unwrap_or(SHARED_EXCHANGE);
+    let (kind, name) = match (&binding.queue, binding.exchange.as_deref()) {
+        (Some(name), _) => ("queue", name.as_str()),
+        (None, None | Some("")) => ("exchange", SHARED_EXCHANGE),
+        (None, Some(name)) => ("exchange", name),
+    };
+    binding_view(vhost, source, kind, name, &binding.key, &json!(binding.arguments))
+}
+
+/// Returns the binding of a queue to the default exchange.
+pub(crate) fn implicit_view(queue: &Queue, vhost: &str) -> Value {
+    binding_view(vhost, "", "queue", &queue.name, &queue.name, &json!({}))
 }
 
 /// Lists bindings, including those of the default exchange.
@@ -256,9 +262,7 @@ pub(crate) async fn bindings(
             Some(_) => Vec::new(),
             None => admin.list(&vhost, "queues").await?,
         };
-        let implicit =
-            |it: &Queue| binding_view(&vhost, "", "queue", &it.name, &it.name, &json!({}));
-        all.extend(queues.iter().map(implicit));
+        all.extend(queues.iter().map(|queue| implicit_view(queue, &vhost)));
         let stored = stored_bindings(admin, &vhost, ends).await?.into_iter().map(|(view, _)| view);
         let mut seen = HashSet::new();
         all.extend(stored.filter(|view| seen.insert(view.to_string())));

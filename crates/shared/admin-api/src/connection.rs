@@ -150,10 +150,6 @@ pub struct SessionFilter {
     /// Return only sessions with at least this many unacknowledged messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_unacked: Option<u64>,
-    /// Return only lagging sessions, highest lag first. If there are too many sessions for one
-    /// request, each page ranks a part of them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub slowest: Option<bool>,
 }
 
 /// A subscription.

@@ -144,7 +144,7 @@ pub use message::{
 pub use node::{Version, WhoAmI};
 pub use object::{Bucket, BucketSpec, StoredObject, UploadQuery};
 pub use overview::{NodeOverview, Overview, ProtocolTraffic};
-pub use page::{LIMIT, LIMIT_MAX, Page, PageQuery};
+pub use page::{LIMIT, LIMIT_MAX, Page, PageQuery, SortQuery, SortedPage};
 pub use policy::{
     AppliedPolicies, DEFINITION_SECTIONS, ImportProblem, ImportReport, Policy, PolicyChanges,
     PolicySpec,

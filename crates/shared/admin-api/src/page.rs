@@ -42,3 +42,35 @@ impl<T> Page<T> {
         Page { items: self.items.into_iter().map(into).collect(), next: self.next }
     }
 }
+
+/// The parameters of the lists that can be sorted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct SortQuery {
+    /// Sort by a numeric field, or by `key` for the usual order. A leading `-` reverses the order.
+    /// `after` is then the number of items to skip.
+    pub sort: Option<String>,
+    /// Return only items whose name matches this regular expression. It requires `sort`.
+    pub regex: Option<String>,
+}
+
+/// One page of a list that can be sorted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SortedPage<T> {
+    /// The items.
+    pub items: Vec<T>,
+    /// The `after` value for the next page; `null` on the last page.
+    pub next: Option<String>,
+    /// With `sort`, the number of items in the list before `match`, `regex` and `min_lag` apply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total: Option<usize>,
+    /// With `sort`, the number of those whose name matches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub matched: Option<usize>,
+}
+
+impl<T> From<Page<T>> for SortedPage<T> {
+    fn from(Page { items, next }: Page<T>) -> Self {
+        Self { items, next, total: None, matched: None }
+    }
+}

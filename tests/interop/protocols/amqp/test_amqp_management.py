@@ -471,6 +471,42 @@ def test_policies_keep_the_retention_of_an_existing_stream(server, guest):
     assert limits() == (86_400_000, 5_000_000)
 
 
+def test_pages_agree_with_the_whole_lists_of_several_vhosts(guest):
+    guest.put("vhosts", "other")
+    for number in range(9):
+        vhost, name = ("/", "other")[number % 2], f"{'ab'[number // 5]}.{number}"
+        guest.put("queues", vhost, name)
+        guest.post("bindings", vhost, "e", "amq.direct", "q", name, routing_key=name)
+        publish(guest, name, *"x" * (number % 3), vhost=vhost)
+
+    def get(path):
+        status, body = guest.request("GET", f"{path}&columns=vhost,name,source,destination")[:2]
+        assert status == 200, body
+        return body
+
+    orders = ["", "sort=name", "sort=name&sort_reverse=true", "sort=messages", "sort=messages&sort_reverse=true"]
+    for resource, count in (("queues", 9), ("queues/other", 4), ("bindings", 18), ("exchanges", None)):
+        for path in (f"{resource}?{order}" for order in orders):
+            whole = get(path)
+            pages = [get(f"{path}&page_size=3&page={at // 3 + 1}") for at in range(0, len(whole), 3)]
+            assert [item for page in pages for item in page["items"]] == whole, path
+            assert {page["total_count"] for page in pages} == {count or len(whole)}
+    page = get("queues?page=2&page_size=3&name=B.")
+    assert (page["filtered_count"], page["total_count"], [it["name"] for it in page["items"]]) == (4, 9, ["b.7"])
+
+
+def test_admin_api_sorts_by_a_count_and_rejects_other_fields(server, guest):
+    for name, bodies in (("a", "x"), ("b", "xxx"), ("c", "xx")):
+        guest.put("queues", "/", name)
+        publish(guest, name, *bodies)
+    api = Api(server)
+    for field in ("ready", "message_stats.publish.total"):
+        page = api.request("GET", f"queues?sort=-{field}&after=1&limit=1")[1]
+        assert ([it["name"] for it in page["items"]], page["next"], page["total"]) == (["c"], "2", 3)
+    for path in ("queues?sort=color", "queues?regex=a", "queues?sort=ready&after=50001", "groups?sort=key"):
+        assert api.request("GET", path)[0] == 400, path
+
+
 def test_costly_expressions_are_rejected_in_lists_and_policies(guest):
     for count, statuses in ((20, (200, 201)), (2000, (400, 400))):
         listed = guest.request("GET", f"queues?page=1&use_regex=true&name=(%3F:.%3F)%7B{count}%7D")

@@ -35,11 +35,13 @@ impl<S: Send + Sync, T: DeserializeOwned + 'static> FromRequest<S> for Body<T> {
     }
 }
 
-/// The query of a list request: pagination and resource-specific filters.
+/// The query of a list request: pagination and resource-specific filters. `S` is
+/// [`admin_api::SortQuery`] for a list that can be sorted.
 #[derive(Debug)]
-pub(super) struct ListQuery<F> {
+pub(super) struct ListQuery<F, S = NoFilter> {
     pub(super) page: PageRequest,
     pub(super) filter: F,
+    pub(super) order: S,
 }
 
 /// The filter type of a list that has no filters.
@@ -47,21 +49,30 @@ pub(super) struct ListQuery<F> {
 #[serde(deny_unknown_fields)]
 pub(super) struct NoFilter {}
 
-impl<F: DeserializeOwned> FromRequestParts<Arc<ServerStatus>> for ListQuery<F> {
+impl<F: DeserializeOwned, S: DeserializeOwned> FromRequestParts<Arc<ServerStatus>>
+    for ListQuery<F, S>
+{
     type Rejection = HttpError;
 
     async fn from_request_parts(
         parts: &mut Parts,
         status: &Arc<ServerStatus>,
     ) -> Result<Self, HttpError> {
-        // Both structures reject unknown parameters, so each is given only its own.
+        // The structures reject unknown parameters, so each is given only its own.
         let query =
             parts.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let (page, filter): (Vec<&str>, Vec<&str>) = query
             .partition(|pair| matches!(pair.split('=').next(), Some("after" | "limit" | "match")));
+        let (order, filter): (Vec<&str>, Vec<&str>) = filter
+            .into_iter()
+            .partition(|pair| matches!(pair.split('=').next(), Some("sort" | "regex")));
         let query: PageQuery = parse(&page)?;
         let (path, cursors) = (parts.uri.path().to_owned(), status.cursors.clone());
-        Ok(Self { page: PageRequest { query, path, cursors }, filter: parse(&filter)? })
+        Ok(Self {
+            page: PageRequest { query, path, cursors },
+            filter: parse(&filter)?,
+            order: parse(&order)?,
+        })
     }
 }
 

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use admin_api::{Code, ErrorResponse, ImportReport};
+use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{ConnectInfo, FromRequestParts as _, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use axum::{Json, Router};
 use broker_api::Node;
 use bytes::Bytes;
 use node::os::user_semaphore::UserSemaphore;
@@ -117,7 +117,8 @@ fn respond(
     rabbitmq_management::Response { status, body, location }: rabbitmq_management::Response,
 ) -> Response {
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let mut response = (status, body.map(Json).ok_or(())).into_response();
+    let body = body.map(|json| ([(header::CONTENT_TYPE, "application/json")], json));
+    let mut response = (status, body.ok_or(())).into_response();
     if let Some(Ok(location)) = location.map(HeaderValue::try_from) {
         response.headers_mut().insert(header::LOCATION, location);
     }
@@ -143,6 +144,47 @@ struct Caller {
     lists: Option<RequestLimits>,
 }
 
+impl Caller {
+    /// Calls the admin API. `memory` estimates the bytes that the request keeps of the response.
+    async fn send(
+        &self,
+        method: &'static str,
+        vhost: &str,
+        path: String,
+        body: Option<Value>,
+        memory: fn(&[u8]) -> usize,
+    ) -> Result<Bytes, ApiError> {
+        // Most routes never wait, and other requests share this thread.
+        tokio::task::yield_now().await;
+        let internal = || convert(HttpError::unexpected_reply());
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("{ROOT}/{path}"))
+            .header(header::CONTENT_TYPE, "application/json")
+            .header(TENANT, utf8_percent_encode(vhost, NON_ALPHANUMERIC).to_string())
+            .extension(ConnectInfo(self.peer))
+            .extension(Delegated(self.identity.clone()))
+            .body(Body::from(body.map(|body| body.to_string()).unwrap_or_default()));
+        let request = request.map_err(|error| convert(HttpError::invalid(error.to_string())))?;
+        let Ok(response) = self.admin.clone().call(request).await;
+        let status = response.status().as_u16();
+        let body = to_bytes(response.into_body(), usize::MAX).await.map_err(|_| internal())?;
+        if status < 300 {
+            if let Some(limits) = &self.lists {
+                limits.reserve(memory(&body)).map_err(convert)?;
+            }
+            return Ok(body);
+        }
+        let reason = match serde_json::from_slice::<ErrorResponse>(&body) {
+            Ok(ErrorResponse { error }) => {
+                error.hint.map_or(error.message.clone(), |it| format!("{}; {it}", error.message))
+            }
+            Err(_) => "Not Found".to_owned(),
+        };
+        Err(ApiError { status, reason })
+    }
+}
+
 impl Backend for Caller {
     fn call<'a>(
         &'a self,
@@ -151,37 +193,16 @@ impl Backend for Caller {
         path: String,
         body: Option<Value>,
     ) -> BoxFuture<'a, Result<Bytes, ApiError>> {
-        Box::pin(async move {
-            // Most routes never wait, and other requests share this thread.
-            tokio::task::yield_now().await;
-            let internal = || convert(HttpError::unexpected_reply());
-            let request = Request::builder()
-                .method(method)
-                .uri(format!("{ROOT}/{path}"))
-                .header(header::CONTENT_TYPE, "application/json")
-                .header(TENANT, utf8_percent_encode(vhost, NON_ALPHANUMERIC).to_string())
-                .extension(ConnectInfo(self.peer))
-                .extension(Delegated(self.identity.clone()))
-                .body(Body::from(body.map(|body| body.to_string()).unwrap_or_default()));
-            let request =
-                request.map_err(|error| convert(HttpError::invalid(error.to_string())))?;
-            let Ok(response) = self.admin.clone().call(request).await;
-            let status = response.status().as_u16();
-            let body = to_bytes(response.into_body(), usize::MAX).await.map_err(|_| internal())?;
-            if status < 300 {
-                if let Some(limits) = &self.lists {
-                    limits.reserve(2 * model::json_memory::parsed_bytes(&body)).map_err(convert)?;
-                }
-                return Ok(body);
-            }
-            let reason = match serde_json::from_slice::<ErrorResponse>(&body) {
-                Ok(ErrorResponse { error }) => error
-                    .hint
-                    .map_or(error.message.clone(), |it| format!("{}; {it}", error.message)),
-                Err(_) => "Not Found".to_owned(),
-            };
-            Err(ApiError { status, reason })
-        })
+        let memory = |json: &[u8]| 2 * model::json_memory::parsed_bytes(json);
+        Box::pin(self.send(method, vhost, path, body, memory))
+    }
+
+    fn read_page<'a>(
+        &'a self,
+        vhost: &'a str,
+        path: String,
+    ) -> BoxFuture<'a, Result<Bytes, ApiError>> {
+        Box::pin(self.send("GET", vhost, path, None, |json| 2 * json.len()))
     }
 
     fn connect<'a>(

@@ -86,6 +86,10 @@ impl Paginator {
         ScanBudget { deadline: Instant::now() + ScanBudget::TIME * thousands, scanned: 0 }
     }
 
+    pub(super) fn has_pattern(&self) -> bool {
+        self.pattern.is_some()
+    }
+
     /// Returns `true` if the key matches the pattern, regardless of the page's bounds.
     pub(super) fn matches(&self, key: &str) -> bool {
         self.pattern.as_ref().is_none_or(|pattern| is_match(pattern.as_bytes(), key.as_bytes()))

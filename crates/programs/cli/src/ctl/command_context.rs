@@ -97,30 +97,6 @@ impl CommandContext {
         }
     }
 
-    /// Fetches all pages of a list in which each page is ranked separately, and prints the
-    /// `--limit` items with the highest value of `field`.
-    pub(crate) fn list_ranked(
-        &self,
-        resource: &Resource,
-        part: &ListArgs,
-        columns: &[Column],
-        field: &str,
-    ) -> Result<(), CliError> {
-        let first = resource.clone().with("match", part.pattern.as_ref());
-        let first = first.with("limit", Some(part.limit.min(PAGE_SIZE)));
-        let (mut items, mut after) = (Vec::new(), None);
-        loop {
-            let page = self.api.get(&first.clone().with("after", after))?;
-            items.extend(page["items"].as_array().into_iter().flatten().cloned());
-            items.sort_by_key(|item| std::cmp::Reverse(item[field].as_u64()));
-            items.truncate(part.limit);
-            after = page["next"].as_str().map(str::to_owned);
-            if after.is_none() {
-                return self.printer.list(&items, columns);
-            }
-        }
-    }
-
     /// Fetches up to `--limit` items. Also returns the cursor of the next page, if there is one.
     pub(crate) fn items(
         &self,

@@ -70,6 +70,19 @@ impl Broker {
         state.sessions.statuses_after(after, &mut self.log_states(&state.catalog))
     }
 
+    /// Iterates over all sessions in id order. The broker's lock is taken for each batch.
+    pub fn session_batches(&self) -> impl Iterator<Item = Vec<SessionStatus>> {
+        const BATCH: usize = 512;
+        let mut ids = self.lock().sessions.ids(usize::MAX);
+        ids.sort_unstable_by_key(|id| id.0);
+        (0..ids.len()).step_by(BATCH).map(move |start| {
+            let state = self.lock();
+            let mut logs = self.log_states(&state.catalog);
+            let batch = ids[start..].iter().take(BATCH);
+            batch.filter_map(|id| state.sessions.status_of(*id, &mut logs)).collect()
+        })
+    }
+
     /// Returns the session with this name.
     pub(super) fn session_named(&self, name: &[u8]) -> Option<SessionStatus> {
         let state = self.lock();

@@ -2,6 +2,8 @@
 //!
 //! Snapshots are taken under the broker lock, so the work per call is limited.
 
+use std::cmp::Reverse;
+
 use broker_api::{GroupPosition, StreamRef};
 use bytes::Bytes;
 use catalog::Catalog;
@@ -12,6 +14,7 @@ use crate::broker::handlers::stream::fetch::resolve_partition;
 use crate::context::loader::Lookup;
 use crate::context::tables::SPOOL;
 use crate::lag::{Lag, LagCounter};
+use crate::ranking::Ranking;
 use crate::streams::gate::Permit;
 use crate::streams::source::PartitionSource;
 
@@ -94,17 +97,18 @@ impl Broker {
     pub fn queue_depths(&self, limit: usize) -> QueueDepths {
         let state = self.lock();
         let mut depths = QueueDepths::default();
-        let mut filled = Vec::new();
+        let mut filled = Ranking::new(limit);
         for queue in state.queues.iter() {
             let ready = queue.len() as u64;
             depths.ready += ready;
             depths.consumers += queue.consumers() as u64;
             if ready > 0 {
-                filled.push((ready, &queue.declaration.name));
+                let name = &queue.declaration.name;
+                filled.offer((Reverse(ready), name), (ready, name));
             }
         }
         depths.pending = (state.queues.entries() as u64).saturating_sub(depths.ready);
-        let named = top_n(filled, limit, |(ready, name)| (*ready, *name));
+        let named = filled.into_items();
         depths.deepest = named.into_iter().map(|(ready, name)| (name.clone(), ready)).collect();
         depths
     }
@@ -135,23 +139,22 @@ impl Broker {
     pub fn consumer_lags(&self, limit: usize) -> ConsumerLags {
         let _scope = NonBlocking::enter();
         let (mut counter, mut total, mut lagging) =
-            (self.lag_counter(), Lag::default(), Vec::new());
+            (self.lag_counter(), Lag::default(), Ranking::new(limit));
         for committed in self.committed_offsets(|_, _| true) {
             let lag = counter.partition(&committed.source, committed.at.offset);
             if !committed.has_consumers {
                 total = total + lag;
             }
             if lag.records > 0 {
-                lagging.push((lag.records, committed));
+                let Committed { kind, group, at, .. } = &committed;
+                let name = (group.clone(), at.stream.clone(), at.partition, *kind);
+                lagging.offer((Reverse(lag.records), name), (lag.records, committed));
             }
         }
         let consumers: Vec<_> = self.lock().consumers.progress().collect();
         for consumer in consumers.iter().filter(|consumer| !consumer.is_internal) {
             total = total + counter.undelivered(consumer) + Lag::exact(consumer.unacked);
         }
-        let largest = top_n(lagging, limit, |(records, it)| {
-            (*records, (it.group.clone(), it.at.stream.clone(), it.at.partition))
-        });
         let named = |(records, Committed { group, at, source, .. }): (u64, Committed)| {
             // A group that has read all of a predecessor log continues at the start of the new one.
             let log = source.whole_log(u64::MAX);
@@ -161,7 +164,7 @@ impl Broker {
             let GroupPosition { stream, partition, offset: position } = at;
             ConsumerLag { group, stream, partition, position, records, since_ms }
         };
-        let largest = largest.into_iter().map(named).collect();
+        let largest = lagging.into_items().into_iter().map(named).collect();
         ConsumerLags { records: total.records, is_upper_bound: total.is_upper_bound, largest }
     }
 
@@ -232,19 +235,4 @@ impl Broker {
             })
             .collect()
     }
-}
-
-/// Returns the `limit` items with the highest first key component, highest first. The second
-/// component breaks ties.
-fn top_n<T, K: Ord, F: Fn(&T) -> (u64, K)>(mut all: Vec<T>, limit: usize, key: F) -> Vec<T> {
-    let order = |a: &T, b: &T| {
-        let ((a, a_name), (b, b_name)) = (key(a), key(b));
-        b.cmp(&a).then_with(|| a_name.cmp(&b_name))
-    };
-    if limit < all.len() {
-        all.select_nth_unstable_by(limit, order);
-        all.truncate(limit);
-    }
-    all.sort_unstable_by(order);
-    all
 }

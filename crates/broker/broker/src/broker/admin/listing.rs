@@ -54,9 +54,9 @@ impl<T, K> Page<T, K> {
     ) -> Self {
         let mut objects = objects.peekable();
         let (mut items, mut next) = (Vec::new(), None);
-        for _ in 0..scan_limit.max(1) {
+        for left in (0..scan_limit.max(1)).rev() {
             let Some(object) = objects.next() else { break };
-            next = objects.peek().is_some().then(|| key(&object));
+            next = (left == 0 && objects.peek().is_some()).then(|| key(&object));
             items.extend(select(object));
         }
         Self { items, next }

@@ -1,18 +1,23 @@
 //! `/exchanges` and `/bindings`.
 
+use std::borrow::Cow;
 #[cfg(feature = "standard")]
 use std::sync::Arc;
 
 #[cfg(feature = "standard")]
 use admin_api::ExchangeSpec;
-use admin_api::{Binding, BindingFilter, BindingSpec, Exchange, Page, PageQuery};
+use admin_api::{
+    Binding, BindingFilter, BindingSpec, Exchange, Page, PageQuery, SortQuery, SortedPage,
+};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use broker::Page as BrokerPage;
-use broker_api::{BindTarget, Delete, ExchangeDeclaration, QueueRequest, Reply, Request};
+use broker_api::{
+    BindTarget, Delete, ExchangeDeclaration, MessageMeter, QueueRequest, Reply, Request,
+};
 use bytes::{Buf, BufMut, Bytes};
 use model::filter::{Filter, WildcardScope};
 
@@ -22,6 +27,7 @@ use crate::api::declarations;
 use crate::api::encoding::{Spelling, binding_filter, queue_key, queue_name, text};
 use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::pagination::{PAGE_ARGUMENT_BYTES, Paginator};
+use crate::api::sorting::{Listed, Sorter, meter_figure};
 use node::registry::protocols;
 
 pub(super) fn routes() -> Routes {
@@ -32,11 +38,45 @@ pub(super) fn routes() -> Routes {
     routes.routes(routes!(list)).routes(routes!(bindings, bind)).routes(routes!(unbind))
 }
 
-fn view(cx: &ApiContext, exchange: &ExchangeDeclaration) -> Exchange {
+impl Listed for (MessageMeter, ExchangeDeclaration) {
+    fn name(&self) -> Cow<'_, str> {
+        text(&self.1.name).into()
+    }
+
+    fn figure(&self, field: &str) -> Option<u64> {
+        meter_figure(&self.0, field)
+    }
+
+    fn argument_bytes(&self) -> usize {
+        self.1.arguments.len()
+    }
+}
+
+impl Listed for broker_api::Binding {
+    fn name(&self) -> Cow<'_, str> {
+        // The binding of a shared subscription has its topic filter instead of a binding key.
+        let spelling =
+            if self.identity.is_empty() { Spelling::Slashed } else { Spelling::RoutingKey };
+        spelling.filter(&self.filter).into()
+    }
+
+    fn figure(&self, _: &str) -> Option<u64> {
+        None
+    }
+
+    fn argument_bytes(&self) -> usize {
+        self.identity.len()
+    }
+}
+
+fn meter(cx: &ApiContext, exchange: &ExchangeDeclaration) -> MessageMeter {
     let is_shared = exchange.name == protocols::SHARED_EXCHANGE;
-    let meter = cx.broker().exchange_meter(if is_shared { &[] } else { &exchange.name });
+    cx.broker().exchange_meter(if is_shared { &[] } else { &exchange.name })
+}
+
+fn view(cx: &ApiContext, exchange: &ExchangeDeclaration) -> Exchange {
     Exchange {
-        message_stats: super::tenant::message_stats(&meter),
+        message_stats: super::tenant::message_stats(&meter(cx, exchange)),
         name: text(&exchange.name),
         kind: text(&exchange.kind),
         durable: exchange.durable,
@@ -56,19 +96,31 @@ fn view(cx: &ApiContext, exchange: &ExchangeDeclaration) -> Exchange {
     get,
     path = "/exchanges",
     tag = "queues",
-    params(PageQuery),
-    responses((status = 200, body = Page<Exchange>))
+    params(PageQuery, SortQuery),
+    responses((status = 200, body = SortedPage<Exchange>))
 )]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Exchange>>> {
+async fn list(
+    cx: ApiContext,
+    request: ListQuery<NoFilter, SortQuery>,
+) -> ApiResult<Json<SortedPage<Exchange>>> {
     let paginator = Paginator::of(request.page)?;
     let look = |after: &[u8], limit| {
         cx.with_handle(|handle, conn| handle.exchanges_after(conn, after, limit))
     };
+    if let Some(sorter) = Sorter::of(&paginator, &request.order)? {
+        let metered = |after: Option<Bytes>, limit| {
+            let BrokerPage { items, next } = look(&after.unwrap_or_default(), limit);
+            BrokerPage { items: items.into_iter().map(|it| (meter(&cx, &it), it)).collect(), next }
+        };
+        return Ok(Json(sorter.scan(metered).await?.finish(|(_, exchange)| view(&cx, exchange))));
+    }
     let name = |exchange: &ExchangeDeclaration| text(&exchange.name);
     let size = |exchange: &ExchangeDeclaration| exchange.arguments.len();
     let Page { items, next } =
         paginator.collect_with_size(look, name, size, PAGE_ARGUMENT_BYTES).await;
-    Ok(Json(Page { items: items.iter().map(|exchange| view(&cx, exchange)).collect(), next }))
+    Ok(Json(
+        Page { items: items.iter().map(|exchange| view(&cx, exchange)).collect(), next }.into(),
+    ))
 }
 
 /// Returns an exchange.
@@ -133,45 +185,53 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     get,
     path = "/bindings",
     tag = "queues",
-    params(PageQuery, BindingFilter),
-    responses((status = 200, body = Page<Binding>))
+    params(PageQuery, SortQuery, BindingFilter),
+    responses((status = 200, body = SortedPage<Binding>))
 )]
 async fn bindings(
     cx: ApiContext,
-    request: ListQuery<BindingFilter>,
-) -> ApiResult<Json<Page<Binding>>> {
+    request: ListQuery<BindingFilter, SortQuery>,
+) -> ApiResult<Json<SortedPage<Binding>>> {
     let paginator = Paginator::of(request.page)?;
     let queue = request.filter.queue.as_deref().map(queue_key);
-    let is_from_source = |binding: &Binding| {
-        let own = binding.source.as_deref().filter(|_| !binding.private);
-        let own = own.unwrap_or(protocols::SHARED_EXCHANGE);
-        request.filter.source.as_deref().is_none_or(|source| source == own)
+    let is_from_source = |binding: &broker_api::Binding| {
+        request.filter.source.as_deref().is_none_or(|source| {
+            let own = broker::exchange_name(&binding.source).filter(|_| !is_private(binding));
+            source == own.unwrap_or(protocols::SHARED_EXCHANGE)
+        })
     };
-    let mut after =
-        if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
-    let (mut items, mut bytes, mut budget) = (Vec::new(), 0, paginator.budget());
-    loop {
-        let limit = paginator.limit - items.len();
-        let BrokerPage { items: found, next } = cx.with_handle(|handle, conn| {
+    let look = |after: Option<broker_api::Binding>, limit| {
+        cx.with_handle(|handle, conn| {
             let mut page = handle.bindings_after(conn, after.as_ref(), queue.as_ref(), limit);
             page.items.retain(|binding| {
                 let shared = || broker_api::Binding {
                     source: model::record::Exchange::SHARED,
                     ..binding.clone()
                 };
-                !is_private(binding) || handle.binding(conn, &shared()).is_none()
+                is_from_source(binding)
+                    && (!is_private(binding) || handle.binding(conn, &shared()).is_none())
             });
             page
-        });
+        })
+    };
+    if let Some(sorter) = Sorter::of(&paginator, &request.order)? {
+        return Ok(Json(sorter.scan(look).await?.finish(binding_view)));
+    }
+    let mut after =
+        if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
+    let (mut items, mut bytes, mut budget) = (Vec::new(), 0, paginator.budget());
+    loop {
+        let limit = paginator.limit - items.len();
+        let BrokerPage { items: found, next } = look(after, limit);
         after = next;
         for binding in found {
             let view = binding_view(&binding);
-            if is_from_source(&view) && paginator.matches(&view.filter) {
+            if paginator.matches(&view.filter) {
                 bytes += if view.arguments.is_empty() { 0 } else { binding.identity.len() };
                 items.push(view);
             }
             if bytes >= PAGE_ARGUMENT_BYTES {
-                return Ok(Json(Page { items, next: Some(paginator.opaque(id(&binding))) }));
+                return Ok(Json(Page { items, next: Some(paginator.opaque(id(&binding))) }.into()));
             }
         }
         if after.is_none() || items.len() == paginator.limit || budget.spend(limit) {
@@ -179,7 +239,7 @@ async fn bindings(
         }
         tokio::task::yield_now().await;
     }
-    Ok(Json(Page { items, next: after.as_ref().map(|after| paginator.opaque(id(after))) }))
+    Ok(Json(Page { items, next: after.as_ref().map(|after| paginator.opaque(id(after))) }.into()))
 }
 
 /// Binds a queue to a filter, so that it receives the matching messages of all protocols, or binds a
@@ -262,11 +322,10 @@ fn binding_view(binding: &broker_api::Binding) -> Binding {
         BindTarget::Exchange(name) => (None, Some(text(name))),
     };
     let (key, arguments) = protocols::binding_json(binding);
-    // The binding of a shared subscription has its topic filter instead of a binding key.
-    let topic = binding.identity.is_empty().then(|| Spelling::Slashed.filter(&binding.filter));
+    let filter = binding.name().into_owned();
     Binding {
-        key: topic.clone().unwrap_or(key),
-        filter: topic.unwrap_or_else(|| Spelling::RoutingKey.filter(&binding.filter)),
+        key: if binding.identity.is_empty() { filter.clone() } else { key },
+        filter,
         arguments,
         private: is_private(binding),
         id: id(binding),

@@ -7,7 +7,7 @@ use admin_api::{
     ConsumerKind, ConsumerLag, ConsumerLags, ConsumerRef, LIMIT_MAX, LagFilter, PageQuery,
 };
 use axum::Json;
-use broker::{Backlog, BacklogScope, ConsumerKey};
+use broker::{Backlog, BacklogScope, ConsumerKey, Ranking};
 use bytes::Bytes;
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
@@ -59,19 +59,13 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
         return Err(HttpError::invalid(format!("the ranking ends after {LIMIT_MAX} consumers")));
     }
     let end = (skipped + paginator.limit).min(LIMIT_MAX as usize);
-    let keep_highest = |all: &mut Vec<Backlog>| {
-        all.sort_unstable_by(|a, b| {
-            (Reverse(a.lag.records), &a.key).cmp(&(Reverse(b.lag.records), &b.key))
-        });
-        all.truncate(end + 1);
-    };
     let scope = BacklogScope {
         viewer: Some(cx.with_handle(|_, conn| conn)),
         has_sessions: stream.is_none() && cx.can_describe("connections"),
         kind: kind.map(ConsumerKind::as_str),
         name: name.map(Bytes::from),
     };
-    let mut all = Vec::new();
+    let mut ranking = Ranking::new(end + 1);
     let is_complete = cx.broker().backlogs(scope, &mut |backlog| {
         if backlog.lag.records >= min_lag.unwrap_or(0)
             && stream
@@ -79,14 +73,11 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
                 .is_none_or(|it| backlog.streams.iter().any(|own| own == it.as_bytes()))
             && paginator.matches(&text(&backlog.key.name))
         {
-            all.push(backlog);
-        }
-        if all.len() > 2 * end {
-            keep_highest(&mut all);
+            ranking.offer((Reverse(backlog.lag.records), backlog.key.clone()), backlog);
         }
         ControlFlow::Continue(())
     });
-    keep_highest(&mut all);
+    let all = ranking.into_items();
     let (has_more, is_last) = (all.len() > end, end == LIMIT_MAX as usize);
     Ok(ConsumerLags {
         items: all.iter().take(end).skip(skipped).filter_map(view).collect(),

@@ -1,9 +1,11 @@
 //! `/queues`: queues and their settings.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use admin_api::{
     DeadLetterTarget, DeleteQueueQuery, Discard, Page, PageQuery, Purged, Queue, QueueSpec,
+    SortQuery, SortedPage,
 };
 use axum::Json;
 use axum::extract::Path;
@@ -12,12 +14,14 @@ use broker::{ConsumerKey, Page as BrokerPage, QueueSummary};
 use broker_api::{
     DeadLetter, Declare, Delete, Overflow, QueueOptions, QueueRequest, Reply, Request,
 };
+use bytes::Bytes;
 use model::record::{Address, Exchange};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{Spelling, queue_key, queue_name};
 use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
 use crate::api::pagination::{PAGE_ARGUMENT_BYTES, Paginator};
+use crate::api::sorting::{Listed, Sorter, meter_figure};
 use node::registry::protocols;
 
 pub(super) fn routes() -> Routes {
@@ -49,6 +53,28 @@ fn view(cx: &ApiContext, queue: &QueueSummary) -> Queue {
     }
 }
 
+impl Listed for QueueSummary {
+    fn name(&self) -> Cow<'_, str> {
+        queue_name(&self.status.declaration.name).into()
+    }
+
+    fn figure(&self, field: &str) -> Option<u64> {
+        Some(match field {
+            "ready" => self.status.ready,
+            "unacked" => self.unacked,
+            "messages" => self.status.ready + self.unacked,
+            "ready_bytes" => self.ready_bytes,
+            "consumers" => self.status.consumers.into(),
+            "memory_bytes" => self.memory_bytes as u64,
+            _ => meter_figure(&self.meter, field)?,
+        })
+    }
+
+    fn argument_bytes(&self) -> usize {
+        self.status.declaration.arguments.len()
+    }
+}
+
 fn dead_letter_target(to: &DeadLetter) -> DeadLetterTarget {
     let in_exchange = |exchange: &Exchange, subject| {
         let name = broker::exchange_name(exchange).unwrap_or(protocols::SHARED_EXCHANGE);
@@ -71,10 +97,13 @@ fn dead_letter_target(to: &DeadLetter) -> DeadLetterTarget {
     get,
     path = "/queues",
     tag = "queues",
-    params(PageQuery),
-    responses((status = 200, body = Page<Queue>))
+    params(PageQuery, SortQuery),
+    responses((status = 200, body = SortedPage<Queue>))
 )]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Queue>>> {
+async fn list(
+    cx: ApiContext,
+    request: ListQuery<NoFilter, SortQuery>,
+) -> ApiResult<Json<SortedPage<Queue>>> {
     let paginator = Paginator::of(request.page)?;
     let look = |after: &[u8], limit| {
         let after = broker::queue_key(after);
@@ -83,11 +112,17 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
         let next = next.map(|key| broker::queue_label(&key).into_owned().into());
         BrokerPage { items, next }
     };
+    if let Some(sorter) = Sorter::of(&paginator, &request.order)? {
+        let sorted = sorter
+            .scan(|after: Option<Bytes>, limit| look(&after.unwrap_or_default(), limit))
+            .await?;
+        return Ok(Json(sorted.finish(|queue| view(&cx, queue))));
+    }
     let name = |queue: &QueueSummary| queue_name(&queue.status.declaration.name);
-    let size = |queue: &QueueSummary| queue.status.declaration.arguments.len();
+    let size = QueueSummary::argument_bytes;
     let Page { items, next } =
         paginator.collect_with_size(look, name, size, PAGE_ARGUMENT_BYTES).await;
-    Ok(Json(Page { items: items.iter().map(|queue| view(&cx, queue)).collect(), next }))
+    Ok(Json(Page { items: items.iter().map(|queue| view(&cx, queue)).collect(), next }.into()))
 }
 
 /// Returns a queue.

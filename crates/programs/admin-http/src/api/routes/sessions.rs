@@ -1,8 +1,9 @@
 //! `/sessions`: client sessions, connected or offline.
 
-use std::cmp::Reverse;
+use std::borrow::Cow;
+use std::time::{Duration, Instant};
 
-use admin_api::{Page, PageQuery, Session, SessionFilter};
+use admin_api::{Page, PageQuery, Session, SessionFilter, SortQuery, SortedPage};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -13,10 +14,13 @@ use super::connections::id_on;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::ListQuery;
 use crate::api::pagination::Paginator;
+use crate::api::sorting::{Listed, Sorter};
 use crate::api::subject_scan::run_blocking;
 
 /// The area of `admin` grants, which sessions share with connections.
 const AREA: &str = "connections";
+/// The time after which the sorting of sessions gets no further budget to count their lag.
+const COUNTING_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list)).routes(routes!(remove))
@@ -27,25 +31,85 @@ pub(super) fn routes() -> Routes {
     get,
     path = "/sessions",
     tag = "connections",
-    params(PageQuery, SessionFilter),
-    responses((status = 200, body = Page<Session>))
+    params(PageQuery, SortQuery, SessionFilter),
+    responses((status = 200, body = SortedPage<Session>))
 )]
-async fn list(cx: ApiContext, request: ListQuery<SessionFilter>) -> ApiResult<Json<Page<Session>>> {
+async fn list(
+    cx: ApiContext,
+    request: ListQuery<SessionFilter, SortQuery>,
+) -> ApiResult<Json<SortedPage<Session>>> {
     cx.require_describe(AREA)?;
     let paginator = Paginator::of(request.page)?;
     // Counting the lag can read the logs.
-    run_blocking(cx, move |cx| page(cx.broker(), &paginator, request.filter)).await.map(Json)
+    let (filter, order) = (request.filter, request.order);
+    let build = move |cx: &ApiContext| match Sorter::of(&paginator, &order)? {
+        Some(sorter) => sorted(cx.broker(), sorter, &filter, &order),
+        None => page(cx.broker(), &paginator, &filter).map(SortedPage::from),
+    };
+    run_blocking(cx, build).await.map(Json)
 }
 
-fn page(broker: &Broker, paginator: &Paginator, filter: SessionFilter) -> ApiResult<Page<Session>> {
-    let SessionFilter { user, connected, min_lag, min_unacked, slowest } = filter;
-    let slowest = slowest == Some(true);
-    let min_lag = min_lag.unwrap_or(0).max(u64::from(slowest));
+impl Listed for (SessionStatus, Lag) {
+    fn name(&self) -> Cow<'_, str> {
+        String::from_utf8_lossy(&self.0.name)
+    }
+
+    fn figure(&self, field: &str) -> Option<u64> {
+        Some(match field {
+            "lag" => self.1.records,
+            "unacked" => self.0.unacked.into(),
+            "subscriptions" => self.0.subscriptions as u64,
+            _ => return None,
+        })
+    }
+}
+
+fn is_selected(filter: &SessionFilter, session: &SessionStatus) -> bool {
+    let SessionFilter { user, connected, min_lag: _, min_unacked } = filter;
+    user.as_ref().is_none_or(|user| user == session.user.as_deref().unwrap_or_default())
+        && connected.is_none_or(|connected| connected == session.owner.is_some())
+        && u64::from(session.unacked) >= min_unacked.unwrap_or(0)
+}
+
+/// Counts the lag only of the sessions that would reach the page with the most favorable result.
+fn sorted(
+    broker: &Broker,
+    mut sorter: Sorter<'_, (SessionStatus, Lag)>,
+    filter: &SessionFilter,
+    order: &SortQuery,
+) -> ApiResult<SortedPage<Session>> {
+    let (started, mut counter) = (Instant::now(), broker.lag_counter());
+    let wants_highest = order.sort.as_deref() == Some("-lag");
+    for batch in broker.session_batches() {
+        if started.elapsed() < COUNTING_TIME {
+            counter = broker.lag_counter();
+        }
+        for session in batch.into_iter().filter(|session| is_selected(filter, session)) {
+            let mut item = (session, Lag::default());
+            if !sorter.count(&item) {
+                continue;
+            } else if wants_highest {
+                item.1.records = counter.session_bound(&item.0);
+            }
+            if sorter.admits(&item)? {
+                item.1 = counter.session(&item.0);
+                if item.1.records >= filter.min_lag.unwrap_or(0) {
+                    sorter.add(item)?;
+                }
+            }
+        }
+    }
+    Ok(sorter.finish(|(session, lag)| view(broker.home(), session, *lag)))
+}
+
+fn page(
+    broker: &Broker,
+    paginator: &Paginator,
+    filter: &SessionFilter,
+) -> ApiResult<Page<Session>> {
+    let min_lag = filter.min_lag.unwrap_or(0);
     let is_match = |session: &SessionStatus| {
-        user.as_ref().is_none_or(|user| user == session.user.as_deref().unwrap_or_default())
-            && connected.is_none_or(|connected| connected == session.owner.is_some())
-            && paginator.matches(&String::from_utf8_lossy(&session.name))
-            && u64::from(session.unacked) >= min_unacked.unwrap_or(0)
+        is_selected(filter, session) && paginator.matches(&String::from_utf8_lossy(&session.name))
     };
     let mut after = paginator.number_after()?;
     let (mut items, mut budget, mut counter) =
@@ -57,13 +121,9 @@ fn page(broker: &Broker, paginator: &Paginator, filter: SessionFilter) -> ApiRes
             if lag.records >= min_lag {
                 items.push(view(broker.home(), session, lag));
             }
-            if !slowest && items.len() > paginator.limit {
+            if items.len() > paginator.limit {
                 return Ok(paginator.cut(items, |session| session.id.to_string()));
             }
-        }
-        if slowest {
-            items.sort_by_key(|session| Reverse(session.lag));
-            items.truncate(paginator.limit);
         }
         let Some(next) = next else { return Ok(Page { items, next: None }) };
         if budget.spend(ids_scanned(after, next)) {

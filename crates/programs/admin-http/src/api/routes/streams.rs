@@ -1,10 +1,11 @@
 //! `/streams`: creates, changes, purges and deletes streams. Reading is in `records`.
 
+use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use admin_api::{
     Cleanup, Code, Discard, Durability, Page, PageQuery, Partition, Purged, Retention,
-    RetentionPolicy, Stream, StreamPurge, StreamSpec, ViewSpec,
+    RetentionPolicy, SortQuery, SortedPage, Stream, StreamPurge, StreamSpec, ViewSpec,
 };
 use axum::Json;
 use axum::extract::Path;
@@ -22,6 +23,7 @@ use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{Spelling, filter, text};
 use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::pagination::Paginator;
+use crate::api::sorting::{Listed, Sorter};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -41,21 +43,46 @@ pub(super) fn named(name: &str) -> StreamRef {
     get,
     path = "/streams",
     tag = "streams",
-    params(PageQuery),
-    responses((status = 200, body = Page<Stream>))
+    params(PageQuery, SortQuery),
+    responses((status = 200, body = SortedPage<Stream>))
 )]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Stream>>> {
-    Ok(Json(page(&cx, &Paginator::of(request.page)?).await))
+async fn list(
+    cx: ApiContext,
+    request: ListQuery<NoFilter, SortQuery>,
+) -> ApiResult<Json<SortedPage<Stream>>> {
+    let paginator = Paginator::of(request.page)?;
+    if let Some(sorter) = Sorter::of(&paginator, &request.order)? {
+        let look = |after: Option<Bytes>, limit| batch(&cx, &after.unwrap_or_default(), limit);
+        return Ok(Json(sorter.scan(look).await?.finish(Stream::clone)));
+    }
+    Ok(Json(page(&cx, &paginator).await.into()))
 }
 
 /// Returns one page of the streams and views.
 pub(in crate::api) async fn page(cx: &ApiContext, paginator: &Paginator) -> Page<Stream> {
-    let look = |after: &[u8], limit| {
-        let BrokerPage { items, next } =
-            cx.with_handle(|handle, conn| handle.streams_after(conn, after, limit));
-        BrokerPage { items: items.into_iter().map(|stream| view(&stream, false)).collect(), next }
-    };
-    paginator.collect(look, |stream| stream.name.clone()).await
+    paginator.collect(|after, limit| batch(cx, after, limit), |stream| stream.name.clone()).await
+}
+
+fn batch(cx: &ApiContext, after: &[u8], limit: usize) -> BrokerPage<Stream> {
+    let BrokerPage { items, next } =
+        cx.with_handle(|handle, conn| handle.streams_after(conn, after, limit));
+    BrokerPage { items: items.into_iter().map(|stream| view(&stream, false)).collect(), next }
+}
+
+impl Listed for Stream {
+    fn name(&self) -> Cow<'_, str> {
+        Cow::Borrowed(&self.name)
+    }
+
+    fn figure(&self, field: &str) -> Option<u64> {
+        Some(match field {
+            "partitions" => self.partitions.into(),
+            "records" => self.records.unwrap_or(0),
+            "bytes" => self.bytes.unwrap_or(0),
+            "pinned_bytes" => self.pinned_bytes.unwrap_or(0),
+            _ => return None,
+        })
+    }
 }
 
 /// Returns a stream or view with its partitions.

@@ -235,13 +235,10 @@ impl SessionCommand {
                 let resource = Resource::new(["sessions"])
                     .with("user", user.as_ref())
                     .with("connected", *connected)
-                    .with("min_lag", *min_lag)
-                    .with("min_unacked", *min_unacked);
-                if *slowest {
-                    cx.list_ranked(&resource.with("slowest", Some(true)), part, SESSIONS, "lag")
-                } else {
-                    cx.list(&resource, part, SESSIONS)
-                }
+                    .with("min_lag", (*min_lag).max(slowest.then_some(1)))
+                    .with("min_unacked", *min_unacked)
+                    .with("sort", slowest.then_some("-lag"));
+                cx.list(&resource, part, SESSIONS)
             }
             Self::Show { id } => {
                 cx.show_item(&Resource::new(["sessions"]), "session", text("id"), id)
