@@ -36,6 +36,8 @@ const SMALL_BYTES: u64 = 64 << 10;
 const ZEROS_GROUPS: u64 = 8;
 /// The least number of zero bytes that are written ahead.
 const ZEROS_BYTES_MIN: u64 = 64 << 10;
+/// The source of those zeros. One write is enough for groups of up to 8 KiB.
+static ZEROS: [u8; 72 << 10] = [0; 72 << 10];
 /// The drift between wall clock and engine clock above which the wall clock counts as stepped.
 const CLOCK_STEP_MS: i64 = 60_000;
 /// How far space is allocated ahead of large groups.
@@ -328,18 +330,16 @@ impl Wal {
 
     /// Writes zeros from `from` to `to`. A partial write succeeds if it reaches `needed`.
     fn fill(&self, from: u64, to: u64, needed: u64) -> Result<(), WriteError> {
-        let zeros = vec![0; usize::try_from(to - from).unwrap_or_default()];
-        match vfs::write_counted(self.current.file(), &zeros, from) {
-            Ok(()) => self.current.record_growth(to, to),
-            Err((taken, error)) => {
+        for at in (from..to).step_by(ZEROS.len()) {
+            let zeros = &ZEROS[..(to - at).min(ZEROS.len() as u64) as usize];
+            if let Err((taken, error)) = vfs::write_counted(self.current.file(), zeros, at) {
                 // On a nearly full disk, the partial write has used the remaining space.
-                let filled = from + taken as u64;
+                let filled = at + taken as u64;
                 self.current.record_growth(filled, filled);
-                if filled < needed {
-                    return Err(WriteError::NotWritten(error));
-                }
+                return if filled < needed { Err(WriteError::NotWritten(error)) } else { Ok(()) };
             }
         }
+        self.current.record_growth(to, to);
         Ok(())
     }
 

@@ -13,34 +13,56 @@ pub(crate) const READ_BYTES: usize = 32 * 1024;
 /// buffer.
 pub(crate) const MAX_PREFIX_BYTES: usize = 8 * 1024;
 
+/// Maximum number of used blocks that are kept until their payloads are released.
+const USED_BLOCKS_MAX: usize = 4;
+
 /// The shared read block. Payloads that are still in use keep the block alive.
 #[derive(Debug, Default)]
-pub(crate) struct ReadBuffer(BytesMut);
+pub(crate) struct ReadBuffer {
+    block: BytesMut,
+    /// Empty references to the previous blocks, oldest first.
+    used: Vec<BytesMut>,
+}
 
 impl ReadBuffer {
     /// Returns a region of `prefix.len() + READ_BYTES` bytes that starts with `prefix`.
     pub(crate) fn prepare(&mut self, prefix: &[u8]) -> &mut [u8] {
         debug_assert!(prefix.len() <= MAX_PREFIX_BYTES, "longer input has its own buffer");
         let wanted = prefix.len() + READ_BYTES;
-        if self.0.len() < wanted {
-            self.0.clear();
-            // Reclaims the block if no slice of it is alive, and allocates a new one otherwise.
-            self.0.reserve(BLOCK_BYTES);
-            self.0.resize(BLOCK_BYTES, 0);
+        if self.block.len() < wanted {
+            self.replace_block();
         }
-        let region = &mut self.0[..wanted];
+        let region = &mut self.block[..wanted];
         region[..prefix.len()].copy_from_slice(prefix);
         region
     }
 
+    /// Continues with a used block of which no slice is alive, or else with a new one.
+    #[expect(unsafe_code, reason = "filling a block again would cost more than reading into it")]
+    fn replace_block(&mut self) {
+        self.block.clear();
+        self.used.push(std::mem::take(&mut self.block));
+        if let Some(at) = self.used.iter_mut().rposition(|block| block.try_reclaim(BLOCK_BYTES)) {
+            self.block = self.used.remove(at);
+            // SAFETY: `try_reclaim` never allocates, so the capacity is the whole block that
+            // `zeroed` has initialized below.
+            unsafe { self.block.set_len(BLOCK_BYTES) };
+            return;
+        }
+        if self.used.len() > USED_BLOCKS_MAX {
+            self.used.remove(0);
+        }
+        self.block = BytesMut::zeroed(BLOCK_BYTES);
+    }
+
     /// Splits off the first `len` bytes of the region.
     pub(crate) fn take(&mut self, len: usize) -> BytesMut {
-        self.0.split_to(len)
+        self.block.split_to(len)
     }
 
     /// Returns the first `len` bytes of the region without consuming them.
     pub(crate) fn peek(&self, len: usize) -> &[u8] {
-        &self.0[..len]
+        &self.block[..len]
     }
 }
 

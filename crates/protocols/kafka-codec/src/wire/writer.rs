@@ -7,6 +7,8 @@ use super::{Field, Nullable};
 /// The size from which a byte string becomes a separate chunk. Copying a smaller string is cheaper
 /// than adding a chunk.
 const SHARED_FROM: usize = 4096;
+/// The first capacity of the buffer, which is enough for most responses about one partition.
+const INITIAL_BYTES: usize = 128;
 
 /// Encodes a message as a sequence of chunks.
 #[derive(Debug)]
@@ -69,7 +71,10 @@ impl Writer {
 
     /// Copies raw bytes, without a length prefix.
     pub fn put_slice(&mut self, bytes: &[u8]) {
-        self.open.put_slice(bytes);
+        if self.open.capacity() == 0 {
+            self.open.reserve(INITIAL_BYTES);
+        }
+        self.open.extend_from_slice(bytes);
     }
 
     /// Appends raw bytes, without a length prefix. Large values are shared instead of copied.

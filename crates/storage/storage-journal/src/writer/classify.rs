@@ -150,11 +150,6 @@ impl ConflictSet {
         });
     }
 
-    /// Removes all conflict keys.
-    pub(crate) fn clear(&mut self) {
-        self.counts.fill(0);
-    }
-
     /// Returns `true` if the control write must not overtake the queued data writes.
     pub(crate) fn conflicts_with(&self, write: &WriteBatch) -> bool {
         let is_touched = |conflict_key: ConflictKey<'_>| {

@@ -72,8 +72,6 @@ struct Queues {
     data: VecDeque<QueuedWrite>,
     /// The conflict keys of the writes in `data`.
     conflicts: ConflictSet,
-    /// The number of control writes in `data`.
-    blocked_controls: usize,
     /// The sequence number of the most recent write.
     last_sequence: u64,
     /// The bytes in both queues.
@@ -451,7 +449,6 @@ impl Queues {
         if control && (overtakes || free(&waiting.write)) {
             self.control.push_back(waiting);
         } else {
-            self.blocked_controls += usize::from(control);
             self.conflicts.add(&waiting.write);
             self.data.push_back(waiting);
         }
@@ -493,13 +490,6 @@ impl Queues {
         {
             self.move_to_group(waiting, &mut batch);
         }
-        let all = self.control.is_empty() && self.waiting_bytes <= GROUP_BYTES;
-        if all && self.blocked_controls == 0 && !paused {
-            self.conflicts.clear();
-            while let Some(waiting) = self.data.pop_front() {
-                self.move_to_group(waiting, &mut batch);
-            }
-        }
         while fits(&batch, self.data.front())
             && let Some(next) = self.data.front()
             // Only the leading writes of a group are treated as control writes.
@@ -510,7 +500,6 @@ impl Queues {
             && let Some(waiting) = self.data.pop_front()
         {
             self.conflicts.remove(&waiting.write);
-            self.blocked_controls -= usize::from(waiting.class.control);
             self.move_to_group(waiting, &mut batch);
         }
         self.since = (!self.is_empty()).then(Instant::now);

@@ -6,6 +6,8 @@
 //! [key length: varint][key][value length: varint][value][headers: varint]
 //! ([name length: varint][name][value length: varint][value])*     -1 = null (not for names)
 //! ```
+//!
+//! The parsers are always inlined, because a call would cost more than most of them do.
 
 use bytes::{BufMut, Bytes};
 
@@ -177,13 +179,14 @@ pub(super) struct RawRecord<'a> {
 
 impl<'a> RawRecord<'a> {
     /// Takes the next record from the front of `rest`.
+    #[inline(always)]
     pub(super) fn read(rest: &mut &'a [u8], header: &BatchHeader) -> Result<Self, BatchError> {
-        let length = varint(rest)?;
+        let length = natural(rest)?;
         let mut body = take(rest, length)?;
         // Skip the record attributes, which the format does not use.
         take(&mut body, 1)?;
         let timestamp_delta = varlong(&mut body)?;
-        let offset_delta = u64::try_from(varint(&mut body)?).map_err(|_| BatchError::Record)?;
+        let offset_delta = natural(&mut body)? as u64;
         let timestamp_ms = if header.log_append_time() {
             header.max_timestamp_ms
         } else {
@@ -206,10 +209,11 @@ pub(super) struct RawTail<'a> {
 }
 
 impl<'a> RawTail<'a> {
+    #[inline(always)]
     pub(super) fn read(mut tail: &'a [u8]) -> Result<Self, BatchError> {
         let key = nullable(&mut tail)?;
         let value = nullable(&mut tail)?;
-        let header_count = usize::try_from(varint(&mut tail)?).map_err(|_| BatchError::Record)?;
+        let header_count = natural(&mut tail)?;
         // A header takes at least two bytes. Reject a higher count before allocating for it.
         if header_count > tail.len() / 2 {
             return Err(BatchError::Record);
@@ -218,6 +222,7 @@ impl<'a> RawTail<'a> {
     }
 
     /// Parses the headers, and calls `each` with the name and value of each.
+    #[inline(always)]
     pub(super) fn each_header(
         &self,
         mut each: impl FnMut(&'a [u8], Option<&'a [u8]>),
@@ -248,48 +253,54 @@ impl<'a> RawTail<'a> {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn nullable<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BatchError> {
-    match varint(rest)? {
-        -1 => Ok(None),
-        length => take(rest, length).map(Some),
+    match unsigned(rest, 5)? {
+        // This is the zigzag form of -1.
+        1 => Ok(None),
+        zigzag => take(rest, to_natural(zigzag)?).map(Some),
     }
 }
 
-fn take<'a>(rest: &mut &'a [u8], length: i32) -> Result<&'a [u8], BatchError> {
-    let length = usize::try_from(length).map_err(|_| BatchError::Record)?;
+#[inline(always)]
+fn take<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], BatchError> {
     rest.split_off(..length).ok_or(BatchError::Record)
 }
 
-/// Reads a zigzag number of at most 5 bytes.
-#[inline]
-fn varint(rest: &mut &[u8]) -> Result<i32, BatchError> {
-    let number = unsigned(rest, 5)?;
-    let number = u32::try_from(number).map_err(|_| BatchError::Record)?;
-    Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
+/// Reads a zigzag number of at most 5 bytes that must not be negative.
+#[inline(always)]
+fn natural(rest: &mut &[u8]) -> Result<usize, BatchError> {
+    to_natural(unsigned(rest, 5)?)
+}
+
+#[inline(always)]
+fn to_natural(zigzag: u64) -> Result<usize, BatchError> {
+    // The lowest bit is the sign, and the number has 32 bits.
+    if zigzag & !0xffff_fffe == 0 { Ok((zigzag >> 1) as usize) } else { Err(BatchError::Record) }
 }
 
 /// Reads a zigzag number of at most 10 bytes.
-#[inline]
+#[inline(always)]
 fn varlong(rest: &mut &[u8]) -> Result<i64, BatchError> {
     let number = unsigned(rest, 10)?;
     Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
 }
 
-#[inline]
+#[inline(always)]
 fn unsigned(rest: &mut &[u8], bytes_max: u32) -> Result<u64, BatchError> {
     // Most lengths and deltas of a record have one or two bytes.
     let number;
     (number, *rest) = match *rest {
         [low @ ..0x80, after @ ..] => (u64::from(*low), after),
         [low, high @ ..0x80, after @ ..] => (u64::from(low & 0x7f) | u64::from(*high) << 7, after),
-        _ => return long_unsigned(rest, bytes_max),
+        _ => long_unsigned(rest, bytes_max)?,
     };
     Ok(number)
 }
 
-#[inline(never)]
-fn long_unsigned(rest: &mut &[u8], bytes_max: u32) -> Result<u64, BatchError> {
+/// Returns a number and the bytes after it.
+#[cold]
+fn long_unsigned(mut rest: &[u8], bytes_max: u32) -> Result<(u64, &[u8]), BatchError> {
     let mut number = 0_u64;
     for index in 0..bytes_max {
         let byte = *rest.split_off_first().ok_or(BatchError::Record)?;
@@ -300,7 +311,7 @@ fn long_unsigned(rest: &mut &[u8], bytes_max: u32) -> Result<u64, BatchError> {
         }
         number |= shifted;
         if byte < 0x80 {
-            return Ok(number);
+            return Ok((number, rest));
         }
     }
     Err(BatchError::Record)
