@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use broker_api::{Message, ReadOutcome};
 use model::counter::Counter;
-use storage::batch::BatchHeader;
 
 macro_rules! kind_or_atomic {
     () => {
@@ -256,10 +255,12 @@ impl Counters {
 
     /// Counts the batches of a fetch's reply.
     pub(crate) fn add_fetched(&self, outcomes: &[ReadOutcome]) {
-        for batch in outcomes.iter().flat_map(|outcome| &outcome.batches) {
-            add(&self.fetched_records, BatchHeader::decode(batch).map_or(0, |h| h.count as usize));
-            add(&self.bytes_out, batch.len());
-        }
+        let batches = outcomes.iter().flat_map(|outcome| &outcome.batches);
+        add(
+            &self.fetched_records,
+            batches.clone().map(|batch| storage::batch::count(batch) as usize).sum(),
+        );
+        add(&self.bytes_out, batches.map(bytes::Bytes::len).sum());
     }
 }
 

@@ -318,7 +318,10 @@ impl ProtocolTotals {
             add(&self.publishes_acked, 1);
         } else if let Reply::Read(outcomes) = reply {
             let batches = outcomes.iter().flat_map(|outcome| &outcome.batches);
-            add(&self.read_records, batches.map(|batch| records(batch)).sum());
+            add(
+                &self.read_records,
+                batches.map(|batch| storage::batch::count(batch) as usize).sum(),
+            );
         } else if let Reply::TailBatch(batch) = reply {
             add(&self.read_records, batch.messages.len());
         } else if let Reply::Pulled(pulled) = reply {

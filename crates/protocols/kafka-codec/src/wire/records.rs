@@ -70,9 +70,7 @@ impl Nullable for Records {
 
     fn write_nullable(value: Option<&Self>, writer: &mut Writer) {
         writer.put_length(value.map(Self::len));
-        for piece in value.into_iter().flat_map(Self::pieces) {
-            writer.put_bytes(piece.clone());
-        }
+        writer.put_pieces(value.map(Self::pieces).unwrap_or_default());
     }
 }
 

@@ -78,6 +78,7 @@ impl Writer {
     }
 
     /// Appends raw bytes, without a length prefix. Large values are shared instead of copied.
+    #[inline]
     pub fn put_bytes(&mut self, bytes: Bytes) {
         if bytes.len() < SHARED_FROM {
             self.open.put_slice(&bytes);
@@ -86,6 +87,12 @@ impl Writer {
         self.close();
         self.closed_bytes += bytes.len();
         self.chunks.push(bytes);
+    }
+
+    /// Like [`Self::put_bytes`] for each piece.
+    pub(super) fn put_pieces(&mut self, pieces: &[Bytes]) {
+        self.chunks.reserve(pieces.iter().filter(|piece| piece.len() >= SHARED_FROM).count() + 2);
+        pieces.iter().for_each(|piece| self.put_bytes(piece.clone()));
     }
 
     /// Writes an unsigned variable-length number.
@@ -154,6 +161,7 @@ impl Writer {
         whole.freeze()
     }
 
+    #[inline]
     fn close(&mut self) {
         if !self.open.is_empty() {
             self.closed_bytes += self.open.len();

@@ -264,6 +264,13 @@ pub fn length(bytes: &[u8]) -> Option<usize> {
     usize::try_from(i32::from_be_bytes(field)).ok()?.checked_add(LENGTH_FROM)
 }
 
+/// Returns the number of records of a valid batch, without decoding the rest of its header.
+#[inline]
+pub fn count(bytes: &[u8]) -> u32 {
+    let field = bytes.get(..HEADER_BYTES).and_then(<[u8]>::last_chunk);
+    field.map_or(0, |field| u32::from_be_bytes(*field))
+}
+
 /// Validates a batch from a client.
 ///
 /// All records are decompressed and parsed, which guarantees that every stored batch can be

@@ -96,8 +96,6 @@ pub struct LocatedBatch<P> {
     pub location: P,
     /// The subjects of its records.
     pub subjects: Subjects,
-    /// The offsets that the reader must skip.
-    pub hidden: DeletedOffsets,
 }
 
 /// A snapshot of the trimmed and deleted offsets of a log.
@@ -897,21 +895,10 @@ impl DedupWindow {
     }
 }
 
-/// Batch lookups for readers.
-impl<P: Location> Log<P> {
-    pub(super) fn locate(
-        &self,
-        batch: &BatchView<'_, P>,
-        hidden: &DeletedOffsets,
-    ) -> LocatedBatch<P> {
-        LocatedBatch {
-            base: batch.base,
-            last: batch.last,
-            max_timestamp_ms: batch.max_timestamp_ms,
-            location: batch.location.clone(),
-            subjects: self.subjects.subjects(&batch.column),
-            hidden: hidden.clone(),
-        }
+impl<P: Location> LocatedBatch<P> {
+    pub(super) fn new(batch: &BatchView<'_, P>, subjects: Subjects) -> Self {
+        let BatchView { base, last, max_timestamp_ms, .. } = *batch;
+        Self { base, last, max_timestamp_ms, location: batch.location.clone(), subjects }
     }
 }
 

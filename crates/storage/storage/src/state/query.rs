@@ -198,6 +198,9 @@ pub struct Query<'a, P, S> {
     pub source: &'a S,
 }
 
+/// The WAL batches of a read, and the offsets in them that it must skip.
+type WalBatches<P> = (Vec<LocatedBatch<P>>, DeletedOffsets);
+
 /// The next part of a log that a query visits.
 enum LogPart<T> {
     /// An extent, which is read without holding the lock.
@@ -275,16 +278,20 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let mut attempts = 0;
         loop {
             let log_part = self.state().readable(log, &mut at, from, &page)?;
-            let result = match &log_part {
+            let (is_wal, is_end) = match &log_part {
+                LogPart::Wal((found, _)) => (true, found.is_empty()),
+                LogPart::Extent(..) => (false, false),
+            };
+            let result = match log_part {
                 LogPart::Extent(extent, _)
                     if !page.batches.is_empty()
-                        && self.source.exceeds(extent, at, page.remaining_bytes()) =>
+                        && self.source.exceeds(&extent, at, page.remaining_bytes()) =>
                 {
                     return Ok(page.batches);
                 }
                 LogPart::Extent(extent, hidden) => {
-                    self.source.read(extent, at, page.remaining_bytes()).and_then(|batches| {
-                        page.add_extent_batches(batches, hidden, &mut at, extent.last)
+                    self.source.read(&extent, at, page.remaining_bytes()).and_then(|batches| {
+                        page.add_extent_batches(batches, &hidden, &mut at, extent.last)
                     })
                 }
                 LogPart::Wal(found) => page.add_wal_batches(self.source, log, found, &mut at),
@@ -297,14 +304,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 }
                 Err(error) => return Err(failed(error)),
                 Ok(()) if page.is_full() => return Ok(page.batches),
-                Ok(()) => {
-                    // An empty result means the end of the log, so continue after lost batches.
-                    if let LogPart::Wal(found) = log_part
-                        && (found.is_empty() || !page.batches.is_empty())
-                    {
-                        return Ok(page.batches);
-                    }
-                }
+                // An empty result means the end of the log, so continue after lost batches.
+                Ok(()) if is_end || (is_wal && !page.batches.is_empty()) => return Ok(page.batches),
+                Ok(()) => {}
             }
         }
     }
@@ -524,14 +526,14 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         let mut attempts = 0;
         loop {
             let log_part = self.next_part(log, from, isolation, |log, hidden| {
-                log.at_or_after(from, timestamp_ms, hidden)
+                Some((log.at_or_after(from, timestamp_ms)?, hidden.clone()))
             })?;
             let (found, hidden, part_last) = match log_part {
                 LogPart::Wal(None) => return Ok(None),
-                LogPart::Wal(Some(found)) => {
+                LogPart::Wal(Some((found, hidden))) => {
                     let bytes = self.source.fetch(log, &found);
                     let result = (found.base, found.last, found.max_timestamp_ms);
-                    (bytes.map(|bytes| Some((result, bytes))), found.hidden, found.last)
+                    (bytes.map(|bytes| Some((result, bytes))), hidden, found.last)
                 }
                 LogPart::Extent(extent, hidden) => {
                     let at = from.max(hidden.first);
@@ -652,12 +654,14 @@ impl Page {
         &mut self,
         source: &impl BatchSource<P>,
         log: LogId,
-        batches: &[LocatedBatch<P>],
+        (batches, hidden): WalBatches<P>,
         at: &mut Offset,
     ) -> Result<(), FetchError> {
-        let from = *at;
-        for (index, found) in batches.iter().enumerate().filter(|(_, found)| found.last >= from) {
-            let bytes = match source.fetch_ahead(log, found, &batches[index + 1..]) {
+        self.batches.reserve(batches.len());
+        let hides_any = hidden.deleted().next(0).or(hidden.excluded.next(0)).is_some();
+        let (from, mut batches) = (*at, batches.into_iter());
+        while let Some(found) = batches.find(|found| found.last >= from) {
+            let bytes = match source.fetch_ahead(log, &found, batches.as_slice()) {
                 Err(FetchError::Lost) => {
                     *at = found.last + 1;
                     continue;
@@ -666,14 +670,12 @@ impl Page {
             };
             self.bytes += bytes.len();
             *at = found.last + 1;
-            let batch = StoredBatch {
-                base: found.base,
-                last: found.last,
-                max_timestamp_ms: found.max_timestamp_ms,
-                bytes,
-                subjects: found.subjects.clone(),
-            };
-            self.batches.extend(without_deleted(batch, &found.hidden, self.isolation)?);
+            let LocatedBatch { base, last, max_timestamp_ms, subjects, .. } = found;
+            let batch = StoredBatch { base, last, max_timestamp_ms, bytes, subjects };
+            match hides_any {
+                true => self.batches.extend(without_deleted(batch, &hidden, self.isolation)?),
+                false => self.batches.push(batch),
+            }
         }
         Ok(())
     }
@@ -709,7 +711,7 @@ impl<P: Location> State<P> {
         at: &mut Offset,
         start: Offset,
         page: &Page,
-    ) -> Result<LogPart<Vec<LocatedBatch<P>>>, ReadError> {
+    ) -> Result<LogPart<WalBatches<P>>, ReadError> {
         let include_pinned = page.limits.include_pinned;
         let log = self.logs.get(log).filter(|log| log.exists() || include_pinned);
         let log = log.ok_or(ReadError::NoLog)?;
@@ -725,13 +727,13 @@ impl<P: Location> State<P> {
         }
         let at = *at;
         if hidden.is_unstable(at) {
-            return Ok(LogPart::Wal(Vec::new()));
+            return Ok(LogPart::Wal((Vec::new(), hidden)));
         }
         if let Some(extent) = log.extent_from(at) {
             return Ok(LogPart::Extent(extent, hidden));
         }
-        let mut found = Vec::new();
-        let mut bytes = 0;
+        let mut found: Vec<LocatedBatch<P>> = Vec::new();
+        let (mut bytes, mut last_column) = (0, None);
         for batch in log.index.from(at).take_while(|batch| !hidden.is_unstable(batch.base)) {
             if !include_pinned && batch.hidden {
                 continue;
@@ -741,9 +743,15 @@ impl<P: Location> State<P> {
             if any && bytes > page.remaining_bytes() {
                 break;
             }
-            found.push(log.locate(&batch, &hidden));
+            // The batches of a Kafka partition all have one subject, which is copied once.
+            let subjects = match found.last() {
+                Some(last) if last_column.as_ref() == Some(&batch.column) => last.subjects.clone(),
+                Some(_) | None => log.subjects.subjects(&batch.column),
+            };
+            found.push(LocatedBatch::new(&batch, subjects));
+            last_column = Some(batch.column);
         }
-        Ok(LogPart::Wal(found))
+        Ok(LogPart::Wal((found, hidden)))
     }
 }
 
@@ -834,15 +842,10 @@ impl<P: Location> Log<P> {
         }
     }
 
-    fn at_or_after(
-        &self,
-        from: Offset,
-        timestamp_ms: i64,
-        hidden: &DeletedOffsets,
-    ) -> Option<LocatedBatch<P>> {
+    fn at_or_after(&self, from: Offset, timestamp_ms: i64) -> Option<LocatedBatch<P>> {
         let mut batches = self.index.from(from.max(self.row.first));
         let batch =
             batches.find(|batch| batch.max_timestamp_ms >= timestamp_ms && !batch.hidden)?;
-        Some(self.locate(&batch, hidden))
+        Some(LocatedBatch::new(&batch, self.subjects.subjects(&batch.column)))
     }
 }

@@ -553,19 +553,23 @@ fn read_item(
         Ok(batches) if batches.is_empty() => {
             outcome.batches.push(batch::control_filler(from..=end - 1));
         }
-        Ok(batches) => {
+        Ok(mut batches) => {
             if let Some(downloads) = Downloads::current() {
                 downloads.spend(batches.iter().map(Bytes::len).sum());
             }
-            let mut bytes = 0;
-            for batch in batches {
+            let (mut bytes, mut count) = (0, 0);
+            for batch in &mut batches {
                 if (bytes > 0 || !first) && bytes + batch.len() > max_len {
                     break;
                 }
-                let batch = if in_gap { trim_batch_start(batch, start) } else { batch };
+                if in_gap {
+                    *batch = trim_batch_start(batch.clone(), start);
+                }
                 bytes += batch.len();
-                outcome.batches.push(batch);
+                count += 1;
             }
+            batches.truncate(count);
+            outcome.batches = batches;
         }
         // The records expired after the start offset was read. The next fetch reports it if needed.
         Err(ReadError::OutOfRange { first, .. }) if first > from => {}
