@@ -254,7 +254,7 @@ impl JetStream {
             reply
         {
             let name = String::from_utf8_lossy(&message.subject);
-            let call = Call::new(message, &name.split('.').skip(1).collect::<Vec<_>>());
+            let call = Call::new(message, &tokens_of(&name));
             if name.starts_with("$JS.API.CONSUMER.MSG.NEXT.") {
                 let mut cx = Context { connection, reply_to: call.reply_to.as_ref() };
                 return cx.respond(no_responders(&message.subject), Bytes::new());
@@ -291,9 +291,10 @@ impl JetStream {
         connection: &mut Connection<'_>,
         message: &Publish,
     ) -> (Call, Result<Next<Step>, ApiError>) {
-        let subject = String::from_utf8_lossy(&message.subject);
-        let mut tokens = Vec::with_capacity(TOKENS_USUAL);
-        tokens.extend(subject.split('.').skip(1));
+        // The check for valid text is much faster than the lossy conversion.
+        let subject = std::str::from_utf8(&message.subject)
+            .map_or_else(|_| String::from_utf8_lossy(&message.subject), Into::into);
+        let tokens = tokens_of(&subject);
         let request = ApiRequest { tokens: &tokens, payload: &message.payload, message };
         let call = Call::new(message, &tokens);
         let cx = &mut Context { connection, reply_to: call.reply_to.as_ref() };
@@ -448,8 +449,22 @@ fn add_domain(schema: &str, body: &mut Value, domain: &str) {
     }
 }
 
+/// Returns the tokens of a subject after `$JS`.
+fn tokens_of(subject: &str) -> Vec<&str> {
+    let rest = subject.strip_prefix("$JS.").unwrap_or_default();
+    let (mut tokens, mut start) = (Vec::with_capacity(TOKENS_USUAL), 0);
+    for (at, byte) in rest.bytes().enumerate() {
+        if byte == b'.' {
+            tokens.push(&rest[start..at]);
+            start = at + 1;
+        }
+    }
+    tokens.push(&rest[start..]);
+    tokens
+}
+
 fn is_read(subject: &[u8]) -> bool {
-    READS.iter().any(|prefix| subject.starts_with(prefix))
+    subject.starts_with(b"$JS.API.") && READS.iter().any(|prefix| subject.starts_with(prefix))
 }
 
 /// The headers of a request that its handler acts on.

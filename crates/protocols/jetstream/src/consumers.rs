@@ -87,12 +87,13 @@ impl Target {
 }
 
 pub(crate) fn request(stream: &StreamName, name: &str, operation: ConsumerOperation) -> Request {
-    let consumer = ConsumerName {
-        stream: stream.stream.clone(),
-        partition: stream.partition(),
-        name: Bytes::copy_from_slice(name.as_bytes()),
-    };
+    let consumer = consumer_name(stream, name);
     Request::Consumer(Box::new(ConsumerRequest { consumer, operation }))
+}
+
+fn consumer_name(stream: &StreamName, name: &str) -> ConsumerName {
+    let name = Bytes::copy_from_slice(name.as_bytes());
+    ConsumerName { stream: stream.stream.clone(), partition: stream.partition(), name }
 }
 
 /// Returns the configuration of a consumer as JSON, for a snapshot.

@@ -36,9 +36,9 @@ pub(crate) fn is_local(subject: &[u8], node: &Node) -> bool {
     };
     // The second form of these subjects has more tokens, and starts with the domain or `_`.
     let is_own = |tokens: &[u8], first_form: usize| {
-        let mut tokens = tokens.split(|byte| *byte == b'.');
-        let domain = tokens.next().unwrap_or_default();
-        tokens.count() < first_form || domain == node.domain.as_deref().unwrap_or("_").as_bytes()
+        let domain = node.domain.as_deref().unwrap_or("_").as_bytes();
+        memchr::memchr_iter(b'.', tokens).count() < first_form
+            || tokens.split(|byte| *byte == b'.').next() == Some(domain)
     };
     rest.starts_with(b"API.")
         || rest.strip_prefix(b"ACK.").is_some_and(|tokens| is_own(tokens, 7))

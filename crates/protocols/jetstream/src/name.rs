@@ -24,6 +24,17 @@ pub fn offset(sequence: u64) -> Option<u64> {
     sequence.checked_sub(1)
 }
 
+/// Writes the name for the fields of a [`StreamName`].
+pub(crate) fn write_name(stream: &[u8], suffix: Option<u32>, out: &mut BytesMut) {
+    let start = out.len();
+    out.extend_from_slice(stream);
+    out[start..].iter_mut().filter(|byte| **byte == b'.').for_each(|dot| *dot = b'~');
+    if let Some(partition) = suffix {
+        out.put_u8(b':');
+        put_number(out, partition.into());
+    }
+}
+
 /// The name of a JetStream stream, which is one partition of a stream of the broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamName {
@@ -57,11 +68,7 @@ impl StreamName {
 
     /// Writes the name without allocating.
     pub(crate) fn write(&self, out: &mut BytesMut) {
-        out.extend(self.stream.iter().map(|byte| if *byte == b'.' { b'~' } else { *byte }));
-        if let Some(partition) = self.suffix {
-            out.put_u8(b':');
-            put_number(out, partition.into());
-        }
+        write_name(&self.stream, self.suffix, out);
     }
 
     /// Returns the reference to the stream in broker requests.

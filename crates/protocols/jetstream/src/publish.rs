@@ -5,11 +5,12 @@ use bytes::{Bytes, BytesMut};
 use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
+use nats_codec::encode::put_number;
 use serde_json::json;
 
 use crate::error::{ApiError, ErrorCode};
 use crate::json::parse_filter;
-use crate::name::{StreamName, sequence};
+use crate::name::{StreamName, sequence, write_name};
 use crate::schedule;
 
 const INCREMENT_MISSING: ErrorCode =
@@ -125,17 +126,19 @@ impl PublishAck {
             if stored.no_ack {
                 return Self::Silent;
             }
+            let mut json = BytesMut::with_capacity(stored.stream.len() + 48);
+            json.extend_from_slice(br#"{"stream":""#);
             // A stream name has no character that JSON escapes.
-            let name = StreamName::of_partition(
-                stored.stream.clone(),
-                stored.partition,
-                stored.partitions,
-            );
-            let seq = sequence(stored.offset);
-            let duplicate = if stored.duplicate { r#","duplicate":true"# } else { "" };
-            let domain = domain_field(node);
-            let json = format!(r#"{{"stream":"{name}","seq":{seq}{domain}{duplicate}}}"#);
-            return Self::Json(json.into());
+            let suffix = (stored.partitions > 1).then_some(stored.partition);
+            write_name(&stored.stream, suffix, &mut json);
+            json.extend_from_slice(br#"","seq":"#);
+            put_number(&mut json, sequence(stored.offset));
+            json.extend_from_slice(domain_field(node).as_bytes());
+            if stored.duplicate {
+                json.extend_from_slice(br#","duplicate":true"#);
+            }
+            json.extend_from_slice(b"}");
+            return Self::Json(json.freeze());
         }
         let Reply::Error(error) = reply else { return Self::NotCaptured };
         match store_error(error, invalid) {

@@ -199,7 +199,17 @@ impl Subscriptions {
     #[cfg(feature = "jetstream")]
     pub(crate) fn matching(&self, subject: &Subject) -> Vec<u32> {
         let mut numbers = Vec::new();
-        self.by_filter.matches(subject, |number| numbers.push(*number));
+        // Most requesters have only an inbox or two, for which the index is slower than a comparison.
+        if self.by_number.capacity() < 4 {
+            for (number, one) in &self.by_number {
+                if !one.grouped && one.filter.matches(subject) {
+                    numbers.push(*number);
+                }
+            }
+            numbers.sort_unstable();
+        } else {
+            self.by_filter.matches(subject, |number| numbers.push(*number));
+        }
         numbers
     }
 

@@ -27,7 +27,7 @@ pub(crate) fn settle_request(
 ) -> Request {
     consumer_request(
         consumer,
-        ConsumerOperation::Acknowledge(Acknowledgement { offset, outcome, confirm }),
+        ConsumerOperation::Acknowledge(vec![Acknowledgement { offset, outcome, confirm }]),
     )
 }
 

@@ -79,9 +79,9 @@ pub enum ConsumerOperation {
     Import(Box<ConsumerState>),
     /// Requests records. Reply: `Done`, if the request is accepted.
     Pull(PullRequest),
-    /// Settles a delivered record. Reply: `Done`, or `Error(OutOfRange)` if the consumer has not
-    /// reached the record. Settling a record twice is not an error.
-    Acknowledge(Acknowledgement),
+    /// Settles delivered records. Reply: `Done`, or `Error(OutOfRange)` if the consumer has not
+    /// reached one of them; the others are still settled. Settling twice is not an error.
+    Acknowledge(Vec<Acknowledgement>),
     /// Answers the [`ConsumerOutput::FlowControl`] with this id. Reply: `Done`.
     AnswerFlowControl(u64),
     /// Releases the pin of [`PullSelection::Pinned`]. Reply: `Done`.

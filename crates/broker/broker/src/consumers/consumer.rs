@@ -399,9 +399,10 @@ impl Consumer {
         &mut self,
         cx: &impl Context,
         ack: Acknowledgement,
+        clock_ms: i64,
         effects: &mut Effects,
     ) -> Result<bool, RequestError> {
-        let (offset, clock_ms) = (ack.offset, cx.engine().clock_ms());
+        let offset = ack.offset;
         if offset >= self.position.next {
             return Err(RequestError::OutOfRange);
         }

@@ -123,6 +123,8 @@ impl PendingAcks {
     }
 
     pub(super) fn get(&self, offset: u64) -> Option<UnackedRecord> {
+        // A new record is behind all others, where a search takes longest.
+        self.pending.last_key_value().filter(|(last, _)| offset <= **last)?;
         self.pending.get(&offset).copied()
     }
 
@@ -158,7 +160,8 @@ impl PendingAcks {
         record.holder = holder;
         record.deliveries = record.deliveries.saturating_add(1);
         self.redelivered += u64::from(record.deliveries == 2);
-        self.set_deadline(offset, deadline_ms);
+        let before = std::mem::replace(&mut record.deadline_ms, deadline_ms);
+        self.move_deadline(offset, before, deadline_ms);
     }
 
     /// Holds a new record back if a pending one has its key. Returns `true` in that case.
@@ -183,6 +186,10 @@ impl PendingAcks {
     pub(super) fn set_deadline(&mut self, offset: u64, deadline_ms: i64) {
         let Some(record) = self.pending.get_mut(&offset) else { return };
         let before = std::mem::replace(&mut record.deadline_ms, deadline_ms);
+        self.move_deadline(offset, before, deadline_ms);
+    }
+
+    fn move_deadline(&mut self, offset: u64, before: i64, deadline_ms: i64) {
         if before != NEVER && !self.deadlines.remove(&(before, offset)) {
             self.ready.remove(&offset);
         }

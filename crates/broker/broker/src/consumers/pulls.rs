@@ -25,8 +25,8 @@ pub(super) fn next_heartbeat(clock_ms: i64, interval_ms: Option<u64>) -> i64 {
 pub(super) struct WaitingPull {
     /// The connection that has sent the request.
     pub(super) conn: ConnId,
-    /// The request, with its remaining records and bytes.
-    pub(super) request: PullRequest,
+    /// The request, with its remaining records and bytes. It is boxed because each delivery moves it.
+    pub(super) request: Box<PullRequest>,
     pub(super) expires_ms: i64,
     pub(super) heartbeat_ms: i64,
     pub(super) has_delivered: bool,
@@ -45,7 +45,7 @@ impl WaitingPull {
             has_delivered: false,
             receivers: None,
             conn,
-            request,
+            request: Box::new(request),
         }
     }
 
@@ -71,7 +71,8 @@ pub(crate) fn pull_memory(request: &PullRequest) -> usize {
     /// The receivers of a typical inbox.
     const RECEIVERS: usize = 512;
     let subject = heap_bytes(request.to.subject.as_bytes().len());
-    2 * size_of::<WaitingPull>() + subject + request.to.exchange.memory() + RECEIVERS
+    let entry = 2 * size_of::<WaitingPull>() + heap_bytes(size_of::<PullRequest>());
+    entry + subject + request.to.exchange.memory() + RECEIVERS
 }
 
 /// Checks a pull request against the limits and the selection rule of its consumer.

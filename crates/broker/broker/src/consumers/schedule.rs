@@ -141,29 +141,34 @@ impl SharedConsumers {
         Ok(added?)
     }
 
-    /// Settles a record and replies, at once or when the new state is durable.
+    /// Settles records and replies, at once or when the new state is durable.
     pub(crate) fn acknowledge(
         &mut self,
         cx: &mut impl EventContext<ConsumerEvent>,
         timers: &mut Timers<impl From<ConsumerTimer>>,
         reply_to: ReplyTo,
         id: ConsumerId,
-        ack: Acknowledgement,
+        acks: Vec<Acknowledgement>,
     ) {
         let Some(consumer) = self.map.get_mut(&id) else { return };
         let (log, mut effects) = (consumer.log(), Effects::default());
-        let confirm = ack.confirm && (consumer.config.is_stored || consumer.holds_records);
-        let is_due = match consumer.acknowledge(cx, ack, &mut effects) {
-            Ok(is_due) => is_due,
-            Err(error) => return cx.reject(reply_to, error),
-        };
+        let confirm = (consumer.config.is_stored || consumer.holds_records)
+            && acks.iter().any(|ack| ack.confirm);
+        let (clock_ms, mut is_due, mut failure) = (cx.engine().clock_ms(), false, None);
+        for ack in acks {
+            match consumer.acknowledge(cx, ack, clock_ms, &mut effects) {
+                Ok(allows_delivery) => is_due |= allows_delivery,
+                Err(error) => failure = Some(error),
+            }
+        }
         if is_due || (!self.saturated.is_empty() && self.saturated.remove(&id)) {
             self.wake(cx, id);
         }
         self.apply(cx, timers, id, effects);
-        match confirm {
-            true => self.confirm_when_written(cx, log, reply_to),
-            false => cx.reply(reply_to, Reply::Done),
+        match failure {
+            Some(error) => cx.reject(reply_to, error),
+            None if confirm => self.confirm_when_written(cx, log, reply_to),
+            None => cx.reply(reply_to, Reply::Done),
         }
     }
 

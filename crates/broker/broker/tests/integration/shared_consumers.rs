@@ -155,7 +155,7 @@ impl Jobs {
 
     fn settle(&mut self, name: &str, offset: u64, outcome: AckOutcome) {
         let ack = Acknowledgement { offset, outcome, confirm: false };
-        self.call(name, ConsumerOperation::Acknowledge(ack)).unwrap();
+        self.call(name, ConsumerOperation::Acknowledge(vec![ack])).unwrap();
     }
 
     fn ack(&mut self, name: &str, offsets: impl IntoIterator<Item = u64>) {
@@ -382,6 +382,19 @@ fn shared_consumer_restores_thousands_of_pending_records() {
 }
 
 #[test]
+fn shared_consumer_settles_the_other_records_when_one_ack_is_out_of_range() {
+    let broker = TestBroker::on(Arc::new(FaultyEngine::new()));
+    let mut jobs = Jobs::on(broker, Retention::default(), Consumption::Limits);
+    jobs.publish_many(3);
+    jobs.put("c", config()).unwrap();
+    jobs.pull("c", 3);
+    let ack = |offset| Acknowledgement { offset, outcome: AckOutcome::Processed, confirm: false };
+    let acks = ConsumerOperation::Acknowledge([0, 7, 2].map(ack).into());
+    assert_eq!(jobs.call("c", acks).err(), Some(RequestError::OutOfRange));
+    assert_eq!(jobs.status("c").pending, 1);
+}
+
+#[test]
 fn shared_consumer_confirms_an_ack_only_when_it_is_stored() {
     let engine = Arc::new(FaultyEngine::new());
     let broker = TestBroker::on(engine.clone());
@@ -391,7 +404,7 @@ fn shared_consumer_confirms_an_ack_only_when_it_is_stored() {
     jobs.pull("c", 199);
     let confirmed = |offset| {
         let ack = Acknowledgement { offset, outcome: AckOutcome::Processed, confirm: true };
-        ConsumerOperation::Acknowledge(ack)
+        ConsumerOperation::Acknowledge(vec![ack])
     };
     assert_eq!(jobs.call("c", confirmed(199)).err(), Some(RequestError::OutOfRange));
     engine.set_busy(true);

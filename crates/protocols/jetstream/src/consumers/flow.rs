@@ -199,7 +199,8 @@ pub(super) fn acknowledge<'a>(
     };
     // The reply subject of `+NXT` receives the next messages instead of a confirmation.
     let confirm = cx.reply_to.is_some() && verb != b"+NXT";
-    let operation = ConsumerOperation::Acknowledge(Acknowledgement { offset, outcome, confirm });
+    let operation =
+        ConsumerOperation::Acknowledge(vec![Acknowledgement { offset, outcome, confirm }]);
     Some(Answer { stream, name, operation: Some(operation), confirm, last_stored: None })
 }
 

@@ -4,7 +4,7 @@ use broker_api::{
     AdvisoryKind, ConsumedRecord, ConsumerAdvisory, ConsumerEnvelope, ConsumerOutput, Publish,
     PullEnd,
 };
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use model::record::{Address, Exchange, Record};
 use model::render;
 use nats_codec::encode::put_number;
@@ -12,7 +12,7 @@ use nats_codec::headers::HeaderBuilder;
 use serde_json::json;
 
 use crate::json::Timestamp;
-use crate::name::{StreamName, sequence};
+use crate::name::{StreamName, sequence, write_name};
 
 /// Returns the text of a pin.
 pub(super) fn pin_text(pin: u64) -> String {
@@ -22,18 +22,14 @@ pub(super) fn pin_text(pin: u64) -> String {
 /// Writes `stream.consumer.`.
 fn put_names(envelope: &ConsumerEnvelope, out: &mut BytesMut) {
     let consumer = &envelope.consumer;
-    out.extend(consumer.stream.iter().map(|byte| if *byte == b'.' { b'~' } else { *byte }));
-    if envelope.partitions > 1 {
-        out.put_u8(b':');
-        put_number(out, consumer.partition.into());
-    }
-    out.put_u8(b'.');
-    out.put_slice(&consumer.name);
-    out.put_u8(b'.');
+    write_name(&consumer.stream, (envelope.partitions > 1).then_some(consumer.partition), out);
+    out.extend_from_slice(b".");
+    out.extend_from_slice(&consumer.name);
+    out.extend_from_slice(b".");
 }
 
 fn put_flow_control_subject(envelope: &ConsumerEnvelope, id: u64, out: &mut BytesMut) {
-    out.put_slice(b"$JS.FC.");
+    out.extend_from_slice(b"$JS.FC.");
     put_names(envelope, out);
     put_number(out, id);
 }
@@ -46,15 +42,17 @@ pub fn write_reply_subject(
 ) -> bool {
     match &envelope.output {
         ConsumerOutput::Record(delivery) => {
-            let nanos = record.timestamp_ms.saturating_mul(1_000_000).max(0).unsigned_abs();
-            out.put_slice(b"$JS.ACK.");
+            let ms = record.timestamp_ms.clamp(0, i64::MAX / 1_000_000).unsigned_abs();
+            out.extend_from_slice(b"$JS.ACK.");
             put_names(envelope, out);
-            for number in
-                [delivery.deliveries.into(), sequence(delivery.offset), delivery.sequence, nanos]
+            for number in [delivery.deliveries.into(), sequence(delivery.offset), delivery.sequence]
             {
                 put_number(out, number);
-                out.put_u8(b'.');
+                out.extend_from_slice(b".");
             }
+            // The time is in nanoseconds.
+            put_number(out, ms);
+            out.extend_from_slice(if ms > 0 { b"000000." } else { b"." });
             put_number(out, delivery.backlog);
         }
         ConsumerOutput::FlowControl(id) => put_flow_control_subject(envelope, *id, out),
@@ -117,7 +115,7 @@ fn record_headers(record: &ConsumedRecord, own: Bytes) -> Bytes {
     let size = record.omitted_bytes.map(|size| format!("Nats-Msg-Size: {size}\r\n"));
     let pin = record.pin.map(|pin| format!("Nats-Pin-Id: {}\r\n", pin_text(pin)));
     block.extend(size.into_iter().chain(pin).flat_map(String::into_bytes));
-    block.put_slice(b"\r\n");
+    block.extend_from_slice(b"\r\n");
     block.into()
 }
 

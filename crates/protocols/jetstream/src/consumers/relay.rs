@@ -3,18 +3,23 @@
 //! Their subjects do not name a domain. If the consumer does not exist here, the message is
 //! therefore published like any other, so that a leaf node connection can carry it.
 
-use broker_api::{AckOutcome, Acknowledgement, ConsumerOperation, Publish, Reply, Request};
+use broker_api::{
+    AckOutcome, Acknowledgement, ConsumerName, ConsumerOperation, ConsumerRequest, Outbox, Publish,
+    Reply, Request,
+};
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::render;
 
 use super::flow::{is_missing, respond_status};
-use super::{config, request};
+use super::{config, consumer_name, request};
 use crate::call::{Context, Next};
 use crate::name::StreamName;
 
 /// Maximum number of consumers that a connection remembers as local.
 const LOCAL_MAX: usize = 32;
+/// Maximum number of acknowledgements in one request, which bounds its time under the broker lock.
+const JOINED_ACKS_MAX: usize = 128;
 
 /// An acknowledgement or a flow control answer.
 pub(super) struct Answer<'a> {
@@ -46,17 +51,17 @@ pub(crate) enum Step {
 }
 
 /// The streams and consumers that this connection has recently found on this server. Answers to them
-/// need no reply from the broker.
+/// need no reply from the broker. Each entry starts with the name of the stream in subjects.
 #[derive(Debug, Default)]
-pub(super) struct LocalConsumers(Vec<(String, String)>);
+pub(super) struct LocalConsumers(Vec<(String, ConsumerName)>);
 
 impl LocalConsumers {
     pub(super) fn memory(&self) -> usize {
-        self.0.iter().map(|entry| size_of_val(entry) + entry.0.len() + entry.1.len()).sum()
+        self.0.iter().map(|entry| size_of_val(entry) + 2 * entry.0.len() + entry.1.name.len()).sum()
     }
 
-    fn contains(&self, stream: &str, name: &str) -> bool {
-        self.0.iter().any(|known| known.0 == stream && known.1 == name)
+    fn find(&self, stream: &str, name: &str) -> Option<&ConsumerName> {
+        self.0.iter().find(|known| known.0 == stream && known.1.name == name).map(|known| &known.1)
     }
 
     /// Starts to handle the answer that was parsed from `message`.
@@ -70,11 +75,14 @@ impl LocalConsumers {
             return Next::Done;
         };
         let Some(operation) = operation else { return publish(cx, message, confirm) };
-        let request = request(&StreamName::parse(stream), name, operation);
-        if !confirm && last_stored.is_none() && self.contains(stream, name) {
-            cx.connection.out.send_oneway(request);
+        if !confirm
+            && last_stored.is_none()
+            && let Some(consumer) = self.find(stream, name)
+        {
+            send_oneway(cx.connection.out, consumer, operation);
             return Next::Done;
         }
+        let request = request(&StreamName::parse(stream), name, operation);
         let (consumer, message) = ((stream.to_owned(), name.to_owned()), Box::new(message.clone()));
         Next::Request(request, Step::Local { consumer, message, confirm, last_stored })
     }
@@ -104,14 +112,15 @@ impl LocalConsumers {
                 {
                     let outcome = AckOutcome::Processed;
                     let ack = Acknowledgement { offset, outcome, confirm: false };
-                    let ack = ConsumerOperation::Acknowledge(ack);
+                    let ack = ConsumerOperation::Acknowledge(vec![ack]);
                     cx.connection.out.send_oneway(request(&StreamName::parse(&stream), &name, ack));
                 }
             }
-            Step::Local { consumer, confirm, .. } => {
-                if !self.contains(&consumer.0, &consumer.1) {
+            Step::Local { consumer: (stream, name), confirm, .. } => {
+                if self.find(&stream, &name).is_none() {
+                    let consumer = consumer_name(&StreamName::parse(&stream), &name);
                     self.0.truncate(LOCAL_MAX - 1);
-                    self.0.insert(0, consumer);
+                    self.0.insert(0, (stream, consumer));
                 }
                 if confirm {
                     cx.respond(Bytes::new(), Bytes::new());
@@ -125,6 +134,20 @@ impl LocalConsumers {
         }
         Next::Done
     }
+}
+
+/// Sends an answer that needs no reply. Consecutive acknowledgements for one consumer share a request.
+fn send_oneway(out: &mut Outbox, consumer: &ConsumerName, mut operation: ConsumerOperation) {
+    if let ConsumerOperation::Acknowledge(acks) = &mut operation
+        && let Some((None, Request::Consumer(last))) = out.requests.last_mut()
+        && last.consumer == *consumer
+        && let ConsumerOperation::Acknowledge(earlier) = &mut last.operation
+        && earlier.len() < JOINED_ACKS_MAX
+    {
+        return earlier.append(acks);
+    }
+    let consumer = consumer.clone();
+    out.send_oneway(Request::Consumer(Box::new(ConsumerRequest { consumer, operation })));
 }
 
 /// Publishes an answer with the permissions of the connection.
@@ -141,4 +164,23 @@ fn publish(cx: &Context<'_, '_>, message: &nats_codec::Publish, confirm: bool) -
     }
     let publish = Publish::new(Address::Subject(private.clone(), subject), record);
     Next::Request(Request::Publish(publish), Step::Published { confirm })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_consecutive_acks_of_one_consumer_share_a_request() {
+        let ack = Acknowledgement { offset: 0, outcome: AckOutcome::Processed, confirm: false };
+        let acks = |count| ConsumerOperation::Acknowledge(vec![ack.clone(); count]);
+        let mut out = Outbox::new();
+        for stream in ["a"; JOINED_ACKS_MAX + 2].into_iter().chain(["a:1", "a"]) {
+            send_oneway(&mut out, &consumer_name(&StreamName::parse(stream), "c"), acks(1));
+        }
+        assert_eq!(out.requests.len(), 4);
+        for ((_, request), count) in out.requests.iter().zip([JOINED_ACKS_MAX, 2, 1, 1]) {
+            assert!(matches!(request, Request::Consumer(sent) if sent.operation == acks(count)));
+        }
+    }
 }

@@ -170,11 +170,11 @@ impl Reader for LocalReader<'_> {
 
     fn settle(&self, name: &str, receipt: Receipt) {
         let operation = match receipt {
-            Receipt::Record(offset) => ConsumerOperation::Acknowledge(Acknowledgement {
+            Receipt::Record(offset) => ConsumerOperation::Acknowledge(vec![Acknowledgement {
                 offset,
                 outcome: AckOutcome::Processed,
                 confirm: false,
-            }),
+            }]),
             Receipt::FlowControl(id) => ConsumerOperation::AnswerFlowControl(id),
         };
         drop(self.send(name, operation));

@@ -315,7 +315,8 @@ impl Leases {
             outcome: AckOutcome::Processed,
             confirm: false,
         };
-        operate(&self.store, (group.id, priority), ConsumerOperation::Acknowledge(ack)).await?;
+        operate(&self.store, (group.id, priority), ConsumerOperation::Acknowledge(vec![ack]))
+            .await?;
         self.report_abandoned(group, message.as_ref());
         Ok(None)
     }
@@ -448,7 +449,7 @@ impl Leases {
         outcome: AckOutcome,
     ) -> Result<()> {
         let ack = Acknowledgement { offset: entry.offset, outcome, confirm: true };
-        let operation = ConsumerOperation::Acknowledge(ack);
+        let operation = ConsumerOperation::Acknowledge(vec![ack]);
         match operate(&self.store, (group.id, entry.priority), operation).await {
             Ok(_) => Ok(()),
             Err(RequestError::OutOfRange | RequestError::Consumer(ConsumerError::NotFound)) => {

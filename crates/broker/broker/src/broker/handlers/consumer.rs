@@ -312,8 +312,8 @@ impl ConsumerHandler<'_> {
                 consumers.add_requester(id, requester, &shared.peers);
                 cx.reply(reply_to, Reply::Done);
             }
-            (ConsumerOperation::Acknowledge(ack), Some(id)) => {
-                self.consumers.acknowledge(cx, self.timers, reply_to, id, ack);
+            (ConsumerOperation::Acknowledge(acks), Some(id)) => {
+                self.consumers.acknowledge(cx, self.timers, reply_to, id, acks);
             }
             (ConsumerOperation::Reset(offset), Some(id)) => {
                 self.consumers.reset(cx, self.timers, reply_to, id, offset)?;

@@ -7,7 +7,7 @@ use broker_api::{
     PullEnd, PullSelection, SecureRandom, is_delivered_alone,
 };
 use model::log_throttle::LogThrottle;
-use model::record::Record;
+use model::record::{Address, Record};
 
 use super::{Consumer, Effects, Phase, Pin, PushBinding};
 use crate::consumers::key_order::KeyHash;
@@ -506,21 +506,27 @@ impl Consumer {
     }
 
     /// Chooses the receivers of a record, without those that a grant denies it.
-    fn authorized(
+    fn authorized<'a>(
         &self,
         round: &mut Round<'_, impl Context>,
-        receivers: &Receivers,
+        receivers: &'a Receivers,
         message: &Message,
-    ) -> Vec<Receiver> {
+    ) -> Vec<&'a Receiver> {
         let chosen = receivers.choose(self.sequence);
-        chosen.filter(|to| round.cx.authorize_queued(to.conn, message)).cloned().collect()
+        chosen.filter(|to| round.cx.authorize_queued(to.conn, message)).collect()
     }
 
-    /// Builds the message of the next delivery.
-    fn envelop(&self, to: &Inbox, candidate: Candidate, pin: Option<u64>) -> Message {
-        let Candidate { offset, message, backlog } = candidate;
-        let subject = message.subject().unwrap_or(&to.subject).clone();
-        let mut record = Arc::try_unwrap(message).map_or_else(|m| m.record.clone(), |m| m.record);
+    /// Turns the message of a record into that of the next delivery.
+    fn envelop(&self, to: &Inbox, candidate: Candidate, pin: Option<u64>) -> Arc<Message> {
+        let Candidate { offset, mut message, backlog } = candidate;
+        let Some(Message { address, record, envelope, .. }) = Arc::get_mut(&mut message) else {
+            let copy = Message::new(message.address.clone(), message.record.clone(), None);
+            return self.envelop(to, Candidate { offset, message: Arc::new(copy), backlog }, pin);
+        };
+        let subject = match std::mem::replace(address, address_of(to)) {
+            Address::Subject(_, subject) => subject,
+            Address::Queue(_) => to.subject.clone(),
+        };
         let retain = std::mem::take(&mut record.retain);
         if let Some(properties) = &mut record.properties {
             properties.reply_to = None;
@@ -539,21 +545,21 @@ impl Consumer {
             omitted_bytes: omitted.map(|payload| payload.len() as u64),
             pin,
         };
-        self.message(to, record, ConsumerOutput::Record(delivery))
+        *envelope = Some(self.envelope(ConsumerOutput::Record(delivery)));
+        message
     }
 
-    fn message(&self, to: &Inbox, record: Record, output: ConsumerOutput) -> Message {
+    fn envelope(&self, output: ConsumerOutput) -> Box<ConsumerEnvelope> {
         let (consumer, partitions) = (self.name.clone(), self.partitions);
-        let envelope = Some(Box::new(ConsumerEnvelope { consumer, partitions, output }));
-        Message { envelope, ..Message::new(address_of(to), record, None) }
+        Box::new(ConsumerEnvelope { consumer, partitions, output })
     }
 
     fn send_record(
         &mut self,
         round: &mut Round<'_, impl Context>,
         offset: u64,
-        message: Message,
-        receivers: &[Receiver],
+        message: Arc<Message>,
+        receivers: &[&Receiver],
         holder: Holder,
     ) {
         let deliveries = self.acks.get(offset).map_or(0, |record| record.deliveries);
@@ -565,7 +571,6 @@ impl Consumer {
             self.acks.deliver(offset, self.sequence, deadline_ms, holder);
         }
         round.effects.is_changed = true;
-        let message = Arc::new(message);
         for receiver in receivers {
             receiver.send(round.cx, message.clone(), true);
             round.last_worker = Some(receiver.conn.worker);
@@ -581,7 +586,8 @@ impl Consumer {
         status: ConsumerOutput,
     ) {
         let record = Record { timestamp_ms: cx.now().unix_ms, ..Record::default() };
-        let message = Arc::new(self.message(to, record, status));
+        let envelope = Some(self.envelope(status));
+        let message = Arc::new(Message { envelope, ..Message::new(address_of(to), record, None) });
         receivers.choose(self.sequence).for_each(|to| to.send(cx, message.clone(), false));
     }
 

@@ -81,5 +81,5 @@ fn subscriber_of_an_inbox_needs_permission_for_the_consumer() {
     assert_eq!(jobs.pull("c", 1), [0]);
     jobs.client = conn(3);
     let ack = Acknowledgement { offset: 0, outcome: AckOutcome::Processed, confirm: false };
-    assert_eq!(jobs.call("c", ConsumerOperation::Acknowledge(ack)).err(), DENIED);
+    assert_eq!(jobs.call("c", ConsumerOperation::Acknowledge(vec![ack])).err(), DENIED);
 }
