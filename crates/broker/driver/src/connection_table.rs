@@ -68,7 +68,7 @@ pub(crate) struct ConnectionTable<C> {
     /// Connections that have an inbox.
     pub(crate) with_inbox: Vec<u32>,
     pub(crate) shared: Arc<Shared>,
-    worker_queues: Arc<WorkerQueues<C>>,
+    pub(crate) worker_queues: Arc<WorkerQueues<C>>,
     policies: Vec<SlowReceiver>,
     pool: Pool,
     /// Number of deliveries in all inboxes.

@@ -153,11 +153,14 @@ struct WorkerQueue<C> {
     /// Approximate size of the queued messages.
     bytes: AtomicUsize,
     waker: WorkerQueueWaker,
+    /// The worker looks at the queue before it sleeps again, so a new message needs no wake-up.
+    is_awake: AtomicBool,
 }
 
 impl<C> WorkerQueue<C> {
     fn new(waker: WorkerQueueWaker) -> Self {
-        Self { messages: Mutex::new(Vec::new()), bytes: AtomicUsize::new(0), waker }
+        let (bytes, is_awake) = (AtomicUsize::new(0), AtomicBool::new(false));
+        Self { messages: Mutex::new(Vec::new()), bytes, waker, is_awake }
     }
 }
 
@@ -293,7 +296,7 @@ impl<C> WorkerQueues<C> {
             queue.append(messages);
         }
         drop(queue);
-        if first {
+        if first && !worker_queue.is_awake.load(Ordering::Relaxed) {
             worker_queue.wake();
         }
     }
@@ -305,6 +308,19 @@ impl<C> WorkerQueues<C> {
             std::mem::swap(&mut *queue, into);
             worker_queue.bytes.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// Suspends the wake-ups for new messages until the worker calls [`Self::may_sleep`].
+    pub(crate) fn set_awake(&self, worker: u16) {
+        self.queues[usize::from(worker)].is_awake.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns `true` if the worker's queue is empty. The next message then wakes the worker.
+    pub(crate) fn may_sleep(&self, worker: u16) -> bool {
+        let worker_queue = &self.queues[usize::from(worker)];
+        // A sender that gets the lock later sees this store, and an earlier one has left its message.
+        worker_queue.is_awake.store(false, Ordering::Relaxed);
+        worker_queue.lock().is_empty()
     }
 
     /// Returns `true` if the queue of any other worker is congested.
@@ -340,7 +356,7 @@ impl<C> WorkerQueues<C> {
             let first = queue.is_empty();
             queue.push(message);
             drop(queue);
-            if first {
+            if first && !worker_queue.is_awake.load(Ordering::Relaxed) {
                 worker_queue.wake();
             }
         }
@@ -388,5 +404,28 @@ impl<C> WorkerQueue<C> {
             }
             WorkerQueueWaker::LocalClients(notify) => notify.notify_one(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn message_wakes_a_sleeping_worker_and_keeps_a_busy_one_from_sleeping() {
+        let (Polls(mut polls), queues) = worker_queues(1).unwrap();
+        let mut wakes = || {
+            let mut events = mio::Events::with_capacity(1);
+            queues.complete(0, ());
+            polls[0].poll(&mut events, Some(Duration::ZERO)).unwrap();
+            !events.is_empty()
+        };
+        queues.set_awake(0);
+        assert!(!wakes() && !queues.may_sleep(0));
+        queues.set_awake(0);
+        queues.receive(0, &mut Vec::new());
+        assert!(queues.may_sleep(0) && wakes());
     }
 }

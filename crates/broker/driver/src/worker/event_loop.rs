@@ -82,6 +82,7 @@ impl<R: BrokerApi> Worker<R> {
                     std::thread::sleep(BACKOFF);
                 }
             }
+            self.table.worker_queues.set_awake(self.table.worker);
             self.now = read_clocks();
             let idle = self.now.instant.saturating_duration_since(poll_start);
             self.latency.record(poll_start.saturating_duration_since(began), idle);
@@ -148,6 +149,9 @@ impl<R: BrokerApi> Worker<R> {
     fn timeout(&self) -> Option<Duration> {
         let accepts = self.acceptor.as_ref().is_some_and(Acceptor::is_ready) && self.can_accept();
         if !self.table.with_inbox.is_empty() || accepts || self.announcement.is_pending() {
+            return Some(Duration::ZERO);
+        }
+        if !self.table.worker_queues.may_sleep(self.table.worker) {
             return Some(Duration::ZERO);
         }
         if !self.table.ready.is_empty() {

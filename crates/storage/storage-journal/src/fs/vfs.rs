@@ -22,8 +22,8 @@ pub struct DiskSpace {
     pub total: u64,
     /// The bytes available to this process.
     pub available: u64,
-    /// `true` if blocks are overwritten in place on persistent storage. `false` for copy-on-write
-    /// and in-memory file systems, where recycling files has no benefit.
+    /// `true` if blocks are overwritten in place. `false` for copy-on-write file systems, where
+    /// recycling files has no benefit.
     pub rewrites: bool,
 }
 
@@ -434,9 +434,8 @@ impl Vfs for RealFs {
     }
 
     fn space(&self) -> Option<DiskSpace> {
-        // btrfs, zfs, bcachefs; tmpfs and ramfs.
-        const NEW_BLOCKS: [u64; 5] =
-            [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e, 0x0102_1994, 0x8584_58f6];
+        // btrfs, zfs and bcachefs.
+        const NEW_BLOCKS: [u64; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
         let found = rustix::fs::statfs(&self.root).ok()?;
         let block = u64::try_from(found.f_bsize).ok()?;
         let kind = u64::try_from(found.f_type).ok()?;
