@@ -30,6 +30,7 @@ LOADS = [
 # The peers run neither of these loads.
 CLUSTER_LOAD = ("Three nodes, one message in flight", None, 64)
 BACKGROUND_LOAD = ("2,500 per second with 4 KiB, retention and uploads", 2_500, 4_096)
+WARM_UP_SECONDS = 1
 BLOCK = 4_096
 PROBE_FILE_BYTES = 64 << 20
 PROBE_WRITE_BYTES = 1 << 20
@@ -66,10 +67,20 @@ def probe(scratch, rate, size, options):
 def measure(start, scratch, rate, size, options):
     """Returns the percentiles of one server in microseconds, or an error."""
     with contextlib.ExitStack() as stack:
+        # A new process inherits the cores of this one.
+        *others, last = allowed = sorted(os.sched_getaffinity(0))
+        stack.callback(os.sched_setaffinity, 0, allowed)
+        os.sched_setaffinity(0, others if options.separate_cores else allowed)
         server = start(scratch)
         stack.callback(server.stop)
+        os.sched_setaffinity(0, [last] if options.separate_cores else allowed)
         pace = f"--rate {rate}" if rate else "--window 1"
-        report = loads.robust_bench(options.bench, "mqtt", f"pairs --qos 1 --size {size} {pace}", server, options)
+        arguments = f"pairs --qos 1 --size {size} --warmup {WARM_UP_SECONDS} {pace}"
+        report = loads.robust_bench(options.bench, "mqtt", arguments, server, options)
+        if rate and "error" not in report:
+            micros = report["server"]["cpu_seconds"] * 1e6 / (rate * report["seconds"])
+            sleeps = server.sleeps() / (rate * (WARM_UP_SECONDS + report["seconds"]))
+            log_progress(f"{server.name}: {micros:.0f} µs of CPU time and {sleeps:.1f} sleeps per message")
     if "error" in report:
         return {"error": "failed"}
     traffic = report["traffic"]
@@ -134,7 +145,8 @@ def systems_of(load, options):
 
 def measure_all(options):
     results, longest = {}, options.seconds
-    for load in [*LOADS, BACKGROUND_LOAD, CLUSTER_LOAD]:
+    chosen = options.rate and [(f"{options.rate:,} per second with {options.size:,} bytes", options.rate, options.size)]
+    for load in chosen or [*LOADS, BACKGROUND_LOAD, CLUSTER_LOAD]:
         title, rate, size = load
         options.seconds, results[title] = longest if rate else longest / 6, {}
         for name, run_system in systems_of(load, options).items():
@@ -160,6 +172,9 @@ def main():
     add("--commit", help="the commit of the server binary (default: that of the source tree)")
     add("--seconds", type=float, default=30, help="length of a run at a fixed rate (default: 30)")
     add("--only", nargs="+", choices=latency_page.SYSTEMS, help="measure only these, and write no files")
+    add("--rate", type=int, help="measure only this number of messages per second, and write no files")
+    add("--size", type=int, default=4_096, help="the payload bytes for --rate (default: 4096)")
+    add("--separate-cores", action="store_true", help="keep the server off the generator's core, and write no files")
     add("--directory", help="where the servers store their data (default: the temporary directory)")
     add("--print", action="store_true", help="print the results, and write no files")
     add("--render", action="store_true", help="only write the section and the chart from the stored results")
@@ -181,7 +196,7 @@ def main():
         "loads": measure_all(options),
     }
     print(latency_page.results_table(results))
-    if not options.print and not options.only:
+    if not (options.print or options.only or options.rate or options.separate_cores):
         save_results(results, latency_page.KIND)
         latency_page.write()
     return 1 if any("error" in load.get("robustmq", {}) for load in results["loads"].values()) else 0

@@ -81,6 +81,11 @@ class ProcessUsage:
         # This is the clock that clock_getcpuclockid(3) returns on Linux. /proc only counts in steps of 10 ms.
         return time.clock_gettime(~self.pid << 3 | 2)
 
+    def sleeps(self):
+        """Returns the voluntary context switches of the current threads."""
+        threads = (path.read_text() for path in pathlib.Path(f"/proc/{self.pid}/task").glob("*/status"))
+        return sum(int(re.search(r"\nvoluntary_ctxt_switches:\s+(\d+)", status)[1]) for status in threads)
+
     def wait_until_idle(self, timeout=3):
         """Waits until the server uses less than a tenth of a core, so that it has finished its deferred work."""
         end = time.monotonic() + timeout
