@@ -11,7 +11,7 @@ use std::time::Instant;
 use broker::{BrokerEvent, BrokerHost, ConnectionSink, TenantEventSender, TenantId};
 use broker_api::{ConnId, Delivery, Notice, Now, Reply, RequestId};
 use libfuzzer_sys::fuzz_target;
-use security::Quota;
+use security::RateLimit;
 use shard_client::{Client, Gateway, Host};
 
 const CONN: ConnId = ConnId { worker: 0, slot: 0, generation: 0 };
@@ -27,7 +27,7 @@ impl ConnectionSink for Worker {
     fn deliver(&mut self, _: ConnId, _: Delivery) {}
     fn reply(&mut self, _: ConnId, _: RequestId, _: Reply) {}
     fn notice(&mut self, _: ConnId, _: Notice) {}
-    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 }
 
 impl Host for Worker {

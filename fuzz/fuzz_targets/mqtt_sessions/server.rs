@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use broker::{
     Broker, BrokerEvent, BrokerHandle, BrokerOptions, ConnectionSink, DefaultStream, EventSender,
-    Quota,
+    Quota, RateLimit,
 };
 use broker_api::{
     ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, Reply, RequestId, Session,
@@ -51,7 +51,7 @@ impl ConnectionSink for Events {
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         self.0.push_back((conn, Event::Notice(notice)));
     }
-    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 }
 
 struct Connection {

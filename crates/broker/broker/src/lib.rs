@@ -100,7 +100,7 @@ pub use routing::bindings::exchange_name;
 pub use routing::captures::Capture;
 pub use routing::groups::{SharedSubscriptionConfig, is_shared_queue, queue_key, queue_label};
 pub use routing::target::capture_exchange;
-pub use security::{Ban, BanTarget, Change, ChangeError, Quota};
+pub use security::{Ban, BanTarget, Change, ChangeError, Quota, RateLimit};
 pub use sessions::listing::{SessionStatus, SubscriptionStatus};
 pub use sharding::shards::message::fuzz_frame;
 pub use sharding::shards::placement::is_routed_write;

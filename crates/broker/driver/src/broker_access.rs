@@ -9,7 +9,7 @@ use std::time::Instant;
 
 #[cfg(not(feature = "cluster"))]
 pub use broker::ConnectionSink as WorkerSink;
-use broker::{BrokerEvent, HostedDispatcher, Quota, TenantDispatcher, TenantId};
+use broker::{BrokerEvent, HostedDispatcher, RateLimit, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, StreamRef};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
@@ -107,9 +107,9 @@ pub trait BrokerApi: Send + 'static {
         true
     }
 
-    /// Returns the quota that applies to a connection before it authenticates.
-    fn quota(&self, _conn: ConnId) -> Quota {
-        Quota::default()
+    /// Returns the rate limits that apply to a connection before it authenticates.
+    fn rate_limits(&self, _conn: ConnId) -> Vec<RateLimit> {
+        Vec::new()
     }
 
     /// Returns the tenant of a connection.
@@ -210,8 +210,8 @@ impl BrokerApi for HostedDispatcher {
         self.get().is_some_and(|tenants| tenants.is_address_allowed(address, unix_ms))
     }
 
-    fn quota(&self, conn: ConnId) -> Quota {
-        self.get().map(|tenants| tenants.quota(conn)).unwrap_or_default()
+    fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
+        self.get().map(|tenants| tenants.rate_limits(conn)).unwrap_or_default()
     }
 
     fn tenant(&self, conn: ConnId) -> TenantId {

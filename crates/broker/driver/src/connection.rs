@@ -202,29 +202,33 @@ impl Connection {
         &mut self,
         buffers: &mut TlsBuffers,
         buffer: &mut [u8],
+        max_bytes: u64,
     ) -> Result<Option<ReadOutcome>, CloseReason> {
         if self.is_closed() {
             return Err(CloseReason::PeerClosed);
         }
-        let read = match &mut self.tls {
-            None => self.socket.read(buffer).map_err(TlsReadError::Socket).map(|count| {
-                ReadOutcome { bytes: count, wire: count, drained: count < buffer.len() }
-            }),
-            Some(tls) => {
-                let read = tls.read(&mut self.socket, buffers, buffer);
-                if tls.pending_bytes() > 0 {
-                    // The TLS layer has output of its own, such as a handshake message.
-                    self.write_buffer.get_or_insert_default();
+        let mut socket = (&mut self.socket).take(max_bytes);
+        let read =
+            match &mut self.tls {
+                None => socket.read(buffer).map_err(TlsReadError::Socket).map(|count| {
+                    ReadOutcome { bytes: count, wire: count, drained: count < buffer.len() }
+                }),
+                Some(tls) => {
+                    let read = tls.read(&mut socket, buffers, buffer);
+                    if tls.pending_bytes() > 0 {
+                        // The TLS layer has output of its own, such as a handshake message.
+                        self.write_buffer.get_or_insert_default();
+                    }
+                    read
                 }
-                read
-            }
-        };
+            };
         match read {
             Ok(ReadOutcome { wire: 0, .. }) => Err(CloseReason::PeerClosed),
             Ok(outcome) => {
                 let bytes = self.unframe(&mut buffer[..outcome.bytes])?;
                 // The socket is drained; polling is edge-triggered and reports the next byte.
-                if outcome.drained && !self.hangup && !self.is_closed() {
+                let is_drained = outcome.drained && (outcome.wire as u64) < max_bytes;
+                if is_drained && !self.hangup && !self.is_closed() {
                     self.readable = false;
                 }
                 Ok(Some(ReadOutcome { bytes, ..outcome }))

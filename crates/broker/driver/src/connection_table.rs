@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use broker::{ConnectionSink, Quota};
+use broker::{ConnectionSink, RateLimit};
 use broker_api::{
     ConnId, Delivery, Matched, Notice, Now, PeerInfo, Reply, RequestId, SlowReceiver,
 };
@@ -432,13 +432,18 @@ impl<C> ConnectionSink for ConnectionTable<C> {
         self.flush_to_worker_queues();
     }
 
-    fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota) {
+    fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]) {
         let Some(connection) = self.slab.find(conn) else { return };
-        let limits = &self.shared.settings.limits;
-        let quota = limits.effective_quota(connection.admission.port, *quota);
-        self.rate_limiters.set(conn.slot, &quota, Instant::now());
+        let limits = self.shared.settings.limits.with_port_rates(connection.admission.port, limits);
         // Lift any throttling that the old rate caused.
         self.resume(conn.slot, true, true);
+        if limits.is_empty() {
+            return self.rate_limiters.remove(conn.slot);
+        }
+        let now = Instant::now();
+        let buckets = self.worker_queues.rates.buckets(&limits, now);
+        self.rate_limiters.insert(conn.slot);
+        self.charge(conn.slot, |limiter| limiter.set_buckets(buckets, now));
     }
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {

@@ -72,6 +72,7 @@ pub use clock::{read_clocks, set_wall_clock};
 pub use connection::snapshot::{ConnectionSnapshot, QUERY_PAGE_SIZE};
 pub use injector::InjectConnection;
 pub use limits::connections::{Admission, ConnectionLimits, PortLimit};
+pub use limits::rate_buckets::{RateReport, SharedRates};
 pub use local_client::{CallError, LocalClient, LocalClients, LocalEvent, PendingReply};
 #[cfg(feature = "memory-transport")]
 pub use memory_network::{MemoryClient, MemoryNetwork};

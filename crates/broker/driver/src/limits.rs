@@ -5,4 +5,5 @@ pub(crate) mod incomplete;
 pub(crate) mod memory;
 pub(crate) mod overload;
 pub(crate) mod rate;
+pub(crate) mod rate_buckets;
 pub(crate) mod time_slice;

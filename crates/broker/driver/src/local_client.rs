@@ -8,6 +8,7 @@
 
 #[cfg(feature = "cluster")]
 mod quorum;
+mod rates;
 #[cfg(feature = "cluster")]
 mod shards;
 
@@ -18,7 +19,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use broker::{BrokerHandle, BrokerHost, ConnectionSink, HostedDispatcher, Quota, TenantDispatcher};
+use broker::{
+    BrokerHandle, BrokerHost, ConnectionSink, HostedDispatcher, RateLimit, TenantDispatcher,
+};
 use broker_api::{
     ConnId, Delivery, Notice, PeerInfo, Reply, Request, RequestError, RequestId, Scope, ShardId,
 };
@@ -377,7 +380,11 @@ impl LocalClient {
     /// Returns [`CallError`] if the request is rejected or times out. A successful result is never
     /// an error reply.
     pub async fn request(&self, request: Request) -> Result<Reply, CallError> {
+        let resumes_at = self.charge_rates(&request)?;
         let reply = tokio::time::timeout(REQUEST_TIMEOUT, self.send(request)).await;
+        if let Some(at) = resumes_at {
+            tokio::time::sleep_until(at.into()).await;
+        }
         Ok(reply.map_err(|_| CallError::Timeout)??)
     }
 
@@ -709,8 +716,8 @@ impl ConnectionSink for LocalSink {
         self.push_notice(conn, notice);
     }
 
-    // Rate limits do not apply: a local client is a service, or lives for one HTTP request.
-    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    // A local client reads its rate limits when it publishes.
+    fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {
         if conn.worker == self.worker

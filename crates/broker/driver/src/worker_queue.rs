@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use crate::client_trace::{ClientTraces, TraceEvent, TraceFilter, TraceReceiver};
 use crate::connection::snapshot::{ConnectionQuery, ConnectionSnapshot};
 use crate::limits::memory::MemoryLimit;
+use crate::limits::rate_buckets::SharedRates;
 #[cfg(feature = "cluster")]
 use crate::shard_connection_state::{Quorum, ShardConnectionCommand};
 use crate::transport::listener::ListenerInfo;
@@ -138,6 +139,8 @@ pub struct WorkerQueues<C> {
     /// Number of messages dropped per local client because the worker queue was full.
     dropped: Mutex<HashMap<(ShardId, ConnId), u64>>,
     diverted: RwLock<DivertedClients>,
+    /// The rates that the workers and the local clients share.
+    pub(crate) rates: SharedRates,
 }
 
 /// Wakes the consumer of a worker queue.
@@ -181,8 +184,15 @@ pub fn worker_queues<C>(workers: u16) -> io::Result<(Polls, Arc<WorkerQueues<C>>
     queues.push(WorkerQueue::new(WorkerQueueWaker::LocalClients(Notify::new())));
     let (watched, traced) = (AtomicBool::new(false), AtomicBool::new(false));
     let (traces, dropped) = (RwLock::new(Arc::default()), Mutex::default());
-    let all =
-        WorkerQueues { queues, watched, traces, traced, dropped, diverted: RwLock::default() };
+    let all = WorkerQueues {
+        queues,
+        watched,
+        traces,
+        traced,
+        dropped,
+        diverted: RwLock::default(),
+        rates: SharedRates::default(),
+    };
     Ok((Polls(polls), Arc::new(all)))
 }
 

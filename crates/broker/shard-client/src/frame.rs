@@ -4,7 +4,7 @@
 
 use broker::TenantId;
 use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Notice, Reply, Request, RequestId};
-use security::Quota;
+use security::RateLimit;
 use wire::Wire;
 
 use crate::client::{Client, ConnectionDetails};
@@ -82,7 +82,7 @@ pub(crate) enum ToBroker {
     Delivery(Delivery),
     /// Removes this many of the oldest messages from the shard connection's table.
     Forget(usize),
-    RateLimit(Quota),
+    RateLimit(Vec<RateLimit>),
     /// The connection's tenant, and its memory quota in bytes.
     Tenant(TenantId, Option<u64>),
     /// The connection publishes faster than a subscriber reads.

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use model::budget::MemoryBudget;
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
-use security::Quota;
+use security::{Quota, RateLimit};
 use storage::memory::MemoryEngine;
 
 use crate::frame::{CONNECTION_WINDOW, SHARD_CONNECTION_WINDOW};
@@ -80,7 +80,7 @@ impl ConnectionSink for Worker {
         self.output.push((conn, Output::Notice(notice)));
     }
 
-    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
         self.suspended.retain(|other| *other != conn);

@@ -246,7 +246,7 @@ impl Uplink {
                 }
             }
             ToBroker::Refused => host.on_refused(conn),
-            ToBroker::RateLimit(quota) => host.set_rate_limit(conn, &quota),
+            ToBroker::RateLimit(limits) => host.set_rate_limit(conn, &limits),
             ToBroker::Tenant(tenant, quota) => {
                 linked.tenant = tenant;
                 let create = || Arc::new(MemoryAccount::new(self.budget.clone()));

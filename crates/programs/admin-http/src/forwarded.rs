@@ -120,6 +120,12 @@ async fn serve_stream(
             cluster_access::record(&status, Actor { address, ..Actor::from(&*user) }, change).await;
             send(&mut stream, &()).await
         }
+        AdminRequest::Rates(reports) => {
+            let rates = &status.cluster.get().ok_or(io::ErrorKind::NotConnected)?.cluster_rates;
+            let now = std::time::Instant::now();
+            let balances: Vec<_> = reports.iter().map(|it| rates.charge_report(it, now)).collect();
+            send(&mut stream, &balances).await
+        }
         AdminRequest::Totals => {
             let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
             send(&mut stream, &totals::of_kernel(&status, services)).await

@@ -33,6 +33,8 @@ use node::registry::object_storage;
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// The time for which a node stays available without a leader, unless elections take longer.
 const FAILOVER_GRACE: Duration = Duration::from_secs(8);
+/// Interval at which a node reports the traffic that counts against rate quotas.
+const RATE_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The time within which a leader must accept a request.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time within which a leader must answer a question.
@@ -65,6 +67,8 @@ pub struct ClusterFront {
     pub shards: Arc<Shards>,
     /// The services that run without a kernel.
     pub services: Arc<NodeServices>,
+    /// The rates of users and tenants over all nodes, while this node leads shard 0.
+    pub(super) cluster_rates: driver::SharedRates,
     /// The last announcement, or `None` while no kernel is reachable.
     pub announcement: watch::Sender<Option<Announcement>>,
     /// `true` once the node knows that the definitions of `amqp.load_definitions` are imported.
@@ -110,6 +114,7 @@ impl ClusterFront {
             announcement: watch::Sender::new(None),
             has_definitions: AtomicBool::new(false),
             approvals: Approvals::default(),
+            cluster_rates: driver::SharedRates::default(),
             serves_clients,
             reached_at: Mutex::default(),
             handshakes: Semaphore::new(HANDSHAKES_MAX),
@@ -363,6 +368,23 @@ impl ClusterFront {
     ) -> io::Result<T> {
         let mut stream = self.connect(shard, request).await?;
         timeout(ANSWER_TIMEOUT, receive(&mut stream)).await?
+    }
+
+    /// Shares the rates of users and tenants with the leader of shard 0. Without a leader, each node
+    /// enforces them alone. Never returns.
+    pub async fn share_rates(self: Arc<Self>) {
+        let rates = self.services.local_clients.rates();
+        loop {
+            sleep(RATE_REPORT_INTERVAL).await;
+            let reports = rates.take_reports();
+            if reports.is_empty() {
+                continue;
+            }
+            let answer = self.ask::<Vec<[f64; 4]>>(0, &AdminRequest::Rates(reports.clone())).await;
+            for ((owner, ..), balances) in reports.iter().zip(answer.unwrap_or_default()) {
+                rates.adopt_balances(owner, balances, Instant::now());
+            }
+        }
     }
 
     /// Receives the announcements of whichever node is the leader. Never returns.

@@ -31,16 +31,16 @@ pub struct QuotaLimits {
     /// Maximum number of subscriptions per connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subscriptions: Option<u64>,
-    /// Maximum number of messages that a connection can publish per second.
+    /// Maximum number of messages that all connections together can publish per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub messages_in_per_second: Option<u64>,
-    /// Maximum bytes that a connection can send per second.
+    /// Maximum bytes that all connections together can send per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_in_per_second: Option<u64>,
-    /// Maximum number of messages delivered to a connection per second.
+    /// Maximum number of messages delivered to all connections together per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub messages_out_per_second: Option<u64>,
-    /// Maximum bytes sent to a connection per second.
+    /// Maximum bytes sent to all connections together per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_out_per_second: Option<u64>,
 }

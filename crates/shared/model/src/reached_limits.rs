@@ -47,6 +47,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("messages per queue", "the queue's length limit"),
     ("partitions per stream", "limits.max_partitions"),
     ("policies per tenant", "limits.max_policies"),
+    ("publish rate over HTTP", "the quota of the user or tenant"),
     ("queue references per write", "limits.max_queue_references"),
     ("queues per tenant", "the tenant's quota of queues"),
     ("queues per user", "quota.queues"),

@@ -44,6 +44,6 @@ pub use password_hash::PasswordHash;
 pub use pattern::{Pattern, PatternError, Symbol};
 pub use permissions::{Decision, Explanation, FilterCoverage, Permissions, is_service_stream};
 pub use policy::{ADMIN, ANONYMOUS, AccessPolicy, AccessPolicyError, EVERYONE, Identity};
-pub use quota::Quota;
+pub use quota::{Quota, RateLimit};
 pub use scram::{ScramError, ScramServer};
 pub use user::{Role, User, UserError, check_name, is_service_name};

@@ -1,5 +1,7 @@
 //! Quotas. The configuration sets the defaults, and a tenant, role or user can override them.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 /// Resource and rate limits. `None` leaves a limit unset at this level. In a tenant's quota, the
@@ -32,33 +34,46 @@ pub struct Quota {
     /// Maximum number of subscriptions per connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subscriptions: Option<u64>,
-    /// Maximum messages per second that a connection publishes.
+    /// Maximum messages per second that a user publishes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub messages_in: Option<u64>,
-    /// Maximum bytes per second received from a connection.
+    /// Maximum bytes per second received from a user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_in: Option<u64>,
-    /// Maximum messages per second delivered to a connection.
+    /// Maximum messages per second delivered to a user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub messages_out: Option<u64>,
-    /// Maximum bytes per second sent to a connection.
+    /// Maximum bytes per second sent to a user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_out: Option<u64>,
+}
+
+/// A quota whose rates apply to a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct RateLimit {
+    /// Identifies the user or tenant whose connections share the rates. With `None`, the connection
+    /// has them alone.
+    pub owner: Option<Arc<str>>,
+    /// The quota. Only its rates matter.
+    pub quota: Quota,
 }
 
 impl Quota {
     /// Returns only the limits that apply to each connection individually.
     #[must_use]
     pub fn per_connection(self) -> Self {
-        Self {
-            connections: None,
-            sessions: None,
-            streams: None,
-            queues: None,
-            stored_bytes: None,
-            memory_bytes: None,
-            ..self
-        }
+        Self { connects: self.connects, subscriptions: self.subscriptions, ..Self::default() }
+    }
+
+    /// Returns the rates of incoming messages and bytes, and those of outgoing ones.
+    pub fn rates(&self) -> [Option<u64>; 4] {
+        [self.messages_in, self.bytes_in, self.messages_out, self.bytes_out]
+    }
+
+    /// Returns `true` if any rate is limited.
+    pub fn has_rate(&self) -> bool {
+        self.rates().iter().any(Option::is_some)
     }
 
     /// Encodes the quota as a storage row.
@@ -105,12 +120,6 @@ impl Quota {
     pub fn or_max(self, other: Self) -> Self {
         self.with(other, Option::max)
     }
-
-    /// Takes the lower value of each limit.
-    #[must_use]
-    pub fn and(self, other: Self) -> Self {
-        self.with(other, |one, other| one.into_iter().chain(other).min())
-    }
 }
 
 #[cfg(test)]
@@ -127,6 +136,5 @@ mod tests {
             quota_of(Some(7), Some(1))
         );
         assert_eq!(one.or_max(other), quota_of(Some(7), Some(9)));
-        assert_eq!(one.and(other), quota_of(Some(5), Some(9)));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use broker::{ConnectionSink, Quota};
+use broker::{ConnectionSink, RateLimit};
 use broker_api::{ConnId, Delivery, Notice, Reply, RequestId, ShardId};
 use shard_client::{Host, Output};
 
@@ -67,7 +67,7 @@ impl ConnectionSink for Sink {
         }
     }
 
-    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 }
 
 impl Host for Sink {

@@ -9,6 +9,8 @@
 //! - Retained messages and wills are checked again on delivery, because their publisher may have
 //!   lost its permission.
 
+mod rates;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -241,7 +243,9 @@ impl AuthState {
     /// Applies a new policy and returns the affected connections. `captures_changed` is `true` if
     /// the denies for streams may now stand for other subjects.
     fn set_policy(&mut self, policy: AccessPolicy, captures_changed: bool) -> AffectedConnections {
-        let mut affected = AffectedConnections::default();
+        let has_new_rates =
+            self.tenant_quota(&policy).rates() != self.tenant_quota(&self.policy).rates();
+        let mut affected = AffectedConnections { anonymous: has_new_rates, ..Default::default() };
         let connection_quota = self.tenant_quota(&policy).per_connection().or(self.default_quota);
         for (conn, auth) in self.connections.iter_mut() {
             let Some(principal) = &auth.principal else { continue };
@@ -271,7 +275,7 @@ impl AuthState {
                 principal.address,
             );
             let quota = policy.quota(&principal.identity).or(connection_quota);
-            if permissions != *auth.permissions || quota != *auth.quota {
+            if permissions != *auth.permissions || quota != *auth.quota || has_new_rates {
                 let known = self.users.get_mut(&principal.identity.user);
                 auth.permissions =
                     intern(known.as_ref().map(|user| &user.permissions), permissions);

@@ -1,7 +1,7 @@
 //! The output from the broker towards connections.
 
 use broker_api::{ConnId, Delivery, Notice, Reply, RequestId};
-use security::Quota;
+use security::RateLimit;
 
 /// The broker's output on one I/O worker. Output reaches each connection in order, on whichever
 /// worker it lives. Output to a closed connection is discarded.
@@ -18,7 +18,7 @@ pub trait ConnectionSink {
     /// that is sent or posted to them afterwards, by any thread.
     fn flush(&mut self) {}
     /// Sets the rate limits of a connection of this worker.
-    fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota);
+    fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]);
     /// Suspends or resumes the requests of a connection of this worker. Its input waits meanwhile.
     fn suspend_requests(&mut self, _conn: ConnId, _is_suspended: bool) {}
     /// Counts messages that a connection of this worker has published to streams and to queues.
@@ -32,7 +32,7 @@ impl ConnectionSink for NullSink {
     fn deliver(&mut self, _: ConnId, _: Delivery) {}
     fn reply(&mut self, _: ConnId, _: RequestId, _: Reply) {}
     fn notice(&mut self, _: ConnId, _: Notice) {}
-    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 }
 
 /// The destination of the reply to a request.

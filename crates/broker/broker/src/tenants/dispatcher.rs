@@ -13,7 +13,7 @@ use broker_api::{
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::MemoryAccount;
-use security::{Action, DEFAULT_TENANT, Identity, Quota, ResourceKind};
+use security::{Action, DEFAULT_TENANT, Identity, RateLimit, ResourceKind};
 
 use self::routers::RouterConnections;
 use super::{TenantId, Tenants};
@@ -215,6 +215,7 @@ impl TenantDispatcher {
         let (identity, client) = (Identity::clone(&principal.identity), principal.client.clone());
         let entered = self
             .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
+        sink.set_rate_limit(conn, &self.rate_limits(conn));
         self.notify_publishing_blocked(conn, sink);
         if entered == Some(true) { Ok(()) } else { Err(RequestError::PermissionDenied) }
     }
@@ -553,9 +554,9 @@ impl TenantDispatcher {
         self.first.is_address_allowed(address, unix_ms)
     }
 
-    /// Returns the quota of a connection.
-    pub fn quota(&self, conn: ConnId) -> Quota {
-        self.handle(conn).quota(conn)
+    /// Returns the rate limits of a connection.
+    pub fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
+        self.handle(conn).rate_limits(conn)
     }
 
     /// Returns `true` if the shared engine's write backlog is so large that sockets should not be

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker::{Quota, TenantId};
+use broker::{RateLimit, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, ShardId, StreamRef};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
@@ -88,8 +88,8 @@ impl BrokerApi for ShardRouter {
         tenants.is_none_or(|tenants| tenants.is_address_allowed(address, unix_ms))
     }
 
-    fn quota(&self, conn: ConnId) -> Quota {
-        self.tenants(conn).map(|tenants| tenants.quota(conn)).unwrap_or_default()
+    fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
+        self.tenants(conn).map(|tenants| tenants.rate_limits(conn)).unwrap_or_default()
     }
 
     fn tenant(&self, conn: ConnId) -> TenantId {

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 
-use broker::Quota;
+use broker::{Quota, RateLimit};
 
 /// Maximum number of connections that are admitted over a port's limit so that their protocol can
 /// report the error. Further connections are closed silently, so that they cannot exhaust the total
@@ -62,11 +62,12 @@ pub struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// Combines a connection's quota with the rate limits of its port.
-    pub(crate) fn effective_quota(&self, port: u16, quota: Quota) -> Quota {
+    /// Adds the rate limits of a port to those of a connection.
+    pub(crate) fn with_port_rates(&self, port: u16, own: &[RateLimit]) -> Vec<RateLimit> {
         let rates = self.port_rates.read().expect("the lock is not poisoned");
         let matching = rates.iter().filter(|(at, _)| *at == port);
-        matching.fold(quota, |quota, (_, rates)| quota.and(*rates))
+        let of_port = matching.map(|(_, quota)| RateLimit { owner: None, quota: *quota });
+        own.iter().cloned().chain(of_port).collect()
     }
 }
 
@@ -166,12 +167,13 @@ mod tests {
     }
 
     #[test]
-    fn effective_rate_is_the_lower_of_user_and_port() {
+    fn rates_of_user_and_port_both_apply() {
         let rates = |messages_in, bytes_in| Quota { messages_in, bytes_in, ..Quota::default() };
         let port_rates = RwLock::new(vec![(1883, rates(Some(10), Some(1_000)))]);
         let limits = ConnectionLimits { port_rates, ..ConnectionLimits::default() };
-        let user = rates(Some(50), Some(7));
-        assert_eq!(limits.effective_quota(1883, user), rates(Some(10), Some(7)));
-        assert_eq!(limits.effective_quota(8883, user), user);
+        let user = [RateLimit { owner: Some("ada".into()), quota: rates(Some(50), Some(7)) }];
+        let of_port = RateLimit { owner: None, quota: rates(Some(10), Some(1_000)) };
+        assert_eq!(limits.with_port_rates(1883, &user), [user[0].clone(), of_port]);
+        assert_eq!(limits.with_port_rates(8883, &user), user);
     }
 }

@@ -1,8 +1,8 @@
-//! Per-connection rate limiting with token buckets.
+//! Throttles connections whose token buckets are overdrawn.
 //!
 //! A connection over its inbound rate is not read, so TCP backpressure slows the client down in any
 //! protocol. A connection over its outbound rate is not written to, and its output builds up as it
-//! does for a slow consumer. Other connections are not affected.
+//! does for a slow consumer.
 //!
 //! A publisher whose subscriber is about to be disconnected as a slow consumer is paced: it gets a
 //! temporary inbound rate (ADR 36).
@@ -10,11 +10,11 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use broker::Quota;
+use super::rate_buckets::{ClientBuckets, Rate, TokenBucket, as_f64};
 
 /// The inbound rate of a paced publisher in bytes per second. nats-server's stalls allow about
 /// 6 MB/s, so every subscriber that it keeps connected also stays connected here.
-const PACED_BYTES_PER_SECOND: u64 = 2 << 20;
+const PACED_BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 
 /// The bytes that a publisher can send without a pause when pacing starts.
 const PACED_BURST_BYTES: f64 = 32.0 * 1024.0;
@@ -22,132 +22,120 @@ const PACED_BURST_BYTES: f64 = 32.0 * 1024.0;
 /// How long pacing lasts after the last message for the congested subscriber.
 const PACED_FOR: Duration = Duration::from_millis(50);
 
-/// A token bucket whose capacity is one second of its rate.
-#[derive(Debug)]
-struct TokenBucket {
-    per_second: u64,
-    /// Negative while the bucket is overdrawn.
-    tokens: f64,
-    updated_at: Instant,
-}
+/// The smallest read of a connection with an inbound rate, in bytes.
+const READ_BYTES_MIN: u64 = 128;
 
-impl TokenBucket {
-    fn new(per_second: Option<u64>, now: Instant) -> Option<Self> {
-        let per_second = per_second?.max(1);
-        Some(Self { per_second, tokens: as_f64(per_second), updated_at: now })
-    }
-
-    /// Takes `amount` tokens and returns the time until the bucket is no longer overdrawn.
-    fn take(&mut self, now: Instant, amount: usize) -> Duration {
-        let rate = as_f64(self.per_second);
-        let since = now.saturating_duration_since(self.updated_at).as_secs_f64();
-        self.tokens = (self.tokens + since * rate).min(rate) - as_f64(amount as u64);
-        self.updated_at = now;
-        Duration::try_from_secs_f64((-self.tokens / rate).max(0.0)).unwrap_or_default()
-    }
-}
-
-#[expect(clippy::cast_precision_loss, reason = "rates do not need full precision")]
-fn as_f64(number: u64) -> f64 {
-    number as f64
-}
-
-/// The message and byte limits of one direction.
-#[derive(Debug)]
-struct DirectionLimit {
-    messages: Option<TokenBucket>,
-    bytes: Option<TokenBucket>,
-    /// The time until which this direction is throttled.
-    blocked_until: Option<Instant>,
-}
-
-impl DirectionLimit {
-    fn take(&mut self, now: Instant, messages: usize, bytes: usize) {
-        let wait_for = |bucket: &mut Option<TokenBucket>, amount| {
-            bucket.as_mut().map_or(Duration::ZERO, |bucket| bucket.take(now, amount))
-        };
-        let wait = wait_for(&mut self.messages, messages).max(wait_for(&mut self.bytes, bytes));
-        self.block(now, wait);
-    }
-
-    fn block(&mut self, now: Instant, wait: Duration) {
-        if !wait.is_zero() {
-            self.blocked_until = self.blocked_until.max(Some(now + wait));
-        }
-    }
-
-    fn expire(&mut self, now: Instant) {
-        self.blocked_until = self.blocked_until.filter(|until| *until > now);
+fn block(blocked_until: &mut Option<Instant>, now: Instant, wait: Duration) {
+    if !wait.is_zero() {
+        *blocked_until = (*blocked_until).max(Some(now + wait));
     }
 }
 
 /// The rate limiter of one connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RateLimiter {
-    quota: Quota,
-    inbound: DirectionLimit,
-    outbound: DirectionLimit,
+    buckets: ClientBuckets,
+    reads_at: Option<Instant>,
+    writes_at: Option<Instant>,
     /// The temporary inbound rate of a paced publisher, and the time at which it ends.
     pace: Option<(TokenBucket, Instant)>,
+    /// The average size of the last published messages, and the bytes received since.
+    message_bytes: usize,
+    partial_bytes: usize,
+    /// The charged deliveries that wait for `writes_at`.
+    held_messages: usize,
+    /// The fetched records that the next write is charged for.
+    fetched_records: usize,
 }
 
 impl RateLimiter {
-    /// Returns `None` if the quota has no rate limit.
-    fn new(quota: &Quota, now: Instant) -> Option<Box<Self>> {
-        Some(Self::of(quota, now)).filter(Self::has_rate).map(Box::new)
-    }
-
-    fn of(quota: &Quota, now: Instant) -> Self {
-        let flow = |messages, bytes| DirectionLimit {
-            messages: TokenBucket::new(messages, now),
-            bytes: TokenBucket::new(bytes, now),
-            blocked_until: None,
-        };
-        let inbound = flow(quota.messages_in, quota.bytes_in);
-        let outbound = flow(quota.messages_out, quota.bytes_out);
-        Self { quota: *quota, inbound, outbound, pace: None }
-    }
-
     /// Returns `true` if any rate applies.
     fn has_rate(&self) -> bool {
-        let flows = [&self.inbound, &self.outbound];
-        self.pace.is_some()
-            || flows.iter().any(|flow| flow.messages.is_some() || flow.bytes.is_some())
+        self.pace.is_some() || !self.buckets.is_empty()
+    }
+
+    /// Returns the wait after a charge. Acknowledgements and pings do not wait for the messages of
+    /// other connections.
+    fn take(&self, now: Instant, rate: Rate, amount: usize) -> Duration {
+        if amount == 0 {
+            Duration::ZERO
+        } else {
+            self.buckets.take(now, rate, as_f64(amount as u64))
+        }
     }
 
     /// Charges inbound traffic.
     pub(crate) fn received(&mut self, now: Instant, messages: usize, bytes: usize) {
-        self.inbound.take(now, messages, bytes);
+        let wait =
+            self.take(now, Rate::MessagesIn, messages).max(self.take(now, Rate::BytesIn, bytes));
+        block(&mut self.reads_at, now, wait);
+        self.partial_bytes = self.partial_bytes.saturating_add(bytes);
+        if let Some(average) = self.partial_bytes.checked_div(messages) {
+            (self.message_bytes, self.partial_bytes) = (average, 0);
+        }
         self.pace.take_if(|(_, until)| *until <= now);
         if let Some((bucket, _)) = &mut self.pace {
-            self.inbound.block(now, bucket.take(now, bytes));
+            block(&mut self.reads_at, now, bucket.take(now, as_f64(bytes as u64)));
         }
     }
 
     /// Charges outbound traffic.
     pub(crate) fn sent(&mut self, now: Instant, messages: usize, bytes: usize) {
-        self.outbound.take(now, messages, bytes);
+        let fetched = if bytes > 0 { std::mem::take(&mut self.fetched_records) } else { 0 };
+        let wait = self.take(now, Rate::MessagesOut, messages + fetched).max(self.take(
+            now,
+            Rate::BytesOut,
+            bytes,
+        ));
+        block(&mut self.writes_at, now, wait);
+        self.held_messages = if self.can_write() { 0 } else { self.held_messages + messages };
+    }
+
+    /// Counts the records of a response. They are charged after its write, because a client would
+    /// repeat a large fetch that it has to wait for.
+    pub(crate) fn fetched(&mut self, records: usize) {
+        self.fetched_records += records;
+    }
+
+    /// Returns the size of the next read. One read of each connection overdraws a shared bucket by
+    /// about a second, where full reads could take minutes to pay off.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
+    fn read_limit(&self) -> u64 {
+        let of_messages =
+            self.buckets.equal_part(Rate::MessagesIn) * as_f64(self.message_bytes.max(1) as u64);
+        // The reads double while they complete no message.
+        let of_messages = (of_messages as u64).max(self.partial_bytes as u64);
+        of_messages.min(self.buckets.equal_part(Rate::BytesIn) as u64).max(READ_BYTES_MIN)
     }
 
     /// Returns `true` if the socket may be read.
     fn can_read(&self) -> bool {
-        self.inbound.blocked_until.is_none()
+        self.reads_at.is_none()
     }
 
     /// Returns `true` if the socket may be written to.
     fn can_write(&self) -> bool {
-        self.outbound.blocked_until.is_none()
+        self.writes_at.is_none()
     }
 
     /// Returns the earliest time at which throttling ends.
     fn next(&self) -> Option<Instant> {
-        [self.inbound.blocked_until, self.outbound.blocked_until].into_iter().flatten().min()
+        [self.reads_at, self.writes_at].into_iter().flatten().min()
     }
 
     /// Ends the throttling that has expired by `now`.
     fn advance(&mut self, now: Instant) {
-        self.inbound.expire(now);
-        self.outbound.expire(now);
+        self.reads_at.take_if(|at| *at <= now);
+        if self.writes_at.take_if(|at| *at <= now).is_some() {
+            self.held_messages = 0;
+        }
+    }
+
+    /// Replaces the buckets. The connection waits for their debt, so that short connections cannot
+    /// exceed the rate.
+    pub(crate) fn set_buckets(&mut self, buckets: ClientBuckets, now: Instant) {
+        *self = Self { buckets, ..Self::default() };
+        block(&mut self.reads_at, now, self.buckets.inbound_debt(now));
     }
 }
 
@@ -165,21 +153,23 @@ impl RateLimiters {
         self.by_slot.is_empty()
     }
 
-    /// Sets the rate limits of a connection.
-    pub(crate) fn set(&mut self, slot: u32, quota: &Quota, now: Instant) {
-        if self.by_slot.get(&slot).is_some_and(|limiter| limiter.quota == *quota) {
-            return;
+    /// Gives a connection a limiter unless it has one.
+    pub(crate) fn insert(&mut self, slot: u32) {
+        self.by_slot.entry(slot).or_default();
+    }
+
+    /// Returns the most bytes that the next read of a connection may take.
+    #[inline]
+    pub(crate) fn read_limit(&self, slot: u32) -> u64 {
+        if self.is_empty() {
+            return u64::MAX;
         }
-        self.remove(slot);
-        if let Some(limiter) = RateLimiter::new(quota, now) {
-            self.by_slot.insert(slot, limiter);
-        }
+        self.by_slot.get(&slot).map_or(u64::MAX, |limiter| limiter.read_limit())
     }
 
     /// Starts or extends the pacing of a publisher. Returns `true` if it was not paced.
     pub(crate) fn pace(&mut self, slot: u32, now: Instant) -> bool {
-        let unlimited = || Box::new(RateLimiter::of(&Quota::default(), now));
-        let limiter = self.by_slot.entry(slot).or_insert_with(unlimited);
+        let limiter = self.by_slot.entry(slot).or_default();
         let current = limiter.pace.take().filter(|(_, until)| *until > now);
         let starts = current.is_none();
         let (per_second, tokens) = (PACED_BYTES_PER_SECOND, PACED_BURST_BYTES);
@@ -190,8 +180,11 @@ impl RateLimiters {
     }
 
     pub(crate) fn remove(&mut self, slot: u32) {
-        let resumes_at = self.by_slot.remove(&slot).and_then(|limiter| limiter.next());
-        if let Some(until) = resumes_at {
+        let Some(limiter) = self.by_slot.remove(&slot) else { return };
+        if let Some(until) = limiter.next() {
+            // The other connections must not wait for the backlog of a slow consumer that has gone.
+            let refund = -as_f64(limiter.held_messages as u64);
+            limiter.buckets.take(Instant::now(), Rate::MessagesOut, refund);
             self.throttled.remove(&(until, slot));
         }
     }
@@ -227,7 +220,7 @@ impl RateLimiters {
 
     /// Returns the time at which a throttled connection is read again.
     pub(crate) fn read_resumes_at(&self, slot: u32) -> Option<Instant> {
-        self.by_slot.get(&slot)?.inbound.blocked_until
+        self.by_slot.get(&slot)?.reads_at
     }
 
     /// Returns the time at which the next connection resumes.
@@ -246,14 +239,24 @@ impl RateLimiters {
 
 #[cfg(test)]
 mod tests {
+    use broker::{Quota, RateLimit};
+
     use super::*;
+    use crate::limits::rate_buckets::SharedRates;
+
+    fn limiter(node: &SharedRates, quota: Quota, now: Instant) -> RateLimiter {
+        let mut limiter = RateLimiter::default();
+        limiter
+            .set_buckets(node.buckets(&[RateLimit { owner: Some("a".into()), quota }], now), now);
+        limiter
+    }
 
     #[test]
     fn limiter_allows_one_second_burst_then_its_rate() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let quota = Quota { messages_in: Some(10), ..Quota::default() };
-        let mut limiter = RateLimiter::new(&quota, start).expect("the quota has a rate limit");
+        let mut limiter = limiter(&SharedRates::default(), quota, start);
         limiter.received(start, 10, 1_000_000);
         assert!(limiter.can_read() && limiter.can_write());
         limiter.received(start, 5, 0);
@@ -285,9 +288,25 @@ mod tests {
     }
 
     #[test]
-    fn limiter_is_absent_when_quota_has_no_rate() {
-        let quota = Quota { connections: Some(1), ..Quota::default() };
-        assert!(RateLimiter::new(&quota, Instant::now()).is_none());
+    fn debt_delays_publishers_and_new_connections_but_no_acknowledgement() {
+        let (node, now) = (SharedRates::default(), Instant::now());
+        let connect = || limiter(&node, Quota { messages_in: Some(10), ..Quota::default() }, now);
+        let (mut publisher, mut other) = (connect(), connect());
+        publisher.received(now, 20, 0);
+        other.received(now, 0, 100);
+        assert!(other.can_read() && !connect().can_read());
+        other.received(now, 10, 0);
+        assert_eq!(other.next(), Some(now + Duration::from_secs(2)));
+    }
+
+    #[test]
+    fn fetched_records_are_charged_after_their_write() {
+        let (quota, now) = (Quota { messages_out: Some(10), ..Quota::default() }, Instant::now());
+        let mut limiter = limiter(&SharedRates::default(), quota, now);
+        limiter.fetched(30);
+        assert!(limiter.can_write());
+        limiter.sent(now, 0, 1);
+        assert_eq!(limiter.next(), Some(now + Duration::from_secs(2)));
     }
 
     #[test]
@@ -296,7 +315,8 @@ mod tests {
         let at = |ms| start + Duration::from_millis(ms);
         let mut limiters = RateLimiters::default();
         for (slot, rate) in [(1, 10), (2, 20)] {
-            limiters.set(slot, &Quota { bytes_out: Some(rate), ..Quota::default() }, start);
+            let quota = Quota { bytes_out: Some(rate), ..Quota::default() };
+            limiters.by_slot.insert(slot, Box::new(limiter(&SharedRates::default(), quota, start)));
             let allowed = limiters.charge(slot, |limiter| limiter.sent(start, 1, 30));
             assert_eq!(allowed, Some((true, false)));
         }

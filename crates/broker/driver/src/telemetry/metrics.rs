@@ -316,14 +316,8 @@ impl ProtocolTotals {
         }
         if let Reply::Published(_) | Reply::Appended(_) = reply {
             add(&self.publishes_acked, 1);
-        } else if let Reply::Read(outcomes) = reply {
-            let batches = outcomes.iter().flat_map(|outcome| &outcome.batches);
-            add(
-                &self.read_records,
-                batches.map(|batch| storage::batch::count(batch) as usize).sum(),
-            );
-        } else if let Reply::TailBatch(batch) = reply {
-            add(&self.read_records, batch.messages.len());
+        } else if let Reply::Read(_) | Reply::TailBatch(_) = reply {
+            add(&self.read_records, fetched_count(reply));
         } else if let Reply::Pulled(pulled) = reply {
             let counter = match pulled {
                 None => &self.empty_pulls,
@@ -376,6 +370,21 @@ pub(crate) fn published_count(request: &Request) -> usize {
         atomic.publishes.len()
     } else {
         usize::from(matches!(request, Request::Publish(_)))
+    }
+}
+
+/// Returns the number of messages that a reply carries.
+pub(crate) fn fetched_count(reply: &Reply) -> usize {
+    if let Reply::Read(outcomes) = reply {
+        outcomes
+            .iter()
+            .flat_map(|outcome| &outcome.batches)
+            .map(|batch| storage::batch::count(batch) as usize)
+            .sum()
+    } else if let Reply::TailBatch(batch) = reply {
+        batch.messages.len()
+    } else {
+        usize::from(matches!(reply, Reply::Pulled(Some(_))))
     }
 }
 

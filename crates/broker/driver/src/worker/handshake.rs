@@ -89,7 +89,7 @@ impl<R: BrokerApi> Worker<R> {
             }
             self.handshakes += 1;
             let buffer = self.read_buffer.prepare(&[]);
-            if let Some(outcome) = connection.read(&mut self.tls_buffers, buffer)?
+            if let Some(outcome) = connection.read(&mut self.tls_buffers, buffer, u64::MAX)?
                 && outcome.bytes > 0
             {
                 // Application data arrived together with the end of the handshake.
@@ -199,7 +199,7 @@ impl<R: BrokerApi> Worker<R> {
                 return Ok(false);
             }
             let buffer = self.read_buffer.prepare(&[]);
-            if let Some(outcome) = connection.read(&mut self.tls_buffers, buffer)? {
+            if let Some(outcome) = connection.read(&mut self.tls_buffers, buffer, u64::MAX)? {
                 let buffered = connection.buffered.get_or_insert_default();
                 buffered.extend_from_slice(&buffer[..outcome.bytes]);
             }
@@ -354,8 +354,8 @@ impl<R: BrokerApi> Worker<R> {
     /// Announces a new session, applies its rate limits, and notifies it if publishing is blocked.
     pub(super) fn on_session_start(&mut self, conn: ConnId) {
         self.table.notify_connected(conn, self.broker.tenant(conn));
-        let quota = self.broker.quota(conn);
-        self.table.set_rate_limit(conn, &quota);
+        let limits = self.broker.rate_limits(conn);
+        self.table.set_rate_limit(conn, &limits);
         if self.broker.is_publishing_blocked(conn) {
             self.table.notice(conn, Notice::PublishingBlocked(true));
         }

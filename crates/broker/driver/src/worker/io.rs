@@ -15,7 +15,7 @@ use crate::broker_access::BrokerApi;
 use crate::connection::{HIGH_WATER_BYTES, Inbox, InboxEvent, OutputState, Phase};
 use crate::limits::overload::OverloadLevel;
 use crate::limits::time_slice::{CHECK_UNITS, TimeSlice};
-use crate::telemetry::metrics::add;
+use crate::telemetry::metrics::{add, fetched_count};
 use crate::transport::close::CloseReason;
 use crate::transport::read_buffer::MAX_PREFIX_BYTES;
 use crate::transport::write_buffer::{WriteBuffer, is_flushed, is_retryable};
@@ -338,6 +338,9 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     fn count_reply(&mut self, slot: u32, reply: &Reply) {
+        if !self.table.rate_limiters.is_empty() {
+            self.table.charge(slot, |limiter| limiter.fetched(fetched_count(reply)));
+        }
         let Some(connection) = self.table.slab.get(slot) else { return };
         connection.in_flight = connection.in_flight.saturating_sub(1);
         if matches!(reply, Reply::Records(_) | Reply::Consumers(_) | Reply::StreamDetails(_)) {
@@ -388,7 +391,9 @@ impl<R: BrokerApi> Worker<R> {
         let short = buffered.len() <= MAX_PREFIX_BYTES;
         let front = if short { buffered.len() } else { 0 };
         let buffer = self.read_buffer.prepare(&buffered[..front]);
-        let Some(read) = connection.read(&mut self.tls_buffers, &mut buffer[front..])? else {
+        let limit = self.table.rate_limiters.read_limit(slot);
+        let Some(read) = connection.read(&mut self.tls_buffers, &mut buffer[front..], limit)?
+        else {
             return Ok(0);
         };
         let count = read.bytes;

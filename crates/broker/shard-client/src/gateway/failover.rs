@@ -104,7 +104,7 @@ impl Gateway {
             self.tenants().is_none_or(|tenants| tenants.is_address_allowed(address, now.unix_ms));
         if is_allowed && self.connect(now, conn, client) {
             if let Some(tenants) = self.tenants() {
-                host.set_rate_limit(conn, &tenants.quota(conn));
+                host.set_rate_limit(conn, &tenants.rate_limits(conn));
             }
         } else if self.leader.is_closed() {
             self.set_epoch(None);

@@ -12,7 +12,6 @@ use broker_api::{
     ShardRequest,
 };
 use model::budget::PressureLevel;
-use security::Quota;
 
 use super::Leader;
 use super::served::{LeaderSink, RemoteConnection};
@@ -190,9 +189,9 @@ impl Leader {
         shard_conn.connections.insert(target, conn);
         let (node, tenant) = (&shard_conn.transport.peer, tenants.tenant_of(conn));
         host.observe(conn, Activity::Connected { node, client, tenant });
-        let quota = tenants.quota(conn);
-        if quota != Quota::default() {
-            shard_conn.transport.send(target, &ToBroker::RateLimit(quota));
+        let limits = tenants.rate_limits(conn);
+        if !limits.is_empty() {
+            shard_conn.transport.send(target, &ToBroker::RateLimit(limits));
         }
         self.connections.changed.push(conn);
         if tenants.is_publishing_blocked(conn) {

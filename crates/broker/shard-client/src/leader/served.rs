@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use broker::{ConnectionSink, TenantId};
 use broker_api::{ConnId, Delivery, Notice, Reply, Request, RequestId};
-use security::Quota;
+use security::RateLimit;
 
 use crate::downlink::{Downlink, UnsentOutput};
 use crate::frame::ToBroker;
@@ -362,12 +362,12 @@ impl ConnectionSink for LeaderSink<'_> {
         self.1.flush();
     }
 
-    fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota) {
-        if self.0.send_control(conn, &ToBroker::RateLimit(*quota)) {
+    fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]) {
+        if self.0.send_control(conn, &ToBroker::RateLimit(limits.to_vec())) {
             // The memory quota of the tenant may have changed as well.
             self.0.changed.push(conn);
         } else {
-            self.1.set_rate_limit(conn, quota);
+            self.1.set_rate_limit(conn, limits);
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker::ConnectionSink;
 use broker_api::{ConnId, Delivery, Notice, Reply, RequestId, ShardId, ShardNotice};
-use security::Quota;
+use security::RateLimit;
 
 use super::Resumption;
 use super::connection::Phase;
@@ -96,8 +96,8 @@ impl ConnectionSink for InterceptingHost<'_> {
         self.host.flush();
     }
 
-    fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota) {
-        self.host.set_rate_limit(conn, quota);
+    fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]) {
+        self.host.set_rate_limit(conn, limits);
     }
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {

@@ -72,9 +72,9 @@ impl ShardRouter {
                 }
                 self.update_suspension(cx, conn);
             }
-            Event::RateLimit(quota) => {
+            Event::RateLimit(limits) => {
                 if shard == connection.entry || shard == connection.home() {
-                    cx.host.set_rate_limit(conn, &quota);
+                    cx.host.set_rate_limit(conn, &limits);
                 }
             }
             Event::Refused if connection.login.is_none() => cx.host.on_refused(conn),
@@ -441,7 +441,7 @@ fn on_unrouted_event(cx: &mut Context<'_>, shard: ShardId, conn: ConnId, event: 
         Event::Output(Output::Notice(Notice::Shard(_))) => {}
         Event::Output(output) => output.send(conn, cx.host),
         Event::Suspended(is_suspended) => cx.host.suspend_requests(conn, is_suspended),
-        Event::RateLimit(quota) => cx.host.set_rate_limit(conn, &quota),
+        Event::RateLimit(limits) => cx.host.set_rate_limit(conn, &limits),
         Event::Refused => cx.host.on_refused(conn),
     }
 }

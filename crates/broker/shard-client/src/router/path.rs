@@ -7,7 +7,7 @@ use std::time::Instant;
 use broker::ConnectionSink;
 use broker_api::{ConnId, Delivery, Notice, Now, Reply, Request, RequestError, RequestId, ShardId};
 use hashbrown::HashMap;
-use security::Quota;
+use security::RateLimit;
 
 use super::connection::OutgoingRequest;
 use super::direct::Delayed;
@@ -26,7 +26,7 @@ pub(super) struct Context<'a> {
 pub(super) enum Event {
     Output(Output),
     Suspended(bool),
-    RateLimit(Quota),
+    RateLimit(Vec<RateLimit>),
     Refused,
 }
 
@@ -299,8 +299,8 @@ impl ConnectionSink for ShardHost<'_> {
         self.host.flush();
     }
 
-    fn set_rate_limit(&mut self, conn: ConnId, quota: &Quota) {
-        self.events.push_back((self.shard, conn, Event::RateLimit(*quota)));
+    fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]) {
+        self.events.push_back((self.shard, conn, Event::RateLimit(limits.to_vec())));
     }
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {

@@ -24,15 +24,15 @@ section! {
         /// Maximum total size of the streams that a user owns, regardless of the publisher. Further
         /// messages are rejected. Queues do not count.
         pub stored_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
-        /// Maximum number of messages that a connection publishes per second. The server throttles
-        /// a faster connection by reading more slowly.
-        pub messages_in_per_second: OptionalLimit<u32> = OptionalLimit(None),
-        /// Maximum number of bytes that a connection sends per second.
+        /// Maximum number of messages that a user publishes per second, over all its connections. The
+/// server reads them more slowly beyond it. Each anonymous connection has its own rates.
+pub messages_in_per_second: OptionalLimit<u32> = OptionalLimit(None),
+        /// Maximum number of bytes that a user sends per second.
         pub bytes_in_per_second: OptionalLimit<ByteSize> = OptionalLimit(None),
-        /// Maximum number of messages that are delivered to a connection per second. The resulting
+        /// Maximum number of messages that are delivered to a user per second. The resulting
         /// backlog has the same limits as that of any slow consumer.
         pub messages_out_per_second: OptionalLimit<u32> = OptionalLimit(None),
-        /// Maximum number of bytes that are sent to a connection per second.
+        /// Maximum number of bytes that are sent to a user per second.
         pub bytes_out_per_second: OptionalLimit<ByteSize> = OptionalLimit(None),
     }
 }

@@ -76,7 +76,7 @@ pub struct ConnectionKey {
 }
 
 /// The first message of a connection.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub enum AdminRequest {
     /// Serves an HTTP request of this client.
     Http(HttpClient),
@@ -107,6 +107,8 @@ pub enum AdminRequest {
         /// The name of the user.
         user: String,
     },
+    /// Charges a node's traffic to the rates of users and tenants, and returns their balances.
+    Rates(Vec<driver::RateReport>),
     /// Returns the statistics of one shard.
     Totals,
     /// Returns the fault of the object tier of one data shard.

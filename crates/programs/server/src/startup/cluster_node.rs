@@ -119,6 +119,7 @@ pub(super) fn run(
         found_restored_cluster(process, &node, directories)?;
     }
     process.runtime.spawn(front.clone().watch_leader());
+    process.runtime.spawn(front.clone().share_rates());
     process.status.set_cluster(front.clone());
     admin_http::serve_node_metrics(&process.status, process.runtime.clone());
     let workers = driver.injector();

@@ -133,6 +133,7 @@ impl TenantDispatcher {
         if !self.tenants.meta.is_usable() {
             return Err(RequestError::ShardUnavailable);
         }
+        let anonymous_limits = self.rate_limits(conn);
         if self.tenant_of(conn) != login.tenant {
             self.leave_tenant(now, conn, sink);
             self.assign(conn, login.tenant, |_| ()).ok_or(RequestError::ShardUnavailable)?;
@@ -140,7 +141,12 @@ impl TenantDispatcher {
         self.tenants.first.shared.peers.insert(conn, login.address);
         self.with_connection(conn, |handle| {
             handle.adopt(now, conn, login).map(|()| handle.on_login(conn, sink))
-        })
+        })?;
+        let limits = self.rate_limits(conn);
+        if limits != anonymous_limits {
+            sink.set_rate_limit(conn, &limits);
+        }
+        Ok(())
     }
 
     /// Removes what a router has used a closed connection for.

@@ -52,7 +52,7 @@ impl ConnectionSink for Events {
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         self.0.push_back((conn, Event::Notice(notice)));
     }
-    fn set_rate_limit(&mut self, _: ConnId, _: &broker::Quota) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &[broker::RateLimit]) {}
 }
 
 struct Connection {

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use broker::{
     AuditRetention, Authenticator, Broker, BrokerEvent, BrokerHandle, BrokerOptions, BrokerStats,
-    ConnectionSink, DefaultStream, Protocols, Quota, RetainedLimits, SharedSubscriptionConfig,
-    TenantDispatcher, TenantEventSender, TenantId, Tenants,
+    ConnectionSink, DefaultStream, Protocols, Quota, RateLimit, RetainedLimits,
+    SharedSubscriptionConfig, TenantDispatcher, TenantEventSender, TenantId, Tenants,
 };
 use broker_api::{
     AckLevel, AttachSession, ConnId, Coordinator, Delivery, DeliveryTag, Expiry, Message, Node,
@@ -91,7 +91,7 @@ impl ConnectionSink for RecordingSink {
         self.suspended.retain(|other| *other != conn);
         self.suspended.extend(is_suspended.then_some(conn));
     }
-    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 }
 
 /// A fake protocol. Its routing headers are the message headers, and its sessions store the tag of

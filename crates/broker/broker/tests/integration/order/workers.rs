@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use broker::{
     Broker, BrokerEvent, BrokerHandle, BrokerOptions, ConnectionSink, DefaultStream, EventSender,
-    Protocols, Quota,
+    Protocols, RateLimit,
 };
 use broker_api::{
     ConnId, Delivery, Input, Node, Notice, Now, Outbox, Peer, ReadRequest, Reply, Request,
@@ -84,7 +84,7 @@ impl ConnectionSink for Sink {
             self.worker_queues.push(conn.worker, WorkerMessage::Output(conn, output));
         }
     }
-    fn set_rate_limit(&mut self, _: ConnId, _: &Quota) {}
+    fn set_rate_limit(&mut self, _: ConnId, _: &[RateLimit]) {}
 }
 
 struct Connection {

@@ -64,16 +64,16 @@ pub(crate) struct QuotaLimits {
     /// Maximum number of subscriptions per connection.
     #[arg(long, value_name = "N", value_parser = count_limit)]
     subscriptions: Option<Value>,
-    /// Maximum number of messages that a connection can publish per second.
+    /// Maximum number of messages that all connections together can publish per second.
     #[arg(long, value_name = "N", value_parser = count_limit)]
     messages_in_per_second: Option<Value>,
-    /// Maximum bytes that a connection can send per second.
+    /// Maximum bytes that all connections together can send per second.
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
     bytes_in_per_second: Option<Value>,
-    /// Maximum number of messages delivered to a connection per second.
+    /// Maximum number of messages delivered to all connections together per second.
     #[arg(long, value_name = "N", value_parser = count_limit)]
     messages_out_per_second: Option<Value>,
-    /// Maximum bytes sent to a connection per second.
+    /// Maximum bytes sent to all connections together per second.
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
     bytes_out_per_second: Option<Value>,
 }

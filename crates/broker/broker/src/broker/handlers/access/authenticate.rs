@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker_api::{Authenticate, Authenticated, ConnId, Credentials, Notice, Reply, RequestError};
 use bytes::Bytes;
-use security::{BanTarget, Change, Identity, Quota};
+use security::{BanTarget, Change, Identity, Quota, RateLimit};
 
 use crate::auth::AuthEvent;
 use crate::auth::authenticator::{
@@ -20,9 +20,9 @@ use crate::event::{BrokerEvent, EventKind};
 use crate::request_context::RequestContext;
 
 impl BrokerHandle {
-    /// Returns the quota of a connection, which is the anonymous quota until it authenticates.
-    pub fn quota(&self, conn: ConnId) -> Quota {
-        self.broker.shared.authorizer.quota(conn)
+    /// Returns the rate limits of a connection, which are the anonymous ones until it authenticates.
+    pub fn rate_limits(&self, conn: ConnId) -> Vec<RateLimit> {
+        self.broker.shared.authorizer.rate_limits(conn)
     }
 
     /// Applies the policy changes of an authorized client. It blocks the worker for the write,
@@ -175,8 +175,8 @@ impl BrokerHandle {
                     now,
                     true,
                 ) {
-                    Ok(quota) => {
-                        cx.sink.set_rate_limit(conn, &quota);
+                    Ok(_) => {
+                        cx.sink.set_rate_limit(conn, &authorizer.rate_limits(conn));
                         cx.shared.announce_login(conn, cx.sink);
                         cx.shared.recheck_login(conn);
                         cx.reply(reply_to, Reply::Authenticated(authenticated));

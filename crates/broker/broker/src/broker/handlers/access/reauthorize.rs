@@ -81,8 +81,11 @@ impl BrokerHandle {
         broker.lock().consumers.on_policy_changed(cx);
         self.reauthorize_fetches(cx, is_affected);
         self.reauthorize_tail_readers(cx, is_affected);
+        let subscribers = connections.iter().map(|(conn, _)| *conn);
+        for conn in shared.authorizer.logged_in(affected, worker).into_iter().chain(subscribers) {
+            cx.sink.set_rate_limit(conn, &shared.authorizer.rate_limits(conn));
+        }
         for (conn, session) in connections {
-            cx.sink.set_rate_limit(conn, &shared.authorizer.quota(conn));
             if let Some(session) = session {
                 let state = &mut *broker.lock();
                 let allowed = |message: &Message| {
