@@ -89,6 +89,7 @@ pub use context::tables::OpenError;
 pub use event::{BrokerEvent, EventSender};
 pub use id_archive::forget_archived_ids;
 pub use lag::{Lag, LagCounter};
+pub use limits::shares::SHARE_OF_FREE;
 pub use log_owners::{CATALOG_TABLE, LogOwner, log_owners};
 pub use node::{cluster_id, node_secret, put_server_value, rewrite_rows, server_value};
 pub use pins::{ConsumerBacklog, DroppedRecords};

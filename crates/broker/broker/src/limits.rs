@@ -6,6 +6,7 @@ pub(crate) mod connect_rate;
 pub(crate) mod memory;
 pub(crate) mod owners;
 pub(crate) mod resources;
+pub(crate) mod shares;
 
 /// Events that follow a change in the available capacity.
 #[derive(Clone, Copy, Debug)]

@@ -4,14 +4,17 @@
 //! connection can be on another node (ADR 45).
 
 use std::net::IpAddr;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use broker_api::ConnId;
+use hashbrown::HashMap;
 
 /// An open connection.
 #[derive(Clone, Copy, Debug)]
 struct Peer {
     generation: u32,
+    tenant: u32,
     /// `None` for a client inside the server.
     address: Option<IpAddr>,
 }
@@ -21,21 +24,51 @@ struct Peer {
 struct WorkerPeers {
     slots: Vec<Option<Peer>>,
     count: usize,
+    /// The number of connections with an address, by tenant id.
+    clients: HashMap<u32, u64>,
+}
+
+impl WorkerPeers {
+    fn replace(&mut self, slot: usize, peer: Option<Peer>) {
+        let before = std::mem::replace(&mut self.slots[slot], peer);
+        self.count = self.count + usize::from(peer.is_some()) - usize::from(before.is_some());
+        if let Some(Peer { tenant, address: Some(_), .. }) = peer {
+            *self.clients.entry(tenant).or_default() += 1;
+        }
+        if let Some(Peer { tenant, address: Some(_), .. }) = before
+            && let Some(count) = self.clients.get_mut(&tenant)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.clients.remove(&tenant);
+            }
+        }
+    }
+
+    fn find(&self, conn: ConnId) -> Option<Peer> {
+        self.slots.get(conn.slot as usize)?.filter(|peer| peer.generation == conn.generation)
+    }
 }
 
 /// The open connections, by worker and slot. The connection limit bounds the number of slots. No
 /// other lock is taken under these locks.
 #[derive(Debug, Default)]
-pub(crate) struct Peers(Box<[Mutex<WorkerPeers>]>);
+pub(crate) struct Peers {
+    workers: Box<[Mutex<WorkerPeers>]>,
+    /// The number of connections that the tenants share, or 0 if this kernel does not divide them.
+    pub(crate) capacity: AtomicU64,
+    /// The number of tenants besides the default tenant.
+    pub(crate) named_tenants: AtomicU64,
+}
 
 impl Peers {
     /// Creates the table for the I/O workers and the in-process clients.
     pub(crate) fn new(workers: u16) -> Self {
-        Self((0..=workers).map(|_| Mutex::default()).collect())
+        Self { workers: (0..=workers).map(|_| Mutex::default()).collect(), ..Self::default() }
     }
 
     fn of(&self, worker: u16) -> Option<MutexGuard<'_, WorkerPeers>> {
-        Some(self.0.get(usize::from(worker))?.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(self.workers.get(usize::from(worker))?.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(crate) fn insert(&self, conn: ConnId, address: Option<IpAddr>) {
@@ -44,18 +77,30 @@ impl Peers {
         if peers.slots.len() <= slot {
             peers.slots.resize(slot + 1, None);
         }
-        if peers.slots[slot].replace(Peer { generation: conn.generation, address }).is_none() {
-            peers.count += 1;
+        let tenant = peers.find(conn).map_or(0, |peer| peer.tenant);
+        peers.replace(slot, Some(Peer { generation: conn.generation, tenant, address }));
+    }
+
+    pub(crate) fn set_tenant(&self, conn: ConnId, tenant: u32) {
+        if let Some(mut peers) = self.of(conn.worker)
+            && let Some(peer) = peers.find(conn)
+        {
+            peers.replace(conn.slot as usize, Some(Peer { tenant, ..peer }));
         }
     }
 
     pub(crate) fn remove(&self, conn: ConnId) {
-        if let Some(mut peers) = self.of(conn.worker)
-            && let Some(slot) = peers.slots.get_mut(conn.slot as usize)
-            && slot.take_if(|peer| peer.generation == conn.generation).is_some()
-        {
-            peers.count -= 1;
+        if let Some(mut peers) = self.of(conn.worker).filter(|peers| peers.find(conn).is_some()) {
+            peers.replace(conn.slot as usize, None);
         }
+    }
+
+    /// Returns the numbers of a tenant's clients and of all connections, without HTTP requests.
+    pub(crate) fn count(&self, tenant: u32) -> (u64, u64) {
+        self.workers.iter().rev().skip(1).fold((0, 0), |(own, all), peers| {
+            let peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
+            (own + peers.clients.get(&tenant).unwrap_or(&0), all + peers.count as u64)
+        })
     }
 
     /// Returns `true` if a worker has no connections.
@@ -65,14 +110,12 @@ impl Peers {
 
     /// Returns `true` if a connection is open.
     pub(crate) fn contains(&self, conn: ConnId) -> bool {
-        let peer = self.of(conn.worker).and_then(|peers| *peers.slots.get(conn.slot as usize)?);
-        peer.is_some_and(|peer| peer.generation == conn.generation)
+        self.of(conn.worker).is_some_and(|peers| peers.find(conn).is_some())
     }
 
     /// Returns the address of a connection, or `None` if it has none or is closed.
     pub(crate) fn address(&self, conn: ConnId) -> Option<IpAddr> {
-        let peer = (*self.of(conn.worker)?.slots.get(conn.slot as usize)?)?;
-        peer.address.filter(|_| peer.generation == conn.generation)
+        self.of(conn.worker)?.find(conn)?.address
     }
 
     /// Returns the connections of a worker in `count` slots, and the next slot unless they were the

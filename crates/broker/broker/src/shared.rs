@@ -25,6 +25,7 @@ use crate::event::{BrokerEvent, EventKind, EventSender};
 use crate::lag::LagCounts;
 use crate::limits::LimitEvent;
 use crate::limits::resources::ResourceMonitor;
+use crate::limits::shares::SharedCapacity;
 use crate::partitions::Partitions;
 use crate::peers::Peers;
 use crate::presence::Presence;
@@ -281,6 +282,26 @@ impl SharedState {
     pub(crate) fn reauthorize_readers(&self) {
         for worker in 0..self.handles.load(Ordering::Relaxed) {
             self.post(worker, AuthEvent::ReauthorizeReaders);
+        }
+    }
+
+    /// Fails if the tenant has used up its share of the connections, apart from `ignored` of its own.
+    /// A quota replaces the share.
+    pub(crate) fn check_connection_share(
+        &self,
+        ignored: u64,
+    ) -> Result<(), broker_api::RequestError> {
+        let capacity = self.peers.capacity.load(Ordering::Relaxed);
+        let tenants = self.peers.named_tenants.load(Ordering::Relaxed) + 1;
+        if capacity == 0 || tenants == 1 || self.authorizer.tenant_quota().connections.is_some() {
+            return Ok(());
+        }
+        let (own, all) = self.peers.count(self.shards.tenant());
+        let used = all.saturating_sub(ignored);
+        let connections = SharedCapacity { used, free: capacity.saturating_sub(used), tenants };
+        match connections.is_exhausted_for(own.saturating_sub(ignored)) {
+            true => Err(broker_api::RequestError::Limit("connections per tenant")),
+            false => Ok(()),
         }
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod host;
 mod meta_copy;
 pub(crate) mod overview;
 pub(crate) mod reconcile;
+mod shares;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -325,6 +326,7 @@ impl Tenants {
         self.first.share_policy_with(&broker);
         let mut others = self.write_others();
         others.names.insert(name, number);
+        self.first.shared.peers.named_tenants.store(others.names.len() as u64, Ordering::Relaxed);
         others.brokers.insert(number, broker);
         drop(others);
         // Worker 0 runs the tenant's timers and must learn that it exists.
@@ -378,6 +380,7 @@ impl Tenants {
     fn close_tenant(&self, name: Arc<str>, number: TenantId) {
         let mut others = self.write_others();
         others.names.remove(&name);
+        self.first.shared.peers.named_tenants.store(others.names.len() as u64, Ordering::Relaxed);
         if let Some(broker) = others.brokers.remove(&number) {
             broker.shared.shards.remove_tenant();
             others.removed.push(RemovedTenant {

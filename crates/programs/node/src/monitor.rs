@@ -71,6 +71,24 @@ impl LocalStorage {
         self.stats_by_shard().into_values().reduce(add_stats).unwrap_or_default()
     }
 
+    /// Returns the bytes of each tenant's records on this node's disk, by tenant id. It can block.
+    pub fn local_bytes(&self) -> BTreeMap<u32, u64> {
+        let shards = match self {
+            Self::None => Vec::new(),
+            Self::Engine(engine) => vec![engine.stored_bytes()],
+            #[cfg(feature = "standard")]
+            Self::Replicas(meta, node) => {
+                let replicas = node.data_replicas().into_iter().chain([(0, meta.clone())]);
+                replicas.map(|(_, replica)| replica.stored_bytes()).collect()
+            }
+        };
+        let mut sums = BTreeMap::new();
+        for (tenant, stored) in shards.into_iter().flatten() {
+            *sums.entry(tenant).or_default() += stored.local;
+        }
+        sums
+    }
+
     fn stats_by_shard(&self) -> BTreeMap<u16, EngineStats> {
         match self {
             Self::None => BTreeMap::new(),

@@ -18,6 +18,7 @@ mod leader;
 mod management_port;
 #[cfg(feature = "standard")]
 mod shard_leaders;
+mod tenant_monitor;
 
 use std::ffi::c_long;
 use std::io;

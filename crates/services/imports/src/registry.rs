@@ -125,8 +125,12 @@ async fn supervise(context: ServiceContext, node: Arc<Node>) {
             let _ = task.await;
         }
         for (key, entry) in wanted.into_iter().filter(|(_, entry)| entry.route.is_ok()) {
-            running.entry(key).or_insert_with(|| {
-                let task = context.spawn(run(context.clone(), node.clone(), entry.clone()));
+            running.entry(key).or_insert_with_key(|(tenant, _)| {
+                let task = context.for_tenant(tenant).spawn(run(
+                    context.clone(),
+                    node.clone(),
+                    entry.clone(),
+                ));
                 (entry, task)
             });
         }

@@ -206,7 +206,7 @@ impl SourceService {
     fn spawn(self: &Arc<Self>, key: &StreamKey, plan: Plan) -> RunningSource {
         let copier = Arc::new(Copier::new(self.context.clone(), plan, self.counters.clone()));
         let (own, service, key) = (copier.clone(), self.clone(), key.clone());
-        let task = self.context.spawn(async move {
+        let task = self.context.for_tenant(&key.0).spawn(async move {
             own.run().await;
             // The stream was deleted by a protocol that does not tell this service.
             service.refresh_later(key);

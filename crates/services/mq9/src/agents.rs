@@ -93,6 +93,7 @@ impl Agents {
         options: AgentOptions,
     ) -> Result<Self> {
         let system = mailboxes.system();
+        let context = context.for_tenant(&system.tenant);
         let client = context.connect_privileged(&system.tenant, "mq9").ok_or_else(closed)?;
         let store = Store::new(client, mailboxes.clone());
         let mut recovered = Recovered::load(&store).await?;

@@ -7,12 +7,14 @@ use broker::{Broker, Tenants};
 use broker_api::PeerInfo;
 use bytes::Bytes;
 use driver::{LocalClient, LocalClients};
+use futures_util::future::BoxFuture;
 use security::{Identity, ResourceKind};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::task::{GapAlarm, GapCount};
+use crate::turns::{RunQueue, RunQueues};
 use crate::{Caller, MemoryCharge};
 
 /// Returns the server's wall-clock time in milliseconds since the Unix epoch.
@@ -39,6 +41,9 @@ pub struct ServiceContext {
     runtime: Handle,
     losses: watch::Sender<()>,
     gap_alarm: Arc<GapAlarm>,
+    turns: Arc<RunQueues>,
+    /// The turn of the tenant for which the spawned tasks work.
+    pub(crate) turn: Option<Arc<RunQueue>>,
 }
 
 impl ServiceContext {
@@ -50,6 +55,8 @@ impl ServiceContext {
             runtime,
             losses: watch::Sender::new(()),
             gap_alarm: Arc::default(),
+            turns: Arc::default(),
+            turn: None,
         }
     }
 
@@ -79,11 +86,21 @@ impl ServiceContext {
         self.losses.subscribe()
     }
 
+    /// Returns a context whose tasks take turns with those of other tenants.
+    #[must_use]
+    pub fn for_tenant(&self, tenant: &str) -> Self {
+        Self { turn: Some(self.turns.of(tenant)), ..self.clone() }
+    }
+
     /// Starts a task. It can be called on any thread.
     pub fn spawn<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
+        let mut task: BoxFuture<'static, T> = Box::pin(task);
+        if let Some(turn) = self.turn.as_ref().filter(|_| self.tenants.count() > 1) {
+            task = Box::pin(turn.clone().run(task));
+        }
         self.runtime.spawn(task)
     }
 

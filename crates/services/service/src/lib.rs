@@ -13,6 +13,7 @@ mod context;
 mod memory;
 mod registry;
 pub mod task;
+mod turns;
 
 pub use allowed_hosts::AllowedHosts;
 pub use backoff::Backoff;

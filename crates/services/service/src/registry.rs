@@ -137,17 +137,21 @@ impl ServiceRegistry {
         std::mem::replace(&mut *current, started)
     }
 
-    fn find(&self, call: &ServiceCall) -> Result<(ServiceContext, Arc<dyn Service>), RequestError> {
+    fn find(
+        &self,
+        tenant: &str,
+        call: &ServiceCall,
+    ) -> Result<(ServiceContext, Arc<dyn Service>), RequestError> {
         let started = self.started.read().unwrap_or_else(PoisonError::into_inner);
         let (context, services) = started.as_ref().ok_or(RequestError::StorageUnavailable)?;
         let service = services.iter().find(|service| call.service == service.name());
-        Ok((context.clone(), service.ok_or(RequestError::NotFound)?.clone()))
+        Ok((context.for_tenant(tenant), service.ok_or(RequestError::NotFound)?.clone()))
     }
 }
 
 impl ServiceHost for ServiceRegistry {
     fn call(&self, conn: ConnId, caller: CallerInfo, call: ServiceCall, done: ServiceCompletion) {
-        let (context, service) = match self.find(&call) {
+        let (context, service) = match self.find(&caller.tenant, &call) {
             Ok(found) => found,
             Err(error) => return done(Err(error)),
         };

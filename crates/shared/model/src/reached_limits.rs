@@ -20,7 +20,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("committed offsets per group", "limits.max_group_offsets"),
     ("connections per account", "the limits in the account's JWT"),
     ("connections per port", "limits.max_connections_per_port"),
-    ("connections per tenant", "the tenant's quota of connections"),
+    ("connections per tenant", "the tenant's quota of connections or limits.max_connections"),
     ("connections per user", "quota.connections"),
     ("connects per minute of a client", "quota.connects_per_minute"),
     ("delayed messages per mailbox", "mq9.max_messages_per_mailbox or mq9.max_bytes_per_mailbox"),

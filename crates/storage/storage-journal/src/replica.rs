@@ -139,6 +139,11 @@ impl Replica for JournalReplica {
         self.shared.health()
     }
 
+    fn stored_bytes(&self) -> std::collections::BTreeMap<u32, storage::StoredBytes> {
+        let parts = self.shared.lock().parts.clone();
+        JournalEngine::replicated(parts, None, self.shared.is_inline).stored_bytes()
+    }
+
     fn stats(&self) -> EngineStats {
         let front = self.shared.lock();
         let (parts, leader) = (front.parts.clone(), front.leader.clone());

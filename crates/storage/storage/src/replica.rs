@@ -158,6 +158,11 @@ pub trait Replica: Send + Sync + fmt::Debug {
     /// Collects the engine's statistics.
     fn stats(&self) -> EngineStats;
 
+    /// See [`Engine::stored_bytes`].
+    fn stored_bytes(&self) -> std::collections::BTreeMap<u32, crate::engine::StoredBytes> {
+        std::collections::BTreeMap::new()
+    }
+
     /// Stores the identity and the vote of the node, at most 1 KiB, and completes after a sync.
     fn save_metadata(&self, metadata: Bytes, done: ReplicaCallback);
 

@@ -34,7 +34,8 @@ const MEMORY_STREAMS_SHARE: u64 = 50;
 pub(crate) const DISK_FULL: &str = "the disk of the data directory is full";
 pub(crate) const STORAGE_FAILED: &str = "a write or fsync in the data directory failed";
 pub(crate) const LOW_MEMORY: &str = "memory usage is over 90 % of the budget or of the quota";
-pub(crate) const OVER_QUOTA: &str = "the tenant has reached its storage quota";
+pub(crate) const OVER_QUOTA: &str =
+    "the tenant has reached its storage quota or its share of the disk";
 // Ordered by severity, so that `fetch_max` keeps the worse state.
 const HEALTH_GOOD: u8 = 0;
 const HEALTH_FULL: u8 = 1;
@@ -54,6 +55,8 @@ pub(crate) struct ResourceMonitor {
     low_memory: AtomicBool,
     /// The tenant has reached its storage quota.
     over_quota: AtomicBool,
+    /// The tenant has no storage quota, and has used up its share of the disk.
+    over_disk_share: AtomicBool,
     /// At least one stream owner has reached its storage quota.
     owner_over_quota: AtomicBool,
     /// The storage engine's index has no memory for further subjects.
@@ -79,6 +82,7 @@ impl ResourceMonitor {
             reported_full: AtomicBool::new(false),
             low_memory: AtomicBool::new(false),
             over_quota: AtomicBool::new(false),
+            over_disk_share: AtomicBool::new(false),
             owner_over_quota: AtomicBool::new(false),
             subjects_full: AtomicBool::new(false),
             memory_streams_full: AtomicBool::new(false),
@@ -242,8 +246,15 @@ impl ResourceMonitor {
 
     /// Records whether the tenant, and whether any of its users, has reached its storage quota.
     pub(crate) fn set_over_quota(&self, tenant: bool, any_owner: bool) {
+        let tenant = tenant || self.over_disk_share.load(Ordering::Relaxed);
         self.over_quota.store(tenant, Ordering::Relaxed);
         self.owner_over_quota.store(any_owner, Ordering::Relaxed);
+    }
+
+    /// Rejects publishes at once. The next check of the resources notifies the clients, or ends it.
+    pub(crate) fn set_over_disk_share(&self, is_over: bool) {
+        self.over_disk_share.store(is_over, Ordering::Relaxed);
+        self.over_quota.fetch_or(is_over, Ordering::Relaxed);
     }
 
     pub(crate) fn set_publishing_blocked(&self, blocked: bool) {
@@ -267,7 +278,12 @@ pub(crate) fn stored_bytes(cx: &impl Context, stream: &Stream) -> u64 {
 }
 
 /// Logs a change of the reason for blocking, with the remedy.
-pub(crate) fn log_blocked_change(before: Option<&str>, now: Option<&str>, budget: &MemoryAccount) {
+pub(crate) fn log_blocked_change(
+    tenant: &str,
+    before: Option<&str>,
+    now: Option<&str>,
+    budget: &MemoryAccount,
+) {
     match now {
         Some(DISK_FULL) => tracing::error!(
             "publishing blocked: {DISK_FULL}; free disk space or lower the streams' max_bytes \
@@ -279,6 +295,7 @@ pub(crate) fn log_blocked_change(before: Option<&str>, now: Option<&str>, budget
                  stored messages can still be read"
         ),
         Some(OVER_QUOTA) => tracing::warn!(
+            tenant,
             "publishing blocked: {OVER_QUOTA}; lower the retention limits of its streams, or \
                  raise its stored_bytes quota"
         ),

@@ -211,6 +211,9 @@ impl TenantDispatcher {
             self.first.authorize_admin(now, conn, Action::Describe, &area, sink)?;
         }
         let principal = principal.ok_or(RequestError::PermissionDenied)?;
+        if conn.worker < self.tenants.workers {
+            self.tenants.admit_connection(tenant)?;
+        }
         self.leave_tenant(now, conn, sink);
         let (identity, client) = (Identity::clone(&principal.identity), principal.client.clone());
         let entered = self
@@ -327,6 +330,7 @@ impl TenantDispatcher {
         if tenant == 0 {
             return enter(&mut self.first);
         }
+        self.tenants.first.shared.peers.set_tenant(conn, tenant);
         let entered = self.with_tenant(tenant, enter)??;
         self.others.get_mut(&tenant)?.connections += 1;
         self.tenant_by_conn.insert(conn, tenant);
@@ -440,6 +444,7 @@ impl TenantDispatcher {
     /// Removes a connection from its tenant's count.
     fn remove_connection(&mut self, conn: ConnId) {
         if let Some(tenant) = self.tenant_by_conn.remove(&conn) {
+            self.tenants.first.shared.peers.set_tenant(conn, 0);
             if let Some(other) = self.others.get_mut(&tenant) {
                 other.connections -= 1;
             }
@@ -459,12 +464,15 @@ impl TenantDispatcher {
     }
 
     /// Registers a new connection on a listener port. If `login` is set, it must authenticate
-    /// before it is served. Returns `false` if the port's tenant does not exist.
+    /// before it is served. Returns `false` if the port's tenant does not exist or has no room.
     pub fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
         let tenant = match self.tenants.ports.iter().find(|(own, _)| *own == port) {
             None => Some(0),
             Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
         };
+        // The anonymous clients of a port may never log in.
+        let tenant =
+            tenant.filter(|id| login || *id == 0 || self.tenants.admit_connection(*id).is_ok());
         let register = |handle: &mut BrokerHandle| {
             if login {
                 handle.require_authentication(conn);
@@ -473,6 +481,7 @@ impl TenantDispatcher {
         let is_added = tenant.and_then(|tenant| self.assign(conn, tenant, register)).is_some();
         if is_added {
             self.tenants.first.shared.peers.insert(conn, Some(address));
+            self.tenants.first.shared.peers.set_tenant(conn, self.tenant_of(conn));
         }
         is_added
     }

@@ -128,6 +128,7 @@ impl Kernel {
             &running.context,
         )?;
         let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
+        running.context.spawn(super::tenant_monitor::share_node(node.clone(), tenants.clone()));
         status.set_services(Services {
             node: node.clone(),
             broker: tenants.first().clone(),

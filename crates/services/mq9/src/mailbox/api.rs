@@ -117,6 +117,7 @@ impl Mailboxes {
         limits: Limits,
         metrics: Arc<Metrics>,
     ) -> Result<Self> {
+        let context = &context.for_tenant(tenant);
         let store = Arc::new(Store::open(context, tenant, limits, metrics).await?);
         context.spawn(maintenance::run(store.clone()));
         Ok(Self { leases: Arc::new(Leases::new(store.clone())), store })

@@ -112,7 +112,7 @@ impl TaskMonitor {
         creator: Option<Creator>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context: context.clone(),
+            context: context.for_tenant(&status.tenant),
             label: format!("{noun} {}", status.name),
             observed: Mutex::new(Observed {
                 status,
@@ -354,6 +354,9 @@ impl TaskMonitor {
         if self.creator.is_none() || elapsed < LONG_COMPUTATION {
             return tokio::task::yield_now().await;
         }
+        // Each tenant has one place in the queue, however many tasks it has.
+        let of_tenant = self.context.turn.clone().unwrap_or_default();
+        let _place = of_tenant.computations.lock().await;
         let _turn = COMPUTATIONS.lock().await;
         tokio::time::sleep(elapsed).await;
     }

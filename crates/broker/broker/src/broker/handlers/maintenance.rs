@@ -100,7 +100,12 @@ impl BrokerState {
         if reason != self.blocked_reason {
             // Writes also fail when a leader steps down. A replica logs its real failures itself.
             if reason != Some(STORAGE_FAILED) || !cx.shared.shards.shard_channels.is_cluster() {
-                log_blocked_change(self.blocked_reason, reason, resources.budget());
+                log_blocked_change(
+                    &cx.shared.tenant,
+                    self.blocked_reason,
+                    reason,
+                    resources.budget(),
+                );
             }
             self.blocked_reason = reason;
             resources.set_publishing_blocked(reason.is_some());

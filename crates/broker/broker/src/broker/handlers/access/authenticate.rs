@@ -121,6 +121,9 @@ impl BrokerHandle {
         if let Some(user) = claimed_user
             && cx.shared.authorizer.is_authenticated(conn)
         {
+            if let Err(error) = cx.shared.check_connection_share(1) {
+                return cx.reject(reply_to, error);
+            }
             self.on_unverified_login(conn, &request.client, &user);
             let authenticated = Authenticated { user, ..Authenticated::default() };
             return cx.reply(reply_to, Reply::Authenticated(authenticated));
@@ -166,15 +169,23 @@ impl BrokerHandle {
                 // A reconnecting client takes its session over from a connection that may be dead.
                 let former = self.broker.lock().sessions.owner_of(&client);
                 let (address, now) = (cx.shared.peers.address(conn), cx.now.unix_ms);
-                match authorizer.set_authenticated(
-                    conn,
-                    former,
-                    identity,
-                    client.clone(),
-                    address,
-                    now,
-                    true,
-                ) {
+                // A client that logs in again already has its connection.
+                let admitted = match authorizer.principal(conn) {
+                    Some(_) => Ok(()),
+                    None => cx.shared.check_connection_share(1 + u64::from(former.is_some())),
+                };
+                let log_in = |()| {
+                    authorizer.set_authenticated(
+                        conn,
+                        former,
+                        identity,
+                        client.clone(),
+                        address,
+                        now,
+                        true,
+                    )
+                };
+                match admitted.and_then(log_in) {
                     Ok(_) => {
                         cx.sink.set_rate_limit(conn, &authorizer.rate_limits(conn));
                         cx.shared.announce_login(conn, cx.sink);

@@ -1,0 +1,93 @@
+//! Lets the tenants take turns on the thread of the services (ADR 24).
+//!
+//! The runtime runs ready tasks in order, so a tenant with a thousand tasks would get a thousand times
+//! the share of a tenant with one. The tasks of a tenant therefore queue for its [`RunQueue`], and the one
+//! that has it yields once for each time slice that the tenant has used.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+
+const TIME_SLICE: Duration = Duration::from_micros(500);
+
+/// The queues of one tenant's tasks.
+#[derive(Debug, Default)]
+pub(crate) struct RunQueue {
+    /// The time that the tasks have used without yielding to other tenants.
+    used: tokio::sync::Mutex<Duration>,
+    /// Orders the tenant's pauses after long computations.
+    pub(crate) computations: tokio::sync::Mutex<()>,
+}
+
+impl RunQueue {
+    /// Runs a task. Tasks start in the order in which they are first polled.
+    pub(crate) async fn run<T>(self: Arc<Self>, mut task: BoxFuture<'static, T>) -> T {
+        loop {
+            let mut used = self.used.lock().await;
+            while *used >= TIME_SLICE {
+                tokio::task::yield_now().await;
+                *used -= TIME_SLICE;
+            }
+            // The task is polled once. When it is woken, it queues for the turn again.
+            let mut turn = Some(used);
+            let poll_once = poll_fn(|cx| {
+                let Some(mut used) = turn.take() else { return Poll::Ready(None) };
+                let began = Instant::now();
+                let polled = task.as_mut().poll(cx);
+                *used += began.elapsed();
+                polled.map(Some)
+            });
+            if let Some(output) = poll_once.await {
+                return output;
+            }
+        }
+    }
+}
+
+/// The turns of the tenants, by name.
+#[derive(Debug, Default)]
+pub(crate) struct RunQueues(Mutex<HashMap<String, Arc<RunQueue>>>);
+
+impl RunQueues {
+    pub(crate) fn of(&self, tenant: &str) -> Arc<RunQueue> {
+        let mut turns = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(turn) = turns.get(tenant) {
+            return turn.clone();
+        }
+        if turns.len() == turns.capacity() {
+            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        }
+        turns.entry(tenant.to_owned()).or_default().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn task_does_not_wait_for_all_tasks_of_another_tenant() {
+        let (turns, order) = (RunQueues::default(), Arc::new(Mutex::new(Vec::new())));
+        let spawn = |number: usize| {
+            let order = order.clone();
+            let task = Box::pin(async move {
+                order.lock().expect("not poisoned").push(number);
+                let began = Instant::now();
+                while began.elapsed() < TIME_SLICE {
+                    std::hint::spin_loop();
+                }
+                tokio::task::yield_now().await;
+            });
+            tokio::spawn(turns.of(if number < 50 { "busy" } else { "quiet" }).run(task))
+        };
+        for task in (0..=50).map(spawn).collect::<Vec<_>>() {
+            task.await.expect("no panic");
+        }
+        let expected: Vec<_> = [0, 50].into_iter().chain(1..50).collect();
+        assert_eq!(*order.lock().expect("not poisoned"), expected);
+    }
+}
