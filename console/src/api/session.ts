@@ -24,6 +24,7 @@ export type Area =
   | "storage"
   | "tenants"
   | "trace"
+  | "usage"
   | "users";
 
 /** Polls the login status, which also detects a server that is down and a session that has ended. */
@@ -44,6 +45,8 @@ export const IdentityContext = createContext<Schema<"WhoAmI"> | undefined>(undef
 export function usePermissions() {
   const identity = use(IdentityContext);
   return {
+    /** The named tenant to which the caller is confined, or "". */
+    ownTenant: identity?.tenant ?? "",
     canDescribe: (area?: Area) => !area || Boolean(identity?.can_describe.includes(area)),
     canAlter: (area?: Area) => !area || Boolean(identity?.can_alter.includes(area)),
   };

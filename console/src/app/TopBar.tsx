@@ -47,8 +47,10 @@ function PaletteButton() {
 
 function TenantSelect() {
   const tenant = useParam("tenant");
-  const enabled = usePermissions().canDescribe("tenants");
+  const { canDescribe, ownTenant } = usePermissions();
+  const enabled = canDescribe("tenants");
   const names = usePage("/tenants", {}, { enabled }).data?.items.map(({ name }) => name) ?? [];
+  if (ownTenant && !tenant) return <b title={t.tenants.tenant}>{ownTenant}</b>;
   if (names.length === 0 && !tenant) return null;
   return (
     <Select

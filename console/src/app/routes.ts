@@ -221,7 +221,7 @@ export const SECTIONS: Section[] = [
     routes: [
       { path: "/tenants", text: t.tenants, page: Tenants, area: "tenants" },
       { path: "/imports", text: t.imports, page: Imports, area: "tenants" },
-      { path: "/usage", text: t.usage, page: Usage, area: "tenants" },
+      { path: "/usage", text: t.usage, page: Usage, area: "usage" },
       { path: "/quotas", text: t.quotas, page: Quotas, area: "quotas" },
       { path: "/bans", text: t.bans, page: Bans, area: "bans" },
     ],

@@ -857,6 +857,7 @@ export const en = {
     create: "Create tenant",
     tenant: "Tenant",
     current: "Selected tenant",
+    nameSuffix: (suffix: string) => `${suffix} is added to the name.`,
     default: "Default tenant",
     homeShard: "Home shard",
     nameHint: "AMQP clients use the name as their virtual host.",

@@ -823,6 +823,7 @@ export const zh: typeof en = {
     deleteConsequence: "相关队列和交换机将恢复声明时的设置，或改用其他策略。",
   },
   tenants: {
+    nameSuffix: (suffix: string) => `名称末尾会加上 ${suffix}。`,
     title: "租户",
     description: "每个租户拥有独立的主题、流、队列和会话。",
     search: "搜索租户",

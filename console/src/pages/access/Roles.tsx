@@ -6,7 +6,7 @@ import { CheckboxGroup, type FormValues, TextField } from "@/ui/Form";
 import { confirmed, FormDialog, opens } from "@/ui/FormDialog";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
-import { ensureAbsent } from "./create";
+import { ensureAbsent, useNewName } from "./create";
 import { GrantList, GrantsField } from "./grants";
 
 type Role = Schema<"Role">;
@@ -33,14 +33,15 @@ export function RolesField({ selected = [] }: { selected?: string[] }) {
 }
 
 function RoleDialog({ role }: { role?: Role }) {
+  const newName = useNewName();
   const save = async (form: FormValues) => {
-    const name = role?.name ?? form.text("name");
+    const name = role?.name ?? newName.complete(form.text("name"));
     if (!role) await ensureAbsent(name, api.get("/roles/{name}", { path: { name } }));
     await api.put("/roles/{name}", { path: { name }, body: { grants: form.all("grants") } });
   };
   return (
     <FormDialog title={role ? t.common.editNamed(role.name) : text.create} submit={save}>
-      {!role && <TextField name="name" label={t.common.name} required />}
+      {!role && <TextField name="name" label={t.common.name} hint={newName.hint} required />}
       <GrantsField grants={role?.grants} />
     </FormDialog>
   );
@@ -57,6 +58,7 @@ function actions(role: Role) {
 }
 
 export function Roles() {
+  const { suffix } = useNewName();
   return (
     <ResourceList
       path="/roles"
@@ -64,7 +66,7 @@ export function Roles() {
       text={text}
       columns={columns}
       rowKey={({ name }) => name}
-      actions={actions}
+      actions={(role) => (role.name.endsWith(suffix) ? actions(role) : [])}
       create={{ label: text.create, dialog: <RoleDialog /> }}
     />
   );

@@ -8,7 +8,7 @@ import { confirmed, FormDialog, opens } from "@/ui/FormDialog";
 import { ResourceList } from "@/ui/ResourceList";
 import type { Column } from "@/ui/Table";
 import { accessKeyActions } from "./AccessKeys";
-import { ensureAbsent } from "./create";
+import { ensureAbsent, useNewName } from "./create";
 import { GrantList, GrantsField } from "./grants";
 import { RolesField } from "./Roles";
 
@@ -33,8 +33,9 @@ const setPassword = (name: string, form: FormValues) =>
 function UserDialog({ user }: { user?: User }) {
   // If the server rejects the password of a new user, the next submit must be able to replace that user.
   const created = useRef(user?.name);
+  const newName = useNewName();
   const save = async (form: FormValues) => {
-    const name = user?.name ?? form.text("name");
+    const name = user?.name ?? newName.complete(form.text("name"));
     if (name !== created.current) await ensureAbsent(name, api.get("/users/{name}", { path: { name } }));
     const body = {
       roles: form.all("roles"),
@@ -50,13 +51,15 @@ function UserDialog({ user }: { user?: User }) {
     <FormDialog title={user ? t.common.editNamed(user.name) : text.create} submit={save}>
       {!user && (
         <FieldRow>
-          <TextField name="name" label={text.name} required />
+          <TextField name="name" label={text.name} hint={newName.hint} required />
           <TextField name="password" label={text.password} type="password" autoComplete="new-password" />
         </FieldRow>
       )}
       <RolesField selected={user?.roles} />
       <GrantsField grants={user?.grants} />
-      <TextField name="tenant" label={t.tenants.tenant} placeholder={t.tenants.default} defaultValue={user?.tenant} />
+      {!newName.suffix && (
+        <TextField name="tenant" label={t.tenants.tenant} placeholder={t.tenants.default} defaultValue={user?.tenant} />
+      )}
       <CheckboxField name="enabled" label={text.enabled} defaultChecked={user?.enabled ?? true} />
     </FormDialog>
   );

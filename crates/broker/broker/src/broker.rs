@@ -79,9 +79,18 @@ pub struct Broker {
     policies_lock: Mutex<()>,
     /// The brokers of the other tenants, which share this broker's policy.
     pub(crate) tenant_brokers: Mutex<Vec<Weak<Self>>>,
+    /// The broker of the default tenant, which stores the policy, unless this is that broker.
+    pub(crate) policy_owner: std::sync::OnceLock<Weak<Self>>,
 }
 
-model::thread_safe!(Broker { shared, state, change_lock, policies_lock, tenant_brokers });
+model::thread_safe!(Broker {
+    shared,
+    state,
+    change_lock,
+    policies_lock,
+    tenant_brokers,
+    policy_owner
+});
 
 impl Broker {
     /// Opens a broker and recovers its state from the engine. It blocks, so call it before serving
@@ -209,6 +218,7 @@ impl Broker {
             change_lock: Mutex::default(),
             policies_lock: Mutex::default(),
             tenant_brokers: Mutex::default(),
+            policy_owner: std::sync::OnceLock::new(),
         }))
     }
 

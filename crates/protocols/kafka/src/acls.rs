@@ -421,6 +421,7 @@ pub(crate) fn change_error(error: &ChangeError) -> (ErrorCode, String) {
     let code = match error {
         ChangeError::NotFound(_) => ErrorCode::ResourceNotFound,
         ChangeError::Invalid(_) | ChangeError::Ban(_) => ErrorCode::InvalidRequest,
+        ChangeError::Denied(_) => ErrorCode::ClusterAuthorizationFailed,
         ChangeError::Policy(_) => ErrorCode::PolicyViolation,
         ChangeError::Storage(_) => ErrorCode::KafkaStorageError,
         ChangeError::UnknownOutcome => ErrorCode::RequestTimedOut,

@@ -95,6 +95,9 @@ pub enum ChangeError {
     /// The change violates a rule of the policy.
     #[error(transparent)]
     Policy(#[from] AccessPolicyError),
+    /// The administrator of a tenant cannot make the change. Contains the reason.
+    #[error("permission denied: {0}")]
+    Denied(String),
     /// The ban is invalid.
     #[error(transparent)]
     Ban(#[from] BanError),
@@ -228,15 +231,15 @@ impl AccessPolicy {
         let became_local = is_local(self) && !is_local(before);
         let after = if became_local { Identity::builtin(&by.user) } else { by.clone() };
         let is_lost = before.can_change_users(&by)
-            && (!self.can_change_users(&after) || (is_local(before) && !is_local(self)));
+            && (!self.can_change_users(&after)
+                || self.tenant(&after) != before.tenant(&by)
+                || (is_local(before) && !is_local(self)));
         if is_lost { Err(AccessPolicyError::SelfLockout) } else { Ok(()) }
     }
 
-    /// Returns `true` if the identity can manage users. Only users of the default tenant can
-    /// administer the server.
+    /// Returns `true` if the identity can manage the users of the server or of its tenant.
     fn can_change_users(&self, identity: &Identity) -> bool {
-        self.tenant(identity).is_empty()
-            && self.permissions(identity, b"").allows(Action::Alter, ResourceKind::Admin, b"users")
+        self.permissions(identity, b"").allows(Action::Alter, ResourceKind::Admin, b"users")
     }
 
     /// Edits the grants of a user or role. `change` returns `false` if it found nothing to change.

@@ -106,7 +106,7 @@ impl Actions {
         self.0 >> bit & 1 != 0
     }
 
-    fn iter(self) -> impl Iterator<Item = Action> {
+    pub(crate) fn iter(self) -> impl Iterator<Item = Action> {
         Action::ALL.into_iter().filter(move |action| self.has(*action))
     }
 }

@@ -7,6 +7,7 @@
 //! user           users and roles, with their grants and credentials
 //! account_user   the limits and further permissions of a NATS user JWT
 //! change, edit   administrative changes to users, roles and quotas
+//! tenant_admin   what the administrator of one tenant can see and change
 //! ban            banned users, client ids and addresses
 //! quota          resource and rate limits of users, roles and tenants
 //! policy         all users and roles; resolves an identity to its permissions
@@ -31,6 +32,7 @@ mod permissions;
 mod policy;
 mod quota;
 mod scram;
+mod tenant_admin;
 mod user;
 
 pub use account_user::{AccountUser, QueuePermission, ResponsePermission};
@@ -46,4 +48,5 @@ pub use permissions::{Decision, Explanation, FilterCoverage, Permissions, is_ser
 pub use policy::{ADMIN, ANONYMOUS, AccessPolicy, AccessPolicyError, EVERYONE, Identity};
 pub use quota::{Quota, RateLimit};
 pub use scram::{ScramError, ScramServer};
+pub use tenant_admin::{TenantAdministrator, is_tenant_area};
 pub use user::{Role, User, UserError, check_name, is_service_name};

@@ -220,6 +220,34 @@ impl Pattern {
         Some((String::from_utf8(text).ok()?, open))
     }
 
+    /// Returns `true` if this pattern matches every name that `other` matches, for all users and
+    /// clients. False negatives are possible.
+    pub(crate) fn covers(&self, other: &Self, separator: u8) -> bool {
+        let Some(glob) = self.bind(b"", b"", separator) else { return false };
+        if self == other || glob.is_everything() {
+            return true;
+        }
+        let (pieces, end) = match &other.pieces[..] {
+            [pieces @ .., Piece::Byte(byte), Piece::All] if *byte == separator => {
+                (pieces, Some(Symbol::Rest))
+            }
+            pieces => (pieces, None),
+        };
+        let symbols = pieces.iter().map(|piece| match piece {
+            Piece::Byte(byte) | Piece::Plain(byte) => Symbol::Byte(*byte),
+            Piece::Run | Piece::User | Piece::Client => Symbol::One,
+            Piece::All => Symbol::Any,
+        });
+        self.regex.is_none()
+            && other.regex.is_none()
+            && glob.covers(&symbols.chain(end).collect::<Vec<_>>())
+    }
+
+    /// Returns the length of the pattern's text in bytes.
+    pub(crate) fn text_len(&self) -> usize {
+        self.text.len()
+    }
+
     /// Returns `true` if the pattern contains `${client}`.
     pub(crate) fn depends_on_client_id(&self) -> bool {
         self.pieces.contains(&Piece::Client)

@@ -271,6 +271,24 @@ impl AccessPolicy {
         result
     }
 
+    /// Adds a user of another policy without copying it. Its tokens and keys are not indexed.
+    pub(crate) fn share_user(&mut self, user: &Arc<User>) {
+        Arc::make_mut(&mut self.users).insert(user.name.clone(), user.clone());
+    }
+
+    /// Iterates over the remembered roles and denies of all deleted users.
+    pub(crate) fn deleted_users(&self) -> impl Iterator<Item = &Arc<User>> {
+        self.deleted_users.values()
+    }
+
+    /// Returns `true` if another user has one of this user's tokens or keys.
+    pub(crate) fn has_foreign_key(&self, user: &User) -> bool {
+        digests_of(user).any(|(digest, _)| {
+            let from = self.digest_index.range((digest.clone(), String::new())..);
+            from.take_while(|(found, _)| *found == digest).any(|(_, name)| *name != user.name)
+        })
+    }
+
     fn remove_digests(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else { return };
         for token in digests_of(user) {

@@ -252,9 +252,10 @@ impl BrokerHandle {
             // The tenant dispatcher handles this.
             AccessRequest::SelectTenant(_) => cx.reject(reply_to, RequestError::NotFound),
             AccessRequest::CheckPublishDenies(_) => cx.reply(reply_to, Reply::Done),
-            AccessRequest::DescribePolicy => {
-                cx.reply(reply_to, Reply::Policy(cx.shared.authorizer.policy()))
-            }
+            AccessRequest::DescribePolicy => cx.reply(
+                reply_to,
+                Reply::Policy(cx.shared.authorizer.policy().visible_in(&cx.shared.tenant)),
+            ),
             AccessRequest::ChangePolicy(changes) => self.change_policy(cx, reply_to, changes),
         }
     }

@@ -127,8 +127,7 @@ impl TenantDispatcher {
         }
     }
 
-    /// Executes a request in the connection's tenant. Only the default tenant can read or change
-    /// the policy.
+    /// Executes a request in the connection's tenant.
     pub fn request(
         &mut self,
         now: Now,
@@ -170,7 +169,7 @@ impl TenantDispatcher {
             request,
             Request::Access(AccessRequest::DescribePolicy | AccessRequest::ChangePolicy(_))
         );
-        if administers && self.tenant_by_conn.contains_key(&conn) {
+        if administers && !self.is_in_own_tenant(conn) {
             if let Some(request_id) = request_id {
                 sink.reply(conn, request_id, Reply::Error(RequestError::PermissionDenied));
             }
@@ -359,8 +358,7 @@ impl TenantDispatcher {
         entered == Some(true)
     }
 
-    /// Checks a permission on the admin API and records a denial in the audit log. Only connections
-    /// in the default tenant can administer the server.
+    /// Checks a permission on the admin API and records a denial in the audit log.
     ///
     /// # Errors
     ///
@@ -373,10 +371,18 @@ impl TenantDispatcher {
         area: &str,
         sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
-        if self.tenant_by_conn.contains_key(&conn) {
-            return Err(RequestError::PermissionDenied);
+        if self.can_administer(conn, action, area) {
+            return Ok(());
         }
-        self.first.authorize_admin(now, conn, action, area, sink)
+        Err(self.with_connection(conn, |handle| handle.deny_admin(now, conn, action, area, sink)))
+    }
+
+    /// Returns `false` if a connection has only selected its named tenant, or got it from its port.
+    fn is_in_own_tenant(&self, conn: ConnId) -> bool {
+        let shared = &self.handle(conn).broker.shared;
+        let is_member =
+            |it: Arc<Principal>| *shared.authorizer.policy().tenant(&it.identity) == *shared.tenant;
+        shared.tenant.is_empty() || shared.authorizer.principal(conn).is_some_and(is_member)
     }
 
     /// Ends the connections of closed brokers in the next slots, and continues in a later iteration.
@@ -504,7 +510,9 @@ impl TenantDispatcher {
     /// Returns `true` if a connection can perform an administrative action. Nothing is recorded in
     /// the audit log.
     pub fn can_administer(&mut self, conn: ConnId, action: Action, area: &str) -> bool {
-        !self.tenant_by_conn.contains_key(&conn) && self.first.can_administer(conn, action, area)
+        (self.tenant_of(conn) == 0 || security::is_tenant_area(action, area))
+            && self.is_in_own_tenant(conn)
+            && self.with_connection(conn, |handle| handle.can_administer(conn, action, area))
     }
 
     /// Deletes a session in the tenant of `conn`. Returns `false` if it does not exist.

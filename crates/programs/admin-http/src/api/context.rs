@@ -65,6 +65,7 @@ const AREAS: &[&str] = &[
     "storage",
     "tenants",
     "trace",
+    "usage",
     "users",
 ];
 
@@ -93,6 +94,8 @@ pub(super) struct ApiContext {
     /// The client that checks `admin` grants, if `client` has switched to another tenant.
     admin_client: Option<driver::LocalClient>,
     broker: Arc<Broker>,
+    /// The tenant of the caller, whichever one it has selected.
+    own_tenant: Arc<str>,
     identity: Identity,
     has_token: bool,
     /// The login session, if the request was authenticated by its cookie.
@@ -107,6 +110,7 @@ model::thread_safe!(ApiContext {
     client,
     admin_client,
     broker,
+    own_tenant,
     identity,
     has_token,
     session,
@@ -203,10 +207,14 @@ impl ApiContext {
         identity: Identity,
     ) -> ApiResult<Self> {
         let services = status.services.get().ok_or_else(HttpError::not_ready)?;
+        let client = connect_client(services, peer, &identity)?;
+        // The grants and the tenant must agree even if the user is being moved.
+        let own_tenant = client.with_handle(|handle, conn| handle.caller(conn).tenant);
         Ok(Self {
-            client: connect_client(services, peer, &identity)?,
+            client,
             admin_client: None,
-            broker: tenant_broker(services, services.broker.policy().tenant(&identity))?,
+            broker: tenant_broker(services, &own_tenant)?,
+            own_tenant,
             // A token can also be sent as a password. A built-in token has a digest, and a JWT has
             // an expiry.
             has_token: identity.credential_digest.is_some() || identity.expires_ms.is_some(),
@@ -361,10 +369,25 @@ impl ApiContext {
         &self.broker
     }
 
-    /// Returns `true` if the request covers this tenant. Without a `Tenant` header, it covers all
-    /// tenants.
+    /// Returns `true` if the request covers this tenant. That of a user of the default tenant covers all
+    /// tenants, unless it has a `Tenant` header.
     pub(super) fn includes_tenant(&self, tenant: &str) -> bool {
-        self.admin_client.is_none() || tenant == &**self.broker.tenant()
+        self.broker.tenant().is_empty() || tenant == &**self.broker.tenant()
+    }
+
+    /// Returns the named tenant to which the caller belongs, and which it cannot leave.
+    pub(super) fn confined_to(&self) -> Option<&str> {
+        Some(&*self.own_tenant).filter(|name| !name.is_empty())
+    }
+
+    /// Returns the users, roles and quotas that the caller's tenant can see.
+    pub(super) fn visible_policy(&self) -> security::AccessPolicy {
+        self.broker.policy().visible_in(&self.own_tenant)
+    }
+
+    /// Like [`Self::visible_policy`], but fails unless the caller can read this admin area.
+    pub(super) fn describe_policy(&self, area: &str) -> ApiResult<security::AccessPolicy> {
+        self.require_describe(area).map(|_| self.visible_policy())
     }
 
     /// Returns the broker client of the selected tenant. Its requests are not audited.
@@ -432,6 +455,9 @@ impl ApiContext {
             let text = format!("permission denied: cannot {} admin {area}", action.as_str());
             let mut hint =
                 format!("this requires the grant `allow {} admin {area}`", action.as_str());
+            if self.confined_to().is_some() && !security::is_tenant_area(action, area) {
+                hint += " and a user of the default tenant";
+            }
             if self.identity.is_anonymous() {
                 hint += ", but no users exist; create the first administrator with \
                     `robust-ctl setup`";

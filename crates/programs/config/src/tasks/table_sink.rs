@@ -166,12 +166,20 @@ pub(super) fn complete(
     else {
         return Ok(());
     };
+    // The access belongs to the server, so each named tenant has a directory of its own.
+    let directory = match table.values.tenant.as_str() {
+        "" => String::new(),
+        tenant => format!("/{}", tenant.replace('_', "__").replace('/', "_-")),
+    };
     let is_below = |allowed: &String| {
         let rest = table.values.url.strip_prefix(allowed.strip_suffix('/').unwrap_or(allowed));
+        let rest = rest.and_then(|rest| rest.strip_prefix(&directory));
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) && allowed.contains("://")
     };
     if is_run_time && !config.security.allowed_stores.iter().any(is_below) {
-        let message = "the location is not allowed; add it to security.allowed_stores";
+        let message = format!(
+            "the location must be below URL{directory} for a URL of security.allowed_stores"
+        );
         return Err(table.invalid("url", message));
     }
     files.store = Some(config.object_store.access().map_err(|why| table.invalid("url", why))?);

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use security::{AccessPolicy, Change, ChangeError, Quota};
+use security::{AccessPolicy, Change, ChangeError, Quota, TenantAdministrator};
 use storage::Op;
 
 use crate::auth::audit::{Actor, AuditEvent};
@@ -52,12 +52,26 @@ impl Broker {
         let shared = &self.shared;
         let before = self.policy();
         let mut policy = before.clone();
+        let confined = TenantAdministrator::of(&before, &actor.identity);
         let mut ops: Vec<Op> = Vec::new();
         let mut done = Vec::new();
         let mut results = Vec::with_capacity(changes.len());
         for change in changes {
             let action = change.to_string();
-            let changed = policy.change(change);
+            let changed = match &confined {
+                Some(administrator) => administrator.change(&mut policy, change),
+                None => policy.change(change),
+            };
+            if let Err(ChangeError::Denied(_)) = changed {
+                let (user, client) = (actor.identity.user.to_string(), String::new());
+                shared.audit.deny(AuditEvent::denied(
+                    user,
+                    actor.address,
+                    client,
+                    unix_ms,
+                    action.clone(),
+                ));
+            }
             if let Ok(grantee) = &changed {
                 ops.extend(grantee_rows(&policy, grantee));
                 done.push(action);
@@ -70,6 +84,7 @@ impl Broker {
         let allowed =
             policy.check_self_lockout(&actor.identity, &before).map_err(ChangeError::from);
         let stored = allowed.and_then(|()| {
+            confined.iter().try_for_each(|administrator| administrator.check_size(&policy))?;
             let event = |action| shared.audit.add(AuditEvent::done(actor, unix_ms, action));
             ops.extend(done.into_iter().map(event));
             self.write_meta(ops).map_err(change_error)
@@ -109,7 +124,8 @@ impl Broker {
     }
 
     /// Makes a tenant's broker use this broker's users, roles and bans, including future changes.
-    pub(crate) fn share_policy_with(&self, broker: &Arc<Self>) {
+    pub(crate) fn share_policy_with(self: &Arc<Self>, broker: &Arc<Self>) {
+        broker.policy_owner.get_or_init(|| Arc::downgrade(self));
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
         broker.shared.authorizer.set_default_quota(self.shared.authorizer.default_quota());
         broker.apply_policy(self.policy());

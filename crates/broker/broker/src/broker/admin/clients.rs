@@ -292,9 +292,21 @@ impl BrokerHandle {
         if self.can_administer(conn, action, area) {
             return Ok(());
         }
+        Err(self.deny_admin(now, conn, action, area, sink))
+    }
+
+    /// Records a denied administrative action, and returns its error.
+    pub(crate) fn deny_admin(
+        &self,
+        now: Now,
+        conn: ConnId,
+        action: Action,
+        area: &str,
+        sink: &mut dyn ConnectionSink,
+    ) -> RequestError {
         let denied_action = describe_permission((action, ResourceKind::Admin, area.as_bytes()));
         RequestContext::new(now, sink, &self.broker.shared, self.worker).deny(conn, denied_action);
-        Err(RequestError::PermissionDenied)
+        RequestError::PermissionDenied
     }
 
     /// Returns `true` if a connection can perform an administrative action. Nothing is recorded in

@@ -50,6 +50,7 @@ pub(super) async fn commit_change(
         let code = match &error {
             ChangeError::NotFound(..) => Code::NotFound,
             ChangeError::Invalid(_) | ChangeError::Ban(_) => Code::Invalid,
+            ChangeError::Denied(_) => Code::PermissionDenied,
             ChangeError::Policy(_) => Code::Conflict,
             ChangeError::Storage(_) => Code::Unavailable,
             ChangeError::UnknownOutcome => Code::UnknownOutcome,
@@ -70,13 +71,13 @@ async fn check(
     cx: ApiContext,
     Body(request): Body<AccessCheck>,
 ) -> ApiResult<Json<admin_api::AccessCheckResult>> {
-    let broker = &cx.require_describe("users")?.broker;
+    let (policy, broker) = (cx.describe_policy("users")?, cx.broker());
     let wrong = |error: security::GrantError| HttpError::invalid(error.to_string());
     let (action, kind) =
         (request.action.parse().map_err(wrong)?, request.kind.parse().map_err(wrong)?);
     let identity = match &*request.user {
         "" => Identity::anonymous(),
-        user if broker.policy().user(user).is_some() => Identity::builtin(user),
+        user if policy.user(user).is_some() => Identity::builtin(user),
         user => return Err(HttpError::not_found("user", user)),
     };
     let (canonical, name) = match kind == ResourceKind::Subject {

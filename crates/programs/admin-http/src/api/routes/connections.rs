@@ -219,7 +219,8 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let (_, conn) = own.ok_or_else(none)?;
     let (seen, _) = services.local_clients.list_connections(conn.worker, conn.slot).await;
     let found = seen.get(..1).filter(|found| found[0].conn == conn).ok_or_else(none)?;
-    let (_, info) = client_infos(services, found).pop().unwrap_or_default();
+    let client = client_infos(services, found).pop();
+    let (_, info) = client.filter(|(tenant, _)| cx.includes_tenant(tenant)).ok_or_else(none)?;
     cx.audit(format!("kick connection {id} of client {:?}", info.client)).await?;
     services.broker.kick(conn);
     Ok(StatusCode::NO_CONTENT)

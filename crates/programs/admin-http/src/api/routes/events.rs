@@ -61,7 +61,8 @@ async fn events(
         return Err(HttpError::invalid(format!("rate must be between 1 and {RATE_MAX}")));
     }
     cx.select_tenant(request.tenant.as_deref().unwrap_or_default()).await?;
-    if request.metrics {
+    // The events of connections cover all tenants, as the metrics do.
+    if request.metrics || (request.connections && cx.confined_to().is_some()) {
         cx.require_describe("metrics")?;
     }
     if request.connections && cx.require_describe("connections")?.tenants.shard() != ShardId::META {

@@ -71,7 +71,7 @@ fn view(grantee: &Grantee, quota: security::Quota) -> Quota {
     responses((status = 200, body = Page<Quota>))
 )]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Quota>>> {
-    let policy = cx.require_describe(AREA)?.broker.policy();
+    let policy = cx.describe_policy(AREA)?;
     let quotas = policy.quotas().map(|(grantee, quota)| view(grantee, *quota));
     Ok(Json(Paginator::of(request.page)?.page(quotas, |quota| &quota.id)))
 }
@@ -85,7 +85,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     responses((status = 200, body = Quota))
 )]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Quota>> {
-    let policy = cx.require_describe(AREA)?.broker.policy();
+    let policy = cx.describe_policy(AREA)?;
     let grantee = read(&id)?;
     Ok(Json(view(&grantee, policy.quota_of(&grantee))))
 }

@@ -31,7 +31,7 @@ fn view(role: &security::Role) -> Role {
     responses((status = 200, body = Page<Role>))
 )]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Role>>> {
-    let roles = cx.require_describe(AREA)?.broker.policy().roles();
+    let roles = cx.describe_policy(AREA)?.roles();
     let page = Paginator::of(request.page)?.page(roles.iter(), |role| &role.name);
     Ok(Json(page.map(|role| view(role))))
 }
@@ -45,7 +45,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     responses((status = 200, body = Role))
 )]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Role>> {
-    let policy = cx.require_describe(AREA)?.broker.policy();
+    let policy = cx.describe_policy(AREA)?;
     let role = policy.role(&name).ok_or_else(|| HttpError::not_found("role", &name))?;
     Ok(Json(view(&role)))
 }
@@ -65,10 +65,11 @@ async fn put(
     Body(to): Body<RoleSpec>,
 ) -> ApiResult<Json<Role>> {
     cx.require_alter(AREA)?;
-    let role = security::Role { name, grants: grants_of(&to.grants)? };
-    let shown = view(&role);
+    let role = security::Role { name: name.clone(), grants: grants_of(&to.grants)? };
     change(&cx, Change::PutRole(role)).await?;
-    Ok(Json(shown))
+    let role =
+        cx.broker().policy().role(&name).ok_or_else(|| HttpError::not_found("role", &name))?;
+    Ok(Json(view(&role)))
 }
 
 /// Deletes a role that no user has. Deleting `anonymous` restores its default grants.
@@ -80,7 +81,8 @@ async fn put(
     responses((status = 204, description = "The role was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    let policy = cx.require_alter(AREA)?.broker.policy();
+    cx.require_alter(AREA)?;
+    let policy = cx.visible_policy();
     if policy.role(&name).is_some() && policy.stored_role(&name).is_none() {
         let message = format!("role {name:?} is built in and cannot be deleted");
         return Err(HttpError::new(Code::Conflict, message));

@@ -114,6 +114,9 @@ pub(super) async fn set_paused(
     paused: bool,
 ) -> ApiResult<Json<StreamTaskStatus>> {
     let rule = find(cx, kind, name).await?;
+    if cx.confined_to().is_some() && rule.text().is_none() {
+        return Err(denied(cx, format!("pause or resume {} of the configuration file", rule.key)));
+    }
     let (rules, key, verb) =
         (rules(cx)?, rule.key.clone(), if paused { "pause" } else { "resume" });
     let rule =

@@ -177,7 +177,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes the grants that users have for a deleted tenant, so that they do not apply to a later
+/// Removes the roles of a deleted tenant and the grants for it, so that they do not apply to a later
 /// tenant of the same name.
 async fn revoke_grants(cx: &ApiContext, tenant: String) -> ApiResult<()> {
     access_policy::commit_change(cx, move |broker, actor, now| {
@@ -188,6 +188,13 @@ async fn revoke_grants(cx: &ApiContext, tenant: String) -> ApiResult<()> {
                 let edit = Edit::Grants { remove, add: Vec::new() };
                 broker.change_policy(Change::Edit(user.name.clone(), edit), actor.clone(), now)?;
             }
+        }
+        for name in broker.policy().roles_of_tenant(&tenant) {
+            // A role that a user of another tenant still has loses its grants instead.
+            let emptied =
+                Change::PutRole(security::Role { name: name.clone(), grants: Vec::new() });
+            let removed = broker.change_policy(Change::RemoveRole(name), actor.clone(), now);
+            removed.or_else(|_| broker.change_policy(emptied, actor.clone(), now))?;
         }
         Ok(())
     })

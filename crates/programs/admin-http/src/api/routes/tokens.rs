@@ -68,6 +68,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     let key = |token: &Token| format!("{}/{}", token.user, token.id);
     let from = paginator.after.rsplit_once('/').map_or("", |(user, _)| user);
     let all = cx.can_describe("users");
+    let policy = if all { cx.visible_policy() } else { policy };
     let own = policy.user(cx.user()).filter(|_| !all);
     let others = policy.user(from).into_iter().chain(policy.users_after(from)).filter(|_| all);
     let mut items = Vec::new();
@@ -160,7 +161,7 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
         Some(own) => own,
         None => {
             cx.require_alter("users")?;
-            policy
+            cx.visible_policy()
                 .users_after("")
                 .find_map(find)
                 .ok_or_else(|| HttpError::not_found("token", &id))?

@@ -29,7 +29,7 @@ async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
 ) -> ApiResult<Json<Page<TenantUsage>>> {
-    let tenants = cx.require_describe("tenants")?.tenants.clone();
+    let tenants = cx.require_describe("usage")?.tenants.clone();
     let paginator = Paginator::of(request.page)?;
     let own = tokio::task::spawn_blocking(move || usage::of_kernel(&tenants)).await;
     let own = own.map_err(|_| HttpError::unexpected_reply())?;

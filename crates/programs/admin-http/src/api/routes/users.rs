@@ -63,7 +63,7 @@ fn access_key_of(credential: &Credential) -> Option<String> {
     responses((status = 200, body = Page<User>))
 )]
 async fn list(cx: ApiContext, request: ListQuery<UserFilter>) -> ApiResult<Json<Page<User>>> {
-    let policy = cx.require_describe(AREA)?.broker.policy();
+    let policy = cx.describe_policy(AREA)?;
     let paginator = Paginator::of(request.page)?;
     let role = request.filter.role;
     let has_role =
@@ -81,7 +81,7 @@ async fn list(cx: ApiContext, request: ListQuery<UserFilter>) -> ApiResult<Json<
     responses((status = 200, body = User))
 )]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<User>> {
-    let policy = cx.require_describe(AREA)?.broker.policy();
+    let policy = cx.describe_policy(AREA)?;
     let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
     Ok(Json(view(user)))
 }
@@ -102,13 +102,17 @@ async fn put(
     PlainQuery(options): PlainQuery<UserOptions>,
     Body(to): Body<UserSpec>,
 ) -> ApiResult<Json<User>> {
-    let policy = cx.require_alter(AREA)?.broker.policy();
+    cx.require_alter(AREA)?;
+    let policy = cx.visible_policy();
     if let Some(unknown) = to.roles.iter().find(|role| policy.role(role).is_none()) {
         return Err(HttpError::invalid(format!("role {unknown:?} not found; create it first")));
     }
     let present = || policy.user(&name).map(|user| user.tenant.to_string());
-    let tenant = to.tenant.or_else(present).unwrap_or_default();
-    if cx.services()?.tenants.broker(&tenant).is_none() {
+    let tenant = to.tenant.or_else(present).filter(|name| !name.is_empty());
+    let tenant = tenant.unwrap_or_else(|| cx.confined_to().unwrap_or_default().to_owned());
+    if cx.confined_to().is_some_and(|own| own != tenant)
+        || cx.services()?.tenants.broker(&tenant).is_none()
+    {
         return Err(HttpError::invalid(format!("tenant {tenant:?} not found; create it first")));
     }
     if policy.user(&name).is_none() && !options.adopt {
@@ -248,7 +252,8 @@ async fn remove_access_key(
     cx: ApiContext,
     Path((name, key)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
-    let policy = cx.require_alter(AREA)?.broker.policy();
+    cx.require_alter(AREA)?;
+    let policy = cx.visible_policy();
     let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
     if !user.credentials.iter().filter_map(access_key_of).any(|own| own == key) {
         return Err(HttpError::not_found("access key", &key));

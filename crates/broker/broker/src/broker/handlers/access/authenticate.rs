@@ -1,6 +1,6 @@
 //! Authenticates connections and disconnects banned clients.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use broker_api::{Authenticate, Authenticated, ConnId, Credentials, Notice, Reply, RequestError};
 use bytes::Bytes;
@@ -34,14 +34,19 @@ impl BrokerHandle {
         changes: Vec<Change>,
     ) {
         let actor = cx.actor(reply_to.conn);
-        let results = self.broker.change_policies(changes, &actor, cx.now.unix_ms);
+        let owner =
+            self.broker.policy_owner.get().map_or_else(|| Some(self.broker.clone()), Weak::upgrade);
+        let Some(owner) = owner else {
+            return cx.reject(reply_to, RequestError::StorageUnavailable);
+        };
+        let results = owner.change_policies(changes, &actor, cx.now.unix_ms);
         let reply = Reply::PolicyChanged(results);
         if cx.shared.shards.shard_channels.data_shards().is_empty() {
             return cx.reply(reply_to, reply);
         }
         let (events, worker) = (cx.shared.events.clone(), cx.worker);
         let event = BrokerEvent(EventKind::Reply { reply_to, reply });
-        self.broker.after_shards_applied(move |_| events.post(worker, event));
+        owner.after_shards_applied(move |_| events.post(worker, event));
     }
 
     /// Returns `true` if a connection is authenticated as this user.
