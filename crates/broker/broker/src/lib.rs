@@ -108,6 +108,7 @@ pub use sharding::shards::placement::is_routed_write;
 pub use shared::Protocols;
 pub use streams::reader::{OffsetMessages, PartitionReader};
 pub use streams::subject_reader::{BrowsedPartition, SubjectIndex, SubjectPage, SubjectReader};
+pub use tenants::daily_usage::DailyUsage;
 pub use tenants::dispatcher::TenantDispatcher;
 pub use tenants::host::{BrokerHost, HostedDispatcher};
 pub use tenants::overview::{PerTenant, TenantMemory, TenantStats, TenantUsage};

@@ -5,6 +5,7 @@
 //! when its client authenticates as a user of another tenant. The default tenant stores the users,
 //! roles and bans of all tenants.
 
+pub(crate) mod daily_usage;
 pub(crate) mod dispatcher;
 pub(crate) mod host;
 mod meta_copy;
@@ -112,6 +113,7 @@ pub struct Tenants {
     others: RwLock<OtherTenants>,
     change_lock: Mutex<()>,
     meta: MetaCopy,
+    ledger: Mutex<daily_usage::UsageLedger>,
 }
 
 impl Tenants {
@@ -174,6 +176,7 @@ impl Tenants {
             others,
             change_lock,
             meta,
+            ledger: Mutex::default(),
         };
         for (name, number, home) in known {
             if number & DELETING == 0 {
@@ -378,6 +381,7 @@ impl Tenants {
 
     /// Closes the broker of a removed tenant. The caller holds the change lock.
     fn close_tenant(&self, name: Arc<str>, number: TenantId) {
+        self.store_usage();
         let mut others = self.write_others();
         others.names.remove(&name);
         self.first.shared.peers.named_tenants.store(others.names.len() as u64, Ordering::Relaxed);
@@ -487,6 +491,7 @@ impl Tenants {
     /// Stops the deliveries of stored and queued messages for good, and submits the buffered
     /// acknowledgements of all tenants. Requests can still be executed afterwards.
     pub fn stop_deliveries(&self, now: Now) {
+        self.store_usage();
         for broker in self.brokers() {
             broker.stop_deliveries();
             broker.flush(now);
@@ -502,6 +507,7 @@ impl Tenants {
     /// Like [`Self::record_clean_shutdown`], for clients that stay connected and can still acknowledge
     /// their messages (ADR 118).
     pub fn record_handover(&self) {
+        self.store_usage();
         Broker::record_clean_shutdown(&*self.engine, &self.brokers(), true);
     }
 

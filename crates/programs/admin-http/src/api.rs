@@ -115,6 +115,8 @@ pub(super) use response_memory::{ResponseMemory, charge_response};
 pub(super) use routes::connections::home::{
     find as find_connections, find_by_id as find_connections_by_id,
 };
+#[cfg(feature = "standard")]
+pub(crate) use routes::daily_usage::daily_usage_of;
 use routes::resources;
 pub(super) use routes::search::SCANNED as SEARCHED_RECORDS;
 pub use sandbox::serve_sandbox_job;

@@ -144,6 +144,12 @@ async fn serve_stream(
                 tokio::task::spawn_blocking(move || node::monitor::shard_tier_fault(&tenants));
             send(&mut stream, &fault.await?).await
         }
+        AdminRequest::DailyUsage(range) => {
+            let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
+            let rows =
+                tokio::task::spawn_blocking(move || crate::api::daily_usage_of(&tenants, &range));
+            send(&mut stream, &rows.await?).await
+        }
         AdminRequest::Usage => {
             let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
             let usage = tokio::task::spawn_blocking(move || super::usage::of_kernel(&tenants));

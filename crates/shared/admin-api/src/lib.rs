@@ -168,7 +168,7 @@ pub use search::{
     SearchMatch, SearchResults,
 };
 pub use site::{DroppedRange, Site, SiteState};
-pub use storage::{Damage, ObjectTier, Storage, TenantUsage};
+pub use storage::{DailyUsage, Damage, DayRange, ObjectTier, Storage, TenantUsage};
 pub use stream::{
     Cleanup, Discard, Durability, Header, Partition, Purged, Record, RecordQuery, Records,
     Retention, RetentionPolicy, Stream, StreamPurge, StreamSpec, ViewSpec,

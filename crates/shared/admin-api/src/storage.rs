@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 /// The health and statistics of the storage engine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -65,6 +65,40 @@ pub struct TenantUsage {
     pub delayed_messages: u64,
     /// Approximate size of the delayed messages in bytes.
     pub delayed_bytes: u64,
+}
+
+/// What a tenant has used on one day.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DailyUsage {
+    /// The day in UTC, such as `2026-03-31`.
+    pub day: String,
+    /// The name of the tenant; empty for the default tenant.
+    pub tenant: String,
+    /// Messages received.
+    pub messages_in: u64,
+    /// Payload bytes received.
+    pub bytes_in: u64,
+    /// Messages delivered or fetched.
+    pub messages_out: u64,
+    /// Payload bytes delivered.
+    pub bytes_out: u64,
+    /// The total time for which its clients were connected, in hours.
+    pub connection_hours: f64,
+    /// The bytes of records on the disk of one replica, multiplied by hours.
+    pub local_byte_hours: f64,
+    /// The bytes of records in the object tier, multiplied by hours.
+    pub object_byte_hours: f64,
+}
+
+/// A range of days in UTC.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub struct DayRange {
+    /// The first day, such as `2026-03-01`.
+    pub from: Option<String>,
+    /// The last day, such as `2026-03-31`.
+    pub to: Option<String>,
 }
 
 /// Damage that the storage engine has found and quarantined.

@@ -115,6 +115,8 @@ tables! {
     META_TENANTS = "meta_tenants", None;
     /// The tombstones of spread streams and their views: key = catalog key, id; value = catalog row.
     REMOVED_STREAMS = "removed_streams", None;
+    /// The usage of the tenants on this shard: key = day, tenant name.
+    USAGE = "usage", None;
     /// Single values of the node, such as the cluster id.
     NODE = "node", ByKey;
 }
@@ -167,7 +169,11 @@ pub(crate) struct TableScanner<'a> {
 
 impl<'a> TableScanner<'a> {
     pub(crate) fn new(engine: &'a dyn Engine, table: storage::Table) -> Self {
-        Self { engine, table, from: Vec::new() }
+        Self::starting_at(engine, table, &[])
+    }
+
+    pub(crate) fn starting_at(engine: &'a dyn Engine, table: storage::Table, key: &[u8]) -> Self {
+        Self { engine, table, from: key.to_vec() }
     }
 }
 

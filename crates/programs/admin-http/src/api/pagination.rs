@@ -181,7 +181,7 @@ impl Paginator {
 
 /// Matches a glob in which `*` is any sequence of bytes and `\` escapes the next byte. The time is
 /// at most the product of both lengths.
-fn is_match(pattern: &[u8], name: &[u8]) -> bool {
+pub(super) fn is_match(pattern: &[u8], name: &[u8]) -> bool {
     let (mut at, mut pos) = (0, 0);
     // The position from which to retry if the last star must match one more byte.
     let mut star = None;

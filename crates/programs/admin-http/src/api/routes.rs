@@ -18,6 +18,8 @@ pub(super) mod connections;
 mod connectors;
 mod consumer_configs;
 pub(super) mod consumers;
+#[cfg(feature = "standard")]
+pub(super) mod daily_usage;
 mod events;
 mod exchanges;
 pub(super) mod groups;
@@ -102,7 +104,7 @@ pub(super) fn resources() -> Routes {
     #[cfg(feature = "standard")]
     let routes = routes.merge(cluster::routes());
     #[cfg(feature = "standard")]
-    let routes = routes.merge(backups::routes());
+    let routes = routes.merge(backups::routes()).merge(daily_usage::routes());
     #[cfg(feature = "standard")]
     let routes =
         routes.merge(mailboxes::routes()).merge(agents::routes()).merge(workflows::routes());

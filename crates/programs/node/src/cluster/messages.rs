@@ -75,6 +75,21 @@ pub struct ConnectionKey {
     pub address: Option<String>,
 }
 
+/// Selects rows of the usage per day. Days are counted from 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageRange {
+    /// The first day, and the first tenant name on that day.
+    pub from: (u32, String),
+    /// The last day.
+    pub last_day: u32,
+    /// The only tenant, or empty for all.
+    pub tenant: String,
+    /// A glob for the names of the tenants.
+    pub pattern: Option<String>,
+    /// Maximum number of rows.
+    pub limit: usize,
+}
+
 /// The first message of a connection.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub enum AdminRequest {
@@ -100,6 +115,8 @@ pub enum AdminRequest {
     },
     /// Returns the usage of the tenants on one shard.
     Usage,
+    /// Returns one shard's part of the usage per day.
+    DailyUsage(UsageRange),
     /// Returns whether mailboxes or agents of a tenant belong to a user name, or why that is unknown.
     IsOwner {
         /// The name of the tenant.

@@ -129,6 +129,8 @@ impl Kernel {
         )?;
         let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
         running.context.spawn(super::tenant_monitor::share_node(node.clone(), tenants.clone()));
+        #[cfg(feature = "standard")]
+        running.context.spawn(super::tenant_monitor::record_usage(tenants.clone()));
         status.set_services(Services {
             node: node.clone(),
             broker: tenants.first().clone(),

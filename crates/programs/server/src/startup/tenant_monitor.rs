@@ -57,3 +57,19 @@ fn share_disk(node: &NodeServices, tenants: &Tenants) -> Duration {
     let until_full = Duration::from_millis(free / BYTES_PER_MILLISECOND);
     until_full.clamp(INTERVAL_MIN, INTERVAL).max(began.elapsed() * REST_FACTOR)
 }
+
+/// Records the usage of the tenants. Never returns.
+#[cfg(feature = "standard")]
+pub(super) async fn record_usage(tenants: Arc<Tenants>) {
+    /// The samples between two writes, which a crash can lose.
+    const SAMPLES: u32 = 60;
+    loop {
+        let own = tenants.clone();
+        // The next checkpoint replaces one that has failed.
+        let _ = spawn_blocking(move || own.checkpoint_usage(driver::read_clocks())).await;
+        for _ in 0..SAMPLES {
+            tenants.sample_usage(driver::read_clocks());
+            sleep(INTERVAL).await;
+        }
+    }
+}

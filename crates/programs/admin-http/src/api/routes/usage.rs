@@ -1,15 +1,14 @@
 //! `/usage`: the traffic and the stored bytes of each tenant.
 
-use std::sync::Arc;
-
 use admin_api::{Page, PageQuery, TenantUsage};
 use axum::Json;
-use axum::extract::State;
+#[cfg(feature = "standard")]
+use node::cluster::messages::{AdminRequest, receive};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::{ListQuery, NoFilter};
 use crate::api::pagination::Paginator;
-use crate::{ServerStatus, usage};
+use crate::usage;
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list))
@@ -24,16 +23,14 @@ pub(super) fn routes() -> Routes {
     params(PageQuery),
     responses((status = 200, body = Page<TenantUsage>))
 )]
-async fn list(
-    State(status): State<Arc<ServerStatus>>,
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<TenantUsage>>> {
+async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<TenantUsage>>> {
     let tenants = cx.require_describe("usage")?.tenants.clone();
     let paginator = Paginator::of(request.page)?;
     let own = tokio::task::spawn_blocking(move || usage::of_kernel(&tenants)).await;
     let own = own.map_err(|_| HttpError::unexpected_reply())?;
-    let all = usage::totals(own.into_iter().chain(of_data_shards(&status).await?));
+    #[cfg(feature = "standard")]
+    let own = [own, ask_data_shards(cx.status(), &AdminRequest::Usage).await?].concat();
+    let all = usage::totals(own);
     // The prefix keeps the position of the default tenant apart from the start of the list.
     let position = |tenant: &str| format!("/{tenant}");
     let items = all.into_iter().filter(|TenantUsage { tenant, .. }| {
@@ -46,17 +43,18 @@ async fn list(
 
 /// Asks the leaders of all data shards. It fails if one does not answer.
 #[cfg(feature = "standard")]
-async fn of_data_shards(status: &ServerStatus) -> ApiResult<Vec<TenantUsage>> {
-    use node::cluster::messages::{AdminRequest, receive};
-
+pub(super) async fn ask_data_shards<T: serde::de::DeserializeOwned>(
+    status: &crate::ServerStatus,
+    request: &AdminRequest,
+) -> ApiResult<Vec<T>> {
     let Some(front) = status.cluster.get() else { return Ok(Vec::new()) };
     let view = front.node.view().borrow().clone();
     let mut all = Vec::new();
     for id in view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id) {
         let ask = async {
-            let mut stream = front.connect_patiently(id, &AdminRequest::Usage).await?;
+            let mut stream = front.connect_patiently(id, request).await?;
             let limit = crate::front::ATTEMPT_TIMEOUT;
-            tokio::time::timeout(limit, receive::<Vec<TenantUsage>>(&mut stream)).await?
+            tokio::time::timeout(limit, receive::<Vec<T>>(&mut stream)).await?
         };
         all.extend(ask.await.map_err(|error| {
             let text = format!("failed to read the usage of shard {id}: {error}");
@@ -64,9 +62,4 @@ async fn of_data_shards(status: &ServerStatus) -> ApiResult<Vec<TenantUsage>> {
         })?);
     }
     Ok(all)
-}
-
-#[cfg(not(feature = "standard"))]
-fn of_data_shards(_: &ServerStatus) -> std::future::Ready<ApiResult<Vec<TenantUsage>>> {
-    std::future::ready(Ok(Vec::new()))
 }

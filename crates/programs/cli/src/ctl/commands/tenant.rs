@@ -22,6 +22,18 @@ pub(crate) enum TenantCommand {
     },
     /// List the traffic and the stored bytes of all tenants, including the default tenant.
     Usage(ListArgs),
+    /// List the traffic, connection hours and byte-hours of each tenant per day. `-o csv` exports them.
+    #[command(mut_arg("limit", |limit| limit.default_value("1000000")))]
+    DailyUsage {
+        /// The first day in UTC, such as 2026-03-01.
+        #[arg(long, value_name = "DAY")]
+        from: Option<String>,
+        /// The last day in UTC.
+        #[arg(long, value_name = "DAY")]
+        to: Option<String>,
+        #[command(flatten)]
+        part: ListArgs,
+    },
     /// List the subjects that tenants export.
     Exports(ListArgs),
     /// List the subjects that tenants import, with their states and counters.
@@ -55,6 +67,18 @@ const USAGE: &[Column] = &[
     bytes("object_bytes"),
     count("delayed_messages"),
     bytes("delayed_bytes"),
+];
+
+const DAILY_USAGE: &[Column] = &[
+    text("day"),
+    text("tenant"),
+    count("messages_in"),
+    bytes("bytes_in"),
+    count("messages_out"),
+    bytes("bytes_out"),
+    text("connection_hours"),
+    text("local_byte_hours"),
+    text("object_byte_hours"),
 ];
 
 const EXPORTS: &[Column] = &[
@@ -92,6 +116,12 @@ impl TenantCommand {
         match self {
             Self::List(part) => cx.list(&Resource::new(["tenants"]), part, TENANTS),
             Self::Usage(part) => cx.list(&Resource::new(["usage"]), part, USAGE),
+            Self::DailyUsage { from, to, part } => {
+                let days = Resource::new(["usage", "daily"])
+                    .with("from", from.as_ref())
+                    .with("to", to.as_ref());
+                cx.list(&days, part, DAILY_USAGE)
+            }
             Self::Exports(part) => cx.list(&Resource::new(["exports"]), part, EXPORTS),
             Self::Imports(part) => cx.list(&Resource::new(["imports"]), part, IMPORTS),
             Self::Show { name } => {

@@ -1,0 +1,178 @@
+//! The usage of each tenant per day, for cost accounting.
+//!
+//! Each kernel stores its own part: the traffic of the tenants whose home it is, and its stored bytes.
+//! Shard 0 also has the connections. The rows are outside the tenants' namespaces, so they outlive a
+//! deleted tenant. A row has the totals of its day, so the next write replaces one that has failed.
+//!
+//! ```text
+//! key = day u32, tenant name        value = 4 x u64 traffic, 3 x f64 hours
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{MutexGuard, PoisonError};
+
+use broker_api::{Now, ShardId};
+use bytes::{Buf, Bytes};
+use storage::{Op, StoredBytes, WriteBatch, WriteMode};
+
+use super::{TenantId, Tenants};
+use crate::context::tables::{SCAN_PAGE_ROWS, TableScanner, table};
+
+const DAY_MS: i64 = 86_400_000;
+
+/// The number of days for which a row is kept.
+const RETENTION_DAYS: u32 = 400;
+
+/// The number of rows beyond which the oldest are removed earlier.
+const ROWS_MAX: usize = 100_000;
+
+/// What a tenant has used on one day.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct DailyUsage {
+    /// The messages and bytes received, and the messages and bytes sent.
+    pub traffic: [u64; 4],
+    /// The connections, the bytes on disk and the bytes in the object tier, each multiplied by hours.
+    pub hours: [f64; 3],
+}
+
+impl DailyUsage {
+    fn encode(&self) -> Bytes {
+        self.traffic
+            .into_iter()
+            .chain(self.hours.map(f64::to_bits))
+            .flat_map(u64::to_be_bytes)
+            .collect()
+    }
+
+    fn decode(mut row: &[u8]) -> Self {
+        let traffic = std::array::from_fn(|_| row.try_get_u64().unwrap_or(0));
+        Self { traffic, hours: std::array::from_fn(|_| row.try_get_f64().unwrap_or(0.0)) }
+    }
+}
+
+fn row_key(day: u32, tenant: &str) -> Bytes {
+    [&day.to_be_bytes(), tenant.as_bytes()].concat().into()
+}
+
+fn day_of(now: Now) -> u32 {
+    u32::try_from(now.unix_ms / DAY_MS).unwrap_or(0)
+}
+
+/// The usage that may not be stored yet.
+#[derive(Debug, Default)]
+pub(super) struct UsageLedger {
+    /// `None` unless the kernel records its usage.
+    sampled_at: Option<Now>,
+    /// The counters of each tenant at the last sample.
+    traffic: BTreeMap<TenantId, [u64; 4]>,
+    stored: BTreeMap<TenantId, StoredBytes>,
+    rows: BTreeMap<Bytes, DailyUsage>,
+    /// The day on which the old rows were last removed.
+    pruned_on: u32,
+}
+
+impl Tenants {
+    fn ledger(&self) -> MutexGuard<'_, UsageLedger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds the usage since the last sample to the current day.
+    #[expect(clippy::cast_precision_loss, reason = "hours do not need full precision")]
+    pub fn sample_usage(&self, now: Now) {
+        let ledger = &mut *self.ledger();
+        let before = ledger.sampled_at.unwrap_or(now);
+        let now = if now.instant < before.instant { before } else { now };
+        ledger.sampled_at = Some(now);
+        let hours = now.instant.duration_since(before.instant).as_secs_f64() / 3_600.0;
+        let last_traffic = std::mem::take(&mut ledger.traffic);
+        for broker in self.brokers() {
+            let (id, stats) = (broker.shared.shards.tenant(), broker.shared.counters.read());
+            let messages_out = stats.deliveries + stats.fetched_records;
+            let traffic = [stats.messages_in, stats.bytes_in, messages_out, stats.bytes_out];
+            let traffic = if broker.is_home() { traffic } else { [0; 4] };
+            ledger.traffic.insert(id, traffic);
+            let last = last_traffic.get(&id).copied().unwrap_or_default();
+            let connections =
+                if self.shard() == ShardId::META { broker.shared.peers.count(id).0 } else { 0 };
+            let stored = ledger.stored.get(&id).copied().unwrap_or_default();
+            let levels = [connections, stored.local, stored.object];
+            if traffic == last && levels == [0; 3] {
+                continue;
+            }
+            let load = |key: &Bytes| {
+                DailyUsage::decode(&self.engine.get(table::USAGE, key).unwrap_or_default())
+            };
+            let row =
+                ledger.rows.entry(row_key(day_of(now), broker.tenant())).or_insert_with_key(load);
+            for (index, sum) in row.traffic.iter_mut().enumerate() {
+                *sum += traffic[index].saturating_sub(last[index]);
+            }
+            for (sum, level) in row.hours.iter_mut().zip(levels) {
+                *sum += level as f64 * hours;
+            }
+        }
+    }
+
+    /// Measures the stored bytes for the next samples, removes old rows and writes the changed ones.
+    /// It can block.
+    pub fn checkpoint_usage(&self, now: Now) {
+        let (stored, today) = (self.engine.stored_bytes(), day_of(now));
+        self.ledger().stored = stored;
+        self.store_usage();
+        if std::mem::replace(&mut self.ledger().pruned_on, today) == today {
+            return;
+        }
+        let rows = TableScanner::new(&*self.engine, table::USAGE).flatten();
+        let mut keys: Vec<_> = rows.map(|(key, _)| key).collect();
+        let oldest = row_key(today.saturating_sub(RETENTION_DAYS), "");
+        keys.truncate(
+            keys.partition_point(|key| *key < oldest).max(keys.len().saturating_sub(ROWS_MAX)),
+        );
+        self.submit_usage(keys.into_iter().map(|key| Op::Remove { table: table::USAGE, key }));
+    }
+
+    /// Submits the changed rows, with the traffic until now.
+    pub(super) fn store_usage(&self) {
+        let Some(last) = self.ledger().sampled_at else { return };
+        self.sample_usage(last);
+        let rows = &mut self.ledger().rows;
+        rows.retain(|key, row| self.engine.get(table::USAGE, key) != Some(row.encode()));
+        self.submit_usage(rows.iter().map(|(key, row)| Op::Put {
+            table: table::USAGE,
+            key: key.clone(),
+            value: row.encode(),
+        }));
+    }
+
+    fn submit_usage(&self, ops: impl Iterator<Item = Op>) {
+        if self.first.shared.closed.load(Ordering::Relaxed) {
+            return;
+        }
+        for ops in ops.collect::<Vec<_>>().chunks(SCAN_PAGE_ROWS) {
+            let write = WriteBatch { ops: ops.to_vec(), mode: WriteMode::Durable };
+            self.engine.submit(write, Box::new(drop));
+        }
+    }
+
+    /// Returns the first `limit` rows that `includes` selects, from a day and a tenant name on. Days are
+    /// counted from 1970 in UTC. It can block.
+    pub fn daily_usage(
+        &self,
+        (day, tenant): (u32, &str),
+        includes: &dyn Fn(u32, &str) -> bool,
+        limit: usize,
+    ) -> Vec<((u32, String), DailyUsage)> {
+        let from = row_key(day, tenant);
+        let select = |(mut key, row): (Bytes, DailyUsage)| {
+            let (day, tenant) = (key.try_get_u32().ok()?, std::str::from_utf8(&key).ok()?);
+            includes(day, tenant).then(|| ((day, tenant.to_owned()), row))
+        };
+        let recent = self.ledger().rows.clone().split_off(&from);
+        let stored = TableScanner::starting_at(&*self.engine, table::USAGE, &from).flatten();
+        let stored = stored.map(|(key, row)| (key, DailyUsage::decode(&row)));
+        let mut rows: BTreeMap<_, _> = stored.filter_map(select).take(limit).collect();
+        rows.extend(recent.into_iter().filter_map(select));
+        rows.into_iter().take(limit).collect()
+    }
+}
