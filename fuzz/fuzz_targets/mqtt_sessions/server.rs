@@ -100,7 +100,7 @@ impl Server {
             coordinators: Vec::new(),
             authenticator: None,
             services: None,
-            audit: broker::AuditRetention::default(),
+            audit: broker::AuditOptions::default(),
             quota: Quota::default(),
             retained: broker::RetainedLimits::default(),
             max_delayed_bytes: None,

@@ -18,10 +18,11 @@ use std::sync::Arc;
 use broker_api::ConnId;
 use security::BanTarget;
 
+use self::audit::AuditBatch;
 use self::authenticator::AuthCompletion;
 use self::authorizer::AffectedConnections;
 
-/// Events that change the authentication or the permissions of connections.
+/// Events that change the authentication or the permissions of connections, or end a write of the audit log.
 #[derive(Debug)]
 pub(crate) enum AuthEvent {
     /// The authenticator has returned a result.
@@ -36,4 +37,8 @@ pub(crate) enum AuthEvent {
     Kick(ConnId),
     /// The login of this client is outdated: it must connect again.
     Reconnect(ConnId),
+    /// Audit events are stored. Contains their last offset in the audit stream, if that exists.
+    AuditStored(Box<AuditBatch>, Option<u64>),
+    /// The write of audit events has failed.
+    AuditNotStored(Box<AuditBatch>),
 }

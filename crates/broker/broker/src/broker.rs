@@ -27,7 +27,7 @@ use self::handle::BrokerHandle;
 use self::options::BrokerOptions;
 use self::recovery::{SystemStream, system_stream};
 use self::state::BrokerState;
-use crate::auth::audit::AuditLog;
+
 use crate::auth::authorizer::{Authorizer, PermissionCache};
 use crate::auth::bans::restore_bans;
 use crate::auth::policy_store::restore_policy;
@@ -129,9 +129,8 @@ impl Broker {
         shards.restore(&catalog);
         let policy = restore_policy(&*engine)?;
         let bans = restore_bans(&*engine)?;
-        let audit = AuditLog::open(&*engine, options.audit)?;
         let mut random = options.seed.short_value(0);
-        let budget = Arc::new(MemoryAccount::new(options.budget));
+        let budget = Arc::new(MemoryAccount::new(options.budget.clone()));
         let is_damaged = !engine.damage().is_empty();
         if is_damaged {
             recovery::replace_lost_logs(&*engine, &catalog)?;
@@ -149,6 +148,7 @@ impl Broker {
                 durability: Durability::Durable,
             },
         )?;
+        let audit = recovery::audit_log(&engine, &mut catalog, &options)?;
         if is_damaged {
             recovery::skip_orphaned_logs(&*engine, &mut catalog)?;
         }
@@ -189,6 +189,7 @@ impl Broker {
             authorizer: Authorizer::new(policy, bans, options.quota, &options.tenant),
             tenant: options.tenant,
             audit,
+            default_tenant: std::sync::OnceLock::new(),
             authenticator: options.authenticator,
             services: options.services,
             engine,
@@ -298,7 +299,7 @@ impl Broker {
         while self.lock().sessions.has_dirty_cursors() {
             self.lock().cursor_handler().flush(&cx);
         }
-        self.shared.audit.flush(&cx);
+        self.shared.flush_audit(i64::MAX);
     }
 
     /// Records that the flushes of these brokers of one engine have stored all deliveries. It blocks

@@ -22,7 +22,7 @@ pub(crate) mod write_scope;
 
 use std::sync::Arc;
 
-use broker_api::{ConnId, Message, Now, Reply, RequestError, ShardId};
+use broker_api::{AuditedChange, ConnId, Message, Now, Reply, RequestError, ShardId};
 use model::budget::MemoryAccount;
 use storage::{Bounds, Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
@@ -84,6 +84,9 @@ pub(crate) trait Context {
     /// Returns `true` unless a grant denies a connection the subject, exchange or earlier queue of a
     /// message in a queue. A denial is recorded in the audit log.
     fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool;
+
+    /// Records the change of a coordinator in the audit log.
+    fn audit(&self, conn: ConnId, change: AuditedChange);
 
     /// Sends a reply, unless the request was sent without a request id. A limit error is reported
     /// in both cases.

@@ -5,9 +5,10 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use broker_api::{
-    AppendTransaction, ConnId, ConsumerName, Coordinator, CoordinatorCommand, CurrentNode, Effects,
-    GroupInfo, GroupOffset, Member, MemberFilter, Reply, RequestError, Requester, Retention,
-    SchemaRegistry, TransactionEnd, TransactionPart, TransactionalIds,
+    AppendTransaction, AuditedChange, ConnId, ConsumerName, Coordinator, CoordinatorCommand,
+    CurrentNode, Effects, GroupInfo, GroupOffset, Member, MemberFilter, Operation, Reply,
+    RequestError, Requester, Retention, SchemaRegistry, TransactionEnd, TransactionPart,
+    TransactionalIds,
 };
 use bytes::{Bytes, BytesMut};
 use model::log_throttle::LogThrottle;
@@ -100,10 +101,11 @@ impl Coordinators {
         write.flatten().map(|write| write.keys.clone()).unwrap_or_default()
     }
 
-    /// Returns `true` if the name is reserved for the changelog of a coordinator.
+    /// Returns `true` if the name is reserved for the changelog of a coordinator, or for the audit stream.
     pub(crate) fn is_changelog(&self, name: &[u8]) -> bool {
         let mut names = self.0.iter().filter_map(|hosted| hosted.coordinator.changelog_name());
         names.any(|own| own.as_bytes() == name)
+            || name == model::system_subjects::AUDIT_STREAM.as_bytes()
     }
 
     /// Tells a coordinator that its write has ended. Returns the name of its changelog.
@@ -175,7 +177,12 @@ impl Coordinators {
         let mut effects = Effects::default();
         let from = Requester { conn, request_id };
         let coordinator = &mut self.0[index].coordinator;
+        let implied = implied_change(&command);
         coordinator.on_command(cx.now(), from, command.key, command.command, &mut effects);
+        if let Some(change) = effects.change.take().or(implied.filter(|_| !effects.rows.is_empty()))
+        {
+            cx.audit(conn, change);
+        }
         self.apply_effects(cx, timers, index, effects);
     }
 
@@ -483,6 +490,25 @@ impl CompletedWrite {
             cx.sink().reply(to.conn, to.request_id, reply);
         }
     }
+}
+
+/// Describes a command that is an administrative change if it changes a row.
+fn implied_change(command: &CoordinatorCommand) -> Option<AuditedChange> {
+    let verb = match command.operation {
+        Operation::Alter => "alter group",
+        Operation::Delete => "delete group",
+        Operation::Configure => "alter settings",
+        Operation::AlterSchema => "alter schema",
+        Operation::DeleteSchema => "delete schema",
+        Operation::Use
+        | Operation::Transact
+        | Operation::Describe
+        | Operation::DescribeTransaction
+        | Operation::ReadSettings
+        | Operation::InspectSettings => return None,
+    };
+    let action = format!("{verb} {}", String::from_utf8_lossy(&command.key));
+    Some(AuditedChange { action, details: String::new() })
 }
 
 /// The timer of the coordinator with this index.

@@ -64,7 +64,7 @@ mod tenant_settings;
 mod tenants;
 mod will;
 
-pub use auth::audit::{Actor, AuditEvent, AuditRetention};
+pub use auth::audit::{Actor, AuditEvent, AuditKind, AuditOptions};
 pub use auth::authenticator::{AuthRequest, AuthResult, Authenticator, LoginStatus};
 pub use auth::caller::{CallerInfo, ServiceCompletion, ServiceHost};
 pub use auth::policy_store::{put_first_user, put_user};

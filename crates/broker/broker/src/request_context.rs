@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{ConnId, Message, Now, Reply, RequestId, ShardId};
+use broker_api::{AuditedChange, ConnId, Message, Now, Reply, RequestId, ShardId};
 use catalog::Catalog;
 use model::budget::MemoryAccount;
 use model::log_throttle::LogThrottle;
 use security::{Action, Identity, Permissions};
 use storage::{Bounds, Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
 
-use crate::auth::audit::{Actor, AuditEvent};
+use crate::auth::audit::{Actor, AuditEvent, AuditKind};
 use crate::auth::principal::Principal;
 use crate::cleanup::WorkBudget;
 use crate::context::batch_cache::BatchCache;
@@ -25,7 +25,6 @@ use crate::context::{Context, DeferredWork, EventContext};
 use crate::event::{BrokerEvent, EventKind};
 use crate::publish::pending::PendingCreate;
 use crate::routing::reply_alias::ReplyTarget;
-use crate::sharding::shards::message::{Denial, TenantMessage};
 use crate::shared::SharedState;
 use crate::streams::gate::{self, Access, Denied, Permit, can_access_stream};
 use crate::streams::measurement::{Measurement, MeasurementWaiter};
@@ -100,9 +99,8 @@ impl RequestContext<'_> {
     }
 
     /// Records a denied request in the audit log.
-    pub(crate) fn deny(&mut self, conn: ConnId, action: String) {
-        let address = self.shared.peers.address(conn);
-        self.deny_principal(&self.shared.authorizer.principal(conn), address, action);
+    pub(crate) fn deny(&self, conn: ConnId, action: String) {
+        self.record(conn, AuditKind::Denial, action, String::new());
     }
 
     /// Records a denial for a principal that may no longer be connected.
@@ -112,23 +110,55 @@ impl RequestContext<'_> {
         address: Option<IpAddr>,
         action: String,
     ) {
-        let user = principal
-            .as_ref()
-            .map_or_else(String::new, |principal| principal.identity.user.to_string());
-        let client = principal.as_ref().map_or(&b""[..], |principal| &principal.client);
-        let client = String::from_utf8_lossy(client).into_owned();
-        // The audit log that operators read is at the tenant's home.
-        let shards = &self.shared.shards;
-        if !shards.is_home()
-            && let Some(channel) = shards.channel(shards.home())
-            && !shards.is_congested(channel)
-        {
-            let denial = Box::new(Denial { user, client, address, action });
-            shards.send_message(channel, TenantMessage::Denial(denial));
-            return;
+        let event = self.audit_event(AuditKind::Denial, principal.as_deref(), address, action);
+        self.shared.record_audit(event);
+    }
+
+    /// Records in the audit log that a client changes the object `name`. Call it before the change is
+    /// written. The server's own services are left out, because they purge records all the time.
+    pub(crate) fn record_change(
+        &self,
+        conn: ConnId,
+        verb: &str,
+        name: &[u8],
+        details: impl FnOnce() -> String,
+    ) {
+        if !self.is_service(conn) {
+            let action = format!("{verb} {}", String::from_utf8_lossy(name));
+            self.record(conn, AuditKind::Change, action, details());
         }
-        let event = AuditEvent::denied(user, address, client, self.now.unix_ms, action);
-        self.shared.audit.deny(event);
+    }
+
+    fn is_service(&self, conn: ConnId) -> bool {
+        let has_name =
+            |principal: Arc<Principal>| security::is_service_name(&principal.identity.user);
+        self.shared.is_in_process(conn)
+            && self.shared.peers.address(conn).is_none()
+            && self.shared.authorizer.principal(conn).is_some_and(has_name)
+    }
+
+    /// Records an action of a connection in the audit log.
+    pub(crate) fn record(&self, conn: ConnId, kind: AuditKind, action: String, details: String) {
+        let (principal, address) =
+            (self.shared.authorizer.principal(conn), self.shared.peers.address(conn));
+        let event = self.audit_event(kind, principal.as_deref(), address, action);
+        self.shared.record_audit(AuditEvent { details, ..event });
+    }
+
+    fn audit_event(
+        &self,
+        kind: AuditKind,
+        principal: Option<&Principal>,
+        address: Option<IpAddr>,
+        action: String,
+    ) -> AuditEvent {
+        let mut event =
+            AuditEvent { address, ..AuditEvent::anonymous(kind, self.now.unix_ms, action) };
+        if let Some(Principal { identity, client, .. }) = principal {
+            event.user = identity.user.to_string();
+            event.client = String::from_utf8_lossy(client).into_owned();
+        }
+        event
     }
 
     /// Replies to a client that has left a non-durable group or a deleted queue, after all messages
@@ -309,6 +339,10 @@ impl Context for RequestContext<'_> {
     fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool {
         let checked = self.shared.authorizer.check_queued(conn, message);
         checked.map_err(|denied_action| self.deny(conn, denied_action)).is_ok()
+    }
+
+    fn audit(&self, conn: ConnId, AuditedChange { action, details }: AuditedChange) {
+        self.record(conn, AuditKind::Change, action, details);
     }
 
     fn wake_timer_worker(&self) {

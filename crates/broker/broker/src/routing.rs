@@ -1,5 +1,6 @@
 //! Decides which subscriptions, queues and streams receive a message.
 
+pub(crate) mod audit;
 pub(crate) mod balance;
 pub(crate) mod bindings;
 pub(crate) mod cache;

@@ -1,8 +1,10 @@
 //! State that all workers of a tenant use without taking the state lock.
 
+mod audit;
+
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use broker_api::{ConnId, CurrentNode, Login, Protocol, ShardNotice};
 use model::record::Exchange;
@@ -88,7 +90,10 @@ pub(crate) struct SharedState {
     /// The tenant name, which is empty for the default tenant.
     pub(crate) tenant: Arc<str>,
     pub(crate) authorizer: Authorizer,
+    /// Only that of the default tenant has events.
     pub(crate) audit: AuditLog,
+    /// The state of the default tenant, if this is another one.
+    pub(crate) default_tenant: OnceLock<Weak<Self>>,
     pub(crate) authenticator: Option<Arc<dyn Authenticator>>,
     pub(crate) services: Option<Arc<dyn ServiceHost>>,
 }

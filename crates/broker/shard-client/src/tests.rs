@@ -168,7 +168,7 @@ pub(crate) fn options(now: Now) -> BrokerOptions {
         services: None,
         quota: Quota::default(),
         tenant: Arc::default(),
-        audit: broker::AuditRetention::default(),
+        audit: broker::AuditOptions::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),

@@ -29,7 +29,7 @@
 //! ndjson           streaming responses
 //! encoding         bytes, subjects and headers in JSON
 //! dead_letters     the history or the failure of a dead letter
-//! audit_hook       records changes in the audit log
+//! audit_hook       records changes, reads and denials in the audit log
 //! error            error responses
 //! openapi          the OpenAPI document, generated from the routes; small builds omit it
 //! ```
@@ -126,7 +126,6 @@ const ROOT: &str = "/api/v1";
 const OPENAPI_PATH: &str = "/api/v1/openapi.json";
 
 /// Returns the router of the admin API.
-#[cfg_attr(not(feature = "standard"), expect(unused_variables, reason = "only a cluster needs it"))]
 pub(super) fn router(status: &Arc<ServerStatus>) -> Router<Arc<ServerStatus>> {
     let router = serve(resources());
     #[cfg(feature = "standard")]
@@ -137,10 +136,12 @@ pub(super) fn router(status: &Arc<ServerStatus>) -> Router<Arc<ServerStatus>> {
     let router = router.merge(gateway::router());
     #[cfg(feature = "standard")]
     let router = router.merge(schemas::router());
+    let audit = || axum::middleware::from_fn_with_state(status.clone(), audit_hook::observe);
+    let router = router.layer(audit());
     #[cfg(feature = "standard")]
     let router = router.layer(axum::middleware::from_fn_with_state(status.clone(), home::route));
     #[cfg(feature = "standard")]
-    let router = router.clone().merge(management::router(router));
+    let router = router.clone().merge(management::router(router).layer(audit()));
     router.layer(from_fn(browser::response_headers))
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use broker::Actor;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -113,11 +112,7 @@ async fn serve_stream(
             send(&mut stream, &denial).await
         }
         AdminRequest::Audit { client, change } => {
-            cluster_access::audit(&status, client, change).await;
-            send(&mut stream, &()).await
-        }
-        AdminRequest::Record { user, address, change } => {
-            cluster_access::record(&status, Actor { address, ..Actor::from(&*user) }, change).await;
+            cluster_access::audit(&status, client, change);
             send(&mut stream, &()).await
         }
         AdminRequest::Rates(reports) => {

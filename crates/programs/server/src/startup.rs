@@ -446,7 +446,16 @@ fn wait_for_shutdown<C: Send>(
     let is_shutdown = |signal: &i32| {
         if *signal == SIGHUP {
             // `reload` logs its errors.
-            let _ = manager.reload();
+            if manager.reload().is_ok()
+                && let Some(services) = status.services()
+            {
+                let (actor, action) = ("$signal".into(), "reload configuration".to_owned());
+                services.broker.record_audit(broker::AuditEvent::done(
+                    &actor,
+                    read_clocks().unix_ms,
+                    action,
+                ));
+            }
         }
         *signal != SIGHUP
     };

@@ -247,6 +247,14 @@ impl GroupCoordinator {
         response.encode(version)
     }
 
+    /// Returns `true` if a commit comes from the admin API, which has no host, or from outside of a
+    /// group that has had members. Consumers that assign partitions themselves commit in other groups.
+    fn is_reset(&self, request: &OffsetCommitRequest, host: &Text) -> bool {
+        let had_members = |group: &Group| group.protocol_type.is_some() || group.assigned.is_some();
+        request.generation_id_or_member_epoch < 0
+            && (host.is_empty() || self.groups.get(&request.group_id).is_some_and(had_members))
+    }
+
     fn commit(
         &mut self,
         version: i16,
@@ -411,7 +419,11 @@ impl GroupCoordinator {
             }
             AnyRequest::LeaveGroup(request) => self.leave(waiter, &request, now, out),
             AnyRequest::OffsetCommit(request) => {
-                self.commit(version, &request, now, out).encode(version)
+                let is_reset = self.is_reset(&request, &client.host);
+                let response = self.commit(version, &request, now, out);
+                out.change = (is_reset && !out.rows.is_empty())
+                    .then(|| offset_requests::reset_change(&request));
+                response.encode(version)
             }
             AnyRequest::OffsetFetch(request) => {
                 out.reads_rows = true;
@@ -422,6 +434,10 @@ impl GroupCoordinator {
             AnyRequest::OffsetDelete(request) => self
                 .with_group(&request.group_id, now, out, |group, cx| {
                     group.delete_offsets(&request, cx)
+                })
+                .inspect(|_| {
+                    out.change =
+                        (!out.rows.is_empty()).then(|| offset_requests::deletion_change(&request))
                 })
                 .unwrap_or_else(|| offset_delete::error_response(ErrorCode::GroupIdNotFound))
                 .encode(version),

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use admin_api::RocketMqGroupSpec;
 use broker_api::{
-    ConnId, ConsumerName, Coordinator, Effects, GroupInfo, GroupOffset, Member, MemberFilter, Now,
-    Requester,
+    AuditedChange, ConnId, ConsumerName, Coordinator, Effects, GroupInfo, GroupOffset, Member,
+    MemberFilter, Now, Requester,
 };
 use bytes::Bytes;
 use serde::Serialize;
@@ -65,6 +65,20 @@ fn reads_rows(command: &Command) -> bool {
             | Command::SetPop { .. }
             | Command::ConfigureTopic { .. }
     )
+}
+
+/// Describes a command for the audit log, if it changes settings or resets offsets.
+fn audited_change(group: &str, command: &Command) -> Option<AuditedChange> {
+    let (action, values) = if let Command::Configure(spec) = command {
+        (format!("alter group {group}"), json(spec))
+    } else if let Command::Reset(offsets) = command {
+        (format!("reset group {group}"), json(offsets))
+    } else if let Command::ConfigureTopic { stream, settings } = command {
+        (format!("alter stream {stream}"), json(settings))
+    } else {
+        return None;
+    };
+    Some(AuditedChange { action, details: String::from_utf8_lossy(&values).into_owned() })
 }
 
 fn transaction_key(id: u64) -> Bytes {
@@ -504,7 +518,12 @@ impl Coordinator for GroupCoordinator {
         self.now = Some(now);
         let answer = match (str::from_utf8(&key), serde_json::from_slice(&command)) {
             (_, Ok(Command::Poll)) => return self.clients.poll(from, out),
-            (Ok(group), Ok(command)) => self.execute(now, from.conn, group, command, out),
+            (Ok(group), Ok(command)) => {
+                let change = audited_change(group, &command);
+                let answer = self.execute(now, from.conn, group, command, out);
+                out.change = change.filter(|_| answer.is_ok());
+                answer
+            }
             _ => Err(Rejection::Malformed),
         };
         self.rows.flush(out);

@@ -195,14 +195,28 @@ impl Agents {
         AgentStats { agents: agents as u64, online: online as u64, tasks, runs }
     }
 
-    async fn put(&self, caller: &Caller, new: Registration) -> Result<()> {
-        let (registry, caller) = (self.registry.clone(), caller.clone());
-        self.env.complete(async move { registry.register(&caller, new).await }).await
+    /// Completes a change even if the caller disconnects, and records it in the audit log.
+    async fn audited<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        action: String,
+        change: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let (context, caller) = (self.env.context.clone(), caller.clone());
+        let recorded =
+            async move { change.await.inspect(|_| context.audit_change(&caller, action)) };
+        self.env.complete(recorded).await
     }
 
-    async fn remove(&self, caller: &Caller, target: Target) -> Result<()> {
-        let (registry, caller) = (self.registry.clone(), caller.clone());
-        self.env.complete(async move { registry.deregister(&caller, &target).await }).await
+    async fn put(&self, caller: &Caller, noun: &str, new: Registration) -> Result<()> {
+        let (registry, own) = (self.registry.clone(), caller.clone());
+        let action = format!("register {noun} {}", new.name);
+        self.audited(caller, action, async move { registry.register(&own, new).await }).await
+    }
+
+    async fn remove(&self, caller: &Caller, action: String, target: Target) -> Result<()> {
+        let (registry, own) = (self.registry.clone(), caller.clone());
+        self.audited(caller, action, async move { registry.deregister(&own, &target).await }).await
     }
 
     /// Registers or updates an agent from an A2A agent card or the simple form.
@@ -213,7 +227,7 @@ impl Agents {
     pub async fn register(&self, caller: &Caller, document: RawJson) -> Result<Agent> {
         let new = Registration::agent(&document)?;
         let name = new.name.clone();
-        self.put(caller, new).await?;
+        self.put(caller, "agent", new).await?;
         self.discovery.index_in_background();
         self.registry.agent(&name)
     }
@@ -224,7 +238,8 @@ impl Agents {
     ///
     /// Fails if the agent does not exist or the caller cannot delete it.
     pub async fn deregister(&self, caller: &Caller, name: &str) -> Result<()> {
-        self.remove(caller, Target::Agent(name.to_owned())).await
+        self.remove(caller, format!("deregister agent {name}"), Target::Agent(name.to_owned()))
+            .await
     }
 
     /// Marks an agent as online.
@@ -289,7 +304,7 @@ impl Agents {
     pub async fn register_tool(&self, caller: &Caller, definition: RawJson) -> Result<Tool> {
         let new = Registration::tool(&definition)?;
         let target = Target::Tool(new.name.clone());
-        self.put(caller, new).await?;
+        self.put(caller, "tool", new).await?;
         Ok(registry::tool_view(&*self.registry.registration(&target)?))
     }
 
@@ -299,7 +314,7 @@ impl Agents {
     ///
     /// Fails if the tool does not exist or the caller cannot delete it.
     pub async fn deregister_tool(&self, caller: &Caller, name: &str) -> Result<()> {
-        self.remove(caller, Target::Tool(name.to_owned())).await
+        self.remove(caller, format!("deregister tool {name}"), Target::Tool(name.to_owned())).await
     }
 
     /// Returns the tools that the caller can describe, ordered by name.
@@ -419,8 +434,9 @@ impl Agents {
     ///
     /// Fails if the definition is invalid, if the caller lacks a permission, or at a limit.
     pub async fn put_workflow(&self, caller: &Caller, new: Workflow) -> Result<Workflow> {
-        let (workflows, caller) = (self.workflows.clone(), caller.clone());
-        self.env.complete(async move { workflows.put(&caller, new).await }).await
+        let (workflows, own) = (self.workflows.clone(), caller.clone());
+        let action = format!("save workflow {}", new.name);
+        self.audited(caller, action, async move { workflows.put(&own, new).await }).await
     }
 
     /// Deletes a workflow. Its runs continue.
@@ -429,8 +445,9 @@ impl Agents {
     ///
     /// Fails if the workflow does not exist or the caller cannot delete it.
     pub async fn delete_workflow(&self, caller: &Caller, name: &str) -> Result<()> {
-        let (workflows, caller, name) = (self.workflows.clone(), caller.clone(), name.to_owned());
-        self.env.complete(async move { workflows.delete(&caller, &name).await }).await
+        let action = format!("delete workflow {name}");
+        let (workflows, own, name) = (self.workflows.clone(), caller.clone(), name.to_owned());
+        self.audited(caller, action, async move { workflows.delete(&own, &name).await }).await
     }
 
     /// Returns a workflow.

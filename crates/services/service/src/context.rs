@@ -160,6 +160,15 @@ impl ServiceContext {
         self.connect(tenant, privileged_identity(name))
     }
 
+    /// Like [`Self::connect_privileged`], for pipelines and connectors, which can also read the audit
+    /// stream.
+    pub fn connect_for_rules(&self, tenant: &str, name: &str) -> Option<LocalClient> {
+        let identity = privileged_identity(name);
+        let audit = "allow describe admin audit".parse().ok();
+        let grants = identity.grants.iter().cloned().chain(audit).collect();
+        self.connect(tenant, Identity { grants, ..identity })
+    }
+
     /// Returns the caller for an identity, or `None` if the tenant does not exist.
     pub fn caller(&self, tenant: &str, identity: Identity) -> Option<Caller> {
         Some(self.tenants.broker(tenant)?.caller_for(identity.into(), Bytes::new()).into())
@@ -187,6 +196,13 @@ impl ServiceContext {
     pub fn audit_denial(&self, caller: &Caller, action: String) {
         if let Some(broker) = self.tenants.broker(&caller.tenant) {
             broker.audit_denial(caller, action, now_ms());
+        }
+    }
+
+    /// Records a caller's change, such as `delete mailbox orders`, in the audit log.
+    pub fn audit_change(&self, caller: &Caller, action: String) {
+        if let Some(broker) = self.tenants.broker(&caller.tenant) {
+            broker.audit_change(caller, action, now_ms());
         }
     }
 

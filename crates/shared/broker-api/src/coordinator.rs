@@ -202,4 +202,15 @@ pub struct Effects {
     pub reads_rows: bool,
     /// The transactions to end.
     pub ends: Vec<TransactionEnd>,
+    /// The change for the audit log, if the [`crate::Operation`] of the command does not describe it.
+    pub change: Option<AuditedChange>,
+}
+
+/// An administrative change that a coordinator has made.
+#[derive(Debug)]
+pub struct AuditedChange {
+    /// The action and its object, such as `reset group billing`.
+    pub action: String,
+    /// The new values.
+    pub details: String,
 }

@@ -77,7 +77,9 @@ pub use consumer::{
     PullEnd, PullRequest, PullSelection, PushConfig, PutMode, UnsettledRecord, WAITING_PULLS_MAX,
     is_delivered_alone,
 };
-pub use coordinator::{Coordinator, Effects, GroupOffset, IdleId, Requester, TransactionalIds};
+pub use coordinator::{
+    AuditedChange, Coordinator, Effects, GroupOffset, IdleId, Requester, TransactionalIds,
+};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
 pub use destination::{Destination, Spread, StreamKey};
 pub use detach::{detach, detach_record, detached, detached_address};

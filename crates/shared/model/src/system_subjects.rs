@@ -1,18 +1,33 @@
 //! The subjects to which only the server publishes (ADR 143). All functions take the canonical form.
 //!
 //! ```text
+//! $SYS/audit                                                        an audit event
 //! $SYS/brokers/NODE/clients/CLIENT/EVENT                            a client event
 //! $sparkplug/certificates/spBv1.0/GROUP/NBIRTH/EDGE_NODE            the last birth of an edge node
 //! $sparkplug/certificates/spBv1.0/GROUP/DBIRTH/EDGE_NODE/DEVICE     the last birth of a device
 //! ```
 
+use crate::filter::Filter;
+
 /// The prefix that turns the subject of a Sparkplug birth into that of its certificate.
 pub const CERTIFICATES: &str = "$sparkplug/certificates/";
+
+/// The subject of the audit events.
+pub const AUDIT: &str = "$SYS/audit";
+
+/// The only stream that stores [`AUDIT`].
+pub const AUDIT_STREAM: &str = "__audit";
+
+/// Returns `true` if a filter names the subject of the audit events. No wildcard matches them.
+pub fn is_audit_filter(filter: &Filter) -> bool {
+    filter.is_literal() && filter.matches_canonical(AUDIT.as_bytes())
+}
 
 /// Returns `true` if no client can publish to a subject, in any protocol.
 #[inline]
 pub fn is_reserved(subject: &[u8]) -> bool {
-    subject.first() == Some(&b'$') && (is_client_event(subject) || birth_of(subject).is_some())
+    subject.first() == Some(&b'$')
+        && (is_client_event(subject) || birth_of(subject).is_some() || subject == AUDIT.as_bytes())
 }
 
 /// Returns `true` for a subject below `$SYS/brokers/NODE/clients`.

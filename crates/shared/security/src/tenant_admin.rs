@@ -31,7 +31,7 @@ pub fn is_tenant_area(action: Action, area: &str) -> bool {
         | "roles"
         | "sites"
         | "users" => true,
-        "quotas" | "usage" => action == Action::Describe,
+        "audit" | "quotas" | "usage" => action == Action::Describe,
         _ => false,
     }
 }

@@ -1,410 +1,396 @@
-//! The audit log of denied requests and administrative actions. It is an append-only table that is
-//! trimmed by count and age.
+//! The audit log of all tenants, which the default tenant of shard 0 stores in a table.
 //!
-//! ```text
-//! key = [number: u64 BE]
-//! row = [first time][last time][count][user][client][address][action][result]
-//! ```
-//!
-//! An administrative change and its event are written atomically. A repeated event only increments
-//! a count, so that a loop cannot push older events out. Denials are written once per second, so
-//! that a denied client cannot saturate the disk. Beyond [`KINDS_MAX`] distinct denials per client
-//! and minute, the rest are counted in one event.
+//! This module numbers, merges and trims the events, and `SharedState::record_audit` writes them. An
+//! event is written at its first occurrence, and again after a minute if it has been repeated. Each
+//! [`AuditKind`] has its own limits, so that denials cannot displace changes.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+pub(crate) mod details;
+mod event;
 
-use bytes::Bytes;
-use catalog::row::{Reader, Writer};
-use security::Identity;
-use storage::{Engine, Op, WriteMode};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard};
 
-use crate::context::Context;
+use broker_api::Retention;
+use catalog::Catalog;
+use model::budget::MemoryBudget;
+use model::system_subjects::AUDIT_STREAM;
+use storage::{Engine, LogId, Op};
+
+use self::event::event_key;
+pub use self::event::{Actor, AuditEvent, AuditKind};
 use crate::context::tables::{OpenError, each_row, table};
 
-/// Maximum length in bytes of client-supplied text in an event.
-const TEXT_MAX: usize = 256;
-/// The time within which a repeated event is merged into the earlier one.
-const REPEAT_MS: i64 = 60_000;
-/// Maximum number of recent denials, and of recent actions, that are tracked for merging.
-const RECENT_MAX: usize = 512;
-/// Maximum number of distinct denials per client within the merge window.
-const KINDS_MAX: usize = 32;
-/// Maximum number of rows removed per flush.
-const PAGE: usize = 1000;
+/// The time after an event within which its repetitions are merged into it.
+const REPEAT_MS: u64 = 60_000;
+/// Maximum number of distinct denials within that time. Further ones are counted in one event.
+const DENIALS_MAX: usize = 512;
+/// The same limit for one client.
+const CLIENT_DENIALS_MAX: usize = 32;
+/// The number of recent reads, and of recent logins, into which a repetition can be merged.
+const RECENT_MAX: usize = 64;
+/// Maximum number of events of one kind that wait while writes fail.
+const UNWRITTEN_MAX: usize = 1024;
+/// The number of rows that are read at a time.
+const PAGE_ROWS: usize = 256;
+/// The percentages of the memory budget for the rows of changes, and for those of each other kind.
+const CHANGES_PERCENT: u64 = 5;
+const OTHERS_PERCENT: u64 = 1;
 /// The action text of the event that counts all further denials.
 const AGGREGATED_ACTION: &str = "many other requests";
-const DONE: &str = "done";
-const DENIED: &str = "denied";
 
-/// Retention limits of the audit log.
+/// The settings of the audit log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AuditRetention {
-    /// Maximum number of events.
+pub struct AuditOptions {
+    /// Maximum number of events of each kind.
     pub max_events: u64,
     /// Maximum age of an event in milliseconds.
     pub max_age_ms: u64,
+    /// `true` to record the successful logins of protocol clients.
+    pub client_logins: bool,
 }
 
-impl Default for AuditRetention {
+impl Default for AuditOptions {
     fn default() -> Self {
-        Self { max_events: 100_000, max_age_ms: 90 * 86_400_000 }
+        Self { max_events: 100_000, max_age_ms: 90 * 86_400_000, client_logins: false }
     }
 }
 
-/// A denied request or an administrative action.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AuditEvent {
-    /// The sequence number, which only increases.
-    pub number: u64,
-    /// The time of the first occurrence, in Unix milliseconds.
-    pub unix_ms: i64,
-    /// The time of the last occurrence, in Unix milliseconds.
-    pub until_ms: i64,
-    /// The number of occurrences.
-    pub count: u64,
-    /// The user name, or empty for an anonymous client.
-    pub user: String,
-    /// The client id.
-    pub client: String,
-    /// The client's address, if known.
-    pub address: Option<IpAddr>,
-    /// The action that was performed or attempted, such as `publish subject a/b`.
-    pub action: String,
-    /// The result: `done` or `denied`.
-    pub result: &'static str,
-}
-
-impl AuditEvent {
-    /// Creates the event of a completed administrative action.
-    pub(crate) fn done(actor: &Actor, unix_ms: i64, action: String) -> Self {
-        Self::new(actor.identity.user.to_string(), actor.address, unix_ms, action, DONE)
-    }
-
-    /// Creates the event of a denied request.
-    pub(crate) fn denied(
-        user: String,
-        address: Option<IpAddr>,
-        client: String,
-        unix_ms: i64,
-        action: String,
-    ) -> Self {
-        Self { client: truncate(client), ..Self::new(user, address, unix_ms, action, DENIED) }
-    }
-
-    fn new(
-        user: String,
-        address: Option<IpAddr>,
-        unix_ms: i64,
-        action: String,
-        result: &'static str,
-    ) -> Self {
-        let (client, action) = (String::new(), truncate(action));
-        let (number, until_ms, count) = (0, unix_ms, 1);
-        Self { number, unix_ms, until_ms, count, user, client, address, action, result }
-    }
-
-    /// Returns `true` if both events come from the same client. Anonymous clients are compared by
-    /// address only, because they can choose a new client id for every connection.
-    fn has_same_source(&self, other: &Self) -> bool {
-        (&self.user, self.address) == (&other.user, other.address)
-            && (self.user.is_empty() || self.client == other.client)
-    }
-
-    fn row(&self) -> Op {
-        let address = self.address.map_or_else(String::new, |address| address.to_string());
-        let value = Writer::default()
-            .number(self.unix_ms.cast_unsigned())
-            .number(self.until_ms.cast_unsigned())
-            .number(self.count)
-            .bytes(self.user.as_bytes())
-            .bytes(self.client.as_bytes())
-            .bytes(address.as_bytes())
-            .bytes(self.action.as_bytes())
-            .bytes(self.result.as_bytes())
-            .finish();
-        Op::Put { table: table::AUDIT, key: event_key(self.number), value }
-    }
-
-    fn read(key: &[u8], value: Bytes) -> Option<Self> {
-        let mut row = Reader::new(value).ok()?;
-        let mut number = || row.number().ok();
-        let (unix_ms, until_ms) = (number()?.cast_signed(), number()?.cast_signed());
-        let count = number()?;
-        let mut text = || Some(String::from_utf8_lossy(&row.bytes().ok()?).into_owned());
-        Some(Self {
-            number: u64::from_be_bytes(key.try_into().ok()?),
-            unix_ms,
-            until_ms,
-            count,
-            user: text()?,
-            client: text()?,
-            address: text()?.parse().ok(),
-            action: text()?,
-            result: if text()? == DONE { DONE } else { DENIED },
-        })
+impl AuditOptions {
+    /// Returns the limits of each partition of the audit stream.
+    pub(crate) fn retention(self) -> Retention {
+        let (max_records, max_age_ms) = (Some(self.max_events), Some(self.max_age_ms));
+        Retention { max_records, max_age_ms, ..Retention::default() }
     }
 }
 
-/// The user who performs an administrative action.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Actor {
-    /// The authenticated identity.
-    pub identity: Arc<Identity>,
-    /// The client's address, if known.
-    pub address: Option<IpAddr>,
-}
-
-impl From<&str> for Actor {
-    /// Creates an actor for a built-in user.
-    fn from(user: &str) -> Self {
-        Self { identity: Arc::new(Identity::builtin(user)), address: None }
-    }
+/// Events of one kind that are written together.
+#[derive(Debug)]
+pub(crate) struct AuditBatch {
+    pub(crate) kind: AuditKind,
+    pub(crate) events: Vec<AuditEvent>,
+    /// The partition of the audit stream, if that exists.
+    pub(crate) log: Option<LogId>,
 }
 
 /// The audit log, including the events that are not yet written.
 #[derive(Debug)]
 pub(crate) struct AuditLog {
-    retention: AuditRetention,
+    pub(crate) options: AuditOptions,
     /// This lock is taken last and is never held across a blocking call.
-    events: Mutex<AuditState>,
-}
-
-impl AuditLog {
-    /// Opens the audit log and recovers its sequence numbers.
-    pub(crate) fn open(engine: &dyn Engine, retention: AuditRetention) -> Result<Self, OpenError> {
-        let mut events = AuditState { first: 1, ..AuditState::default() };
-        each_row(engine, table::AUDIT, |key, _| {
-            let Ok(number) = key[..].try_into().map(u64::from_be_bytes) else { return false };
-            if events.last == 0 {
-                events.first = number;
-            }
-            events.last = number;
-            true
-        })?;
-        Ok(Self { retention, events: Mutex::new(events) })
-    }
-
-    fn events(&self) -> MutexGuard<'_, AuditState> {
-        self.events.lock().expect("lock is not poisoned")
-    }
-
-    /// Adds an event and returns the operation that stores it. The caller writes it together with
-    /// the change that it describes.
-    pub(crate) fn add(&self, event: AuditEvent) -> Op {
-        self.events().assign_number(event).row()
-    }
-
-    /// Records an action that has no write of its own. A repetition of a recent action is only
-    /// counted.
-    pub(crate) fn record<E>(
-        &self,
-        event: AuditEvent,
-        write: impl FnOnce(Op) -> Result<(), E>,
-    ) -> Result<(), E> {
-        if self.events().count_repeat(&event) {
-            return Ok(());
-        }
-        let event = self.events().assign_number(event);
-        write(event.row())?;
-        self.events().remember(event);
-        Ok(())
-    }
-
-    /// Records a denial.
-    pub(crate) fn deny(&self, event: AuditEvent) {
-        self.events().deny(event);
-    }
-
-    /// Returns the sequence numbers of the oldest and the newest event.
-    pub(crate) fn numbers(&self) -> (u64, u64) {
-        let events = self.events();
-        (events.first, events.last)
-    }
-
-    /// Returns up to `limit` events with greater sequence numbers than `number`, oldest first.
-    pub(crate) fn events_after(
-        &self,
-        engine: &dyn Engine,
-        number: u64,
-        limit: usize,
-    ) -> Vec<AuditEvent> {
-        let from = event_key(number.saturating_add(1));
-        let rows = engine.scan(table::AUDIT, &from, limit).into_iter();
-        let mut found: BTreeMap<u64, AuditEvent> = rows
-            .filter_map(|(key, value)| AuditEvent::read(&key, value))
-            .map(|event| (event.number, event))
-            .collect();
-        let events = self.events();
-        let recent = events.denials.iter().chain(&events.actions).map(|recent| &recent.event);
-        found.extend(recent.filter(|event| event.number > number).map(|e| (e.number, e.clone())));
-        found.into_values().take(limit).collect()
-    }
-
-    /// Writes changed events and removes the events that exceed the retention limits.
-    pub(crate) fn flush(&self, cx: &impl Context) {
-        let mut ops = Vec::new();
-        let (first, last) = {
-            let AuditState { last, first, denials, actions } = &mut *self.events();
-            let over = cx.now().unix_ms - REPEAT_MS;
-            for all in [denials, actions] {
-                for recent in all.iter_mut().filter(|recent| recent.changed) {
-                    recent.changed = false;
-                    ops.push(recent.event.row());
-                }
-                all.retain(|recent| recent.event.until_ms > over);
-            }
-            (*first, *last)
-        };
-        let first = self.trim(cx, first, last, &mut ops);
-        if ops.is_empty() {
-            return;
-        }
-        self.events().first = first;
-        cx.submit_detached(ops, WriteMode::Async);
-    }
-
-    /// Adds operations that remove the oldest rows, and returns the first remaining sequence
-    /// number.
-    fn trim(&self, cx: &impl Context, first: u64, last: u64, ops: &mut Vec<Op>) -> u64 {
-        let too_many = (last + 1).saturating_sub(first).saturating_sub(self.retention.max_events);
-        let least = first + too_many;
-        let oldest = cx.now().unix_ms.saturating_sub_unsigned(self.retention.max_age_ms);
-        let mut next = first;
-        // Usually nothing has expired, and reading the oldest row is enough to find that out.
-        let mut limit = if too_many > 0 { PAGE } else { 1 };
-        loop {
-            let rows = cx.engine().scan(table::AUDIT, &event_key(next), limit);
-            let full = rows.len() == limit;
-            for (key, value) in rows {
-                let Some(event) = AuditEvent::read(&key, value) else { return next };
-                if event.number >= least && event.until_ms >= oldest {
-                    return event.number;
-                }
-                ops.push(Op::Remove { table: table::AUDIT, key });
-                next = event.number + 1;
-            }
-            if !full || ops.len() >= PAGE {
-                return next;
-            }
-            limit = PAGE;
-        }
-    }
+    state: Mutex<AuditState>,
 }
 
 #[derive(Debug, Default)]
 struct AuditState {
     /// The last sequence number assigned.
     last: u64,
-    /// The lowest sequence number that can still have a row.
-    first: u64,
-    /// Recent denials.
-    denials: VecDeque<RecentEvent>,
-    /// Recent administrative actions. They are tracked separately so that denials cannot evict
-    /// them, or the reverse.
-    actions: VecDeque<RecentEvent>,
+    sections: [Section; AuditKind::ALL.len()],
 }
 
-impl AuditState {
-    /// Assigns the next sequence number to an event and logs it.
-    fn assign_number(&mut self, mut event: AuditEvent) -> AuditEvent {
-        let AuditEvent { user, client, action, result, address, .. } = &event;
-        let address = address.map(tracing::field::display);
-        tracing::info!(target: "audit", user, client, address, action, result);
-        self.last += 1;
-        event.number = self.last;
-        event
+impl AuditLog {
+    /// Opens the audit log and recovers its sequence numbers.
+    pub(crate) fn open(
+        engine: &dyn Engine,
+        options: AuditOptions,
+        budget: &MemoryBudget,
+    ) -> Result<Self, OpenError> {
+        let mut state = AuditState::default();
+        for kind in AuditKind::ALL {
+            let percent = if kind == AuditKind::Change { CHANGES_PERCENT } else { OTHERS_PERCENT };
+            state.sections[kind as usize].bytes_max = budget.share(percent, usize::MAX);
+        }
+        each_row(engine, table::AUDIT, |key, value| {
+            let Some(event) = AuditEvent::read(&key, value) else { return false };
+            state.last = event.number;
+            state.sections[event.kind as usize].add_row(&event);
+            true
+        })?;
+        Ok(Self { options, state: Mutex::new(state) })
     }
 
-    /// Merges an action into a recent identical one. Returns `false` if there is none.
+    fn lock(&self) -> MutexGuard<'_, AuditState> {
+        self.state.lock().expect("lock is not poisoned")
+    }
+
+    /// Makes the next batches go to the audit stream if the catalog has it.
+    pub(crate) fn find_stream(&self, catalog: &Catalog) {
+        let stream = catalog.stream(AUDIT_STREAM.as_bytes());
+        for (partition, section) in self.lock().sections.iter_mut().enumerate() {
+            section.log = stream.and_then(|stream| stream.logs.get(partition).copied().map(LogId));
+        }
+    }
+
+    /// Numbers an event and returns its row, which the caller writes together with the change. It
+    /// then passes the event to [`Self::add`].
+    pub(crate) fn prepare(&self, event: &mut AuditEvent) -> Op {
+        event.truncate();
+        let mut state = self.lock();
+        state.last += 1;
+        event.number = state.last;
+        event.row()
+    }
+
+    /// Adds an event, or counts it as a repetition. Returns the events to write now.
+    pub(crate) fn add(&self, mut event: AuditEvent) -> Option<AuditBatch> {
+        event.truncate();
+        let AuditState { last, sections } = &mut *self.lock();
+        let (kind, section) = (event.kind, &mut sections[event.kind as usize]);
+        if event.number == 0 {
+            if section.merge(&mut event) {
+                return None;
+            }
+            *last += 1;
+            event.number = *last;
+            section.remember(event.clone());
+        } else {
+            section.close_oldest();
+        }
+        section.enqueue(event);
+        (!section.is_failing).then(|| section.take_batch(kind))?
+    }
+
+    /// Ends the merging into events that are a minute old at `unix_ms`, and returns all events to write.
+    pub(crate) fn take_batches(&self, unix_ms: i64) -> Vec<AuditBatch> {
+        let (mut state, mut batches) = (self.lock(), Vec::new());
+        for (kind, section) in AuditKind::ALL.into_iter().zip(&mut state.sections) {
+            while section.recent.front().is_some_and(|it| unix_ms.abs_diff(it.unix_ms) >= REPEAT_MS)
+            {
+                section.close_oldest();
+            }
+            batches.extend(section.take_batch(kind));
+        }
+        batches
+    }
+
+    /// Subjects the rows of a written batch to the limits.
+    pub(crate) fn on_stored(&self, batch: &AuditBatch) {
+        let section = &mut self.lock().sections[batch.kind as usize];
+        batch.events.iter().for_each(|event| section.add_row(event));
+    }
+
+    /// Keeps a batch that could not be written for the next sweep.
+    pub(crate) fn put_back(&self, batch: AuditBatch) {
+        let section = &mut self.lock().sections[batch.kind as usize];
+        section.is_failing = true;
+        section.unwritten.extend(batch.events);
+        section.unwritten.sort_by_key(|event| (event.number, event.count));
+        section.drop_excess();
+    }
+
+    /// Returns the number of events that were dropped since the last call.
+    pub(crate) fn take_dropped(&self) -> usize {
+        self.lock().sections.iter_mut().map(|section| std::mem::take(&mut section.dropped)).sum()
+    }
+
+    /// Returns the operations that remove the events beyond the limits.
+    pub(crate) fn trim(&self, unix_ms: i64) -> Vec<Op> {
+        let mut ops = Vec::new();
+        for section in &mut self.lock().sections {
+            section.trim(self.options, unix_ms, &mut ops);
+        }
+        ops
+    }
+
+    /// Estimates the memory in bytes, without that of the rows in the engine.
+    pub(crate) fn memory(&self) -> usize {
+        let of_section = |section: &Section| {
+            let events = section.in_memory().map(AuditEvent::memory).sum::<usize>();
+            events + section.rows.values().map(|it| it.capacity() * size_of::<Row>()).sum::<usize>()
+        };
+        self.lock().sections.iter().map(of_section).sum()
+    }
+
+    /// Returns `true` if a denial for the actor's user and address has occurred since `unix_ms`.
+    pub(crate) fn has_denial_since(&self, actor: &Actor, unix_ms: i64) -> bool {
+        self.lock().sections[AuditKind::Denial as usize].recent.iter().any(|event| {
+            event.until_ms >= unix_ms
+                && event.address == actor.address
+                && *event.user == *actor.identity.user
+        })
+    }
+
+    /// Returns the first `limit` events with sequence numbers in a range.
+    pub(crate) fn events(
+        &self,
+        engine: &dyn Engine,
+        numbers: Range<u64>,
+        limit: usize,
+    ) -> Vec<AuditEvent> {
+        let (mut found, mut from) = (BTreeMap::new(), numbers.start);
+        while found.len() < limit && from < numbers.end {
+            let rows = engine.scan(table::AUDIT, &event_key(from), PAGE_ROWS);
+            from = numbers.end;
+            for event in rows.into_iter().filter_map(|(key, value)| AuditEvent::read(&key, value)) {
+                from = event.number + 1;
+                found.insert(event.number, event);
+            }
+        }
+        for event in self.lock().sections.iter().flat_map(Section::in_memory) {
+            found.insert(event.number, event.clone());
+        }
+        found.into_values().filter(|event| numbers.contains(&event.number)).take(limit).collect()
+    }
+
+    /// Returns the start of a range that ends at `end` and has `count` rows, or 0 if there are fewer.
+    pub(crate) fn start_before(&self, end: u64, count: usize) -> u64 {
+        let mut numbers = Vec::new();
+        for rows in self.lock().sections.iter().flat_map(|section| section.rows.values()) {
+            let earlier = rows.range(..rows.partition_point(|row| row.number < end));
+            numbers.extend(earlier.rev().take(count).map(|row| row.number));
+        }
+        numbers.sort_unstable();
+        numbers.into_iter().nth_back(count.saturating_sub(1)).unwrap_or(0)
+    }
+}
+
+/// What the limits need to know of a stored event.
+#[derive(Debug)]
+struct Row {
+    number: u64,
+    unix_ms: i64,
+    bytes: usize,
+}
+
+/// The events of one kind.
+#[derive(Debug, Default)]
+struct Section {
+    /// The events into which a repetition can be merged, oldest first.
+    recent: VecDeque<AuditEvent>,
+    unwritten: Vec<AuditEvent>,
+    /// A write has failed, so the next one waits for the sweep.
+    is_failing: bool,
+    dropped: usize,
+    /// The stored events of each tenant and user, in the order of their numbers.
+    rows: BTreeMap<(String, String), VecDeque<Row>>,
+    bytes: usize,
+    bytes_max: usize,
+    log: Option<LogId>,
+}
+
+impl Section {
+    /// Iterates over the events that can be newer than their rows. The current version comes last.
+    fn in_memory(&self) -> impl Iterator<Item = &AuditEvent> {
+        self.unwritten.iter().chain(&self.recent)
+    }
+
+    /// Counts an event in a recent one, or returns `false`. A denial beyond the limits is first
+    /// changed into the event for all further denials of its client, or of all clients.
+    fn merge(&mut self, event: &mut AuditEvent) -> bool {
+        if self.count_repeat(event) {
+            return true;
+        }
+        if event.kind != AuditKind::Denial {
+            return false;
+        }
+        let of_client = self.recent.iter().filter(|known| known.has_same_source(event));
+        if self.recent.len() >= DENIALS_MAX {
+            let of_all = AuditEvent::anonymous(event.kind, event.unix_ms, String::new());
+            *event = AuditEvent { count: event.count, ..of_all };
+        } else if of_client.count() < CLIENT_DENIALS_MAX {
+            return false;
+        }
+        AGGREGATED_ACTION.clone_into(&mut event.action);
+        self.count_repeat(event)
+    }
+
     fn count_repeat(&mut self, event: &AuditEvent) -> bool {
-        let since = event.unix_ms - REPEAT_MS;
-        let known = self.actions.iter_mut().rev().find(|RecentEvent { event: known, .. }| {
-            known.until_ms >= since && known.action == event.action && known.has_same_source(event)
+        let known = self.recent.iter_mut().rev().find(|known| {
+            known.has_same_source(event)
+                && known.action == event.action
+                && known.details == event.details
         });
         let Some(known) = known else { return false };
-        known.repeat(event.unix_ms);
+        known.count += event.count;
+        known.until_ms = known.until_ms.max(event.until_ms);
         true
     }
 
-    /// Tracks a written action so that repetitions can be merged into it.
     fn remember(&mut self, event: AuditEvent) {
-        if self.actions.len() == RECENT_MAX {
-            // A repeated event must stay until the next flush has written its count.
-            let Some(oldest) = self.actions.iter().position(|entry| !entry.changed) else { return };
-            self.actions.remove(oldest);
+        let is_full = match event.kind {
+            // Only the newest change can be repeated, so that the log shows the order of changes.
+            AuditKind::Change => true,
+            AuditKind::Read | AuditKind::Login => self.recent.len() >= RECENT_MAX,
+            AuditKind::Denial => false,
+        };
+        if is_full {
+            self.close_oldest();
         }
-        self.actions.push_back(RecentEvent { event, changed: false });
+        self.recent.push_back(event);
     }
 
-    /// Starts a new denial event.
-    fn push_denial(&mut self, event: AuditEvent) {
-        let event = self.assign_number(event);
-        self.denials.push_back(RecentEvent { event, changed: true });
-    }
-
-    fn deny(&mut self, mut event: AuditEvent) {
-        let since = event.unix_ms - REPEAT_MS;
-        let mut kinds = 0;
-        let mut many = None;
-        for (at, recent) in self.denials.iter().enumerate().rev() {
-            let known = &recent.event;
-            if known.until_ms < since || !known.has_same_source(&event) {
-                continue;
-            }
-            if known.action == event.action {
-                return self.denials[at].repeat(event.unix_ms);
-            }
-            if known.action == AGGREGATED_ACTION {
-                many = Some(at);
-            }
-            kinds += 1;
-        }
-        if kinds < KINDS_MAX && self.denials.len() < RECENT_MAX {
-            self.push_denial(event);
-        } else if let Some(at) = many {
-            self.denials[at].repeat(event.unix_ms);
-        } else if self.denials.len() < RECENT_MAX {
-            AGGREGATED_ACTION.clone_into(&mut event.action);
-            self.push_denial(event);
-        } else {
-            // Too many clients are being denied to track each one, so count them in a single event.
-            let unix_ms = event.unix_ms;
-            let of_all = |recent: &RecentEvent| {
-                recent.event.action == AGGREGATED_ACTION && recent.event.user.is_empty()
-            };
-            match self.denials.iter().position(of_all) {
-                Some(at) => self.denials[at].repeat(unix_ms),
-                None => {
-                    let action = AGGREGATED_ACTION.to_owned();
-                    self.push_denial(AuditEvent::new(String::new(), None, unix_ms, action, DENIED));
-                }
-            }
+    /// Ends the merging into the oldest recent event. It is written again if it was repeated.
+    fn close_oldest(&mut self) {
+        if let Some(event) = self.recent.pop_front().filter(|event| event.count > 1) {
+            self.enqueue(event);
         }
     }
-}
 
-/// An event that can still be merged with a repetition, or that is not yet written.
-#[derive(Debug)]
-struct RecentEvent {
-    event: AuditEvent,
-    changed: bool,
-}
-
-impl RecentEvent {
-    fn repeat(&mut self, unix_ms: i64) {
-        self.event.count += 1;
-        self.event.until_ms = self.event.until_ms.max(unix_ms);
-        self.changed = true;
+    fn enqueue(&mut self, event: AuditEvent) {
+        event.log();
+        self.unwritten.push(event);
+        self.drop_excess();
     }
-}
 
-fn truncate(mut text: String) -> String {
-    text.truncate(text.floor_char_boundary(TEXT_MAX));
-    text
-}
+    fn drop_excess(&mut self) {
+        self.dropped += self.unwritten.len().saturating_sub(UNWRITTEN_MAX);
+        self.unwritten.truncate(UNWRITTEN_MAX);
+    }
 
-fn event_key(number: u64) -> Bytes {
-    Bytes::copy_from_slice(&number.to_be_bytes())
+    fn take_batch(&mut self, kind: AuditKind) -> Option<AuditBatch> {
+        self.is_failing = false;
+        let events = std::mem::take(&mut self.unwritten);
+        (!events.is_empty()).then_some(AuditBatch { kind, events, log: self.log })
+    }
+
+    fn add_row(&mut self, event: &AuditEvent) {
+        let rows = self.rows.entry((event.tenant.clone(), event.user.clone())).or_default();
+        if let Err(at) = rows.binary_search_by_key(&event.number, |row| row.number) {
+            let bytes = event.memory();
+            rows.insert(at, Row { number: event.number, unix_ms: event.unix_ms, bytes });
+            self.bytes += bytes;
+        }
+    }
+
+    /// Removes the expired rows. Beyond the other limits, it removes those of the busiest user in the
+    /// busiest tenant, so that neither can displace the events of all others.
+    fn trim(&mut self, options: AuditOptions, unix_ms: i64, ops: &mut Vec<Op>) {
+        let removal = |row: Row| Op::Remove { table: table::AUDIT, key: event_key(row.number) };
+        let oldest_ms = unix_ms.saturating_sub_unsigned(options.max_age_ms);
+        let mut count = 0;
+        for rows in self.rows.values_mut() {
+            while let Some(row) = rows.pop_front_if(|row| row.unix_ms < oldest_ms) {
+                self.bytes -= row.bytes;
+                ops.push(removal(row));
+            }
+            count += rows.len() as u64;
+        }
+        let is_over = |count, bytes| count > options.max_events || bytes > self.bytes_max;
+        if is_over(count, self.bytes) {
+            let mut users: Vec<_> = self.rows.iter_mut().collect();
+            // Among users with as many rows, the oldest row goes first.
+            let rank =
+                |rows: &VecDeque<Row>| (rows.len(), Reverse(rows.front().map(|it| it.number)));
+            let mut tenants = BTreeMap::<&str, (usize, BinaryHeap<_>)>::new();
+            for (index, (owner, rows)) in users.iter().enumerate() {
+                let (tenant, _) = *owner;
+                let (total, ranks) = tenants.entry(tenant).or_default();
+                *total += rows.len();
+                ranks.push((rank(rows), index));
+            }
+            while is_over(count, self.bytes)
+                && let Some((total, ranks)) = tenants.values_mut().max_by_key(|(total, _)| *total)
+                && let Some((_, index)) = ranks.pop()
+                && let Some(row) = users[index].1.pop_front()
+            {
+                ranks.push((rank(users[index].1), index));
+                *total -= 1;
+                count -= 1;
+                self.bytes -= row.bytes;
+                ops.push(removal(row));
+            }
+        }
+        self.rows.retain(|_, rows| !rows.is_empty());
+    }
 }

@@ -96,6 +96,11 @@ pub(crate) fn check_subscription(
     filter: &Filter,
     group: Option<&Bytes>,
 ) -> Result<(), String> {
+    if model::system_subjects::is_audit_filter(filter)
+        && !permissions.allows(Action::Describe, ResourceKind::Admin, b"audit")
+    {
+        return Err("describe admin audit".to_owned());
+    }
     if let Some(group) = group {
         check_filter(permissions, Action::Consume, filter)?;
         return match shared_queue_filter(group) {

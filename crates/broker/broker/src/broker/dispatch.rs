@@ -11,6 +11,7 @@ use broker_api::{
 
 use super::handle::BrokerHandle;
 use super::handlers::access::admission::{Lifetime, account_request};
+use super::handlers::access::audit::record_queue;
 use super::handlers::access::authorize::reject_denied;
 use super::state::BrokerState;
 use crate::auth::AuthEvent;
@@ -548,6 +549,8 @@ impl BrokerHandle {
             AuthEvent::Reauthorize(affected) => self.reauthorize(cx, &affected),
             AuthEvent::ReauthorizeReaders => self.reauthorize_readers(cx),
             AuthEvent::Banned(target) => self.kick_banned(cx, &target),
+            AuthEvent::AuditStored(batch, last) => self.on_audit_stored(cx, &batch, last),
+            AuthEvent::AuditNotStored(batch) => cx.shared.audit.put_back(*batch),
             AuthEvent::Kick(conn) => cx.sink.notice(conn, Notice::Kicked),
             AuthEvent::Reconnect(conn) => cx.sink.notice(conn, Notice::Draining),
         }
@@ -662,7 +665,10 @@ impl TopologyHandler<'_> {
                     Ok(_) if is_stream_queue(self.catalog, &name) => {
                         Reply::Error(RequestError::Reserved)
                     }
-                    Ok(id) => Reply::Purged(self.queues.purge(cx, self.timers, id)),
+                    Ok(id) => {
+                        record_queue(cx, self.queues, conn, "purge queue", id);
+                        Reply::Purged(self.queues.purge(cx, self.timers, id))
+                    }
                     Err(error) => Reply::Error(error),
                 };
                 cx.reply(reply_to, reply);

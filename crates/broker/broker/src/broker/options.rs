@@ -10,7 +10,7 @@ use catalog::Catalog;
 use model::budget::MemoryBudget;
 use security::Quota;
 
-use crate::auth::audit::AuditRetention;
+use crate::auth::audit::AuditOptions;
 use crate::auth::authenticator::Authenticator;
 use crate::auth::caller::ServiceHost;
 use crate::context::tables::DEFAULT_STREAM;
@@ -79,8 +79,8 @@ pub struct BrokerOptions {
     pub quota: Quota,
     /// The tenant name, which is empty for the default tenant.
     pub tenant: Arc<str>,
-    /// The retention limits of the audit log.
-    pub audit: AuditRetention,
+    /// The settings of the audit log.
+    pub audit: AuditOptions,
     /// The limits on retained messages.
     pub retained: RetainedLimits,
     /// Maximum size of the delayed messages on disk in bytes.

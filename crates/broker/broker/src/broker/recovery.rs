@@ -10,8 +10,9 @@ use catalog::{Catalog, Stream};
 use storage::{Engine, LogId, Op, WriteMode};
 
 use super::handlers::maintenance::SWEEP_INTERVAL;
-use super::options::DefaultStream;
+use super::options::{BrokerOptions, DefaultStream};
 use super::state::BrokerState;
+use crate::auth::audit::AuditLog;
 use crate::broker::handlers::stream::register_capture;
 use crate::context::Context;
 use crate::context::durable_timers::store_deadlines;
@@ -341,6 +342,27 @@ fn check_durability(stream: &Stream, wanted: Durability) -> Result<(), OpenError
 fn write_at_start(engine: &dyn Engine, mut ops: Vec<Op>) -> Result<(), OpenError> {
     ops.insert(0, Op::UseReserve);
     write_blocking(engine, ops)
+}
+
+/// Opens the audit log, and gives its stream the configured limits if that exists.
+pub(super) fn audit_log(
+    engine: &Arc<dyn Engine>,
+    catalog: &mut Catalog,
+    options: &BrokerOptions,
+) -> Result<AuditLog, OpenError> {
+    let (name, retention) =
+        (model::system_subjects::AUDIT_STREAM.as_bytes(), options.audit.retention());
+    if let Some(&Stream { durability, .. }) = catalog.stream(name) {
+        system_stream(
+            engine,
+            catalog,
+            &mut 0,
+            SystemStream { name, partitions: 0, retention, durability },
+        )?;
+    }
+    let audit = AuditLog::open(&**engine, options.audit, &options.budget)?;
+    audit.find_stream(catalog);
+    Ok(audit)
 }
 
 /// Returns the default stream, creating it if necessary.

@@ -76,6 +76,9 @@ pub(crate) fn check_inbox(
     // The users of a NATS account often have inboxes with a prefix of their own.
     let is_own_prefix =
         || permissions.is_explicit() && permissions.allows(Action::Consume, kind, name);
+    if crate::auth::permissions::is_reserved(kind, name) {
+        return Err(describe_permission((Action::Publish, kind, name)));
+    }
     match permissions.decide(Action::Publish, kind, name) {
         Decision::Allowed => Ok(()),
         Decision::NoMatch

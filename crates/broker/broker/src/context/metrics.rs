@@ -152,6 +152,8 @@ counters! {
     client_events,
     /// Client events that were dropped because too many were waiting for storage.
     client_events_dropped,
+    /// Audit events that are only in the server's log, because too many were waiting for storage.
+    audit_events_dropped,
     /// Changes of streams or permissions that were answered before a data shard had applied them.
     shard_changes_late,
     /// Live messages that have gone from broker to broker on direct routes.

@@ -626,6 +626,12 @@ impl SubjectRouter {
         extra: &[&Subject],
     ) -> Route {
         let mut builder = RouteBuilder::default();
+        if subject.as_bytes() == model::system_subjects::AUDIT.as_bytes() {
+            if *exchange == super::audit::audit_exchange() {
+                self.collect(exchange, subject, &[], &mut builder);
+            }
+            return builder.into_route(&self.round_robin, &self.random, self.slice_size);
+        }
         let mut visited = HashSet::new();
         let mut next = vec![exchange.clone()];
         while let Some(exchange) = next.pop() {

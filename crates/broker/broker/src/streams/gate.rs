@@ -11,6 +11,7 @@ use model::filter::{Filter, WildcardScope};
 use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
+use model::system_subjects::{AUDIT, AUDIT_STREAM};
 use security::{Action, Decision, Permissions, ResourceKind};
 use storage::LogId;
 
@@ -164,6 +165,9 @@ pub(crate) fn can_access_stream(
     name: &[u8],
 ) -> bool {
     use Action::{Alter, Consume, Create, Delete, Describe, Publish, Purge};
+    if name == AUDIT_STREAM.as_bytes() {
+        return can_access_audit_stream(permissions, action);
+    }
     // A changelog shows the committed offsets of every group.
     if action == Consume && !can_describe_all_groups(permissions) && is_changelog(catalog, name) {
         return false;
@@ -211,6 +215,18 @@ pub(crate) fn can_access_stream(
     }
 }
 
+/// Decides an action on the audit stream, which only the grants for the audit log allow.
+fn can_access_audit_stream(permissions: &Permissions, action: Action) -> bool {
+    let required = match action {
+        Action::Consume | Action::Describe => Action::Describe,
+        Action::Purge => Action::Alter,
+        Action::Publish | Action::Create | Action::Alter | Action::Delete => return false,
+    };
+    permissions.allows(required, ResourceKind::Admin, b"audit")
+        && !permissions.denies(action, ResourceKind::Stream, AUDIT_STREAM.as_bytes())
+        && !permissions.denies(action, ResourceKind::Subject, AUDIT.as_bytes())
+}
+
 /// Returns `true` if some records of a stream can be read. `is_covered` tells whether the client's
 /// grants for subjects cover them.
 fn can_read_part(
@@ -223,7 +239,8 @@ fn can_read_part(
         catalog.stream(name).is_none()
             && contents_deny(permissions, Action::Consume, name, None).is_some()
     };
-    if catalog.filter_view(name).is_some()
+    if name == AUDIT_STREAM.as_bytes()
+        || catalog.filter_view(name).is_some()
         || is_hidden(permissions, name)
         || is_changelog(catalog, name)
         || is_view_denied()

@@ -170,8 +170,9 @@ impl TenantDispatcher {
             Request::Access(AccessRequest::DescribePolicy | AccessRequest::ChangePolicy(_))
         );
         if administers && !self.is_in_own_tenant(conn) {
+            let error = self.deny(now, conn, "administer the users of the server".to_owned());
             if let Some(request_id) = request_id {
-                sink.reply(conn, request_id, Reply::Error(RequestError::PermissionDenied));
+                sink.reply(conn, request_id, Reply::Error(error));
             }
             return;
         }
@@ -190,13 +191,15 @@ impl TenantDispatcher {
     ) -> Result<(), RequestError> {
         let name = std::str::from_utf8(name).map_err(|_| RequestError::NotFound)?;
         if name == DEFAULT_TENANT {
-            return self.check_own_tenant(conn);
+            return self
+                .check_own_tenant(conn)
+                .map_err(|_| self.deny(now, conn, "use tenant /".to_owned()));
         }
         let registered = self.tenants.read_others().names.get(name).copied();
         let tenant = registered.ok_or(RequestError::NotFound)?;
         match self.tenant_by_conn.get(&conn) {
             Some(own) if *own == tenant => return Ok(()),
-            Some(_) => return Err(RequestError::PermissionDenied),
+            Some(_) => return Err(self.deny(now, conn, "use another tenant".to_owned())),
             None => {}
         }
         let authorizer = &self.tenants.first.shared.authorizer;
@@ -220,6 +223,13 @@ impl TenantDispatcher {
         sink.set_rate_limit(conn, &self.rate_limits(conn));
         self.notify_publishing_blocked(conn, sink);
         if entered == Some(true) { Ok(()) } else { Err(RequestError::PermissionDenied) }
+    }
+
+    /// Records a denial in the audit log, and returns its error.
+    fn deny(&self, now: Now, conn: ConnId, action: String) -> RequestError {
+        let handle = self.handle(conn);
+        handle.broker.audit_denial(&handle.caller(conn), action, now.unix_ms);
+        RequestError::PermissionDenied
     }
 
     /// Fails if the user of a connection has permissions only in other tenants.

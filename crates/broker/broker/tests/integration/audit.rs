@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{AuditEvent, AuditRetention};
+use broker::{AuditEvent, AuditKind, AuditOptions};
 use broker_api::{ReadRequest, Request, StreamRequest};
 use model::record::DeliveryGuarantee;
 
@@ -14,7 +14,16 @@ use crate::harness::{TestBroker, TestConfig, conn, memory, message};
 
 fn denied(broker: &TestBroker) -> Vec<AuditEvent> {
     let events = broker.inner.audit(0, 10_000);
-    events.into_iter().filter(|event| event.result == "denied").collect()
+    events.into_iter().filter(|event| event.kind == AuditKind::Denial).collect()
+}
+
+fn record(broker: &mut TestBroker, user: &str, action: &str) {
+    broker.inner.record_audit(AuditEvent::done(
+        &user.into(),
+        broker.now.unix_ms,
+        action.to_owned(),
+    ));
+    broker.run_until_idle();
 }
 
 fn send(broker: &mut TestBroker, subject: &str) {
@@ -74,13 +83,13 @@ fn audit_log_limits_distinct_denials_per_client() {
 #[test]
 fn audit_log_keeps_older_events_when_an_action_repeats() {
     let config = TestConfig {
-        audit: AuditRetention { max_events: 10, max_age_ms: 3_600_000 },
+        audit: AuditOptions { max_events: 10, max_age_ms: 3_600_000, ..AuditOptions::default() },
         ..TestConfig::default()
     };
     let mut broker = TestBroker::with(Arc::new(memory()), config);
-    broker.inner.record_audit("root", broker.now.unix_ms, "delete queue a").unwrap();
+    record(&mut broker, "root", "delete queue a");
     for _ in 0..1_000 {
-        broker.inner.record_audit("ada", broker.now.unix_ms, "purge queue own").unwrap();
+        record(&mut broker, "ada", "purge queue own");
     }
     broker.advance(Duration::from_secs(70));
     let events = broker.inner.audit(0, 100);
@@ -92,7 +101,7 @@ fn audit_log_keeps_older_events_when_an_action_repeats() {
 fn audit_log_records_denial_after_many_actions() {
     let (mut broker, _) = setup_as_ada(&[]);
     for number in 0..1_000 {
-        broker.inner.record_audit("root", broker.now.unix_ms, &format!("act {number}")).unwrap();
+        record(&mut broker, "root", &format!("act {number}"));
     }
     send(&mut broker, "s/x");
     assert_eq!(denied(&broker)[0].action, "publish subject s/x");
@@ -101,12 +110,12 @@ fn audit_log_records_denial_after_many_actions() {
 #[test]
 fn audit_log_is_trimmed_by_count_and_age() {
     let config = TestConfig {
-        audit: AuditRetention { max_events: 10, max_age_ms: 3_600_000 },
+        audit: AuditOptions { max_events: 10, max_age_ms: 3_600_000, ..AuditOptions::default() },
         ..TestConfig::default()
     };
     let mut broker = TestBroker::with(Arc::new(memory()), config);
     for number in 0..30 {
-        broker.inner.record_audit("root", broker.now.unix_ms, &format!("act {number}")).unwrap();
+        record(&mut broker, "root", &format!("act {number}"));
     }
     broker.advance(Duration::from_secs(70));
     let kept = broker.inner.audit(0, 100);
@@ -144,4 +153,58 @@ fn audit_log_omits_unknown_user_name_of_failed_login() {
     let events = denied(&broker);
     let logged: Vec<_> = events.iter().map(|event| (&*event.action, &*event.client)).collect();
     assert_eq!(logged, [("log in as ada", "pump-7"), ("log in", "pump-7")]);
+}
+
+#[test]
+fn audit_log_keeps_changes_beside_many_denials_and_a_busy_tenant() {
+    let audit = AuditOptions { max_events: 10, ..AuditOptions::default() };
+    let mut broker =
+        TestBroker::with(Arc::new(memory()), TestConfig { audit, ..TestConfig::default() });
+    record(&mut broker, "root", "delete queue a");
+    for number in 0..2_000 {
+        let (actor, now) = (format!("user-{number}").as_str().into(), broker.now.unix_ms);
+        let change = AuditEvent::done(&actor, now, "create queue b".to_owned());
+        broker.inner.record_audit(AuditEvent { kind: AuditKind::Denial, ..change.clone() });
+        broker.inner.record_audit(AuditEvent { tenant: "acme".to_owned(), ..change });
+    }
+    broker.run_until_idle();
+    assert_eq!(denied(&broker).len(), 513);
+    assert_eq!(denied(&broker).iter().map(|event| event.count).sum::<u64>(), 2_000);
+    broker.advance(Duration::from_secs(70));
+    let mut events = broker.inner.audit(0, 100);
+    assert_eq!((events.len(), &*events[0].action), (20, "delete queue a"));
+    events.reverse();
+    let newest = broker.inner.audit_before(u64::MAX, 15);
+    let rest = broker.inner.audit_before(newest[14].number, 15);
+    assert_eq!([newest, rest].concat(), events);
+}
+
+#[test]
+fn audit_log_records_denied_creation_of_a_described_stream() {
+    let (mut broker, ada) = setup_as_ada(&["allow publish stream **"]);
+    broker.request(ada, StreamRequest::Describe { streams: Some(vec![name("new")]), create: true });
+    assert_eq!(denied(&broker)[0].action, "create stream new");
+}
+
+#[test]
+fn audit_log_names_the_changed_grants() {
+    let broker = setup();
+    put_user(&broker, "ada", &["allow consume queue a", "allow consume queue b"]);
+    put_user(&broker, "ada", &["allow consume queue b", "allow consume queue c"]);
+    let details = &broker.inner.audit_before(u64::MAX, 1)[0].details;
+    assert_eq!(details, "grants: +allow consume queue c, -allow consume queue a");
+}
+
+#[test]
+fn audit_log_keeps_the_order_of_changes_and_those_of_others_when_a_user_churns() {
+    let audit = AuditOptions { max_events: 4, ..AuditOptions::default() };
+    let mut broker =
+        TestBroker::with(Arc::new(memory()), TestConfig { audit, ..TestConfig::default() });
+    record(&mut broker, "root", "purge a");
+    for action in ["create q", "delete q"].into_iter().cycle().take(101) {
+        record(&mut broker, "ada", action);
+    }
+    broker.advance(Duration::from_secs(1));
+    let actions: Vec<_> = broker.inner.audit(0, 100).into_iter().map(|it| it.action).collect();
+    assert_eq!(actions, ["purge a", "create q", "delete q", "create q"]);
 }

@@ -147,6 +147,8 @@ fn new_stream_keeps_messages_of_others_when_create_request_fails() {
     engine.hold_writes(true);
     let stream = declaration("t", "t", Retention::default());
     let request_id = broker.start(conn(2), StreamRequest::Declare(Box::new(stream)));
+    // The audit event precedes the first write of the stream.
+    engine.release_one();
     engine.release_one();
     engine.hold_writes(false);
     let reply = broker.publish(conn(3), "t", "stored", AtLeastOnce);

@@ -1,6 +1,7 @@
 //! The deny matrix of the broker API (ADR 110): every request, on every kind of stream and queue,
 //! with all grants, with a deny, and with a missing grant.
 
+use broker::AuditKind;
 use broker_api::{
     AccessRequest, AckLevel, AddPartitions, Alter, ApiCall, Append, AtomicPublish, Consume,
     ConsumerConfig, ConsumerOperation, CopyOrigin, Declare, Delete, FindPartition, GetRecords,
@@ -13,9 +14,9 @@ use broker_api::{
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange};
 
-use crate::authorization::{bytes, is_permission_denied, name, setup_as_ada, stream};
+use crate::authorization::{bytes, is_permission_denied, name, put_user, setup_as_ada, stream};
 use crate::harness::queues::{binding, queue};
-use crate::harness::{conn, message, subscription};
+use crate::harness::{TestBroker, conn, message, subscription};
 use crate::shared_consumers::request_for;
 
 /// The names of the streams and views, and whether grants for subjects cover their records.
@@ -195,7 +196,8 @@ fn add_partitions(stream: &'static str) -> StreamRequest {
 }
 
 fn alter(stream: &'static str) -> StreamRequest {
-    let (stream, retention) = (name(stream), Retention::default());
+    let (stream, retention) =
+        (name(stream), Retention { max_records: Some(9), ..Retention::default() });
     StreamRequest::Alter(Box::new(Alter {
         stream,
         retention,
@@ -262,6 +264,7 @@ fn resources() -> [Request; 9] {
 }
 
 /// Returns `true` if a request is denied to a user with all grants of some kinds and further grants.
+/// It also checks that a denial and a change leave an audit event.
 fn is_denied(kinds: &[&str], more: &[&str], request: Request) -> bool {
     let all: Vec<_> = kinds.iter().map(|kind| format!("allow all {kind} **")).collect();
     let grants: Vec<_> = all.iter().map(String::as_str).chain(more.iter().copied()).collect();
@@ -272,7 +275,26 @@ fn is_denied(kinds: &[&str], more: &[&str], request: Request) -> bool {
     }
     broker.request(conn(8), Request::Publish(to_subject("wide/x")));
     broker.request(conn(8), describe("wide.x"));
-    is_permission_denied(broker.request(ada, request).as_ref())
+    broker
+        .request(conn(8), QueueRequest::Bind(binding(Exchange::SHARED, "quorum", filter("other"))));
+    let definitions = |broker: &TestBroker| {
+        ["catalogue", "consumers", "security"].map(|table| broker.engine.scan(table, b"", 1000))
+    };
+    // A lookup can give a view or the audit stream a row.
+    let is_lookup = matches!(request, Request::Stream(StreamRequest::Describe { .. }));
+    let (text, before) = (format!("{request:?}"), definitions(&broker));
+    let reply = broker.request(ada, request);
+    let is_denied = is_permission_denied(reply.as_ref());
+    let is_change =
+        matches!(reply, Some(Reply::Deleted(_) | Reply::Purged(_) | Reply::StreamPurged(_)))
+            || (!is_lookup && definitions(&broker) != before);
+    let events = broker.inner.audit(0, 1000);
+    let has = |kind| events.iter().any(|event| event.user == "ada" && event.kind == kind);
+    assert_eq!(has(AuditKind::Denial), is_denied, "{text}");
+    if is_change || matches!(reply, Some(Reply::Error(_))) {
+        assert_eq!(has(AuditKind::Change), is_change, "{text}: {reply:?}");
+    }
+    is_denied
 }
 
 #[test]
@@ -319,4 +341,26 @@ fn capturing_a_subject_does_not_allow_publishing_to_it() {
     assert!(denied("allow consume subject door/**"));
     assert!(!denied("allow publish subject door/**"));
     assert!(!denied("allow publish stream door.open"));
+}
+
+#[test]
+fn audit_stream_needs_the_grant_for_the_audit_log_and_takes_no_writes() {
+    for (action, _, make) in rows().into_iter().filter(|row| row.1 == "stream") {
+        let reply = |grants: &[&str]| {
+            let (mut broker, ada) = setup_as_ada(&["allow describe admin audit"]);
+            broker.request(ada, describe("__audit"));
+            put_user(&broker, "ada", grants);
+            broker.request(ada, make("__audit"))
+        };
+        let data = ["allow all stream **", "allow all subject **", "allow all group **"];
+        let [without, with] =
+            [&data[..], &[&data[..], &["allow describe admin audit"]].concat()].map(reply);
+        let text = format!("{:?}: {without:?}, {with:?}", make("__audit"));
+        if matches!(action, "consume" | "describe") {
+            assert!(is_permission_denied(without.as_ref()), "{text}");
+            assert!(!is_permission_denied(with.as_ref()), "{text}");
+        } else {
+            assert!(matches!(with, Some(Reply::Error(_))), "{text}");
+        }
+    }
 }

@@ -114,7 +114,7 @@ fn broker_options(settings: &Settings) -> BrokerOptions {
         services: None,
         quota: broker::Quota::default(),
         tenant: Arc::default(),
-        audit: broker::AuditRetention::default(),
+        audit: broker::AuditOptions::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),

@@ -1,164 +1,120 @@
-//! Records changes to streams, queues, exchanges and groups in the audit log.
-//!
-//! The events are derived from the broker requests, so that a handler cannot omit them.
+//! Records the audit events that the broker does not see: the changes that a handler makes itself,
+//! the reads of messages, and the requests that this API denies.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use broker::Actor;
-use broker_api::{
-    BindTarget, Binding, ConsumerOperation, ConsumerRequest, Declare, Delete, Operation,
-    QueueRequest, Request, ServiceRequest, StreamRef, StreamRequest, WriteRequest,
-};
-use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode, Uri};
+use axum::middleware::Next;
+use axum::response::Response;
+use broker::{Actor, AuditEvent, AuditKind, Broker};
+use percent_encoding::percent_decode_str;
+use security::Identity;
 
-use super::encoding::{Spelling, queue_name, text};
-use crate::ServerStatus;
-
-/// How long a response waits for its audit event. The wait makes the event visible to the caller's
-/// next request, and the limit keeps a stalled disk from blocking the response.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+use super::ROOT;
+use crate::{Peer, ServerStatus};
 
 /// An action in progress. It is also recorded when it is dropped, because it may take effect
 /// although the caller disconnects before the response.
+#[must_use]
 pub(super) struct AuditedAction {
-    status: Arc<ServerStatus>,
-    actor: Actor,
-    /// `None` once the action has been recorded or rejected.
-    action: Option<String>,
+    broker: Arc<Broker>,
+    /// `None` once the action has been rejected.
+    event: Option<AuditEvent>,
 }
 
 impl AuditedAction {
-    /// Starts an action on the kernel that has this status.
-    pub(super) fn new(status: Arc<ServerStatus>, actor: Actor, action: String) -> Self {
-        Self { status, actor, action: Some(action) }
+    /// Starts an action in the tenant of this broker.
+    pub(super) fn new(broker: Arc<Broker>, kind: AuditKind, actor: &Actor, action: String) -> Self {
+        Self { broker, event: Some(AuditEvent::new(kind, actor, service::now_ms(), action)) }
+    }
+
+    /// Adds the new values, which must not contain a secret.
+    pub(super) fn with_details(mut self, details: String) -> Self {
+        self.event = self.event.take().map(|event| AuditEvent { details, ..event });
+        self
     }
 
     /// Records the action, unless it was rejected.
-    pub(super) async fn end(mut self, was_rejected: bool) {
+    pub(super) fn end(mut self, was_rejected: bool) {
         if was_rejected {
-            self.action = None;
+            self.event = None;
         }
-        if let Some(writing) = self.write() {
-            // The panic hook has already logged a panic of the task.
-            let _ = timeout(WRITE_TIMEOUT, writing).await;
-        }
-    }
-
-    fn write(&mut self) -> Option<JoinHandle<()>> {
-        let action = self.action.take()?;
-        let (broker, actor) = (self.status.services()?.broker.clone(), self.actor.clone());
-        #[cfg(feature = "standard")]
-        if let Some(front) = self.status.cluster.get().filter(|_| !broker.is_home()) {
-            return Some(tokio::spawn(send_to_shard_0(front.clone(), actor, action)));
-        }
-        let now = driver::read_clocks().unix_ms;
-        Some(tokio::task::spawn_blocking(move || {
-            if let Err(error) = broker.record_audit(actor, now, &action) {
-                tracing::warn!(%error, "failed to write audit event");
-            }
-        }))
-    }
-}
-
-/// Records an action of a data shard on shard 0, which has the audit log.
-#[cfg(feature = "standard")]
-async fn send_to_shard_0(front: Arc<crate::ClusterFront>, actor: Actor, action: String) {
-    use node::cluster::messages::{AdminRequest, receive};
-
-    let (user, address) = (&*actor.identity.user, actor.address);
-    let request = AdminRequest::Record { user: user.to_owned(), address, change: action.clone() };
-    let sent = async { receive::<()>(&mut front.connect_patiently(0, &request).await?).await };
-    if let Err(error) = sent.await {
-        tracing::warn!(%error, user, ?address, action, "failed to send an audit event to shard 0");
     }
 }
 
 impl Drop for AuditedAction {
     fn drop(&mut self) {
-        self.write();
+        if let Some(event) = self.event.take() {
+            self.broker.record_audit(event);
+        }
     }
 }
 
-/// Describes a request in the terms of grants, or returns `None` if it is not audited.
-pub(super) fn describe_request(request: &Request) -> Option<String> {
-    let (action, name) = match request {
-        Request::Stream(StreamRequest::Declare(stream)) => ("create stream", text(&stream.name)),
-        Request::Queue(QueueRequest::Declare(Declare::Exchange(exchange))) => {
-            ("create exchange", text(&exchange.name))
-        }
-        Request::Queue(QueueRequest::Declare(Declare::Queue(queue))) => {
-            ("create queue", text(&queue.name))
-        }
-        Request::Stream(StreamRequest::DeclareView(view)) => ("create view", text(&view.name)),
-        Request::Stream(StreamRequest::AddPartitions(add)) => ("alter stream", stream(&add.stream)),
-        Request::Stream(StreamRequest::Alter(alter)) => ("alter stream", stream(&alter.stream)),
-        Request::Stream(StreamRequest::Delete(name)) => ("delete stream", stream(name)),
-        Request::Queue(QueueRequest::Delete(Delete::Exchange { name, .. })) => {
-            ("delete exchange", text(name))
-        }
-        Request::Queue(QueueRequest::Delete(Delete::Queue { name, .. })) => {
-            ("delete queue", queue_name(name))
-        }
-        Request::Queue(QueueRequest::Purge(queue)) => ("purge queue", queue_name(queue)),
-        // The partition is omitted, so that the requests for all partitions merge into one event.
-        Request::Write(WriteRequest::Purge(purge)) => ("purge stream", stream(&purge.stream)),
-        Request::Queue(QueueRequest::Bind(binding)) => ("bind", describe_binding(binding)),
-        Request::Queue(QueueRequest::Unbind(binding)) => ("unbind", describe_binding(binding)),
-        Request::Service(ServiceRequest::Coordinator(propose)) => match propose.operation {
-            Operation::Use | Operation::Alter => ("alter group", text(&propose.key)),
-            Operation::Delete => ("delete group", text(&propose.key)),
-            Operation::Transact => ("abort transaction", text(&propose.key)),
-            Operation::DescribeTransaction => return None,
-            Operation::Configure => ("alter settings", text(&propose.key)),
-            Operation::AlterSchema => ("alter schema", text(&propose.key)),
-            Operation::DeleteSchema => ("delete schema", text(&propose.key)),
-            Operation::Describe | Operation::ReadSettings | Operation::InspectSettings => {
-                return None;
-            }
-        },
-        Request::Consumer(request) => describe_consumer(request)?,
-        // Messages and queries are not audited. Changes of users and roles create their own events.
-        Request::Publish(_)
-        | Request::Write(_)
-        | Request::Read(_)
-        | Request::Stream(StreamRequest::Describe { .. })
-        | Request::Session(_)
-        | Request::Queue(_)
-        | Request::Access(_)
-        | Request::Service(_)
-        | Request::Shard(_) => return None,
-    };
-    Some(format!("{action} {name}"))
-}
+/// The caller of a request with the broker of its tenant.
+type Caller = (Actor, Arc<Broker>);
 
-fn stream(stream: &StreamRef) -> String {
-    match stream {
-        StreamRef::Name(name) => text(name),
-        StreamRef::Id(id) => format!("{:032x}", u128::from_be_bytes(*id)),
+/// The extension of a request through which [`observe`] learns the caller.
+#[derive(Clone, Default)]
+struct CallerSlot(Arc<Mutex<Option<Caller>>>);
+
+/// Names the caller of a request.
+pub(super) fn set_caller(parts: &Parts, actor: Actor, broker: &Arc<Broker>) {
+    if let Some(CallerSlot(slot)) = parts.extensions.get() {
+        *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some((actor, broker.clone()));
     }
 }
 
-fn describe_consumer(request: &ConsumerRequest) -> Option<(&'static str, String)> {
-    let ConsumerRequest { consumer, operation, .. } = request;
-    let action = if let ConsumerOperation::Pause(until) = operation {
-        if until.is_some() { "pause consumer" } else { "resume consumer" }
-    } else if matches!(operation, ConsumerOperation::Put(..)) {
-        "put consumer"
-    } else if matches!(operation, ConsumerOperation::Reset(_) | ConsumerOperation::Import(_)) {
-        "reset consumer"
-    } else {
-        matches!(operation, ConsumerOperation::Delete | ConsumerOperation::DeleteOwned(_))
-            .then_some("delete consumer")?
-    };
-    Some((action, format!("{} of stream {}", text(&consumer.name), text(&consumer.stream))))
+/// Records a request that has read messages, or that was denied without an event.
+pub(super) async fn observe(
+    State(status): State<Arc<ServerStatus>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let (slot, began_ms) = (CallerSlot::default(), service::now_ms());
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let peer = request.extensions().get::<ConnectInfo<Peer>>();
+    let address = peer.map(|peer| peer.address.ip().to_canonical());
+    request.extensions_mut().insert(slot.clone());
+    let response = next.run(request).await;
+    let Some(services) = status.services() else { return response };
+    let caller = slot.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+    // A known caller gets 401 instead of 403 if it is anonymous, and from RabbitMQ's API.
+    let code = response.status();
+    let is_denied =
+        code == StatusCode::FORBIDDEN || (code == StatusCode::UNAUTHORIZED && caller.is_some());
+    let (actor, broker) = caller.unwrap_or_else(|| {
+        (Actor { identity: Identity::anonymous().into(), address }, services.broker.clone())
+    });
+    let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let action = || format!("{method} {}", decoded(uri.path()));
+    if is_denied && !broker.has_denial_since(&actor, began_ms) {
+        AuditedAction::new(broker, AuditKind::Denial, &actor, action()).end(false);
+    } else if code < StatusCode::BAD_REQUEST && reads_messages(&method, &uri) {
+        let read = AuditedAction::new(broker, AuditKind::Read, &actor, action());
+        read.with_details(decoded(uri.query().unwrap_or_default())).end(false);
+    }
+    response
 }
 
-fn describe_binding(binding: &Binding) -> String {
-    let (kind, name) = match &binding.target {
-        BindTarget::Queue(name) => ("queue", name),
-        BindTarget::Exchange(name) => ("exchange", name),
-    };
-    format!("{kind} {} to {}", queue_name(name), Spelling::RoutingKey.filter(&binding.filter))
+/// Returns `true` if the response of a route can contain payloads. The deny matrix checks this list.
+fn reads_messages(method: &Method, uri: &Uri) -> bool {
+    let path = uri.path().strip_prefix(ROOT).unwrap_or(uri.path());
+    let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+    match segments[..] {
+        ["messages" | "retained" | "subject" | "subject-tree", ..]
+        | ["agent-runs" | "agent-tasks", _, ..]
+        | ["streams", .., "records"]
+        | ["queues" | "mailboxes", .., "messages"]
+        | ["kv", _, "keys" | "revisions", ..]
+        | ["buckets", _, "objects", _, ..] => method == Method::GET,
+        ["streams", .., "search"] | ["pipelines", _, "test"] | ["api", "queues", .., "get"] => {
+            method == Method::POST
+        }
+        ["events"] => percent_decode_str(uri.query().unwrap_or_default())
+            .decode_utf8_lossy()
+            .contains("tail="),
+        _ => false,
+    }
 }

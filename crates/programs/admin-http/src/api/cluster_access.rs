@@ -12,7 +12,7 @@ use admin_api::{ApiError, CLUSTER_SECRET_HEADER, Code};
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{Request, header};
-use broker::Actor;
+use broker::{Actor, AuditKind};
 use broker_api::{Credentials, Secret};
 use model::log_throttle::LogThrottle;
 use sha2::{Digest, Sha256};
@@ -224,17 +224,14 @@ async fn check(status: &Arc<ServerStatus>, request: Authorize) -> ApiResult<()> 
     let cx = ApiContext::from_request_parts(&mut request.into_parts().0, status).await?;
     let Some(change) = change else { return cx.require_describe(&area).map(drop) };
     cx.require_alter(&area)?;
-    cx.audit(change).await
+    cx.audit_server(change)
 }
 
 /// Records on the leader a change that another node has authorized without a user.
-pub(crate) async fn audit(status: &Arc<ServerStatus>, client: HttpClient, change: String) {
+pub(crate) fn audit(status: &Arc<ServerStatus>, client: HttpClient, change: String) {
     let identity = Arc::new(service::privileged_identity("cluster"));
     let actor = Actor { identity, address: Some(client.address.ip().to_canonical()) };
-    record(status, actor, change).await;
-}
-
-/// Records a change in the audit log of the leader.
-pub(crate) async fn record(status: &Arc<ServerStatus>, actor: Actor, change: String) {
-    AuditedAction::new(status.clone(), actor, change).end(false).await;
+    if let Some(services) = status.services() {
+        AuditedAction::new(services.broker.clone(), AuditKind::Change, &actor, change).end(false);
+    }
 }

@@ -19,7 +19,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use broker::{Actor, AuthResult, BanTarget, Broker, BrokerHandle};
+use broker::{Actor, AuditKind, AuthResult, BanTarget, Broker, BrokerHandle};
 use broker_api::{
     AccessRequest, ConnId, Credentials, PeerInfo, Reply, Request, RequestError, Secret,
 };
@@ -130,7 +130,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         if let Some(Authenticated(slot)) = parts.extensions.remove()
             && let Some(cx) = slot.lock().ok().and_then(|mut slot| slot.take())
         {
-            return cx;
+            return cx.map(|cx| cx.named_in(parts));
         }
         let (services, peer) = admit(status, parts)?;
         // Handlers read the brokers directly, and a deposed leader must not answer from them.
@@ -141,6 +141,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         #[cfg(feature = "standard")]
         if let Some(Delegated(identity)) = parts.extensions.remove() {
             return Self::connect(status, peer, identity)?
+                .named_in(parts)
                 .in_tenant_of(&parts.headers)
                 .await?
                 .admitted(parts);
@@ -162,7 +163,7 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
         let mut cx = Self::connect(status, peer, identity)?;
         cx.has_token |= is_bearer;
         cx.session = session;
-        cx.in_tenant_of(&parts.headers).await?.admitted(parts)
+        cx.named_in(parts).in_tenant_of(&parts.headers).await?.admitted(parts)
     }
 }
 
@@ -226,8 +227,15 @@ impl ApiContext {
         })
     }
 
+    /// Names the caller and its current tenant for the audit event of the request.
+    fn named_in(self, parts: &Parts) -> Self {
+        audit_hook::set_caller(parts, self.actor(), &self.broker);
+        self
+    }
+
     /// Authorizes the body of the request, and counts the request against the caller's share.
     fn admitted(mut self, parts: &Parts) -> ApiResult<Self> {
+        self = self.named_in(parts);
         self.limits = parts.extensions.get().cloned();
         if let Some(limits) = &self.limits {
             limits.admit(&self.identity.user, body_access::authorize(&self, parts)?)?;
@@ -296,8 +304,7 @@ impl ApiContext {
         Ok(())
     }
 
-    /// Sends a request to the broker. A request that changes a resource is recorded in the audit
-    /// log.
+    /// Sends a request to the broker.
     pub(super) async fn request(&self, request: Request) -> Result<Reply, HttpError> {
         self.request_with(request, Ok).await
     }
@@ -308,21 +315,12 @@ impl ApiContext {
         request: Request,
         read: impl FnOnce(Reply) -> Result<T, RequestError>,
     ) -> Result<T, HttpError> {
-        let audited =
-            audit_hook::describe_request(&request).map(|action| match &**self.broker.tenant() {
-                "" => self.begin_audit(action),
-                tenant => self.begin_audit(format!("{action} of tenant {tenant}")),
-            });
-        let audited = audited.transpose()?;
         let result = self.client.request(request).await;
         let result = result.and_then(|reply| read(reply).map_err(CallError::Rejected));
-        if let Some(audited) = audited {
-            audited.end(matches!(result, Err(CallError::Rejected(_)))).await;
-        }
         result.map_err(|error| self.explain(error.into()))
     }
 
-    /// Sends a request whose reply is not needed. It is not audited.
+    /// Sends a request whose reply is not needed.
     pub(super) fn send_oneway(&self, request: Request) {
         drop(self.client.send(request));
     }
@@ -390,7 +388,7 @@ impl ApiContext {
         self.require_describe(area).map(|_| self.visible_policy())
     }
 
-    /// Returns the broker client of the selected tenant. Its requests are not audited.
+    /// Returns the broker client of the selected tenant.
     pub(super) fn client(&self) -> &driver::LocalClient {
         &self.client
     }
@@ -504,16 +502,25 @@ impl ApiContext {
         self.client.start_trace(trace);
     }
 
-    /// Starts an action that is recorded in the audit log when it ends.
-    pub(super) fn begin_audit(&self, action: String) -> Result<AuditedAction, HttpError> {
-        self.services().map(|_| AuditedAction::new(self.status.clone(), self.actor(), action))
+    /// Starts a change in the selected tenant, which is recorded in the audit log when it ends.
+    pub(super) fn begin_audit(&self, action: String) -> AuditedAction {
+        AuditedAction::new(self.broker.clone(), AuditKind::Change, &self.actor(), action)
     }
 
-    /// Records an action in the audit log. A failed write does not fail the request, so that an
-    /// operator can still diagnose a full disk and disconnect the client that fills it.
-    pub(super) async fn audit(&self, action: String) -> Result<(), HttpError> {
-        self.begin_audit(action)?.end(false).await;
-        Ok(())
+    /// Like [`Self::begin_audit`], for a change of the whole server, which no tenant may see.
+    pub(super) fn begin_server_audit(&self, action: String) -> ApiResult<AuditedAction> {
+        let broker = self.services()?.broker.clone();
+        Ok(AuditedAction::new(broker, AuditKind::Change, &self.actor(), action))
+    }
+
+    /// Records an action in the selected tenant in the audit log.
+    pub(super) fn audit(&self, kind: AuditKind, action: String) {
+        AuditedAction::new(self.broker.clone(), kind, &self.actor(), action).end(false);
+    }
+
+    /// Records a change of the whole server in the audit log.
+    pub(super) fn audit_server(&self, action: String) -> ApiResult<()> {
+        self.begin_server_audit(action).map(drop)
     }
 
     /// Deletes a session. Returns `false` if it does not exist.

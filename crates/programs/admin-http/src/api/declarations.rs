@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{ApiContext, ApiResult, HttpError};
 
-/// The caller's connection to one tenant, for an in-process session. Its changes are audited.
+/// The caller's connection to one tenant, for an in-process session.
 #[derive(Clone)]
 pub(super) struct SessionClient {
     cx: Arc<ApiContext>,

@@ -1,6 +1,6 @@
 //! `[quota]`, per-port rate limits and `[audit]`.
 
-use broker::{AuditRetention, Quota};
+use broker::{AuditOptions, Quota};
 use toml::de::DeValue;
 
 use crate::schema::section;
@@ -40,17 +40,24 @@ pub messages_in_per_second: OptionalLimit<u32> = OptionalLimit(None),
 section! {
     /// `[audit]`.
     pub struct AuditConfig in "audit" at Config.audit {
-        /// Maximum number of events in the audit log.
+        /// Maximum number of events of each kind in the audit log: changes, reads, logins and denials.
         pub max_events: u32 = 100_000,
         /// Maximum age of events in the audit log.
         pub max_age: ConfigDuration = ConfigDuration(90 * 86_400_000),
+        /// Whether the successful logins of protocol clients are recorded. Failed logins and logins
+        /// to the console always are.
+        pub client_logins: bool = false,
     }
 }
 
 impl AuditConfig {
     /// Converts the section to the broker's type.
-    pub fn bounds(&self) -> AuditRetention {
-        AuditRetention { max_events: u64::from(self.max_events), max_age_ms: self.max_age.0 }
+    pub fn options(&self) -> AuditOptions {
+        AuditOptions {
+            max_events: u64::from(self.max_events),
+            max_age_ms: self.max_age.0,
+            client_logins: self.client_logins,
+        }
     }
 }
 

@@ -8,7 +8,6 @@
 //!  Http             true, then HTTP/1.1 in both directions
 //!  Authorize        true, then null or the error
 //!  Audit            true, then null
-//!  Record           true, then null
 //!  Usage            true, then the usage of each tenant on that shard
 //!  Totals           true, then the statistics of that shard
 //!  TierFault        true, then null or the fault of that shard's object tier
@@ -21,7 +20,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -104,15 +103,7 @@ pub enum AdminRequest {
         /// The description of the change.
         change: String,
     },
-    /// Records a change that a user has made on a data shard.
-    Record {
-        /// The name of the user.
-        user: String,
-        /// The address of the user's client.
-        address: Option<IpAddr>,
-        /// The description of the change.
-        change: String,
-    },
+
     /// Returns the usage of the tenants on one shard.
     Usage,
     /// Returns one shard's part of the usage per day.

@@ -185,7 +185,7 @@ fn options(
     streams: Vec<StreamDeclaration>,
 ) -> OptionsFactory {
     let (config, default_stream) = (&loaded.config, default_stream(loaded));
-    let (audit, quota) = (config.audit.bounds(), config.quota.quota());
+    let (audit, quota) = (config.audit.options(), config.quota.quota());
     let shared_subscriptions = config.clients.shared_subscriptions();
     let retained = config.clients.retained_limits();
     let max_delayed_bytes = config

@@ -1,5 +1,6 @@
 //! OffsetCommit, OffsetFetch and offset expiry in the coordinator.
 
+use broker_api::AuditedChange;
 use bytes::Bytes;
 use kafka_codec::messages::offset_commit_request::OffsetCommitRequestPartition;
 use kafka_codec::messages::offset_commit_response::{
@@ -10,7 +11,7 @@ use kafka_codec::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
     OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
-use kafka_codec::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use kafka_codec::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest};
 use kafka_codec::{ErrorCode, Text};
 
 use super::context::Context;
@@ -236,4 +237,25 @@ impl Group {
         let rows = rows.map(|(topic, partition)| row_key(&self.id, &topic, partition));
         cx.out.rows.extend(rows.map(|key: Bytes| (key, None)));
     }
+}
+
+/// Maximum number of topics or partitions that an audit event lists.
+const AUDITED_MAX: usize = 128;
+
+/// Describes a reset of offsets for the audit log.
+pub(super) fn reset_change(request: &OffsetCommitRequest) -> AuditedChange {
+    let offsets = request.topics.iter().flat_map(|topic| {
+        let partitions = topic.partitions.iter();
+        partitions
+            .map(|it| format!("{}/{}: {}", topic.name, it.partition_index, it.committed_offset))
+    });
+    let details = offsets.take(AUDITED_MAX).collect::<Vec<_>>().join("; ");
+    AuditedChange { action: format!("reset group {}", request.group_id), details }
+}
+
+/// Describes a deletion of offsets for the audit log.
+pub(super) fn deletion_change(request: &OffsetDeleteRequest) -> AuditedChange {
+    let topics = request.topics.iter().take(AUDITED_MAX).map(|topic| topic.name.to_string());
+    let details = topics.collect::<Vec<_>>().join("; ");
+    AuditedChange { action: format!("delete offsets of group {}", request.group_id), details }
 }

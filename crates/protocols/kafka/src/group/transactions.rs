@@ -401,6 +401,8 @@ impl Transactions {
         if transaction.state != TransactionState::Ongoing {
             return Err(ErrorCode::InvalidTxnState);
         }
+        let action = format!("abort transaction {id}");
+        out.change = Some(broker_api::AuditedChange { action, details: String::new() });
         self.decide(id, Decision::ABORT_AND_FENCE, now, out);
         Ok(())
     }

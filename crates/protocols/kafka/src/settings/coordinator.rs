@@ -103,6 +103,10 @@ impl SettingsCoordinator {
             return checked;
         }
         let key = [&[command.kind.cast_unsigned()], command.name.as_bytes()].concat();
+        let details =
+            String::from_utf8_lossy(row.as_deref().unwrap_or_default()).replace('\n', "; ");
+        let action = format!("alter settings {}", resource.1).trim_end().to_owned();
+        out.change = Some(broker_api::AuditedChange { action, details });
         out.rows.push((key.into(), row));
         Ok(())
     }

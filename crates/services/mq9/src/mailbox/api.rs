@@ -389,6 +389,7 @@ impl Mailboxes {
         self.store
             .with_index(|index| index.update(&target, |_, _| ()).map(|()| index.remove(address)))?;
         self.store.observe(|observer| observer.on_replaced(address));
+        self.store.context.audit_change(caller, format!("delete mailbox {address}"));
         maintenance::collect(&self.store).await
     }
 
@@ -680,6 +681,9 @@ impl Mailboxes {
             mailbox.remove_group(group).map(|group| garbage.add_group(&group))
         })?;
         removed.ok_or_else(|| no_group(&target, group))?;
+        self.store
+            .context
+            .audit_change(caller, format!("delete group {group} of mailbox {address}"));
         maintenance::collect(&self.store).await
     }
 

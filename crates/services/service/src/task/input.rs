@@ -5,7 +5,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
-use model::system_subjects::birth_of;
+use model::system_subjects::{AUDIT_STREAM, birth_of, is_audit_filter};
 
 use crate::task::checkpoint::DEFAULT_STREAM;
 use crate::task::{Rejected, TaskError};
@@ -71,6 +71,7 @@ pub async fn find_streams(
 ) -> Result<Vec<StreamStatus>, TaskError> {
     let names = match &input.stream {
         Some(name) => vec![name.clone()],
+        None if is_audit_filter(&input.filter) => vec![AUDIT_STREAM.to_owned()],
         None => storing_streams(client, &input.filter).await?,
     };
     let mut streams = Vec::new();

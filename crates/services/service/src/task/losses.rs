@@ -59,7 +59,7 @@ pub async fn count_losses<F, E>(
 {
     let mut backoff = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
     while context.memory(tenant).is_some() {
-        if let Some(client) = context.connect_privileged(tenant, "losses") {
+        if let Some(client) = context.connect_for_rules(tenant, "losses") {
             let Err(error) = count(client).await else { return };
             tracing::debug!("the count of lost records has failed, and is retried: {error}");
         }

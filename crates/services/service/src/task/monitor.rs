@@ -332,7 +332,7 @@ impl TaskMonitor {
     /// Fails if the tenant does not exist.
     pub fn connect_system(&self) -> Result<Arc<LocalClient>, TaskError> {
         let tenant = self.lock().status.tenant.clone();
-        let client = self.context.connect_privileged(&tenant, &self.label.replace(' ', "-"));
+        let client = self.context.connect_for_rules(&tenant, &self.label.replace(' ', "-"));
         client
             .map(Arc::new)
             .ok_or_else(|| TaskError(format!("tenant {tenant:?} not found; create it")))

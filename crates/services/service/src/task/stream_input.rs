@@ -9,7 +9,7 @@ use broker_api::{
     Consumption, PartitionOffset, ReadRequest, Reply, Request, RequestError, StartPosition,
     StreamDetails, StreamRef, StreamStatus, Tail,
 };
-use model::system_subjects::is_client_event;
+use model::system_subjects::{AUDIT, AUDIT_STREAM, is_client_event};
 use serde::{Deserialize, Serialize};
 
 use crate::task::checkpoint::DEFAULT_STREAM;
@@ -294,6 +294,7 @@ impl StreamInput {
             if let (Some(one), Some(subject)) =
                 (self.partitions.get_mut(partition as usize), message.subject())
                 && (has_events || !is_client_event(subject.as_bytes()))
+                && (subject.as_bytes() != AUDIT.as_bytes() || self.name == AUDIT_STREAM)
             {
                 let (subject, record) = (subject.clone(), message.record.clone());
                 one.buffer.push_back(InputRecord { partition, epoch: 0, offset, subject, record });

@@ -1,16 +1,17 @@
 //! Changes to users, roles and quotas, and access to the audit log.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use security::{AccessPolicy, Change, ChangeError, Quota, TenantAdministrator};
+use security::{AccessPolicy, Change, ChangeError, Grantee, Quota, TenantAdministrator};
 use storage::Op;
 
-use crate::auth::audit::{Actor, AuditEvent};
+use crate::auth::audit::{Actor, AuditEvent, AuditKind, details};
 use crate::auth::policy_store::grantee_rows;
 use crate::broker::Broker;
 use crate::broker::handlers::access::authenticate::login_action;
-use crate::context::tables::{change_error, write_blocking};
+use crate::context::tables::change_error;
 use crate::limits::memory;
 
 impl Broker {
@@ -49,7 +50,6 @@ impl Broker {
         unix_ms: i64,
     ) -> Vec<Result<(), ChangeError>> {
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
-        let shared = &self.shared;
         let before = self.policy();
         let mut policy = before.clone();
         let confined = TenantAdministrator::of(&before, &actor.identity);
@@ -63,18 +63,15 @@ impl Broker {
                 None => policy.change(change),
             };
             if let Err(ChangeError::Denied(_)) = changed {
-                let (user, client) = (actor.identity.user.to_string(), String::new());
-                shared.audit.deny(AuditEvent::denied(
-                    user,
-                    actor.address,
-                    client,
-                    unix_ms,
-                    action.clone(),
-                ));
+                let event = AuditEvent::new(AuditKind::Denial, actor, unix_ms, action.clone());
+                self.record_audit(AuditEvent {
+                    tenant: before.tenant(&actor.identity).to_owned(),
+                    ..event
+                });
             }
             if let Ok(grantee) = &changed {
                 ops.extend(grantee_rows(&policy, grantee));
-                done.push(action);
+                done.push((action, grantee.clone()));
             }
             results.push(changed.map(|_| ()));
         }
@@ -85,9 +82,17 @@ impl Broker {
             policy.check_self_lockout(&actor.identity, &before).map_err(ChangeError::from);
         let stored = allowed.and_then(|()| {
             confined.iter().try_for_each(|administrator| administrator.check_size(&policy))?;
-            let event = |action| shared.audit.add(AuditEvent::done(actor, unix_ms, action));
-            ops.extend(done.into_iter().map(event));
-            self.write_meta(ops).map_err(change_error)
+            let mut described = BTreeSet::new();
+            let events = done.into_iter().map(|(action, grantee)| {
+                let mut event = AuditEvent::done(actor, unix_ms, action);
+                event.tenant = tenant_of(&grantee, [&policy, &before]);
+                // The first event of a user or role has the result of all its changes.
+                if described.insert(grantee.id()) {
+                    event.details = details::of_grantee(&before, &policy, &grantee);
+                }
+                event
+            });
+            self.write_audited(ops, events.collect())
         });
         if let Err(failed) = stored {
             return results.into_iter().map(|result| result.and(Err(failed.clone()))).collect();
@@ -123,13 +128,14 @@ impl Broker {
         });
     }
 
-    /// Makes a tenant's broker use this broker's users, roles and bans, including future changes.
+    /// Makes a tenant's broker use this broker's users, roles, bans and audit log from now on.
     pub(crate) fn share_policy_with(self: &Arc<Self>, broker: &Arc<Self>) {
         broker.policy_owner.get_or_init(|| Arc::downgrade(self));
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
         broker.shared.authorizer.set_default_quota(self.shared.authorizer.default_quota());
         broker.apply_policy(self.policy());
         broker.shared.authorizer.set_bans(self.bans());
+        broker.shared.default_tenant.get_or_init(|| Arc::downgrade(&self.shared));
         let mut tenants = self.tenant_brokers.lock().expect("lock is not poisoned");
         tenants.push(Arc::downgrade(broker));
     }
@@ -141,40 +147,57 @@ impl Broker {
         memory::set_quota(self.shared.resources.budget(), &self.shared.tenant, memory_bytes);
     }
 
-    /// Records an administrative action other than a policy change in the audit log. Blocks for one
-    /// write, unless the action repeats a recent one.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ChangeError::Storage`] if the write fails.
-    pub fn record_audit(
+    /// Writes a change of the users, roles or bans atomically with its audit events. Blocks.
+    pub(super) fn write_audited(
         &self,
-        actor: impl Into<Actor>,
-        unix_ms: i64,
-        action: &str,
+        mut ops: Vec<Op>,
+        mut events: Vec<AuditEvent>,
     ) -> Result<(), ChangeError> {
-        let event = AuditEvent::done(&actor.into(), unix_ms, action.to_owned());
-        let noted =
-            self.shared.audit.record(event, |row| write_blocking(&*self.shared.engine, vec![row]));
-        noted.map_err(change_error)
+        ops.extend(events.iter_mut().map(|event| self.shared.audit.prepare(event)));
+        self.write_meta(ops).map_err(change_error)?;
+        events.into_iter().for_each(|event| self.record_audit(event));
+        Ok(())
+    }
+
+    /// Records an event of this tenant in the audit log. It does not block.
+    pub fn record_audit(&self, event: AuditEvent) {
+        self.shared.record_audit(event);
     }
 
     /// Records the failed authentication of a client that has no broker connection, such as an HTTP
     /// client.
     pub fn deny_login(&self, user: Option<&str>, address: IpAddr, unix_ms: i64) {
-        let (anonymous, client) = (String::new(), String::new());
-        let event =
-            AuditEvent::denied(anonymous, Some(address), client, unix_ms, login_action(user));
-        self.shared.audit.deny(event);
+        let event = AuditEvent::anonymous(AuditKind::Denial, unix_ms, login_action(user));
+        self.record_audit(AuditEvent { address: Some(address), ..event });
+    }
+
+    /// Returns `true` if this kernel has recorded a denial for the actor since `unix_ms`.
+    pub fn has_denial_since(&self, actor: &Actor, unix_ms: i64) -> bool {
+        self.shared.audit_owner().audit.has_denial_since(actor, unix_ms)
     }
 
     /// Returns up to `limit` audit events with sequence numbers greater than `after`, oldest first.
+    /// The broker of the default tenant has the events of all tenants, and the others have none.
     pub fn audit(&self, after: u64, limit: usize) -> Vec<AuditEvent> {
-        self.shared.audit.events_after(&*self.shared.engine, after, limit)
+        self.shared.audit.events(&*self.shared.engine, after.saturating_add(1)..u64::MAX, limit)
     }
 
-    /// Returns the sequence numbers of the oldest and the newest audit event.
-    pub fn audit_numbers(&self) -> (u64, u64) {
-        self.shared.audit.numbers()
+    /// Like [`Self::audit`], for sequence numbers below `before`, newest first.
+    pub fn audit_before(&self, before: u64, limit: usize) -> Vec<AuditEvent> {
+        let numbers = self.shared.audit.start_before(before, limit)..before;
+        let events = self.shared.audit.events(&*self.shared.engine, numbers, usize::MAX);
+        events.into_iter().rev().take(limit).collect()
+    }
+}
+
+/// Returns the tenant of a grantee, from the first policy that has it.
+fn tenant_of(grantee: &Grantee, policies: [&AccessPolicy; 2]) -> String {
+    match grantee {
+        Grantee::User(name) => {
+            let user = policies.into_iter().find_map(|policy| policy.user(name));
+            user.map(|user| user.tenant.clone()).unwrap_or_default()
+        }
+        Grantee::Tenant(name) if name != security::DEFAULT_TENANT => name.clone(),
+        Grantee::Tenant(_) | Grantee::Role(_) => String::new(),
     }
 }

@@ -12,7 +12,7 @@ use crate::auth::audit::{Actor, AuditEvent};
 use crate::auth::bans::{EXPIRED_MAX, ban_key, remove_ban_op};
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
-use crate::context::tables::{change_error, table};
+use crate::context::tables::table;
 
 impl Broker {
     /// Returns the current bans, including expired ones that are not yet removed.
@@ -80,14 +80,8 @@ impl Broker {
         )
     }
 
-    fn store_bans(
-        &self,
-        bans: Bans,
-        mut rows: Vec<Op>,
-        event: AuditEvent,
-    ) -> Result<(), ChangeError> {
-        rows.push(self.shared.audit.add(event));
-        self.write_meta(rows).map_err(change_error)?;
+    fn store_bans(&self, bans: Bans, rows: Vec<Op>, event: AuditEvent) -> Result<(), ChangeError> {
+        self.write_audited(rows, vec![event])?;
         self.for_all_tenants(|broker| broker.shared.authorizer.set_bans(bans.clone()));
         Ok(())
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use model::budget::MemoryAccount;
 use security::Identity;
 
-use crate::auth::audit::AuditEvent;
+use crate::auth::audit::{Actor, AuditEvent, AuditKind};
 use crate::auth::caller::CallerInfo;
 use crate::auth::principal::Principal;
 use crate::broker::Broker;
@@ -43,9 +43,18 @@ impl Broker {
 
     /// Records in the audit log that a service has denied an action, such as `consume mailbox a`.
     pub fn audit_denial(&self, caller: &CallerInfo, action: String, unix_ms: i64) {
-        let user = caller.identity.user.to_string();
+        self.record_for(caller, AuditKind::Denial, action, unix_ms);
+    }
+
+    /// Records in the audit log that a service has made a change, such as `delete mailbox a`.
+    pub fn audit_change(&self, caller: &CallerInfo, action: String, unix_ms: i64) {
+        self.record_for(caller, AuditKind::Change, action, unix_ms);
+    }
+
+    fn record_for(&self, caller: &CallerInfo, kind: AuditKind, action: String, unix_ms: i64) {
+        let actor = Actor { identity: caller.identity.clone(), address: caller.address };
         let client = String::from_utf8_lossy(&caller.client).into_owned();
-        self.shared.audit.deny(AuditEvent::denied(user, caller.address, client, unix_ms, action));
+        self.record_audit(AuditEvent { client, ..AuditEvent::new(kind, &actor, unix_ms, action) });
     }
 
     /// Returns the number of messages since the last call that the full buffer of a site has rejected,

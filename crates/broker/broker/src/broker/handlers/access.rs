@@ -1,6 +1,7 @@
 //! Decides whether a client can connect and whether a request can run.
 
 pub(crate) mod admission;
+pub(crate) mod audit;
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
 pub(crate) mod authorize_route;

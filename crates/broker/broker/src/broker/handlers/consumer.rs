@@ -2,14 +2,15 @@
 //! log reads outside the broker lock.
 
 use broker_api::{
-    AdvisoryKind, ConsumerAdvisory, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
-    ConsumerRequest, DeliveryMode, Reply, RequestError, SecureRandom,
+    AdvisoryKind, ConnId, ConsumerAdvisory, ConsumerConfig, ConsumerError, ConsumerName,
+    ConsumerOperation, ConsumerRequest, DeliveryMode, Reply, RequestError, SecureRandom,
 };
 use catalog::Catalog;
 use security::{Action, Decision, Permissions, ResourceKind};
 use storage::{LogId, ReadError};
 
 use super::access::admission::{Lifetime, ROW_BYTES, account_request};
+use crate::auth::audit::details;
 use crate::auth::permissions::describe_permission;
 use crate::auth::principal::Principal;
 use crate::broker::borrow::ConsumerHandler;
@@ -250,12 +251,9 @@ impl ConsumerHandler<'_> {
     ) -> Result<NextRead, RequestError> {
         let (conn, shared) = (reply_to.conn, cx.shared);
         let client = shared.authorizer.principal(conn);
-        let id = self.authorize_consumer(cx, client.as_deref(), &name, &operation).map_err(
-            |denied_action| {
-                cx.deny(conn, denied_action);
-                RequestError::PermissionDenied
-            },
-        )?;
+        let id = self.authorize_consumer(cx, client.as_deref(), &name, &operation);
+        let id = id.map_err(|action| cx.deny(conn, action));
+        let id = id.map_err(|()| RequestError::PermissionDenied)?;
         let missing = |state: &Self| match consumer_log(state.catalog, &name) {
             Some(_) => ConsumerError::NotFound.into(),
             None => RequestError::NotFound,
@@ -287,17 +285,15 @@ impl ConsumerHandler<'_> {
             }
             (ConsumerOperation::Delete | ConsumerOperation::DeleteOwned(_), Some(id)) => {
                 let (before, mut ops) = (self.admission().memory.total(cx), Vec::new());
+                self.record(cx, conn, "delete consumer", &name, "");
                 self.consumers.announce(id, AdvisoryKind::Deleted);
                 self.consumers.remove(cx, self.timers, id, &mut ops);
                 let after = self.admission().memory;
                 account_request(self.connections, cx, conn, before, after);
                 cx.reply_when_stored(reply_to, ops, Reply::Done);
             }
-            (ConsumerOperation::Pause(paused_until_ms), Some(id)) => {
-                let (_, config) = self.consumers.find(&name).ok_or(ConsumerError::NotFound)?;
-                let config = ConsumerConfig { paused_until_ms, ..config.clone() };
-                self.consumers.reconfigure(cx, reply_to, id, config);
-                self.consumers.announce(id, AdvisoryKind::Paused(paused_until_ms));
+            (ConsumerOperation::Pause(paused_until_ms), Some(_)) => {
+                self.pause_consumer(cx, reply_to, &name, paused_until_ms)?;
             }
             (ConsumerOperation::Pull(pull), Some(id)) => {
                 // A consumer can always have one request, so that its backlog can shrink.
@@ -317,6 +313,8 @@ impl ConsumerHandler<'_> {
             }
             (ConsumerOperation::Reset(offset), Some(id)) => {
                 self.consumers.reset(cx, self.timers, reply_to, id, offset)?;
+                let details = offset.map_or_else(String::new, |offset| format!("offset: {offset}"));
+                self.record(cx, conn, "reset consumer", &name, &details);
             }
             (ConsumerOperation::Acquire(request), Some(id)) => {
                 let plan = self.consumers.plan_acquisition(cx, reply_to, id, request)?;
@@ -337,6 +335,7 @@ impl ConsumerHandler<'_> {
             (ConsumerOperation::Import(state), Some(id)) => {
                 self.admission().admit(cx, Lifetime::Shared, state_memory(&state))?;
                 self.consumers.import(cx, self.timers, reply_to, id, &state)?;
+                self.record(cx, conn, "reset consumer", &name, &format!("offset: {}", state.next));
             }
             (ConsumerOperation::AnswerFlowControl(request), Some(id)) => {
                 self.consumers.answer_flow_control(cx, id, request);
@@ -344,10 +343,44 @@ impl ConsumerHandler<'_> {
             }
             (ConsumerOperation::Unpin { group }, Some(id)) => {
                 self.consumers.unpin(cx, id, &group)?;
+                self.record(cx, conn, "unpin consumer", &name, "");
                 cx.reply(reply_to, Reply::Done);
             }
         }
         Ok(NextRead::None)
+    }
+
+    fn pause_consumer(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        name: &ConsumerName,
+        paused_until_ms: Option<i64>,
+    ) -> Result<(), RequestError> {
+        let (id, config) = self.consumers.find(name).ok_or(ConsumerError::NotFound)?;
+        let config = ConsumerConfig { paused_until_ms, ..config.clone() };
+        let verb = if paused_until_ms.is_some() { "pause consumer" } else { "resume consumer" };
+        self.record(cx, reply_to.conn, verb, name, "");
+        self.consumers.reconfigure(cx, reply_to, id, config);
+        self.consumers.announce(id, AdvisoryKind::Paused(paused_until_ms));
+        Ok(())
+    }
+
+    /// Records the change of a consumer in the audit log, unless it is the client's own temporary one.
+    fn record(
+        &self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        verb: &str,
+        name: &ConsumerName,
+        details: &str,
+    ) {
+        let client = cx.shared.authorizer.principal(conn);
+        let is_own =
+            |(id, config)| is_temporary(config) && self.consumers.is_creator(id, client.as_deref());
+        if !self.consumers.find(name).is_some_and(is_own) {
+            cx.record_change(conn, verb, &audit_name(name), || details.to_owned());
+        }
     }
 
     /// Creates or updates a consumer. A new one needs `start`, the result of the returned read.
@@ -382,6 +415,11 @@ impl ConsumerHandler<'_> {
             cx.requester = Some(conn);
             let snapshot = start.as_ref().map_or(0, ReadOutput::memory);
             self.admission().admit(cx, Lifetime::Shared, own + rows + snapshot)?;
+            if !is_temporary(&put.config) && (id.is_some() || start.is_some()) {
+                let old = self.consumers.find(&put.name).map(|(_, config)| config);
+                let details = || details::of_consumer(old, &put.config);
+                cx.record_change(conn, "put consumer", &audit_name(&put.name), details);
+            }
         }
         let before = self.admission().memory.total(cx);
         match (id, start) {
@@ -518,4 +556,9 @@ impl ConsumerHandler<'_> {
 fn consumer_log(catalog: &Catalog, name: &ConsumerName) -> Option<LogId> {
     let stream = catalog.stream(&name.stream).filter(|stream| stream.name != SPOOL)?;
     stream.logs.get(name.partition as usize).map(|log| LogId(*log))
+}
+
+/// Names a consumer without its partition, so that the changes in all partitions merge into one event.
+fn audit_name(name: &ConsumerName) -> Vec<u8> {
+    [&name.name[..], b" of stream ", &name.stream[..]].concat()
 }

@@ -156,6 +156,7 @@ impl BrokerState {
         let routing = self.memory_usage.unacked
             + cx.shared.aliases.memory()
             + cx.shared.authorizer.memory()
+            + cx.shared.audit.memory()
             + cx.shared.presence.memory();
         // All tenants share one engine, so these values are set and not added up.
         let commits = budget.used_by(MemoryClass::Commits);
@@ -195,7 +196,8 @@ impl BrokerState {
     pub(crate) fn sweep(&mut self, cx: &mut RequestContext<'_>) {
         self.timers.schedule(cx, cx.now.instant + SWEEP_INTERVAL, TimerEvent::Sweep);
         self.check_resources(cx);
-        cx.shared.audit.flush(cx);
+        cx.shared.audit.find_stream(&self.catalog);
+        cx.shared.sweep_audit(cx.now.unix_ms);
         cx.shared.batches.sweep();
         cx.shared.loader.sweep();
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {

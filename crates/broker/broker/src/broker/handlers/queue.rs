@@ -20,6 +20,7 @@ use model::subject::{INBOX, Subject};
 use storage::{Op, WriteMode};
 
 use super::access::admission::{Lifetime, ROW_BYTES};
+use crate::auth::audit::details;
 use crate::auth::creators::RouteKey;
 use crate::broker::borrow::{DeliveryHandler, QueueHandler, TopologyHandler};
 use crate::broker::handlers::access::authorize::check_permission;
@@ -339,6 +340,10 @@ impl TopologyHandler<'_> {
                 self.stream_handler().attach_stream(cx, &declaration, effective.options(), &mut ops)
         {
             return cx.reject(reply_to, error);
+        }
+        if !declaration.exclusive {
+            let details = || details::of_queue(declaration.options());
+            cx.record_change(conn, "create queue", &declaration.name, details);
         }
         let id = self.queue_handler().create_queue(cx, declaration.clone(), Some(conn), &mut ops);
         self.owners.record(

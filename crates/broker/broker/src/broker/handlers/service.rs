@@ -30,6 +30,7 @@ impl BrokerHandle {
             return cx.reject(reply_to, RequestError::NotFound);
         };
         if !cx.shared.authorizer.is_authenticated(reply_to.conn) {
+            cx.deny(reply_to.conn, "call a service without a login".to_owned());
             return cx.reject(reply_to, RequestError::PermissionDenied);
         }
         call.operation = Bytes::copy_from_slice(&call.operation);

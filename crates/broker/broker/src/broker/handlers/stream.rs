@@ -29,6 +29,7 @@ use model::filter::Filter;
 use model::record::Exchange;
 use model::render;
 use model::subject::Subject;
+use model::system_subjects::AUDIT_STREAM;
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
@@ -36,6 +37,7 @@ use self::alter::{check_processing, encoded_requester};
 use self::filter_view::{NO_OWN_RECORDS, NO_OWN_SETTINGS};
 use super::access::admission::{Lifetime, ROW_BYTES};
 use super::sharding::catalog_copy::tombstone;
+use crate::auth::audit::details;
 use crate::auth::permissions::describe_permission;
 use crate::broker::borrow::{StreamHandler, TopologyHandler};
 use crate::broker::handle::BrokerHandle;
@@ -89,7 +91,7 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         purge: PurgeStream,
     ) {
-        let source = source_to_purge(&self.broker.lock().catalog, cx, &purge);
+        let source = source_to_purge(&self.broker.lock().catalog, cx, reply_to, &purge);
         let selector = purge.selector;
         match source {
             Ok(source) => cx.load_for(reply_to, 0, move |engine, _| {
@@ -195,7 +197,15 @@ impl StreamHandler<'_> {
             return Err(RequestError::PermissionDenied);
         }
         let can_create = create && allowed(Action::Create);
-        self.find_or_create(cx, stream, can_create, remote, ops)
+        let found = self.find_or_create(cx, stream, can_create, remote, ops);
+        if create
+            && !can_create
+            && matches!(found, Err(RequestError::NotFound))
+            && let (Some(conn), StreamRef::Name(name)) = (cx.requester, stream)
+        {
+            cx.deny(conn, describe_permission((Action::Create, ResourceKind::Stream, name)));
+        }
+        found
     }
 
     fn find_or_create(
@@ -228,6 +238,9 @@ impl StreamHandler<'_> {
             (Some(View { name, .. }), _) | (None, StreamRef::Name(name)) => name,
             (None, StreamRef::Id(_)) => return Err(RequestError::NotFound),
         };
+        if name == AUDIT_STREAM && !cx.shared.tenant.is_empty() {
+            return Err(RequestError::NotFound);
+        }
         if self.coordinators.is_changelog(name) {
             return Ok(StreamOrView::Stream(
                 self.transaction_handler().create_changelog(cx, name, ops),
@@ -388,6 +401,11 @@ impl StreamHandler<'_> {
             former_filters: Vec::new(),
             shards: Vec::new(),
         };
+        if let Some(conn) = cx.requester {
+            cx.record_change(conn, "create stream", &stream.name, || {
+                details::of_stream(None, &stream)
+            });
+        }
         stream.shards = cx.shared.shards.place(&stream);
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut create_ops);
         let old = &StreamOptions::default();
@@ -483,6 +501,7 @@ impl StreamHandler<'_> {
         stream: &StreamRef,
     ) {
         if let Some(view) = find_filter_view(self.catalog, stream) {
+            cx.record_change(reply_to.conn, "delete view", &view.name, String::new);
             return self.delete_view(cx, reply_to, &view.name.clone());
         }
         match find_stream(self.catalog, stream) {
@@ -498,6 +517,7 @@ impl StreamHandler<'_> {
                 {
                     return cx.reject(reply_to, error);
                 }
+                cx.record_change(reply_to.conn, "delete stream", found.name(), String::new);
                 let job = PendingPurge::before_removal(
                     &*cx.shared.engine,
                     &cx.shared.router,
@@ -611,6 +631,10 @@ impl StreamHandler<'_> {
         };
         let mut ops = Vec::new();
         if !alter.dry_run {
+            if stream != old {
+                let details = || details::of_stream(Some(&old), &stream);
+                cx.record_change(reply_to.conn, "alter stream", &stream.name, details);
+            }
             store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
             self.record_rule_creators(cx, &stream.name, &old.options, &stream.options, &mut ops);
             self.open_added_cursors(cx, &old, &stream, &mut ops);
@@ -680,10 +704,11 @@ impl TopologyHandler<'_> {
     }
 }
 
-/// Resolves the partition to purge.
+/// Resolves the partition to purge, and records the purge in the audit log.
 fn source_to_purge(
     catalog: &Catalog,
     cx: &RequestContext<'_>,
+    reply_to: ReplyTo,
     purge: &PurgeStream,
 ) -> Result<PartitionSource, RequestError> {
     let (shared, permit) =
@@ -693,7 +718,10 @@ fn source_to_purge(
     }
     let found = find_stream(catalog, &purge.stream).ok_or(RequestError::NotFound)?;
     check_removal(catalog, shared, &found, &purge.selector)?;
-    partition_source(catalog, shared, permit, purge.partition).ok_or(RequestError::NotFound)
+    let source =
+        partition_source(catalog, shared, permit, purge.partition).ok_or(RequestError::NotFound)?;
+    cx.record_change(reply_to.conn, "purge stream", found.name(), || details::of_purge(purge));
+    Ok(source)
 }
 
 /// Registers the current definition of a stream in the router, so that it captures its

@@ -9,7 +9,6 @@
 //!     | <-------- Tenant(number, message) --> |
 //! ```
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use broker_api::{
@@ -23,6 +22,7 @@ use storage::Table;
 
 use super::relay_message::RelayMessage;
 use super::reports::LogReport;
+use crate::auth::audit::AuditEvent;
 use crate::context::tables::table;
 
 /// One message of a shard channel.
@@ -131,8 +131,8 @@ pub(crate) enum TenantMessage {
     Report(Box<Report>),
     /// To the home: a message that the server has made on a host, such as an advisory.
     Publish(Box<Publish>),
-    /// To the home: a request that was denied on a host.
-    Denial(Box<Denial>),
+    /// To the home of the default tenant: the audit events of all tenants on a data shard.
+    Audit(Vec<AuditEvent>),
     /// To a host: the storage quotas that are exhausted.
     Quotas(ExhaustedQuotas),
     /// To a host: a query and its id.
@@ -162,16 +162,6 @@ pub(crate) struct ConsumerReport {
     pub(crate) unacked: u64,
     /// The consumers with the most outstanding records, and their pending and unacknowledged ones.
     pub(crate) largest: Vec<(ConsumerName, u64, u64)>,
-}
-
-/// An entry for the audit log.
-#[derive(Debug)]
-#[cfg_attr(feature = "cluster", derive(wire::Wire))]
-pub(crate) struct Denial {
-    pub(crate) user: String,
-    pub(crate) client: String,
-    pub(crate) address: Option<IpAddr>,
-    pub(crate) action: String,
 }
 
 /// The storage quotas of a tenant that are exhausted.

@@ -113,7 +113,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, BrokerHa
         coordinators: Vec::new(),
         authenticator: None,
         services: None,
-        audit: broker::AuditRetention::default(),
+        audit: broker::AuditOptions::default(),
         quota: broker::Quota::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,

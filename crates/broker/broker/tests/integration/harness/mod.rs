@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use broker::{
-    AuditRetention, Authenticator, Broker, BrokerEvent, BrokerHandle, BrokerOptions, BrokerStats,
+    AuditOptions, Authenticator, Broker, BrokerEvent, BrokerHandle, BrokerOptions, BrokerStats,
     ConnectionSink, DefaultStream, Protocols, Quota, RateLimit, RetainedLimits,
     SharedSubscriptionConfig, TenantDispatcher, TenantEventSender, TenantId, Tenants,
 };
@@ -137,7 +137,7 @@ pub struct TestConfig {
     pub streams: Vec<StreamDeclaration>,
     pub budget: Arc<MemoryBudget>,
     pub authenticator: Option<Arc<dyn Authenticator>>,
-    pub audit: AuditRetention,
+    pub audit: AuditOptions,
     pub quota: Quota,
     pub retained: RetainedLimits,
     pub max_delayed_bytes: Option<u64>,
@@ -158,7 +158,7 @@ impl Default for TestConfig {
             },
             streams: Vec::new(),
             authenticator: None,
-            audit: AuditRetention::default(),
+            audit: AuditOptions::default(),
             quota: Quota::default(),
             retained: RetainedLimits::default(),
             max_delayed_bytes: None,

@@ -70,7 +70,7 @@ impl ObjectStore {
         Ok(Self { cx, bucket: bucket_name(bucket)? })
     }
 
-    /// Sends a request without an audit event, because objects are data like messages.
+    /// Sends a request to the broker.
     async fn request(&self, request: Request) -> ApiResult<Reply> {
         self.cx.client().request(request).await.map_err(|error| self.cx.explain(error.into()))
     }

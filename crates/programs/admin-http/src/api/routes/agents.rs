@@ -56,19 +56,10 @@ pub(super) async fn audited<T>(
     action: String,
     change: impl Future<Output = mq9::Result<T>>,
 ) -> ApiResult<Json<T>> {
-    let audited = cx.begin_audit(action)?;
+    let audited = cx.begin_audit(action);
     let result = change.await;
-    audited.end(result.is_err()).await;
+    audited.end(result.is_err());
     respond(cx, result)
-}
-
-/// Returns the name in a document, shortened for the audit log.
-pub(super) fn audit_name(name: Option<&str>) -> String {
-    name.unwrap_or_default().chars().take(64).collect()
-}
-
-fn name_in(document: &RawJson) -> Option<String> {
-    document.fields()?.get("name")?.parse()
 }
 
 /// Takes the fields that the body lacks from the headers `Idempotency-Key` and `traceparent`.
@@ -122,8 +113,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 )]
 async fn register(cx: ApiContext, Body(document): Body<RawJson>) -> ApiResult<Json<Agent>> {
     let (agents, caller) = open(&cx).await?;
-    let action = format!("register agent {}", audit_name(name_in(&document).as_deref()));
-    audited(&cx, action, agents.register(&caller, document)).await
+    respond(&cx, agents.register(&caller, document).await)
 }
 
 /// Returns an agent.
@@ -150,7 +140,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Agent>
 async fn deregister(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.deregister(&caller, &name);
-    audited(&cx, format!("deregister agent {name}"), removal).await.map(|_| StatusCode::NO_CONTENT)
+    respond(&cx, removal.await).map(|_| StatusCode::NO_CONTENT)
 }
 
 /// Searches agents by capability, by words or by meaning.
@@ -194,8 +184,7 @@ async fn list_tools(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<J
 )]
 async fn register_tool(cx: ApiContext, Body(document): Body<RawJson>) -> ApiResult<Json<Tool>> {
     let (agents, caller) = open(&cx).await?;
-    let action = format!("register tool {}", audit_name(name_in(&document).as_deref()));
-    audited(&cx, action, agents.register_tool(&caller, document)).await
+    respond(&cx, agents.register_tool(&caller, document).await)
 }
 
 /// Deregisters a tool. Its queued tasks fail, and its mailbox stays.
@@ -209,7 +198,7 @@ async fn register_tool(cx: ApiContext, Body(document): Body<RawJson>) -> ApiResu
 async fn deregister_tool(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.deregister_tool(&caller, &name);
-    audited(&cx, format!("deregister tool {name}"), removal).await.map(|_| StatusCode::NO_CONTENT)
+    respond(&cx, removal.await).map(|_| StatusCode::NO_CONTENT)
 }
 
 /// Lists the tasks that the caller can read, newest first. `match` applies to the name of the agent,

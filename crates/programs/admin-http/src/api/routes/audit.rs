@@ -14,8 +14,8 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list))
 }
 
-/// Lists denied requests and administrative actions, oldest first unless `reverse` is set. `match`
-/// applies to the action.
+/// Lists changes, reads of messages, logins and denials, oldest first unless `reverse` is set. `match`
+/// applies to the action. A request in a named tenant gets only the events of that tenant.
 #[utoipa::path(
     get,
     path = "/audit",
@@ -29,31 +29,26 @@ async fn list(
 ) -> ApiResult<Json<Page<AuditEvent>>> {
     let broker = &cx.require_describe("audit")?.broker;
     let paginator = Paginator::of(request.page)?;
-    let AuditFilter { user, result, reverse } = request.filter;
+    let AuditFilter { user, result, kind, reverse } = request.filter;
     let is_reverse = reverse == Some(true);
-    let (first, last) = broker.audit_numbers();
+
     // The number of the last event that was examined.
     let mut cursor = match paginator.number_after()? {
-        0 if is_reverse => last + 1,
-        after if is_reverse => after.min(last + 1),
+        0 if is_reverse => u64::MAX,
         after => after,
     };
     let is_match = |event: &broker::AuditEvent| {
-        user.as_ref().is_none_or(|user| *user == event.user)
-            && result.as_ref().is_none_or(|result| result == event.result)
+        cx.includes_tenant(&event.tenant)
+            && user.as_ref().is_none_or(|user| *user == event.user)
+            && result.as_ref().is_none_or(|result| result == event.kind.result())
+            && kind.as_ref().is_none_or(|kind| kind == event.kind.as_str())
             && paginator.matches(&event.action)
     };
     let (mut items, mut budget) = (Vec::new(), paginator.budget());
     loop {
-        let (events, next) = if is_reverse {
-            let from = cursor.saturating_sub(STEP as u64).max(1);
-            let events = broker.audit(from - 1, STEP).into_iter().rev();
-            (events.filter(|event| event.number < cursor).collect(), (from > first).then_some(from))
-        } else {
-            let events = broker.audit(cursor, STEP);
-            let next = events.get(STEP - 1).map(|event| event.number);
-            (events, next)
-        };
+        let events =
+            if is_reverse { broker.audit_before(cursor, STEP) } else { broker.audit(cursor, STEP) };
+        let next = events.get(STEP - 1).map(|event| event.number);
         items.extend(events.into_iter().filter(is_match).map(view));
         if items.len() > paginator.limit {
             return Ok(Json(paginator.cut(items, |event| event.number.to_string())));
@@ -72,10 +67,13 @@ fn view(event: broker::AuditEvent) -> AuditEvent {
         time_ms: event.unix_ms,
         until_ms: event.until_ms,
         count: event.count,
+        kind: event.kind.as_str().to_owned(),
+        tenant: event.tenant,
         user: event.user,
         client: event.client,
         address: event.address.map(|address| address.to_string()),
         action: event.action,
-        result: event.result.to_owned(),
+        details: event.details,
+        result: event.kind.result().to_owned(),
     }
 }

@@ -150,7 +150,7 @@ async fn start(cx: &ApiContext, request: BackupRequest) -> Started {
         let is_busy = matches!(error, BackupError::Refused(_));
         HttpError::new(if is_busy { Code::Conflict } else { Code::Unavailable }, error.to_string())
     })?;
-    cx.audit(format!("{} backup {}", status.kind, status.backup)).await?;
+    cx.audit_server(format!("{} backup {}", status.kind, status.backup))?;
     Ok((StatusCode::ACCEPTED, Json(view(status))))
 }
 

@@ -50,17 +50,18 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 async fn alter(
     cx: &ApiContext,
     action: String,
+    details: String,
     change: impl FnOnce(&ConfigManager, &str, i64) -> Result<(), ChangeError> + Send + 'static,
 ) -> ApiResult<Json<Vec<ConfigChange>>> {
     let manager = cx.require_alter(AREA)?.config.clone();
-    let audited = cx.begin_audit(action)?;
+    let audited = cx.begin_server_audit(action)?.with_details(details);
     let (actor, now) = (cx.user().to_owned(), read_clocks().unix_ms);
     let changed = tokio::task::spawn_blocking(move || {
         change(&manager, &actor, now)?;
         Ok(manager.history().pop())
     });
     let changed = changed.await.map_err(|_| HttpError::unexpected_reply())?;
-    audited.end(changed.is_err()).await;
+    audited.end(changed.is_err());
     let last = changed.map_err(|error: ChangeError| {
         let code = match &error {
             ChangeError::Invalid(_) | ChangeError::NoSuchKey(_) => Code::Invalid,
@@ -99,7 +100,9 @@ async fn change(
 ) -> ApiResult<Json<Vec<ConfigChange>>> {
     let keys: Vec<&str> = values.keys().map(String::as_str).collect();
     let action = format!("set {}", keys.join(", "));
-    alter(&cx, action, move |manager, actor, now| manager.change(values, actor, now)).await
+    // No key that can be changed here has a secret, and a rejected change is not recorded.
+    let details = serde_json::to_string(&values).unwrap_or_default();
+    alter(&cx, action, details, move |manager, actor, now| manager.change(values, actor, now)).await
 }
 
 /// Reloads the configuration file and the certificates, like SIGHUP. An invalid file changes
@@ -112,10 +115,10 @@ async fn change(
 )]
 async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
     let manager = cx.require_alter(AREA)?.config.clone();
-    let audited = cx.begin_audit("reload configuration".to_owned())?;
+    let audited = cx.begin_server_audit("reload configuration".to_owned())?;
     let reloaded = tokio::task::spawn_blocking(move || manager.reload());
     let reloaded = reloaded.await.map_err(|_| HttpError::unexpected_reply())?;
-    audited.end(reloaded.is_err()).await;
+    audited.end(reloaded.is_err());
     let ReloadResult { changed, requires_restart } =
         reloaded.map_err(|error| HttpError::invalid(error.to_string()))?;
     Ok(Json(ConfigReload { changed, requires_restart }))
@@ -155,5 +158,6 @@ async fn roll_back(
     Body(ConfigRollback { to }): Body<ConfigRollback>,
 ) -> ApiResult<Json<Vec<ConfigChange>>> {
     let action = format!("roll back configuration to change {to}");
-    alter(&cx, action, move |manager, actor, now| manager.roll_back(to, actor, now)).await
+    alter(&cx, action, String::new(), move |manager, actor, now| manager.roll_back(to, actor, now))
+        .await
 }

@@ -221,7 +221,10 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let found = seen.get(..1).filter(|found| found[0].conn == conn).ok_or_else(none)?;
     let client = client_infos(services, found).pop();
     let (_, info) = client.filter(|(tenant, _)| cx.includes_tenant(tenant)).ok_or_else(none)?;
-    cx.audit(format!("kick connection {id} of client {:?}", info.client)).await?;
+    cx.audit(
+        broker::AuditKind::Change,
+        format!("kick connection {id} of client {:?}", info.client),
+    );
     services.broker.kick(conn);
     Ok(StatusCode::NO_CONTENT)
 }

@@ -176,7 +176,7 @@ async fn test(
             tokio::task::consume_budget().await;
         }
     }
-    cx.audit(format!("{} at {}", rules::action("test", &key), definition.remote)).await?;
+    cx.audit(broker::AuditKind::Change, format!("test {key} at {}", definition.remote));
     let connection_error = connectors::probe(&definition).await.err().map(|error| error.0);
     Ok(Json(ConnectorTestResult { connection_error, records }))
 }

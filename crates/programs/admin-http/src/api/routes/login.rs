@@ -105,7 +105,7 @@ pub(super) async fn start_session(
     status.logins.prune(&services.broker.policy(), now);
     let started = status.logins.start(identity, policy, services.session_idle_timeout, now);
     let (cookie, session) = started.map_err(|_| HttpError::unexpected_reply())?;
-    cx.audit(action).await?;
+    cx.audit(broker::AuditKind::Login, action);
     let cookie = SESSION_COOKIE.set(services, peer, &parts.headers, Some(&cookie));
     Ok((cookie, Json(view(services, peer, parts, Some(&session)))).into_response())
 }

@@ -17,8 +17,7 @@ use security::Action;
 use service::Caller;
 
 use super::queue_messages::{
-    PULL_MAX, REPUBLISH_DEFAULT, REPUBLISH_TIME, after_republishing, audit_republish,
-    checked_limit, republish_turn,
+    PULL_MAX, REPUBLISH_DEFAULT, REPUBLISH_TIME, after_republishing, checked_limit, republish_turn,
 };
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{from_content, to_content};
@@ -95,15 +94,8 @@ async fn is_owner(cx: &ApiContext, tenant: &str, user: &str) -> ApiResult<bool> 
     services.running.mq9.is_owner(tenant, user).await.map_err(|error| failed(cx, error))
 }
 
-/// Performs a deletion and records it in the audit log.
-async fn audited(
-    cx: &ApiContext,
-    action: String,
-    deletion: impl Future<Output = mq9::Result<()>>,
-) -> ApiResult<StatusCode> {
-    let audited = cx.begin_audit(action)?;
-    let result = deletion.await;
-    audited.end(result.is_err()).await;
+/// Converts the result of a deletion.
+fn deleted(cx: &ApiContext, result: mq9::Result<()>) -> ApiResult<StatusCode> {
     result.map(|()| StatusCode::NO_CONTENT).map_err(|error| failed(cx, error))
 }
 
@@ -149,7 +141,7 @@ async fn create(
         dead_letter,
     };
     let address = mailboxes.create(&caller, new).await.map_err(|error| failed(&cx, error))?.address;
-    cx.audit(format!("create mailbox {address}")).await?;
+    cx.audit(broker::AuditKind::Change, format!("create mailbox {address}"));
     let created = mailboxes.describe(mailboxes.system(), &address);
     Ok((StatusCode::CREATED, Json(created.map_err(|error| failed(&cx, error))?)))
 }
@@ -177,7 +169,7 @@ async fn show(cx: ApiContext, Path(address): Path<String>) -> ApiResult<Json<Mai
 )]
 async fn remove(cx: ApiContext, Path(address): Path<String>) -> ApiResult<StatusCode> {
     let (mailboxes, caller) = open(&cx).await?;
-    audited(&cx, format!("delete mailbox {address}"), mailboxes.delete(&caller, &address)).await
+    deleted(&cx, mailboxes.delete(&caller, &address).await)
 }
 
 fn view(message: Message) -> MailboxMessage {
@@ -282,7 +274,7 @@ async fn republish(
     let mut found =
         mailboxes.query(&caller, &address, query).await.map_err(|error| failed(&cx, error))?;
     found.retain(|message| id.is_none_or(|id| id == message.id));
-    let (audited, began) = (audit_republish(&cx, "mailbox", &address)?, Instant::now());
+    let (audited, began) = (cx.begin_audit(format!("republish mailbox {address}")), Instant::now());
     let mut result = Republished::default();
     let owner_of = |it: &str| mailboxes.describe(mailboxes.system(), it).ok().map(|it| it.owner);
     let owner = owner_of(address.as_str());
@@ -309,7 +301,7 @@ async fn republish(
         mailboxes.describe(mailboxes.system(), &address).map(|mailbox| mailbox.messages)
     };
     let remaining = moving.await;
-    audited.end(result.republished == 0).await;
+    audited.end(result.republished == 0);
     result.remaining =
         remaining.map_err(|error| after_republishing(result.republished, failed(&cx, error)))?;
     Ok(Json(result))
@@ -333,7 +325,10 @@ async fn remove_message(
     let id: u64 = id.parse().map_err(|_| HttpError::invalid("the message id must be a number"))?;
     let (mailboxes, caller) = open(&cx).await?;
     let action = format!("delete message {id} of mailbox {address}");
-    audited(&cx, action, mailboxes.delete_message(&caller, &address, id)).await
+    let audited = cx.begin_audit(action);
+    let result = mailboxes.delete_message(&caller, &address, id).await;
+    audited.end(result.is_err());
+    deleted(&cx, result)
 }
 
 /// Deletes a group of a mailbox with its position and its leases.
@@ -352,6 +347,5 @@ async fn remove_group(
     Path((address, group)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
     let (mailboxes, caller) = open(&cx).await?;
-    let action = format!("delete group {group} of mailbox {address}");
-    audited(&cx, action, mailboxes.delete_group(&caller, &address, &group)).await
+    deleted(&cx, mailboxes.delete_group(&caller, &address, &group).await)
 }

@@ -16,9 +16,7 @@ use broker_api::{
 use model::record::{Address, DeliveryGuarantee, Record};
 use model::subject::Subject;
 
-use super::queue_messages::{
-    PULL_MAX, REPUBLISH_TIME, after_republishing, audit_republish, republish_turn,
-};
+use super::queue_messages::{PULL_MAX, REPUBLISH_TIME, after_republishing, republish_turn};
 use super::records::open_partition;
 use super::streams::find;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
@@ -236,7 +234,7 @@ async fn republish(
         found.map_err(|error| HttpError::from(error).for_resource("stream", &name))?;
     let next = Some(next).filter(|next| *next <= last && *next < end);
     let mut result = RepublishedRecords { next, ..RepublishedRecords::default() };
-    let (audited, began) = (audit_republish(&cx, "stream", &name)?, Instant::now());
+    let (audited, began) = (cx.begin_audit(format!("republish stream {name}")), Instant::now());
     let mut outcome = Ok(());
     for (offset, message) in found.into_iter().take_while(|(offset, _)| *offset <= last) {
         if began.elapsed() >= REPUBLISH_TIME {
@@ -253,6 +251,6 @@ async fn republish(
             }
         }
     }
-    audited.end(result.republished == 0).await;
+    audited.end(result.republished == 0);
     outcome.map(|()| Json(result))
 }

@@ -42,7 +42,7 @@ async fn profile(
             "seconds must be between 1 and {PROFILE_SECONDS_MAX}"
         )));
     }
-    cx.audit("profile the server".to_owned()).await?;
+    cx.audit_server("profile the server".to_owned())?;
     let profiler = ProfilerGuard::new(RATE).map_err(|error| {
         let text = format!("failed to start the profiler: {error}");
         HttpError::new(Code::Conflict, text).hint("only one profile can run at a time")

@@ -20,7 +20,7 @@ use node::os::user_semaphore::UserSemaphore;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::audit_hook::AuditedAction;
+
 use crate::api::dead_letters::{deaths, failed_at, history};
 use crate::api::encoding::{
     Spelling, content_type_of, headers_of, properties_of, queue_key, queue_name, to_content,
@@ -168,12 +168,12 @@ async fn republish(
 ) -> ApiResult<Json<Republished>> {
     let default = if request.ids.is_some() { PULL_MAX } else { REPUBLISH_DEFAULT };
     let limit = checked_limit(request.limit.unwrap_or(default))?;
-    let audited = audit_republish(&cx, "queue", &name)?;
+    let audited = cx.begin_audit(format!("republish queue {name}"));
     let mut pulled = PulledMessages::new(&cx, &name);
     let mut result = Republished::default();
     let moved = move_messages(&mut pulled, request, limit, &mut result).await;
     result.remaining = pulled.remaining + pulled.held.len() as u64;
-    audited.end(result.republished == 0).await;
+    audited.end(result.republished == 0);
     pulled.release().await?;
     moved.map_err(|error| after_republishing(result.republished, error))?;
     Ok(Json(result))
@@ -189,14 +189,6 @@ pub(super) async fn republish_turn(
     let caller = cx.with_handle(|handle, conn| handle.caller(conn));
     let user = format!("{}/{}", caller.tenant, caller.identity.user);
     (USERS.acquire(&user).await, PAGES.acquire().await.ok())
-}
-
-/// Starts the audit event of a republication from a queue, stream or mailbox.
-pub(super) fn audit_republish(cx: &ApiContext, kind: &str, name: &str) -> ApiResult<AuditedAction> {
-    cx.begin_audit(match &**cx.broker().tenant() {
-        "" => format!("republish {kind} {name}"),
-        tenant => format!("republish {kind} {name} of tenant {tenant}"),
-    })
 }
 
 /// Adds to an error the number of messages that were republished before it.

@@ -202,11 +202,12 @@ pub(super) async fn change(
         return Err(denied(cx, &author, &required, hint.to_owned()));
     }
     let verb = if policy.is_some() { "put" } else { "remove" };
-    let mut action = format!("{verb} {}policy {name}", if is_operator { "operator " } else { "" });
-    if !tenant.tenant().is_empty() {
-        action += &format!(" of tenant {}", tenant.tenant());
-    }
-    let audited = cx.begin_audit(action)?;
+    let action = format!("{verb} {}policy {name}", if is_operator { "operator " } else { "" });
+    let details = policy
+        .as_ref()
+        .map(|it| format!("pattern: {}; definition: {:?}", it.pattern.as_str(), it.definition))
+        .unwrap_or_default();
+    let audited = cx.begin_audit(action).with_details(details);
     let changed = commit_change(cx, move |_, _, _| {
         tenant.change_resource_policy(
             (&name, is_operator),
@@ -217,6 +218,6 @@ pub(super) async fn change(
         Ok(())
     })
     .await;
-    audited.end(changed.is_err()).await;
+    audited.end(changed.is_err());
     changed
 }

@@ -48,9 +48,7 @@ pub(super) async fn offsets(
 
 /// Moves a group to other positions.
 pub(super) async fn reset(cx: &ApiContext, name: &str, to: &[GroupPosition]) -> ApiResult<()> {
-    let audited = cx.begin_audit(format!("reset RocketMQ group {name}"))?;
     let result = groups::reset(cx, name, to).await;
-    audited.end(result.is_err()).await;
     result.map_err(|error| failed(cx, error))
 }
 
@@ -134,9 +132,7 @@ async fn put(
     Path(name): Path<String>,
     Body(spec): Body<RocketMqGroupSpec>,
 ) -> ApiResult<Json<RocketMqGroup>> {
-    let audited = cx.begin_audit(format!("configure RocketMQ group {name}"))?;
     let result = groups::configure(&cx, &name, spec).await;
-    audited.end(result.is_err()).await;
     result.map_err(|error| failed(&cx, error))?;
     show(cx, Path(name)).await
 }
@@ -150,8 +146,6 @@ async fn put(
     responses((status = 204, description = "The group was deleted."))
 )]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    let audited = cx.begin_audit(format!("delete RocketMQ group {name}"))?;
     let result = groups::delete(&cx, &name).await;
-    audited.end(result.is_err()).await;
     result.map(|()| StatusCode::NO_CONTENT).map_err(|error| failed(&cx, error))
 }

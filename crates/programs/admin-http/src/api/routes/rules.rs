@@ -91,8 +91,9 @@ pub(super) async fn put(
     }
     let starts_now = compiled.input().is_some_and(|input| input.start == Start::New);
     let (tenant, creator, own) = (cx.broker().clone(), Caller::of(cx.client()), key.clone());
+    let definition = text.public.clone();
     let put = async move { rules.put(&tenant, own, (text, compiled), &creator, create_only).await };
-    let rule = change(cx, "save", &key, put).await?;
+    let rule = change(cx, "save", &key, definition, put).await?;
     if starts_now {
         // The rule must get every message that is published after the response.
         rule.monitor.wait_until_started().await;
@@ -103,7 +104,14 @@ pub(super) async fn put(
 pub(super) async fn delete(cx: &ApiContext, kind: RuleKind, name: &str) -> ApiResult<StatusCode> {
     let rule = find(cx, kind, name).await?;
     let (rules, tenant, key) = (rules(cx)?, cx.broker().clone(), rule.key.clone());
-    change(cx, "delete", &rule.key, async move { rules.delete(&tenant, &key).await }).await?;
+    change(
+        cx,
+        "delete",
+        &rule.key,
+        String::new(),
+        async move { rules.delete(&tenant, &key).await },
+    )
+    .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -120,16 +128,15 @@ pub(super) async fn set_paused(
     let (rules, key, verb) =
         (rules(cx)?, rule.key.clone(), if paused { "pause" } else { "resume" });
     let rule =
-        change(cx, verb, &rule.key, async move { rules.set_paused(&key, paused).await }).await?;
+        change(
+            cx,
+            verb,
+            &rule.key,
+            String::new(),
+            async move { rules.set_paused(&key, paused).await },
+        )
+        .await?;
     Ok(status(&rule).await)
-}
-
-/// Returns the text of an action in the audit log.
-pub(super) fn action(verb: &str, key: &RuleKey) -> String {
-    match key.tenant.as_str() {
-        "" => format!("{verb} {key}"),
-        tenant => format!("{verb} {key} of tenant {tenant}"),
-    }
 }
 
 /// Runs and audits a change, which completes even if the caller disconnects.
@@ -137,11 +144,12 @@ async fn change<T: Send + 'static>(
     cx: &ApiContext,
     verb: &str,
     key: &RuleKey,
+    definition: String,
     work: impl Future<Output = Result<T, RuleError>> + Send + 'static,
 ) -> ApiResult<T> {
-    let audited = cx.begin_audit(action(verb, key))?;
+    let audited = cx.begin_audit(format!("{verb} {key}")).with_details(definition);
     let result = tokio::spawn(Box::pin(work)).await.map_err(|_| HttpError::unexpected_reply())?;
-    audited.end(result.is_err()).await;
+    audited.end(result.is_err());
     result.map_err(|error| {
         let code = match error {
             RuleError::NotFound => Code::NotFound,
@@ -164,7 +172,7 @@ pub(super) async fn authorize(cx: &ApiContext, compiled: &Compiled) -> ApiResult
 }
 
 fn system_client(cx: &ApiContext) -> ApiResult<LocalClient> {
-    let client = cx.services()?.running.context.connect_privileged(cx.broker().tenant(), "rules");
+    let client = cx.services()?.running.context.connect_for_rules(cx.broker().tenant(), "rules");
     client.ok_or_else(HttpError::not_ready)
 }
 

@@ -148,7 +148,7 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let (found, _) = cx.broker().sessions(number.saturating_sub(1));
     let session = found.first().filter(|session| session.id == number).ok_or_else(none)?;
     let client = String::from_utf8_lossy(&session.name);
-    cx.audit(format!("delete session {number} of client {client:?}")).await?;
+    cx.audit(broker::AuditKind::Change, format!("delete session {number} of client {client:?}"));
     if cx.delete_session(number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 

@@ -78,6 +78,6 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
             .hint("stop the site, or disable its user, before you delete it"),
         RemoveError::Failed(error) => unavailable(&error),
     })?;
-    cx.audit(format!("delete site {name}")).await?;
+    cx.audit(broker::AuditKind::Change, format!("delete site {name}"));
     Ok(StatusCode::NO_CONTENT)
 }

@@ -119,7 +119,7 @@ async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
         HttpError::new(Code::Unavailable, format!("failed to clear the damage: {reason}"))
             .hint("check the disk and the permissions of the data directory")
     })?;
-    cx.audit("clear storage damage".to_owned()).await?;
+    cx.audit_server("clear storage damage".to_owned())?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -133,6 +133,6 @@ async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
 )]
 async fn accept_clock(cx: ApiContext) -> ApiResult<StatusCode> {
     cx.require_alter("storage")?.engine.accept_clock();
-    cx.audit("accept the system clock".to_owned()).await?;
+    cx.audit_server("accept the system clock".to_owned())?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -355,7 +355,7 @@ async fn purge_lost_internal(
     if logs.is_empty() {
         return Ok(None);
     }
-    cx.audit(format!("purge the lost records of stream {name}")).await?;
+    cx.audit(broker::AuditKind::Change, format!("purge the lost records of stream {name}"));
     let below = selector.below.unwrap_or(u64::MAX);
     let purge = move || logs.iter().map(|(log, _)| engine.purge_lost(*log, below)).sum();
     let purged: Result<u64, storage::SubmitError> =

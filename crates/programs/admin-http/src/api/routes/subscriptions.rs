@@ -204,7 +204,7 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     };
     let all = cx.broker().durable_subscriptions(session);
     let filter = all.into_iter().find(|one| one.number == number).ok_or_else(none)?.filter;
-    cx.audit(format!("delete subscription {id} to {filter}")).await?;
+    cx.audit(broker::AuditKind::Change, format!("delete subscription {id} to {filter}"));
     if cx.delete_subscription(session, number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 

@@ -70,12 +70,10 @@ async fn put_settings(
     };
     let settings = broker_api::TenantSettings { description, tags, default_queue_type };
     let tenant = cx.broker().clone();
-    let audited = cx.begin_audit(match &**tenant.tenant() {
-        "" => "put settings of the default tenant".to_owned(),
-        name => format!("put settings of tenant {name}"),
-    })?;
+    let details = serde_json::to_string(&to).unwrap_or_default();
+    let audited = cx.begin_audit("put the settings of the tenant".to_owned()).with_details(details);
     let changed = commit_change(&cx, move |_, _, _| tenant.put_settings(settings)).await;
-    audited.end(changed.is_err()).await;
+    audited.end(changed.is_err());
     changed.map(|()| Json(to))
 }
 

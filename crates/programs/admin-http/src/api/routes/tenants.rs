@@ -92,10 +92,7 @@ async fn change(
     let (actor, now) = (cx.actor(), read_clocks().unix_ms);
     let changed = tokio::task::spawn_blocking(move || {
         change(&tenants)?;
-        // The change has taken effect, so a failed audit write does not fail the request.
-        if let Err(error) = broker.record_audit(actor, now, &action) {
-            tracing::warn!(%error, "failed to write audit event");
-        }
+        broker.record_audit(broker::AuditEvent::done(&actor, now, action));
         Ok(())
     });
     let changed = changed.await.map_err(|_| HttpError::unexpected_reply())?;

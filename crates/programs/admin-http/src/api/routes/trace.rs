@@ -49,7 +49,7 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
     let target = [("client", &request.client), ("subject", &request.filter)];
     let target =
         target.into_iter().filter_map(|(kind, name)| Some(format!(" {kind} {}", name.as_ref()?)));
-    cx.audit(format!("trace{}", target.collect::<String>())).await?;
+    cx.audit(broker::AuditKind::Read, format!("trace{}", target.collect::<String>()));
     let trace = Arc::new(TraceFilter::new(request.client.as_deref(), subjects));
     cx.add_trace(trace.clone());
     let (shard, mut connected) = (services.tenants.shard(), Vec::new());

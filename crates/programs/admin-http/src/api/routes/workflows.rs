@@ -9,7 +9,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 
-use super::agents::{audit_name, audited, fill_from_headers, open, paginator, respond, wait_of};
+use super::agents::{audited, fill_from_headers, open, paginator, respond, wait_of};
 use super::{ApiContext, ApiResult, Routes, routes};
 use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
 
@@ -53,8 +53,7 @@ async fn list_workflows(
 )]
 async fn put_workflow(cx: ApiContext, Body(new): Body<Workflow>) -> ApiResult<Json<Workflow>> {
     let (agents, caller) = open(&cx).await?;
-    let action = format!("save workflow {}", audit_name(Some(&new.name)));
-    audited(&cx, action, agents.put_workflow(&caller, new)).await
+    respond(&cx, agents.put_workflow(&caller, new).await)
 }
 
 /// Returns a workflow.
@@ -81,7 +80,7 @@ async fn show_workflow(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Js
 async fn delete_workflow(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.delete_workflow(&caller, &name);
-    audited(&cx, format!("delete workflow {name}"), removal).await.map(|_| StatusCode::NO_CONTENT)
+    respond(&cx, removal.await).map(|_| StatusCode::NO_CONTENT)
 }
 
 /// Starts a run, whose steps have the caller's permissions. The headers `Idempotency-Key` and
@@ -191,7 +190,7 @@ async fn answer_run(
     Body(answer): Body<RunInput>,
 ) -> ApiResult<Json<WorkflowRun>> {
     let (agents, caller) = open(&cx).await?;
-    let action = format!("answer step {} of run {id}", audit_name(Some(&answer.step)));
+    let action = format!("answer step {} of run {id}", answer.step);
     audited(&cx, action, agents.answer_run(&caller, &id, answer)).await
 }
 

@@ -115,6 +115,9 @@ pub(crate) struct AuditArgs {
     /// Show only completed actions or only denied requests.
     #[arg(long, value_parser = ["done", "denied"])]
     result: Option<String>,
+    /// Show only events of this kind.
+    #[arg(long, value_parser = ["change", "read", "login", "denial"])]
+    kind: Option<String>,
     /// Show the newest events first.
     #[arg(long)]
     reverse: bool,
@@ -203,6 +206,8 @@ const EVENTS: &[Column] = &[
     text("result"),
     count("count"),
     text("address"),
+    text("tenant"),
+    text("details").wide(),
     text("client").wide(),
     text("number").wide(),
 ];
@@ -273,6 +278,7 @@ impl AuditArgs {
         let resource = Resource::new(["audit"])
             .with("user", self.user.as_ref())
             .with("result", self.result.as_ref())
+            .with("kind", self.kind.as_ref())
             .with("reverse", self.reverse.then_some(true));
         cx.list(&resource, &self.part, EVENTS)
     }

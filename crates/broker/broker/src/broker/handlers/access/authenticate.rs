@@ -7,6 +7,7 @@ use bytes::Bytes;
 use security::{BanTarget, Change, Identity, Quota, RateLimit};
 
 use crate::auth::AuthEvent;
+use crate::auth::audit::AuditKind;
 use crate::auth::authenticator::{
     AuthCompletion, AuthRequest, AuthResult, Authenticator, LoginStatus,
 };
@@ -194,6 +195,9 @@ impl BrokerHandle {
                     Ok(_) => {
                         cx.sink.set_rate_limit(conn, &authorizer.rate_limits(conn));
                         cx.shared.announce_login(conn, cx.sink);
+                        if cx.shared.audit.options.client_logins {
+                            cx.record(conn, AuditKind::Login, login_action(None), String::new());
+                        }
                         cx.shared.recheck_login(conn);
                         cx.reply(reply_to, Reply::Authenticated(authenticated));
                         self.on_login(conn, cx.sink);

@@ -12,6 +12,7 @@ use broker_api::{
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
 use model::record::Exchange;
+use model::system_subjects::{AUDIT_STREAM, is_audit_filter};
 use security::{Action, Decision, FilterCoverage, Identity, Permissions, ResourceKind};
 
 use crate::auth::denies;
@@ -401,6 +402,10 @@ impl PermissionHandler<'_> {
             if !source.is_local() {
                 continue;
             }
+            // The readers of the copy would not need the permission for the audit log.
+            if source.stream == AUDIT_STREAM {
+                return Err(format!("copy stream {AUDIT_STREAM}"));
+            }
             let origin = StreamRef::Name(source.stream.clone());
             for filter in &source.filters {
                 denies::check_filter(permissions, Action::Consume, filter)?;
@@ -436,8 +441,10 @@ impl PermissionHandler<'_> {
         action: Action,
         stream: &StreamRef,
     ) -> Result<(), String> {
-        // Reading a changelog also depends on the grants for groups.
-        if action != Action::Consume && permissions.allows_all_streams(action) {
+        // Reading a changelog and purging the audit stream also depend on other grants.
+        if !matches!(action, Action::Consume | Action::Purge)
+            && permissions.allows_all_streams(action)
+        {
             return Ok(());
         }
         self.check_access(permissions, stream, Access::Whole(action))
@@ -529,12 +536,14 @@ fn check_transform(permissions: &Permissions, options: &StreamOptions) -> Result
 pub(crate) fn check_publish_filter(permissions: &Permissions, to: &Filter) -> Result<(), String> {
     denies::check_filter(permissions, Action::Publish, to)?;
     match permissions.coverage(Action::Publish, ResourceKind::Subject, &symbols(to)) {
-        FilterCoverage::Full => Ok(()),
-        FilterCoverage::Partial | FilterCoverage::None => Err(describe_permission((
-            Action::Publish,
-            ResourceKind::Subject,
-            to.to_string().as_bytes(),
-        ))),
+        FilterCoverage::Full if !is_audit_filter(to) => Ok(()),
+        FilterCoverage::Full | FilterCoverage::Partial | FilterCoverage::None => {
+            Err(describe_permission((
+                Action::Publish,
+                ResourceKind::Subject,
+                to.to_string().as_bytes(),
+            )))
+        }
     }
 }
 
@@ -558,6 +567,10 @@ pub(crate) fn check_subscribe_request(
     let Subscribe { exchange, filter, group, .. } = subscribe;
     let key = group.as_ref().map(|group| group_key(group, filter));
     denies::check_subscription(permissions, filter, key.as_ref())?;
+    // Other users can read the queue of a group, and only the default tenant has the events.
+    if is_audit_filter(filter) && (group.is_some() || !cx.shared.tenant.is_empty()) {
+        return Err(format!("consume subject {filter} in a group or a tenant"));
+    }
     if key.as_ref().is_some_and(|key| is_shared_queue(key)) {
         check_not_inbox(cx, exchange, filter)?;
     }

@@ -192,9 +192,6 @@ impl SessionHandler<'_> {
         conn: ConnId,
         permissions: &Permissions,
     ) -> Vec<u32> {
-        if !denies::has_deny(permissions, Action::Consume) {
-            return Vec::new();
-        }
         let mut denied = Vec::new();
         let mut check = |number: u32, filter: &Filter, group: Option<&Bytes>| {
             let checked = denies::check_subscription(permissions, filter, group);

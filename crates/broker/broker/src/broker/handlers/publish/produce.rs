@@ -305,6 +305,9 @@ fn partition_to_write(
         StreamOrView::Stream(stream)
             if stream.internal || security::is_service_stream(&stream.name) =>
         {
+            if let Some(conn) = cx.requester {
+                cx.deny(conn, format!("publish stream {}", String::from_utf8_lossy(&stream.name)));
+            }
             Err(RequestError::PermissionDenied)
         }
         StreamOrView::Stream(stream) => {

@@ -11,6 +11,7 @@ use storage::{Op, WriteMode};
 use crate::auth::creators::RouteKey;
 use crate::broker::borrow::{QueueHandler, TopologyHandler};
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
+use crate::broker::handlers::access::audit::{record_binding, record_queue};
 use crate::broker::handlers::queue::stream_queue::{is_stream_queue, stream_length};
 use crate::broker::handlers::sharding::relay::demand::confirm_binding;
 use crate::cleanup::CleanupTask;
@@ -68,6 +69,10 @@ impl TopologyHandler<'_> {
                 if if_empty && (!queue.is_empty() || queue.incoming() > 0 || has_records()) {
                     return cx.reject(reply_to, RequestError::NotEmpty);
                 }
+                // The later steps of a deletion have no requester.
+                if cx.requester.is_some() {
+                    record_queue(cx, self.queues, conn, "delete queue", id);
+                }
                 if is_stream_queue(self.catalog, &name) && self.catalog.stream(&name).is_some() {
                     // The queue is deleted with its stream.
                     return self.stream_handler().delete_stream(
@@ -112,6 +117,10 @@ impl QueueHandler<'_> {
         detach_exchange(&mut exchange);
         if is_new && let Err(error) = self.admit_exchange(cx, &exchange) {
             return cx.reject(reply_to, error);
+        }
+        if is_new {
+            let details = || format!("type: {}", String::from_utf8_lossy(&exchange.kind));
+            cx.record_change(reply_to.conn, "create exchange", &exchange.name, details);
         }
         let mut ops = Vec::new();
         if is_new && self.policies.exchange(&cx.shared.protocols.0, &exchange).options.is_some() {
@@ -174,10 +183,11 @@ impl QueueHandler<'_> {
                 None => return cx.reject(reply_to, RequestError::NotFound),
             },
         };
-        if self.catalog.binding(&binding).is_none()
-            && let Err(error) = self.admit_binding(cx, &binding)
-        {
-            return cx.reject(reply_to, error);
+        if self.catalog.binding(&binding).is_none() {
+            if let Err(error) = self.admit_binding(cx, &binding) {
+                return cx.reject(reply_to, error);
+            }
+            record_binding(cx, self.queues, reply_to.conn, "bind", &binding);
         }
         binding.durable = binding.durable && source_durable && target_durable;
         let mut changes = Vec::new();

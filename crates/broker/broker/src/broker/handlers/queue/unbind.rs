@@ -15,6 +15,7 @@ use storage::{LogId, Op, WriteMode};
 
 use crate::broker::borrow::TopologyHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
+use crate::broker::handlers::access::audit::record_binding;
 use crate::broker::handlers::queue::stream_queue::is_unrouted;
 use crate::broker::handlers::sharding::relay::demand::wait_for_relays;
 use crate::cleanup::{CleanupTask, Unbinding};
@@ -46,6 +47,9 @@ impl TopologyHandler<'_> {
         {
             return cx.reject(reply_to, RequestError::Locked);
         }
+        if let Some(stored) = self.catalog.binding(&binding) {
+            record_binding(cx, self.queues, reply_to.conn, "unbind", stored);
+        }
         let streams = match self.catalog.binding(&binding) {
             None => Vec::new(),
             Some(stored) => match declared_name(&stored.source) {
@@ -70,6 +74,10 @@ impl TopologyHandler<'_> {
         if exchange.builtin {
             return cx.reject(reply_to, RequestError::Reserved);
         }
+        if if_unused && self.catalog.bindings_from(exchange_named(&name)).next().is_some() {
+            return cx.reject(reply_to, RequestError::InUse);
+        }
+        cx.record_change(reply_to.conn, "delete exchange", &name, String::new);
         let streams = self.spread_inputs(cx, &name);
         self.unbind_after_relays(cx, reply_to, &streams, Unbinding::Exchange { name, if_unused });
     }

@@ -64,6 +64,7 @@ impl SessionHandler<'_> {
     ) -> Result<Reply, RequestError> {
         let (router, authorizer) = (&cx.shared.router, &cx.shared.authorizer);
         if !authorizer.is_authenticated(conn) {
+            cx.deny(conn, "open a leaf link without a login".to_owned());
             return Err(RequestError::PermissionDenied);
         }
         if open.name.len() > NAME_MAX {

@@ -135,9 +135,12 @@ impl SessionHandler<'_> {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        subscribe: Subscribe,
+        mut subscribe: Subscribe,
     ) {
         let conn = reply_to.conn;
+        if model::system_subjects::is_audit_filter(&subscribe.filter) {
+            subscribe.exchange = crate::routing::audit::audit_exchange();
+        }
         let owned = self.connections.session_of(conn);
         let number = subscribe.number;
         let durable_owner = owned.filter(|id| self.sessions.has_subscription(*id, number));

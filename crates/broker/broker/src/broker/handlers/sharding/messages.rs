@@ -1,5 +1,5 @@
 //! The messages between the home of a tenant and its hosts, other than those of the relay and the
-//! copy of the catalog: reports, quotas, queries, and what a host publishes or denies (ADR 91).
+//! copy of the catalog: reports, quotas, queries, and what a host publishes or audits (ADR 91).
 
 use std::sync::{Arc, PoisonError};
 
@@ -9,7 +9,6 @@ use model::subject::Subject;
 use model::tree::subtree_end;
 use storage::{LogId, SubjectSpan};
 
-use crate::auth::audit::AuditEvent;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::context::loader::Lookup;
@@ -19,7 +18,7 @@ use crate::event::EventKind;
 use crate::request_context::RequestContext;
 use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::message::{
-    Answer, ConsumerReport, ConsumerStatuses, Denial, ExhaustedQuotas, Query, RecordLookup, Report,
+    Answer, ConsumerReport, ConsumerStatuses, ExhaustedQuotas, Query, RecordLookup, Report,
     TenantMessage,
 };
 use crate::sharding::shards::reports::LogReport;
@@ -69,15 +68,8 @@ impl BrokerHandle {
                 }
             }
             TenantMessage::Publish(publish) => self.publish(cx, None, *publish),
-            TenantMessage::Denial(denial) => {
-                let Denial { user, client, address, action } = *denial;
-                shared.audit.deny(AuditEvent::denied(
-                    user,
-                    address,
-                    client,
-                    cx.now.unix_ms,
-                    action,
-                ));
+            TenantMessage::Audit(events) => {
+                events.into_iter().for_each(|it| shared.record_audit(it))
             }
             TenantMessage::Quotas(quotas) => {
                 let before = std::mem::replace(&mut shared.shards.reports().quotas, quotas.clone());

@@ -39,6 +39,8 @@ impl StreamHandler<'_> {
             Err(error) => return cx.reject(reply_to, error),
         };
         let (before, mut ops) = (stream.logs.len(), Vec::new());
+        let details = || format!("partitions: {before} -> {}", add.total);
+        cx.record_change(reply_to.conn, "alter stream", &stream.name, details);
         for _ in before..add.total as usize {
             let log = allocate_log(self.catalog, &mut ops);
             ops.push(Op::CreateLog { log, mode: durability_of(stream.durability), first: 0 });

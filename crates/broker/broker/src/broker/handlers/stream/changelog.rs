@@ -9,8 +9,10 @@ use broker_api::{Cleanup, ConnId, Durability, Reply, Retention};
 use bytes::Bytes;
 use catalog::Stream;
 use model::render;
+use model::system_subjects::AUDIT_STREAM;
 use storage::{Append, Body, LogId, Op, WriteMode, batch};
 
+use crate::auth::audit::AuditKind;
 use crate::broker::borrow::TransactionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::state::BrokerState;
@@ -56,22 +58,30 @@ impl BrokerHandle {
 }
 
 impl TransactionHandler<'_> {
-    /// Adds the stream of a changelog to the catalog, and the operations that create it to `ops`.
+    /// Adds a changelog or the audit stream to the catalog, and the operations that create it to `ops`.
     pub(super) fn create_changelog(
         &mut self,
         cx: &RequestContext<'_>,
         name: &[u8],
         ops: &mut Vec<Op>,
     ) -> Stream {
-        let log = allocate_log(self.catalog, ops);
-        ops.push(Op::CreateLog { log, mode: WriteMode::Async, first: 0 });
+        let (partitions, retention) = match name == AUDIT_STREAM.as_bytes() {
+            true => (AuditKind::ALL.len(), cx.shared.audit.options.retention()),
+            false => (1, Retention { cleanup: Cleanup::Compact, ..Retention::default() }),
+        };
+        let mut logs = Vec::new();
+        for _ in 0..partitions {
+            let log = allocate_log(self.catalog, ops);
+            ops.push(Op::CreateLog { log, mode: WriteMode::Async, first: 0 });
+            logs.push(log.0);
+        }
         let stream = Stream {
             name: Bytes::copy_from_slice(name),
             id: random_id(self.random),
             filters: Vec::new(),
-            logs: vec![log.0],
+            logs,
             internal: true,
-            retention: Retention { cleanup: Cleanup::Compact, ..Retention::default() },
+            retention,
             durability: Durability::Async,
             predecessor: None,
             options: Arc::default(),
@@ -80,6 +90,7 @@ impl TransactionHandler<'_> {
             shards: Vec::new(),
         };
         store_stream(self.catalog, &cx.shared.shards, &stream, ops);
+        cx.shared.audit.find_stream(self.catalog);
         stream
     }
 

@@ -51,6 +51,8 @@ impl StreamHandler<'_> {
             Ok(view) => view,
             Err(error) => return cx.reject(reply_to, error),
         };
+        let details = || format!("filter: {}", declaration.filter);
+        cx.record_change(reply_to.conn, "create view", &view.name, details);
         let mut changes = Vec::new();
         self.catalog.add_filter_view(view.clone(), &mut changes);
         cx.shared.router.update(|router| router.set_view_filter(&view, true));

@@ -1,0 +1,112 @@
+//! Writes the audit events to their table and to the audit stream. A data shard sends them to shard 0.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+use storage::{Append, Body, LogId, Op, WriteMode, batch};
+
+use super::SharedState;
+use crate::auth::AuthEvent;
+use crate::auth::audit::{AuditBatch, AuditEvent};
+use crate::context::metrics::add;
+use crate::context::tables::SCAN_PAGE_ROWS;
+use crate::coordinators::key_value_tail;
+use crate::event::EventKind;
+use crate::routing::audit::audit_subject;
+use crate::sharding::shards::message::TenantMessage;
+
+/// Maximum number of events in one record batch.
+const BATCH_RECORDS_MAX: usize = 128;
+
+impl SharedState {
+    /// Returns the state of the default tenant, which has the audit log.
+    pub(crate) fn audit_owner(self: &Arc<Self>) -> Arc<Self> {
+        self.default_tenant.get().and_then(Weak::upgrade).unwrap_or_else(|| self.clone())
+    }
+
+    /// Records an event of this tenant. Any thread can call it, also under the broker lock.
+    ///
+    /// A new event is submitted at once, so it is durable when a later write is.
+    pub(crate) fn record_audit(self: &Arc<Self>, mut event: AuditEvent) {
+        if !self.tenant.is_empty() {
+            event.tenant = self.tenant.to_string();
+        }
+        let owner = self.audit_owner();
+        if let Some(batch) = owner.audit.add(event) {
+            owner.write_audit(batch);
+        }
+    }
+
+    /// Writes the waiting events, and the counts of those that are a minute old at `unix_ms`.
+    pub(crate) fn flush_audit(&self, unix_ms: i64) {
+        self.audit.take_batches(unix_ms).into_iter().for_each(|batch| self.write_audit(batch));
+    }
+
+    /// Does the work that is due once per second.
+    pub(crate) fn sweep_audit(&self, unix_ms: i64) {
+        self.flush_audit(unix_ms);
+        for ops in self.audit.trim(unix_ms).chunks(SCAN_PAGE_ROWS) {
+            self.submit(ops.to_vec(), WriteMode::Async, 0, |_| EventKind::Noop);
+        }
+        if let dropped @ 1.. = self.audit.take_dropped() {
+            add(&self.counters.audit_events_dropped, dropped);
+            tracing::warn!(
+                dropped,
+                "failed to store audit events, so only this log has them; check the disk and, in a \
+                 cluster, the leader of shard 0"
+            );
+        }
+    }
+
+    fn write_audit(&self, batch: AuditBatch) {
+        if self.closed.load(Ordering::Relaxed) {
+            return;
+        }
+        if !self.shards.is_home() {
+            return self.forward_audit(batch);
+        }
+        let mut ops: Vec<_> = batch.events.iter().map(AuditEvent::row).collect();
+        if let Some(log) = batch.log {
+            ops.extend(batch.events.chunks(BATCH_RECORDS_MAX).map(|events| append(log, events)));
+        }
+        let worker = batch.log.map_or(0, |log| self.worker_of(log));
+        self.submit(ops, WriteMode::Async, worker, move |result| {
+            let event = match result {
+                Ok(done) => {
+                    AuthEvent::AuditStored(batch.into(), done.appended.last().map(|it| it.last))
+                }
+                Err(_) => AuthEvent::AuditNotStored(batch.into()),
+            };
+            event.into()
+        });
+    }
+
+    fn forward_audit(&self, batch: AuditBatch) {
+        // Shard 0 has already counted the first occurrence of a repeated event.
+        let unnumbered = |event: &AuditEvent| AuditEvent {
+            number: 0,
+            count: event.count.saturating_sub(1).max(1),
+            ..event.clone()
+        };
+        let message = TenantMessage::Audit(batch.events.iter().map(unnumbered).collect());
+        let shards = &self.shards;
+        let channel = shards.channel(shards.home()).filter(|it| !shards.is_congested(*it));
+        if !channel.is_some_and(|channel| shards.send_message(channel, message)) {
+            self.audit.put_back(batch);
+        }
+    }
+}
+
+/// Returns the operation that appends events to the audit stream, with their numbers as keys.
+fn append(log: LogId, events: &[AuditEvent]) -> Op {
+    let records = (0..).zip(events).map(|(offset, event)| {
+        let record = (event.number.to_string().into(), Some(event.to_json()));
+        (offset, event.until_ms, key_value_tail(&record))
+    });
+    let body = Body::Batch {
+        bytes: batch::build(records, false),
+        subject: audit_subject(),
+        producer: None,
+    };
+    Op::Append(Append { log, body, targets: Vec::new(), dedup_id: None, rules: None })
+}
