@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use broker_api::{CONSUMER_FILTERS_MAX, Message};
 use hashbrown::{DefaultHashBuilder, HashMap};
-use model::filter::Filter;
+use model::filter::{Filter, FilterToken};
 use model::record::DeliveryGuarantee;
 use storage::{Bounds, Engine, LogId, ReadError, ReadLimits};
 
@@ -20,7 +20,6 @@ use crate::consumers::progress::Progress;
 use crate::consumers::reader::{INLINE_OFFSETS, Selection, Storage, removals};
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::routing::inverse_transform::as_published;
-use crate::sessions::catch_up::is_narrow;
 use crate::sessions::listing::SessionStatus;
 use crate::sharding::shards::Shards;
 use crate::sharding::shards::message::{Answer, Query};
@@ -380,6 +379,12 @@ fn is_indexed(search: Search<'_>, bounds: &Bounds, from: u64) -> bool {
     search.reader == (Reader::Session { has_transform: false })
         && bounds.contiguous_from <= from
         && search.filters.len() <= CONSUMER_FILTERS_MAX
+}
+
+/// Returns `true` if a filter consists of at least one literal token followed only by wildcards.
+fn is_narrow(filter: &Filter) -> bool {
+    let is_wild = |token| !matches!(token, FilterToken::Literal(_));
+    filter.tokens().map(is_wild).is_sorted() && !filter.tokens().next().is_some_and(is_wild)
 }
 
 /// Returns `true` if a search costs little for the records that do not match. Its cost is unknown

@@ -9,6 +9,7 @@
 //! clean start begins a new generation, so writes still in flight for the old one cannot affect it.
 //! An id is not reused while anything is stored under it.
 
+mod backlog_index;
 pub(crate) mod catch_up;
 mod claims;
 pub(crate) mod cursor;
@@ -40,6 +41,7 @@ use model::filter::Filter;
 use model::sharded::ShardedTable;
 use storage::{LogId, Op};
 
+use self::backlog_index::BacklogIndex;
 use self::claims::{ClaimState, RestoredClaims};
 use self::cursor::SessionCursor;
 use self::drain::Drain;
@@ -224,6 +226,7 @@ pub(crate) struct Sessions {
     /// The sessions whose catch-up waits for a load, or for the retry of a failed one.
     loading: HashSet<SessionId>,
     failed_loads: Vec<SessionId>,
+    backlog_index: Arc<BacklogIndex>,
     offline: OfflineSessions,
     /// The number of cursor flushes so far.
     flushes: u64,

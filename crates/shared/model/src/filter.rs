@@ -94,7 +94,7 @@ pub enum FilterToken<'a> {
 }
 
 /// One level of a filter's text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Level<'a> {
     Literal(&'a [u8]),
     One,

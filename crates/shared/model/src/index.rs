@@ -146,6 +146,35 @@ impl<T> FilterIndex<T> {
         }
     }
 
+    /// Reports the [`filter_key`] of each filter that matches `subject`. It can also report the keys of
+    /// filters that do not match because of their scope or of their levels after a `#`.
+    pub fn matching_keys(
+        &self,
+        subject: &Subject,
+        keys: &impl BuildHasher,
+        report: &mut dyn FnMut(u64),
+    ) {
+        if self.literals.get(subject.as_bytes()).is_some() {
+            report(keys.hash_one(subject.as_bytes()));
+        }
+        let tokens: Vec<&[u8]> = subject.tokens().collect();
+        let mut open: Vec<(&Node<T>, usize, u64)> =
+            vec![(&self.all, 0, 0), (&self.inboxes, 0, 0), (&self.public, 0, 0)];
+        while let Some((node, depth, key)) = open.pop() {
+            let key_with = |level| extend_key(key, level, keys);
+            if node.any.is_some() {
+                report(key_with(Level::Any));
+            }
+            if let Some(&token) = tokens.get(depth) {
+                let child = node.children.get(Token::new(token, &self.hasher));
+                open.extend(child.map(|child| (child, depth + 1, key_with(Level::Literal(token)))));
+                open.extend(node.one.as_deref().map(|one| (one, depth + 1, key_with(Level::One))));
+            } else if !node.items.is_empty() {
+                report(key);
+            }
+        }
+    }
+
     /// Calls `report` once for each filter, with its items.
     pub fn for_each_filter<'a>(&'a self, mut report: impl FnMut(&Filter, Items<'a, T>)) {
         for (text, members) in self.literals.iter() {
@@ -230,6 +259,25 @@ impl<T: Ord + Clone> FilterIndex<T> {
         self.literals.remove(text);
         Some(literal_bytes::<T>(text))
     }
+}
+
+/// Returns a hash of the levels of a filter up to its first `#`.
+pub fn filter_key(filter: &Filter, keys: &impl BuildHasher) -> u64 {
+    if filter.is_literal() {
+        return keys.hash_one(filter.text());
+    }
+    let mut key = 0;
+    for level in filter.levels() {
+        key = extend_key(key, level, keys);
+        if level == Level::Any {
+            break;
+        }
+    }
+    key
+}
+
+fn extend_key(key: u64, level: Level<'_>, keys: &impl BuildHasher) -> u64 {
+    keys.hash_one((key, level))
 }
 
 /// Returns the memory of the entry for a filter without wildcards.

@@ -697,6 +697,19 @@ impl SubjectRouter {
         sessions
     }
 
+    /// Reports the keys of the filters of an exchange that can match a subject.
+    pub(crate) fn matching_keys(
+        &self,
+        exchange: &Exchange,
+        subject: &Subject,
+        keys: &DefaultHashBuilder,
+        report: &mut dyn FnMut(u64),
+    ) {
+        if let Some(routes) = self.exchanges.get(exchange) {
+            routes.index.matching_keys(subject, keys, report);
+        }
+    }
+
     /// Calls `report` with the entries of each filter of an exchange that matches a subject.
     fn matching_filters<'a>(
         &'a self,

@@ -6,21 +6,23 @@
 //!  with the lock      deliver the records that the session still needs
 //! ```
 //!
-//! Most records of a log are usually for other subscribers. If a read finds no match, the next one
-//! uses the engine's subject index to skip to the session's next record.
+//! Most records of a log are usually for other subscribers. If a read finds few matches, the next one
+//! skips to the session's next record with the engine's subject index or the [`BacklogIndex`].
 //!
 //! The session can change while the lock is released, so its cursor is checked again afterwards.
 //! Records below the cursor were delivered or dropped meanwhile. If the cursor has moved back, the
 //! log is read again.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use broker_api::{ConnId, Matched, Message};
 use catalog::Catalog;
-use model::filter::{Filter, FilterToken};
+use model::filter::Filter;
 use model::record::DeliveryGuarantee;
 use storage::{Engine, LogId, ReadError, ReadLimits, ranges};
 
+use super::backlog_index::{BacklogIndex, IndexAnswer};
 use super::deliver::deliver_record;
 use super::subscription::StoredSubscription;
 use super::waiting::release_waiting;
@@ -42,7 +44,18 @@ const READ_BYTES: usize = 256 * 1024;
 /// Bytes to read per free slot of the receive window. Records beyond the window must be read again.
 const MESSAGE_BYTES: usize = 1024;
 /// Maximum number of subscriptions for which the subject index is searched.
-const SEARCH_FILTERS_MAX: usize = 16;
+const SEARCH_FILTERS_MAX: usize = 64;
+/// Maximum number of subscriptions for which the backlog index is searched.
+const INDEX_FILTERS_MAX: usize = 1024;
+/// Maximum number of subjects with the prefix of a filter for which a search counts as a lookup.
+const LOOKUP_SUBJECTS_MAX: usize = 64;
+/// Maximum size of the backlog index, in bytes and as a percentage of the memory budget.
+const INDEX_BYTES_MAX: usize = 256 << 20;
+const INDEX_SHARE: u64 = 5;
+/// The average distance between a session's records from which a search costs less than reading on.
+const SPARSE_OFFSETS: u64 = 64;
+/// Bytes to read after a search that has skipped fewer offsets than that.
+const PROBE_BYTES: usize = 16 * 1024;
 /// Maximum number of subscriptions that are matched one by one. Beyond it the router is used,
 /// although it also visits the subscriptions of other sessions.
 const MATCHED_SINGLY: usize = 512;
@@ -54,68 +67,128 @@ pub(crate) struct CatchUpRead {
     pub(crate) owner: ConnId,
     pub(crate) log: LogId,
     from: u64,
-    max_bytes: usize,
-    /// If set, the read starts at the first record that the subject index finds.
+    pub(crate) max_bytes: usize,
+    /// If set, the read starts at the first record that the search finds.
     search: Option<RecordSearch>,
     inverse_transform: Option<InverseTransform>,
 }
 
 impl CatchUpRead {
-    /// Repeats the read in a load.
-    pub(crate) fn load(self, cx: &impl EventContext<SessionEvent>) {
-        cx.load(self.max_bytes, move |engine, cache| {
-            let read = self.read(engine, cache);
-            SessionEvent::CatchUpLoaded(Box::new((self, read)))
-        });
-    }
-
     /// Reads the log.
     pub(crate) fn read(
         &self,
         engine: &dyn Engine,
         cache: &BatchCache,
+        router: &SharedRouter,
     ) -> Result<CatchUpBatch, ReadError> {
-        let limits = ReadLimits { max_bytes: self.max_bytes, include_pinned: true };
-        let end = engine.bounds(self.log).map_or(self.from, |bounds| bounds.end);
-        let from = match &self.search {
-            Some(search) => search.start(engine, self.log, self.from)?,
-            None => self.from,
-        };
-        let batches = engine.read(self.log, from, limits)?;
-        let limits = StepLimits { records: usize::MAX, bytes: self.max_bytes };
-        let step = cache.decode(&batches, from, limits);
-        // An empty read means that no record is left below the end offset seen before the read.
-        let next = step.next.unwrap_or(end.max(from));
-        Ok(CatchUpBatch { messages: step.messages, next, bytes: step.bytes })
+        let (log, from) = (self.log, self.from);
+        let read = |start, max_bytes| read_from(engine, cache, log, start, max_bytes);
+        let Some(search) = &self.search else { return read(from, self.max_bytes) };
+        match search.find(engine, log, from)? {
+            IndexAnswer::Start(start) if start - from < SPARSE_OFFSETS => read(start, PROBE_BYTES),
+            IndexAnswer::Start(start) => read(start, MESSAGE_BYTES),
+            IndexAnswer::Missing(offsets) => {
+                let batch = read(offsets.start, READ_BYTES)?;
+                if search.has_room() {
+                    let covered = offsets.start..offsets.end.min(batch.next);
+                    search.index.add(router, log, covered, &batch.messages);
+                }
+                Ok(batch)
+            }
+        }
     }
 }
 
-/// A search of the subject index for the first record that a session may need.
+fn read_from(
+    engine: &dyn Engine,
+    cache: &BatchCache,
+    log: LogId,
+    from: u64,
+    max_bytes: usize,
+) -> Result<CatchUpBatch, ReadError> {
+    let end = engine.bounds(log).map_or(from, |bounds| bounds.end);
+    let batches = engine.read(log, from, ReadLimits { max_bytes, include_pinned: true })?;
+    let step = cache.decode(&batches, from, StepLimits { records: usize::MAX, bytes: max_bytes });
+    // An empty read means that no record is left below the end offset seen before the read.
+    let next = step.next.unwrap_or(end.max(from));
+    Ok(CatchUpBatch { messages: step.messages, next, bytes: step.bytes })
+}
+
+/// A search for the first record that a session may need.
 #[derive(Debug)]
 struct RecordSearch {
     filters: Vec<Filter>,
     /// The read starts at this offset at the latest.
     upto: u64,
+    /// The filters are few, and the log stores records under the subjects that they are published to.
+    can_ask_engine: bool,
+    index: Arc<BacklogIndex>,
+    index_bytes_max: usize,
 }
 
 impl RecordSearch {
-    /// Returns the offset to read from. No record between `from` and it matches the session.
-    fn start(&self, engine: &dyn Engine, log: LogId, from: u64) -> Result<u64, ReadError> {
+    fn has_room(&self) -> bool {
+        self.index.memory() < self.index_bytes_max
+    }
+
+    /// Finds the offset to read from. No record between `from` and it matches the session.
+    fn find(&self, engine: &dyn Engine, log: LogId, from: u64) -> Result<IndexAnswer, ReadError> {
         if from >= self.upto {
-            return Ok(from);
+            return Ok(IndexAnswer::Start(from));
         }
+        let answer = self.index.find(log, &self.filters, from..self.upto);
+        let IndexAnswer::Missing(missing) = &answer else { return Ok(answer) };
+        let found = self.ask_engine(engine, log, missing.start..self.upto)?;
+        Ok(found.map_or(answer, IndexAnswer::Start))
+    }
+
+    /// Searches the subject index. Returns `None` if that cannot answer, or if it is cheaper to extend
+    /// the backlog index.
+    fn ask_engine(
+        &self,
+        engine: &dyn Engine,
+        log: LogId,
+        offsets: Range<u64>,
+    ) -> Result<Option<u64>, ReadError> {
+        let from = offsets.start;
         // The subject index does not contain pinned records, so it cannot be used below them.
         let is_whole = || engine.bounds(log).is_some_and(|bounds| bounds.contiguous_from <= from);
-        if !is_whole() {
-            return Ok(from);
+        if !self.can_ask_engine || !is_whole() {
+            return Ok(None);
         }
-        let mut start = self.upto;
+        let mut start = offsets.end;
         for filter in &self.filters {
-            start = engine.next(log, filter, from)?.map_or(start, |found| found.min(start));
+            let needs_scan = !is_lookup(engine, log, filter, from)?;
+            if needs_scan && self.index.is_worthwhile(log, &offsets) && self.has_room() {
+                return Ok(None);
+            }
+            let found = engine.next(log, filter, from)?.unwrap_or(offsets.end).max(from);
+            if needs_scan {
+                self.index.count_scan(log, found - from);
+            }
+            start = start.min(found);
         }
         // Check again, because records may have expired during the search.
-        Ok(if is_whole() { start.max(from) } else { from })
+        Ok(is_whole().then_some(start))
     }
+}
+
+/// Returns `true` if the engine finds the next record of a filter without a scan: few subjects have its
+/// prefix, and no matching one has records on both sides of `from`.
+fn is_lookup(
+    engine: &dyn Engine,
+    log: LogId,
+    filter: &Filter,
+    from: u64,
+) -> Result<bool, ReadError> {
+    let text = [&filter.literal_prefix()[..], b"/#"].concat();
+    let prefix = Filter::mqtt(&text.into()).ok().filter(|prefix| prefix.covers(filter));
+    let Some(prefix) = prefix else { return Ok(false) };
+    let examined = if filter.is_literal() { filter } else { &prefix };
+    let subjects = engine.subjects(log, examined, None, LOOKUP_SUBJECTS_MAX)?;
+    let mut matching = subjects.iter().filter(|(subject, _)| filter.matches(subject));
+    Ok(subjects.len() < LOOKUP_SUBJECTS_MAX
+        && matching.all(|(_, span)| span.first >= from || span.last < from))
 }
 
 /// The result of a read: the messages in order, and the offset to continue from.
@@ -127,14 +200,11 @@ pub(crate) struct CatchUpBatch {
 }
 
 impl Session {
-    /// Returns the filters to search for if a search is cheap: they are few, and each starts with a
-    /// literal prefix that limits the subjects to examine.
+    /// Returns the filters to search for, unless they are too many.
     fn search_filters(&self) -> Option<Vec<Filter>> {
-        if self.subscriptions.len() > SEARCH_FILTERS_MAX {
-            return None;
-        }
         let own = self.subscriptions.values().filter(|s| s.group.is_none());
-        own.map(|s| is_narrow(&s.filter).then(|| s.filter.clone())).collect()
+        let is_few = self.subscriptions.len() <= INDEX_FILTERS_MAX;
+        is_few.then(|| own.map(|s| s.filter.clone()).collect())
     }
 }
 
@@ -174,10 +244,16 @@ impl Sessions {
         session.round_robin = u32::try_from(log.0 + 1).unwrap_or(0);
         // A subscription created during the read applies to all records that are not yet delivered.
         let upto = commits.handled(cx.engine(), log).min(begun.unwrap_or(u64::MAX));
-        // The subject index has only the stored subjects.
         let inverse_transform = InverseTransform::of(catalog, log);
-        let filters = filters.filter(|_| inverse_transform.is_none());
-        let search = filters.map(|filters| RecordSearch { filters, upto });
+        // Until the first commit of a log is handled, a later subscription can start below `upto`.
+        let index_bytes_max = if upto <= commits.end(log) { INDEX_BYTES_MAX } else { 0 };
+        let search = filters.map(|filters| RecordSearch {
+            can_ask_engine: filters.len() <= SEARCH_FILTERS_MAX && inverse_transform.is_none(),
+            filters,
+            upto,
+            index: self.backlog_index.clone(),
+            index_bytes_max: cx.budget().share(INDEX_SHARE, index_bytes_max),
+        });
         Some(CatchUpRead { session: id, owner, log, from, max_bytes, search, inverse_transform })
     }
 
@@ -196,8 +272,10 @@ impl Sessions {
         }
     }
 
-    /// Continues the sessions whose load has failed. It is called once per maintenance tick.
+    /// Continues the sessions whose load has failed, and sweeps the backlog index. It is called once
+    /// per maintenance tick.
     pub(crate) fn retry_catch_up(&mut self, cx: &impl EventContext<SessionEvent>) {
+        self.backlog_index.sweep();
         for id in self.failed_loads.drain(..) {
             self.loading.remove(&id);
             cx.post(cx.worker(), SessionEvent::Resume(id));
@@ -252,12 +330,6 @@ impl Sessions {
     }
 }
 
-/// Returns `true` if a filter consists of at least one literal token followed only by wildcards.
-pub(crate) fn is_narrow(filter: &Filter) -> bool {
-    let is_wild = |token| !matches!(token, FilterToken::Literal(_));
-    filter.tokens().map(is_wild).is_sorted() && !filter.tokens().next().is_some_and(is_wild)
-}
-
 /// Delivers the messages from the cursor's position on. Returns `false` if the window filled first.
 fn deliver_batch(
     cx: &mut impl Context,
@@ -268,7 +340,7 @@ fn deliver_batch(
     batch: CatchUpBatch,
 ) -> bool {
     let (owner, log) = (plan.owner, plan.log);
-    session.cursors.get_mut(&log).expect("the caller checked the cursor").is_sparse = true;
+    let mut matches = 0;
     for (offset, message) in batch.messages {
         let Some(cursor) = session.cursors.get(&log) else { return false };
         if offset < cursor.next {
@@ -306,8 +378,9 @@ fn deliver_batch(
         }
         let has_credit = session.has_credit();
         let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
-        cursor.is_sparse &= numbers.is_none();
+        matches += u64::from(numbers.is_some());
         if numbers.is_some() && !has_credit {
+            cursor.is_sparse = plan.from + matches * SPARSE_OFFSETS <= offset;
             return false;
         }
         cursor.next = offset + 1;
@@ -319,6 +392,7 @@ fn deliver_batch(
     }
     let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");
     cursor.next = cursor.next.max(batch.next);
+    cursor.is_sparse = plan.from + matches * SPARSE_OFFSETS <= cursor.next;
     // A record that awaits redelivery but was not read has been lost to damage.
     cursor.returned = cursor.returned.split_off(&cursor.next);
     true

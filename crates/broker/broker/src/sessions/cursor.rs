@@ -23,7 +23,7 @@ const BEGUN_MAX: u64 = 1024;
 pub(crate) struct SessionCursor {
     pub(super) next: u64,
     pub(super) caught_up: bool,
-    /// The last read found no matching record, or there has been no read yet.
+    /// The last read found few matching records, or there has been no read yet.
     pub(super) is_sparse: bool,
     pub(super) pending: VecDeque<(u64, Arc<Message>, Matched)>,
     pub(super) pending_bytes: usize,

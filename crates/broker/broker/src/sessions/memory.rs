@@ -87,9 +87,10 @@ impl Sessions {
         self.memory.exact + self.memory.attachments
     }
 
-    /// Returns the memory of the buffered and unacknowledged messages at the last sweep.
+    /// Returns the memory of the buffered and unacknowledged messages at the last sweep, and that of
+    /// the backlog index.
     pub(crate) fn buffered_memory(&self) -> usize {
-        self.memory.buffered
+        self.memory.buffered + self.backlog_index.memory()
     }
 
     pub(crate) fn is_sweeping(&self) -> bool {

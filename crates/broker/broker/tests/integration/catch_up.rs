@@ -262,3 +262,69 @@ fn catch_up_with_small_window_does_not_reread_the_backlog() {
     let batches = engine.take_batches_read();
     assert!(batches < 500, "{batches} for 200 messages");
 }
+
+/// Lets 40 devices miss two commands each among 6,000 other messages, and restarts the broker. Returns
+/// the number of batches that the last device reads.
+fn batches_of_last_device(filter: &str, retention: Retention) -> usize {
+    let (engine, mut broker) = with_offline_session(retention);
+    for device in 0..40 {
+        broker.attach(conn(3), &format!("d{device}"), true, 100);
+        broker.subscribe(conn(3), 1, &filter.replace("ID", &format!("d{device}")), true);
+        broker.disconnect(conn(3));
+    }
+    for round in ["first", "second"] {
+        for device in 0..40 {
+            for other in 0..75 {
+                broker.publish(conn(2), &format!("t/o{other}/a/b"), "other", AtLeastOnce);
+            }
+            broker.publish(conn(2), &format!("t/d{device}/a/set"), round, AtLeastOnce);
+        }
+    }
+    let mut broker = broker.restarted();
+    for device in 0..40 {
+        engine.take_batches_read();
+        broker.attach(conn(3), &format!("d{device}"), false, 100);
+        assert_eq!(ack_all(&mut broker, 3), ["first", "second"], "{filter} of device {device}");
+        broker.disconnect(conn(3));
+    }
+    engine.take_batches_read()
+}
+
+#[test]
+fn catch_up_reads_only_own_messages_with_any_filter() {
+    for filter in ["t/ID/+/set", "+/ID/#", "t/ID/a/set"] {
+        let batches = batches_of_last_device(filter, Retention::default());
+        assert!(batches < 100, "{batches} of 6,080 with {filter}");
+    }
+}
+
+#[test]
+fn catch_up_reads_only_own_messages_when_they_are_pinned() {
+    let retention = Retention { max_records: Some(2), ..Retention::default() };
+    let batches = batches_of_last_device("+/ID/+/set", retention);
+    assert!(batches < 100, "{batches} of 6,080");
+}
+
+#[test]
+fn catch_up_finds_messages_of_a_subscription_that_is_newer_than_the_index() {
+    let (_, mut broker) =
+        with_offline_session(Retention { max_records: Some(2), ..Retention::default() });
+    for number in 2..5 {
+        broker.attach(conn(3), "s", false, 100);
+        broker.subscribe(conn(3), number, &format!("+/new{number}"), true);
+        broker.disconnect(conn(3));
+        broker.attach(conn(4), "builder", false, 100);
+        broker.subscribe(conn(4), 1, "t/none", true);
+        broker.disconnect(conn(4));
+        publish_for_others(&mut broker);
+        broker.publish(conn(2), &format!("t/new{number}"), "for it", AtLeastOnce);
+        publish_for_others(&mut broker);
+        broker.attach(conn(4), "builder", false, 100);
+        broker.disconnect(conn(4));
+        // The index loses its unused part meanwhile.
+        (0..650).for_each(|_| broker.advance(Duration::from_secs(1)));
+        broker.attach(conn(3), "s", false, 100);
+        assert_eq!(ack_all(&mut broker, 3), ["for it"]);
+        broker.disconnect(conn(3));
+    }
+}

@@ -538,11 +538,15 @@ impl ReadHandler<'_> {
             };
             let Some(plan) = plan else { return more };
             reads += 1;
-            let batch = match plan.read(cx.engine(), cx.batches()) {
+            let batch = match plan.read(cx.engine(), cx.batches(), &cx.shared.router) {
                 Ok(batch) => batch,
                 Err(ReadError::NotResident) => {
                     self.broker.lock().sessions.begin_catch_up_load(id);
-                    plan.load(cx);
+                    let shared = cx.shared.clone();
+                    cx.load(plan.max_bytes, move |engine, cache| {
+                        let read = plan.read(engine, cache, &shared.router);
+                        SessionEvent::CatchUpLoaded(Box::new((plan, read)))
+                    });
                     return false;
                 }
                 Err(_) => continue,
