@@ -347,7 +347,7 @@ def test_compaction_continues_past_a_lost_object(site):
     site.start()
     options = {"bootstrap.servers": "{}:{}".format(*site.address("kafka")), "log_level": 0}
     admin, producer = AdminClient(options), Producer(options)
-    config = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
+    config = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01", "segment.ms": "100"}
     admin.create_topics([NewTopic("table", 1, config=config)])["table"].result()
     producer.produce("table", b"first value", b"first")
     producer.flush()

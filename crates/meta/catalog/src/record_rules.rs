@@ -20,6 +20,8 @@ pub(crate) fn write_rules(rules: Option<&RecordRules>) -> Bytes {
         .bytes(&rules.settings)
         .optional_number(rules.erase_within_ms)
         .optional_number(rules.producer_expiration_ms)
+        .optional_number(rules.spared_ms)
+        .optional_number(rules.spared_bytes)
         .finish()
 }
 
@@ -46,6 +48,8 @@ pub(crate) fn read_rules(field: Bytes) -> Result<Option<Arc<RecordRules>>, Decod
         settings: row.bytes()?,
         erase_within_ms: row.optional_number()?,
         producer_expiration_ms: row.optional_number()?,
+        spared_ms: row.optional_number()?,
+        spared_bytes: row.optional_number()?,
     })))
 }
 
@@ -61,6 +65,8 @@ mod tests {
             max_past_ms: Some(1),
             erase_within_ms: Some(3),
             producer_expiration_ms: Some(4),
+            spared_ms: Some(5),
+            spared_bytes: Some(6),
             max_future_ms: Some(0),
             min_in_sync_replicas: Some(2),
             schema: Some("orders-value".to_owned()),

@@ -115,6 +115,8 @@ impl LoadedConfig {
         limits.max_schemas = config.limits.max_schemas as usize;
         limits.max_schema_versions = config.limits.max_schema_versions as usize;
         limits.max_keep_alive_secs = self.keep_alive_secs()?;
+        let has_erasure_limit = self.source("storage.erase_within").is_chosen();
+        limits.max_spared_ms = has_erasure_limit.then_some(config.storage.erase_within.0);
         for text in &config.clients.auto_subscribe {
             let named = text.replace("${client}", "client").replace("${user}", "user");
             spelling::slash_filter(&named)

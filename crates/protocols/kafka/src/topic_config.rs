@@ -86,7 +86,16 @@ impl TopicConfig {
         segment_ms.checked_add(delay_ms)?.checked_add(ERASURE_MARGIN_MS)
     }
 
+    /// Returns a limit of the active segment. A stream of another protocol has none until a Kafka
+    /// client sets one.
+    fn segment_limit(&self, name: &str) -> Option<u64> {
+        let is_set = ["segment.ms", "segment.bytes"].iter().any(|key| self.texts.contains_key(key));
+        self.text(find_key(name)?).parse().ok().filter(|_| is_set || self.rules.inherits_defaults)
+    }
+
     pub(crate) fn into_retention(mut self) -> Retention {
+        self.rules.spared_ms = self.segment_limit("segment.ms");
+        self.rules.spared_bytes = self.segment_limit("segment.bytes");
         self.rules.erase_within_ms = self.erase_within_ms();
         if self.keeps_everything() {
             (self.retention.max_age_ms, self.retention.max_bytes) = (None, None);

@@ -22,6 +22,11 @@ pub struct RecordRules {
     /// The time within which a deleted or expired record leaves the disk, in milliseconds. The
     /// node's limit applies too.
     pub erase_within_ms: Option<u64>,
+    /// Compaction spares the records that are younger than this many milliseconds, as Kafka spares its
+    /// active segment. With `None`, it spares only the newest batch.
+    pub spared_ms: Option<u64>,
+    /// The approximate maximum size of those records in bytes, per partition.
+    pub spared_bytes: Option<u64>,
     /// The time after its last write at which a partition forgets an idempotent producer without an
     /// open transaction, in milliseconds (KIP-854).
     pub producer_expiration_ms: Option<u64>,

@@ -67,6 +67,8 @@ pub struct Limits {
     pub max_schema_versions: usize,
     /// Maximum keep-alive interval in seconds, for protocols in which the server can set it.
     pub max_keep_alive_secs: Option<u16>,
+    /// Maximum time for which compaction spares a new record, in milliseconds.
+    pub max_spared_ms: Option<u64>,
 }
 
 impl Default for Limits {
@@ -95,6 +97,7 @@ impl Default for Limits {
             max_schemas: 20_000,
             max_schema_versions: 1_000,
             max_keep_alive_secs: None,
+            max_spared_ms: None,
         }
     }
 }

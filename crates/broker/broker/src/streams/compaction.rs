@@ -16,6 +16,12 @@
 //! the deletion. These times are stored in the checkpoint row. The newest batch is never changed,
 //! so a log never ends in a gap.
 //!
+//! A Kafka topic also keeps the recent records that Kafka's active segment could have, so that a
+//! reader that is briefly away sees every update.
+//!
+//! The logs that are due are cleaned in rounds, the dirtiest first. A log gets one run per round, so a
+//! busy one cannot keep the others waiting.
+//!
 //! If a promoted stream still has records in its predecessor log, they are cleaned first.
 
 use std::collections::BTreeMap;
@@ -28,13 +34,13 @@ use catalog::{Catalog, Stream};
 use hashbrown::HashMap;
 use model::render;
 use model::subject::Subject;
-use storage::{Engine, LogId, Op, ReadError, ReadLimits, WriteMode, batch, ranges};
+use storage::{Bounds, Engine, LogId, Op, ReadError, ReadLimits, WriteMode, batch, ranges};
 
 use super::{StreamEvent, StreamTimer};
 use crate::context::loader::Lookup;
 use crate::context::metrics::{Counters, add};
 use crate::context::tables::table;
-use crate::context::timers::Timers;
+use crate::context::timers::{Timers, add_ms};
 use crate::context::{Context, EventContext};
 use crate::streams::views;
 
@@ -46,13 +52,21 @@ const FAILED_PAUSE_MS: i64 = 5_000;
 const SKIPPED_PAUSE_MS: i64 = 60_000;
 /// Pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_millis(5);
+/// Pause between two steps while other logs wait.
+const SHORT_STEP_INTERVAL: Duration = Duration::from_millis(1);
+/// The number of remaining logs from which a round does not let its writes wait.
+const LONG_ROUND_LOGS: usize = 32;
+/// The number of deletions that a run collects before it waits for their write.
+const WRITE_OFFSETS: usize = 16_384;
+/// A log with spared records rests after a run for a quarter of their time, but at most this long.
+const REST_MAX_MS: u64 = 15_000;
 /// Maximum size of the offset map, in bytes and as a percentage of the memory budget.
 const KEYS_BYTES_MAX: usize = 64 << 20;
 const KEYS_SHARE: u64 = 2;
 /// Estimated bytes per map entry: the key's hash, the offset and the map's spare capacity.
 const KEY_BYTES: usize = 48;
 /// Maximum number of logs checked per maintenance tick.
-const LOGS_PER_TICK: usize = 256;
+const LOGS_PER_TICK: usize = 1_024;
 /// Number of tombstone marks per delete-retention period. Marks that are closer together are
 /// merged.
 const MARKS_MAX: u64 = 16;
@@ -114,196 +128,254 @@ impl CleanerCheckpoint {
 /// one of them changes.
 type IdleState = (u64, Compaction);
 
+/// The compaction state of one log.
+#[derive(Debug, Default)]
+struct LogProgress {
+    checkpoint: CleanerCheckpoint,
+    /// Its state when it last needed no run.
+    idle_at: Option<IdleState>,
+    /// The engine time before which it gets no run.
+    paused_until_ms: i64,
+}
+
+/// A log that waits for a run, or has one.
+#[derive(Debug)]
+struct WaitingLog {
+    stream: Bytes,
+    /// The engine time at which it became due.
+    since_ms: i64,
+    dirty_percent: u64,
+}
+
 /// The compaction state of all logs. One run is active at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Compactor {
-    /// The checkpoint of each log, and its state when it last needed no run.
-    checkpoints: BTreeMap<LogId, (CleanerCheckpoint, Option<IdleState>)>,
-    /// The engine time before which a log with unreadable records gets no run. It would otherwise
-    /// be chosen again and again, before all later logs.
-    paused_until_ms: BTreeMap<LogId, i64>,
-    /// The last stream that was checked in this round.
+    logs: BTreeMap<LogId, LogProgress>,
+    waiting: BTreeMap<LogId, WaitingLog>,
+    /// The remaining logs of the current round. The dirtiest is the last.
+    round: Vec<LogId>,
+    /// The last stream that a sweep has checked.
     last_stream: Option<Bytes>,
-    /// A run is active. Its state is in `run`, except while a step executes.
+    /// The server's limit on the time for which a record is spared.
+    max_spared_ms: Option<u64>,
+    /// A round is active, so a timer, a step or a write is pending.
     running: bool,
+    /// The active run, except while a step executes.
     run: Option<Box<CompactionRun>>,
 }
 
 impl Compactor {
-    /// Starts a run on the next log that needs one, unless a run is active.
-    pub(crate) fn start(
+    /// Checks the next logs, and starts a round unless one is active.
+    pub(crate) fn sweep(
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<StreamTimer>>,
         catalog: &Catalog,
-        random: &mut broker_api::SecureRandom,
+        max_spared_ms: Option<u64>,
     ) {
-        if self.running {
-            return;
-        }
-        let from = self.last_stream.take();
-        let mut looked_at = 0;
-        let mut upto = from.clone();
-        let (mut found, mut older) = (None, None);
+        self.max_spared_ms = max_spared_ms;
+        let (from, mut looked_at) = (self.last_stream.take(), 0);
         for stream in catalog.streams_after(from.as_deref()) {
             looked_at += 1;
-            if looked_at > LOGS_PER_TICK {
-                break;
-            }
             if stream.retention.cleanup.compacts() {
                 looked_at += stream.logs.len();
-                found = self.next_due(cx, stream);
-                if found.is_some() {
-                    // Check this stream again in the next round, because its other logs may be due
-                    // too.
-                    older = stream.predecessor.zip(stream.single_subject());
-                    break;
-                }
+                stream.logs.iter().for_each(|log| self.check(cx, stream, LogId(*log)));
             }
-            upto = Some(stream.name.clone());
+            if looked_at >= LOGS_PER_TICK {
+                self.last_stream = Some(stream.name.clone());
+                break;
+            }
         }
-        let all = looked_at <= LOGS_PER_TICK && found.is_none();
-        self.last_stream = upto.filter(|_| !all);
-        let Some(due) = found else { return };
-        let secret = (random.next_u64(), random.next_u64());
-        let limit = cx.budget().share(KEYS_SHARE, KEYS_BYTES_MAX) / KEY_BYTES;
-        let keys = OffsetMap { newest: HashMap::new(), capacity: limit.max(1), secret };
+        if self.running || self.waiting.is_empty() {
+            return;
+        }
+        let now_ms = cx.engine().clock_ms();
+        let ready = self.waiting.keys().copied().filter(|log| !self.is_paused(*log, now_ms));
+        self.round = ready.collect();
+        self.round.sort_by_cached_key(|log| self.waiting[log].dirty_percent);
         self.running = true;
-        self.run = Some(Box::new(CompactionRun {
-            log: due.log,
-            compaction: due.compaction,
-            at: if due.dirty { due.checkpoint.cleaned } else { due.checkpoint.keyless },
-            stage: if due.dirty {
-                CompactionStage::BuildOffsetMap
-            } else {
-                CompactionStage::CleanOlder
-            },
-            checkpoint: due.checkpoint,
-            keys,
-            upper: due.upper,
-            tombstones_upto: due.tombstones_upto,
-            older: older.map(|(older, subject)| (LogId(older.log), older.end_offset, subject)),
-            has_tombstones: false,
-            has_skipped: false,
-            done: false,
-        }));
         timers.schedule(cx, cx.now().instant, StreamTimer::Compact);
     }
 
-    /// Returns the first log of a stream that needs a run.
-    fn next_due(&mut self, cx: &impl Context, stream: &Stream) -> Option<DueLog> {
-        let engine = cx.engine();
-        let compaction = stream.retention.compaction;
-        let now_ms = engine.clock_ms();
-        for log in stream.logs.iter().map(|log| LogId(*log)).filter(|log| cx.is_local(*log)) {
-            let Some(bounds) = engine.bounds(log) else { continue };
-            if self.paused_until_ms.get(&log).is_some_and(|until| now_ms < *until) {
-                continue;
-            }
-            let (checkpoint, idle_at) = self.checkpoints.entry(log).or_insert_with(|| {
-                let row = engine.get(table::COMPACTION, &log.0.to_be_bytes());
-                (row.and_then(CleanerCheckpoint::read).unwrap_or_default(), None)
-            });
-            let cleaned = checkpoint.cleaned.max(bounds.first);
-            let tombstones_upto =
-                checkpoint.tombstones_upto(now_ms, retention_ms(compaction)).min(cleaned);
-            let tombstones = DueLog {
-                log,
-                compaction,
-                checkpoint: checkpoint.clone(),
-                upper: checkpoint.cleaned,
-                tombstones_upto,
-                dirty: false,
-            };
-            let same = *idle_at == Some((bounds.end, compaction));
-            let is_overdue = !same
-                && compaction
-                    .max_lag_ms
-                    .is_some_and(|lag| cx.loader().older_than(log, lag) > cleaned);
-            let percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
-            let percent = if is_overdue { 0 } else { percent };
-            let enough = |upper: u64| {
-                let new = upper.saturating_sub(cleaned);
-                // An estimate of the visible records below the dirty range.
-                let old = bounds.records.saturating_sub(bounds.end.saturating_sub(cleaned));
-                new > 0 && u128::from(new) * 100 >= u128::from(percent) * u128::from(new + old)
-            };
-            let newest = (!same && enough(bounds.end))
-                .then(|| cx.loader().look_up(log, Lookup::NewestBatch));
-            if let Some(newest) = newest.and_then(|newest| newest.value)
-                && let upper = cleanable_end(cx, log, newest, compaction)
-                && enough(upper)
-            {
-                let checkpoint = CleanerCheckpoint { cleaned, ..checkpoint.clone() };
-                return Some(DueLog { checkpoint, upper, dirty: true, ..tombstones });
-            }
-            let depends_on_time =
-                compaction.min_lag_ms.is_some() || (compaction.max_lag_ms.is_some() && !is_overdue);
-            if !depends_on_time && newest.is_none_or(|newest| newest.is_current) {
-                *idle_at = Some((bounds.end, compaction));
-            }
-            if tombstones_upto > bounds.first {
-                return Some(tombstones);
-            }
-        }
-        None
+    /// Returns the time since which the oldest waiting log is due, and the name of its stream.
+    pub(crate) fn oldest_waiting(&self) -> Option<(i64, &Bytes)> {
+        self.waiting.values().map(|log| (log.since_ms, &log.stream)).min()
     }
 
-    /// Schedules the next step of the active run, or finishes the run.
+    fn is_paused(&self, log: LogId, now_ms: i64) -> bool {
+        self.logs.get(&log).is_some_and(|progress| now_ms < progress.paused_until_ms)
+    }
+
+    /// Adds a log to the waiting ones if it needs a run.
+    fn check(&mut self, cx: &impl Context, stream: &Stream, log: LogId) {
+        let since_ms = cx.engine().clock_ms();
+        if !self.waiting.contains_key(&log)
+            && !self.is_paused(log, since_ms)
+            && let Some(due) = self.plan(cx, stream, log)
+        {
+            let (stream, dirty_percent) = (stream.name.clone(), due.dirty_percent.unwrap_or(0));
+            self.waiting.insert(log, WaitingLog { stream, since_ms, dirty_percent });
+        }
+    }
+
+    /// Starts a run on the next log of the round that still needs one.
+    fn start_run(
+        &mut self,
+        cx: &impl Context,
+        catalog: &Catalog,
+        random: &mut broker_api::SecureRandom,
+    ) -> Option<Box<CompactionRun>> {
+        let (log, stream, due) = loop {
+            let log = self.round.pop()?;
+            // The stream can have been altered or deleted while the log was waiting.
+            if let Some(stream) = self.waiting.get(&log).and_then(|it| catalog.stream(&it.stream))
+                && stream.retention.cleanup.compacts()
+                && stream.logs.contains(&log.0)
+                && let Some(due) = self.plan(cx, stream, log)
+            {
+                break (log, stream, due);
+            }
+            self.waiting.remove(&log);
+        };
+        let secret = (random.next_u64(), random.next_u64());
+        let limit = cx.budget().share(KEYS_SHARE, KEYS_BYTES_MAX) / KEY_BYTES;
+        let (stage, at) = match due.dirty_percent {
+            Some(_) => (CompactionStage::BuildOffsetMap, due.checkpoint.cleaned),
+            None => (CompactionStage::CleanOlder, due.checkpoint.keyless),
+        };
+        let older = stream.predecessor.zip(stream.single_subject());
+        Some(Box::new(CompactionRun {
+            log,
+            compaction: stream.retention.compaction,
+            rest_ms: REST_MAX_MS.min(self.spared_ms(stream) / 4),
+            at,
+            stage,
+            checkpoint: due.checkpoint,
+            keys: OffsetMap { newest: HashMap::new(), capacity: limit.max(1), secret },
+            upper: due.upper,
+            tombstones_upto: due.tombstones_upto,
+            older: older.map(|(older, subject)| (LogId(older.log), older.end_offset, subject)),
+            deleted: Vec::new(),
+            has_tombstones: false,
+            has_skipped: false,
+            done: false,
+        }))
+    }
+
+    /// Returns the time for which the new records of a stream are spared.
+    fn spared_ms(&self, stream: &Stream) -> u64 {
+        let wanted = stream.retention.rules.as_ref().and_then(|rules| rules.spared_ms);
+        let limits = [stream.retention.compaction.max_lag_ms, self.max_spared_ms];
+        limits.into_iter().flatten().fold(wanted.unwrap_or(0), u64::min)
+    }
+
+    /// Returns the run that a log needs now, if any.
+    fn plan(&mut self, cx: &impl Context, stream: &Stream, log: LogId) -> Option<DueLog> {
+        let (engine, compaction) = (cx.engine(), stream.retention.compaction);
+        let bounds = engine.bounds(log).filter(|_| cx.is_local(log))?;
+        let mut spared_ms = self.spared_ms(stream);
+        let LogProgress { checkpoint, idle_at, .. } = self.logs.entry(log).or_insert_with(|| {
+            let row = engine.get(table::COMPACTION, &log.0.to_be_bytes());
+            let checkpoint = row.and_then(CleanerCheckpoint::read).unwrap_or_default();
+            LogProgress { checkpoint, ..LogProgress::default() }
+        });
+        let cleaned = checkpoint.cleaned.max(bounds.first);
+        let tombstones_upto =
+            checkpoint.tombstones_upto(engine.clock_ms(), retention_ms(compaction)).min(cleaned);
+        if *idle_at != Some((bounds.end, compaction)) {
+            let mut min_percent = compaction.min_dirty_percent.unwrap_or(MIN_DIRTY_PERCENT);
+            let mut depends_on_time = compaction.max_lag_ms.is_some() && cleaned < bounds.end;
+            if let Some(lag) = compaction.max_lag_ms
+                && cx.loader().older_than(log, lag) > cleaned
+            {
+                // If the whole lag were spared, a busy log would be overdue again at once.
+                (min_percent, spared_ms, depends_on_time) = (0, spared_ms.min(lag / 2), false);
+            }
+            let enough = |upper: u64| {
+                upper > cleaned && dirty_percent(&bounds, cleaned..upper) >= u64::from(min_percent)
+            };
+            let mut upper = bounds.end;
+            if enough(upper) {
+                upper = cleanable_end(cx, stream, log, &bounds, spared_ms);
+                depends_on_time |= upper < bounds.end;
+            }
+            if enough(upper) {
+                let newest = cx.loader().look_up(log, Lookup::NewestBatch);
+                upper = upper.min(newest.value.unwrap_or(0));
+                depends_on_time |= !newest.is_current;
+            }
+            if enough(upper) {
+                let checkpoint = CleanerCheckpoint { cleaned, ..checkpoint.clone() };
+                let dirty_percent = Some(dirty_percent(&bounds, cleaned..upper));
+                return Some(DueLog { checkpoint, upper, tombstones_upto, dirty_percent });
+            }
+            *idle_at = (!depends_on_time).then_some((bounds.end, compaction));
+        }
+        (tombstones_upto > bounds.first).then(|| DueLog {
+            checkpoint: checkpoint.clone(),
+            upper: checkpoint.cleaned,
+            tombstones_upto,
+            dirty_percent: None,
+        })
+    }
+
+    /// Finishes the active run if it is done, and schedules the next step of the round.
     fn resume(&mut self, cx: &impl Context, timers: &mut Timers<impl From<StreamTimer>>) {
-        match &self.run {
+        match self.run.take_if(|run| run.done) {
             // The run must be repeated if the skipped records come back.
-            Some(run) if run.done && run.has_skipped => self.pause(cx, run.log, SKIPPED_PAUSE_MS),
-            Some(run) if run.done => {
-                let (log, checkpoint) = (run.log, run.final_checkpoint(cx.engine().clock_ms()));
-                // If this write is lost, the log is only cleaned again after the next restart.
-                let ops = vec![checkpoint.op(log)];
-                cx.submit_detached(ops, WriteMode::Async);
-                self.end_run(log, Some(checkpoint));
-            }
-            Some(_) => {
-                timers.schedule(cx, cx.now().instant + STEP_INTERVAL, StreamTimer::Compact);
-            }
+            Some(run) if run.has_skipped => self.pause(cx, run.log, SKIPPED_PAUSE_MS),
+            Some(run) => self.finish(cx, &run),
             None => {}
         }
+        self.running = self.run.is_some() || !self.round.is_empty();
+        if self.running {
+            let interval = if self.waiting.len() > 1 { SHORT_STEP_INTERVAL } else { STEP_INTERVAL };
+            timers.schedule(cx, cx.now().instant + interval, StreamTimer::Compact);
+        }
     }
 
-    /// Ends the run on a log. `checkpoint` is `None` if the run failed.
-    fn end_run(&mut self, log: LogId, checkpoint: Option<CleanerCheckpoint>) {
-        self.running = false;
-        self.run = None;
-        match checkpoint {
-            Some(checkpoint) => {
-                self.checkpoints.insert(log, (checkpoint, None));
-            }
-            // The checkpoint is reloaded from its row.
-            None => {
-                self.checkpoints.remove(&log);
-            }
+    fn finish(&mut self, cx: &impl Context, run: &CompactionRun) {
+        let Some(progress) = self.logs.get_mut(&run.log) else { return };
+        let now_ms = cx.engine().clock_ms();
+        (progress.checkpoint, progress.idle_at) = (run.final_checkpoint(now_ms), None);
+        // If this write is lost, the log is only cleaned again after the next restart.
+        cx.submit_detached(vec![progress.checkpoint.op(run.log)], WriteMode::Async);
+        // A run with a full map has left dirty records, so its log keeps waiting.
+        if run.keys.newest.len() < run.keys.capacity {
+            progress.paused_until_ms = add_ms(now_ms, run.rest_ms);
+            self.waiting.remove(&run.log);
         }
     }
 
     /// Ends a run without a checkpoint, and delays the next one on its log.
     fn pause(&mut self, cx: &impl Context, log: LogId, pause_ms: i64) {
-        let now_ms = cx.engine().clock_ms();
-        self.paused_until_ms.retain(|_, until| now_ms < *until);
-        self.paused_until_ms.insert(log, now_ms + pause_ms);
-        self.end_run(log, None);
+        self.run = None;
+        if let Some(progress) = self.logs.get_mut(&log) {
+            progress.paused_until_ms = cx.engine().clock_ms() + pause_ms;
+        }
     }
 
     /// Forgets a deleted log.
     pub(crate) fn forget_log(&mut self, log: LogId) {
-        self.checkpoints.remove(&log);
+        self.logs.remove(&log);
+        self.waiting.remove(&log);
     }
 
-    /// Takes the running compaction, so that its next step can read the log without the state lock.
-    pub(crate) fn take_run(&mut self) -> Option<Box<CompactionRun>> {
-        self.run.take()
+    /// Takes the active run or starts the next one, so that a step can read without the state lock.
+    pub(crate) fn take_run(
+        &mut self,
+        cx: &impl Context,
+        catalog: &Catalog,
+        random: &mut broker_api::SecureRandom,
+    ) -> Option<Box<CompactionRun>> {
+        let run = self.run.take().or_else(|| self.start_run(cx, catalog, random));
+        self.running = run.is_some();
+        run
     }
 
     /// Returns a run after a step, and submits the deletions that the step found.
     ///
-    /// `result` is `None` if the log is gone or unreadable. The next sweep then starts over.
+    /// `result` is `None` if the log is gone or unreadable. A later round then starts over.
     pub(crate) fn end_step(
         &mut self,
         cx: &impl EventContext<StreamEvent>,
@@ -313,7 +385,8 @@ impl Compactor {
     ) {
         let log = run.log;
         let Some(StepResult { log: from, deleted, done }) = result else {
-            return self.pause(cx, log, FAILED_PAUSE_MS);
+            self.pause(cx, log, FAILED_PAUSE_MS);
+            return self.resume(cx, timers);
         };
         run.done = done;
         self.run = Some(run);
@@ -322,7 +395,10 @@ impl Compactor {
         }
         add(&cx.counters().compacted, deleted.len());
         let ops = vec![Op::Delete { log: from, ranges: ranges::of(deleted) }];
-        cx.submit(ops, WriteMode::Async, cx.worker(), move |result| StreamEvent::Compacted {
+        // The engine holds an asynchronous deletion back for a while, which adds up in a long round.
+        let mode =
+            if self.round.len() >= LONG_ROUND_LOGS { WriteMode::Durable } else { WriteMode::Async };
+        cx.submit(ops, mode, cx.worker(), move |result| StreamEvent::Compacted {
             log,
             written: result.is_ok(),
         });
@@ -336,11 +412,10 @@ impl Compactor {
         log: LogId,
         written: bool,
     ) {
-        if written {
-            self.resume(cx, timers);
-        } else {
-            self.end_run(log, None);
+        if !written {
+            self.pause(cx, log, 0);
         }
+        self.resume(cx, timers);
     }
 }
 
@@ -349,6 +424,8 @@ impl Compactor {
 pub(crate) struct CompactionRun {
     log: LogId,
     compaction: Compaction,
+    /// The pause of the log after the run.
+    rest_ms: u64,
     checkpoint: CleanerCheckpoint,
     keys: OffsetMap,
     /// The offset at which the run ends.
@@ -360,6 +437,8 @@ pub(crate) struct CompactionRun {
     stage: CompactionStage,
     /// The offset of the next record to examine.
     at: u64,
+    /// The ascending offsets whose deletion has not been submitted.
+    deleted: Vec<u64>,
     /// At least one tombstone remains.
     has_tombstones: bool,
     /// The run has skipped the records of a lost object.
@@ -412,12 +491,10 @@ impl CompactionRun {
                 self.at = self.upper;
             }
             if self.stage == CompactionStage::Clean {
-                deleted.extend(excluded_offsets(
-                    engine,
-                    self.log,
-                    from..self.at.min(self.upper),
-                    &batches,
-                )?);
+                let excluded =
+                    excluded_offsets(engine, self.log, from..self.at.min(self.upper), &batches);
+                // The repetition of the step must find the same deletions again.
+                deleted.extend(excluded.inspect_err(|_| self.at = from)?);
                 deleted.sort_unstable();
             }
         }
@@ -428,6 +505,10 @@ impl CompactionRun {
             let any_goes = of_all.is_some_and(|key| self.keys.is_superseded(&key, 0));
             (self.stage, self.at) =
                 (CompactionStage::CleanOlder, if any_goes { 0 } else { self.checkpoint.keyless });
+        }
+        self.deleted.append(&mut deleted);
+        if done || self.deleted.len() >= WRITE_OFFSETS {
+            deleted = std::mem::take(&mut self.deleted);
         }
         Ok(StepResult { log: self.log, deleted, done })
     }
@@ -558,13 +639,11 @@ impl OffsetMap {
 
 /// A log that needs a compaction run.
 struct DueLog {
-    log: LogId,
-    compaction: Compaction,
     checkpoint: CleanerCheckpoint,
     upper: u64,
     tombstones_upto: u64,
-    /// The dirty ratio was reached. Otherwise the run only removes expired tombstones.
-    dirty: bool,
+    /// The dirty ratio, or `None` if the run only removes expired tombstones.
+    dirty_percent: Option<u64>,
 }
 
 /// The result of one step.
@@ -614,11 +693,33 @@ fn retention_ms(compaction: Compaction) -> u64 {
     compaction.delete_retention_ms.unwrap_or(DELETE_RETENTION_MS)
 }
 
-/// Returns the offset at which a run would end: before the newest batch and before records younger
-/// than the minimum compaction lag.
-fn cleanable_end(cx: &impl Context, log: LogId, newest: u64, compaction: Compaction) -> u64 {
-    let lag = compaction.min_lag_ms.filter(|lag| *lag > 0);
-    lag.map_or(newest, |lag| cx.loader().older_than(log, lag).min(newest))
+/// Estimates the share of a dirty range in the visible records up to its end.
+fn dirty_percent(bounds: &Bounds, dirty: std::ops::Range<u64>) -> u64 {
+    let new = dirty.end - dirty.start;
+    let old = bounds.records.saturating_sub(bounds.end.saturating_sub(dirty.start));
+    new.saturating_mul(100) / (new + old).max(1)
+}
+
+/// Returns the first offset that is spared, or younger than the minimum compaction lag.
+fn cleanable_end(
+    cx: &impl Context,
+    stream: &Stream,
+    log: LogId,
+    bounds: &Bounds,
+    spared_ms: u64,
+) -> u64 {
+    let older_than = |age_ms| match age_ms {
+        0 => bounds.end,
+        _ => cx.loader().older_than(log, age_ms).min(bounds.end),
+    };
+    let spared_bytes = stream.retention.rules.as_ref().and_then(|rules| rules.spared_bytes);
+    let spared_records = spared_bytes
+        .and_then(|bytes| bytes.saturating_mul(bounds.records).checked_div(bounds.bytes));
+    // The offsets of a small log can be far apart, because a crash leaves a gap.
+    let spared_records = spared_records.filter(|records| *records < bounds.records);
+    let spared_from = bounds.end.saturating_sub(spared_records.unwrap_or(u64::MAX));
+    let min_lag_ms = stream.retention.compaction.min_lag_ms.unwrap_or(0);
+    spared_from.max(older_than(spared_ms)).min(older_than(min_lag_ms))
 }
 
 #[cfg(test)]

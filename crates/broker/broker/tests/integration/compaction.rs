@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_api::{
-    AckLevel, Append, Cleanup, Compaction, Reply, Request, RequestError, Retention, WriteRequest,
+    AckLevel, Append, Cleanup, Compaction, RecordRules, Reply, Request, RequestError, Retention,
+    WriteRequest,
 };
 use bytes::{Bytes, BytesMut};
 use model::record::DeliveryGuarantee;
@@ -12,7 +13,7 @@ use proptest::prelude::*;
 use storage::batch;
 
 use crate::harness::faulty_engine::FaultyEngine;
-use crate::harness::{TestBroker, conn, message};
+use crate::harness::{TestBroker, TestConfig, conn, message};
 use crate::publish::{name, read_from, records};
 use crate::retention::{advance_secs, declare, setup, visible};
 
@@ -301,6 +302,63 @@ fn compaction_ignores_the_dirty_ratio_after_max_lag() {
     advance_secs(&mut broker, 60);
     compact(&mut broker);
     assert_eq!(all(&mut broker, "t").len(), 12);
+}
+
+/// Returns a broker with a Kafka topic `t` that has 100 updates of one key, in about 7,000 bytes.
+fn with_updates(compaction: Compaction, spared_bytes: u64, config: TestConfig) -> TestBroker {
+    let mut broker = TestBroker::with(setup().engine, config);
+    let (spared_ms, spared_bytes) = (Some(3_600_000), Some(spared_bytes));
+    let rules = Some(RecordRules { spared_ms, spared_bytes, ..RecordRules::default() }.into());
+    declare(&mut broker, "t", "t", Retention { rules, ..compacted(compaction) });
+    for _ in 0..100 {
+        append(&mut broker, "t", &[(Some("a"), Some("1"))]);
+    }
+    compact(&mut broker);
+    broker
+}
+
+#[test]
+fn compaction_spares_records_until_segment_time_max_lag_or_erasure_limit() {
+    for (max_lag_ms, max_spared_ms, seconds) in
+        [(None, None, 3_600), (Some(60_000), None, 60), (None, Some(60_000), 60)]
+    {
+        let mut config = TestConfig::default();
+        config.limits.max_spared_ms = max_spared_ms;
+        let mut broker = with_updates(Compaction { max_lag_ms, ..eager() }, 1 << 30, config);
+        advance_secs(&mut broker, seconds - 30);
+        compact(&mut broker);
+        assert_eq!(all(&mut broker, "t").len(), 100);
+        compact(&mut broker);
+        assert_eq!(all(&mut broker, "t").len(), 2);
+    }
+}
+
+#[test]
+fn compaction_spares_at_most_the_segment_bytes() {
+    let mut broker = with_updates(eager(), 700, TestConfig::default());
+    assert_eq!(all(&mut broker, "t").len(), 11, "ten spared records follow the compacted one");
+}
+
+#[test]
+fn compaction_takes_the_dirtiest_log_first() {
+    let mut broker = setup();
+    let updates = [("a", 2), ("b", 20), ("c", 4)];
+    for (stream, _) in updates {
+        declare(&mut broker, stream, stream, compacted(eager()));
+        append(&mut broker, stream, &[(Some("x"), Some("1")), (Some("y"), Some("1"))]);
+        append(&mut broker, stream, &[(Some("k"), Some("1"))]);
+    }
+    compact(&mut broker);
+    for (stream, count) in updates {
+        (0..count).for_each(|_| drop(append(&mut broker, stream, &[(Some("k"), Some("2"))])));
+    }
+    let mut totals = Vec::new();
+    for _ in 0..12 {
+        advance_secs(&mut broker, 1);
+        totals.push(broker.stats().compacted);
+    }
+    totals.dedup();
+    assert_eq!(totals, [0, 19, 22, 23]);
 }
 
 proptest! {

@@ -48,7 +48,8 @@ section! {
         /// them earlier. 5s reduces flash wear.
         pub ack_sync_interval: ConfigDuration = ConfigDuration(1_000),
         /// Time within which a deleted or expired message leaves the files on the disk. A Kafka
-        /// topic can have a shorter limit. A shorter time causes more copying.
+        /// topic can have a shorter limit. A shorter time causes more copying. If the key is set,
+        /// compaction spares the recent records of a Kafka topic for at most this time.
         pub erase_within: ConfigDuration = ConfigDuration(3_600_000),
         /// Whether a startup that finds a corrupt, truncated or missing file quarantines the damage
         /// and continues, as `robust-server storage repair` does. Otherwise the server does not

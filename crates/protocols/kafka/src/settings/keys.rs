@@ -237,10 +237,14 @@ pub(crate) const TOPIC_KEYS: &[Key] = &[
     key("retention.ms", Kind::Long(-1), "-1")
         .of("log.retention.ms")
         .doc("The maximum age of a record in milliseconds; -1 for no limit."),
-    key("segment.bytes", Kind::Int(1 << 20, i32::MAX), "1073741824").of("log.segment.bytes"),
+    key("segment.bytes", Kind::Int(1 << 20, i32::MAX), "1073741824")
+        .of("log.segment.bytes")
+        .doc("The maximum size of the recent records of a partition that compaction spares."),
     key("segment.index.bytes", Kind::Int(4, i32::MAX), "10485760").of("log.index.size.max.bytes"),
     key("segment.jitter.ms", Kind::Long(0), "0").of("log.roll.jitter.ms"),
-    key("segment.ms", Kind::Long(1), "604800000").of("log.roll.ms"),
+    key("segment.ms", Kind::Long(1), "604800000")
+        .of("log.roll.ms")
+        .doc("The time for which compaction spares a new record, in milliseconds."),
     key("unclean.leader.election.enable", Kind::Boolean, "false")
         .of("unclean.leader.election.enable"),
 ];

@@ -38,7 +38,11 @@ const FLUSH_BYTES: usize = 1 << 20;
 impl BrokerHandle {
     /// Executes one step of the active run.
     pub(crate) fn compaction_step(&self, cx: &RequestContext<'_>) {
-        let Some(mut run) = self.broker.lock().compactor.take_run() else { return };
+        let run = {
+            let state = &mut *self.broker.lock();
+            state.compactor.take_run(cx, &state.catalog, &mut state.secrets)
+        };
+        let Some(mut run) = run else { return };
         let result = run.step(cx.engine(), cx.counters());
         if let Err(ReadError::NotResident) = result {
             let shared = cx.shared.clone();
@@ -211,7 +215,8 @@ impl BrokerState {
             let ops = keys.into_iter().map(remove).collect();
             cx.submit_detached(ops, WriteMode::Async);
         });
-        self.compactor.start(cx, &mut self.timers, &self.catalog, &mut self.secrets);
+        let node = cx.shared.node.get().clone();
+        self.compactor.sweep(cx, &mut self.timers, &self.catalog, node.limits.max_spared_ms);
         if cx.shared.resources.storage_error().is_none() {
             self.sessions.retry_wills();
         }

@@ -145,6 +145,7 @@ pub struct TestConfig {
     pub coordinators: fn() -> Vec<Box<dyn Coordinator>>,
     pub shard: broker_api::ShardId,
     pub topology: broker_api::CurrentTopology,
+    pub limits: model::limits::Limits,
 }
 
 impl Default for TestConfig {
@@ -166,6 +167,7 @@ impl Default for TestConfig {
             coordinators: Vec::new,
             shard: broker_api::ShardId::META,
             topology: broker_api::CurrentTopology::default(),
+            limits: node().limits,
             budget: Arc::default(),
         }
     }
@@ -174,7 +176,7 @@ impl Default for TestConfig {
 impl TestConfig {
     pub fn into_options(self, now: Now) -> broker::OptionsFactory {
         Box::new(move || BrokerOptions {
-            node: Node { topology: self.topology.clone(), ..node() }.into(),
+            node: Node { topology: self.topology.clone(), limits: self.limits, ..node() }.into(),
             seed: broker_api::Seed([0; 32]),
             default_stream: self.default_stream,
             streams: self.streams.clone(),

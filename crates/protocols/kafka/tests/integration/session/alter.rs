@@ -96,6 +96,8 @@ fn incremental_alter_configs_changes_only_the_listed_configs() {
         ..before
     };
     assert_eq!(Retention { rules: None, ..after.clone() }, expected);
+    let rules = after.rules.as_ref().unwrap();
+    assert_eq!((rules.spared_ms, rules.spared_bytes), (Some(100), Some(1 << 30)));
     let both = amended(after, &[("cleanup.policy", ADD, Some("delete"))]).unwrap();
     assert_eq!(both.cleanup, Cleanup::Both);
     let changes = [("cleanup.policy", REMOVE, Some("compact")), ("retention.ms", RESET, None)];
