@@ -107,6 +107,14 @@ groups:
         annotations:
           summary: "Several servers use the name of one site"
           runbook_url: docs/guides/monitor/runbook.md#robustduplicatesite
+      - alert: RobustSessionDrops
+        expr: robust_alarm{alarm="session_drops"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "An offline session loses messages because the disk is nearly full on {{ $labels.instance }}"
+          runbook_url: docs/guides/monitor/runbook.md#robustsessiondrops
       - alert: RobustUnknownGaps
         expr: robust_alarm{alarm="unknown_gaps"} == 1
         for: 0m

@@ -127,6 +127,39 @@ def test_disk_space_alarm_clears_when_threshold_is_lowered(small_disk):
     assert_alarm_clears(small_disk, "disk_space", lower_threshold)
 
 
+def test_offline_session_loses_its_oldest_messages_on_a_nearly_full_disk(small_disk):
+    address = small_disk.address("mqtt")
+    assert Api(small_disk).request("PATCH", "streams/_default", {"max_bytes": 1 << 20})[0] == 200
+    with Client(address, V311, "abandoned", clean=False) as client:
+        client.subscribe("#", 1)
+    count = 0
+    with Client(address) as publisher:
+        while shutil.disk_usage(small_disk.directory).free > 14 << 20:
+            assert not publisher.publish("data", b"%d " % count + BODY, 1).is_failure
+            count += 1
+    dropped = "robust_pinned_records_dropped_total"
+
+    def fill_until_dropped():
+        with (small_disk.directory / "ballast").open("ab") as ballast:
+            ballast.write(bytes(min(1 << 20, max(0, shutil.disk_usage(small_disk.directory).free - (5 << 20)))))
+        return metric(small_disk, dropped) > 0
+
+    wait_until(fill_until_dropped, "the session loses messages", 30)
+    log, lost = small_disk.log(), int(metric(small_disk, dropped))
+    assert log.index("lose their oldest messages (session abandoned)") < log.index("that session abandoned had not")
+    wait_until(lambda: shutil.disk_usage(small_disk.directory).free > 16 << 20, "the space is freed")
+    with Client(address, V311, "abandoned", clean=False) as client:
+        assert [int(one.payload.split()[0]) for one in client.take(count - lost)] == list(range(lost, count))
+
+
+def test_max_session_expiry_ends_mqtt_3_sessions_and_is_announced(tmp_path):
+    with contextlib.closing(Server(tmp_path, more='[limits]\nmax_session_expiry = "1s"\n')) as server:
+        Client(server.address("mqtt"), V311, "old", clean=False).connect().disconnect()
+        with Client(server.address("mqtt"), V5, "new", expiry=3600) as client:
+            assert client.properties.SessionExpiryInterval == 1
+        wait_until(lambda: metric(server, "robust_broker_sessions_expired_total") == 2, "both sessions expire")
+
+
 def test_server_that_starts_on_a_full_disk_is_not_ready(small_disk):
     other = small_disk.directory / "other"
     other.write_bytes(bytes(24 << 20))

@@ -366,6 +366,29 @@ impl Broker {
         state.pins.largest_backlogs(&state.sessions, &state.queues, limit)
     }
 
+    /// See [`crate::Tenants::limit_offline_sessions`].
+    pub(crate) fn limit_offline_sessions(
+        &self,
+        max_bytes: Option<u64>,
+        announce: &mut dyn FnMut(String),
+    ) {
+        let max_bytes = max_bytes.filter(|_| self.shared.node.get().limits.drops_offline_backlogs);
+        let mut announce = |name: &[u8]| announce(self.describe("session", name));
+        let state = &mut *self.lock();
+        state.pins.limit_offline_sessions(
+            &state.commits,
+            &state.sessions,
+            max_bytes,
+            &mut announce,
+        );
+    }
+
+    /// Names an object of this tenant for an alarm.
+    fn describe(&self, kind: &str, name: &[u8]) -> String {
+        let separator = if self.tenant().is_empty() { "" } else { " of tenant " };
+        format!("{kind} {}{separator}{}", name.escape_ascii(), self.tenant())
+    }
+
     /// Returns the stream or queue that owns each log of [`Engine::damage`], by the id that the log
     /// has in the engine that all tenants share.
     pub fn damaged_logs(&self) -> Vec<(LogId, LogOwner)> {

@@ -12,6 +12,7 @@
 //! The spool has no pin limit, because queues have their own limits.
 
 pub(crate) mod scan;
+mod session_limits;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -22,6 +23,7 @@ use catalog::Catalog;
 use storage::{Bounds, LogId, Op, Reference, WriteMode};
 
 use self::scan::UnpinScanner;
+use self::session_limits::SessionLimits;
 use crate::context::Context;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::metrics::{add, set};
@@ -52,6 +54,10 @@ const NAMED_MAX: usize = 10_000;
 const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 /// Number of start-offset samples per maximum pinned age.
 const HISTORY_SAMPLES: u64 = 16;
+/// A scan starts when this fraction of a server's limit for sessions has expired.
+const SCANS_PER_LIMIT: u64 = 16;
+/// The cause and the remedy of a drop at the limits of a stream.
+const STREAM_LIMIT_EXCEEDED: &str = "the stream's pin limit was exceeded; consume faster, or raise max_pinned_bytes and max_pinned_age";
 
 /// The records that a session or queue has lost to the pin limit since the server started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,6 +88,9 @@ pub(crate) struct PinLimiter {
     /// The pinned bytes of each log that has any, as of its last check.
     pinned_bytes: BTreeMap<LogId, u64>,
     scanner: UnpinScanner,
+    /// The logs of the last check that can need a scan.
+    unscanned: BTreeMap<LogId, PinLimit>,
+    session_limits: SessionLimits,
     dropped: BTreeMap<String, DropCounter>,
     /// The last stream and the last queue that were checked in this round.
     last_stream: Option<Bytes>,
@@ -93,6 +102,7 @@ impl PinLimiter {
     pub(crate) fn forget_log(&mut self, log: LogId) {
         self.history.remove(&log);
         self.pinned_bytes.remove(&log);
+        self.unscanned.remove(&log);
         self.scanner.forget(log);
     }
 
@@ -110,14 +120,12 @@ impl PinLimiter {
         let limits = self.due_limits(cx, catalog, home);
         let total: u64 = self.pinned_bytes.values().sum();
         set(&cx.counters().pinned_bytes, usize::try_from(total).unwrap_or(usize::MAX));
-        if limits.is_empty() {
-            return;
-        }
         self.unpin_aged_for_sessions(cx, commits, sessions, &limits);
         if limits.values().any(|limit| limit.is_exceeded()) {
             self.unpin_for_queues(cx, catalog, queues, &limits);
         }
-        self.start_scan(cx, timers, commits, sessions, &limits);
+        self.unscanned = limits;
+        self.start_scan(cx, timers, commits, sessions);
     }
 
     fn due_limits(
@@ -143,10 +151,15 @@ impl PinLimiter {
                 let relayed = is_relay_log.then(|| relay_log_retention(&stream.retention));
                 let retention = relayed.as_ref().unwrap_or(&stream.retention);
                 let scan_age_ms = scan_age_ms(retention, self.scanner.needed_bytes(log));
-                let Some(limit) = PinLimit::of(cx, log, retention, scan_age_ms, history) else {
+                let Some(mut limit) = PinLimit::of(cx, log, retention, scan_age_ms, history) else {
                     self.forget_log(log);
                     continue;
                 };
+                let SessionLimits { max_bytes, offline_max_bytes, .. } = self.session_limits;
+                for max_bytes in max_bytes.into_iter().chain(offline_max_bytes) {
+                    limit.scan_bytes = limit.scan_bytes.min(max_bytes / SCANS_PER_LIMIT);
+                }
+                limit.is_urgent = offline_max_bytes.is_some();
                 self.pinned_bytes.insert(log, limit.pinned_bytes);
                 if limit.is_due() && stream.name != SPOOL {
                     limits.insert(log, limit);
@@ -180,7 +193,7 @@ impl PinLimiter {
         for (id, log, upto) in lagging {
             if let Some((name, lost)) = self.unpin_for_session(cx, commits, sessions, id, log, upto)
             {
-                self.count_dropped(cx, name, lost);
+                self.count_dropped(cx, name, lost, STREAM_LIMIT_EXCEEDED);
             }
         }
     }
@@ -250,14 +263,19 @@ impl PinLimiter {
                 continue;
             }
             let lost = queues.drop_unpinned(id, &is_lost).max(queue_offsets.len());
-            self.count_dropped(cx, format!("queue {}", name.escape_ascii()), lost as u64);
+            self.count_dropped(
+                cx,
+                format!("queue {}", name.escape_ascii()),
+                lost as u64,
+                STREAM_LIMIT_EXCEEDED,
+            );
             let ops = vec![Op::Settle { queue: id.log(), queue_offsets }];
             cx.submit_detached(ops, WriteMode::Async);
         }
     }
 
     /// Counts dropped records and logs a rate-limited warning.
-    fn count_dropped(&mut self, cx: &impl Context, holder: String, records: u64) {
+    fn count_dropped(&mut self, cx: &impl Context, holder: String, records: u64, reason: &str) {
         if records == 0 {
             return;
         }
@@ -277,9 +295,7 @@ impl PinLimiter {
             lost.logged_at = Some(cx.now().instant);
             let records = std::mem::take(&mut lost.unlogged);
             tracing::warn!(
-                "dropped {records} expired records that {holder} had not consumed: the \
-                     stream's pin limit was exceeded; consume faster, or raise max_pinned_bytes \
-                     and max_pinned_age"
+                "dropped {records} expired records that {holder} had not consumed: {reason}"
             );
         }
     }
@@ -393,6 +409,8 @@ struct PinLimit {
     pinned_bytes: u64,
     /// Average record size.
     record_bytes: u64,
+    /// The disk is nearly full, so scans are repeated sooner.
+    is_urgent: bool,
 }
 
 impl PinLimit {
@@ -421,7 +439,16 @@ impl PinLimit {
         let scan_bytes = retention.max_pinned_bytes.unwrap_or(tenth.min(SCAN_BYTES_MAX));
         let max_bytes = retention.max_pinned_bytes.unwrap_or(u64::MAX);
         let record_bytes = bounds.bytes.checked_div(bounds.records).unwrap_or(RECORD_BYTES);
-        Some(Self { first, aged, max_bytes, scan_below, scan_bytes, pinned_bytes, record_bytes })
+        Some(Self {
+            first,
+            aged,
+            max_bytes,
+            scan_below,
+            scan_bytes,
+            pinned_bytes,
+            record_bytes,
+            is_urgent: false,
+        })
     }
 
     /// Returns `true` if a limit may be exceeded or a scan may be due.
@@ -507,6 +534,7 @@ mod tests {
             scan_bytes: 1_000,
             pinned_bytes: 4_000,
             record_bytes: 40,
+            is_urgent: false,
         };
         assert!(limit.is_due());
         assert_eq!(limit.floor(50, 2_000), Some(100));

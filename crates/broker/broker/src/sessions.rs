@@ -127,12 +127,13 @@ impl Session {
         self.attached || self.claim == ClaimState::Replayed
     }
 
-    /// Starts the expiry interval when the connection detaches.
-    pub(crate) fn start_expiry(&mut self, clock_ms: i64) {
-        self.expires_ms = match self.expiry {
-            Expiry::After(ms) => NonZero::new(add_ms(clock_ms, ms)),
-            Expiry::Never => None,
+    /// Starts the expiry interval when the connection detaches. `max_ms` is the server's limit.
+    pub(crate) fn start_expiry(&mut self, clock_ms: i64, max_ms: Option<u64>) {
+        let interval_ms = match self.expiry {
+            Expiry::After(ms) => Some(ms.min(max_ms.unwrap_or(ms))),
+            Expiry::Never => max_ms,
         };
+        self.expires_ms = interval_ms.and_then(|ms| NonZero::new(add_ms(clock_ms, ms)));
     }
 
     pub(crate) fn expires_ms(&self) -> Option<i64> {
@@ -241,6 +242,10 @@ pub(crate) struct Sessions {
     waiting_bytes: Arc<AtomicUsize>,
     memory: SessionMemory,
     claims: RestoredClaims,
+    /// The server's limit on the expiry interval, in milliseconds.
+    max_expiry_ms: Option<u64>,
+    /// The offline sessions that have not been checked against that limit.
+    unlimited: Vec<SessionId>,
 }
 
 impl Sessions {

@@ -411,7 +411,7 @@ fn consumers(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result
         let Some(seconds) = lag_seconds(&lag.1) else { continue };
         lag_sample(&mut family, lag, seconds)?;
     }
-    let help = "Unconsumed records that a session or queue lost at max_pinned_bytes or \
+    let help = "Unconsumed records that a session or queue lost at a backlog limit or at \
                 max_pinned_age, for the 50 with the most losses.";
     let mut family = out.counters("consumer_pinned_records_dropped_total", help)?;
     for (tenant, dropped) in &tenants.dropped_records {

@@ -115,6 +115,14 @@ impl LoadedConfig {
         limits.max_schemas = config.limits.max_schemas as usize;
         limits.max_schema_versions = config.limits.max_schema_versions as usize;
         limits.max_keep_alive_secs = self.keep_alive_secs()?;
+        limits.max_session_expiry_ms = config.limits.max_session_expiry.0.map(|span| span.0);
+        limits.max_session_backlog_bytes = config.limits.max_session_backlog.0.map(|size| size.0);
+        limits.drops_offline_backlogs = config.limits.drop_offline_backlogs;
+        // With a tier, the oldest records are not on the disk, so their loss would free nothing.
+        #[cfg(feature = "standard")]
+        if !config.tier.url.is_empty() {
+            limits.drops_offline_backlogs = false;
+        }
         let has_erasure_limit = self.source("storage.erase_within").is_chosen();
         limits.max_spared_ms = has_erasure_limit.then_some(config.storage.erase_within.0);
         for text in &config.clients.auto_subscribe {

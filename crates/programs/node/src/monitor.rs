@@ -4,12 +4,13 @@
 mod alarms;
 mod damage;
 mod limit_log;
+mod offline_backlogs;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::Tenants;
@@ -154,6 +155,8 @@ pub struct HealthMonitor {
     pub alarms: Alarms,
     thresholds: Mutex<Thresholds>,
     kernel: Mutex<Option<KernelSources>>,
+    /// The tenants of the kernels of all shards.
+    all_tenants: Mutex<Vec<Weak<Tenants>>>,
     disk_free: AtomicU64,
     disk_size: AtomicU64,
     is_full_since_start: AtomicBool,
@@ -168,6 +171,7 @@ impl Default for HealthMonitor {
             alarms: Alarms::default(),
             thresholds: Mutex::default(),
             kernel: Mutex::default(),
+            all_tenants: Mutex::default(),
             disk_free: AtomicU64::new(0),
             disk_size: AtomicU64::new(0),
             is_full_since_start: AtomicBool::new(false),
@@ -189,6 +193,22 @@ impl HealthMonitor {
     /// Panics if the lock is poisoned.
     pub fn set_kernel(&self, kernel: Option<KernelSources>) {
         *self.kernel.lock().expect("no panic under this lock") = kernel;
+    }
+
+    /// Samples the tenants of a kernel of any shard, until it closes.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the lock is poisoned.
+    pub fn watch_tenants(&self, tenants: &Arc<Tenants>) {
+        let mut all = self.all_tenants.lock().expect("no panic under this lock");
+        all.retain(|tenants| tenants.strong_count() > 0);
+        all.push(Arc::downgrade(tenants));
+    }
+
+    fn open_kernels(&self) -> Vec<Arc<Tenants>> {
+        let all = self.all_tenants.lock().expect("no panic under this lock");
+        all.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Returns the time since the monitor started.
@@ -227,9 +247,11 @@ pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Resul
         let mut progress = BTreeMap::new();
         let mut damage = DamageSampler::default();
         let mut limits = limit_log::LimitLog::default();
+        let mut backlogs = offline_backlogs::OfflineBacklogs::default();
         loop {
             limits.write(Instant::now());
             poll(&sources, &mut progress, &mut damage, &seen);
+            backlogs.poll(seen.disk(), &seen.open_kernels(), &seen.alarms);
             allocator::purge_freed_memory();
             std::thread::sleep(POLL_INTERVAL);
         }

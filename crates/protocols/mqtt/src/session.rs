@@ -281,6 +281,7 @@ impl Session {
             let props = Properties {
                 assigned_client_id: assigned,
                 server_keep_alive_secs,
+                session_expiry_secs: self.reduced_expiry_secs(props),
                 response_information: response_information(props, seed),
                 ..self.connack_properties()
             };
@@ -319,6 +320,12 @@ impl Session {
             Some(max) if requested == 0 || requested > max => max,
             Some(_) | None => requested,
         }
+    }
+
+    /// Returns the limit that the broker applies, if the client asks for a longer expiry (§3.2.2.3.2).
+    fn reduced_expiry_secs(&self, props: &Properties) -> Option<u32> {
+        let max = u32::try_from(self.node.limits.max_session_expiry_ms? / 1000).ok()?;
+        (props.session_expiry_secs? > max).then_some(max)
     }
 
     /// Handles a broker reply before CONNACK.

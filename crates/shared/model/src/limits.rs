@@ -67,6 +67,12 @@ pub struct Limits {
     pub max_schema_versions: usize,
     /// Maximum keep-alive interval in seconds, for protocols in which the server can set it.
     pub max_keep_alive_secs: Option<u16>,
+    /// Maximum time for which a session outlives its connection, in milliseconds.
+    pub max_session_expiry_ms: Option<u64>,
+    /// Maximum size of the expired records that one session pins, in bytes.
+    pub max_session_backlog_bytes: Option<u64>,
+    /// `true` if an offline session that pins a quarter of a nearly full disk loses messages.
+    pub drops_offline_backlogs: bool,
     /// Maximum time for which compaction spares a new record, in milliseconds.
     pub max_spared_ms: Option<u64>,
 }
@@ -97,6 +103,9 @@ impl Default for Limits {
             max_schemas: 20_000,
             max_schema_versions: 1_000,
             max_keep_alive_secs: None,
+            max_session_expiry_ms: None,
+            max_session_backlog_bytes: None,
+            drops_offline_backlogs: true,
             max_spared_ms: None,
         }
     }

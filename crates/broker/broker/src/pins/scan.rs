@@ -27,7 +27,8 @@ use storage::{
     Engine, LogId, Op, ReadError, ReadLimits, StoredBatch, SubmitError, WriteMode, ranges,
 };
 
-use super::{PinEvent, PinLimit, PinLimiter, PinTimer};
+use super::session_limits::MeasuredBacklog;
+use super::{PinEvent, PinLimit, PinLimiter, PinTimer, STREAM_LIMIT_EXCEEDED};
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
@@ -54,6 +55,12 @@ const REMEMBERED_MAX: usize = 1 << 20;
 const STEP_SESSIONS: usize = 1 << 16;
 /// The limit for all sessions of a log together, as a multiple of the per-session limit.
 const TOTAL_LIMIT_FACTOR: u64 = 10;
+/// The number of parts in which a scan measures the backlogs.
+const BACKLOG_PARTS: u64 = 8;
+/// Maximum number of backlogs that the result of a scan keeps.
+const BACKLOGS_MAX: usize = 1_024;
+/// The start of a scan visits all sessions, so it pauses for a millisecond per this many.
+const SESSIONS_PER_PAUSE_MS: u64 = 500;
 /// Fixed-point units per byte. This exceeds the number of sessions that need one record.
 const PARTS: u64 = 1 << 20;
 
@@ -106,11 +113,16 @@ impl UnpinScanner {
         self.results.extend(found.map(|found| (log, found)));
     }
 
-    /// Returns the session that needed the most bytes in each log, with its totals over those logs.
+    /// Iterates over the largest backlogs of each log.
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = (LogId, &MeasuredBacklog)> {
+        self.results.iter().flat_map(|(log, found)| found.largest.iter().map(|one| (*log, one)))
+    }
+
+    /// Returns the sessions of those backlogs, with their totals over all logs.
     pub(super) fn largest_sessions(&self) -> BTreeMap<SessionId, RecordTotals> {
         let mut sessions: BTreeMap<SessionId, RecordTotals> = BTreeMap::new();
-        for (session, needed) in self.results.values().filter_map(|found| found.largest) {
-            let sum = sessions.entry(session).or_default();
+        for (_, MeasuredBacklog { session, total: needed, .. }) in self.backlogs() {
+            let sum = sessions.entry(*session).or_default();
             sum.records += needed.records;
             sum.bytes += needed.bytes;
         }
@@ -123,19 +135,19 @@ impl UnpinScanner {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct ScanResult {
     upto: u64,
     needed_bytes: u64,
-    /// The session that needed the most bytes.
-    largest: Option<(SessionId, RecordTotals)>,
+    /// The sessions that needed the most bytes.
+    largest: Vec<MeasuredBacklog>,
 }
 
 impl ScanResult {
     /// Returns the bytes that have expired since the last scan, and the threshold for a new scan.
     fn since(&self, limit: &PinLimit) -> (u64, u64) {
         let records = limit.first.saturating_sub(self.upto);
-        let worth = limit.scan_bytes.max(self.needed_bytes / 2);
+        let worth = limit.scan_bytes.max(self.needed_bytes / if limit.is_urgent { 16 } else { 2 });
         (records.saturating_mul(limit.record_bytes).min(limit.pinned_bytes), worth)
     }
 }
@@ -202,6 +214,10 @@ pub(crate) struct UnpinScan {
     needed_bytes: u64,
     /// The totals per session so far.
     needed: HashMap<SessionId, RecordTotals>,
+    /// The totals per session at the end of each part, with the offset there.
+    marks: HashMap<SessionId, Vec<(u64, RecordTotals)>>,
+    /// The offsets of the current part.
+    part: Range<u64>,
     /// The final totals per session, largest first.
     largest: Vec<(SessionId, RecordTotals)>,
 }
@@ -227,6 +243,9 @@ impl UnpinScan {
                 self.at = offset.min(self.at);
                 break;
             }
+            if offset >= self.part.end {
+                self.end_part(offset);
+            }
             let published = self.inverse_transform.as_ref().and_then(|_| as_published(&message));
             let bytes = record_bytes(&batches, offset);
             if published
@@ -238,9 +257,9 @@ impl UnpinScan {
             }
         }
         if self.at == self.upper {
-            self.accumulate();
+            self.end_part(self.upper);
             self.largest = self.needed.drain().collect();
-            self.largest.sort_unstable_by_key(|(_, needed)| Reverse(needed.bytes));
+            self.largest.sort_unstable_by_key(|(id, needed)| (Reverse(needed.bytes), *id));
         }
         Ok(ranges::gaps(&(from..self.at), &ranges::of(needed)))
     }
@@ -311,8 +330,25 @@ impl UnpinScan {
         self.remembered = 0;
     }
 
+    /// Notes the totals of the sessions below an offset, and begins the next part there.
+    fn end_part(&mut self, offset: u64) {
+        self.accumulate();
+        for (session, totals) in &self.needed {
+            let marks = self.marks.entry(*session).or_default();
+            if marks.last().is_none_or(|(_, before)| before != totals) {
+                marks.push((offset, *totals));
+            }
+        }
+        self.part = offset..offset + (self.part.end - self.part.start);
+    }
+
     fn result(&self) -> ScanResult {
-        let largest = self.largest.first().copied();
+        let measured = |&(session, total): &(SessionId, RecordTotals)| {
+            let mut marks = vec![(self.positions.get(&session)?.floor, RecordTotals::default())];
+            marks.extend(self.marks.get(&session)?);
+            Some(MeasuredBacklog { session, total, marks })
+        };
+        let largest = self.largest.iter().take(BACKLOGS_MAX).filter_map(measured).collect();
         ScanResult { upto: self.upper, needed_bytes: self.needed_bytes, largest }
     }
 
@@ -403,18 +439,20 @@ impl ScanStep {
 }
 
 impl PinLimiter {
-    /// Starts a scan on the next log that is due, unless a scan is active.
+    /// Applies the limits for sessions and starts a scan on the next log that is due, unless a scan is active.
     pub(super) fn start_scan(
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<PinTimer>>,
         commits: &CommitOffsets,
-        sessions: &Sessions,
-        limits: &BTreeMap<LogId, PinLimit>,
+        sessions: &mut Sessions,
     ) {
-        let scanner = &self.scanner;
-        let next = scanner.running.is_none().then(|| scanner.next(limits)).flatten();
-        let Some((log, limit)) = next else { return };
+        if self.scanner.running.is_some() {
+            return;
+        }
+        self.apply_session_limits(cx, timers, commits, sessions);
+        let Some((log, &limit)) = self.scanner.next(&self.unscanned) else { return };
+        self.unscanned.remove(&log);
         // A subscription created during the scan needs only records from this offset on.
         let upper = limit.first.min(commits.handled(cx.engine(), log));
         let processed = commits.get(log);
@@ -434,7 +472,7 @@ impl PinLimiter {
         let scanner = &mut self.scanner;
         let Some(at) = positions.values().map(|position| position.floor).min() else {
             // Only queues pin records of this log.
-            let result = ScanResult { upto: upper, needed_bytes: 0, largest: None };
+            let result = ScanResult { upto: upper, needed_bytes: 0, largest: Vec::new() };
             return scanner.end(log, Some(result));
         };
         let scan = UnpinScan {
@@ -457,11 +495,14 @@ impl PinLimiter {
             expired: 0,
             needed_bytes: 0,
             needed: HashMap::new(),
+            marks: HashMap::new(),
+            part: at..at + (upper - at).div_ceil(BACKLOG_PARTS),
             largest: Vec::new(),
         };
         scanner.running = Some((log, upper));
         scanner.scan = Some(Box::new(scan));
-        timers.schedule(cx, cx.now().instant, PinTimer);
+        let pause = Duration::from_millis(sessions.len() as u64 / SESSIONS_PER_PAUSE_MS);
+        timers.schedule(cx, cx.now().instant + pause, PinTimer);
     }
 
     /// Schedules the next step of the active scan, or finishes the scan.
@@ -517,7 +558,7 @@ impl PinLimiter {
             if let Some((name, lost)) =
                 self.unpin_for_session(cx, commits, sessions, session, log, upper)
             {
-                self.count_dropped(cx, name, lost.min(needed.records));
+                self.count_dropped(cx, name, lost.min(needed.records), STREAM_LIMIT_EXCEEDED);
                 // Another scan must unpin the records that only this session needed.
                 found = None;
             }
@@ -526,6 +567,7 @@ impl PinLimiter {
             timers.flush_soon(cx);
         }
         self.scanner.end(log, found);
+        self.start_scan(cx, timers, commits, sessions);
     }
 
     /// Keeps a session's unacknowledged records pinned when one of its subscriptions ends during a
@@ -606,7 +648,7 @@ fn record_bytes(batches: &[StoredBatch], offset: u64) -> u64 {
 }
 
 /// Returns a session's ack floor in a log.
-fn session_floor(
+pub(super) fn session_floor(
     sessions: &Sessions,
     commits: &CommitOffsets,
     session: SessionId,
@@ -645,6 +687,7 @@ mod tests {
             scan_bytes: 1_000,
             pinned_bytes: 4_000,
             record_bytes: 50,
+            is_urgent: false,
         };
         let limits = BTreeMap::from([(LogId(1), limit), (LogId(2), limit)]);
         let mut scanner = UnpinScanner::default();
@@ -654,13 +697,14 @@ mod tests {
         assert_eq!(next(&scanner), Some(2));
         scanner.end(LogId(2), None);
         assert_eq!(next(&scanner), Some(1));
-        let found = ScanResult { upto: 80, needed_bytes: 0, largest: None };
-        scanner.end(LogId(1), Some(found));
-        scanner.end(LogId(2), Some(found));
+        let found = ScanResult { upto: 80, needed_bytes: 0, largest: Vec::new() };
+        scanner.end(LogId(1), Some(found.clone()));
+        scanner.end(LogId(2), Some(found.clone()));
         assert_eq!(next(&scanner), None, "only 1,000 more bytes have expired");
         scanner.end(LogId(2), Some(ScanResult { upto: 79, ..found }));
         assert_eq!(next(&scanner), Some(2));
-        scanner.end(LogId(2), Some(ScanResult { upto: 79, needed_bytes: 3_000, largest: None }));
+        scanner
+            .end(LogId(2), Some(ScanResult { upto: 79, needed_bytes: 3_000, largest: Vec::new() }));
         assert_eq!(next(&scanner), None, "sessions need most of the pinned records");
     }
 }

@@ -6,17 +6,21 @@ use broker_api::{
 use bytes::Bytes;
 use storage::{Op, WriteMode};
 
+use super::claims::CLAIM_GRACE_MS;
 use super::{Session, SessionEvent, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::context::durable_timers::{DeadlineEvent, store_deadlines};
 use crate::context::ids::SessionId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_cursor_name, table};
+use crate::context::timers::add_ms;
 use crate::context::{Context, EventContext};
 use crate::streams::commits::CommitOffsets;
 
 /// Initial and maximum page size for reading a session's state rows.
 const STATE_PAGE: (usize, usize) = (16, 4096);
+/// Maximum number of offline sessions that one tick checks against a new limit on the expiry.
+const LIMITED_PER_TICK: usize = 2_048;
 
 impl Session {
     /// Returns whether the session has ever been durable, so that it may have rows.
@@ -154,11 +158,43 @@ impl Sessions {
         id: SessionId,
         clock_ms: i64,
     ) {
-        let Some(session) = self.get_mut(id) else { return };
-        session.start_expiry(clock_ms);
+        let Some(session) = self.map.get_mut(&id) else { return };
+        session.start_expiry(clock_ms, self.max_expiry_ms);
         let rows =
             std::iter::once(session.row(id)).chain(session.will_row(id, authorizer)).collect();
         store_deadlines(cx, rows, session.deadlines(id).collect());
+    }
+
+    /// Sets the limit on the expiry interval, and applies a new one to the next offline sessions. It is
+    /// called once per maintenance tick.
+    pub(crate) fn limit_expiry(
+        &mut self,
+        cx: &impl EventContext<DeadlineEvent>,
+        max_ms: Option<u64>,
+    ) {
+        if std::mem::replace(&mut self.max_expiry_ms, max_ms) != max_ms {
+            self.unlimited = self.map.slots().iter().map(|(id, _)| *id).collect();
+        }
+        let clock_ms = cx.engine().clock_ms();
+        let latest_ms = add_ms(clock_ms, max_ms.unwrap_or(u64::MAX));
+        let (mut rows, mut deadlines) = (Vec::new(), Vec::new());
+        for id in self.unlimited.split_off(self.unlimited.len().saturating_sub(LIMITED_PER_TICK)) {
+            let is_offline = |it: &&mut Session| it.owner.is_none() && it.expiry.is_durable();
+            let Some(session) = self.map.get_mut(&id).filter(is_offline) else { continue };
+            if session.expires_ms().unwrap_or(i64::MAX) > latest_ms {
+                session.take_deadlines(id, &mut rows);
+                // After a failover, the client of a claimed session can still be connected.
+                let grace_ms = if self.claims.contains(&session.name) { CLAIM_GRACE_MS } else { 0 };
+                session.start_expiry(add_ms(clock_ms, grace_ms), max_ms);
+                rows.push(session.row(id));
+                deadlines.extend(session.deadlines(id));
+            }
+            self.map.pack(id);
+        }
+        self.unlimited.shrink_to_fit();
+        if !rows.is_empty() {
+            store_deadlines(cx, rows, deadlines);
+        }
     }
 
     /// Marks a session to end as soon as its owner detaches.

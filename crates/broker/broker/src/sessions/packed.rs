@@ -388,7 +388,7 @@ mod tests {
     fn packed_session_round_trips() {
         let mut session = Session::new(Box::from(&b"device"[..]), Expiry::After(60_000));
         (session.user, session.window, session.round_robin) = (Some("alice".into()), 20, 8);
-        session.start_expiry(1_000);
+        session.start_expiry(1_000, None);
         session.handover = Some(Box::new((3, Handover::new(Bytes::from("state"), Vec::new()))));
         let name = || Bytes::from("workers");
         let groups = [SubscriptionGroup::Named(name()), SubscriptionGroup::Share(name())];

@@ -182,7 +182,7 @@ impl Sessions {
         let mut rows = Vec::new();
         let needs_expiry = |slot: &SessionSlot| slot.summary().needs_expiry;
         self.map.update(needs_expiry, |id, session| {
-            session.start_expiry(clock_ms);
+            session.start_expiry(clock_ms, None);
             if self.claims.contains(&session.name) {
                 let grace_end = NonZero::new(add_ms(clock_ms, CLAIM_GRACE_MS));
                 session.expires_ms = session.expires_ms.max(grace_end);

@@ -136,6 +136,15 @@ impl Tenants {
         all
     }
 
+    /// Sets the bytes that an offline session can pin while the disk is nearly full, or `None` when it
+    /// no longer is. A session loses messages only after `announce` has got its name, so the caller
+    /// repeats the call. `announce` runs under the lock of a broker.
+    pub fn limit_offline_sessions(&self, max_bytes: Option<u64>, announce: &mut dyn FnMut(String)) {
+        for broker in self.homes() {
+            broker.limit_offline_sessions(max_bytes, announce);
+        }
+    }
+
     /// Returns the shared consumers of each tenant whose home is this kernel, with at most `limit`
     /// of them by name. They include those on other shards.
     pub fn consumer_loads(&self, limit: usize) -> Vec<PerTenant<ConsumerLoads>> {

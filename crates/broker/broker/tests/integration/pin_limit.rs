@@ -305,3 +305,93 @@ fn pin_byte_limit_drops_queue_references() {
     }
     assert_eq!(got, ["m98", "m99"]);
 }
+
+fn tick(broker: &mut TestBroker, seconds: u64) {
+    (0..seconds).for_each(|_| advance_secs(broker, 1));
+}
+
+/// Returns a broker whose offline session `s` pins 160 records of about 90 bytes, and `s3` one.
+fn with_abandoned_session(config: TestConfig) -> TestBroker {
+    let mut broker = TestBroker::with(setup().engine, config);
+    declare(&mut broker, "t", "t/#", two_records());
+    offline_session(&mut broker, 3, "t/3");
+    broker.publish(conn(1), "t/3", "for 3", DeliveryGuarantee::AtLeastOnce);
+    go_offline(&mut broker);
+    publish(&mut broker, 0, 162);
+    broker
+}
+
+/// Checks that only the oldest messages of session `s` are gone, and that they are counted exactly.
+fn assert_oldest_are_dropped(broker: &mut TestBroker, max_bytes: u64) {
+    assert!(
+        (max_bytes / 2..=max_bytes + 100).contains(&pinned_bytes(broker)),
+        "{}",
+        pinned_bytes(broker)
+    );
+    let lost = broker.stats().pinned_records_dropped;
+    assert_eq!(reconnect(broker), (lost..162).map(|n| format!("m{n}")).collect::<Vec<_>>());
+    assert_eq!(reconnect_session(broker, 3), ["for 3"]);
+}
+
+fn announce(broker: &TestBroker, max_bytes: u64) -> Vec<String> {
+    let mut names = Vec::new();
+    broker.tenants.limit_offline_sessions(Some(max_bytes), &mut |name| names.push(name));
+    names
+}
+
+#[test]
+fn max_session_backlog_drops_the_oldest_messages() {
+    let mut config = TestConfig::default();
+    config.limits.max_session_backlog_bytes = Some(5_000);
+    let mut broker = with_abandoned_session(config);
+    tick(&mut broker, 25);
+    assert_oldest_are_dropped(&mut broker, 5_000);
+}
+
+#[test]
+fn offline_session_loses_messages_only_after_it_is_named() {
+    let mut broker = with_abandoned_session(TestConfig::default());
+    assert!(announce(&broker, 10_000).is_empty(), "no scan has measured it");
+    tick(&mut broker, 25);
+    assert_eq!(broker.stats().pinned_records_dropped, 0);
+    assert_eq!(announce(&broker, 10_000), ["session s"]);
+    tick(&mut broker, 3);
+    assert_oldest_are_dropped(&mut broker, 5_000);
+}
+
+#[test]
+fn nearly_full_disk_drops_nothing_when_session_returns_or_setting_is_off() {
+    for is_on in [true, false] {
+        let mut config = TestConfig::default();
+        config.limits.drops_offline_backlogs = is_on;
+        let mut broker = with_abandoned_session(config);
+        announce(&broker, 10_000);
+        tick(&mut broker, 3);
+        assert_eq!(announce(&broker, 10_000).len(), usize::from(is_on));
+        if is_on {
+            broker.attach(conn(2), "s", false, 1);
+        }
+        tick(&mut broker, 25);
+        assert_eq!(broker.stats().pinned_records_dropped, 0);
+    }
+}
+
+#[test]
+fn max_session_expiry_ends_old_and_new_offline_sessions_across_restarts() {
+    let restart = |broker: TestBroker| {
+        let mut config = TestConfig::default();
+        config.limits.max_session_expiry_ms = Some(60_000);
+        TestBroker::open(broker.engine, broker.now, config)
+    };
+    let mut broker = setup();
+    go_offline(&mut broker);
+    let mut broker = restart(broker);
+    tick(&mut broker, 30);
+    offline_session(&mut broker, 3, "t/3");
+    let mut broker = restart(broker);
+    broker.attach(conn(4), "connected", false, 10);
+    for (seconds, expired) in [(25, 0), (10, 1), (30, 2), (60, 2)] {
+        tick(&mut broker, seconds);
+        assert_eq!(broker.stats().sessions_expired, expired);
+    }
+}

@@ -1,7 +1,7 @@
 //! `[limits]` and `[memory]`: the limits of connections and of the whole server.
 
 use crate::schema::section;
-use crate::{ByteSize, Config, OptionalLimit, PortLimits, PortRates};
+use crate::{ByteSize, Config, ConfigDuration, OptionalLimit, PortLimits, PortRates};
 
 section! {
     /// `[limits]`.
@@ -37,6 +37,15 @@ section! {
         /// in-flight window is full. Their total size is limited by `max_pending_bytes`. Further
         /// QoS 1 and 2 messages are read from their stream when the client catches up.
         pub max_queued_messages: u32 = 1_000,
+        /// Maximum time for which a persistent session outlives its connection, also in MQTT 3. For a
+        /// session that is already offline, the time starts when the key is set.
+        pub max_session_expiry: OptionalLimit<ConfigDuration> = OptionalLimit(None),
+        /// Maximum size of the messages that each persistent session keeps beyond the retention of
+        /// their streams. A session with more loses its oldest ones, which are counted and logged.
+        pub max_session_backlog: OptionalLimit<ByteSize> = OptionalLimit(None),
+        /// Whether an offline session that pins more than a quarter of a nearly full disk loses its
+        /// oldest messages, so that publishers can continue. It has no effect with an object tier.
+        pub drop_offline_backlogs: bool = true,
         /// Maximum number of subscriptions per connection.
         pub max_subscriptions: u32 = 100_000,
         /// Maximum number of views over filters per tenant.

@@ -36,6 +36,8 @@ pub enum AlarmKind {
     StorageDamage,
     /// The system clock is implausible.
     Clock,
+    /// An offline session loses messages because the disk is nearly full.
+    SessionDrops,
     /// An upload to the object tier or a read from it has failed.
     ObjectTier,
     /// The cluster has no leader that this node can reach.
@@ -62,7 +64,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 20] = [
+    pub const ALL: [(Self, &'static str); 21] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -72,6 +74,7 @@ impl AlarmKind {
         (Self::Backlog, "backlog"),
         (Self::StorageDamage, "storage_damage"),
         (Self::Clock, "clock"),
+        (Self::SessionDrops, "session_drops"),
         (Self::ObjectTier, "object_tier"),
         (Self::QuorumLost, "quorum_lost"),
         (Self::NodeOffline, "node_offline"),
@@ -93,6 +96,7 @@ impl AlarmKind {
             Self::StorageDamage
                 | Self::ObjectTier
                 | Self::Clock
+                | Self::SessionDrops
                 | Self::QuorumLost
                 | Self::NodeOffline
                 | Self::ReplicaLag

@@ -131,6 +131,7 @@ impl Kernel {
         running.context.spawn(super::tenant_monitor::share_node(node.clone(), tenants.clone()));
         #[cfg(feature = "standard")]
         running.context.spawn(super::tenant_monitor::record_usage(tenants.clone()));
+        node.monitor.watch_tenants(&tenants);
         status.set_services(Services {
             node: node.clone(),
             broker: tenants.first().clone(),

@@ -223,6 +223,7 @@ impl BrokerState {
         self.queues.retry_unrouted(cx);
         self.sessions.retry_catch_up(cx);
         self.sessions.expire_claims(cx);
+        self.sessions.limit_expiry(cx, node.limits.max_session_expiry_ms);
         client_events::refresh(cx.shared);
         if cx.shared.presence.sweep(cx) {
             client_events::request_reports(cx.shared);
@@ -234,7 +235,14 @@ impl BrokerState {
         self.relay_handler().sweep_relays(cx);
         self.sweep_former_bindings(cx);
         self.ticks += 1;
-        if !self.ticks.is_multiple_of(SLOW_SWEEP_TICKS) {
+        let is_slow_tick = self.ticks.is_multiple_of(SLOW_SWEEP_TICKS);
+        // On other shards, only the relay pins records, and it needs all of them.
+        if cx.shared.shards.is_home() && (is_slow_tick || self.pins.is_disk_nearly_full()) {
+            let Self { pins, timers, catalog, commits, sessions, queues, .. } = self;
+            pins.set_max_session_bytes(node.limits.max_session_backlog_bytes);
+            pins.enforce(cx, timers, catalog, cx.shared.shards.home(), commits, sessions, queues);
+        }
+        if !is_slow_tick {
             return;
         }
         let router = &cx.shared.router;
@@ -243,11 +251,6 @@ impl BrokerState {
             cx.shared.router.update(|router| router.sweep_leases(cx.now.unix_ms));
         }
         cx.shared.retained.sweep();
-        // On other shards, only the relay pins records, and it needs all of them.
-        if cx.shared.shards.is_home() {
-            let Self { pins, timers, catalog, commits, sessions, queues, .. } = self;
-            pins.enforce(cx, timers, catalog, cx.shared.shards.home(), commits, sessions, queues);
-        }
         self.measure_memory();
         self.log_rejections(cx);
         if !self.sessions.is_sweeping() {

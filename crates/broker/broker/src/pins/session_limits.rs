@@ -1,0 +1,166 @@
+//! The server's limits on the records that one session pins in all its logs (ADR 39).
+//!
+//! `limits.max_session_backlog` applies to every session. On a nearly full disk, the node sets another
+//! limit for offline sessions, which applies to a session after an alarm has named it. The unpin scans
+//! measure the backlogs in parts, and a session over a limit loses its oldest parts.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use storage::LogId;
+
+use super::PinLimiter;
+use super::scan::{RecordTotals, session_floor};
+use crate::context::Context;
+use crate::context::ids::SessionId;
+use crate::context::timers::Timers;
+use crate::sessions::Sessions;
+use crate::streams::commits::CommitOffsets;
+
+/// The cause and the remedy of the drops at each limit.
+const SETTING_EXCEEDED: &str =
+    "its backlog was too large; consume faster, or raise limits.max_session_backlog";
+const DISK_NEARLY_FULL: &str = "it is offline and the disk is nearly full; delete the session, \
+                                enlarge the disk, or turn off limits.drop_offline_backlogs";
+
+/// The current limits in bytes.
+#[derive(Debug, Default)]
+pub(super) struct SessionLimits {
+    pub(super) max_bytes: Option<u64>,
+    /// It is set while the disk is nearly full.
+    pub(super) offline_max_bytes: Option<u64>,
+    /// The sessions that the alarm has named.
+    announced: BTreeSet<SessionId>,
+}
+
+/// The pinned records of one session in one log, as a scan has found them.
+#[derive(Clone, Debug)]
+pub(super) struct MeasuredBacklog {
+    pub(super) session: SessionId,
+    pub(super) total: RecordTotals,
+    /// Ascending offsets from the session's ack floor on, each with the totals below it.
+    pub(super) marks: Vec<(u64, RecordTotals)>,
+}
+
+impl MeasuredBacklog {
+    /// Returns a lower bound on the bytes from an offset on.
+    fn bytes_from(&self, offset: u64) -> u64 {
+        let mark = self.marks.iter().find(|(at, _)| *at >= offset);
+        mark.map_or(0, |(_, below)| self.total.bytes - below.bytes)
+    }
+
+    /// Returns the number of records up to the last mark that is not above an offset.
+    fn records_below(&self, offset: u64) -> u64 {
+        self.marks.iter().rfind(|(at, _)| *at <= offset).map_or(0, |(_, below)| below.records)
+    }
+}
+
+/// A measured backlog with the session's current position in its log.
+struct LogBacklog {
+    log: LogId,
+    floor: u64,
+    bytes: u64,
+    measured: MeasuredBacklog,
+}
+
+fn total_bytes(logs: &[LogBacklog]) -> u64 {
+    logs.iter().map(|log| log.bytes).sum()
+}
+
+impl PinLimiter {
+    /// Sets the limit for every session.
+    pub(crate) fn set_max_session_bytes(&mut self, max_bytes: Option<u64>) {
+        self.session_limits.max_bytes = max_bytes;
+    }
+
+    pub(crate) fn is_disk_nearly_full(&self) -> bool {
+        self.session_limits.offline_max_bytes.is_some()
+    }
+
+    /// Sets the limit for offline sessions, and passes the names of those that it affects to `announce`.
+    pub(crate) fn limit_offline_sessions(
+        &mut self,
+        commits: &CommitOffsets,
+        sessions: &Sessions,
+        max_bytes: Option<u64>,
+        announce: &mut dyn FnMut(&[u8]),
+    ) {
+        let oversized = self.oversized(commits, sessions, max_bytes);
+        let SessionLimits { offline_max_bytes, announced, .. } = &mut self.session_limits;
+        *offline_max_bytes = max_bytes;
+        announced.extend(oversized.into_keys());
+        announced.retain(|id| {
+            let is_affected = max_bytes.is_some() && sessions.owner(*id).is_none();
+            sessions.name_of(*id).filter(|_| is_affected).map(&mut *announce).is_some()
+        });
+    }
+
+    /// Returns the sessions that pin more than `max_bytes`.
+    fn oversized(
+        &self,
+        commits: &CommitOffsets,
+        sessions: &Sessions,
+        max_bytes: Option<u64>,
+    ) -> BTreeMap<SessionId, Vec<LogBacklog>> {
+        let mut found: BTreeMap<SessionId, Vec<LogBacklog>> = BTreeMap::new();
+        let Some(max_bytes) = max_bytes else { return found };
+        let totals = self.scanner.largest_sessions();
+        for (log, measured) in self.scanner.backlogs() {
+            // The session may have advanced since the scan.
+            if totals[&measured.session].bytes > max_bytes
+                && let Some(floor) = session_floor(sessions, commits, measured.session, log)
+            {
+                let (bytes, logs) = (measured.bytes_from(floor), found.entry(measured.session));
+                logs.or_default().push(LogBacklog {
+                    log,
+                    floor,
+                    bytes,
+                    measured: measured.clone(),
+                });
+            }
+        }
+        found.retain(|_, logs| total_bytes(logs) > max_bytes);
+        found
+    }
+
+    /// Drops the oldest records of the sessions that exceed a limit. No scan must be active.
+    pub(super) fn apply_session_limits(
+        &mut self,
+        cx: &impl Context,
+        timers: &mut Timers<impl Sized>,
+        commits: &CommitOffsets,
+        sessions: &mut Sessions,
+    ) {
+        let SessionLimits { max_bytes, offline_max_bytes, .. } = self.session_limits;
+        let lowest = max_bytes.into_iter().chain(offline_max_bytes).min();
+        for (id, mut logs) in self.oversized(commits, sessions, lowest) {
+            let bytes = total_bytes(&logs);
+            let is_announced =
+                self.session_limits.announced.contains(&id) && sessions.owner(id).is_none();
+            let (mut excess, reason) = match offline_max_bytes {
+                // The other half is the room for new records until the next scan has ended.
+                Some(max) if is_announced && bytes > max => (bytes - max / 2, DISK_NEARLY_FULL),
+                Some(_) | None => {
+                    (bytes.saturating_sub(max_bytes.unwrap_or(bytes)), SETTING_EXCEEDED)
+                }
+            };
+            logs.sort_unstable_by_key(|log| Reverse(log.bytes));
+            for LogBacklog { log, floor, bytes, measured } in logs {
+                let kept = bytes.saturating_sub(excess);
+                let mut offsets = measured.marks.iter().map(|(offset, _)| *offset);
+                let upto = offsets.find(|offset| measured.bytes_from(*offset) <= kept);
+                let Some(upto) = upto.filter(|_| kept < bytes) else { break };
+                excess = excess.saturating_sub(bytes - measured.bytes_from(upto));
+                if let Some((name, lost)) =
+                    self.unpin_for_session(cx, commits, sessions, id, log, upto)
+                {
+                    let records = measured.records_below(upto) - measured.records_below(floor);
+                    self.count_dropped(cx, name, lost.min(records), reason);
+                }
+                // Another scan must unpin the records that only this session needed.
+                self.scanner.forget(log);
+                timers.flush_soon(cx);
+            }
+        }
+    }
+}
