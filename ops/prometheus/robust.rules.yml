@@ -115,6 +115,14 @@ groups:
         annotations:
           summary: "An offline session loses messages because the disk is nearly full on {{ $labels.instance }}"
           runbook_url: docs/guides/monitor/runbook.md#robustsessiondrops
+      - alert: RobustBackgroundDelay
+        expr: robust_alarm{alarm="background_delay"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A background job is far behind on {{ $labels.instance }}"
+          runbook_url: docs/guides/monitor/runbook.md#robustbackgrounddelay
       - alert: RobustUnknownGaps
         expr: robust_alarm{alarm="unknown_gaps"} == 1
         for: 0m

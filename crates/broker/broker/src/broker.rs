@@ -383,6 +383,22 @@ impl Broker {
         );
     }
 
+    /// Returns the delays of the background jobs.
+    pub(crate) fn job_delays(&self) -> [storage::JobDelay; 4] {
+        let (state, now_ms) = (self.lock(), self.shared.engine.clock_ms());
+        let jobs = [
+            ("compaction", state.compactor.oldest_waiting().unzip()),
+            ("expiry", state.expiry.oldest_waiting().unzip()),
+            ("retention", (state.retention.waiting_since_ms(), None)),
+            ("scheduler", (state.scheduler.first_due_ms(), None)),
+        ];
+        jobs.map(|(job, (since_ms, stream))| storage::JobDelay {
+            job,
+            delay_ms: now_ms.saturating_sub(since_ms.unwrap_or(now_ms)).max(0).unsigned_abs(),
+            object: stream.map(|name| self.describe("stream", name)),
+        })
+    }
+
     /// Names an object of this tenant for an alarm.
     fn describe(&self, kind: &str, name: &[u8]) -> String {
         let separator = if self.tenant().is_empty() { "" } else { " of tenant " };

@@ -108,6 +108,8 @@ pub(crate) struct Scheduler {
     /// The time for which the next round is wanted, on the engine's clock.
     wake_ms: Option<i64>,
     timer: Option<TimerId>,
+    /// The earliest known time of an attempt. Each round that succeeds replaces it.
+    first_due_ms: Option<i64>,
     /// The time in microseconds at which the retries so far would end at [`RETRY_BYTES_PER_US`].
     retried_until_us: i64,
 }
@@ -140,6 +142,11 @@ impl Scheduler {
         if cx.engine().bounds(DELAYED).is_some_and(|log| log.records > 0) {
             self.wake_at(cx, timers, cx.engine().clock_ms());
         }
+    }
+
+    /// Returns the engine time at which the first waiting message is or was due.
+    pub(crate) fn first_due_ms(&self) -> Option<i64> {
+        self.first_due_ms
     }
 
     /// Estimates the memory of the index in bytes.
@@ -185,6 +192,7 @@ impl Scheduler {
         timers: &mut Timers<impl From<SchedulerTimer>>,
         at_ms: i64,
     ) {
+        self.first_due_ms = Some(self.first_due_ms.map_or(at_ms, |first| first.min(at_ms)));
         self.wake_at(cx, timers, at_ms.min(cx.engine().clock_ms() + INDEX_DELAY_MS));
     }
 
@@ -232,6 +240,7 @@ impl Scheduler {
                 return due;
             }
             SchedulerEvent::Loaded(_, Err(error)) => {
+                self.first_due_ms.get_or_insert_with(|| cx.engine().clock_ms());
                 if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
                     tracing::warn!(suppressed, %error, "failed to read delayed messages; retrying");
                 }
@@ -266,6 +275,7 @@ impl Scheduler {
         let (clock_ms, wanted) = (cx.engine().clock_ms(), self.wake_ms.take());
         let next = match &self.index {
             Some(index) => {
+                self.first_due_ms = index.first_due_ms();
                 let retry_ms = index.has_lost_messages().then_some(clock_ms + RETRY_MIN_MS);
                 [index.first_due_ms(), wanted, retry_ms].into_iter().flatten().min()
             }

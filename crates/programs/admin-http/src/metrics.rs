@@ -557,6 +557,11 @@ fn monitor(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
     out.gauge("disk_size_bytes", "Size of the disk of the data directory.", size)?;
     let help = "Time for which storage has had pending writes without committing one.";
     out.gauge("storage_stalled_seconds", help, monitor.stalled().as_secs_f64())?;
+    let help = "Time for which the oldest work of a background job has been due.";
+    let mut family = out.gauges("background_delay_seconds", help)?;
+    for delay in monitor.job_delays() {
+        family.sample(&[("task", delay.job)], delay.delay_ms / 1_000)?;
+    }
     let mut family = out.gauges("alarm", "1 while the alarm is active.")?;
     for (kind, name) in AlarmKind::ALL {
         family.sample(&[("alarm", name)], monitor.alarms.is_raised(kind))?;

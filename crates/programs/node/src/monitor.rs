@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::Tenants;
 use model::budget::MemoryBudget;
-use storage::{ClockFault, Engine, EngineStats, Health};
+use storage::{ClockFault, Engine, EngineStats, Health, JobDelay};
 
 use crate::net::tls::{CertificateStore, Expiry};
 use crate::os::process;
@@ -105,6 +105,7 @@ impl LocalStorage {
 
 /// Returns the totals of two replicas, with the worse health.
 fn add_stats(mut sum: EngineStats, other: EngineStats) -> EngineStats {
+    sum.delays.extend_from_slice(&other.delays);
     sum.commits += other.commits;
     sum.removals = sum.removals.plus(other.removals);
     sum.syncs += other.syncs;
@@ -157,6 +158,8 @@ pub struct HealthMonitor {
     kernel: Mutex<Option<KernelSources>>,
     /// The tenants of the kernels of all shards.
     all_tenants: Mutex<Vec<Weak<Tenants>>>,
+    /// The longest delay of each background job.
+    delays: Mutex<Vec<JobDelay>>,
     disk_free: AtomicU64,
     disk_size: AtomicU64,
     is_full_since_start: AtomicBool,
@@ -172,6 +175,7 @@ impl Default for HealthMonitor {
             thresholds: Mutex::default(),
             kernel: Mutex::default(),
             all_tenants: Mutex::default(),
+            delays: Mutex::default(),
             disk_free: AtomicU64::new(0),
             disk_size: AtomicU64::new(0),
             is_full_since_start: AtomicBool::new(false),
@@ -209,6 +213,36 @@ impl HealthMonitor {
     fn open_kernels(&self) -> Vec<Arc<Tenants>> {
         let all = self.all_tenants.lock().expect("no panic under this lock");
         all.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the longest delay of each background job.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the lock is poisoned.
+    pub fn job_delays(&self) -> Vec<JobDelay> {
+        self.delays.lock().expect("no panic under this lock").clone()
+    }
+
+    /// Samples the background jobs of all kernels, together with those of the storage.
+    fn sample_delays(&self, mut delays: Vec<JobDelay>, threshold: Duration) -> AlarmSample {
+        delays.extend(self.open_kernels().iter().flat_map(|tenants| tenants.job_delays()));
+        delays.sort_unstable_by_key(|one| (one.job, std::cmp::Reverse(one.delay_ms)));
+        delays.dedup_by_key(|one| one.job);
+        // An active alarm stays until the jobs are clearly below the threshold.
+        let is_raised = self.alarms.is_raised(AlarmKind::BackgroundDelay);
+        let threshold = if is_raised { threshold / 2 } else { threshold };
+        let late = delays.iter().filter(|one| Duration::from_millis(one.delay_ms) > threshold);
+        let describe = |JobDelay { job, delay_ms, object }: &JobDelay| {
+            let object = object.as_ref().map(|name| format!(" of {name}")).unwrap_or_default();
+            format!("the {job}{object} is {} s behind", delay_ms / 1_000)
+        };
+        let (load, message) = match late.map(describe).collect::<Vec<_>>().join(", ") {
+            list if list.is_empty() => (0.0, "all background jobs keep up".to_owned()),
+            list => (2.0, format!("{list}; look for errors in the log, or reduce the load")),
+        };
+        *self.delays.lock().expect("no panic under this lock") = delays;
+        AlarmSample { kind: AlarmKind::BackgroundDelay, load, message }
     }
 
     /// Returns the time since the monitor started.
@@ -304,7 +338,7 @@ fn poll(
     damage: &mut DamageSampler,
     monitor: &HealthMonitor,
 ) {
-    let Thresholds { disk_free, backlog, sync, certificate } =
+    let Thresholds { disk_free, backlog, delay, sync, certificate } =
         *monitor.thresholds.lock().expect("no panic under this lock");
     let shards = sources.storage.stats_by_shard();
     let (took, stalled) = slowest_writer(progress, &shards, sources.write_delay, Instant::now());
@@ -350,6 +384,7 @@ fn poll(
         let fault = damage.tier_fault(tier, tenants);
         samples.push(tier_sample(crate::registry::object_storage::with_shard_faults(fault)));
     }
+    samples.push(monitor.sample_delays(stats.delays.clone(), delay));
     samples.extend(sync_samples());
     samples.push(gaps_sample(&crate::registry::replication::copiers_with_gaps()));
     samples.push(open_files_sample(process::open_files(), process::open_files_max()));
@@ -547,6 +582,21 @@ mod tests {
         assert!(load(99, 10_000) < 1.0 && load(100, 10_000) >= 1.0);
         assert!(load(9, 31) < 1.0 && load(10, 30) >= 1.0);
         assert!(load(0, 0) < 0.9, "a full disk is not a backlog");
+    }
+
+    #[test]
+    fn delay_alarm_names_the_slowest_object_of_each_late_job() {
+        let delay =
+            |job, delay_ms, name: &str| JobDelay { job, delay_ms, object: Some(name.into()) };
+        let delays = vec![
+            delay("compaction", 7_000, "a"),
+            delay("expiry", 5_000, "b"),
+            delay("compaction", 9_000, "c"),
+        ];
+        let sample = HealthMonitor::default().sample_delays(delays, Duration::from_secs(5));
+        assert!(
+            sample.load > 1.0 && sample.message.starts_with("the compaction of c is 9 s behind;")
+        );
     }
 
     #[test]

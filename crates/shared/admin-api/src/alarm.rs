@@ -9,8 +9,8 @@ pub struct Alarm {
     /// The sequence number of the alarm.
     pub number: u64,
     /// The alarm type: `disk_space`, `backlog`, `memory`, `slow_syncs`, `storage_poisoned`,
-    /// `session_drops`,
-    /// `storage_damage`, `object_tier`, `clock`, `certificate` or `open_files`, and in a cluster
+    /// `session_drops`, `background_delay`, `storage_damage`, `object_tier`, `clock`,
+    /// `certificate` or `open_files`, and in a cluster
     /// `quorum_lost`, `node_offline`, `replica_lag`, `replica_fault`, `shard_leader`,
     /// `discarded_writes` or `relay_backlog`. Edge sync adds `sync_drops` and `duplicate_site`.
     /// Mirrors, sources, pipelines and connectors add `unknown_gaps`.

@@ -245,6 +245,13 @@ impl JournalEngine {
         worked
     }
 
+    /// Verifies the next part of a file, and returns `false` at the end of a pass over all files.
+    /// Requires [`Self::open_inline`].
+    pub fn scan_next(&self) -> bool {
+        let WriterMode::Inline(_, maintenance) = &self.writer else { return false };
+        lock_mutex(maintenance).scan_next(&|| true)
+    }
+
     /// Reads all files and reports their damage, as the maintenance thread does over time. Requires
     /// [`Self::open_inline`].
     pub fn scan_files(&self) {

@@ -28,6 +28,7 @@ mod scan;
 mod table_copies;
 pub(crate) mod tail;
 mod throttle;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -50,6 +51,7 @@ use crate::maintenance::merge::FileInfo;
 use crate::maintenance::scan::Scanner;
 use crate::maintenance::table_copies::TableCopies;
 use crate::maintenance::throttle::CopyThrottle;
+use crate::maintenance::turns::JobOrder;
 use crate::manifest::checkpoint::Checkpoint;
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
 use crate::options::{MaintenanceOptions, OnDamage};
@@ -115,6 +117,7 @@ pub(crate) struct Maintenance {
     deadlines: Deadlines,
     finder: DeadRecordFinder,
     scanner: Scanner,
+    turns: JobOrder,
     /// `true` if the manifest must be written again.
     is_manifest_damaged: bool,
     /// `true` if the next checkpoint must merge all state tables.
@@ -224,6 +227,7 @@ impl Maintenance {
             deadlines,
             finder: DeadRecordFinder::default(),
             scanner: Scanner::default(),
+            turns: JobOrder::default(),
             is_manifest_damaged: false,
             merges_tables: false,
             failed: false,
@@ -327,47 +331,6 @@ impl Maintenance {
     fn update_reserve_metric(&self) {
         let bytes = self.pool.reserve.bytes();
         self.read_state.counters.reserve_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    fn next_step(&mut self, sync_barrier: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
-        self.optional = false;
-        if !std::mem::replace(&mut self.lengths_checked, true) {
-            self.check_lengths();
-        }
-        self.resolve_subjects();
-        // Eviction comes first, because continuous flushes would otherwise fill the disk.
-        if self.evict() {
-            self.save(None, sync_barrier)?;
-            return Ok(true);
-        }
-        if let Some(last) = self.last_segment_to_flush()
-            && self.check_fetched(PatchTarget::Wal).is_ok()
-        {
-            self.flush(last, sync_barrier)?;
-            return Ok(true);
-        }
-        {
-            let mut state = self.read_state.state_mut();
-            self.dead.extend(state.take_dead_files().into_iter().map(FileId));
-            for file in state.take_touched_files().into_iter().map(FileId) {
-                self.touched.insert(file);
-                self.finder.touch(file);
-            }
-        }
-        if !self.dead.is_empty()
-            || self.checkpoint.is_damaged()
-            || !self.read_state.checkpoint_requests().is_empty()
-            || self.read_state.state().changed_rows() > self.options.changed_rows
-        {
-            self.save(None, sync_barrier)?;
-            return Ok(true);
-        }
-        if self.rewrite_damaged(sync_barrier)? || self.run_passes(sync_barrier)? {
-            return Ok(true);
-        }
-        let Some(data_files) = self.merge_candidates()? else { return Ok(false) };
-        self.merge(&data_files, &HashSet::new(), sync_barrier)?;
-        Ok(true)
     }
 
     /// Frees the subjects of which only a search can tell that they have no record left. After a
@@ -716,19 +679,16 @@ impl Maintenance {
         }
     }
 
-    /// Returns the data files to merge next, if any.
-    fn merge_candidates(&mut self) -> Result<Option<Vec<FileInfo>>, MaintenanceError> {
-        let Some(manifest) = &self.manifest else { return Ok(None) };
-        let data_files: Vec<_> = manifest
-            .content()
-            .data_files
-            .iter()
-            .map(|(id, data_file)| FileInfo {
-                id: *id,
-                kind: data_file.kind,
-                bytes: data_file.bytes,
-            })
-            .collect();
+    /// Returns the data files that are both in the manifest and in the index.
+    fn live_files(&self) -> Vec<FileInfo> {
+        let listed = self.manifest.iter().flat_map(|manifest| &manifest.content().data_files);
+        let live = listed.filter(|(id, _)| !self.dead.contains(*id));
+        live.map(|(id, meta)| FileInfo { id: *id, kind: meta.kind, bytes: meta.bytes }).collect()
+    }
+
+    /// Returns a data file whose records are mostly dead.
+    fn sparse_file(&mut self) -> Option<FileInfo> {
+        let data_files = self.live_files();
         let is_full = self.status.health_state.health() == Health::Full;
         let interval = if is_full { Duration::ZERO } else { self.options.retry };
         self.touched.extend(self.draining.files());
@@ -743,7 +703,7 @@ impl Maintenance {
                     if needed * 100 < held * NEEDED_PERCENT_MIN
                         && !self.draining.postpones(id, needed, interval, Instant::now())
                     {
-                        return Ok(Some(vec![*data_file]));
+                        return Some(*data_file);
                     }
                 }
                 Err(error) => {
@@ -751,18 +711,27 @@ impl Maintenance {
                 }
             }
         }
+        None
+    }
+
+    /// Returns data files of similar size that should be merged.
+    fn similar_files(&mut self) -> Option<Vec<FileInfo>> {
         let full = self.pool.reserve.is_released();
         if full || self.no_tiers_before.is_some_and(|time| Instant::now() < time) {
-            return Ok(None);
+            return None;
         }
-        let (mut data_files, damaged) = (data_files, self.read_state.damage_list().data_files());
+        let (mut data_files, damaged) =
+            (self.live_files(), self.read_state.damage_list().data_files());
         data_files.retain(|it| !self.unmergeable.contains(&it.id) && !damaged.contains(&it.id));
         self.optional = true;
         if let (Some(_), Some(space)) = (self.read_state.tier(), self.vfs.space()) {
             // Eviction removes whole extents, so they must stay small relative to the disk.
             data_files.retain(|data_file| data_file.bytes <= space.total / TIERED_FILE_SHARE);
         }
-        Ok(merge::pack_tier(&data_files).or_else(|| self.dedicated_tier(&data_files)))
+        let similar = merge::pack_tier(&data_files).or_else(|| self.dedicated_tier(&data_files))?;
+        // The copy must not take the space that publishers need meanwhile.
+        let bytes: u64 = similar.iter().map(|data_file| data_file.bytes).sum();
+        self.vfs.space().is_none_or(|space| bytes <= space.available / 2).then_some(similar)
     }
 
     /// Returns dedicated files of one log that should be merged.

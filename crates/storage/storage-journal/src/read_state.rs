@@ -145,6 +145,9 @@ pub(crate) struct Counters {
     pub(crate) repaired_files: AtomicU64,
     pub(crate) erasures: AtomicU64,
     pub(crate) erasure_overdue_ms: AtomicU64,
+    pub(crate) merge_delay_ms: AtomicU64,
+    pub(crate) upload_delay_ms: AtomicU64,
+    pub(crate) scan_delay_ms: AtomicU64,
     pub(crate) pending_bytes: AtomicU64,
     pub(crate) poisoned: AtomicBool,
 }
@@ -156,7 +159,14 @@ impl Counters {
 
     pub(crate) fn stats(&self) -> EngineStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let delay = |job, counter| storage::JobDelay { job, delay_ms: read(counter), object: None };
         EngineStats {
+            delays: vec![
+                delay("erasure", &self.erasure_overdue_ms),
+                delay("merge", &self.merge_delay_ms),
+                delay("upload", &self.upload_delay_ms),
+                delay("scrub", &self.scan_delay_ms),
+            ],
             commits: read(&self.commits),
             removals: self.removals.read(),
             syncs: read(&self.syncs),

@@ -26,7 +26,7 @@ use crate::ranges;
 use crate::removals::RemovalReason;
 use crate::sizes::SizeRun;
 pub use crate::statistics::{
-    EngineStats, Health, HistogramSnapshot, IndexMemory, Metric, StoredBytes,
+    EngineStats, Health, HistogramSnapshot, IndexMemory, JobDelay, Metric, StoredBytes,
 };
 use crate::transaction::{BatchKind, Isolation, ProducerStatus};
 use crate::unknown_gaps::{self, GapRow};

@@ -46,6 +46,8 @@ pub struct EngineStats {
     pub removals: RemovalCounts,
     /// The engine's ability to accept writes.
     pub health: Health,
+    /// The delays of the engine's background jobs.
+    pub delays: Vec<JobDelay>,
     /// Engine-specific counters and gauges.
     pub metrics: Vec<Metric>,
     /// Engine-specific histograms.
@@ -57,6 +59,17 @@ impl EngineStats {
     pub fn is_poisoned(&self) -> bool {
         self.health == Health::Poisoned
     }
+}
+
+/// The time by which a background job is behind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobDelay {
+    /// The name of the job in the metrics.
+    pub job: &'static str,
+    /// The time for which its oldest work has been due, or 0.
+    pub delay_ms: u64,
+    /// The object of that work, if the job knows it.
+    pub object: Option<String>,
 }
 
 /// An engine-specific counter or gauge.

@@ -73,6 +73,8 @@ struct LogDeadlines {
     /// The index, or `None` while a pass has it.
     index: Option<ExpiryIndex>,
     timer: Option<TimerId>,
+    /// The engine time since which the passes have not completed the work that is due.
+    busy_since_ms: Option<i64>,
     /// The estimated memory in bytes.
     memory: usize,
 }
@@ -201,7 +203,13 @@ impl RecordExpiry {
         let state = self.logs.entry(log).or_insert_with(|| {
             self.memory += LOG_BYTES;
             let (stream, index) = (stream.name.clone(), Some(ExpiryIndex::default()));
-            Box::new(LogDeadlines { stream, index, timer: None, memory: LOG_BYTES })
+            Box::new(LogDeadlines {
+                stream,
+                index,
+                timer: None,
+                busy_since_ms: None,
+                memory: LOG_BYTES,
+            })
         });
         let index = state.index.as_mut()?;
         if index.rules != rules {
@@ -213,10 +221,12 @@ impl RecordExpiry {
             index.rules = rules;
         }
         if !index.is_behind(engine, log) && index.wait_ms(engine.clock_ms(), unix_ms) != Some(0) {
+            state.busy_since_ms = None;
             self.arm(cx, timers, log);
             return None;
         }
         let index = state.index.take()?;
+        state.busy_since_ms.get_or_insert_with(|| engine.clock_ms());
         self.partitions.update(log, |partition| partition.awaits_deadline = false);
         Some(ExpiryPass {
             log,
@@ -254,6 +264,7 @@ impl RecordExpiry {
         (state.index, state.memory) = (Some(pass.index), memory);
         // After a failure, a timer would cause a busy loop. The next sweep tries again.
         if is_deleted && !pass.has_failed {
+            state.busy_since_ms.take_if(|_| !pass.has_more);
             self.arm(cx, timers, pass.log);
         }
     }
@@ -312,6 +323,11 @@ impl RecordExpiry {
         self.memory -= state.memory;
         state.timer.into_iter().for_each(|timer| timers.cancel(timer));
         self.partitions.update(log, |partition| partition.awaits_deadline = false);
+    }
+
+    /// Returns the time since which the slowest log has had work, and the name of its stream.
+    pub(crate) fn oldest_waiting(&self) -> Option<(i64, &Bytes)> {
+        self.logs.values().filter_map(|log| Some((log.busy_since_ms?, &log.stream))).min()
     }
 
     /// Returns the estimated memory of all indexes in bytes.

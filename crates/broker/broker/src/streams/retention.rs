@@ -31,6 +31,8 @@ const TIMED_AGE_MAX_MS: u64 = 60_000;
 pub(crate) struct AgeRetention {
     /// The last stream that the current round has visited.
     last_stream: Option<Bytes>,
+    /// The engine time at which that round began, if it needs more than one sweep.
+    round_since_ms: Option<i64>,
     /// The measurement of an earlier sweep is not complete.
     is_measuring: bool,
 }
@@ -82,6 +84,8 @@ impl AgeRetention {
         if looked_at < LOGS_PER_TICK {
             self.last_stream = None;
         }
+        let since_ms = self.round_since_ms.unwrap_or_else(|| engine.clock_ms());
+        self.round_since_ms = self.last_stream.is_some().then_some(since_ms);
         for log in RESERVED_LOGS {
             let Some(bounds) = engine.bounds(log) else { continue };
             unmeasured.extend(bounds.needs_measurement().then_some(log));
@@ -93,6 +97,11 @@ impl AgeRetention {
             cx.post(cx.worker(), Measurement::start(unmeasured, MeasurementWaiter::Sweep));
         }
         timed
+    }
+
+    /// Returns the engine time since which some logs have waited for their check.
+    pub(crate) fn waiting_since_ms(&self) -> Option<i64> {
+        self.round_since_ms
     }
 
     /// Lets the next sweep start a measurement.

@@ -145,6 +145,11 @@ impl Tenants {
         }
     }
 
+    /// Returns the delays of the background jobs of each tenant.
+    pub fn job_delays(&self) -> Vec<storage::JobDelay> {
+        self.all().iter().flat_map(|broker| broker.job_delays()).collect()
+    }
+
     /// Returns the shared consumers of each tenant whose home is this kernel, with at most `limit`
     /// of them by name. They include those on other shards.
     pub fn consumer_loads(&self, limit: usize) -> Vec<PerTenant<ConsumerLoads>> {

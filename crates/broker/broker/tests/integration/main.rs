@@ -15,6 +15,7 @@ mod harness;
 
 mod audit;
 mod authorization;
+mod background;
 mod backpressure;
 mod bans;
 mod bounded_steps;

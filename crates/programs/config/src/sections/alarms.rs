@@ -12,6 +12,8 @@ pub struct Thresholds {
     pub disk_free: u64,
     /// Maximum pinned bytes of all sessions and queues.
     pub backlog: u64,
+    /// Maximum delay of a background job.
+    pub delay: Duration,
     /// Maximum average fsync latency.
     pub sync: Duration,
     /// Minimum remaining validity of a certificate.
@@ -28,6 +30,9 @@ section! {
         /// them, at which the `backlog` alarm is raised. The threshold is at most a quarter of the
         /// disk space that these messages can use.
         pub max_backlog: ByteSize = ByteSize(10 << 30),
+        /// Delay of a background job, such as compaction or erasure, at which the `background_delay`
+        /// alarm is raised.
+        pub max_background_delay: ConfigDuration = ConfigDuration(600_000),
         /// Average fsync latency at which the `slow_syncs` alarm is raised.
         pub max_fsync_latency: ConfigDuration = ConfigDuration(1_000),
         /// Time before a certificate expires at which the `certificate` alarm is raised.
@@ -41,6 +46,7 @@ impl AlarmsConfig {
         Thresholds {
             disk_free: self.min_disk_free.0,
             backlog: self.max_backlog.0,
+            delay: Duration::from_millis(self.max_background_delay.0),
             sync: Duration::from_millis(self.max_fsync_latency.0),
             certificate: Duration::from_millis(self.certificate_expiry.0),
         }

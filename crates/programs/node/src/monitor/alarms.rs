@@ -36,6 +36,8 @@ pub enum AlarmKind {
     StorageDamage,
     /// The system clock is implausible.
     Clock,
+    /// A background job is far behind.
+    BackgroundDelay,
     /// An offline session loses messages because the disk is nearly full.
     SessionDrops,
     /// An upload to the object tier or a read from it has failed.
@@ -64,7 +66,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 21] = [
+    pub const ALL: [(Self, &'static str); 22] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -74,6 +76,7 @@ impl AlarmKind {
         (Self::Backlog, "backlog"),
         (Self::StorageDamage, "storage_damage"),
         (Self::Clock, "clock"),
+        (Self::BackgroundDelay, "background_delay"),
         (Self::SessionDrops, "session_drops"),
         (Self::ObjectTier, "object_tier"),
         (Self::QuorumLost, "quorum_lost"),
@@ -96,6 +99,7 @@ impl AlarmKind {
             Self::StorageDamage
                 | Self::ObjectTier
                 | Self::Clock
+                | Self::BackgroundDelay
                 | Self::SessionDrops
                 | Self::QuorumLost
                 | Self::NodeOffline

@@ -165,7 +165,9 @@ impl Deadlines {
             }
             !starts
         });
-        self.passes.keys().copied().collect()
+        let mut tasks: Vec<Task> = self.passes.keys().copied().collect();
+        tasks.sort_by_key(|task| self.passes[task].since_ms.saturating_add_unsigned(task.limit_ms));
+        tasks
     }
 
     /// Returns the time by which the latest erasure has exceeded its limit, or 0.

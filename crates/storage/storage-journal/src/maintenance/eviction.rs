@@ -39,6 +39,8 @@ struct Findings {
     retained: Vec<(LogId, Extent)>,
     backlog: Vec<PendingRange>,
     backlog_bytes: u64,
+    /// The age of the oldest extent in the backlog.
+    backlog_age_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -71,7 +73,10 @@ impl Evictor {
         for log in self.local_logs(read_state, manifest) {
             examine(&read_state.state(), tier, clock_ms, log, &mut findings);
         }
-        let Findings { mut expired, mut retained, backlog, backlog_bytes } = findings;
+        let Findings { mut expired, mut retained, backlog, backlog_bytes, backlog_age_ms } =
+            findings;
+        let delay_ms = backlog_age_ms.saturating_sub(tier.options.upload_within_ms);
+        read_state.counters.upload_delay_ms.store(delay_ms, Ordering::Relaxed);
         let unflushed_bytes = read_state.state().unflushed_bytes();
         tier.set_backlog(backlog, backlog_bytes + unflushed_bytes);
         let row = |id: u64| read_state.state().get(tier_rows::OBJECTS, &id.to_be_bytes());
@@ -175,7 +180,9 @@ fn examine(
         if extent.is_evicted() {
             continue;
         }
+        let age_ms = u64::try_from(clock_ms.saturating_sub(extent.appended_ms)).unwrap_or(0);
         if let Some(first) = first_missing(state, log, &extent) {
+            findings.backlog_age_ms = findings.backlog_age_ms.max(age_ms);
             findings.backlog_bytes += u64::from(extent.bytes);
             match findings.backlog.last_mut().filter(|range| range.log == log) {
                 Some(range) => range.offsets.end = extent.last + 1,
@@ -185,7 +192,6 @@ fn examine(
             }
             continue;
         }
-        let age_ms = u64::try_from(clock_ms.saturating_sub(extent.appended_ms)).unwrap_or(0);
         let is_expired = max_age_ms.is_some_and(|max| age_ms >= max)
             || max_bytes.is_some_and(|max| newer_bytes >= max);
         let list = if is_expired { &mut findings.expired } else { &mut findings.retained };

@@ -8,6 +8,7 @@ use storage::Health;
 
 use super::deadlines::{Stage, Task};
 use super::merge::FileInfo;
+use super::turns::Job;
 use super::{Maintenance, MaintenanceError, SyncBarrier};
 use crate::files::FileId;
 use crate::read_state::Counters;
@@ -21,12 +22,18 @@ impl Maintenance {
         self.options.test_clock.map_or_else(|| self.read_state.clocks().engine_ms, |now| now())
     }
 
-    /// Sets the deadlines of new work, and reports an erasure that is late.
+    /// Sets the deadlines of new work, and reports the delays of erasures and merges.
     pub(super) fn update_deadlines(&mut self) {
         let now_ms = self.now_ms();
         self.deadlines.collect(&mut self.read_state.state_mut(), now_ms);
         let overdue_ms = self.deadlines.overdue_ms(now_ms);
         self.read_state.counters.erasure_overdue_ms.store(overdue_ms, Ordering::Relaxed);
+        let [reclaim_ms, combine_ms] =
+            [Job::Reclaim, Job::Combine].map(|job| self.turns.delay_ms(job, now_ms));
+        self.read_state
+            .counters
+            .merge_delay_ms
+            .store(reclaim_ms.max(combine_ms), Ordering::Relaxed);
     }
 
     /// Runs one step of the most urgent pass that does not wait. Returns `true` if there is one.

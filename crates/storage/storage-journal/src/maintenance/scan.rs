@@ -26,6 +26,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 const TURN_MAX: Duration = Duration::from_millis(100);
 /// The number of bytes that a smaller read counts as.
 const READ_BYTES_MIN: u64 = 4096;
+/// The time by which a pass can fall behind half of its rate before it is late. It yields to clients,
+/// so it is slow during the busy hours of a day.
+const SLACK_MS: i64 = 86_400_000;
 
 /// The next part of a file to verify.
 #[derive(Debug)]
@@ -47,12 +50,20 @@ pub(super) struct Scanner {
     next_pass: Instant,
     /// The time at which the rate limit allows the next read.
     next_read: Instant,
+    /// The time from which the current pass is late, unless it reads more.
+    late_from_ms: i64,
 }
 
 impl Default for Scanner {
     fn default() -> Self {
         let now = Instant::now();
-        Self { parts: Vec::new(), started: now, next_pass: now + PAUSE_MIN, next_read: now }
+        Self {
+            parts: Vec::new(),
+            started: now,
+            next_pass: now + PAUSE_MIN,
+            next_read: now,
+            late_from_ms: 0,
+        }
     }
 }
 
@@ -104,6 +115,15 @@ impl Maintenance {
         }
     }
 
+    /// Verifies one part, which is the least that a step does. Returns `false` at the end of a pass.
+    pub(crate) fn scan_next(&mut self, sync: SyncBarrier<'_>) -> bool {
+        if self.scanner.parts.is_empty() {
+            self.begin_scan();
+        }
+        self.scan_part(sync);
+        !self.scanner.parts.is_empty()
+    }
+
     /// Runs a whole pass now.
     pub(crate) fn scan(&mut self, sync: SyncBarrier<'_>) {
         self.begin_scan();
@@ -120,6 +140,7 @@ impl Maintenance {
         parts.extend(self.checkpoint.files().iter().map(|table| ScanPart::Table(table.id)));
         parts.push(ScanPart::Manifest);
         self.scanner.parts = parts;
+        self.scanner.late_from_ms = self.now_ms().saturating_add(SLACK_MS);
     }
 
     /// Verifies the next part and returns its size in bytes, or `None` at the end of the pass.
@@ -137,6 +158,12 @@ impl Maintenance {
         let (counters, bytes) = (&self.read_state.counters, bytes.unwrap_or(0));
         Counters::add(&counters.scanned_bytes, bytes);
         Counters::add(&counters.scans, self.scanner.parts.is_empty().into());
+        let rate = self.options.scan_bytes_per_second.max(1);
+        self.scanner.late_from_ms +=
+            (2_000 * bytes.max(READ_BYTES_MIN)).div_ceil(rate).cast_signed();
+        let delay_ms = u64::try_from(self.now_ms() - self.scanner.late_from_ms).unwrap_or(0);
+        let delay_ms = if self.scanner.parts.is_empty() { 0 } else { delay_ms };
+        counters.scan_delay_ms.store(delay_ms, Ordering::Relaxed);
         Some(bytes)
     }
 

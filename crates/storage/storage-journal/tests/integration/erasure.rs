@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
+mod busy;
+
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,0 +1,128 @@
+//! Orders the jobs of maintenance, so that continuous work of one kind cannot stop the others.
+
+use hashbrown::HashSet;
+use storage::Health;
+
+use super::{Maintenance, MaintenanceError, SyncBarrier};
+use crate::files::FileId;
+use crate::patch::PatchTarget;
+
+/// A kind of maintenance step. The more urgent ones come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Job {
+    /// Evictions, flushes and checkpoints.
+    Flush,
+    /// The rewrite of damaged files, and the passes with a deadline.
+    Pass,
+    /// The merge of a file whose records are mostly dead.
+    Reclaim,
+    /// The merge of small files.
+    Combine,
+}
+
+impl Job {
+    const ALL: [Self; 4] = [Self::Flush, Self::Pass, Self::Reclaim, Self::Combine];
+
+    /// Returns the number of other steps after which the job precedes the more urgent ones.
+    fn skips_max(self) -> u32 {
+        match self {
+            Self::Flush | Self::Pass => 2,
+            Self::Reclaim => 4,
+            Self::Combine => 8,
+        }
+    }
+}
+
+/// The waiting times of the jobs.
+#[derive(Debug, Default)]
+pub(super) struct JobOrder {
+    /// The number of steps since each job had its turn.
+    skips: [u32; Job::ALL.len()],
+    /// The time of the first step after each job last had no work.
+    busy_since_ms: [Option<i64>; Job::ALL.len()],
+}
+
+impl JobOrder {
+    /// Returns the order in which the next step asks the jobs for work.
+    fn next_order(&mut self) -> [Job; Job::ALL.len()] {
+        let mut order = Job::ALL;
+        self.skips = self.skips.map(|skips| skips.saturating_add(1));
+        let overdue = |job: &Job| self.skips[*job as usize].saturating_sub(job.skips_max());
+        order.sort_by_key(|job| std::cmp::Reverse(overdue(job)));
+        order
+    }
+
+    /// Records that a job has had its turn.
+    fn on_turn(&mut self, job: Job, is_idle: bool) {
+        self.skips[job as usize] = 0;
+        self.busy_since_ms[job as usize].take_if(|_| is_idle);
+    }
+
+    /// Returns the time for which a job has had work or no turn. It is called before each step.
+    pub(super) fn delay_ms(&mut self, job: Job, now_ms: i64) -> u64 {
+        let since_ms = *self.busy_since_ms[job as usize].get_or_insert(now_ms);
+        u64::try_from(now_ms - since_ms).unwrap_or(0)
+    }
+}
+
+impl Maintenance {
+    /// Runs one step of the first job that has work. Returns `true` if there is one.
+    pub(super) fn next_step(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
+        if !std::mem::replace(&mut self.lengths_checked, true) {
+            self.check_lengths();
+        }
+        self.resolve_subjects();
+        {
+            let mut state = self.read_state.state_mut();
+            self.dead.extend(state.take_dead_files().into_iter().map(FileId));
+            for file in state.take_touched_files().into_iter().map(FileId) {
+                self.touched.insert(file);
+                self.finder.touch(file);
+            }
+        }
+        // On a full disk and after a failed checkpoint, nothing precedes the urgent work.
+        let is_normal =
+            self.status.health_state.health() == Health::Good && self.unlisted.is_empty();
+        let order = if is_normal { self.turns.next_order() } else { Job::ALL };
+        for job in order {
+            self.optional = false;
+            let has_worked = self.run_job(job, sync);
+            self.turns.on_turn(job, matches!(has_worked, Ok(false)));
+            if has_worked? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn run_job(&mut self, job: Job, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
+        let data_files = match job {
+            Job::Flush => return self.flush_or_save(sync),
+            Job::Pass => return Ok(self.rewrite_damaged(sync)? || self.run_passes(sync)?),
+            Job::Reclaim => self.sparse_file().map(|file| vec![file]),
+            Job::Combine => self.similar_files(),
+        };
+        let Some(data_files) = data_files else { return Ok(false) };
+        self.merge(&data_files, &HashSet::new(), sync).map(|()| true)
+    }
+
+    fn flush_or_save(&mut self, sync: SyncBarrier<'_>) -> Result<bool, MaintenanceError> {
+        // Eviction comes first, because continuous flushes would otherwise fill the disk.
+        if self.evict() {
+            return self.save(None, sync).map(|()| true);
+        }
+        if let Some(last) = self.last_segment_to_flush()
+            && self.check_fetched(PatchTarget::Wal).is_ok()
+        {
+            return self.flush(last, sync).map(|()| true);
+        }
+        let needs_checkpoint = !self.dead.is_empty()
+            || self.checkpoint.is_damaged()
+            || !self.read_state.checkpoint_requests().is_empty()
+            || self.read_state.state().changed_rows() > self.options.changed_rows;
+        if needs_checkpoint {
+            self.save(None, sync)?;
+        }
+        Ok(needs_checkpoint)
+    }
+}
