@@ -4,8 +4,7 @@
     make clients
     .venv/bin/python bench/protocols/mq9.py BINARY [MAILBOXES]
 
-BINARY is a release build. A million mailboxes need about 2 GB of memory. The program prints the figures and exits with
-1 if one of them misses its goal.
+BINARY is a release build. The program prints the figures and exits with 1 if one of them misses its goal.
 """
 
 import argparse
@@ -31,7 +30,9 @@ BATCH = 250
 PAYLOAD = b"x" * 100
 LATENCY_SAMPLES = 1_000
 SMALL = 10
-BYTES_MAX = 1_024
+# The peak resident memory of the whole server with up to a million mailboxes.
+MEMORY_MAX = 400 << 20
+FIRST_ANSWER_SECONDS_MAX = 0.5
 RATE_MIN = 20_000
 # The caches have a fixed size, which would otherwise count as the memory of mailboxes.
 CONFIG = """
@@ -146,16 +147,24 @@ def measure(server, count):
     for mailboxes, (median, p99) in [(SMALL, small), (count, large)]:
         print(f"send to fetch with {mailboxes:,} mailboxes: median {median:.2f} ms, p99 {p99:.2f} ms")
 
-    began = time.perf_counter()
+    began, peak = time.perf_counter(), server.rss_bytes(peak=True)
     server.kill_and_restart()
+    assert server.http("/health/ready")[0] == 200
+    ready = time.perf_counter()
     with connect(server) as client:
+        assert call(client, b"$mq9.AI.MSG.QUERY.agent.%07d" % (count - 1))["messages"]
+        first_answer = time.perf_counter() - ready
         for number in random.sample(range(count), min(count, 100)):
             assert call(client, b"$mq9.AI.MSG.QUERY.agent.%07d" % number)["messages"]
     print(f"recovery after kill -9: {time.perf_counter() - began:.1f} s, {server.rss_bytes() / 1e6:,.0f} MB resident")
+    print(f"first answer: {1000 * first_answer:.0f} ms after the server reported ready")
+    peak = max(peak, server.rss_bytes(peak=True))
+    print(f"peak resident memory: {peak >> 20} MiB")
     found = gauge(server, "mailboxes"), gauge(server, "mailbox_messages")
     return {
         "creation rate": created >= min(RATE_MIN, baseline / 2),
-        "memory": each <= BYTES_MAX,
+        "memory": peak <= MEMORY_MAX * max(1, count / 1e6),
+        "readiness": first_answer <= FIRST_ANSWER_SECONDS_MAX,
         "latency": large[0] <= 2 * small[0],
         "recovery": found == (count, count + 2 * LATENCY_SAMPLES),
     }

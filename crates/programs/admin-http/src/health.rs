@@ -76,10 +76,22 @@ impl ServerStatus {
     pub(super) fn readiness(&self) -> Result<(), NotReady> {
         self.check_stage().map_err(NotReady::Other)?;
         self.check_publishing()?;
+        #[cfg(feature = "standard")]
+        if self.is_loading_mailboxes() {
+            return Err(NotReady::Other("the mailboxes are loading".to_owned()));
+        }
         if self.node().is_some_and(|node| node.monitor.is_full_since_start()) {
             return Err(NotReady::Other("the disk of the data directory is full".to_owned()));
         }
         Ok(())
+    }
+
+    #[cfg(feature = "standard")]
+    fn is_loading_mailboxes(&self) -> bool {
+        let is_loading =
+            |kernel: &Self| kernel.services().is_some_and(|it| !it.running.mq9.is_loaded());
+        let kernels = self.cluster.get().map(|front| front.kernel_statuses()).unwrap_or_default();
+        is_loading(self) || kernels.iter().any(|kernel| is_loading(kernel))
     }
 
     fn check_publishing(&self) -> Result<(), NotReady> {

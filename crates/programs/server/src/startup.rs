@@ -371,6 +371,8 @@ fn run_single_node(
         .map_err(system("failed to start the I/O threads"))?;
     let storage = LocalStorage::Engine(engine.clone());
     let node = process.node_services(&settings, driver.counters(), local_clients, storage);
+    #[cfg(feature = "standard")]
+    let mq9 = running.mq9.clone();
     kernel.serve(process, &node, &process.status, running, &driver.injector())?;
     #[cfg(feature = "standard")]
     if let Some(definitions) = process.definitions.clone() {
@@ -383,6 +385,12 @@ fn run_single_node(
     driver.start_accepting();
     process.serve_quic(datagrams, &driver.injector())?;
     process.start_monitor(&node)?;
+    #[cfg(feature = "standard")]
+    {
+        // The other protocols and the admin API are available meanwhile.
+        process.status.set_stage(Stage::Ready);
+        process.runtime.block_on(mq9.loaded());
+    }
     process.announce_started()?;
     process.log_ready();
     wait_for_shutdown(signals, &node.config, &process.status, &config.node, &driver);

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use broker_api::ServiceCall;
 use futures_util::future::BoxFuture;
@@ -12,12 +13,17 @@ use model::record::Record;
 use model::render;
 use security::{Action, ResourceKind};
 use service::{Caller, Service, ServiceContext};
+use tokio::sync::watch;
 
 use crate::agents::{self, AgentMetrics, AgentOptions, AgentStats, Agents};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mailbox::{Limits, Mailboxes, Metrics};
 use crate::stream::InternalStream;
 use crate::{commands, json};
+
+/// The longest time for which the server is not ready because it loads mailboxes. An unavailable
+/// object store must not take the other protocols out of service.
+const LOADING_MAX: Duration = Duration::from_secs(60);
 
 /// The state of one tenant. It is cheap to clone.
 #[derive(Clone, Debug)]
@@ -39,15 +45,41 @@ pub struct Mq9 {
     agents: AgentOptions,
     metrics: Arc<Metrics>,
     tenants: Mutex<HashMap<String, TenantSlot>>,
+    is_loaded: watch::Sender<bool>,
 }
 
 impl Mq9 {
     /// Creates the service, and opens the tenants that have used it, so that their deadlines apply.
     pub fn start(context: ServiceContext, limits: Limits, agents: AgentOptions) -> Arc<Self> {
-        let (metrics, tenants) = Default::default();
-        let service = Arc::new(Self { context: context.clone(), limits, agents, metrics, tenants });
-        context.spawn(service.clone().resume());
+        let (metrics, tenants, is_loaded) = Default::default();
+        let service = Arc::new(Self {
+            context: context.clone(),
+            limits,
+            agents,
+            metrics,
+            tenants,
+            is_loaded,
+        });
+        let (resumed, is_loaded) =
+            (context.spawn(service.clone().resume()), service.is_loaded.clone());
+        context.spawn(async move {
+            if tokio::time::timeout(LOADING_MAX, resumed).await.is_err() {
+                tracing::warn!("the mailboxes are still loading, so their requests wait");
+            }
+            is_loaded.send_replace(true);
+        });
         service
+    }
+
+    /// Returns `false` while the stored mailboxes are loaded after the start, for at most a minute.
+    pub fn is_loaded(&self) -> bool {
+        *self.is_loaded.borrow()
+    }
+
+    /// Waits until [`Self::is_loaded`] is `true`.
+    pub async fn loaded(&self) {
+        // The sender lives as long as `self`, so the wait cannot fail.
+        let _ = self.is_loaded.subscribe().wait_for(|is_loaded| *is_loaded).await;
     }
 
     async fn resume(self: Arc<Self>) {
