@@ -130,6 +130,8 @@ pub(crate) trait EventContext<E>: Context {
 pub(crate) struct DeferredWork {
     /// Queues have dead letters for this worker to publish.
     pub(crate) dead_letters: bool,
+    /// Sparkplug births whose certificates must be published.
+    pub(crate) births: Vec<Arc<Message>>,
     /// Sessions that must read from their logs to catch up.
     pub(crate) lagging_sessions: Vec<SessionId>,
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use broker_api::{AuditedChange, ConnId, Message, Now, Reply, RequestId, ShardId};
 use catalog::Catalog;
 use model::budget::MemoryAccount;
+use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
 use security::{Action, Identity, Permissions};
 use storage::{Bounds, Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
@@ -17,7 +18,7 @@ use crate::auth::principal::Principal;
 use crate::cleanup::WorkBudget;
 use crate::context::batch_cache::BatchCache;
 use crate::context::loader::Loader;
-use crate::context::metrics::Counters;
+use crate::context::metrics::{Counters, TrafficTally};
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
 use crate::context::write_scope::CrossScopeWrite;
@@ -32,7 +33,14 @@ use crate::streams::measurement::{Measurement, MeasurementWaiter};
 /// The steps of schema checks after which a request cannot add another message.
 const SCHEMA_STEPS_MAX: usize = 8_000_000;
 
-/// The context of one request, event or timer, including the work that it defers.
+/// The limits of a single message.
+#[derive(Clone, Copy)]
+pub(crate) struct MessageLimits {
+    pub(crate) payload: SizeLimit,
+    pub(crate) max_headers: usize,
+}
+
+/// The context of one request, run of publishes, event or timer, including the work that it defers.
 pub(crate) struct RequestContext<'a> {
     pub(crate) now: Now,
     pub(crate) sink: &'a mut dyn ConnectionSink,
@@ -43,7 +51,9 @@ pub(crate) struct RequestContext<'a> {
     /// The requester's permissions, or `None` for internal work.
     pub(crate) permissions: Option<Arc<Permissions>>,
     /// The resolved destination, if the request publishes to a reply alias.
-    pub(crate) reply_target: Option<ReplyTarget>,
+    pub(crate) reply_target: Option<Box<ReplyTarget>>,
+    pub(crate) traffic: TrafficTally<'a>,
+    message_limits: Option<MessageLimits>,
     pub(crate) deferred: DeferredWork,
     pub(crate) work: WorkBudget,
     /// The steps that checking payloads against schemas has taken.
@@ -66,6 +76,8 @@ impl<'a> RequestContext<'a> {
             requester: None,
             permissions: None,
             reply_target: None,
+            traffic: TrafficTally::new(&shared.counters),
+            message_limits: None,
             deferred: DeferredWork::default(),
             work: WorkBudget::default(),
             schema_steps: Cell::new(0),
@@ -75,6 +87,15 @@ impl<'a> RequestContext<'a> {
 }
 
 impl RequestContext<'_> {
+    /// Returns the limits of a message. The settings are read once for each context.
+    #[inline]
+    pub(crate) fn message_limits(&mut self) -> MessageLimits {
+        *self.message_limits.get_or_insert_with(|| {
+            let limits = &self.shared.node.get().limits;
+            MessageLimits { payload: limits.message_limit(), max_headers: limits.max_headers }
+        })
+    }
+
     /// Fails if the earlier messages of a batch or transaction have used up the work for schemas.
     pub(crate) fn check_schema_steps(&self) -> Result<(), broker_api::RequestError> {
         static THROTTLE: LogThrottle = LogThrottle::new(10);

@@ -10,7 +10,7 @@ use std::time::Instant;
 #[cfg(not(feature = "cluster"))]
 pub use broker::ConnectionSink as WorkerSink;
 use broker::{BrokerEvent, HostedDispatcher, RateLimit, TenantDispatcher, TenantId};
-use broker_api::{ConnId, Now, Request, RequestId, StreamRef};
+use broker_api::{ConnId, Now, Request, RequestId, RequestQueue, StreamRef};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
 use security::Identity;
@@ -71,6 +71,10 @@ pub trait BrokerApi: Send + 'static {
         request: Request,
         port: &mut dyn WorkerSink,
     );
+
+    /// Executes and removes some of the publishes at the front of a queue. If it removes none, the
+    /// worker passes the first one to [`BrokerApi::request`].
+    fn publish_run(&mut self, _: Now, _: ConnId, _: &mut RequestQueue, _: &mut dyn WorkerSink) {}
 
     /// Allows the broker to delay the writes of publishes until [`BrokerApi::end_batch`].
     fn begin_batch(&mut self) {}
@@ -163,6 +167,18 @@ impl BrokerApi for HostedDispatcher {
     ) {
         if let Some(tenants) = self.get_mut() {
             tenants.request(now, conn, token, request, port);
+        }
+    }
+
+    fn publish_run(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        requests: &mut RequestQueue,
+        port: &mut dyn WorkerSink,
+    ) {
+        if let Some(tenants) = self.get_mut() {
+            tenants.publish_run(now, conn, requests, port);
         }
     }
 

@@ -10,7 +10,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
-use broker_api::{Delivery, Notice, Reply, RequestId, Session};
+use broker_api::{Delivery, Notice, Published, Reply, RequestId, Session};
 use bytes::BytesMut;
 
 use crate::connection::timers::Tick;
@@ -98,6 +98,8 @@ pub(crate) struct Connection {
 
 /// Pending output above which the broker pauses deliveries.
 pub(crate) const HIGH_WATER_BYTES: usize = 256 * 1024;
+/// Maximum number of replies in one [`InboxEvent::Published`].
+const PUBLISHED_BATCH: usize = 256;
 
 /// The progress of a connection's handshakes, which end with its [`broker_api::ClientReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -318,6 +320,8 @@ pub(crate) struct Inbox {
     pub(crate) events: Vec<InboxEntry>,
     /// Size of the deliveries, counted against the connection's limit.
     pub(crate) bytes: usize,
+    /// The value of `bytes` up to which a delivery can neither be dropped nor slow its publisher.
+    pub(crate) admitted_bytes: usize,
 }
 
 /// A reply or notice, positioned after the first `after` deliveries of the inbox.
@@ -330,6 +334,8 @@ pub(crate) struct InboxEntry {
 /// An inbox item other than a delivery.
 #[derive(Debug)]
 pub(crate) enum InboxEvent {
+    /// Consecutive [`Reply::Published`] replies, which the session gets as one input.
+    Published(Vec<(RequestId, Published)>),
     Reply(RequestId, Reply),
     Notice(Notice),
 }
@@ -351,11 +357,37 @@ impl Inbox {
         self.events.push(InboxEntry { after: self.deliveries.len(), event });
     }
 
+    /// Appends the reply to a successful publish.
+    #[inline]
+    pub(crate) fn push_published(&mut self, id: RequestId, published: Published) {
+        if let Some(InboxEntry { after, event: InboxEvent::Published(replies) }) =
+            self.events.last_mut()
+            && *after == self.deliveries.len()
+            && replies.len() < PUBLISHED_BATCH
+        {
+            return replies.push((id, published));
+        }
+        self.push_event(InboxEvent::Published(vec![(id, published)]));
+    }
+
+    /// Calls `visit` for each reply, in order.
+    pub(crate) fn for_each_reply(&self, mut visit: impl FnMut(RequestId, &Reply)) {
+        for entry in &self.events {
+            match &entry.event {
+                InboxEvent::Published(replies) => {
+                    replies.iter().for_each(|(id, it)| visit(*id, &Reply::Published(*it)))
+                }
+                InboxEvent::Reply(id, reply) => visit(*id, reply),
+                InboxEvent::Notice(_) => {}
+            }
+        }
+    }
+
     /// Empties the inbox and keeps its allocations.
     pub(crate) fn clear(&mut self) {
         self.deliveries.clear();
         self.events.clear();
-        self.bytes = 0;
+        (self.bytes, self.admitted_bytes) = (0, 0);
     }
 }
 

@@ -48,6 +48,8 @@ const INBOX_BYTES: usize = 256 * 1024;
 /// Bytes batched for other workers above which they are sent before the iteration ends.
 const MAX_OUTGOING_BYTES: usize = 1024 * 1024;
 
+/// The number of deliveries after which a run of publishes ends.
+const RUN_DELIVERIES: usize = 256;
 /// Maximum number of pooled inboxes.
 const POOL: usize = 256;
 
@@ -90,8 +92,8 @@ pub(crate) struct ConnectionTable<C> {
     memory: MemoryLedger,
     /// The start of the current iteration.
     now: Now,
-    /// See [`Self::delivered`].
-    delivered: usize,
+    /// The number of deliveries since the last request or run of publishes began.
+    pub(crate) delivered: usize,
     /// The publisher that was last paced in this iteration.
     last_paced: Option<ConnId>,
     backlog: PublisherBacklog,
@@ -187,11 +189,6 @@ impl<C> ConnectionTable<C> {
     pub(crate) fn begin_iteration(&mut self, now: Now) {
         (self.now, self.last_paced) = (now, None);
         self.backlog.reset();
-    }
-
-    /// Returns the number of deliveries that have been made, which wraps around.
-    pub(crate) fn delivered(&self) -> usize {
-        self.delivered
     }
 
     /// Returns the memory pressure level, and frees the inbox pool under pressure. Called at the
@@ -314,10 +311,16 @@ impl<C> ConnectionTable<C> {
         self.post(self.worker_queues.local_index(), message, MESSAGE_OVERHEAD);
     }
 
+    /// Returns the inbox of a connection of this worker, unless its session has ended.
+    #[inline]
+    fn inbox(&mut self, conn: ConnId) -> Option<&mut Inbox> {
+        let connection = self.slab.find(conn).filter(|connection| connection.session.is_some())?;
+        Some(inbox(connection, &mut self.pool, &mut self.with_inbox, conn.slot))
+    }
+
     fn push_event(&mut self, conn: ConnId, event: InboxEvent) {
-        let Some(connection) = self.slab.find(conn) else { return };
-        if connection.session.is_some() {
-            inbox(connection, &mut self.pool, &mut self.with_inbox, conn.slot).push_event(event);
+        if let Some(inbox) = self.inbox(conn) {
+            inbox.push_event(event);
         }
     }
 
@@ -338,11 +341,16 @@ impl<C> ConnectionTable<C> {
                 Some(SlowReceiver::Drop) | None => bytes + SUBSCRIPTION_BYTES * numbers.len(),
             };
         }
-        if delivery.is_live() && !self.admit_transient(conn, &delivery, bytes) {
-            return;
+        let mut inbox = inbox(connection, &mut self.pool, &mut self.with_inbox, conn.slot);
+        if inbox.bytes + bytes > inbox.admitted_bytes && delivery.is_live() {
+            if !self.admit_transient(conn, &delivery, bytes) {
+                return;
+            }
+            let Some(Connection { inbox: Some(same), .. }) = self.slab.get(conn.slot) else {
+                return;
+            };
+            inbox = same;
         }
-        let Some(connection) = self.slab.get(conn.slot) else { return };
-        let inbox = inbox(connection, &mut self.pool, &mut self.with_inbox, conn.slot);
         inbox.deliveries.push(delivery);
         inbox.bytes += bytes;
         self.pending += 1;
@@ -378,6 +386,7 @@ fn reply_bytes(reply: &Reply) -> usize {
 }
 
 /// Returns the connection's inbox. A new inbox is taken from the pool and recorded in `with_inbox`.
+#[inline(always)]
 fn inbox<'a>(
     connection: &'a mut Connection,
     pool: &mut Pool,
@@ -406,10 +415,17 @@ impl<C> ConnectionSink for ConnectionTable<C> {
 
     fn reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
         if conn.worker == self.worker {
+            let reply = self.round_trip.reply(reply);
+            if let Reply::Published(published) = reply {
+                if let Some(inbox) = self.inbox(conn) {
+                    inbox.push_published(token, published);
+                }
+                return;
+            }
             // Many waiting requests can complete at once, and an inbox is not charged.
             self.reply_bytes += reply_bytes(&reply);
             self.full |= self.reply_bytes > INBOX_BYTES;
-            self.push_event(conn, InboxEvent::Reply(token, self.round_trip.reply(reply)));
+            self.push_event(conn, InboxEvent::Reply(token, reply));
         } else {
             let message = WorkerMessage::Reply(conn, token, Box::new(reply));
             self.post(usize::from(conn.worker), message, MESSAGE_OVERHEAD);
@@ -456,6 +472,10 @@ impl<C> ConnectionSink for ConnectionTable<C> {
         } else if self.suspended.remove(&conn.slot) {
             self.queue(conn.slot);
         }
+    }
+
+    fn should_yield(&self, conn: ConnId) -> bool {
+        self.delivered >= RUN_DELIVERIES || self.should_drain() || self.is_suspended(conn.slot)
     }
 
     fn count_routed(&mut self, conn: ConnId, to_streams: usize, to_queues: usize) {

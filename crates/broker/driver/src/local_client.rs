@@ -79,7 +79,7 @@ impl LocalState {
             WorkerMessage::Reply(conn, token, reply) => sink.reply(conn, token, *reply),
             WorkerMessage::Notice(conn, notice) => sink.notice(conn, notice),
             WorkerMessage::Completion(completion) => {
-                dispatcher.on_event(read_clocks(), completion, sink);
+                dispatcher.on_event(read_clocks(), *completion, sink);
             }
             WorkerMessage::Connected(snapshot) => {
                 sink.notify_watchers(|| LocalEvent::Connected(snapshot.clone()))
@@ -101,7 +101,7 @@ impl LocalState {
             }
             #[cfg(feature = "cluster")]
             WorkerMessage::ShardEvent(_, tenant, event) => {
-                dispatcher.on_event(read_clocks(), (tenant, event), sink);
+                dispatcher.on_event(read_clocks(), (tenant, *event), sink);
             }
             #[cfg(feature = "cluster")]
             WorkerMessage::ShardOutput(_, conn, output) => output.send(conn, sink),

@@ -30,6 +30,16 @@ impl RoundTrip {
         request
     }
 
+    /// Handles the publishes among requests, because those of a run are not passed on singly.
+    #[cfg(feature = "round-trip")]
+    pub(crate) fn publishes(&self, requests: &mut [(Option<broker_api::RequestId>, Request)]) {
+        let Some(round_trips) = &self.enabled else { return };
+        for (_, request) in requests.iter_mut().filter(|(_, it)| matches!(it, Request::Publish(_)))
+        {
+            *request = round_trips.request(request);
+        }
+    }
+
     #[inline]
     pub(crate) fn reply(&self, reply: Reply) -> Reply {
         #[cfg(feature = "round-trip")]

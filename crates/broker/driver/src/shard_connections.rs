@@ -46,7 +46,7 @@ struct ShardEvents(Arc<WorkerQueues<TenantEvent>>, ShardId);
 
 impl TenantEventSender for ShardEvents {
     fn post(&self, worker: u16, tenant: TenantId, event: BrokerEvent) {
-        self.0.push(worker, WorkerMessage::ShardEvent(self.1, tenant, event));
+        self.0.push(worker, WorkerMessage::ShardEvent(self.1, tenant, Box::new(event)));
     }
 }
 

@@ -52,7 +52,8 @@ pub(crate) enum WorkerMessage<C> {
     Deliver(ConnId, Delivery),
     Reply(ConnId, broker_api::RequestId, Box<Reply>),
     Notice(ConnId, Notice),
-    Completion(C),
+    /// Events are boxed, because they are much larger and rarer than deliveries.
+    Completion(Box<C>),
     /// A publisher must be slowed down for a subscriber on the sending worker.
     Pace(ConnId),
     /// A connection must be closed to free memory.
@@ -64,7 +65,7 @@ pub(crate) enum WorkerMessage<C> {
     ShardConnection(ShardId, Box<ShardConnectionCommand>),
     /// An event of the brokers of a data shard.
     #[cfg(feature = "cluster")]
-    ShardEvent(ShardId, TenantId, BrokerEvent),
+    ShardEvent(ShardId, TenantId, Box<BrokerEvent>),
     /// The output of a data shard, or the output for a local client of any shard's brokers.
     #[cfg(feature = "cluster")]
     ShardOutput(ShardId, ConnId, shard_client::Output),
@@ -355,7 +356,7 @@ impl<C> WorkerQueues<C> {
 
     /// Posts a completion to a worker. Can be called from any thread.
     pub fn complete(&self, worker: u16, completion: C) {
-        self.push(worker, WorkerMessage::Completion(completion));
+        self.push(worker, WorkerMessage::Completion(Box::new(completion)));
     }
 
     /// Posts one message that is not charged. Can be called from any thread.

@@ -31,6 +31,7 @@ pub struct Message {
 
 impl Message {
     /// Creates a message without a reply alias or cached frames.
+    #[inline]
     pub fn new(address: Address, record: Record, publisher: Option<ConnId>) -> Self {
         Self {
             address,
@@ -44,6 +45,7 @@ impl Message {
     }
 
     /// Returns the subject, or `None` if the message was published directly to a queue.
+    #[inline]
     pub fn subject(&self) -> Option<&Subject> {
         match &self.address {
             Address::Subject(_, subject) => Some(subject),
@@ -63,13 +65,16 @@ impl Message {
 /// is the [`model::fields::SourceProtocol`], which keeps keys unique across protocols.
 #[derive(Debug, Default)]
 pub struct FrameCache {
-    slots: [OnceLock<(u32, Bytes)>; 2],
+    /// Most messages need no cached frame, so the slots are allocated on demand.
+    slots: OnceLock<Box<[FrameSlot; 2]>>,
 }
+
+type FrameSlot = OnceLock<(u32, Bytes)>;
 
 impl FrameCache {
     /// Returns the cached frame for `encoding`, calling `encode` on a cache miss.
     pub fn get(&self, encoding: u32, encode: impl FnOnce() -> Bytes) -> Bytes {
-        for slot in &self.slots {
+        for slot in self.slots.get_or_init(Box::default).iter() {
             match slot.get() {
                 Some((cached, frame)) if *cached == encoding => return frame.clone(),
                 Some(_) => {}
@@ -142,6 +147,7 @@ pub enum Matched {
 
 impl Matched {
     /// Returns the subscription or consumer numbers.
+    #[inline]
     pub fn as_slice(&self) -> &[u32] {
         match self {
             Self::One(one) => std::slice::from_ref(one),
@@ -193,6 +199,7 @@ impl Delivery {
 
     /// Returns `true` for an at-most-once delivery, which can be dropped if the receiver is too
     /// slow.
+    #[inline]
     pub fn is_live(&self) -> bool {
         self.tag.is_none() && !self.settled
     }

@@ -97,7 +97,7 @@ pub use leaf_link::{
 };
 pub use member::{GroupInfo, Member, MemberFilter, member_token};
 pub use meter::{EventCount, METER_INTERVAL_MS, MessageEvent, MessageMeter};
-pub use outbox::Outbox;
+pub use outbox::{Outbox, RequestQueue};
 pub use random::{SecureRandom, Seed};
 pub use reply::{
     Appended, Declared, DurableSubscription, ExchangeStatus, Located, Published, Pulled,

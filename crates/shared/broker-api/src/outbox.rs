@@ -1,15 +1,19 @@
 //! The frames and requests that a session emits. The driver collects them after each input.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use model::limits::SizeLimit;
 
-use crate::{Message, Request, RequestId};
+use crate::{Message, Publish, Request, RequestId};
 
 /// Frames up to this size in bytes are copied into the buffer. Larger frames are shared by
 /// reference.
 const COPY_MAX: usize = 2048;
+
+/// The requests of one connection that wait for their execution, in order.
+pub type RequestQueue = VecDeque<(Option<RequestId>, Request)>;
 
 /// Outgoing frames and requests of one input. One outbox serves all connections of a worker.
 #[derive(Debug, Default)]
@@ -41,21 +45,27 @@ impl Outbox {
     }
 
     /// Returns the buffer into which the next frame is encoded.
+    #[inline]
     pub fn buffer(&mut self) -> &mut BytesMut {
         &mut self.buffer
     }
 
     /// Appends an encoded frame; a large one is shared, not copied.
+    #[inline]
     pub fn frame(&mut self, frame: &Bytes) {
         if frame.len() <= COPY_MAX {
             self.buffer.extend_from_slice(frame);
         } else {
-            self.ready_bytes += self.buffer.len() + frame.len();
-            if !self.buffer.is_empty() {
-                self.ready.push(self.buffer.split().freeze());
-            }
-            self.ready.push(frame.clone());
+            self.share(frame);
         }
+    }
+
+    fn share(&mut self, frame: &Bytes) {
+        self.ready_bytes += self.buffer.len() + frame.len();
+        if !self.buffer.is_empty() {
+            self.ready.push(self.buffer.split().freeze());
+        }
+        self.ready.push(frame.clone());
     }
 
     /// Sets the connection's pending output and its limit for the next input, in bytes. Called by
@@ -90,6 +100,13 @@ impl Outbox {
     /// Queues a request that receives no reply.
     pub fn send_oneway(&mut self, request: impl Into<Request>) {
         self.requests.push((None, request.into()));
+    }
+
+    /// Queues a publish, which receives a reply if it has an id.
+    #[inline(always)]
+    pub fn publish(&mut self, id: Option<RequestId>, publish: Publish) {
+        // Unlike `push`, this builds the request at its place in the vector.
+        self.requests.extend(std::iter::once_with(|| (id, Request::Publish(publish))));
     }
 
     /// Suspends [`crate::Input::Bytes`] until the session handles another input without pausing

@@ -69,6 +69,34 @@ impl Publish {
         }
     }
 
+    /// Returns `true` if two publishes of one client have the same route and need the same
+    /// permissions.
+    #[inline]
+    pub fn has_same_destination(&self, other: &Self) -> bool {
+        self.depends_only_on_address() && other.depends_only_on_address() && self.to == other.to
+    }
+
+    #[inline]
+    fn depends_only_on_address(&self) -> bool {
+        // The pattern names every option, so that a new one cannot be ignored by mistake.
+        let Self {
+            to: _,
+            record,
+            ack_level: _,
+            mandatory: _,
+            block_when_full: _,
+            report_queue_drops: _,
+            retain_only,
+            is_response,
+            extras,
+        } = self;
+        // A deny also applies to the reply address, unless that is an inbox.
+        let reply_to =
+            record.properties.as_ref().and_then(|properties| properties.reply_to.as_ref());
+        let is_inbox = |to: &Address| matches!(to, Address::Subject(exchange, subject) if exchange.is_shared() && subject.is_inbox());
+        extras.is_empty() && !retain_only && !is_response && reply_to.is_none_or(is_inbox)
+    }
+
     /// Returns the publish with a [`PublishExtras::delay_ms`].
     #[must_use]
     pub fn with_delay(mut self, delay_ms: u64) -> Self {

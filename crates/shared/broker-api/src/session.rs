@@ -11,7 +11,9 @@ use bytes::{Bytes, BytesMut};
 use model::limits::Limits;
 use model::record::Address;
 
-use crate::{Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Reply, Scope, Seed};
+use crate::{
+    Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Published, Reply, Scope, Seed,
+};
 
 /// One client connection as a state machine: no sockets, no clock, no tasks.
 pub trait Session: Send {
@@ -23,6 +25,27 @@ pub trait Session: Send {
     /// Returns [`Close`] to end the connection. Frames and requests that are already in `out` are
     /// still sent, and [`Input::End`] follows as the last input.
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close>;
+
+    /// Handles consecutive [`Reply::Published`] replies as one input.
+    ///
+    /// # Errors
+    ///
+    /// See [`Session::handle`].
+    fn on_published(
+        &mut self,
+        now: Now,
+        replies: &[(RequestId, Published)],
+        out: &mut Outbox,
+    ) -> Result<(), Close> {
+        for (id, published) in replies {
+            // These signals last only until the next call of `handle`.
+            out.take_pause();
+            out.take_deliveries_paused();
+            out.take_queued_bytes();
+            self.handle(now, Input::Reply(*id, Reply::Published(*published)), out)?;
+        }
+        Ok(())
+    }
 
     /// Returns the time at which [`Input::Timeout`] is due, if any. The driver calls this after
     /// every input.

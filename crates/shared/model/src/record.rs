@@ -29,11 +29,13 @@ impl Exchange {
     }
 
     /// Returns `true` for the shared exchange.
+    #[inline]
     pub fn is_shared(&self) -> bool {
         self.0.is_none()
     }
 
     /// Returns the name, or `None` for the shared exchange.
+    #[inline]
     pub fn name(&self) -> Option<&str> {
         self.0.as_deref()
     }
@@ -126,6 +128,7 @@ impl Record {
     }
 
     /// Returns `true` if the message is stored for offline sessions and durable queues (ADR 104).
+    #[inline]
     pub fn is_persistent(&self) -> bool {
         self.guarantee > DeliveryGuarantee::AtMostOnce
     }
@@ -136,6 +139,7 @@ impl Record {
     }
 
     /// Returns `true` if the message has expired at `unix_ms`.
+    #[inline]
     pub fn is_expired(&self, unix_ms: i64) -> bool {
         self.properties
             .as_ref()
@@ -156,14 +160,15 @@ impl Record {
     /// Returns the size that counts against limits and budgets: key, payload and headers, in bytes.
     #[inline]
     pub fn size(&self) -> usize {
-        let headers: usize = self
-            .headers
-            .iter()
-            .map(|h| h.name.len() + h.value.as_ref().map_or(0, Bytes::len))
-            .sum();
+        let headers = if self.headers.is_empty() { 0 } else { self.header_bytes() };
         self.key.as_ref().map_or(0, Bytes::len)
             + self.value.as_ref().map_or(0, Bytes::len)
             + headers
+    }
+
+    #[inline(never)]
+    fn header_bytes(&self) -> usize {
+        self.headers.iter().map(|h| h.name.len() + h.value.as_ref().map_or(0, Bytes::len)).sum()
     }
 
     /// Returns the approximate heap memory of the record in bytes. Unlike [`Record::size`], it

@@ -6,7 +6,7 @@ use std::time::Instant;
 use broker_api::{
     AccessRequest, ClientEventKind, ConnId, DetachSession, DisconnectReason, ExchangeStatus,
     Notice, Now, Operation, Published, QueueRequest, ReadRequest, Reply, Request, RequestError,
-    RequestId, ServiceRequest, SessionRequest, StreamRequest, WriteRequest,
+    RequestId, RequestQueue, ServiceRequest, SessionRequest, StreamRequest, WriteRequest,
 };
 
 use super::handle::BrokerHandle;
@@ -47,6 +47,8 @@ const CONGESTED_BYTES: u64 = 16 << 20;
 pub(crate) const HELD_BYTES_MAX: usize = 4 << 20;
 /// Bytes of broadcasts and the messages behind them above which workers stop reading sockets.
 const BROADCAST_BYTES_MAX: usize = 256 << 20;
+/// Maximum number of publishes in a run. The worker checks its time slice between two runs.
+const RUN_MAX: usize = 32;
 /// Maximum number of timers that fire in one event-loop iteration. Each can expire 256 messages.
 const TIMERS_PER_ITERATION: usize = 64;
 
@@ -87,6 +89,58 @@ impl BrokerHandle {
         self.execute(cx, reply_to, request);
     }
 
+    /// Executes a run of the publishes at the front of a queue, as [`Self::request`] would. They share
+    /// one context, and neighbors with one destination share the authorization and the route.
+    ///
+    /// The run is empty if the broker is closed, or if a publish may have to move to another shard.
+    pub fn publish_run(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        requests: &mut RequestQueue,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        if self.is_closed() || self.broker.shared.shards.is_distributed() {
+            return;
+        }
+        let broker = self.local.clone();
+        let cx = &mut RequestContext::new(now, sink, &broker.shared, self.worker);
+        cx.requester = Some(conn);
+        self.finish_unsubscribe(cx, conn);
+        // This is set if an earlier authorization covers the next publish.
+        let mut route = None;
+        let mut epoch = cx.shared.router.epoch();
+        for _ in 0..RUN_MAX {
+            let Some((request_id, request @ Request::Publish(_))) = requests.front() else {
+                return;
+            };
+            let reply_to = ReplyTo { conn, request_id: *request_id };
+            // A new binding can lead to a queue that the publisher is denied.
+            if epoch != cx.shared.router.epoch() {
+                (route, epoch) = (None, cx.shared.router.epoch());
+            }
+            if route.is_none()
+                && let Err(error) = self.authorize(cx, conn, request)
+            {
+                reject_denied(cx, reply_to, request, error);
+                requests.pop_front();
+                continue;
+            }
+            let covers_next = cx.reply_target.is_none() && starts_with_one_destination(requests);
+            let Some((_, Request::Publish(publish))) = requests.pop_front() else {
+                unreachable!("the first request is a publish")
+            };
+            self.publish_on(cx, Some(reply_to), publish, &mut route);
+            self.publish_derived(cx);
+            if !covers_next {
+                route = None;
+            }
+            if cx.sink.should_yield(conn) {
+                return;
+            }
+        }
+    }
+
     /// Executes an authorized request.
     #[inline(always)]
     fn execute(&mut self, cx: &mut RequestContext<'_>, reply_to: ReplyTo, request: Request) {
@@ -97,7 +151,7 @@ impl BrokerHandle {
         match request {
             Request::Publish(publish) => {
                 self.publish(cx, Some(reply_to), publish);
-                self.publish_dead_letters(cx);
+                self.publish_derived(cx);
             }
             Request::Write(request) => self.write_request(cx, reply_to, request),
             Request::Read(request) => self.read_request(cx, reply_to, request),
@@ -147,7 +201,7 @@ impl BrokerHandle {
         match request {
             WriteRequest::PublishSystem(publish) => {
                 self.publish(cx, None, publish);
-                self.publish_dead_letters(cx);
+                self.publish_derived(cx);
             }
             WriteRequest::PublishAtomic(atomic) => self.publish_atomic(cx, reply_to, *atomic),
             WriteRequest::Append(append) => self.append(cx, reply_to, append),
@@ -388,7 +442,7 @@ impl BrokerHandle {
         }
         self.announce_interest(cx);
         self.read_handler().catch_up(cx);
-        self.publish_dead_letters(cx);
+        self.publish_derived(cx);
     }
 
     /// Cleans up after a closed connection: requeues its unacknowledged messages and deletes its
@@ -421,7 +475,7 @@ impl BrokerHandle {
         self.announce_interest(cx);
         self.publish_wills(cx);
         self.read_handler().catch_up(cx);
-        self.publish_dead_letters(cx);
+        self.publish_derived(cx);
     }
 
     /// Pauses or resumes the deliveries to a connection that can wait (flow control).
@@ -444,7 +498,7 @@ impl BrokerHandle {
         };
         self.read_handler().poll_tail_readers(&mut cx, tail_readers);
         self.read_handler().catch_up(&mut cx);
-        self.publish_dead_letters(&mut cx);
+        self.publish_derived(&mut cx);
     }
 
     /// Returns `true` if the write backlog is so large that the engine would soon reject writes, or
@@ -612,6 +666,13 @@ impl BrokerHandle {
             StreamEvent::ReleaseLoaded(log, step) => self.on_release_read(cx, log, step),
         }
     }
+}
+
+/// Returns `true` if the first two requests are publishes with the same destination.
+#[inline]
+fn starts_with_one_destination(requests: &RequestQueue) -> bool {
+    let Some((_, Request::Publish(first))) = requests.front() else { return false };
+    matches!(requests.get(1), Some((_, Request::Publish(next))) if first.has_same_destination(next))
 }
 
 impl StreamHandler<'_> {

@@ -299,3 +299,44 @@ pub(crate) fn add(counter: &impl Metric, n: usize) {
 pub(crate) fn set(counter: &AtomicU64, n: usize) {
     counter.store(n as u64, Ordering::Relaxed);
 }
+
+/// The traffic of one run of publishes or one event. It is added to the counters when it is dropped.
+pub(crate) struct TrafficTally<'a> {
+    counters: &'a Counters,
+    messages_in: usize,
+    bytes_in: usize,
+    deliveries: usize,
+    bytes_out: usize,
+}
+
+impl<'a> TrafficTally<'a> {
+    pub(crate) fn new(counters: &'a Counters) -> Self {
+        Self { counters, messages_in: 0, bytes_in: 0, deliveries: 0, bytes_out: 0 }
+    }
+
+    /// Counts a published message of this size.
+    pub(crate) fn add_publish(&mut self, bytes: usize) {
+        self.messages_in += 1;
+        self.bytes_in += bytes;
+    }
+
+    /// Counts the deliveries of one message.
+    #[inline]
+    pub(crate) fn add_deliveries(&mut self, message: &Message, receivers: usize) {
+        self.deliveries += receivers;
+        self.bytes_out += message.record.size() * receivers;
+    }
+}
+
+impl Drop for TrafficTally<'_> {
+    fn drop(&mut self) {
+        if self.messages_in > 0 {
+            add(&self.counters.messages_in, self.messages_in);
+            add(&self.counters.bytes_in, self.bytes_in);
+        }
+        if self.deliveries > 0 {
+            add(&self.counters.deliveries, self.deliveries);
+            add(&self.counters.bytes_out, self.bytes_out);
+        }
+    }
+}

@@ -6,7 +6,7 @@ use security::RateLimit;
 /// The broker's output on one I/O worker. Output reaches each connection in order, on whichever
 /// worker it lives. Output to a closed connection is discarded.
 ///
-/// No method returns a value, because the connection can be on another node (ADR 45).
+/// No method returns a result of the output, because the connection can be on another node (ADR 45).
 pub trait ConnectionSink {
     /// Delivers a message to a connection.
     fn deliver(&mut self, conn: ConnId, delivery: Delivery);
@@ -21,6 +21,10 @@ pub trait ConnectionSink {
     fn set_rate_limit(&mut self, conn: ConnId, limits: &[RateLimit]);
     /// Suspends or resumes the requests of a connection of this worker. Its input waits meanwhile.
     fn suspend_requests(&mut self, _conn: ConnId, _is_suspended: bool) {}
+    /// Returns `true` if the worker has other work to do before the next publish of a connection.
+    fn should_yield(&self, _conn: ConnId) -> bool {
+        false
+    }
     /// Counts messages that a connection of this worker has published to streams and to queues.
     fn count_routed(&mut self, _conn: ConnId, _to_streams: usize, _to_queues: usize) {}
 }

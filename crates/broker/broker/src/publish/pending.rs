@@ -300,6 +300,11 @@ impl PublishOptions {
         }
     }
 
+    /// Returns `true` if routing counts the publish: it is neither repeated nor in a transaction.
+    pub(crate) fn is_counted(&self) -> bool {
+        !self.was_blocked && self.retries == 0 && !self.is_transactional
+    }
+
     /// Returns the entry of a message that comes from the scheduler's log.
     pub(crate) fn scheduled(&self) -> Option<&DueEntry> {
         match self.due.as_ref()? {

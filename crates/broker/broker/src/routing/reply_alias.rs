@@ -105,12 +105,13 @@ impl ReplyAliases {
     }
 
     /// Returns the destination of an alias, or `None` if the address is not a known alias.
-    pub(crate) fn resolve(&self, address: &Address) -> Option<ReplyTarget> {
+    pub(crate) fn resolve(&self, address: &Address) -> Option<Box<ReplyTarget>> {
         let Address::Subject(exchange, subject) = address else { return None };
         if !exchange.is_shared() || !subject.as_bytes().starts_with(ALIAS_PREFIX) {
             return None;
         }
-        self.0.lock().expect("lock is not poisoned").by_name.get(subject.as_bytes()).cloned()
+        let table = self.0.lock().expect("lock is not poisoned");
+        table.by_name.get(subject.as_bytes()).cloned().map(Box::new)
     }
 }
 

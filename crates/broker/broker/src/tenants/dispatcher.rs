@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker_api::{
-    AccessRequest, ConnId, Notice, Now, Reply, Request, RequestError, RequestId, StreamRef,
+    AccessRequest, ConnId, Notice, Now, Reply, Request, RequestError, RequestId, RequestQueue,
+    StreamRef,
 };
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -177,6 +178,19 @@ impl TenantDispatcher {
             return;
         }
         self.with_connection(conn, |handle| handle.request(now, conn, request_id, request, sink));
+    }
+
+    /// Executes a run of publishes in the connection's tenant; see [`BrokerHandle::publish_run`].
+    pub fn publish_run(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        requests: &mut RequestQueue,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        if !HAS_SHARDS || self.refusal(conn).is_none() {
+            self.with_connection(conn, |handle| handle.publish_run(now, conn, requests, sink));
+        }
     }
 
     /// Moves a connection to the named tenant. A client can select its own tenant. A user of the

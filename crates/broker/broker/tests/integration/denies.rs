@@ -49,6 +49,34 @@ fn create_view(broker: &mut TestBroker, subject: &str, view: &'static str) {
 }
 
 #[test]
+fn publish_in_a_run_gets_no_permission_or_route_from_its_neighbor() {
+    let (mut broker, ada) = setup();
+    bind(&mut broker, conn(8), "a");
+    deny(&mut broker, &["deny publish subject secret"]);
+    let to = |subject| message(subject, "1", STORED);
+    let (mut replying, mut copied) = (to("a"), to("a"));
+    replying.record.properties_mut().reply_to = Some(to("secret").to);
+    copied.extras.to_mut().extra_addresses.push(to("secret").to);
+    let read = [
+        to("a"),
+        to("a"),
+        to("secret"),
+        to("secret"),
+        to("a"),
+        replying,
+        to("a"),
+        copied,
+        to("a"),
+        to("b"),
+    ];
+    let ids = broker.start_read(ada, read.map(Request::Publish).into());
+    broker.run_until_idle();
+    let is_denied = |at: &usize| matches!(broker.sink.replies[&ids[*at]], Reply::Error(_));
+    assert_eq!((0..ids.len()).filter(is_denied).collect::<Vec<_>>(), [2, 3, 5, 7]);
+    assert_eq!(drain(&mut broker, "q").len(), 5);
+}
+
+#[test]
 fn delayed_publish_is_dropped_when_any_name_is_denied() {
     for resource in ["subject pay/x", "stream payroll", "stream pay.x", "queue q"] {
         for (is_before, is_control) in [(true, true), (true, false), (false, true), (false, false)]

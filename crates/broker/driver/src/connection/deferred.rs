@@ -1,14 +1,12 @@
 //! The requests of a connection that wait for its next time slice.
 
-use std::collections::VecDeque;
-
-use broker_api::{Request, RequestId, WriteRequest};
+use broker_api::{Request, RequestId, RequestQueue, WriteRequest};
 
 /// Requests in the order in which the session made them. There are at most those of one input and
 /// of the replies and deliveries that follow it, because the socket is not read meanwhile.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredRequests {
-    requests: VecDeque<(Option<RequestId>, Request)>,
+    pub(crate) requests: RequestQueue,
     /// The size of the messages that have been deferred since the queue was created.
     message_bytes: usize,
     /// The size of the messages of a transaction that is in the queue.
@@ -18,19 +16,30 @@ pub(crate) struct DeferredRequests {
 }
 
 impl DeferredRequests {
-    pub(crate) fn push(&mut self, request: (Option<RequestId>, Request)) {
-        if let Request::Publish(publish) = &request.1 {
-            self.message_bytes += publish.record.size();
-        } else {
-            self.transaction_bytes += transaction_bytes(&request.1);
+    /// Moves all of `requests` to the end of the queue.
+    pub(crate) fn append(&mut self, requests: &mut RequestQueue) {
+        for (_, request) in &*requests {
+            if let Request::Publish(publish) = request {
+                self.message_bytes += publish.record.size() + publish.extras.memory();
+            } else {
+                self.transaction_bytes += transaction_bytes(request);
+            }
         }
-        self.requests.push_back(request);
+        if self.requests.is_empty() && requests.len() > requests.capacity() / 4 {
+            // The requests stay in their allocation, unless most of it would be wasted.
+            let empty = RequestQueue::with_capacity(requests.capacity());
+            self.requests = std::mem::replace(requests, empty);
+        } else {
+            self.requests.append(requests);
+        }
     }
 
-    pub(crate) fn pop(&mut self) -> Option<(Option<RequestId>, Request)> {
-        let request = self.requests.pop_front()?;
-        self.transaction_bytes -= transaction_bytes(&request.1);
-        Some(request)
+    /// Stops counting the transactions that have left the queue.
+    pub(crate) fn recount_transactions(&mut self) {
+        if self.transaction_bytes > 0 {
+            self.transaction_bytes =
+                self.requests.iter().map(|(_, request)| transaction_bytes(request)).sum();
+        }
     }
 
     /// Returns the approximate memory use in bytes.

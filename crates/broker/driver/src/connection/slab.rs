@@ -86,6 +86,7 @@ impl Slab {
     }
 
     /// Returns the connection in a slot.
+    #[inline]
     pub(crate) fn get(&mut self, slot: u32) -> Option<&mut Connection> {
         self.entry_mut(slot)?.connection.as_mut()
     }

@@ -89,7 +89,7 @@ impl<C> ConnectionTable<C> {
 
     /// Returns `true` if a subscriber can take a transient delivery of `bytes` bytes, and paces the
     /// publisher if needed. Otherwise the delivery is counted as dropped.
-    #[inline]
+    #[inline(never)]
     pub(super) fn admit_transient(
         &mut self,
         conn: ConnId,
@@ -101,13 +101,21 @@ impl<C> ConnectionTable<C> {
         let policy =
             self.policies.get(usize::from(connection.protocol)).copied().unwrap_or_default();
         let closes = policy == SlowReceiver::Close;
-        let waiting = connection.pending_bytes() + connection.inbox.as_ref().map_or(0, |i| i.bytes);
+        let output = connection.pending_bytes();
+        let waiting = output + connection.inbox.as_ref().map_or(0, |i| i.bytes);
         let is_large = bytes > configured_limit(settings, policy) / 2;
         connection.has_large_message = is_large || (connection.has_large_message && waiting > 0);
         let limit = connection_limit(settings, policy, connection);
         let limit = if self.is_overloaded { limit / OVERLOAD_DIVISOR } else { limit };
+        // Below this size, none of the rules in this function has an effect.
+        let harmless =
+            limit.min(configured_limit(settings, policy)) / if closes { BEHIND_DIVISOR } else { 2 };
         let limit = if delivery.retained { limit.saturating_mul(RETAINED_FACTOR) } else { limit };
-        if connection.slow || waiting + bytes > limit {
+        let is_dropped = connection.slow || waiting + bytes > limit;
+        if let Some(inbox) = &mut connection.inbox {
+            inbox.admitted_bytes = if is_dropped { 0 } else { harmless.saturating_sub(output) };
+        }
+        if is_dropped {
             let disconnects = closes && !std::mem::replace(&mut connection.slow, true);
             if disconnects {
                 self.push_event(conn, InboxEvent::Notice(Notice::SlowReceiver));

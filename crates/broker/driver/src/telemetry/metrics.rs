@@ -526,12 +526,15 @@ impl Counters {
         }
     }
 
-    /// Counts a message that a client publishes.
-    pub(crate) fn count_published(&self, request: &Request) {
-        if let Request::Publish(publish) = request
-            && !self.topics.is_empty()
-        {
-            self.count_topic(Direction::In, &publish.to, &publish.record);
+    /// Counts the messages that a client publishes.
+    pub(crate) fn count_published(&self, requests: &[(Option<RequestId>, Request)]) {
+        if self.topics.is_empty() {
+            return;
+        }
+        for (_, request) in requests {
+            if let Request::Publish(publish) = request {
+                self.count_topic(Direction::In, &publish.to, &publish.record);
+            }
         }
     }
 

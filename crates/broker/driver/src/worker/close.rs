@@ -274,8 +274,8 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn remove(&mut self, slot: u32) {
         let conn = self.id(slot);
         if let Some(mut deferred) = self.take_deferred(slot) {
-            while let Some(request) = deferred.pop() {
-                self.execute(conn, request);
+            while !deferred.requests.is_empty() {
+                self.execute_next(conn, &mut deferred.requests);
             }
             return self.disconnect(slot, false);
         }

@@ -321,7 +321,7 @@ impl<R: BrokerApi> Worker<R> {
                 WorkerMessage::Reply(conn, token, reply) => self.table.reply(conn, token, *reply),
                 WorkerMessage::Notice(conn, notice) => self.table.notice(conn, notice),
                 WorkerMessage::Completion(completion) => {
-                    self.broker.complete(self.now, completion, &mut self.table);
+                    self.broker.complete(self.now, *completion, &mut self.table);
                 }
                 WorkerMessage::Adopt(stream, info, bridged) => self.adopt(stream, info, bridged),
                 WorkerMessage::Pace(conn) => self.table.pace(conn),

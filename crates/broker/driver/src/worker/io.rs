@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use broker_api::{Close, ConnId, Delivery, Input, Notice, Outbox, Reply};
+use broker_api::{
+    Close, ConnId, Delivery, Input, Notice, Outbox, Published, Reply, RequestId, Session,
+};
 use bytes::{Bytes, BytesMut};
 use model::limits::SizeLimit;
 
@@ -201,13 +203,41 @@ impl<R: BrokerApi> Worker<R> {
         input: Input<'_>,
         out: &mut Outbox,
     ) -> Result<(), CloseReason> {
+        let now = self.now;
+        self.call_session(slot, out, |session, out| session.handle(now, input, out))
+    }
+
+    fn feed_published(
+        &mut self,
+        slot: u32,
+        replies: &[(RequestId, Published)],
+        out: &mut Outbox,
+    ) -> Result<(), CloseReason> {
+        let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
+        connection.in_flight = connection.in_flight.saturating_sub(replies.len() as u32);
+        if let Some(totals) = self.totals(slot) {
+            add(&totals.publishes_acked, replies.len());
+        }
+        let now = self.now;
+        self.call_session(slot, out, |session, out| session.on_published(now, replies, out))?;
+        if out.outbound_bytes() >= FLUSH_BYTES {
+            self.flush_and_charge(slot, out)?;
+        }
+        Ok(())
+    }
+
+    fn call_session(
+        &mut self,
+        slot: u32,
+        out: &mut Outbox,
+        call: impl FnOnce(&mut dyn Session, &mut Outbox) -> Result<(), Close>,
+    ) -> Result<(), CloseReason> {
         let limit = self.table.pending_limit(slot);
         let connection = self.table.slab.get(slot).ok_or(CloseReason::Gone)?;
         out.set_pending(connection.pending_bytes(), limit);
         let session = connection.session.as_mut().ok_or(CloseReason::Gone)?;
-        let now = self.now;
         // Unwinding is safe: a session that panics is never used again and shares no state.
-        let outcome = catch_unwind(AssertUnwindSafe(|| session.handle(now, input, out)));
+        let outcome = catch_unwind(AssertUnwindSafe(|| call(session.as_mut(), out)));
         connection.paused = out.take_pause();
         let needs_report = matches!(connection.phase, Phase::Open | Phase::ReportRequested);
         connection.near_capacity = out.take_deliveries_paused();
@@ -292,6 +322,7 @@ impl<R: BrokerApi> Worker<R> {
             (rest, before) = (others, entry.after);
             self.feed_deliveries(slot, first, batch, out)?;
             match entry.event {
+                InboxEvent::Published(replies) => self.feed_published(slot, &replies, out)?,
                 InboxEvent::Reply(token, reply) => {
                     self.count_reply(slot, &reply);
                     self.table.shared.counters.count_tailed(&reply);
@@ -640,7 +671,7 @@ fn trim(out: &mut Outbox) {
     if out.buffer().capacity() > OUTBOX_BYTES {
         *out.buffer() = BytesMut::new();
     }
-    if out.requests.capacity() > 1024 {
+    if out.requests.capacity() > 2048 {
         out.requests = Vec::new();
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_api::{AccessRequest, ConnId, Outbox, Request, RequestId, WriteRequest};
+use broker_api::{AccessRequest, ConnId, Outbox, Request, RequestId, RequestQueue, WriteRequest};
 
 use crate::broker_access::BrokerApi;
 use crate::connection::deferred::DeferredRequests;
@@ -39,37 +39,36 @@ impl<R: BrokerApi> Worker<R> {
         if self.table.is_traced() {
             self.trace_client_requests(slot, &requests);
         }
-        let mut rest = requests.drain(..);
-        while !has_deferred
-            && !self.slice.is_over()
-            && let Some(request) = rest.next()
-        {
-            self.execute(conn, request);
+        self.table.shared.counters.count_published(&requests);
+        #[cfg(feature = "round-trip")]
+        self.table.round_trip.publishes(&mut requests);
+        let mut requests = RequestQueue::from(requests);
+        if !has_deferred {
+            self.execute_slice(conn, &mut requests);
         }
-        if rest.len() > 0
+        if !requests.is_empty()
             && let Some(connection) = self.table.slab.get(slot)
         {
             if !std::mem::replace(&mut connection.has_deferred, true) {
                 self.table.shared.counters.yields.fetch_add(1, Ordering::Relaxed);
             }
-            let deferred = self.table.deferred.entry(slot).or_default();
-            rest.by_ref().for_each(|request| deferred.push(request));
+            self.table.deferred.entry(slot).or_default().append(&mut requests);
         }
-        drop(rest);
-        out.requests = requests;
+        requests.clear();
+        out.requests = requests.into();
     }
 
     /// Executes deferred requests until the time slice is over. Returns the empty queue if none
     /// remains.
     pub(super) fn dispatch_deferred(&mut self, slot: u32) -> Option<DeferredRequests> {
-        let conn = self.id(slot);
-        while !self.slice.is_over() {
-            let Some(request) = self.table.deferred.get_mut(&slot).and_then(DeferredRequests::pop)
-            else {
-                return self.take_deferred(slot);
-            };
-            self.execute(conn, request);
+        let mut deferred = self.take_deferred(slot)?;
+        self.execute_slice(self.id(slot), &mut deferred.requests);
+        if deferred.requests.is_empty() {
+            return Some(deferred);
         }
+        deferred.recount_transactions();
+        self.table.slab.get(slot)?.has_deferred = true;
+        self.table.deferred.insert(slot, deferred);
         None
     }
 
@@ -79,12 +78,37 @@ impl<R: BrokerApi> Worker<R> {
         self.table.deferred.remove(&slot)
     }
 
-    /// Executes one request and charges it to the time slice.
+    /// Executes requests until the time slice is over.
+    fn execute_slice(&mut self, conn: ConnId, requests: &mut RequestQueue) {
+        while !requests.is_empty() && !self.slice.is_over() {
+            self.execute_next(conn, requests);
+        }
+    }
+
+    /// Executes a run of publishes or one request, and charges it to the time slice.
+    pub(super) fn execute_next(&mut self, conn: ConnId, requests: &mut RequestQueue) {
+        let before = requests.len();
+        let is_publish = matches!(requests.front(), Some((_, Request::Publish(_))));
+        self.table.delivered = 0;
+        if is_publish {
+            self.broker.publish_run(self.now, conn, requests, &mut self.table);
+        }
+        if requests.len() == before
+            && let Some((token, request)) = requests.pop_front()
+        {
+            self.execute(conn, token, request);
+        }
+        let units =
+            if is_publish { before - requests.len() + self.table.delivered } else { CHECK_UNITS };
+        if self.processing.len() == 1 && self.table.should_drain() {
+            self.drain_inboxes(Some(conn.slot));
+        }
+        self.slice.spend(units);
+        self.slice.end_if(self.table.is_suspended(conn.slot));
+    }
+
     #[inline]
-    pub(super) fn execute(&mut self, conn: ConnId, (token, request): (Option<RequestId>, Request)) {
-        let is_publish = matches!(request, Request::Publish(_));
-        let before = self.table.delivered();
-        self.table.shared.counters.count_published(&request);
+    fn execute(&mut self, conn: ConnId, token: Option<RequestId>, request: Request) {
         // Each binding of a request copies it, so the common case passes it on directly.
         if let Request::Access(AccessRequest::Authenticate(mut authenticate)) = request {
             authenticate.peer = self.table.peer_info(conn);
@@ -102,11 +126,5 @@ impl<R: BrokerApi> Worker<R> {
             let request = self.table.round_trip.request(request);
             self.broker.request(self.now, conn, token, request, &mut self.table);
         }
-        let deliveries = self.table.delivered().wrapping_sub(before);
-        if self.processing.len() == 1 && self.table.should_drain() {
-            self.drain_inboxes(Some(conn.slot));
-        }
-        self.slice.spend(if is_publish { 1 + deliveries } else { CHECK_UNITS });
-        self.slice.end_if(self.table.is_suspended(conn.slot));
     }
 }

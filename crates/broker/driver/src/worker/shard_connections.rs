@@ -270,7 +270,7 @@ impl<R: BrokerApi> Worker<R> {
                 router.forward(now, shard, conn, output, table);
             }
             WorkerMessage::ShardEvent(shard, tenant, event) => {
-                router.on_event(now, shard, (tenant, event), table);
+                router.on_event(now, shard, (tenant, *event), table);
             }
             WorkerMessage::ShardConnection(shard, command) => {
                 self.on_shard_conn_command(shard, *command)

@@ -5,7 +5,7 @@ use broker_api::{ConnId, Reply, Request, RequestId};
 
 use crate::broker_access::BrokerApi;
 use crate::client_trace::{TraceEvent, TraceReceiver, format};
-use crate::connection::{Inbox, InboxEvent};
+use crate::connection::Inbox;
 use crate::transport::close::CloseReason;
 use crate::worker::Worker;
 use crate::worker_queue::{WorkerMessage, trace_event_size};
@@ -26,15 +26,12 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn otel_inbox(&mut self, slot: u32, inbox: &Inbox) {
         let (conn, protocol) = (self.id(slot), self.protocol_of(slot));
         let Some(tracing) = &mut self.tracing else { return };
-        for entry in &inbox.events {
-            if let InboxEvent::Reply(token, reply) = &entry.event {
-                tracing.reply(conn, *token, reply);
-                if let Reply::Read(outcomes) = reply {
-                    tracing
-                        .read(protocol, outcomes, |stream| self.broker.stream_name(conn, stream));
-                }
+        inbox.for_each_reply(|token, reply| {
+            tracing.reply(conn, token, reply);
+            if let Reply::Read(outcomes) = reply {
+                tracing.read(protocol, outcomes, |stream| self.broker.stream_name(conn, stream));
             }
-        }
+        });
         tracing.deliver(protocol, inbox.messages());
     }
 
@@ -66,14 +63,13 @@ impl<R: BrokerApi> Worker<R> {
     pub(super) fn trace_client_inbox(&mut self, slot: u32, inbox: &Inbox) {
         let conn = self.id(slot);
         for (tracer, trace) in self.table.traces().iter() {
-            for entry in &inbox.events {
-                if let InboxEvent::Reply(_, reply) = &entry.event
-                    && let Some(description) = format::reply(reply)
+            inbox.for_each_reply(|_, reply| {
+                if let Some(description) = format::reply(reply)
                     && trace.matches(conn, None)
                 {
                     self.emit_trace_event(*tracer, conn, description);
                 }
-            }
+            });
             for delivery in inbox.messages() {
                 if trace.matches(conn, delivery.message.subject()) {
                     self.emit_trace_event(*tracer, conn, format::delivery(delivery));

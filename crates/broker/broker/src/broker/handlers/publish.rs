@@ -43,6 +43,8 @@ pub(crate) mod transaction;
 mod unsubscribe_barrier;
 mod write;
 
+use std::sync::Arc;
+
 use broker_api::{Publish, Published, Reply, RequestError};
 use bytes::Bytes;
 
@@ -51,10 +53,10 @@ use self::route::RouteOutcome;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::authorize_schedule::reset_broker_properties;
 use crate::context::Context;
-use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
+use crate::routing::router::Route;
 
 impl BrokerHandle {
     /// Publishes a message. `reply_to` is `None` for a message that the server originates.
@@ -68,6 +70,18 @@ impl BrokerHandle {
             let Some(kept) = self.keep_or_forward(cx, publish) else { return };
             publish = kept;
         }
+        self.publish_on(cx, reply_to, publish, &mut None);
+    }
+
+    /// Admits a message and publishes it on `route`, which is looked up if it is `None`.
+    #[inline(always)]
+    pub(crate) fn publish_on(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: Option<ReplyTo>,
+        mut publish: Publish,
+        route: &mut Option<Arc<Route>>,
+    ) {
         if let Some(target) = cx.reply_target.take() {
             target.redirect(&mut publish);
         }
@@ -85,10 +99,11 @@ impl BrokerHandle {
         let sequence =
             if publish.block_when_full { cx.shared.resources.take_sequence() } else { 0 };
         let options = PublishOptions { sequence, ..PublishOptions::default() };
-        self.publish_admitted(cx, reply_to, options, publish);
+        let route = route.get_or_insert_with(|| self.route_of(cx, &publish));
+        self.persist_or_deliver(cx, reply_to, options, publish, route);
     }
 
-    /// Routes a message that has passed the limit checks, then persists or delivers it.
+    /// Publishes a message that has passed the limit checks.
     pub(crate) fn publish_admitted(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -96,20 +111,25 @@ impl BrokerHandle {
         options: PublishOptions,
         publish: Publish,
     ) {
-        match self.route_publish(cx, reply_to, options, publish, None) {
-            RouteOutcome::Live { message, route, chained_routes } => {
-                let matched = self.deliver_unstored(cx, &message, &route, &chained_routes);
-                if let Some(reply_to) = reply_to {
+        let route = self.route_of(cx, &publish);
+        self.persist_or_deliver(cx, reply_to, options, publish, &route);
+    }
+
+    #[inline(always)]
+    fn persist_or_deliver(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: Option<ReplyTo>,
+        options: PublishOptions,
+        publish: Publish,
+        route: &Arc<Route>,
+    ) {
+        match self.route_publish(cx, reply_to, options, publish, route, None) {
+            RouteOutcome::Live { message, chained_routes } => {
+                let matched = self.deliver_unstored(cx, &message, route, &chained_routes);
+                if let Some(reply_to) = reply_to.filter(|to| to.request_id.is_some()) {
                     cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
                 }
-                if route.is_birth {
-                    self.publish_certificate(cx, &message);
-                }
-            }
-            RouteOutcome::Persist(routed, options) if routed.route.is_birth => {
-                let birth = routed.message.clone();
-                self.persist(cx, routed, options);
-                self.publish_certificate(cx, &birth);
             }
             RouteOutcome::Persist(routed, options) => self.persist(cx, routed, options),
             RouteOutcome::Stopped => {}
@@ -118,11 +138,12 @@ impl BrokerHandle {
 }
 
 /// Checks the size limits and sets the timestamp. A delayed message gets it when it is due.
-fn admit(cx: &RequestContext<'_>, publish: &mut Publish) -> Result<(), RequestError> {
-    let limits = cx.shared.node.get().limits;
+#[inline(always)]
+fn admit(cx: &mut RequestContext<'_>, publish: &mut Publish) -> Result<(), RequestError> {
+    let limits = cx.message_limits();
     let payload = publish.record.value.as_ref().map_or(0, Bytes::len);
-    if payload > limits.max_message_bytes {
-        return Err(reply::too_large(cx, limits.message_limit()));
+    if payload > limits.payload.bytes {
+        return Err(reply::too_large(cx, limits.payload));
     }
     if publish.record.headers.len() > limits.max_headers {
         return Err(RequestError::Limit("headers per message"));
@@ -130,8 +151,7 @@ fn admit(cx: &RequestContext<'_>, publish: &mut Publish) -> Result<(), RequestEr
     if publish.extras.extra_addresses.len() > broker_api::EXTRA_ADDRESSES_MAX {
         return Err(RequestError::Limit("addresses per message"));
     }
-    add(&cx.shared.counters.messages_in, 1);
-    add(&cx.shared.counters.bytes_in, publish.record.size());
+    cx.traffic.add_publish(publish.record.size());
     if publish.record.timestamp_ms == 0 && publish.extras.delay_ms == 0 {
         publish.record.timestamp_ms = cx.now.unix_ms;
     }

@@ -20,8 +20,8 @@ use broker::{
 };
 use broker_api::{
     AckLevel, AttachSession, ConnId, Coordinator, Delivery, DeliveryTag, Expiry, Message, Node,
-    Notice, Now, Peer, Protocol, Publish, Reply, Request, RequestId, RoundTrips, SendRetained,
-    Session, SessionAttached, SessionRequest, StreamDeclaration, Subscribe,
+    Notice, Now, Peer, Protocol, Publish, Reply, Request, RequestId, RequestQueue, RoundTrips,
+    SendRetained, Session, SessionAttached, SessionRequest, StreamDeclaration, Subscribe,
 };
 use bytes::Bytes;
 use model::budget::MemoryBudget;
@@ -281,17 +281,25 @@ impl TestBroker {
 
     /// Sends a request without handling the resulting events. Returns the request id.
     pub fn start(&mut self, conn: ConnId, request: impl Into<Request>) -> u64 {
-        self.last_request_id += 1;
+        self.start_read(conn, vec![request.into()])[0]
+    }
+
+    /// Like [`Self::start`], for the requests of one socket read.
+    pub fn start_read(&mut self, conn: ConnId, requests: Vec<Request>) -> Vec<u64> {
+        let ids: Vec<u64> = (self.last_request_id + 1..).take(requests.len()).collect();
+        self.last_request_id += ids.len() as u64;
         self.sink.worker = conn.worker;
+        let requests = requests.into_iter().map(|request| self.sink.pass(request));
+        let mut queue: RequestQueue =
+            ids.iter().map(|id| Some(RequestId(*id))).zip(requests).collect();
         let dispatcher = &mut self.dispatchers[usize::from(conn.worker)];
-        dispatcher.request(
-            self.now,
-            conn,
-            Some(RequestId(self.last_request_id)),
-            self.sink.pass(request.into()),
-            &mut self.sink,
-        );
-        self.last_request_id
+        loop {
+            if let Some((_, Request::Publish(_))) = queue.front() {
+                dispatcher.publish_run(self.now, conn, &mut queue, &mut self.sink);
+            }
+            let Some((id, request)) = queue.pop_front() else { return ids };
+            dispatcher.request(self.now, conn, id, request, &mut self.sink);
+        }
     }
 
     /// Sends requests as one event-loop iteration does, without handling the resulting events.

@@ -233,9 +233,10 @@ impl BrokerHandle {
         found: Option<&[Bytes]>,
     ) -> Result<Option<RoutedPublish>, RequestError> {
         let options = PublishOptions { is_transactional: true, ..PublishOptions::default() };
-        match self.route_publish(cx, Some(reply_to), options, publish, found) {
+        let route = self.route_of(cx, &publish);
+        match self.route_publish(cx, Some(reply_to), options, publish, &route, found) {
             RouteOutcome::Stopped => Ok(None),
-            RouteOutcome::Live { message, route, chained_routes } => Ok(Some(RoutedPublish {
+            RouteOutcome::Live { message, chained_routes } => Ok(Some(RoutedPublish {
                 reply_to: Some(reply_to),
                 message: detached(&message),
                 route,

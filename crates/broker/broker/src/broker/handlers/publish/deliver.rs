@@ -105,12 +105,16 @@ impl BrokerHandle {
             self.intercept(cx, &pending, route, direct);
             return count_receivers(route, chained_routes, 0);
         }
-        let routes = std::iter::once(route).chain(chained_routes);
-        routes.map(|route| self.deliver(cx, message, route, None)).sum()
+        let mut matched = self.deliver(cx, message, route, None);
+        for route in chained_routes {
+            matched += self.deliver(cx, message, route, None);
+        }
+        matched
     }
 
     /// Delivers a message to the subscriptions and sessions of a route, but not to its queues.
     /// Returns the number of receivers.
+    #[inline(always)]
     pub(crate) fn deliver(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -140,7 +144,7 @@ impl BrokerHandle {
         for group in &route.groups {
             if let Some(member) = self.next_member(cx, group, message) {
                 cx.sink.deliver(member.conn, live_delivery(message, Matched::One(member.number)));
-                cx.shared.counters.add_deliveries(message, 1);
+                cx.traffic.add_deliveries(message, 1);
                 matched += 1;
             }
         }
@@ -149,7 +153,7 @@ impl BrokerHandle {
 
     /// Delivers a message to non-durable subscriptions. Without a `position`, it follows the records
     /// that the default stream has now.
-    #[inline]
+    #[inline(always)]
     pub(super) fn deliver_to_connections(
         &self,
         cx: &mut RequestContext<'_>,
@@ -183,7 +187,7 @@ impl BrokerHandle {
             }
             matched += 1;
         }
-        cx.shared.counters.add_deliveries(message, matched as usize);
+        cx.traffic.add_deliveries(message, matched as usize);
         matched
     }
 

@@ -109,8 +109,9 @@ impl BrokerHandle {
         if is_will && let Err(rejection) = admit(cx, &mut publish) {
             return drop_due(cx, &publish.to, options.due, &rejection);
         }
-        match self.route_publish(cx, None, options, publish, None) {
-            RouteOutcome::Live { message, route, chained_routes } => {
+        let route = self.route_of(cx, &publish);
+        match self.route_publish(cx, None, options, publish, &route, None) {
+            RouteOutcome::Live { message, chained_routes } => {
                 self.deliver_unstored(cx, &message, &route, &chained_routes);
             }
             RouteOutcome::Persist(mut routed, options) => {

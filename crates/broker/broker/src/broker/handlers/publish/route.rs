@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{EXTRA_ADDRESSES_MAX, Message, Publish, Reply, RequestError, detach_record};
+use broker_api::{
+    AckLevel, EXTRA_ADDRESSES_MAX, Message, Publish, Reply, RequestError, detach_record,
+};
 use bytes::Bytes;
 use hashbrown::HashSet;
 use model::record::{Address, Exchange, Record};
@@ -35,7 +37,7 @@ use crate::routing::router::{Route, count_receivers, shared_route};
 /// The next step for a message that has been routed.
 pub(crate) enum RouteOutcome {
     /// Nothing needs to be stored or queued: the message goes to its subscribers at once.
-    Live { message: Arc<Message>, route: Arc<Route>, chained_routes: Vec<Arc<Route>> },
+    Live { message: Arc<Message>, chained_routes: Vec<Arc<Route>> },
     /// The message must be stored or queued.
     Persist(RoutedPublish, PublishOptions),
     /// The message was rejected, or is blocked until there is capacity.
@@ -80,110 +82,121 @@ impl RoutedPublish {
 }
 
 impl BrokerHandle {
-    /// Finds the receivers of a message and decides whether it must be stored. `found` is the result
-    /// of an earlier [`Self::find_queues`], which has also checked the exchange.
+    /// Returns the route of a publish.
+    #[inline]
+    pub(crate) fn route_of(&mut self, cx: &RequestContext<'_>, publish: &Publish) -> Arc<Route> {
+        let route = self.route_with(cx, &publish.to, &publish.extras.extra_addresses);
+        if publish.retain_only { Arc::new(route.for_retaining()) } else { route }
+    }
+
+    /// Applies a route to a message and decides whether it must be stored. `found` is the result of an
+    /// earlier [`Self::find_queues`], which has also checked the exchange.
     pub(crate) fn route_publish(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: Option<ReplyTo>,
         options: PublishOptions,
-        publish: Publish,
+        mut publish: Publish,
+        route: &Arc<Route>,
         found: Option<&[Bytes]>,
     ) -> RouteOutcome {
-        let conn = reply_to.map(|to| to.conn);
-        let mut message = Message::new(publish.to, publish.record, conn);
-        self.create_reply_alias(cx, &message, &options.principal);
-        let mut route = self.route_with(cx, &message.address, &publish.extras.extra_addresses);
-        if publish.retain_only {
-            route = Arc::new(route.for_retaining());
-        }
         if reply_to.is_some()
             && found.is_none()
-            && let Err(rejection) = self.check_exchange(&route, &message.address)
+            && let Err(rejection) = self.check_exchange(route, &publish.to)
         {
             reject_publish(cx, reply_to, rejection);
             return RouteOutcome::Stopped;
         }
         let (mut queues, chained_routes) =
-            resolve_header_bindings(&route, &publish.extras.routing_headers, Some(&message.record));
+            resolve_header_bindings(route, &publish.extras.routing_headers, Some(&publish.record));
         if let Some(names) = found {
             queues = Cow::Owned(self.with_found_queues(&queues, names));
         }
-        let shared = shared_route(&route, &chained_routes);
+        let (shared, conn) = (shared_route(route, &chained_routes), reply_to.map(|to| to.conn));
         if let Some(stream) = &shared.stream {
-            if let Err(rejection) = self.apply_record_rules(cx, stream, &mut message.record) {
+            if let Err(rejection) = self.apply_record_rules(cx, stream, &mut publish.record) {
+                let message = Message::new(publish.to, publish.record, conn);
                 self.block_or_reject(cx, reply_to, &message, options, rejection);
                 return RouteOutcome::Stopped;
             }
-            if publish.ack_level == broker_api::AckLevel::Captured && !stream.options.no_ack {
-                message.record.make_persistent();
+            if publish.ack_level == AckLevel::Captured && !stream.options.no_ack {
+                publish.record.make_persistent();
             }
         }
-        let is_counted = !options.was_blocked && options.retries == 0 && !options.is_transactional;
-        if is_counted && queues.is_empty() && !is_for_subscribers(&message.address) {
+        let mut message = Arc::new(Message::new(publish.to, publish.record, conn));
+        self.create_reply_alias(cx, &message, &options.principal);
+        if options.is_counted() && queues.is_empty() && !is_for_subscribers(&message.address) {
             self.broker.lock().count_publish(cx, counted_exchange(&message.address), 0);
         }
-        let live_only = queues.is_empty()
-            && shared.stream.is_none()
-            && !message.record.retain
-            && publish.extras.session_state.is_none()
-            && options.due.is_none()
-            && !message.record.is_persistent()
-            && shared.capture_lease.is_none();
-        if live_only {
-            return RouteOutcome::Live { message: Arc::new(message), route, chained_routes };
+        // Such a message waits for the disk, is queued or is retained.
+        let is_kept = !queues.is_empty()
+            || shared.stream.is_some()
+            || message.record.retain
+            || message.record.is_persistent();
+        let may_write = publish.extras.session_state.is_some()
+            || options.due.is_some()
+            || shared.capture_lease.is_some();
+        if !is_kept && !may_write {
+            defer_certificate(cx, route, &message, &options);
+            return RouteOutcome::Live { message, chained_routes };
         }
-        if publish.mandatory && count_receivers(&route, &chained_routes, queues.len()) == 0 {
-            if let Some(reply_to) = reply_to {
-                cx.reject(reply_to, RequestError::Unmatched);
-            }
+
+        let subscribers = count_receivers(route, &chained_routes, 0);
+        if publish.mandatory && subscribers == 0 && queues.is_empty() {
+            cx.reject(reply_to.unwrap_or(ReplyTo::NOBODY), RequestError::Unmatched);
             return RouteOutcome::Stopped;
         }
-        let targets = match queues.is_empty() {
-            true => Ok(QueueTargets::default()),
-            false => {
-                // A stored message waits for its commit, which must not delay subscribers.
-                let can_spill = !message.record.is_persistent()
-                    && count_receivers(&route, &chained_routes, 0) == 0;
-                let state = &mut *self.broker.lock();
-                if is_counted {
-                    state.count_publish(cx, counted_exchange(&message.address), queues.len());
-                }
-                select_or_spill(&state.queues, &state.reorder, cx, &queues, &mut message, can_spill)
-            }
-        };
-        let targets = match targets {
+        let unshared = Arc::get_mut(&mut message).expect("no receiver has the message yet");
+        let targets = match self.select_targets(cx, &queues, subscribers, unshared, &options) {
             Ok(targets) => targets,
             Err(rejection) => {
                 self.block_or_reject(cx, reply_to, &message, options, rejection);
                 return RouteOutcome::Stopped;
             }
         };
-        if publish.ack_level == broker_api::AckLevel::Captured
+        if publish.ack_level == AckLevel::Captured
             && route.answers_requests()
             && route.receivers() == 0
-            && replies_to_inbox(&message.record)
+            && replies_to_inbox(&unshared.record)
         {
             // This saves copying an address that nobody will see.
-            remove_reply_address(&mut message.record);
+            remove_reply_address(&mut unshared.record);
         }
-        let record = &message.record;
-        if record.is_persistent() || record.retain || shared.stream.is_some() || !queues.is_empty()
-        {
-            // The message outlives this call: it waits for the disk, is queued or is retained.
-            detach_routed(&mut message, &route);
+        if is_kept {
+            detach_routed(unshared, route);
         }
         if shared.stores_sender {
-            self.add_sender(cx, &mut message);
+            self.add_sender(cx, unshared);
         }
-        let message = Arc::new(message);
-        let routed =
-            RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None };
+        defer_certificate(cx, route, &message, &options);
+        let route = route.clone();
         let Publish { ack_level, block_when_full, report_queue_drops, extras, .. } = publish;
         RouteOutcome::Persist(
-            routed,
+            RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None },
             PublishOptions { ack_level, block_when_full, report_queue_drops, extras, ..options },
         )
+    }
+
+    /// Selects the queues that accept a message, which also has this number of subscribers.
+    #[inline]
+    fn select_targets(
+        &self,
+        cx: &mut RequestContext<'_>,
+        queues: &[QueueId],
+        subscribers: u32,
+        message: &mut Message,
+        options: &PublishOptions,
+    ) -> Result<QueueTargets, RequestError> {
+        if queues.is_empty() {
+            return Ok(QueueTargets::default());
+        }
+        // A stored message waits for its commit, which must not delay subscribers.
+        let can_spill = !message.record.is_persistent() && subscribers == 0;
+        let state = &mut *self.broker.lock();
+        if options.is_counted() {
+            state.count_publish(cx, counted_exchange(&message.address), queues.len());
+        }
+        select_or_spill(&state.queues, &state.reorder, cx, queues, message, can_spill)
     }
 
     /// Handles `WriteRequest::FindQueues`.
@@ -241,6 +254,7 @@ impl BrokerHandle {
 
     /// Checks that the declared exchange of an address exists and is not internal. The result lasts
     /// as long as the route, because deleting an exchange invalidates all routes.
+    #[inline(always)]
     fn check_exchange(&self, route: &Route, address: &Address) -> Result<(), RequestError> {
         let Address::Subject(exchange, _) = address else { return Ok(()) };
         if exchange.is_shared() || route.exchange_checked.load(Ordering::Relaxed) {
@@ -384,6 +398,19 @@ impl BrokerState {
     }
 }
 
+/// Requests the certificate of a message that is a Sparkplug birth.
+#[inline]
+fn defer_certificate(
+    cx: &mut RequestContext<'_>,
+    route: &Route,
+    message: &Arc<Message>,
+    options: &PublishOptions,
+) {
+    if route.is_birth && !options.is_transactional {
+        cx.deferred.births.push(message.clone());
+    }
+}
+
 /// Like [`detach`], but shares the route's copy of the subject.
 fn detach_routed(message: &mut Message, route: &Route) {
     if let (Address::Subject(_, subject), Some(shared)) = (&mut message.address, &route.subject) {
@@ -396,6 +423,7 @@ fn detach_routed(message: &mut Message, route: &Route) {
 /// Evaluates the conditional bindings of a route. Returns all target queues and the routes of the
 /// exchanges reached through matching bindings. Without a `record`, an exchange that selects one
 /// binding follows all of them.
+#[inline(always)]
 pub(crate) fn resolve_header_bindings<'a>(
     route: &'a Route,
     routing_headers: &[(Bytes, Bytes)],
@@ -404,6 +432,15 @@ pub(crate) fn resolve_header_bindings<'a>(
     if route.conditional.is_empty() {
         return (Cow::Borrowed(&route.queues), Vec::new());
     }
+    let (queues, chained_routes) = follow_conditional_bindings(route, routing_headers, record);
+    (Cow::Owned(queues), chained_routes)
+}
+
+fn follow_conditional_bindings(
+    route: &Route,
+    routing_headers: &[(Bytes, Bytes)],
+    record: Option<&Record>,
+) -> (Vec<QueueId>, Vec<Arc<Route>>) {
     let headers = RoutingHeaders::new(routing_headers);
     let mut queues = route.queues.clone();
     let mut chained_routes = Vec::new();
@@ -426,7 +463,7 @@ pub(crate) fn resolve_header_bindings<'a>(
     }
     queues.sort_unstable();
     queues.dedup();
-    (Cow::Owned(queues), chained_routes)
+    (queues, chained_routes)
 }
 
 /// Returns `true` if a queue gets a stored reference to a message.

@@ -109,8 +109,21 @@ impl BrokerHandle {
         self.write_client_events(cx, false);
     }
 
+    /// Publishes the messages that other messages have caused: certificates and dead letters.
+    #[inline]
+    pub(crate) fn publish_derived(&mut self, cx: &mut RequestContext<'_>) {
+        while !cx.deferred.births.is_empty() {
+            let birth = cx.deferred.births.remove(0);
+            self.publish_certificate(cx, &birth);
+        }
+        if cx.deferred.dead_letters {
+            self.publish_dead_letters(cx);
+        }
+    }
+
     /// Retains a client's Sparkplug birth under the subject of its certificate.
-    pub(super) fn publish_certificate(&mut self, cx: &mut RequestContext<'_>, birth: &Message) {
+    #[cold]
+    fn publish_certificate(&mut self, cx: &mut RequestContext<'_>, birth: &Message) {
         let Some(conn) = birth.publisher.filter(|_| cx.shared.shards.is_home()) else { return };
         let mut protocols = cx.shared.protocols.0.iter();
         let Some(certificate) = protocols.find_map(|it| it.birth_certificate(birth)) else {
