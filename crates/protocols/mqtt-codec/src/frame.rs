@@ -31,6 +31,7 @@ pub enum PacketType {
 }
 
 impl PacketType {
+    #[inline]
     const fn from_first_byte(byte: u8) -> Option<Self> {
         match byte >> 4 {
             1 => Some(Self::Connect),
@@ -115,7 +116,7 @@ struct Header {
 }
 
 /// Reads the remaining length; `None` when more bytes are needed.
-#[inline]
+#[inline(always)]
 fn header(buffer: &[u8]) -> Result<Option<Header>, DecodeError> {
     let mut remaining = 0usize;
     for position in 0..4usize {
@@ -132,7 +133,7 @@ fn header(buffer: &[u8]) -> Result<Option<Header>, DecodeError> {
 /// Splits one packet off the buffer. Returns `None` if the packet is incomplete.
 ///
 /// The size and type are checked as soon as the header has arrived.
-#[inline]
+#[inline(always)]
 pub(crate) fn take(
     buffer: &mut BytesMut,
     packet_bytes_max: u32,
@@ -154,7 +155,7 @@ pub(crate) fn take(
 
 impl Frame {
     /// Validates the flags and the length encoding of the fixed header.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn checked(self, version: Version) -> Result<Self, DecodeError> {
         if version.is_v5() && !self.shortest {
             return Err(DecodeError::Packet("variable byte integer is not minimally encoded"));

@@ -46,7 +46,7 @@ pub use connect::{ConnAck, Connect, Will};
 pub use disconnect::{Auth, Disconnect};
 pub use error::{DecodeError, EncodeError};
 pub use frame::{Limits, PacketType};
-pub use packet::{Packet, PacketId, Qos, decode, decode_connect};
+pub use packet::{Packet, PacketId, Qos, decode, decode_connect, decode_puback, decode_publish};
 pub use property::{MessageProperties, Properties, SubscriptionId};
 pub use publish::{Publish, PublishParts, SharedPublish};
 pub use reason::ReasonCode;

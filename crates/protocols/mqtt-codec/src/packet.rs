@@ -94,12 +94,7 @@ pub fn decode(
     version: Version,
     limits: &Limits,
 ) -> Result<Option<Packet>, DecodeError> {
-    // The usual PUBACK is read in place, because it needs no slice of the buffer.
-    if let Some(&[0x40, 2, high, low]) = buffer.first_chunk()
-        && let Some(packet_id) = PacketId::new(u16::from_be_bytes([high, low]))
-        && limits.packet_bytes_max >= 4
-    {
-        buffer.advance(4);
+    if let Some(packet_id) = decode_puback(buffer, limits) {
         return Ok(Some(Packet::PubAck(Ack::new(packet_id, ReasonCode::Success))));
     }
     let Some(frame) = frame::take(buffer, limits.packet_bytes_max)? else { return Ok(None) };
@@ -123,6 +118,35 @@ pub fn decode(
         PacketType::Disconnect => Packet::Disconnect(Disconnect::decode(body, version, limits)?),
         PacketType::Auth => Packet::Auth(Auth::decode(body, version, limits)?),
     }))
+}
+
+/// Removes the next packet if it is a PUBACK without a reason code, and returns its identifier.
+#[inline]
+pub fn decode_puback(buffer: &mut BytesMut, limits: &Limits) -> Option<PacketId> {
+    let &[0x40, 2, high, low] = buffer.first_chunk::<4>()? else { return None };
+    let id =
+        PacketId::new(u16::from_be_bytes([high, low])).filter(|_| limits.packet_bytes_max >= 4)?;
+    buffer.advance(4);
+    Some(id)
+}
+
+/// Like [`decode`], but returns `None` unless the next packet is a PUBLISH.
+///
+/// # Errors
+///
+/// Returns [`DecodeError`], after which the connection must close.
+#[inline(always)]
+pub fn decode_publish(
+    buffer: &mut BytesMut,
+    version: Version,
+    limits: &Limits,
+) -> Result<Option<Publish>, DecodeError> {
+    if buffer.first().is_none_or(|first| first >> 4 != PacketType::Publish as u8) {
+        return Ok(None);
+    }
+    let Some(frame) = frame::take(buffer, limits.packet_bytes_max)? else { return Ok(None) };
+    let Frame { flags, body, .. } = frame.checked(version)?;
+    Publish::decode(flags, &mut Reader::new(body), version, limits).map(Some)
 }
 
 /// Decodes the first packet of a connection, which must be a CONNECT [MQTT-3.1.0-1]. Returns `None`

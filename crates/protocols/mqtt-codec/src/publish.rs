@@ -70,7 +70,7 @@ pub struct Publish {
 }
 
 impl Publish {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn decode(
         flags: u8,
         body: &mut Reader,
@@ -82,16 +82,13 @@ impl Publish {
         if dup && qos == Qos::AtMostOnce && version != Version::V31 {
             return Err(DecodeError::Packet("DUP at QoS 0")); // [MQTT-3.3.1-2]
         }
-        let topic = body.text()?;
-        if topic.has_wildcard() {
-            return Err(DecodeError::TopicName); // [MQTT-3.3.2-2]
-        }
+        let topic = body.topic_name()?;
         let publish_qos = match qos {
             Qos::AtMostOnce => PublishQos::AtMostOnce,
             Qos::AtLeastOnce => PublishQos::AtLeastOnce(body.packet_id()?),
             Qos::ExactlyOnce => PublishQos::ExactlyOnce(body.packet_id()?),
         };
-        let section = if version.is_v5() {
+        let section = if version.is_v5() && !body.skip_empty_properties() {
             MessageSection::decode(body, false, limits)?
         } else {
             MessageSection::default()
@@ -136,12 +133,14 @@ impl Publish {
     }
 
     /// Returns `true` if the payload matches its payload format indicator (MQTT 5.0 §3.3.2.3.2).
+    #[inline]
     pub fn payload_is_as_indicated(&self) -> bool {
         is_as_indicated(self.properties.as_deref(), &self.payload)
     }
 }
 
 /// Returns `true` if the payload matches the payload format indicator in `properties`.
+#[inline]
 pub(crate) fn is_as_indicated(properties: Option<&MessageProperties>, payload: &[u8]) -> bool {
     let indicated = properties.and_then(|own| own.payload_is_utf8);
     indicated != Some(true) || std::str::from_utf8(payload).is_ok()
@@ -186,6 +185,7 @@ impl<'a> PublishParts<'a> {
         }
     }
 
+    #[inline]
     const fn first_byte(&self) -> u8 {
         0x30 | (self.dup as u8) << 3 | self.qos.level().as_u8() << 1 | self.retain as u8
     }
@@ -200,6 +200,7 @@ impl<'a> PublishParts<'a> {
     }
 
     /// Size of the property section without its length.
+    #[inline(always)]
     fn section_size(&self) -> usize {
         let nothing = self.topic_alias.is_none()
             && self.subscription_ids.is_empty()
@@ -208,6 +209,7 @@ impl<'a> PublishParts<'a> {
     }
 
     /// Remaining length, payload included, given the size of the property section.
+    #[inline(always)]
     fn remaining(&self, version: Version, section: usize) -> usize {
         let id = if self.qos.packet_id().is_some() { 2 } else { 0 };
         let properties = if version.is_v5() { var_int_size(section) + section } else { 0 };
@@ -216,6 +218,7 @@ impl<'a> PublishParts<'a> {
 
     /// Returns the size of the whole packet, for comparison with the receiver's Maximum Packet
     /// Size.
+    #[inline(always)]
     pub fn size(&self, version: Version) -> usize {
         let section = if version.is_v5() { self.section_size() } else { 0 };
         let remaining = self.remaining(version, section);
@@ -225,6 +228,7 @@ impl<'a> PublishParts<'a> {
     /// Appends everything before the payload and reserves `reserve` more bytes.
     ///
     /// Returns the position of the packet identifier in `out`, if there is one.
+    #[inline(always)]
     fn encode_head(
         &self,
         version: Version,
@@ -254,6 +258,7 @@ impl<'a> PublishParts<'a> {
     /// # Errors
     ///
     /// Returns [`EncodeError::TooLarge`] without writing anything.
+    #[inline(always)]
     pub fn encode_without_payload(
         &self,
         version: Version,
@@ -325,6 +330,7 @@ impl SharedPublish {
 }
 
 /// Returns the encoded size of a Variable Byte Integer.
+#[inline]
 const fn var_int_size(value: usize) -> usize {
     match value {
         0..=127 => 1,

@@ -11,8 +11,10 @@ pub(crate) struct Reader {
 }
 
 const SHORT: DecodeError = DecodeError::Packet("field extends past the end of the packet");
+const NOT_UTF8: DecodeError = DecodeError::Packet("string is not valid UTF-8 or contains U+0000");
 
 impl Reader {
+    #[inline(always)]
     pub(crate) fn new(body: Bytes) -> Self {
         Self { rest: body }
     }
@@ -22,6 +24,7 @@ impl Reader {
     }
 
     /// Takes all remaining bytes.
+    #[inline(always)]
     pub(crate) fn take_rest(&mut self) -> Bytes {
         std::mem::take(&mut self.rest)
     }
@@ -41,6 +44,7 @@ impl Reader {
         Ok(value)
     }
 
+    #[inline(always)]
     pub(crate) fn u16(&mut self) -> Result<u16, DecodeError> {
         let value = *self.rest.first_chunk::<2>().ok_or(SHORT)?;
         self.rest.advance(2);
@@ -80,6 +84,7 @@ impl Reader {
         Err(DecodeError::Packet("variable byte integer is longer than four bytes"))
     }
 
+    #[inline(always)]
     pub(crate) fn bytes(&mut self, len: usize) -> Result<Bytes, DecodeError> {
         if len > self.rest.len() {
             return Err(SHORT);
@@ -89,9 +94,25 @@ impl Reader {
 
     pub(crate) fn text(&mut self) -> Result<MqttString, DecodeError> {
         let len = self.u16()?;
-        let bytes = self.bytes(usize::from(len))?;
-        MqttString::checked(bytes)
-            .map_err(|_| DecodeError::Packet("string is not valid UTF-8 or contains U+0000"))
+        MqttString::checked(self.bytes(usize::from(len))?).map_err(|_| NOT_UTF8)
+    }
+
+    /// Reads a topic name, which must not have wildcards [MQTT-3.3.2-2].
+    #[inline(always)]
+    pub(crate) fn topic_name(&mut self) -> Result<MqttString, DecodeError> {
+        let len = self.u16()?;
+        MqttString::ordinary(self.bytes(usize::from(len))?).or_else(|bytes| {
+            let topic = MqttString::checked(bytes).map_err(|_| NOT_UTF8)?;
+            if topic.has_wildcard() { Err(DecodeError::TopicName) } else { Ok(topic) }
+        })
+    }
+
+    /// Skips a property section and returns `true` if it is empty. Otherwise it reads nothing.
+    #[inline]
+    pub(crate) fn skip_empty_properties(&mut self) -> bool {
+        let is_empty = self.rest.first() == Some(&0);
+        self.rest.advance(usize::from(is_empty));
+        is_empty
     }
 
     pub(crate) fn binary(&mut self) -> Result<Binary, DecodeError> {
@@ -100,6 +121,7 @@ impl Reader {
     }
 
     /// A packet identifier, which is not zero [MQTT-2.2.1-3].
+    #[inline(always)]
     pub(crate) fn packet_id(&mut self) -> Result<PacketId, DecodeError> {
         PacketId::new(self.u16()?).ok_or(DecodeError::Protocol("packet identifier zero"))
     }

@@ -13,12 +13,12 @@ pub(crate) const VAR_INT_MAX: usize = 268_435_455;
 pub(crate) trait Sink {
     fn put(&mut self, bytes: &[u8]);
 
-    #[inline]
+    #[inline(always)]
     fn u8(&mut self, value: u8) {
         self.put(&[value]);
     }
 
-    #[inline]
+    #[inline(always)]
     fn u16(&mut self, value: u16) {
         self.put(&value.to_be_bytes());
     }
@@ -27,6 +27,7 @@ pub(crate) trait Sink {
         self.put(&value.to_be_bytes());
     }
 
+    #[inline(always)]
     fn packet_id(&mut self, id: PacketId) {
         self.u16(id.get());
     }
@@ -40,7 +41,7 @@ pub(crate) trait Sink {
     }
 
     /// Writes a two-byte length and the bytes. Callers guarantee that the length fits.
-    #[inline]
+    #[inline(always)]
     fn field(&mut self, bytes: &[u8]) {
         debug_assert!(
             bytes.len() <= crate::text::FIELD_BYTES_MAX,
@@ -108,7 +109,7 @@ pub(crate) fn write_packet(
 }
 
 /// Writes `[first byte][remaining length]` and reserves `reserve` more bytes.
-#[inline]
+#[inline(always)]
 pub(crate) fn write_header(
     first: u8,
     remaining: usize,
@@ -119,7 +120,13 @@ pub(crate) fn write_header(
         return Err(EncodeError::TooLarge(remaining));
     }
     out.reserve(reserve.saturating_add(5));
-    out.u8(first);
-    out.var_int(remaining);
+    match remaining {
+        0..0x80 => out.put(&[first, remaining as u8]),
+        0x80..0x4000 => out.put(&[first, remaining as u8 | 0x80, (remaining >> 7) as u8]),
+        _ => {
+            out.u8(first);
+            out.var_int(remaining);
+        }
+    }
     Ok(())
 }

@@ -58,6 +58,24 @@ impl MqttString {
         Ok(Self(bytes))
     }
 
+    /// Wraps bytes that are all ASCII characters above `+`, so that they have no wildcard. Other
+    /// bytes are returned.
+    #[inline(always)]
+    pub(crate) fn ordinary(bytes: Bytes) -> Result<Self, Bytes> {
+        // Any other byte has its high bit set before or after the subtraction.
+        let is_ordinary = |bytes: &[u8; 8]| {
+            let word = u64::from_ne_bytes(*bytes);
+            (word | word.wrapping_sub(u64::from_ne_bytes([b','; 8])))
+                & u64::from_ne_bytes([0x80; 8])
+                == 0
+        };
+        let is_valid = match bytes.last_chunk() {
+            Some(last) => is_ordinary(last) && bytes.as_chunks().0.iter().all(is_ordinary),
+            None => bytes.iter().all(|byte| (b','..0x80).contains(byte)),
+        };
+        if is_valid { Ok(Self(bytes)) } else { Err(bytes) }
+    }
+
     /// A string known at compile time.
     ///
     /// # Panics
@@ -80,11 +98,13 @@ impl MqttString {
     }
 
     /// The bytes, which are valid UTF-8.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
     /// The bytes as a shared slice.
+    #[inline]
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
@@ -97,6 +117,7 @@ impl MqttString {
     }
 
     /// Returns `true` if the string is empty.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

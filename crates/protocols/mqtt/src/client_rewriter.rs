@@ -65,10 +65,15 @@ impl ClientRewriter {
         *topic = other.unwrap_or_else(|_| MqttString::from_static(INVALID_TOPIC));
     }
 
+    /// Rewrites the topic name of a PUBLISH.
+    pub(crate) fn rewrite_topic(&self, topic: &mut MqttString) {
+        self.rewrite(TopicAction::Publish, topic);
+    }
+
     /// Applies the rewrite rules to the topics of a packet.
     pub(crate) fn rewrite_packet(&self, packet: &mut Packet) {
         if let Packet::Publish(publish) = packet {
-            self.rewrite(TopicAction::Publish, &mut publish.topic);
+            self.rewrite_topic(&mut publish.topic);
         } else if let Packet::Subscribe(subscribe) = packet {
             let filters = subscribe.subscriptions.iter_mut().map(|one| &mut one.filter);
             filters.for_each(|filter| self.rewrite(TopicAction::Subscribe, filter));

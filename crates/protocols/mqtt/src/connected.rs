@@ -4,9 +4,9 @@
 use std::time::Instant;
 
 use broker_api::{
-    Close, Delivery, DetachSession, DurableSubscription, Expiry, Matched, Outbox, PutSessionState,
-    Reply, Request, RequestError, RequestId, SendRetained, SessionAttached, SessionRequest,
-    TailBatch,
+    Close, Delivery, DetachSession, DurableSubscription, Expiry, Matched, Outbox, Published,
+    PutSessionState, Reply, Request, RequestError, RequestId, SendRetained, SessionAttached,
+    SessionRequest, TailBatch,
 };
 use model::limits::Limits;
 use mqtt_codec::{Disconnect, Packet, PacketId, Publish, Qos, ReasonCode, Subscription};
@@ -14,7 +14,7 @@ use mqtt_codec::{Disconnect, Packet, PacketId, Publish, Qos, ReasonCode, Subscri
 use crate::aliases::OutboundAliases;
 use crate::context::{Context, DisconnectCause, PacketWriter, RequestKind};
 use crate::enhanced_auth::EnhancedAuth;
-use crate::inbound::Inbound;
+use crate::inbound::{Inbound, success_code};
 use crate::keep_alive::KeepAlive;
 use crate::outbound::{self, Outbound, Outgoing, TakeoverState};
 use crate::resume::{self, StateRow};
@@ -134,10 +134,12 @@ impl Connected {
         self.expiry.is_durable()
     }
 
+    #[inline(always)]
     fn inbound(&mut self) -> &mut Inbound {
         self.inbound.get_or_insert_with(|| Box::new(Inbound::new(self.writer.version)))
     }
 
+    #[inline(always)]
     fn outbound(&mut self) -> &mut Outbound {
         let (window, durable) = (self.window, self.expiry.is_durable());
         self.outbound.get_or_insert_with(|| Box::new(Outbound::new(window, durable, None)))
@@ -235,6 +237,7 @@ impl Connected {
     }
 
     /// Handles a packet from the client.
+    #[inline(never)]
     pub(crate) fn packet(
         &mut self,
         packet: Packet,
@@ -244,10 +247,7 @@ impl Connected {
         let writer = self.writer;
         match packet {
             Packet::Publish(publish) => return self.publish(publish, limits, cx),
-            Packet::PubAck(ack) => {
-                self.outbound().check_ack(ack.packet_id, Qos::AtLeastOnce)?;
-                self.outbound().on_puback(ack.packet_id, writer, cx);
-            }
+            Packet::PubAck(ack) => return self.on_puback(ack.packet_id, cx),
             Packet::PubRec(ack) => {
                 self.outbound().check_ack(ack.packet_id, Qos::ExactlyOnce)?;
                 self.outbound().on_pubrec(&ack, writer, cx);
@@ -289,7 +289,19 @@ impl Connected {
         Ok(())
     }
 
-    fn publish(
+    /// Handles a PUBACK.
+    pub(crate) fn on_puback(
+        &mut self,
+        id: PacketId,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let writer = self.writer;
+        self.outbound().on_puback(id, writer, cx)
+    }
+
+    /// Handles a PUBLISH from the client.
+    #[inline(always)]
+    pub(crate) fn publish(
         &mut self,
         publish: Publish,
         limits: &Limits,
@@ -313,6 +325,21 @@ impl Connected {
             self.will = WillState::Discarded;
         }
         Err(DisconnectCause::Close(Close::Done))
+    }
+
+    /// Handles the replies to successful publishes.
+    pub(crate) fn on_published(
+        &mut self,
+        replies: &[(RequestId, Published)],
+        cx: &mut Context<'_>,
+    ) {
+        let (writer, inbound) = (self.writer, self.inbound());
+        for (id, published) in replies {
+            if let Some((RequestKind::Publish, number)) = RequestKind::of(*id) {
+                inbound.complete(number, success_code(*published), None, writer);
+            }
+        }
+        inbound.send_ready_acks(writer, cx);
     }
 
     /// Handles a reply from the broker.
@@ -537,6 +564,7 @@ impl Connected {
     }
 
     /// Handles deliveries from the broker.
+    #[inline(never)]
     pub(crate) fn deliver(
         &mut self,
         deliveries: &[Delivery],

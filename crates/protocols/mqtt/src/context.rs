@@ -154,6 +154,7 @@ impl PacketWriter {
 
     /// Sends a PUBLISH followed by its payload. Returns `false` if it is too large for the client
     /// [MQTT-3.1.2-24].
+    #[inline(always)]
     pub(crate) fn publish(
         self,
         parts: &PublishParts<'_>,

@@ -22,8 +22,9 @@ use mqtt_codec::{Binary, Limits, MessageProperties, MqttString, Qos};
 pub(crate) static PRIVATE: LazyLock<Exchange> = LazyLock::new(|| Exchange::named("mqtt"));
 
 /// Converts a topic name to an address.
-pub(crate) fn address(topic: &Bytes) -> Result<Address, SubjectError> {
-    let subject = render::mqtt::parse(topic)?;
+#[inline(always)]
+pub(crate) fn address(topic: Bytes) -> Result<Address, SubjectError> {
+    let subject = render::mqtt::parse_owned(topic)?;
     let exchange = if subject.is_private() { PRIVATE.clone() } else { Exchange::SHARED };
     Ok(Address::Subject(exchange, subject))
 }
@@ -61,6 +62,7 @@ fn name_of(field: Field) -> &'static str {
 }
 
 /// Builds the record of a message published at `unix_ms`.
+#[inline(always)]
 pub(crate) fn record(
     payload: Bytes,
     qos: Qos,
@@ -89,7 +91,7 @@ fn read(from: &MessageProperties, unix_ms: i64, record: &mut Record) {
     };
     let mut lossy = from.payload_is_utf8 == Some(false);
     if let Some(topic) = from.response_topic.clone() {
-        neutral.reply_to = address(&topic.into_bytes()).ok();
+        neutral.reply_to = address(topic.into_bytes()).ok();
         lossy |= neutral.reply_to.is_none();
     }
     record.headers.reserve_exact(from.user_properties.len());
@@ -136,7 +138,7 @@ fn take_field(
 /// Returns the properties for delivering a message at `unix_ms`, or `None` if there are none.
 pub(crate) fn properties(message: &Message, unix_ms: i64) -> Option<Box<MessageProperties>> {
     let record = &message.record;
-    if record.properties.is_none() && record.headers.is_empty() && record.key.is_none() {
+    if record.has_only_payload() {
         return None;
     }
     let mut to = Box::<MessageProperties>::default();
@@ -224,7 +226,7 @@ mod tests {
     }
 
     fn round_trip(record: Record, unix_ms: i64) -> Option<Box<MessageProperties>> {
-        let to = address(&Bytes::from_static(b"t")).unwrap();
+        let to = address(Bytes::from_static(b"t")).unwrap();
         properties(&Message::new(to, record, None), unix_ms)
     }
 
@@ -299,7 +301,7 @@ mod tests {
             ..Record::default()
         };
         let message =
-            Message::new(address(&Bytes::from_static(b"t")).unwrap(), record.clone(), None);
+            Message::new(address(Bytes::from_static(b"t")).unwrap(), record.clone(), None);
         let alias = render::mqtt::parse(&Bytes::from_static(b"_INBOX/x")).unwrap();
         message.reply_alias.set(alias).unwrap();
         let got = properties(&message, 0).unwrap();
@@ -316,7 +318,7 @@ mod tests {
 
     #[test]
     fn dollar_topic_uses_the_private_exchange() {
-        let private = address(&Bytes::from_static(b"$x/y")).unwrap();
+        let private = address(Bytes::from_static(b"$x/y")).unwrap();
         let Address::Subject(exchange, _) = &private else { panic!("a subject") };
         assert_eq!(exchange.name(), Some("mqtt"));
         assert_eq!(topic_of(&private).map(|topic| &topic[..]), Some(&b"$x/y"[..]));

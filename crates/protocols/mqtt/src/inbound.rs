@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::num::NonZeroU16;
 
 use broker_api::{
-    AckLevel, Published, PutSessionState, Reply, Request, RequestError, SessionRequest,
+    AckLevel, BoxedExtras, Published, PutSessionState, Reply, Request, RequestError, SessionRequest,
 };
 use bytes::Bytes;
 use model::limits::Limits;
@@ -102,6 +102,7 @@ impl Inbound {
     }
 
     /// Handles a PUBLISH.
+    #[inline(always)]
     pub(crate) fn publish(
         &mut self,
         publish: Publish,
@@ -136,24 +137,20 @@ impl Inbound {
         }
         let at_ms = cx.now.unix_ms.saturating_add_unsigned(delay_ms);
         let qos = publish_qos.level();
-        let record = fields::record(payload, qos, retain, properties.as_deref(), at_ms);
-        let mut request = broker_api::Publish::new(to, record);
+        let mut extras = BoxedExtras::default();
         if delay_ms > 0 {
-            request.extras.to_mut().delay_ms = delay_ms;
+            extras.to_mut().delay_ms = delay_ms;
         }
         let id = match publish_qos {
-            PublishQos::AtMostOnce => {
-                cx.out.send_oneway(Request::Publish(request));
-                return Ok(());
-            }
+            PublishQos::AtMostOnce => None,
             PublishQos::AtLeastOnce(id) => {
                 if !self.qos2.has_capacity(self.at_least_once) {
                     return Err(exceeded(ReceiveMaximumExceeded));
                 }
-                id
+                Some(id)
             }
             PublishQos::ExactlyOnce(id) => {
-                let content = content_hash(&request);
+                let content = content_hash(&to, &payload);
                 match self.qos2.publish(id, content, self.at_least_once).map_err(exceeded)? {
                     PublishAction::Append => {}
                     PublishAction::Wait => return Ok(()),
@@ -164,27 +161,34 @@ impl Inbound {
                     }
                 }
                 if durable {
-                    request.extras.to_mut().session_state = Some(resume::inbound_row(id, content));
+                    extras.to_mut().session_state = Some(resume::inbound_row(id, content));
                 }
-                id
+                Some(id)
             }
         };
-        request.ack_level = AckLevel::Stored;
-        // Before MQTT 5 a publish cannot be rejected, so it blocks until there is capacity.
-        request.block_when_full = !writer.version.is_v5();
-        let number = self.queue_ack(id, qos, None);
-        cx.out.send_request(RequestKind::Publish.request_id(number), Request::Publish(request));
+        let request_id =
+            id.map(|id| RequestKind::Publish.request_id(self.queue_ack(id, qos, None)));
+        let record = fields::record(payload, qos, retain, properties.as_deref(), at_ms);
+        let request = broker_api::Publish {
+            ack_level: if id.is_some() { AckLevel::Stored } else { AckLevel::Routed },
+            // Before MQTT 5 a publish cannot be rejected, so it blocks until there is capacity.
+            block_when_full: id.is_some() && !writer.version.is_v5(),
+            extras,
+            ..broker_api::Publish::new(to, record)
+        };
+        cx.out.requests.push((request_id, Request::Publish(request)));
         Ok(())
     }
 
     /// Resolves a topic name or topic alias to an address. The inner error means that the topic is
     /// valid in MQTT but is not a valid subject.
+    #[inline(always)]
     fn address(
         &mut self,
         topic: Bytes,
         alias: Option<NonZeroU16>,
     ) -> Result<Result<Address, SubjectError>, DisconnectCause> {
-        let Some(alias) = alias else { return Ok(fields::address(&topic)) };
+        let Some(alias) = alias else { return Ok(fields::address(topic)) };
         let aliases = self
             .aliases
             .get_or_insert_with(|| Box::new([const { None }; TOPIC_ALIAS_MAXIMUM as usize]));
@@ -201,7 +205,7 @@ impl Inbound {
                 )),
             };
         }
-        let address = fields::address(&Bytes::copy_from_slice(&topic));
+        let address = fields::address(Bytes::copy_from_slice(&topic));
         *slot = address.clone().ok();
         Ok(address)
     }
@@ -249,6 +253,7 @@ impl Inbound {
         Ok(())
     }
 
+    #[inline(always)]
     fn queue_ack(&mut self, id: PacketId, qos: Qos, code: Option<ReasonCode>) -> u64 {
         let number = self.first + self.pending.len() as u64;
         self.pending.push_back(PendingAck { id, qos, code, error: None });
@@ -264,21 +269,31 @@ impl Inbound {
         writer: PacketWriter,
         cx: &mut Context<'_>,
     ) -> Result<(), DisconnectCause> {
-        let index = usize::try_from(number.wrapping_sub(self.first)).ok();
-        let Some(pending) = index.and_then(|index| self.pending.get_mut(index)) else {
-            debug_assert!(false, "reply to an unknown request: {reply:?}");
-            return Ok(());
-        };
         let code = match reply_action(reply, writer.version) {
             ReplyAction::Ack(code) => code,
             ReplyAction::Disconnect(disconnect) => return Err(disconnect),
         };
+        let error = if let Reply::Error(error) = reply { Some(error) } else { None };
+        self.complete(number, code, error, writer);
+        self.send_ready_acks(writer, cx);
+        Ok(())
+    }
+
+    /// Records the outcome of the message with this sequence number.
+    #[inline]
+    pub(crate) fn complete(
+        &mut self,
+        number: u64,
+        code: ReasonCode,
+        error: Option<&RequestError>,
+        writer: PacketWriter,
+    ) {
+        let index = usize::try_from(number.wrapping_sub(self.first)).ok();
+        let Some(pending) = index.and_then(|index| self.pending.get_mut(index)) else {
+            return debug_assert!(false, "reply to the unknown publish {number}");
+        };
         pending.code = Some(code);
-        if let Reply::Error(rejection) = reply
-            && writer.wants_reasons
-        {
-            pending.error = Some(Box::new(rejection.clone()));
-        }
+        pending.error = error.filter(|_| writer.wants_reasons).cloned().map(Box::new);
         let id = pending.id;
         if pending.qos == Qos::ExactlyOnce {
             if code.is_failure() && writer.version.is_v5() {
@@ -287,12 +302,10 @@ impl Inbound {
                 self.qos2.confirm(id);
             }
         }
-        self.send_ready_acks(writer, cx);
-        Ok(())
     }
 
     /// Sends the acknowledgements at the front of the queue whose result is known.
-    fn send_ready_acks(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
+    pub(crate) fn send_ready_acks(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
         while let Some(PendingAck { id, qos, code: Some(code), error: reason }) =
             self.pending.pop_front_if(|pending| pending.code.is_some())
         {
@@ -342,6 +355,7 @@ impl Inbound {
 
 /// Splits EMQX's `$delayed/SECONDS/TOPIC` into the target address and the delay in milliseconds.
 /// Other addresses have a delay of 0. Returns `None` if the delay or the topic is invalid.
+#[inline(always)]
 pub(crate) fn delayed(to: Address) -> Option<(Address, u64)> {
     let topic = match &to {
         Address::Subject(_, subject) => subject.as_bytes().strip_prefix(b"$delayed/"),
@@ -350,18 +364,17 @@ pub(crate) fn delayed(to: Address) -> Option<(Address, u64)> {
     let Some(topic) = topic else { return Some((to, 0)) };
     let slash = topic.iter().position(|byte| *byte == b'/')?;
     let seconds: u64 = std::str::from_utf8(topic.get(..slash)?).ok()?.parse().ok()?;
-    let to = fields::address(&Bytes::copy_from_slice(topic.get(slash + 1..)?)).ok()?;
+    let to = fields::address(Bytes::copy_from_slice(topic.get(slash + 1..)?)).ok()?;
     (1..=DELAY_SECS_MAX).contains(&seconds).then_some((to, seconds * 1000))
 }
 
 /// Hashes the topic and payload, to tell a retransmission from a new message with the same
 /// identifier.
-fn content_hash(publish: &broker_api::Publish) -> u32 {
-    let to = match &publish.to {
+fn content_hash(to: &Address, payload: &[u8]) -> u32 {
+    let to = match to {
         Address::Subject(_, subject) => subject.as_bytes(),
         Address::Queue(name) => name,
     };
-    let payload = publish.record.value.as_deref().unwrap_or_default();
     crc32c::crc32c_append(crc32c::crc32c(to), payload)
 }
 
@@ -372,11 +385,15 @@ fn exceeded(ReceiveMaximumExceeded: ReceiveMaximumExceeded) -> DisconnectCause {
     )
 }
 
+/// Returns the reason code for a message that the broker has accepted.
+pub(crate) fn success_code(published: Published) -> ReasonCode {
+    if published.matched == 0 { ReasonCode::NoMatchingSubscribers } else { ReasonCode::Success }
+}
+
 /// Maps the broker's reply to an acknowledgement or a disconnect.
 fn reply_action(reply: &Reply, version: Version) -> ReplyAction {
-    if let Reply::Published(Published { matched, .. }) = reply {
-        let unmatched = ReasonCode::NoMatchingSubscribers;
-        return ReplyAction::Ack(if *matched == 0 { unmatched } else { ReasonCode::Success });
+    if let Reply::Published(published) = reply {
+        return ReplyAction::Ack(success_code(*published));
     }
     let cause = if let Reply::Error(rejection) = reply {
         ErrorClass::of(rejection)

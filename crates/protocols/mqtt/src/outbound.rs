@@ -92,7 +92,7 @@ pub(crate) struct InFlight {
     /// The size that the message counts towards [`WINDOW_BYTES`].
     bytes: usize,
     /// The message, kept while it may have to be sent and the broker will not redeliver it.
-    outgoing: Option<Outgoing>,
+    outgoing: Option<Box<Outgoing>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,6 +178,7 @@ fn write(
 
 /// Encodes a message as a PUBLISH. Returns `false` if MQTT cannot express it or it is too large for
 /// the client.
+#[inline(always)]
 fn send(
     message: &Message,
     options: &DeliveryOptions,
@@ -191,41 +192,53 @@ fn send(
         return false;
     };
     let payload = message.record.value.as_ref();
-    if aliases.is_none() && is_shared(message, options, publish_qos, writer) {
+    let bare = || PublishParts {
+        dup,
+        qos: publish_qos,
+        retain: options.retain,
+        ..PublishParts::new(subject.as_bytes(), payload.map_or(0, Bytes::len))
+    };
+    let has_properties = writer.version.is_v5()
+        && (aliases.is_some()
+            || !options.ids.is_empty()
+            || options.stream_offset.is_some()
+            || !message.record.has_only_payload());
+    match has_properties {
+        true => send_with_properties(message, options, &bare(), aliases, writer, cx),
+        false => writer.publish(&bare(), payload, cx),
+    }
+}
+
+/// Adds the properties of MQTT 5 to the packet `bare`, and sends it.
+fn send_with_properties(
+    message: &Message,
+    options: &DeliveryOptions,
+    bare: &PublishParts<'_>,
+    aliases: Option<&mut OutboundAliases>,
+    writer: PacketWriter,
+    cx: &mut Context<'_>,
+) -> bool {
+    let payload = message.record.value.as_ref();
+    if aliases.is_none() && bare.qos == PublishQos::AtMostOnce && is_shared(message, options) {
         let form = FORM | u32::from(options.retain);
         let frame = message.frames.get(form, || {
             let properties = fields::properties(message, cx.now.unix_ms);
-            let parts = PublishParts {
-                retain: options.retain,
-                properties: properties.as_deref(),
-                ..PublishParts::new(subject.as_bytes(), 0)
-            };
+            let parts = PublishParts { properties: properties.as_deref(), ..*bare };
             let shared =
                 parts.encode_shared(writer.version, payload.map_or(&[], |inner| &inner[..]));
             shared.map_or_else(|_| Bytes::new(), |shared| shared.frame().clone())
         });
         return !frame.is_empty() && writer.publish_shared(&frame, cx);
     }
-    let mut properties = match writer.version.is_v5() {
-        true => fields::properties(message, cx.now.unix_ms),
-        false => None,
-    };
-    if let Some((_, index)) = options.stream_offset
-        && writer.version.is_v5()
-    {
+    let mut properties = fields::properties(message, cx.now.unix_ms);
+    if let Some((_, index)) = options.stream_offset {
         properties
             .get_or_insert_default()
             .user_properties
             .extend(stream_subscription::offset_property(index));
     }
-    let plain = PublishParts {
-        dup,
-        qos: publish_qos,
-        retain: options.retain,
-        subscription_ids: &options.ids,
-        properties: properties.as_deref(),
-        ..PublishParts::new(subject.as_bytes(), payload.map_or(0, Bytes::len))
-    };
+    let plain =
+        PublishParts { subscription_ids: &options.ids, properties: properties.as_deref(), ..*bare };
     if let Some(aliases) = aliases
         && let Some(alias) = aliases.lookup(plain.topic)
     {
@@ -242,6 +255,7 @@ fn send(
 }
 
 /// Sends a delivery with QoS 0, unless it has expired.
+#[inline(always)]
 pub(crate) fn send_once(
     delivery: &Delivery,
     options: &DeliveryOptions,
@@ -260,19 +274,11 @@ pub(crate) fn send_once(
 
 /// Returns `true` if all MQTT 5 subscribers get identical bytes and caching the frame pays off. For
 /// a small packet, converting the properties is the dominant cost.
-fn is_shared(
-    message: &Message,
-    options: &DeliveryOptions,
-    publish_qos: PublishQos,
-    writer: PacketWriter,
-) -> bool {
+fn is_shared(message: &Message, options: &DeliveryOptions) -> bool {
     let record = &message.record;
     let (inner, payload) = (record.properties.as_deref(), record.value.as_ref());
-    writer.version.is_v5()
-        && publish_qos == PublishQos::AtMostOnce
-        && options.ids.is_empty()
+    options.ids.is_empty()
         && options.stream_offset.is_none()
-        && (inner.is_some() || !record.headers.is_empty() || record.key.is_some())
         && inner.is_none_or(|inner| inner.expires_at_ms.is_none() && inner.reply_to.is_none())
         && payload.is_none_or(|payload| payload.len() <= SHARED_MAX)
 }
@@ -446,7 +452,8 @@ impl Outbound {
                 shared,
             };
             let options = options.cloned().unwrap_or_else(none);
-            known.outgoing = Some(Outgoing { dup: true, ..Outgoing::new(delivery, options) });
+            known.outgoing =
+                Some(Box::new(Outgoing { dup: true, ..Outgoing::new(delivery, options) }));
         }
         true
     }
@@ -456,8 +463,8 @@ impl Outbound {
     pub(crate) fn memory(&self) -> usize {
         // Only a persistent session keeps messages after it has sent them.
         let sent = self.in_flight.iter().take_while(|_| self.durable);
-        let kept = sent.filter_map(|sent| sent.outgoing.as_ref());
-        kept.map(|outgoing| outgoing.message.record.size()).sum::<usize>()
+        let kept = sent.filter_map(|sent| sent.outgoing.as_deref());
+        kept.map(|outgoing| size_of::<Outgoing>() + outgoing.message.record.size()).sum::<usize>()
             + self.in_flight.capacity() * size_of::<InFlight>()
             + self.aliases.as_ref().map_or(0, |aliases| aliases.memory())
     }
@@ -474,7 +481,7 @@ impl Outbound {
         number: u32,
         mut offsets: Vec<PartitionOffset>,
     ) -> Vec<PartitionOffset> {
-        let sent = self.in_flight.iter().filter_map(|sent| sent.outgoing.as_ref());
+        let sent = self.in_flight.iter().filter_map(|sent| sent.outgoing.as_deref());
         for outgoing in sent.chain(self.pending.iter()) {
             let Some((stream, found)) = outgoing.options.stream_offset else { continue };
             let mut in_partition =
@@ -640,7 +647,7 @@ impl Outbound {
         self.window_bytes += bytes;
         self.storing += u16::from(state == SendState::Storing);
         let kept = state == SendState::Storing || (self.durable && tag.is_none());
-        let outgoing = kept.then_some(outgoing);
+        let outgoing = kept.then(|| Box::new(outgoing));
         let mut sent = InFlight {
             id,
             state,
@@ -726,11 +733,21 @@ impl Outbound {
     }
 
     /// Handles a PUBACK.
-    pub(crate) fn on_puback(&mut self, id: PacketId, writer: PacketWriter, cx: &mut Context<'_>) {
-        if let Some(index) = self.find(id) {
-            self.finish(index, cx);
+    pub(crate) fn on_puback(
+        &mut self,
+        id: PacketId,
+        writer: PacketWriter,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DisconnectCause> {
+        let Some(index) = self.find(id) else { return Ok(()) };
+        if self.in_flight[index].qos != Qos::AtLeastOnce {
+            return self.check_ack(id, Qos::AtLeastOnce);
+        }
+        self.finish(index, cx);
+        if self.has_unsent() {
             self.pump(writer, cx);
         }
+        Ok(())
     }
 
     /// Handles a PUBREC.

@@ -14,15 +14,15 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     AccessRequest, AttachSession, Authenticate, ClientDescription, Close, Credentials, Expiry,
-    Input, Node, Notice, Now, Outbox, Peer, Reply, RequestError, Secret, Seed, SessionRequest,
-    Will,
+    Input, Node, Notice, Now, Outbox, Peer, Published, Reply, RequestError, RequestId, Secret,
+    Seed, SessionRequest, Will,
 };
 use bytes::{Bytes, BytesMut};
-use model::limits::{SizeLimit, UNAUTHENTICATED_FRAME_BYTES_MAX};
+use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
 use mqtt_codec::connect::level_of;
 use mqtt_codec::{
     ConnAck, Connect, DecodeError, Limits, MqttString, Packet, PacketType, Properties, ReasonCode,
-    Version, decode, decode_connect,
+    Version, decode, decode_connect, decode_puback, decode_publish,
 };
 
 use crate::client_rewriter::ClientRewriter;
@@ -191,6 +191,35 @@ impl Session {
         }
     }
 
+    /// Does the work that follows every input.
+    fn finish_input(
+        &mut self,
+        result: Result<(), DisconnectCause>,
+        mut cx: Context<'_>,
+    ) -> Result<(), Close> {
+        let mut result = result.map_err(|cause| self.close(cause, &mut cx));
+        if cx.send_failed && result.is_ok() {
+            let reason = "response exceeds the client's Maximum Packet Size";
+            result = Err(Close::Rejected(reason.to_owned()));
+        }
+        if let State::Connected(connected) = &mut self.state {
+            connected.poll_streams(&mut cx);
+        }
+        if matches!(&self.state, State::Connected(connected) if connected.has_discarded_will()) {
+            self.end(&mut cx);
+            self.state = State::Detaching(Box::new(cx.now.instant + DETACH_TIMEOUT));
+            result = Ok(());
+        }
+        if matches!(&self.state, State::Attaching(attaching) if !attaching.waits_for_client()) {
+            cx.out.pause();
+        }
+        if let State::Connected(connected) = &self.state {
+            connected.report_backlog(&self.node.limits, cx.out);
+        }
+        cx.finish();
+        result
+    }
+
     fn bytes(
         &mut self,
         buffer: &mut BytesMut,
@@ -221,12 +250,34 @@ impl Session {
         if let State::Connected(connected) = &mut self.state {
             let version = connected.writer().version;
             let mut packets = 0;
-            let size_limit = self.node.limits.message_limit();
-            while let Some(mut packet) = next_packet(buffer, version, wire, size_limit, cx)? {
-                if let Some(rewriter) = &self.rewriter {
-                    rewriter.rewrite_packet(&mut packet);
+            let limits = &self.node.limits;
+            // Only a PUBLISH can have the full packet size.
+            let packet_bytes_max = wire.packet_bytes_max.min(CONTROL_PACKET_BYTES_MAX);
+            let control = Limits { packet_bytes_max, ..wire };
+            while let Some(first) = buffer.first() {
+                if first >> 4 == PacketType::Publish as u8 {
+                    let mut publish = match decode_publish(buffer, version, &wire) {
+                        Ok(Some(publish)) => publish,
+                        Ok(None) => break,
+                        Err(error) => {
+                            let is_too_large = matches!(error, DecodeError::TooLarge { .. });
+                            cx.out.oversized = is_too_large.then(|| limits.message_limit());
+                            return Err(error.into());
+                        }
+                    };
+                    if let Some(rewriter) = &self.rewriter {
+                        rewriter.rewrite_topic(&mut publish.topic);
+                    }
+                    connected.publish(publish, limits, cx)?;
+                } else if let Some(id) = decode_puback(buffer, &control) {
+                    connected.on_puback(id, cx)?;
+                } else {
+                    let Some(mut packet) = decode(buffer, version, &control)? else { break };
+                    if let Some(rewriter) = &self.rewriter {
+                        rewriter.rewrite_packet(&mut packet);
+                    }
+                    connected.packet(packet, limits, cx)?;
                 }
-                connected.packet(packet, &self.node.limits, cx)?;
                 packets += 1;
             }
             connected.keep_alive.received(packets, buffer.len(), cx.now.instant);
@@ -608,27 +659,6 @@ impl Attaching {
     }
 }
 
-/// Decodes the next packet of a connected client. Only PUBLISH can have the full packet size, and
-/// an oversized one is reported with `size_limit`.
-#[inline]
-fn next_packet(
-    buffer: &mut BytesMut,
-    version: Version,
-    mut wire: Limits,
-    size_limit: SizeLimit,
-    cx: &mut Context<'_>,
-) -> Result<Option<Packet>, DecodeError> {
-    let is_publish = buffer.first().is_some_and(|first| first >> 4 == PacketType::Publish as u8);
-    if !is_publish {
-        wire.packet_bytes_max = wire.packet_bytes_max.min(CONTROL_PACKET_BYTES_MAX);
-    }
-    decode(buffer, version, &wire).inspect_err(|error| {
-        if is_publish && matches!(error, DecodeError::TooLarge { .. }) {
-            cx.out.oversized = Some(size_limit);
-        }
-    })
-}
-
 /// Returns how long the session lasts after the connection closes.
 fn expiry_at(connect: &Connect, props: &Properties) -> Expiry {
     match connect.version {
@@ -660,27 +690,20 @@ impl broker_api::Session for Session {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         let mut cx = Context::new(now, out);
         let result = self.input(input, &mut cx);
-        let mut result = result.map_err(|cause| self.close(cause, &mut cx));
-        if cx.send_failed && result.is_ok() {
-            let reason = "response exceeds the client's Maximum Packet Size";
-            result = Err(Close::Rejected(reason.to_owned()));
-        }
+        self.finish_input(result, cx)
+    }
+
+    fn on_published(
+        &mut self,
+        now: Now,
+        replies: &[(RequestId, Published)],
+        out: &mut Outbox,
+    ) -> Result<(), Close> {
+        let mut cx = Context::new(now, out);
         if let State::Connected(connected) = &mut self.state {
-            connected.poll_streams(&mut cx);
+            connected.on_published(replies, &mut cx);
         }
-        if matches!(&self.state, State::Connected(connected) if connected.has_discarded_will()) {
-            self.end(&mut cx);
-            self.state = State::Detaching(Box::new(now.instant + DETACH_TIMEOUT));
-            result = Ok(());
-        }
-        cx.finish();
-        if matches!(&self.state, State::Attaching(attaching) if !attaching.waits_for_client()) {
-            out.pause();
-        }
-        if let State::Connected(connected) = &self.state {
-            connected.report_backlog(&self.node.limits, out);
-        }
-        result
+        self.finish_input(Ok(()), cx)
     }
 
     fn deadline(&self) -> Option<Instant> {

@@ -15,5 +15,5 @@ pub(crate) fn certificate(birth: &Message) -> Option<Publish> {
     if let Some(properties) = &mut record.properties {
         (properties.reply_to, properties.forwarded, properties.sender) = (None, None, None);
     }
-    Some(Publish::new(fields::address(&topic.into()).ok()?, record))
+    Some(Publish::new(fields::address(topic.into()).ok()?, record))
 }

@@ -401,6 +401,7 @@ impl Subscriptions {
 
     /// Like [`Self::delivery_options`]. For a number that is not in the table, `ending` returns the
     /// options of the subscription and whether it is shared.
+    #[inline(always)]
     pub(crate) fn delivery_options_with(
         &self,
         delivery: &Delivery,
@@ -419,7 +420,9 @@ impl Subscriptions {
             shared |= is_tagged && is_member;
             granted = granted.max(Some(grant.qos));
             retain |= grant.retain_as_published && record.retain;
-            ids.extend(grant.id);
+            if let Some(id) = grant.id {
+                ids.push(id);
+            }
         }
         let qos = granted?.min(fields::qos(record.guarantee));
         Some(DeliveryOptions { qos, retain, ids, stream_offset: None, shared })

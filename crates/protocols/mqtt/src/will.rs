@@ -16,7 +16,7 @@ use crate::inbound::delayed;
 ///
 /// Returns the CONNACK reason code and text if the topic or payload is invalid.
 pub(crate) fn convert(will: &mqtt_codec::Will) -> Result<Option<Will>, (ReasonCode, &'static str)> {
-    let to = fields::address(&will.topic.detached().into_bytes());
+    let to = fields::address(will.topic.detached().into_bytes());
     let (to, postponed_ms) =
         to.ok().and_then(delayed).ok_or((ReasonCode::TopicNameInvalid, "invalid will topic"))?;
     if !will.payload_is_as_indicated() {
@@ -42,6 +42,7 @@ pub(crate) fn memory(will: &Will) -> usize {
 
 /// Returns `true` for `$SYS` topics and birth certificates, to which only the server publishes. The
 /// exception is `$SYS/broker/connection/NAME/state`, where a Mosquitto bridge reports whether it is connected.
+#[inline(always)]
 pub(crate) fn is_reserved(address: &Address) -> bool {
     match address {
         Address::Subject(_, subject) => {

@@ -5,9 +5,11 @@
 //! CRLF or a bare LF, and a payload must be followed by CRLF. After an error the connection must be
 //! closed.
 
+use std::ops::Range;
+
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::frame::{Line, Lines, Sizes, Tokens, may_start, number, split_verb};
+use crate::frame::{Line, Lines, Sizes, Tokens, may_start, number, split_token, split_verb};
 use crate::handshake::{Connect, Info};
 use crate::op::{ClientOp, Message, Publish, ServerOp, Subscribe, Unsubscribe};
 use crate::{DecodeError, Limits};
@@ -35,7 +37,45 @@ impl ClientDecoder {
     /// # Errors
     ///
     /// Returns [`DecodeError`] if the client violated the protocol. The connection must be closed.
+    #[inline]
     pub fn decode(
+        &mut self,
+        buffer: &mut BytesMut,
+        limits: &Limits,
+    ) -> Result<Option<ClientOp>, DecodeError> {
+        let Some(line) = self.usual_line(buffer, limits) else {
+            return self.decode_any(buffer, limits);
+        };
+        let mut payload = line.take_frame(buffer);
+        let (subject, reply) =
+            (payload.slice(line.subject), line.reply.map(|at| payload.slice(at)));
+        payload.advance(line.payload.start);
+        Ok(Some(ClientOp::Publish(Publish { subject, reply, headers: None, payload })))
+    }
+
+    /// Removes the next operation if it is a PUB without a reply subject, and `parse` accepts its
+    /// subject. Returns that subject and the payload. After `None`, use [`Self::decode`].
+    #[inline(always)]
+    pub fn decode_bare<T>(
+        &self,
+        buffer: &mut BytesMut,
+        limits: &Limits,
+        parse: impl FnOnce(&[u8]) -> Option<T>,
+    ) -> Option<(T, Bytes)> {
+        let line = self.usual_line(buffer, limits).filter(|line| line.reply.is_none())?;
+        let subject = parse(buffer.get(line.subject.clone())?)?;
+        let mut payload = line.take_frame(buffer);
+        payload.advance(line.payload.start);
+        Some((subject, payload))
+    }
+
+    #[inline(always)]
+    fn usual_line(&self, buffer: &[u8], limits: &Limits) -> Option<UsualPublish> {
+        let is_at_start = self.pending.is_none() && self.lines.is_at_start();
+        if is_at_start { UsualPublish::parse(buffer, limits) } else { None }
+    }
+
+    fn decode_any(
         &mut self,
         buffer: &mut BytesMut,
         limits: &Limits,
@@ -146,6 +186,43 @@ impl ClientDecoder {
         };
         let PublishHead { subject, reply } = head;
         Ok(Some(ClientOp::Publish(Publish { subject, reply, headers, payload })))
+    }
+}
+
+/// The positions of the parts of a complete and valid PUB that has single spaces and CRLF.
+struct UsualPublish {
+    subject: Range<usize>,
+    reply: Option<Range<usize>>,
+    payload: Range<usize>,
+}
+
+impl UsualPublish {
+    /// Finds the parts in one pass over the control line.
+    #[inline(always)]
+    fn parse(buffer: &[u8], limits: &Limits) -> Option<Self> {
+        const VERB: &[u8] = b"PUB ";
+        let (subject, rest) = split_token(buffer.strip_prefix(VERB)?)?;
+        let (mut size, mut rest) = split_token(rest.strip_prefix(b" ")?)?;
+        let (subject, mut reply) = (VERB.len()..VERB.len() + subject.len(), None);
+        if let [b' ', third @ ..] = rest {
+            reply = Some(subject.end + 1..subject.end + 1 + size.len());
+            (size, rest) = split_token(third)?;
+        }
+        let (size, body) = (usize::try_from(number(size)?).ok()?, rest.strip_prefix(b"\r\n")?);
+        let line = buffer.len() - body.len();
+        let is_within_limits = line <= limits.control_line_max && size <= limits.payload_max;
+        if !is_within_limits || !body.get(size..)?.starts_with(b"\r\n") {
+            return None;
+        }
+        Some(Self { subject, reply, payload: line..line + size })
+    }
+
+    /// Removes the operation from the buffer, and returns it without its last CRLF.
+    #[inline(always)]
+    fn take_frame(&self, buffer: &mut BytesMut) -> Bytes {
+        let mut frame = buffer.split_to(self.payload.end + 2);
+        frame.truncate(self.payload.end);
+        frame.freeze()
     }
 }
 
@@ -342,4 +419,25 @@ pub(crate) fn error_text(buffer: &mut BytesMut, line: Line, start: usize) -> Byt
         raw.advance(1);
     }
     raw
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usual_publish_is_decoded_like_any_other() {
+        let limits = Limits { payload_max: 3, ..Limits::default() };
+        for valid in [&b"PUB plant.line.temp 2\r\nab\r\nPI"[..], b"PUB a inbox 0\r\n\r\n"] {
+            assert!(UsualPublish::parse(valid, &limits).is_some());
+            for (at, byte) in (0..valid.len()).flat_map(|at| (0..=255).map(move |it| (at, it))) {
+                let mut input = BytesMut::from(valid);
+                input[at] = byte;
+                let mut copy = input.clone();
+                let expected = ClientDecoder::default().decode_any(&mut copy, &limits);
+                assert_eq!(ClientDecoder::default().decode(&mut input, &limits), expected);
+                assert_eq!(input, copy);
+            }
+        }
+    }
 }

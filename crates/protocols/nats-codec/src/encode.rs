@@ -52,6 +52,7 @@ pub fn message(
 ///
 /// Callbacks write the subjects, so that a server can format them directly into the buffer:
 /// `subject` appends the subject, and `reply` appends the reply subject and one space, or nothing.
+#[inline(always)]
 pub fn message_head(
     out: &mut BytesMut,
     subject: impl FnOnce(&mut BytesMut),
@@ -60,9 +61,11 @@ pub fn message_head(
     headers: usize,
     body: usize,
 ) {
-    out.extend_from_slice(if headers == 0 { b"MSG " } else { b"HMSG " });
+    if headers != 0 {
+        out.extend_from_slice(b"H");
+    }
+    out.extend_from_slice(b"MSG ");
     subject(out);
-    out.reserve(sid.len() + 2 * DIGITS_MAX + 8);
     out.extend_from_slice(b" ");
     out.extend_from_slice(sid);
     out.extend_from_slice(b" ");
@@ -161,15 +164,28 @@ fn reserve_head(out: &mut BytesMut, subject: &[u8], sid: &[u8], reply: Option<&[
     out.reserve(message_len_max(subject, sid, reply, body));
 }
 
-#[inline]
+#[inline(always)]
 pub(crate) fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
-    out.reserve(2 * DIGITS_MAX + 3);
     if headers != 0 {
         put_number(out, headers as u64);
         out.extend_from_slice(b" ");
     }
-    put_number(out, body as u64);
-    out.extend_from_slice(b"\r\n");
+    if body > 999_999 {
+        put_number(out, body as u64);
+        return out.extend_from_slice(b"\r\n");
+    }
+    // Six digits and CRLF fit in a word, which is written without a call of `memcpy`.
+    let mut word = u64::from(u16::from_le_bytes(*b"\r\n"));
+    let (mut rest, mut end) = (body as u64, out.len() + 2);
+    loop {
+        word = word << 8 | (u64::from(b'0') + rest % 10);
+        (rest, end) = (rest / 10, end + 1);
+        if rest == 0 {
+            break;
+        }
+    }
+    out.extend_from_slice(&word.to_le_bytes());
+    out.truncate(end);
 }
 
 /// Writes a number in decimal.
@@ -190,7 +206,16 @@ pub fn put_number(out: &mut BytesMut, mut value: u64) {
 
 #[cfg(test)]
 mod tests {
-    use super::{BytesMut, put_number};
+    use super::{BytesMut, put_number, put_sizes};
+
+    #[test]
+    fn put_sizes_matches_display() {
+        for size in [0, 9, 10, 128, 999_999, 1_000_000, usize::MAX] {
+            let mut out = BytesMut::from("a ");
+            put_sizes(&mut out, 0, size);
+            assert_eq!(out, format!("a {size}\r\n"));
+        }
+    }
 
     #[test]
     fn put_number_matches_display() {

@@ -29,6 +29,12 @@ pub(crate) struct Line {
 }
 
 impl Lines {
+    /// Returns `true` if no incomplete line has been scanned.
+    #[inline]
+    pub(crate) fn is_at_start(&self) -> bool {
+        self.scanned == 0
+    }
+
     /// Finds the line at the start of `buffer`. Returns `None` if it is incomplete.
     pub(crate) fn find(
         &mut self,
@@ -148,6 +154,7 @@ impl ArgReader<'_> {
 }
 
 /// Reads a decimal number; `None` for anything else, and for more than 18 digits.
+#[inline]
 pub(crate) fn number(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() || digits.len() > 18 {
         return None;
@@ -265,12 +272,14 @@ const HIGH: u64 = 0x8080_8080_8080_8080;
 
 /// Sets the high bit of each byte of `word` that equals `byte`. Bytes above the first match can be
 /// false positives, because the borrow propagates.
+#[inline]
 fn equal_bytes(word: u64, byte: u8) -> u64 {
     let difference = word ^ (LOW * u64::from(byte));
     difference.wrapping_sub(LOW) & !difference & HIGH
 }
 
 /// Position of the first byte for which `marks` sets the highest bit, eight bytes at a time.
+#[inline(always)]
 fn find(bytes: &[u8], marks: impl Fn(u64) -> u64, is: impl Fn(u8) -> bool) -> Option<usize> {
     let (words, tail) = bytes.as_chunks::<8>();
     for (index, word) in words.iter().enumerate() {
@@ -281,6 +290,14 @@ fn find(bytes: &[u8], marks: impl Fn(u64) -> u64, is: impl Fn(u8) -> bool) -> Op
     }
     let start = words.len() * 8;
     tail.iter().position(|byte| is(*byte)).map(|offset| start + offset)
+}
+
+/// Splits `bytes` in front of its first space or control character, if a token precedes that.
+#[inline(always)]
+pub(crate) fn split_token(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let below = |word: u64| word.wrapping_sub(LOW * u64::from(b' ' + 1)) & !word & HIGH;
+    let length = find(bytes, below, |byte| byte <= b' ').filter(|length| *length > 0)?;
+    bytes.split_at_checked(length)
 }
 
 /// Position of the first LF.

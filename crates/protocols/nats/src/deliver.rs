@@ -14,9 +14,6 @@ use nats_codec::encode;
 use crate::subscriptions::{SubscriptionIds, Subscriptions};
 use crate::{field_map, leaf_link, publish};
 
-/// Payloads above this are shared with the outbox instead of copied.
-const COPY_MAX: usize = 2048;
-
 /// The length of a subscriber's names up to which they do not make a message much larger.
 const USUAL_NAME_BYTES: usize = 128;
 
@@ -41,6 +38,7 @@ pub(crate) struct Receiver<'a> {
 
 impl Receiver<'_> {
     /// Writes each message once per matching subscription of the receiver.
+    #[inline(never)]
     pub(crate) fn deliver(
         &self,
         now: Now,
@@ -53,10 +51,12 @@ impl Receiver<'_> {
         let mut written = None;
         for delivery in deliveries {
             let message = &*delivery.message;
-            if message.record.properties.is_some() && message.record.is_expired(now.unix_ms) {
+            if message.record.is_expired(now.unix_ms) {
                 continue;
             }
-            let block = if self.headers { header_block(message, now) } else { Bytes::new() };
+            let block =
+                (self.headers && may_have_headers(message)).then(|| header_block(message, now));
+            let block = block.as_deref().unwrap_or_default();
             let original = original_subject(message);
             let name = original.as_deref().or_else(|| last.name(message, deliveries.len() > 1));
             for number in delivery.matched.as_slice() {
@@ -67,7 +67,7 @@ impl Receiver<'_> {
                     return;
                 }
                 let is_last = subscription.count();
-                self.write(message, name, subscription.sid(), &block, out);
+                self.write(message, name, subscription.sid(), block, out);
                 if is_last && let Some(ids) = subscriptions.remove(*number) {
                     unsubscribe(ids, out);
                 }
@@ -80,7 +80,7 @@ impl Receiver<'_> {
         message: &Message,
         name: Option<&[u8]>,
         sid: &[u8],
-        block: &Bytes,
+        block: &[u8],
         out: &mut Outbox,
     ) {
         let write_subject = |out: &mut BytesMut| match name {
@@ -88,26 +88,21 @@ impl Receiver<'_> {
             None => write_subject(message, out),
         };
         let write_reply = |out: &mut BytesMut| {
-            if self.write_reply_subject(message, out) {
+            let may_have_reply = message.record.properties.is_some() || message.envelope.is_some();
+            if may_have_reply && self.write_reply_subject(message, out) {
                 out.extend_from_slice(b" ");
             }
         };
-        let empty = Bytes::new();
-        let payload = message.record.value.as_ref().unwrap_or(&empty);
-        let body = block.len() + payload.len();
+        let payload = message.record.value.as_ref();
+        let body = block.len() + payload.map_or(0, Bytes::len);
         encode::message_head(out.buffer(), write_subject, sid, write_reply, block.len(), body);
         if !block.is_empty() {
             out.buffer().extend_from_slice(block);
         }
-        if payload.len() > COPY_MAX {
+        if let Some(payload) = payload {
             out.frame(payload);
-            out.buffer().extend_from_slice(b"\r\n");
-        } else {
-            let buffer = out.buffer();
-            buffer.reserve(payload.len() + 2);
-            buffer.extend_from_slice(payload);
-            buffer.extend_from_slice(b"\r\n");
         }
+        out.buffer().extend_from_slice(b"\r\n");
     }
 
     /// Appends the reply subject of a message. Returns `false` if it has none.
@@ -151,19 +146,19 @@ impl Receiver<'_> {
 /// Caches the formatted subject of the last message, because the messages of a batch often share a
 /// subject.
 #[derive(Debug, Default)]
-struct SubjectCache {
-    address: Option<Address>,
+struct SubjectCache<'a> {
+    address: Option<&'a Address>,
     name: BytesMut,
 }
 
-impl SubjectCache {
+impl<'a> SubjectCache<'a> {
     /// Returns the formatted subject of the message, or `None` if `remember` is `false`.
-    fn name(&mut self, message: &Message, remember: bool) -> Option<&[u8]> {
+    fn name(&mut self, message: &'a Message, remember: bool) -> Option<&[u8]> {
         if !remember || message.envelope.is_some() {
             return None;
         }
-        if self.address.as_ref() != Some(&message.address) {
-            self.address = Some(message.address.clone());
+        if self.address != Some(&message.address) {
+            self.address = Some(&message.address);
             self.name.clear();
             write_subject(message, &mut self.name);
         }
@@ -180,6 +175,10 @@ fn original_subject(message: &Message) -> Option<Vec<u8>> {
     }
     let subject = message.subject().filter(|_| properties.unescaped_wildcards)?;
     Some(publish::unescape_wildcards(&render::nats::to_bytes(subject)))
+}
+
+fn may_have_headers(message: &Message) -> bool {
+    message.envelope.is_some() || !message.record.has_only_payload()
 }
 
 pub(crate) fn header_block(message: &Message, now: Now) -> Bytes {

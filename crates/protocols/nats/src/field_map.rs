@@ -105,7 +105,7 @@ fn ttl_ms(text: &str) -> Option<i64> {
 /// Returns the header block for a NATS subscriber. It is empty if the message has no headers.
 pub(crate) fn block(message: &broker_api::Message, unix_ms: i64) -> Bytes {
     let record = &message.record;
-    if record.headers.is_empty() && record.key.is_none() && record.properties.is_none() {
+    if record.has_only_payload() {
         return Bytes::new();
     }
     if let Some(native) = native(record) {

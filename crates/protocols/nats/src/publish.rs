@@ -12,26 +12,24 @@ use crate::field_map;
 /// Parses subjects and caches the last one, because most publishers repeat their subject.
 #[derive(Debug, Default)]
 pub(crate) struct SubjectReader {
-    last: Option<(Bytes, Subject)>,
+    name: Vec<u8>,
+    /// The subject of `name`. Sharing it needs an allocation, so it is set only when the name repeats.
+    subject: Option<Subject>,
 }
 
 impl SubjectReader {
     /// Parses a subject. Returns `None` if it is not valid for publishing.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read(&mut self, name: &[u8]) -> Option<Subject> {
-        if let Some((last, subject)) = &self.last
-            && last == name
-        {
-            return Some(subject.clone());
+        if self.name != name {
+            name.clone_into(&mut self.name);
+            self.subject = None;
+            return render::nats::parse(name).ok();
         }
-        let subject = render::nats::parse(name).ok()?;
-        // An inbox is usually used only once, so caching it is not worth the copy.
-        self.last = if subject.is_inbox() {
-            None
-        } else {
-            Some((Bytes::copy_from_slice(name), subject.clone()))
-        };
-        Some(subject)
+        if self.subject.is_none() {
+            self.subject = render::nats::parse(name).ok();
+        }
+        self.subject.clone()
     }
 }
 
@@ -67,7 +65,7 @@ pub(crate) fn reply_address(name: &[u8], private: &Exchange) -> Option<Address> 
 }
 
 /// Builds the record of a published message.
-#[inline]
+#[inline(always)]
 pub(crate) fn record(
     headers: Option<&Bytes>,
     payload: Bytes,

@@ -195,11 +195,16 @@ impl NatsSession {
         // Only CONNECT is valid before authentication, so no payload is buffered until then.
         let awaits_login = self.awaits_login();
         let payload_max = if awaits_login { 0 } else { size_limit.bytes };
+        let mut follows_message = false;
         while !self.is_blocked() {
             let mut limits = Limits { payload_max, ..Limits::default() };
             if self.stage == Stage::Initial && self.peer.node.accepts_user_jwts {
                 limits.control_line_max = JWT_LINE_BYTES_MAX;
             }
+            if follows_message && self.user_limits.is_none() {
+                self.publish_bare(now, buffer, &limits, out);
+            }
+            let requests = out.requests.len();
             match self.decoder.decode(buffer, &limits) {
                 Ok(Some(op)) => self.operation(now, op, out)?,
                 Ok(None) => break,
@@ -211,8 +216,25 @@ impl NatsSession {
                     return Err(close_on_decode_error(error, out));
                 }
             }
+            follows_message =
+                matches!(out.requests.get(requests), Some((None, Request::Publish(_))));
         }
         Ok(())
+    }
+
+    /// Converts the next publishes that have only a subject and a payload, and call no API. An earlier
+    /// publish of the same read has passed the checks of the connection.
+    #[inline(never)]
+    fn publish_bare(&mut self, now: Now, buffer: &mut BytesMut, limits: &Limits, out: &mut Outbox) {
+        while let Some((subject, payload)) = self.decoder.decode_bare(buffer, limits, |name| {
+            if name.starts_with(b"$") { None } else { self.subjects.read(name) }
+        }) {
+            self.activity.on_publish(now);
+            self.ok(out);
+            let record = publish::record(None, payload, None, &self.peer.node.limits, now);
+            let to = Address::Subject(publish::exchange_of(&subject, &self.private), subject);
+            out.send_oneway(Request::Publish(Publish::new(to, record)));
+        }
     }
 
     /// Returns `true` if the client must authenticate and has not done so.

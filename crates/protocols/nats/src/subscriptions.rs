@@ -191,6 +191,7 @@ impl Subscriptions {
     }
 
     /// Returns the subscription with this ID, or `None` if it has ended.
+    #[inline(always)]
     pub(crate) fn get_mut(&mut self, number: u32) -> Option<&mut Subscription> {
         self.by_number.get_mut(&(number & !1))
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use model::limits::SizeLimit;
 
-use crate::{Message, Publish, Request, RequestId};
+use crate::{Message, Request, RequestId};
 
 /// Frames up to this size in bytes are copied into the buffer. Larger frames are shared by
 /// reference.
@@ -93,20 +93,15 @@ impl Outbox {
     }
 
     /// Queues a request whose reply arrives as [`crate::Input::Reply`] with the same id.
+    #[inline]
     pub fn send_request(&mut self, id: RequestId, request: impl Into<Request>) {
         self.requests.push((Some(id), request.into()));
     }
 
     /// Queues a request that receives no reply.
+    #[inline]
     pub fn send_oneway(&mut self, request: impl Into<Request>) {
         self.requests.push((None, request.into()));
-    }
-
-    /// Queues a publish, which receives a reply if it has an id.
-    #[inline(always)]
-    pub fn publish(&mut self, id: Option<RequestId>, publish: Publish) {
-        // Unlike `push`, this builds the request at its place in the vector.
-        self.requests.extend(std::iter::once_with(|| (id, Request::Publish(publish))));
     }
 
     /// Suspends [`crate::Input::Bytes`] until the session handles another input without pausing

@@ -133,6 +133,12 @@ impl Record {
         self.guarantee > DeliveryGuarantee::AtMostOnce
     }
 
+    /// Returns `true` if the record has no key, headers or properties.
+    #[inline]
+    pub fn has_only_payload(&self) -> bool {
+        self.key.is_none() && self.headers.is_empty() && self.properties.is_none()
+    }
+
     /// Raises the guarantee to at least once.
     pub fn make_persistent(&mut self) {
         self.guarantee = self.guarantee.max(DeliveryGuarantee::AtLeastOnce);

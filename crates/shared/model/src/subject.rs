@@ -36,10 +36,22 @@ pub const INBOX: &[u8] = b"_INBOX";
 pub(crate) const CANONICAL: Escape =
     Escape::new(b"%", b"25", |byte| matches!(byte, b'/' | b'+' | b'#'));
 
-/// The bytes that are invalid in a subject, or valid only as part of a UTF-8 sequence.
-static NEEDS_CHECK: ByteSet = ByteSet::of(b"\0+#").with_non_ascii();
+/// Returns `true` if all bytes are ASCII characters above `+`, which excludes NUL and `#` too.
+#[inline]
+fn is_ordinary(text: &[u8]) -> bool {
+    let Some(last) = text.last_chunk() else {
+        return text.iter().all(|byte| (b','..0x80).contains(byte));
+    };
+    // Any other byte has its high bit set before or after the subtraction.
+    let is_ordinary = |bytes: &[u8; 8]| {
+        let word = u64::from_ne_bytes(*bytes);
+        (word | word.wrapping_sub(u64::from_ne_bytes([b','; 8]))) & u64::from_ne_bytes([0x80; 8])
+            == 0
+    };
+    is_ordinary(last) && text.as_chunks().0.iter().all(is_ordinary)
+}
 
-/// A set of bytes that is searched without a branch per byte.
+/// A set of bytes as a lookup table.
 #[derive(Debug)]
 pub(crate) struct ByteSet([bool; 256]);
 
@@ -53,21 +65,9 @@ impl ByteSet {
         Self(set)
     }
 
-    const fn with_non_ascii(mut self) -> Self {
-        let mut byte = 0x80;
-        while byte < self.0.len() {
-            self.0[byte] = true;
-            byte += 1;
-        }
-        self
-    }
-
-    pub(crate) fn contains_any(&self, text: &[u8]) -> bool {
-        let mut found = false;
-        for &byte in text {
-            found |= self.0[usize::from(byte)];
-        }
-        found
+    #[inline]
+    pub(crate) fn contains(&self, byte: u8) -> bool {
+        self.0[usize::from(byte)]
     }
 }
 
@@ -119,14 +119,11 @@ impl Subject {
     ///
     /// Returns [`SubjectError`] if the bytes are not UTF-8, contain NUL or an unescaped `+` or `#`,
     /// or exceed the limits.
+    #[inline]
     pub fn from_canonical(bytes: Bytes) -> Result<Self, SubjectError> {
         // A short text cannot exceed the limits, so one pass accepts the usual subject.
-        if bytes.len() < SUBJECT_LEVELS_MAX && !NEEDS_CHECK.contains_any(&bytes) {
-            return Ok(Self(bytes));
-        }
-        check_text(&bytes)?;
-        if bytes.iter().any(|byte| matches!(byte, b'+' | b'#')) {
-            return Err(SubjectError::Wildcard);
+        if bytes.len() >= SUBJECT_LEVELS_MAX || !is_ordinary(&bytes) {
+            check_literal(&bytes)?;
         }
         Ok(Self(bytes))
     }
@@ -169,6 +166,7 @@ impl Subject {
 
     /// Returns the canonical form, which is the form that is stored, hashed and compared.
     #[must_use]
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -200,6 +198,7 @@ impl Subject {
 
     /// Returns `true` if the subject has no tokens.
     #[must_use]
+    #[inline]
     pub fn is_none(&self) -> bool {
         self.0.is_empty()
     }
@@ -207,6 +206,7 @@ impl Subject {
     /// Returns `true` if the first token begins with `$`. Such subjects are private to their
     /// protocol.
     #[must_use]
+    #[inline]
     pub fn is_private(&self) -> bool {
         is_private(&self.0)
     }
@@ -219,6 +219,7 @@ impl Subject {
 }
 
 /// See [`Subject::is_private`].
+#[inline]
 pub(crate) fn is_private(canonical: &[u8]) -> bool {
     canonical.first() == Some(&b'$')
 }
@@ -281,6 +282,13 @@ impl<'a> Iterator for Tokens<'a> {
 
 impl std::iter::FusedIterator for Tokens<'_> {}
 
+/// Checks the canonical form of a subject.
+fn check_literal(text: &[u8]) -> Result<(), SubjectError> {
+    check_text(text)?;
+    let has_wildcard = text.iter().any(|byte| matches!(byte, b'+' | b'#'));
+    if has_wildcard { Err(SubjectError::Wildcard) } else { Ok(()) }
+}
+
 /// Checks the rules common to subjects and filters: length, UTF-8, no NUL and number of levels.
 pub(crate) fn check_text(text: &[u8]) -> Result<(), SubjectError> {
     check_length(text)?;
@@ -312,6 +320,17 @@ pub(crate) fn check_levels(text: &[u8]) -> Result<(), SubjectError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn from_canonical_checks_every_byte_at_every_position() {
+        for (len, at) in (1..20).flat_map(|len| (0..len).map(move |at| (len, at))) {
+            for byte in 0..=u8::MAX {
+                let mut text = vec![b','; len];
+                text[at] = byte;
+                assert_eq!(check_literal(&text), Subject::from_canonical(text.into()).map(drop));
+            }
+        }
+    }
 
     fn subject(text: &'static str) -> Subject {
         Subject::from_canonical(Bytes::from_static(text.as_bytes())).unwrap()

@@ -104,7 +104,7 @@ impl Writer {
         self.state.put_u16(sent.id.get());
         self.state.extend([state.unwrap_or(u8::MAX), sent.qos.as_u8(), u8::from(sent.shared)]);
         self.list(sent.tag, Self::tag);
-        self.list(&sent.outgoing, Self::outgoing);
+        self.list(sent.outgoing.as_deref(), Self::outgoing);
     }
 
     fn outgoing(&mut self, outgoing: &Outgoing) {
@@ -162,7 +162,7 @@ impl Reader {
             qos: Qos::from_u8(self.byte()?)?,
             shared: self.flag()?,
             tag: self.list(Self::tag)?.pop(),
-            outgoing: self.list(Self::outgoing)?.pop(),
+            outgoing: self.list(Self::outgoing)?.pop().map(Box::new),
             row: RowState::Idle,
             inherited: true,
             delivery_seen: false,
@@ -230,7 +230,7 @@ mod tests {
             delivery_seen: false,
             shared: id == 1,
             bytes: 0,
-            outgoing: (state == SendState::Resend).then(|| outgoing("sent", true)),
+            outgoing: (state == SendState::Resend).then(|| Box::new(outgoing("sent", true))),
         };
         let mut pending = SendQueue::default();
         pending.push(outgoing("queued", false));

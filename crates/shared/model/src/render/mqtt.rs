@@ -12,10 +12,20 @@ use crate::subject::{Subject, SubjectError};
 /// Returns [`SubjectError`] if the name is empty [MQTT-4.7.3-1], contains a wildcard [MQTT-3.3.2-2]
 /// or NUL, is not UTF-8, or exceeds the subject limits.
 pub fn parse(topic: &Bytes) -> Result<Subject, SubjectError> {
+    parse_owned(topic.clone())
+}
+
+/// Like [`parse`], without a new reference to the bytes.
+///
+/// # Errors
+///
+/// See [`parse`].
+#[inline]
+pub fn parse_owned(topic: Bytes) -> Result<Subject, SubjectError> {
     if topic.is_empty() {
         return Err(SubjectError::Empty);
     }
-    Subject::from_canonical(topic.clone())
+    Subject::from_canonical(topic)
 }
 
 /// Appends the topic name to `out`, which is unchanged on error.

@@ -6,9 +6,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{extend_replaced, finish, read_dotted, write_dotted};
+use super::{read_dotted, write_dotted};
 use crate::escape::{Escape, WholeToken};
-use crate::subject::{ByteSet, CANONICAL, Subject, SubjectError, check_utf8};
+use crate::subject::{ByteSet, CANONICAL, SUBJECT_LEVELS_MAX, Subject, SubjectError, check_utf8};
 
 /// The bytes that are escaped anywhere in a token.
 const INSIDE: Escape = Escape::new(b"%", b"25", |byte| byte == b'.' || is_blank(byte));
@@ -30,21 +30,30 @@ pub fn parse(name: &[u8]) -> Result<Subject, SubjectError> {
     if name.is_empty() {
         return Err(SubjectError::Empty);
     }
-    check_utf8(name)?;
-    if is_plain(name) {
-        let mut canonical = BytesMut::with_capacity(name.len());
-        extend_replaced(&mut canonical, name, b'.', b'/');
-        return finish(canonical);
+    // A short name cannot exceed the limits.
+    if name.len() < 2 * SUBJECT_LEVELS_MAX {
+        let mut canonical = Box::<[u8]>::from(name);
+        if is_plain(name, b'.', |at| canonical[at] = b'/')
+            && (name.is_ascii() || check_utf8(name).is_ok())
+        {
+            return Ok(Subject::from_checked(canonical.into()));
+        }
     }
+    check_utf8(name)?;
     read_dotted(name, read_token)
 }
 
 /// Appends the subject's name.
 pub fn write(subject: &Subject, out: &mut BytesMut) {
     let canonical = subject.as_bytes();
-    if needs_no_escape(canonical) {
-        extend_replaced(out, canonical, b'/', b'.');
-    } else if canonical.is_empty() {
+    let start = out.len();
+    out.extend_from_slice(canonical);
+    let name = &mut out[start..];
+    if is_plain(canonical, b'/', |at| name[at] = b'.') {
+        return;
+    }
+    out.truncate(start);
+    if canonical.is_empty() {
         out.put_slice(b"%00");
     } else {
         write_dotted(subject, out, write_token);
@@ -55,7 +64,7 @@ pub fn write(subject: &Subject, out: &mut BytesMut) {
 #[must_use]
 pub fn length(subject: &Subject) -> usize {
     let canonical = subject.as_bytes();
-    if needs_no_escape(canonical) { canonical.len() } else { to_bytes(subject).len() }
+    if is_plain(canonical, b'/', drop) { canonical.len() } else { to_bytes(subject).len() }
 }
 
 /// Returns the NATS name.
@@ -66,28 +75,22 @@ pub fn to_bytes(subject: &Subject) -> Bytes {
     out.freeze()
 }
 
-/// Returns `true` if replacing the dots of `name` with slashes gives its canonical form.
-fn is_plain(name: &[u8]) -> bool {
-    let mut before = b'.';
-    for &byte in name {
-        match byte {
-            b'.' if before == b'.' => return false,
-            b'%' | b'*' | b'>' | b'/' | b'+' | b'#' | b' ' | b'\t' | b'\r' | b'\n' => return false,
-            _ => before = byte,
+/// Returns `true` if the NATS name and the canonical form of `text` differ only in their separators.
+/// `on_separator` gets the position of each.
+#[inline]
+fn is_plain(text: &[u8], separator: u8, mut on_separator: impl FnMut(usize)) -> bool {
+    static SPECIAL: ByteSet = ByteSet::of(b"./%*>+# \t\r\n\0");
+    let mut token_start = 0;
+    for (at, &byte) in text.iter().enumerate() {
+        if SPECIAL.contains(byte) {
+            if byte != separator || at == token_start {
+                return false;
+            }
+            on_separator(at);
+            token_start = at + 1;
         }
     }
-    before != b'.'
-}
-
-/// Returns `true` if replacing the slashes of `canonical` with dots gives its NATS name.
-fn needs_no_escape(canonical: &[u8]) -> bool {
-    static ESCAPED: ByteSet = ByteSet::of(b"%*>. \t\r\n");
-    let (mut follows_separator, mut has_empty_token) = (true, false);
-    for &byte in canonical {
-        has_empty_token |= follows_separator & (byte == b'/');
-        follows_separator = byte == b'/';
-    }
-    !(has_empty_token || follows_separator || ESCAPED.contains_any(canonical))
+    token_start < text.len()
 }
 
 /// Appends the canonical form of one literal token, which must be UTF-8 without NUL.
