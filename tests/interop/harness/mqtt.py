@@ -1,5 +1,6 @@
 """MQTT clients: a blocking wrapper around paho, the Mosquitto programs, and a raw socket."""
 
+import contextlib
 import queue
 import socket
 import struct
@@ -16,6 +17,8 @@ from .waiting import TIMEOUT
 
 V31, V311, V5 = paho.MQTTv31, paho.MQTTv311, paho.MQTTv5
 VERSIONS = {"3.1": V31, "3.1.1": V311, "5": V5}
+# A server that a test has paused or cut off does not close its connections.
+CLOSE_S = 2
 
 
 def properties(packet, **values):
@@ -109,11 +112,22 @@ class Client:
         return [self.next(seconds) for _ in range(count)]
 
     def disconnect(self, reason=None, expiry=None):
-        props = None
+        """Sends DISCONNECT and lets the server close the connection, so that a later one cannot overtake it."""
+        props = copy = None
         if expiry is not None:
             props = properties("DISCONNECT", SessionExpiryInterval=expiry)
+        if sock := self.paho.socket():
+            # paho closes its own socket at once. It has already done so if the server has gone.
+            with contextlib.suppress(OSError):
+                copy = socket.socket(fileno=socket.dup(sock.fileno()))
+                copy.settimeout(CLOSE_S)
         self.paho.disconnect(reasoncode=reason, properties=props)
         self.paho.loop_stop()
+        if copy:
+            with copy, contextlib.suppress(OSError):
+                copy.shutdown(socket.SHUT_WR)
+                while copy.recv(1 << 16):
+                    pass
         return self
 
     def drop(self):
@@ -129,8 +143,7 @@ class Client:
         return self if self.connack.qsize() or hasattr(self, "code") else self.connect()
 
     def __exit__(self, *_):
-        self.paho.disconnect()
-        self.paho.loop_stop()
+        self.disconnect()
 
 
 class MosquittoSub:

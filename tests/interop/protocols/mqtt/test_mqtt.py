@@ -189,6 +189,7 @@ def test_retained_message_is_sent_to_later_subscribers(address, token):
             got = late.next()
             assert (got.payload, got.retain, got.qos) == (b"last", True, 1)
         publisher.publish(token, b"newer", 0, retain=True)
+        assert early.next().payload == b"newer"
         with Client(address, V311) as late:
             late.subscribe(token, 1)
             got = late.next()
