@@ -11,6 +11,8 @@ from harness.api import Api
 from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
 from harness.management import Management
+from harness.probes import KafkaProbe, NatsProbe
+from harness.rates import seconds_to_publish
 from harness.waiting import wait_until
 
 ALL = [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group", "session")]
@@ -182,3 +184,23 @@ def test_new_user_does_not_inherit_mailboxes_at_another_home(sharded, admin):
     assert admin.request("DELETE", "users/ada")[0] == 204
     paths = ("users/ada", "users/bob", "users/ada?adopt=true")
     assert [admin.request("PUT", path, grants)[0] for path in paths] == [409, 200, 200]
+
+
+@pytest.mark.slow
+def test_administrator_rate_and_daily_usage_span_the_nodes(sharded, admin):
+    password = "a password for tests"
+    assert admin.request("PUT", "users/boss", {"roles": ["admin"], "tenant": "acme"})[0] == 200
+    assert admin.request("PUT", "users/boss/password", {"password": password})[0] == 204
+    boss = Api(sharded.nodes[2], "boss", password)
+    assert boss.request("PUT", "users/app@acme", {"grants": ALL})[0] == 200
+    assert boss.request("PUT", "users/app@acme/password", {"password": password})[0] == 204
+    assert boss.request("PUT", "pipelines/copy", {"definition": "from = 'in'\nto = 'out'"})[0] == 200
+    assert names(boss, "users") == ["ada", "app@acme", "boss"]
+    assert boss.request("POST", "cluster/shards")[0] == 403
+    assert KafkaProbe(sharded.nodes[0].address("kafka"), "boss", password).list_acls()
+
+    assert admin.request("PUT", "quotas/tenant:acme", {"messages_in_per_second": 100})[0] == 200
+    publishers = [NatsProbe(node.address("nats"), "app@acme", password).publish for node in sharded.nodes]
+    assert seconds_to_publish(publishers, 250) > 4, "three separate rates would take 1.5 seconds"
+    wait_until(lambda: sum(day["messages_in"] for day in boss.all("usage/daily")) == 750, "the home has all messages")
+    assert sum(day["connection_hours"] for day in boss.all("usage/daily")) > 0

@@ -83,11 +83,13 @@ class Target:
     def close(self):
         self.server.close()
 
-    def open(self, user, method, path, body=None):
+    def open(self, user, method, path, body=None, headers=None):
         """Sends a request and returns its connection."""
         connection = http.client.HTTPConnection(*self.server.address("http"), timeout=60)
         body = json.dumps(body) if isinstance(body, dict) else body or None
-        connection.request(method, path, body, HEADERS | {"Authorization": f"Bearer {self.tokens[user]}"})
+        connection.request(
+            method, path, body, HEADERS | (headers or {}) | {"Authorization": f"Bearer {self.tokens[user]}"}
+        )
         return connection
 
     def request(self, *request):

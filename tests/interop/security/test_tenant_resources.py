@@ -1,0 +1,112 @@
+"""The rates, the default shares and the usage per day of tenants."""
+
+import contextlib
+import csv
+import subprocess
+
+import pytest
+
+from harness import mqtt
+from harness.api import Api
+from harness.ctl import Ctl
+from harness.probes import KafkaProbe, MqttProbe, NatsProbe
+from harness.rates import seconds_to_publish
+from harness.server import shifted_clock
+from harness.servers import start_with_admin
+from harness.waiting import wait_until
+
+pytestmark = pytest.mark.single_node("the limits are exact only on one node")
+
+PASSWORD = "a password for tests"
+MESSAGE = {"subject": "a", "value": {"text": "x" * 100}}
+
+
+@contextlib.contextmanager
+def two_tenants(directory, more=""):
+    """Yields a server and its administrator. The tenants acme and beta have a user of their own name."""
+    more = f'[security]\nanonymous = "never"\n{more}'
+    with contextlib.closing(start_with_admin(directory, PASSWORD, more=more)) as server:
+        admin = Api(server, "admin", PASSWORD)
+        for name in ("acme", "beta"):
+            assert admin.request("PUT", f"tenants/{name}")[0] == 200
+            assert admin.request("PUT", f"users/{name}", {"tenant": name, "roles": ["admin"]})[0] == 200
+            assert admin.request("PUT", f"users/{name}/password", {"password": PASSWORD})[0] == 204
+        yield server, admin
+
+
+def nats(server, user):
+    return NatsProbe(server.address("nats"), user, PASSWORD)
+
+
+@pytest.mark.parametrize("owner", ["tenant", "user"])
+def test_rate_limits_the_total_of_all_protocols(tmp_path, owner):
+    with two_tenants(tmp_path) as (server, admin):
+        http = Api(server, "acme", PASSWORD)
+        publishers = [
+            nats(server, "acme").publish,
+            MqttProbe(server.address("mqtt"), "acme", PASSWORD).publish,
+            KafkaProbe(server.address("kafka"), "acme", PASSWORD).produce,
+            lambda _: http.request("POST", "messages", MESSAGE)[0] < 300,
+            lambda subject: nats(server, "acme").publish(subject),
+        ]
+        assert admin.request("PUT", f"quotas/{owner}:acme", {"messages_in_per_second": 50})[0] == 200
+        # The first 50 messages are free, and so is the last one of each publisher.
+        assert seconds_to_publish(publishers, 30) > 1.7
+
+
+def test_tenant_leaves_connections_to_the_others(tmp_path):
+    with two_tenants(tmp_path, "[limits]\nmax_connections = 40\n") as (server, admin):
+        held = [nats(server, "acme") for _ in range(32)]
+        with pytest.raises(AssertionError, match="maximum"):
+            nats(server, "acme")
+        assert len(Api(server, "acme", PASSWORD).all("connections")) >= 32
+        assert admin.request("GET", "connections", headers={"Tenant": "acme"})[0] == 200
+        held += [nats(server, "beta"), nats(server, "admin")]
+        assert admin.request("PUT", "quotas/tenant:acme", {"connections": 35})[0] == 200
+        assert nats(server, "acme").publish("a"), "a quota replaces the share"
+
+
+def test_tenant_leaves_disk_space_to_the_others(tmp_path):
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256m", "tmpfs", tmp_path], check=False).returncode:
+        pytest.skip("no permission to mount a tmpfs")
+    with contextlib.ExitStack() as stack:
+        stack.callback(subprocess.run, ["umount", "-l", tmp_path], check=True)
+        server, _ = stack.enter_context(two_tenants(tmp_path, '[storage]\nsegment_bytes = "1MiB"\n'))
+        acme, beta = (Api(server, name, PASSWORD) for name in ("acme", "beta"))
+        assert acme.request("PUT", "streams/a", {"filters": ["a"]})[0] < 300
+        hog = MqttProbe(server.address("mqtt"), "acme", PASSWORD)
+
+        def is_blocked():
+            hog.packet(0x32, mqtt.text("a") + b"\0\1\0" + bytes(200_000))
+            return hog.next_packet()[1][2:3] >= b"\x80"
+
+        assert next(count for count in range(2_000) if is_blocked()) > 600
+        assert beta.request("POST", "messages", MESSAGE)[0] < 300
+        wait_until(lambda: is_blocked() and "its share of the disk" in server.log(), "the log has the reason")
+        assert acme.request("DELETE", "streams/a")[0] < 300
+        wait_until(lambda: not is_blocked(), "the tenant can publish again")
+
+
+def test_usage_is_kept_per_day_across_restarts(tmp_path):
+    with two_tenants(tmp_path) as (server, admin):
+        acme = Api(server, "acme", PASSWORD)
+        for clock in (None, shifted_clock("+1d")):
+            assert acme.request("POST", "messages", MESSAGE)[0] < 300
+            server.stop()
+            server.start(clock)
+        admin.request("POST", "storage/clock/accept")
+        client = nats(server, "acme")
+        assert client.publish("a")
+        wait_until(lambda: acme.all("usage/daily")[-1]["connection_hours"] > 0, "the connection counts")
+        *earlier, today = acme.all("usage/daily", limit=1)
+        assert (sum(day["messages_in"] for day in earlier), today["messages_in"]) == (2, 1)
+        assert today["local_byte_hours"] > 0 == today["object_byte_hours"]
+        assert acme.all(f"usage/daily?to={earlier[-1]['day']}") == earlier
+
+        assert admin.request("DELETE", "users/acme")[0] == admin.request("DELETE", "tenants/acme")[0] == 204
+        ctl = Ctl(tmp_path, server)
+        ctl.run("login", "admin", "--password-stdin", text=PASSWORD)
+        exported = ctl.run("tenant", "daily-usage", "--from", today["day"], "--match", "acme", "-o", "csv")
+        assert [(row["day"], row["messages_in"]) for row in csv.DictReader(exported.splitlines())] == [
+            (today["day"], "1")
+        ]
