@@ -1,3 +1,4 @@
+import { readFileSync } from "node:fs";
 import { expect } from "@playwright/test";
 import { button, deleteRow, fill, logIn, row, submitDialog, test } from "./support/fixtures";
 import { ADMIN } from "./support/server";
@@ -150,4 +151,31 @@ test("the clock is accepted after a long downtime", async ({ page, server }) => 
   await logIn(page, ADMIN.user, ADMIN.password);
   await expect(row(page, "clock")).toContainText("Cleared");
   await expect(button(page, "Accept the clock")).toHaveCount(0);
+});
+
+test("the administrator of a tenant manages its users and exports its usage", async ({ page, api }) => {
+  await api("PUT", "/tenants/acme");
+  await api("PUT", "/users/ada", { tenant: "acme", roles: ["admin"] });
+  await api("PUT", "/users/ada/password", { password: ADMIN.password });
+  await page.context().clearCookies();
+  const headers = { Authorization: `Basic ${btoa(`ada:${ADMIN.password}`)}` };
+  await page.request.post("/api/v1/messages", { headers, data: { subject: "a", value: { text: "a" } } });
+  const denied: string[] = [];
+  page.on("response", (response) => response.status() === 403 && denied.push(response.url()));
+  await page.goto("/roles");
+  await logIn(page, "ada", ADMIN.password);
+  await submitDialog(button(page, "Create role"), { Name: "apps" });
+  await page.getByRole("link", { name: "Users" }).click();
+  await submitDialog(button(page, "Create user"), { "User name": "app", Password: ADMIN.password, "apps@acme": true });
+  await expect(row(page, "app@acme")).toContainText("apps@acme");
+  await expect(page.getByRole("main").getByRole("row")).toHaveCount(3);
+  await expect(page.getByRole("link", { name: "Configuration" })).toHaveCount(0);
+
+  for (const path of ["/", "/connections", "/pipelines", "/connectors", "/quotas", "/daily-usage"]) {
+    await page.goto(path, { waitUntil: "networkidle" });
+  }
+  await expect(row(page, "acme")).toBeVisible();
+  const [download] = await Promise.all([page.waitForEvent("download"), button(page, "Export CSV").click()]);
+  expect(readFileSync(await download.path(), "utf8")).toMatch(/^"day","tenant","messages_in".*\r\n".{10}","acme","1"/);
+  expect(denied).toEqual([]);
 });

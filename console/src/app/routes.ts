@@ -53,6 +53,7 @@ import { Transactions } from "@/pages/groups/Transactions";
 import { KvBucketDetail } from "@/pages/kv/KvBucketDetail";
 import { KvBuckets } from "@/pages/kv/KvBuckets";
 import { Bans } from "@/pages/limits/Bans";
+import { DailyUsage } from "@/pages/limits/DailyUsage";
 import { Imports } from "@/pages/limits/Imports";
 import { Quotas } from "@/pages/limits/Quotas";
 import { Tenants } from "@/pages/limits/Tenants";
@@ -222,6 +223,7 @@ export const SECTIONS: Section[] = [
       { path: "/tenants", text: t.tenants, page: Tenants, area: "tenants" },
       { path: "/imports", text: t.imports, page: Imports, area: "tenants" },
       { path: "/usage", text: t.usage, page: Usage, area: "usage" },
+      { path: "/daily-usage", text: t.dailyUsage, page: DailyUsage, area: "usage" },
       { path: "/quotas", text: t.quotas, page: Quotas, area: "quotas" },
       { path: "/bans", text: t.bans, page: Bans, area: "bans" },
     ],

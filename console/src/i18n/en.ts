@@ -1135,6 +1135,15 @@ export const en = {
     object: "Object tier",
     delayedBytes: "Delayed bytes",
   },
+  dailyUsage: {
+    title: "Daily usage",
+    description: "The traffic, connection hours and byte-hours of each tenant per day in UTC.",
+    empty: { title: "No usage in this month", hint: "Select another month." },
+    day: "Day",
+    month: "Month",
+    connectionHours: "Connection hours",
+    export: "Export CSV",
+  },
   backups: {
     title: "Backups",
     description: "Backups are taken while the server runs. The command robust-server restore restores one.",

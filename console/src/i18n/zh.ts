@@ -1103,6 +1103,15 @@ export const zh: typeof en = {
     object: "对象存储层",
     delayedBytes: "延迟消息大小",
   },
+  dailyUsage: {
+    title: "每日用量",
+    description: "各租户每天（UTC）的流量、连接小时数和字节小时数。",
+    empty: { title: "该月没有用量", hint: "请选择其他月份。" },
+    day: "日期",
+    month: "月份",
+    connectionHours: "连接小时数",
+    export: "导出 CSV",
+  },
   backups: {
     title: "备份",
     description: "备份在服务器运行时进行。使用命令 robust-server restore 恢复备份。",

@@ -28,5 +28,5 @@ const columns: Column<TenantUsage>[] = [
 ];
 
 export function Usage() {
-  return <ResourceList path="/usage" area="tenants" text={text} columns={columns} rowKey={({ tenant }) => tenant} />;
+  return <ResourceList path="/usage" text={text} columns={columns} rowKey={({ tenant }) => tenant} />;
 }
