@@ -31,6 +31,9 @@ const LAYERED_CRATES: &[&str] = &[
     "programs/cli",
 ];
 
+/// The module whose children must also call only the methods of lower layers.
+const CHECKED_CALLS: &str = "broker::handlers::publish";
+
 /// The layer number of each module, by the path of its parent. The root's path is empty.
 type Layers<'a> = BTreeMap<&'a str, BTreeMap<&'a str, usize>>;
 
@@ -72,6 +75,7 @@ fn crate_findings(name: &str, files: &[(String, String)]) -> Vec<String> {
     for module in &modules {
         found.extend(import_findings(module, &layers));
     }
+    found.extend(call_findings(&modules, &layers, CHECKED_CALLS));
     found.extend(impl_findings(&modules));
     found
 }
@@ -123,6 +127,38 @@ fn import_findings(module: &Module<'_>, layers: &Layers<'_>) -> Vec<String> {
                 "{location}: {to} comes from the crate root: import it from a lower module"
             )),
             _ => {}
+        }
+    }
+    found
+}
+
+/// Checks the calls `self.name(` and `x_handler().name(` in the children of `parent`. The methods of
+/// `parent` itself are above all layers.
+fn call_findings(modules: &[Module<'_>], layers: &Layers<'_>, parent: &str) -> Vec<String> {
+    let Some(siblings) = layers.get(parent) else { return Vec::new() };
+    let parent: Vec<_> = parent.split("::").collect();
+    let (mut defined, mut calls) = (Vec::new(), Vec::new());
+    for module in modules {
+        let Some(child) = module.path.strip_prefix(&parent[..]) else { continue };
+        let layer = child.first().and_then(|child| siblings.get(child)).unwrap_or(&usize::MAX);
+        let words: Vec<_> = module.tokens.iter().map(|(_, text)| text.as_str()).collect();
+        for (index, (line, name)) in module.tokens.iter().enumerate() {
+            let call = (name, module.file, layer, line);
+            match (&words[..index], &words[index + 1..]) {
+                ([.., "fn"], ["(", "&", ..]) => defined.push((name, module.file, layer)),
+                ([.., "self", "."], ["(", ..]) => calls.push(call),
+                ([.., lender, "(", ")", "."], ["(", ..]) if lender.ends_with("_handler") => {
+                    calls.push(call);
+                }
+                _ => {}
+            }
+        }
+    }
+    let mut found = Vec::new();
+    for (name, file, own, line) in calls {
+        let homes: Vec<_> = defined.iter().filter(|(method, ..)| *method == name).collect();
+        if !homes.is_empty() && homes.iter().all(|(_, home, used)| *home != file && *used >= own) {
+            found.push(format!("{file}:{line}: the method {name} is not in a lower layer"));
         }
     }
     found
@@ -246,6 +282,22 @@ mod tests {
         assert_eq!(check("left/x.rs", source), [expected]);
         assert_eq!(check("low/x.rs", source), [""; 0]);
         assert_eq!(check("left/x.rs", "impl Trait for State {}\nfn f(x: impl State) {}"), [""; 0]);
+    }
+
+    #[test]
+    fn upward_method_call_is_reported() {
+        let files = [
+            ("top.rs", "fn c(&self) { self.b() }"),
+            ("top/first.rs", "fn a(&self) { self.a(); x_handler().b() }"),
+            ("top/second.rs", "fn b(&mut self) { self.a(); self.c() }"),
+        ];
+        let files = files.map(|(file, source)| (file.to_owned(), source.to_owned()));
+        let expected = [
+            "top/first.rs:1: the method b is not in a lower layer",
+            "top/second.rs:1: the method c is not in a lower layer",
+        ];
+        let layers = parse("[top]\nfirst\nsecond");
+        assert_eq!(call_findings(&modules("", &files), &layers, "top"), expected);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::auth::denies;
 use crate::auth::permissions::{can_receive, describe_permission};
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::publish::due::drop_due;
+use crate::broker::handlers::publish::delayed::drop_due;
 use crate::request_context::RequestContext;
 use crate::streams::schedules::{ScheduleRun, parse_schedule};
 

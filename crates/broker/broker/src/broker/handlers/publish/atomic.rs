@@ -17,13 +17,12 @@ use model::record::{Address, Record};
 use model::subject::Subject;
 use storage::{Append, Body, Op, SubmitError, WriteMode};
 
-use super::admit;
 use super::builder::WriteBuilder;
+use super::delayed::accept_delayed;
 use super::persist::{has_own_exchange, target_log};
 use super::reply::reject_publish;
-use super::route::{RouteOutcome, RoutedPublish, counted_exchange, is_for_subscribers};
+use super::route::{RouteOutcome, RoutedPublish, admit, counted_exchange, is_for_subscribers};
 use crate::broker::handle::BrokerHandle;
-use crate::broker::handlers::publish::delayed::accept_delayed;
 use crate::context::ids::QueueId;
 use crate::context::message::detached;
 use crate::context::sink::ReplyTo;

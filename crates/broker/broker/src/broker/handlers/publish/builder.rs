@@ -149,7 +149,7 @@ impl WriteBuilder {
         let first = &batch.publishes[0];
         let copy = first.queues.as_ref().and_then(|queues| queues.copy.log());
         let appends = usize::from(first.record.log().is_some()) + usize::from(copy.is_some());
-        self.push(LogCommit::Publishes(Box::new(batch)), appends);
+        self.push_commit(LogCommit::Publishes(Box::new(batch)), appends);
     }
 
     /// Adds publishes that share one append (ADR 48). `records` has the encoded record of each.
@@ -205,7 +205,7 @@ impl WriteBuilder {
             self.ops.push(Op::Append(append(log, body(None, None), targets)));
             pending.spool = Some(SpoolCopy { log, skipped: indexes.start });
         }
-        self.push(LogCommit::Append(Box::new(pending)), self.ops.len() - before);
+        self.push_commit(LogCommit::Append(Box::new(pending)), self.ops.len() - before);
     }
 
     /// Adds the append of a message that is stored without being routed.
@@ -219,11 +219,11 @@ impl WriteBuilder {
     /// Adds the messages that were passed to [`Self::append_copy`].
     pub(super) fn push_copies(&mut self, copies: CopiedRecords) {
         let appends = copies.messages.len();
-        self.push(LogCommit::Copied(Box::new(copies)), appends);
+        self.push_commit(LogCommit::Copied(Box::new(copies)), appends);
     }
 
     /// Adds a record to which the last `appends` appends belong.
-    fn push(&mut self, commit: LogCommit, appends: usize) {
+    fn push_commit(&mut self, commit: LogCommit, appends: usize) {
         self.records.push(PendingRecord { commit, appends });
     }
 }

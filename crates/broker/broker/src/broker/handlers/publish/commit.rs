@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broker_api::{Appended, Message, Reply, Stored};
+use model::filter::Filter;
 use model::record::Address;
 use storage::{FailedCondition, LogId, SubmitError, WriteMode, batch};
 
@@ -16,17 +17,20 @@ use crate::broker::handlers::stream::fetch::RECORD_BYTES;
 use crate::context::Context;
 use crate::context::message::detached;
 use crate::context::metrics::add;
+use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::event::EventKind;
 use crate::publish::batch::{PendingBatch, Visibility};
 use crate::publish::fan_out::{BatchDelivery, LogCommit};
 use crate::publish::pending::{AppendRole, PendingAppend, PendingPublish};
+use crate::publish::pending_records::CopiedRecords;
 use crate::queues::dispatch::{PushResult, QueueTarget};
 use crate::queues::entry::QueueEntry;
 use crate::queues::push_settles;
 use crate::request_context::RequestContext;
 use crate::routing::router::Route;
 use crate::routing::target::TargetStream;
+use crate::streams::purge::PendingPurge;
 
 /// The number of deliveries after which a slice ends. A slice has at least one record.
 const SLICE_DELIVERIES: usize = 8_192;
@@ -275,6 +279,45 @@ impl BrokerHandle {
         }
         self.read_handler().wake_readers(cx, pending.log, pending.batch.len());
         None
+    }
+
+    /// Deletes the records that a rollup replaces and that the engine has not found. The deletion
+    /// takes over the reply.
+    fn delete_superseded(&mut self, cx: &mut RequestContext<'_>, pending: &mut PendingPublish) {
+        let Some(((log, below), subject)) =
+            pending.record.position().zip(pending.message.subject())
+        else {
+            return debug_assert!(false, "a rollup is a record with a subject");
+        };
+        let stored = pending.stream().map(|stream| stream.stored_subject(subject));
+        let filter = Filter::literal(stored.as_ref().unwrap_or(subject));
+        let reply = reported_position(pending).map(Reply::Stored);
+        let waiting = pending.reply_to.as_mut().filter(|_| reply.is_some());
+        let reply_to = waiting.map_or(ReplyTo::NOBODY, |to| ReplyTo {
+            conn: to.conn,
+            request_id: to.request_id.take(),
+        });
+        let reply = reply.unwrap_or(Reply::Done);
+        self.continue_purge(cx, PendingPurge::of_rollup(log, filter, below, reply_to, reply));
+    }
+
+    /// Wakes the readers of copied records, and applies their rollups and the republish rule.
+    fn on_records_copied(&mut self, cx: &mut RequestContext<'_>, copied: &CopiedRecords) {
+        let log = copied.log;
+        let stored = copied.messages.iter().zip(copied.appended()).filter(|(_, at)| !at.duplicate);
+        if let Some((_, last)) = stored.clone().next_back() {
+            self.broker.lock().delivery_handler().on_committed(cx, log, last.base);
+            self.read_handler().wake_readers(cx, log, copied.bytes);
+        }
+        for (message, appended) in stored {
+            let Some(subject) = message.subject() else { continue };
+            let (offset, previous) = (appended.base, appended.previous);
+            if appended.has_superseded {
+                self.continue_purge(cx, PendingPurge::of_subject(log, subject, offset));
+            }
+            let position = CommittedRecord { log, offset, previous, republished: 0 };
+            self.republish(cx, &copied.stream, subject, &message.record, position);
+        }
     }
 }
 

@@ -1,9 +1,8 @@
-//! Step 3 of the publish path: delivers a message to subscribers, sessions, queues and log readers.
+//! Step 3 of the publish path: delivers a message to the subscriptions and sessions of a route.
 
 use std::sync::Arc;
 
 use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Message};
-use model::record::Address;
 use storage::LogId;
 
 use crate::broker::borrow::DeliveryHandler;
@@ -11,107 +10,13 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::client_hash;
 use crate::context::ids::SessionId;
 use crate::context::random::next_random;
-use crate::publish::pending::PendingPublish;
 use crate::request_context::RequestContext;
 use crate::routing::balance::BalanceStrategy;
-use crate::routing::router::{GroupMember, GroupTarget, LiveTarget, Route, count_receivers};
+use crate::routing::router::{GroupMember, GroupTarget, LiveTarget, Route};
 use crate::sessions::waiting::LogPosition;
 use crate::streams::commits::CommitOffsets;
 
 impl BrokerHandle {
-    /// Delivers messages to subscriptions and sessions. For `direct`, see [`Self::intercept`].
-    pub(super) fn deliver_to_subscribers(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        publishes: &[PendingPublish],
-        direct: Option<ConnId>,
-    ) {
-        let broker = self.local.clone();
-        // Consecutive deliveries to sessions share the lock. All other steps can take it themselves.
-        let mut state = None;
-        for pending in publishes {
-            let (message, stored) = (&pending.message, pending.record.position());
-            let route =
-                if pending.retained().is_none() && cx.shared.router.is_current(&pending.route) {
-                    &pending.route
-                } else {
-                    state = None;
-                    &self.visible_route(cx, pending)
-                };
-            if self.needs_queue(route, pending.chained_routes(), direct) {
-                state = None;
-                self.intercept(cx, pending, route, direct);
-                continue;
-            }
-            let routes = || std::iter::once(route).chain(pending.chained_routes());
-            for route in routes().filter(|to| !to.live.is_empty() || !to.groups.is_empty()) {
-                state = None;
-                self.deliver_live(cx, message, route, stored);
-            }
-            for route in routes().filter(|to| !to.sessions.is_empty()) {
-                let mut handler = state.get_or_insert_with(|| broker.lock()).delivery_handler();
-                handler.deliver_to_sessions(cx, message, route, stored, pending.session);
-            }
-        }
-    }
-
-    /// Returns the route at the moment the message becomes visible. A retained message is set under
-    /// the same router lock, so that a new subscription receives it either live or as retained.
-    fn visible_route(&mut self, cx: &RequestContext<'_>, pending: &PendingPublish) -> Arc<Route> {
-        let message = &pending.message;
-        let Address::Subject(exchange, subject) = &message.address else {
-            return pending.route.clone();
-        };
-        let Some(retained) = pending.retained() else {
-            // The copy for a stream queue is not a message to its subject.
-            let is_copy = pending.route.stream.as_ref().is_some_and(|to| to.options.no_capture);
-            return if is_copy {
-                pending.route.clone()
-            } else {
-                self.subject_route(cx, exchange, subject)
-            };
-        };
-        let value = (!message.record.payload().is_empty())
-            .then(|| (message.clone(), retained.principal.clone()));
-        let router = cx.shared.router.read();
-        cx.shared.retained.set(exchange, subject, retained.order, value);
-        if pending.route.is_retain_only {
-            return pending.route.clone();
-        }
-        let mut route = router.route(exchange, subject);
-        cx.shared.authorizer.filter_route(subject, &mut route);
-        Arc::new(route)
-    }
-
-    /// Delivers an unstored message on its route and its chained routes, or holds it behind its
-    /// publisher's writes. Returns the number of receivers.
-    pub(super) fn deliver_unstored(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        message: &Arc<Message>,
-        route: &Arc<Route>,
-        chained_routes: &[Arc<Route>],
-    ) -> u32 {
-        if let Some(conn) = self.must_hold(cx, message) {
-            let held =
-                PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
-            self.hold(cx, conn, &held);
-            return count_receivers(route, chained_routes, 0);
-        }
-        let direct = self.own_publisher(cx, message);
-        if self.needs_queue(route, chained_routes, direct) {
-            let pending =
-                PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
-            self.intercept(cx, &pending, route, direct);
-            return count_receivers(route, chained_routes, 0);
-        }
-        let mut matched = self.deliver(cx, message, route, None);
-        for route in chained_routes {
-            matched += self.deliver(cx, message, route, None);
-        }
-        matched
-    }
-
     /// Delivers a message to the subscriptions and sessions of a route, but not to its queues.
     /// Returns the number of receivers.
     #[inline(always)]
@@ -247,7 +152,6 @@ impl DeliveryHandler<'_> {
     ) -> u32 {
         let position = position_of(self.commits, cx, message, stored);
         if let Some((log, offset)) = stored {
-            message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
             // A session that is catching up skips the record, and must then be able to read it.
             self.commits.advance(log, offset);
         }

@@ -1,21 +1,16 @@
-//! Publishes the delayed messages and wills that are due, and retries or drops the rejected ones.
+//! Publishes the delayed messages and wills that are due.
 
-use std::fmt::Display;
 use std::sync::Arc;
 
-use broker_api::{Message, Publish, RequestError, StreamViolation};
-use model::log_throttle::LogThrottle;
+use broker_api::{Message, Publish, RequestError};
 use model::record::Address;
-use storage::WriteMode;
 
-use super::admit;
+use super::delayed::drop_due;
 use super::records::check_publish_address;
-use super::route::{RouteOutcome, RoutedPublish};
-use crate::auth::permissions::resource_of;
+use super::route::{RouteOutcome, RoutedPublish, admit};
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::dead_letter::{extra_addresses_of, routing_headers_of};
-use crate::context::Context;
 use crate::context::metrics::add;
 use crate::publish::pending::PublishOptions;
 use crate::queues::room::Reservation;
@@ -24,7 +19,7 @@ use crate::routing::bindings::declared_name;
 use crate::routing::router::{count_receivers, shared_route};
 use crate::scheduler::entry::LogEntry;
 use crate::scheduler::message::DelayedMessage;
-use crate::scheduler::{self, DueEntry, DueSource, RETRY_MIN_MS, SchedulerEvent};
+use crate::scheduler::{self, DueEntry, DueSource, SchedulerEvent};
 use crate::will::DueWill;
 
 impl BrokerHandle {
@@ -181,99 +176,6 @@ impl BrokerHandle {
         };
         self.check_publish_denies(cx, None, &permissions, &publish.to, publish)
     }
-
-    /// Handles a rejected message that has no client to report to. It is retried if capacity was
-    /// lacking, and is otherwise dropped.
-    pub(super) fn reject_due(
-        &self,
-        cx: &mut RequestContext<'_>,
-        message: &Message,
-        mut options: PublishOptions,
-        rejection: &RequestError,
-    ) {
-        let expiry = message.record.properties.as_ref().and_then(|all| all.expires_at_ms);
-        let is_full = matches!(
-            rejection,
-            RequestError::Limit(_)
-                | RequestError::OverQuota
-                | RequestError::Stream(StreamViolation::SubjectLimit)
-        );
-        let can_wait = is_storage_failure(rejection)
-            || (is_full && expiry.is_none_or(|at_ms| at_ms > cx.now.unix_ms));
-        let Some(source) = options.due.take_if(|_| can_wait) else {
-            return drop_due(cx, &message.address, options.due, rejection);
-        };
-        count_retry(cx, &message.address, rejection);
-        match source {
-            DueSource::Scheduler(due) => {
-                let ops = self.broker.lock().scheduler.retry_ops(&due, cx.engine().clock_ms());
-                scheduler::submit(cx, ops);
-            }
-            DueSource::Will(row) => {
-                let (principal, client) = (options.principal.take(), options.will_client);
-                let publish = options.into_publish(message);
-                let mut will = DueWill { publish, principal, row: Some(row), client };
-                if is_full {
-                    will.publish.extras.to_mut().delay_ms = RETRY_MIN_MS.unsigned_abs();
-                    self.postpone_will(cx, will);
-                } else {
-                    self.broker.lock().sessions.put_back_will(will);
-                }
-            }
-        }
-    }
-}
-
-/// Returns `true` if an error means that no message can be stored at present.
-pub(super) fn is_storage_failure(error: &RequestError) -> bool {
-    use RequestError::{ResourceExhausted, StorageUnavailable, UnknownOutcome};
-    matches!(error, ResourceExhausted | StorageUnavailable | UnknownOutcome)
-}
-
-/// Counts and logs a message that is given up, and removes its stored form.
-pub(crate) fn drop_due(
-    cx: &RequestContext<'_>,
-    to: &Address,
-    source: Option<DueSource>,
-    reason: &dyn Display,
-) {
-    static THROTTLE: LogThrottle = LogThrottle::new(10);
-    add(&cx.shared.counters.publishes_rejected, 1);
-    add(&cx.shared.counters.delayed_messages_dropped, 1);
-    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-        let to = describe(to);
-        tracing::warn!(
-            suppressed,
-            "dropped a delayed message, a run of a schedule or a will for {to}: {reason}"
-        );
-    }
-    match source {
-        Some(DueSource::Scheduler(due)) => scheduler::submit(cx, vec![due.entry.remove_op()]),
-        Some(row @ DueSource::Will(_)) => {
-            cx.submit_detached(vec![row.remove_op()], WriteMode::Memory)
-        }
-        None => {}
-    }
-}
-
-fn count_retry(cx: &RequestContext<'_>, to: &Address, reason: &RequestError) {
-    static THROTTLE: LogThrottle = LogThrottle::new(1);
-    add(&cx.shared.counters.delayed_messages_retried, 1);
-    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-        tracing::warn!(
-            suppressed,
-            "failed to store a delayed message or a will for {}: {reason}; it is retried until \
-             there is space",
-            describe(to)
-        );
-    }
-}
-
-fn describe(to: &Address) -> String {
-    resource_of(to).map_or_else(
-        || "an internal address".to_owned(),
-        |(kind, name)| format!("{} {}", kind.as_str(), name.escape_ascii()),
-    )
 }
 
 fn can_store(cx: &RequestContext<'_>) -> bool {

@@ -4,18 +4,20 @@
 //! commit. Whenever a publisher changes between these paths, the worker of the old path flushes its
 //! output first, so that the subscriber's worker queue receives the messages in order.
 
-use broker_api::{AttachSession, ConnId, DetachSession, Message, RequestError};
+use std::sync::Arc;
+
+use broker_api::{AttachSession, ConnId, DetachSession, Message};
 use model::record::Address;
 
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::session::will::has_will;
+use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
-use crate::context::{Context, EventContext};
 use crate::event::{OrderEvent, TimerEvent};
 use crate::publish::order::WriteTicket;
 use crate::publish::pending::PendingPublish;
 use crate::request_context::RequestContext;
-use crate::routing::router::count_receivers;
+use crate::routing::router::{Route, count_receivers};
 
 /// Maximum number of held messages that one event delivers.
 const RELEASE_MAX: usize = 64;
@@ -32,16 +34,12 @@ pub(super) fn publisher_of(cx: &RequestContext<'_>, message: &Message) -> Option
 impl BrokerHandle {
     /// Returns the publisher of a message that must not be delivered yet.
     #[inline]
-    pub(super) fn must_hold(&self, cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
+    fn must_hold(&self, cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
         publisher_of(cx, message).filter(|conn| self.order.must_hold(*conn))
     }
 
     /// Returns the publisher of a message if this worker tracks its order.
-    pub(super) fn own_publisher(
-        &self,
-        cx: &RequestContext<'_>,
-        message: &Message,
-    ) -> Option<ConnId> {
+    fn own_publisher(&self, cx: &RequestContext<'_>, message: &Message) -> Option<ConnId> {
         publisher_of(cx, message).filter(|conn| conn.worker == self.worker)
     }
 
@@ -59,12 +57,7 @@ impl BrokerHandle {
     }
 
     /// Holds the delivery of a message to its subscribers.
-    pub(super) fn hold(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        pending: &PendingPublish,
-    ) {
+    fn hold(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, pending: &PendingPublish) {
         let subscribers = count_receivers(&pending.route, pending.chained_routes(), 0);
         if subscribers == 0 && pending.retained().is_none() {
             return;
@@ -101,56 +94,19 @@ impl BrokerHandle {
         self.order.unreported.push(ticket);
     }
 
-    pub(crate) fn on_order_event(&mut self, cx: &mut RequestContext<'_>, event: OrderEvent) {
-        match event {
-            OrderEvent::Deliver(held) => self.deliver_held(cx, &held, None),
-            OrderEvent::Report => {
-                cx.sink.flush();
-                let mut tickets = std::mem::take(&mut self.order.unreported);
-                tickets.sort_unstable_by_key(|ticket| ticket.conn.worker);
-                for tickets in tickets.chunk_by(|a, b| a.conn.worker == b.conn.worker) {
-                    cx.post(tickets[0].conn.worker, OrderEvent::Delivered(tickets.to_vec()));
-                }
-            }
-            OrderEvent::Delivered(tickets) => {
-                for ticket in tickets {
-                    self.order.end_write(ticket);
-                    if self.release_held(cx, ticket.conn, 1) {
-                        cx.post(self.worker, OrderEvent::Release(ticket.conn));
-                    }
-                }
-            }
-            OrderEvent::Release(conn) => self.continue_release(cx, conn),
-            OrderEvent::Attach(delayed) => {
-                let (reply_to, attach) = *delayed;
-                let state = self.broker.lock();
-                let is_last = state.sessions.is_attach_delayed(reply_to.conn, &attach.name);
-                let is_open = state.connections.get(reply_to.conn).is_some();
-                drop(state);
-                if is_open && is_last {
-                    self.attach_in_order(cx, reply_to, attach);
-                    self.run_deferred(cx);
-                } else if is_open {
-                    cx.reject(reply_to, RequestError::Locked);
-                }
-            }
-            OrderEvent::PublishWills { conn, session, wills } => {
-                cx.requester = Some(conn);
-                wills.into_iter().for_each(|will| self.publish_will(cx, will));
-                self.order.add_successor(conn, session);
-                self.continue_release(cx, conn);
-            }
-        }
-    }
-
-    fn continue_release(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+    pub(super) fn continue_release(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         if self.release_held(cx, conn, RELEASE_MAX) {
             cx.post(self.worker, OrderEvent::Release(conn));
         }
     }
 
     /// Delivers up to `limit` held messages that follow no write. Returns `true` if more are ready.
-    fn release_held(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, limit: usize) -> bool {
+    pub(super) fn release_held(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        limit: usize,
+    ) -> bool {
         let mut released = 0;
         while released < limit
             && let Some(held) = self.order.take_ready(conn)
@@ -169,7 +125,7 @@ impl BrokerHandle {
         released == limit && self.order.must_hold(conn)
     }
 
-    fn deliver_held(
+    pub(super) fn deliver_held(
         &mut self,
         cx: &mut RequestContext<'_>,
         held: &PendingPublish,
@@ -233,5 +189,98 @@ impl BrokerHandle {
         drop(state);
         self.order.add_successor(conn, name);
         self.continue_release(cx, conn);
+    }
+
+    /// Delivers an unstored message on its route and its chained routes, or holds it behind its
+    /// publisher's writes. Returns the number of receivers.
+    pub(super) fn deliver_unstored(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        message: &Arc<Message>,
+        route: &Arc<Route>,
+        chained_routes: &[Arc<Route>],
+    ) -> u32 {
+        if let Some(conn) = self.must_hold(cx, message) {
+            let held =
+                PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
+            self.hold(cx, conn, &held);
+            return count_receivers(route, chained_routes, 0);
+        }
+        let direct = self.own_publisher(cx, message);
+        if self.needs_queue(route, chained_routes, direct) {
+            let pending =
+                PendingPublish::unstored(message.clone(), route.clone(), chained_routes.into());
+            self.intercept(cx, &pending, route, direct);
+            return count_receivers(route, chained_routes, 0);
+        }
+        let mut matched = self.deliver(cx, message, route, None);
+        for route in chained_routes {
+            matched += self.deliver(cx, message, route, None);
+        }
+        matched
+    }
+
+    /// Delivers messages to subscriptions and sessions. For `direct`, see [`Self::intercept`].
+    pub(super) fn deliver_to_subscribers(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        publishes: &[PendingPublish],
+        direct: Option<ConnId>,
+    ) {
+        let broker = self.local.clone();
+        // Consecutive deliveries to sessions share the lock. All other steps can take it themselves.
+        let mut state = None;
+        for pending in publishes {
+            let (message, stored) = (&pending.message, pending.record.position());
+            let route =
+                if pending.retained().is_none() && cx.shared.router.is_current(&pending.route) {
+                    &pending.route
+                } else {
+                    state = None;
+                    &self.visible_route(cx, pending)
+                };
+            if self.needs_queue(route, pending.chained_routes(), direct) {
+                state = None;
+                self.intercept(cx, pending, route, direct);
+                continue;
+            }
+            let routes = || std::iter::once(route).chain(pending.chained_routes());
+            for route in routes().filter(|to| !to.live.is_empty() || !to.groups.is_empty()) {
+                state = None;
+                self.deliver_live(cx, message, route, stored);
+            }
+            for route in routes().filter(|to| !to.sessions.is_empty()) {
+                let mut handler = state.get_or_insert_with(|| broker.lock()).delivery_handler();
+                handler.deliver_to_sessions(cx, message, route, stored, pending.session);
+            }
+        }
+    }
+
+    /// Returns the route at the moment the message becomes visible. A retained message is set under
+    /// the same router lock, so that a new subscription receives it either live or as retained.
+    fn visible_route(&mut self, cx: &RequestContext<'_>, pending: &PendingPublish) -> Arc<Route> {
+        let message = &pending.message;
+        let Address::Subject(exchange, subject) = &message.address else {
+            return pending.route.clone();
+        };
+        let Some(retained) = pending.retained() else {
+            // The copy for a stream queue is not a message to its subject.
+            let is_copy = pending.route.stream.as_ref().is_some_and(|to| to.options.no_capture);
+            return if is_copy {
+                pending.route.clone()
+            } else {
+                self.subject_route(cx, exchange, subject)
+            };
+        };
+        let value = (!message.record.payload().is_empty())
+            .then(|| (message.clone(), retained.principal.clone()));
+        let router = cx.shared.router.read();
+        cx.shared.retained.set(exchange, subject, retained.order, value);
+        if pending.route.is_retain_only {
+            return pending.route.clone();
+        }
+        let mut route = router.route(exchange, subject);
+        cx.shared.authorizer.filter_route(subject, &mut route);
+        Arc::new(route)
     }
 }

@@ -1,4 +1,4 @@
-//! Step 2 of the publish path: builds and submits the write for a message.
+//! Step 2 of the publish path: checks that a routed message can be stored, and builds its write.
 //!
 //! The record, its queue references, the retained message and the publisher's session state are one
 //! atomic write. For a dead letter, the same write settles the original.
@@ -6,16 +6,16 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{AckLevel, ConnId, Message, RequestError, StreamViolation, StreamWrite};
+use broker_api::{AckLevel, ConnId, Message, RequestError, Rollup, StreamViolation, StreamWrite};
 use bytes::Bytes;
 use model::record::{Address, Exchange};
 use model::subject::Subject;
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
-use super::builder::WriteBuilder;
-use super::order::publisher_of;
-use super::reply::{reject_publish, reply_to_publisher};
+use super::builder::{Placement, WriteBuilder, references_max};
+use super::record_rules::check_can_fit;
+use super::reply::reject_publish;
 use super::route::RoutedPublish;
 use crate::auth::permissions::{describe_permission, is_reserved, resource_of};
 use crate::auth::principal::Principal;
@@ -23,72 +23,45 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::client_hash;
 use crate::context::ids::SessionId;
 use crate::context::metrics::add;
-use crate::context::sink::ReplyTo;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
-use crate::publish::batch::{PendingBatch, Visibility};
+use crate::publish::batch::Visibility;
 use crate::publish::pending::{AckKind, PendingPublish, PublishOptions, RetainedWrite};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
-use crate::routing::router::{Route, count_receivers, shared_route};
+use crate::routing::router::{Route, shared_route};
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash};
 use crate::scheduler::DueSource;
 use crate::streams::gate::can_access_stream;
+use crate::streams::write_rules::WriteRules;
 
 /// The limits on retained messages are reached.
 struct RetainedStoreFull;
 
+/// A message with a write of its own, which is not submitted yet.
+pub(super) struct PlannedWrite {
+    pub(super) pending: PendingPublish,
+    pub(super) write: WriteBuilder,
+    /// The worker that handles the commit.
+    pub(super) worker: u16,
+    pub(super) visibility: Visibility,
+    /// The publisher is answered only after the commit.
+    pub(super) reply_waits: bool,
+}
+
 impl BrokerHandle {
-    /// Submits the write that a message needs, and delivers the message now or on commit.
-    pub(crate) fn persist(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        routed: RoutedPublish,
-        options: PublishOptions,
-    ) {
-        // Dead letters need no free disk space or memory, because they replace a stored message.
-        if routed.dead_letter.is_none()
-            && let Some(rejection) = self.capacity_error(cx, &routed, &options)
-        {
-            return self.handle_no_capacity(cx, routed, options, rejection);
-        }
-        match self.batch_target(cx, &routed, &options) {
-            Some((conn, log)) => self.add_to_batch(cx, conn, log, routed, &options),
-            None => self.persist_alone(cx, routed, options),
-        }
-    }
-
-    /// Checks that a publisher can replace all records of a stream.
-    pub(super) fn check_purge(
-        &self,
-        cx: &mut RequestContext<'_>,
-        conn: ConnId,
-        stream: &TargetStream,
-    ) -> Result<(), StreamViolation> {
-        // A publish that is submitted again has no permissions in its context.
-        let (permissions, name) = (cx.shared.authorizer.permissions(conn), &stream.name[..]);
-        if !can_access_stream(&self.broker.lock().catalog, &permissions, Action::Purge, name) {
-            cx.deny(conn, describe_permission((Action::Purge, ResourceKind::Stream, name)));
-            return Err(StreamViolation::RollupDenied);
-        }
-        Ok(())
-    }
-
-    /// Gives a message a write of its own, which is empty if only transient queues keep it.
-    #[inline(never)]
-    fn persist_alone(
+    /// Builds the write of a single message. Returns `None` if it has rejected the message.
+    #[inline]
+    pub(super) fn plan_write(
         &mut self,
         cx: &mut RequestContext<'_>,
         mut routed: RoutedPublish,
         options: PublishOptions,
-    ) {
-        self.submit_batch(cx.sink);
-        if let Some(reply_to) = routed.reply_to.filter(|_| has_copies(&routed, &options)) {
-            return self.persist_with_copies(cx, reply_to, routed, options);
-        }
+    ) -> Option<PlannedWrite> {
         let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
-            return reject_publish(cx, routed.reply_to, RequestError::Limit("retained messages"));
+            reject_publish(cx, routed.reply_to, RequestError::Limit("retained messages"));
+            return None;
         };
         let (reply_to, will_client) = (routed.reply_to, options.will_client);
         let (conn, persistent) = (reply_to.map(|to| to.conn), routed.is_persistent());
@@ -113,13 +86,15 @@ impl BrokerHandle {
             Ok(pending) => pending,
             Err(rejection) => {
                 if let Some(message) = due_message {
-                    return self.reject_due(cx, &message, options, &rejection);
+                    self.reject_due(cx, &message, options, &rejection);
+                    return None;
                 }
                 if let Some(dead) = dead_letter {
                     let state = &mut *self.broker.lock();
                     state.queues.on_dead_letter_unrouted(cx, &mut state.timers, *dead);
                 }
-                return reject_publish(cx, reply_to, rejection);
+                reject_publish(cx, reply_to, rejection);
+                return None;
             }
         };
         let (ops, conditions) = (&mut write.ops, options.extras.stream_write.as_deref());
@@ -133,7 +108,8 @@ impl BrokerHandle {
         if let Some((key, value)) = &options.extras.session_state {
             // The session was detached while the publish was blocked. The client sends it again.
             let Some(session) = self.session_of(conn) else {
-                return reject_publish(cx, reply_to, RequestError::NotFound);
+                reject_publish(cx, reply_to, RequestError::NotFound);
+                return None;
             };
             ops.push(session_state_op(session, key, value.clone()));
         }
@@ -146,66 +122,41 @@ impl BrokerHandle {
         ops.extend(options.due.as_ref().map(DueSource::remove_op));
         let session = self.session_of(conn.filter(|_| pending.route.may_reach_sessions()));
         pending.session = session.or(will_client.map(|client| client.session));
-        if must_wait {
+        let is_stored = persistent || captured;
+        let (worker, visibility) = begin_delivery(cx, &mut pending, retained, is_stored);
+        let awaits_commit = visibility == Visibility::AtCommit && !ops.is_empty();
+        if awaits_commit {
+            prevent_overtaking(ops);
+        }
+        if must_wait || (awaits_commit && pending.queue_count() > 0) {
             self.reserve_slot(&mut pending);
         }
-        if ops.is_empty() {
-            if count_receivers(&pending.route, pending.chained_routes(), 0) > 0 {
-                self.deliver_or_hold(cx, &pending);
-            }
-            return self.finish_publishes(cx, vec![pending]);
-        }
-        let (worker, visibility) =
-            begin_delivery(cx, &mut pending, retained, persistent || captured);
         // A write for which a transient message waits must not be a lazy one.
-        let is_awaited = must_wait || visibility == Visibility::AtCommit;
-        if is_awaited && !(persistent || captured) {
+        if !is_stored && (must_wait || awaits_commit) {
             write.mode = WriteMode::Durable;
         }
-        let waits =
+        let reply_waits =
             options.ack_level == AckLevel::Stored || pending.ack == AckKind::Position || must_store;
-        if are_needed_after_write(&options) {
+        if !ops.is_empty() && are_needed_after_write(&options) {
             pending.extras_mut().options = Some(options);
         }
-        self.submit_publish(cx, pending, write, worker, visibility, waits);
+        Some(PlannedWrite { pending, write, worker, visibility, reply_waits })
     }
 
-    /// Submits the write of a publish, whose commit `worker` handles. With `reply_waits`, the
-    /// publisher is answered only after the commit.
-    fn submit_publish(
-        &mut self,
+    /// Checks that a publisher can replace all records of a stream.
+    pub(super) fn check_purge(
+        &self,
         cx: &mut RequestContext<'_>,
-        mut pending: PendingPublish,
-        mut write: WriteBuilder,
-        worker: u16,
-        visibility: Visibility,
-        reply_waits: bool,
-    ) {
-        let lacks_slot = pending.queues.is_some() && pending.reorder_slot().is_none();
-        match visibility {
-            Visibility::BeforeCommit => {
-                self.deliver_or_hold(cx, &pending);
-                if lacks_slot {
-                    self.broker.lock().delivery_handler().fill_queues(cx, &mut pending);
-                }
-            }
-            Visibility::AtCommit => {
-                prevent_overtaking(&mut write.ops);
-                if lacks_slot && pending.queue_count() > 0 {
-                    self.reserve_slot(&mut pending);
-                }
-            }
+        conn: ConnId,
+        stream: &TargetStream,
+    ) -> Result<(), StreamViolation> {
+        // A publish that is submitted again has no permissions in its context.
+        let (permissions, name) = (cx.shared.authorizer.permissions(conn), &stream.name[..]);
+        if !can_access_stream(&self.broker.lock().catalog, &permissions, Action::Purge, name) {
+            cx.deny(conn, describe_permission((Action::Purge, ResourceKind::Stream, name)));
+            return Err(StreamViolation::RollupDenied);
         }
-        if !reply_waits {
-            reply_to_publisher(cx, &pending);
-            pending.reply_to = pending.reply_to.map(|to| ReplyTo::silent(to.conn));
-        }
-        if pending.dead_letter().is_some() {
-            self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
-        }
-        let publisher = publisher_of(cx, &pending.message);
-        write.push_publishes(PendingBatch { visibility, ..PendingBatch::new(vec![pending]) });
-        self.submit_in_order(cx, publisher, write, worker);
+        Ok(())
     }
 
     /// Returns the exchange and subject under which a message is retained, if it is. At the
@@ -242,6 +193,137 @@ impl BrokerHandle {
         self.broker
             .inspect(|state| client_hash(&state.connections, &state.sessions, conn))
             .unwrap_or_else(|| connection_hash(conn))
+    }
+
+    /// Returns the error for a message that cannot be stored or buffered now. A publish that can
+    /// block also waits behind the blocked publishes of its connection.
+    pub(super) fn capacity_error(
+        &self,
+        cx: &RequestContext<'_>,
+        routed: &RoutedPublish,
+        options: &PublishOptions,
+    ) -> Option<RequestError> {
+        let resources = &cx.shared.resources;
+        let persistent = routed.is_persistent();
+        let shared = shared_route(&routed.route, &routed.chained_routes);
+        let to_disk = persistent
+            || routed.message.record.retain
+            || options.extras.session_state.is_some()
+            || shared.stream.is_some()
+            || shared.capture_lease.is_some();
+        let rejection = if self.batch.last().is_some() {
+            // The first publish of the batch has just passed these checks, and a batch is small.
+            None
+        } else if options.scheduled().is_some() {
+            resources.disk_or_memory_error()
+        } else if to_disk {
+            resources.storage_error()
+        } else {
+            resources.memory_error()
+        };
+        if rejection.is_some() {
+            return rejection;
+        }
+        if shared.stream.as_ref().is_some_and(|stream| self.is_over_quota(cx, stream, options)) {
+            return Some(RequestError::OverQuota);
+        }
+        if cx.shared.forwarding.has_rejections() && options.due.is_none() {
+            let publisher = || Some(self.publisher_hash(routed.reply_to?.conn));
+            let (log, _) = target_log(cx, &routed.message, shared, publisher);
+            if let Some(rejection) = log.and_then(|log| cx.shared.forwarding.rejection(log)) {
+                return Some(rejection);
+            }
+        }
+        if !persistent && resources.should_drop_transient() {
+            return Some(RequestError::ResourceExhausted);
+        }
+        let has_blocked_predecessor = options.block_when_full
+            && !options.was_blocked
+            && cx.shared.counters.publishes_blocked.load(Ordering::Relaxed) > 0
+            && routed.reply_to.is_some_and(|to| self.broker.lock().blocked.contains(to.conn));
+        has_blocked_predecessor.then_some(RequestError::ResourceExhausted)
+    }
+
+    /// Returns `true` if a limit of the tenant or the quota of its owner keeps a message out of a stream.
+    pub(crate) fn is_over_quota(
+        &self,
+        cx: &RequestContext<'_>,
+        stream: &TargetStream,
+        options: &PublishOptions,
+    ) -> bool {
+        let resources = &cx.shared.resources;
+        // The sweep alone would let a fast publisher fill the whole budget.
+        if stream.is_volatile && resources.are_memory_streams_full() {
+            return true;
+        }
+        resources.any_owner_over_quota() && {
+            let owners = &self.broker.lock().owners;
+            match options.due {
+                // Wills and delayed messages passed the owner's quota when they were accepted.
+                Some(_) => owners.is_full(&stream.name),
+                None => owners.check_bytes(&stream.name).is_err(),
+            }
+        }
+    }
+
+    /// Checks a routed message against the rules of its stream and the limits of a write, and then
+    /// calls [`WriteBuilder::append_message`]. `log` is its log in a stream.
+    pub(super) fn plan_message(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        write: &mut WriteBuilder,
+        routed: RoutedPublish,
+        log: Option<LogId>,
+        options: &PublishOptions,
+    ) -> Result<PendingPublish, RequestError> {
+        let (conn, message) = (routed.reply_to.map(|to| to.conn), &routed.message);
+        let stream = shared_route(&routed.route, &routed.chained_routes).stream.as_deref();
+        let conditions = options.extras.stream_write.as_deref();
+        let rules = WriteRules::new(stream, log, conditions).map_err(RequestError::Stream)?;
+        if conditions.is_some_and(|conditions| conditions.rollup == Some(Rollup::All))
+            && let Some((conn, stream)) = conn.zip(stream)
+        {
+            self.check_purge(cx, conn, stream).map_err(RequestError::Stream)?;
+        }
+        // Any other message learns of a full stream from its write.
+        if let Some((stream, log)) = stream.zip(log)
+            && stream.capacity_bytes.is_some()
+            && (options.due.is_some() || cx.shared.shards.is_relay_log(log))
+        {
+            check_can_fit(cx, stream, &message.address, &message.record)?;
+        }
+        let queues = routed.targets.accepted.len();
+        if !write.records.is_empty() && write.references + queues > references_max(cx) {
+            return Err(RequestError::Limit("queue references per write"));
+        }
+        let is_captured = stream.is_some() && log.is_some();
+        let ack = options.ack_kind(is_captured);
+        let placement = Placement {
+            log,
+            rules,
+            transformed: stream.and_then(|stream| stream.transformed(&message.address)),
+            is_captured,
+            is_volatile: stream.unwrap_or(&cx.shared.default_stream).is_volatile,
+            is_answered: ack == AckKind::Position && routed.route.answers_requests(),
+            is_rerouted: conn.is_none(),
+        };
+        let mut pending = write.append_message(cx, routed, placement);
+        let stored_in = pending.record.log();
+        // A dead letter replaces a message that is already stored.
+        if conn.is_some() || options.will_client.is_some() || options.due.is_some() {
+            self.admit_stored(
+                cx,
+                &pending.message,
+                stored_in,
+                options.extras.session_state.is_some(),
+            )?;
+        }
+        if let Some(conn) = conn {
+            cx.sink.count_routed(conn, usize::from(log.is_some()), queues.min(1));
+        }
+        write.stored += usize::from(stored_in.is_some());
+        pending.ack = ack;
+        Ok(pending)
     }
 }
 

@@ -19,10 +19,9 @@ use security::{Action, Permissions};
 use storage::{Committed, FailedCondition, LogId, Op, SubmitError, WriteMode};
 
 use super::builder::WriteBuilder;
-use super::conditional::RETRIES_MAX;
 use super::persist::target_log;
 use super::reply::{reject_publish, too_large};
-use super::republish::CommittedRecord;
+use super::retry::RETRIES_MAX;
 use super::route::{RoutedPublish, resolve_header_bindings};
 use crate::auth::denies;
 use crate::auth::permissions::{describe_permission, is_inbox, is_reserved, resource_of};
@@ -49,7 +48,6 @@ use crate::routing::router::{Route, count_receivers};
 use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, target_stream_of};
 use crate::streams::checkpoints::{self, CheckpointWrite};
 use crate::streams::gate::{Access, Permit};
-use crate::streams::purge::PendingPurge;
 use crate::streams::registry::stream_name;
 use crate::streams::schedules::parse_schedule;
 use crate::streams::write_rules::WriteRules;
@@ -492,29 +490,6 @@ impl BrokerHandle {
         self.on_log_commits(cx, commits);
         let written = Written { partition, records: positions, checkpoint_version };
         cx.reply(reply_to, Reply::Written(written));
-    }
-
-    /// Wakes the readers of copied records, and applies their rollups and the republish rule.
-    pub(crate) fn on_records_copied(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        copied: &CopiedRecords,
-    ) {
-        let log = copied.log;
-        let stored = copied.messages.iter().zip(copied.appended()).filter(|(_, at)| !at.duplicate);
-        if let Some((_, last)) = stored.clone().next_back() {
-            self.broker.lock().delivery_handler().on_committed(cx, log, last.base);
-            self.read_handler().wake_readers(cx, log, copied.bytes);
-        }
-        for (message, appended) in stored {
-            let Some(subject) = message.subject() else { continue };
-            let (offset, previous) = (appended.base, appended.previous);
-            if appended.has_superseded {
-                self.continue_purge(cx, PendingPurge::of_subject(log, subject, offset));
-            }
-            let position = CommittedRecord { log, offset, previous, republished: 0 };
-            self.republish(cx, &copied.stream, subject, &message.record, position);
-        }
     }
 }
 

@@ -13,7 +13,6 @@ use storage::{LogId, ReadError, WriteMode};
 
 use super::builder::WriteBuilder;
 use super::commit::receivers;
-use crate::broker::borrow::TransactionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, EventContext};
@@ -22,12 +21,11 @@ use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::publish::write::WriteEffect;
 use crate::request_context::RequestContext;
 use crate::routing::router::Route;
-use crate::sessions::SessionEvent;
 use crate::streams::StreamEvent;
 use crate::streams::transactions::{ReleaseStep, STEP_BYTES, cursor_op, read_step};
 
 impl BrokerHandle {
-    /// Begins a step that [`TransactionHandler::schedule_release`] has scheduled.
+    /// Begins a step that `TransactionHandler::schedule_release` has scheduled.
     pub(crate) fn release(&mut self, cx: &mut RequestContext<'_>, log: LogId) {
         let (subject, mut offsets) = match self.broker.lock().transactions.logs.get(&log) {
             Some(withheld) => (withheld.subject.clone(), withheld.offsets.clone()),
@@ -101,64 +99,5 @@ impl BrokerHandle {
         }
         write.ops.insert(0, cursor_op(log, Some(next)));
         write.submit(cx.shared, cx.worker);
-    }
-}
-
-impl TransactionHandler<'_> {
-    /// Schedules the next step of a log's release, or stops withholding if no record is left.
-    pub(super) fn schedule_release(&mut self, cx: &RequestContext<'_>, log: LogId) {
-        let withheld = self.transactions.logs.get_mut(&log);
-        let Some(withheld) = withheld.filter(|withheld| !withheld.is_releasing) else { return };
-        let (first, stable) =
-            (withheld.offsets.start, cx.engine().bounds(log).map(|bounds| bounds.end));
-        if !withheld.offsets.is_empty()
-            && let Some(stable) = stable
-        {
-            if stable > first {
-                withheld.is_releasing = true;
-                cx.post(cx.worker_of(log), StreamEvent::Release(log));
-            }
-        } else if withheld.in_flight == 0 {
-            if !withheld.offsets.is_empty() {
-                tracing::warn!(
-                    subject = %String::from_utf8_lossy(withheld.subject.as_bytes()),
-                    offsets = ?withheld.offsets,
-                    "a stream was deleted during a transaction; subscribers and queues do not get \
-                     the transactional records at these offsets, even if they were committed"
-                );
-            }
-            self.transactions.logs.remove(&log);
-            cx.submit_detached(vec![cursor_op(log, None)], WriteMode::Async);
-            self.commits.release(log, first);
-            self.commits.set_unordered(log, self.commits.end(log));
-            self.resume_parked(cx);
-        }
-    }
-
-    /// Ends a step that has failed. The next maintenance tick repeats it.
-    pub(super) fn suspend_release(&mut self, log: LogId) {
-        self.transactions.logs.entry(log).and_modify(|withheld| withheld.is_releasing = false);
-    }
-
-    /// Ends a step that has released the records below `next`.
-    pub(super) fn finish_release(&mut self, cx: &RequestContext<'_>, log: LogId, next: u64) {
-        let Some(withheld) = self.transactions.logs.get_mut(&log) else { return };
-        withheld.is_releasing = false;
-        self.commits.release(log, withheld.offsets.start);
-        withheld.offsets.start = withheld.offsets.start.max(next);
-        self.commits.hold(log, withheld.offsets.start);
-        if !withheld.offsets.is_empty() || withheld.in_flight > 0 {
-            cx.submit_detached(
-                vec![cursor_op(log, Some(withheld.offsets.start))],
-                WriteMode::Async,
-            );
-        }
-        self.resume_parked(cx);
-        self.schedule_release(cx, log);
-    }
-
-    /// Continues the sessions that have read up to a withheld record.
-    fn resume_parked(&mut self, cx: &RequestContext<'_>) {
-        self.sessions.take_parked().for_each(|id| cx.post(cx.worker, SessionEvent::Resume(id)));
     }
 }

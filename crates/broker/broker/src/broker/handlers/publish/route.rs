@@ -12,7 +12,7 @@ use hashbrown::HashSet;
 use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 
-use super::reply::reject_publish;
+use super::reply::{reject_publish, too_large};
 use crate::auth::permissions::is_inbox;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
@@ -469,4 +469,28 @@ fn follow_conditional_bindings(
 /// Returns `true` if a queue gets a stored reference to a message.
 pub(super) fn is_stored_in(target: &QueueTarget, is_stored: bool) -> bool {
     target.store_all || (is_stored && target.queue.is_durable())
+}
+
+/// Checks the size limits and sets the timestamp. A delayed message gets it when it is due.
+#[inline(always)]
+pub(super) fn admit(
+    cx: &mut RequestContext<'_>,
+    publish: &mut Publish,
+) -> Result<(), RequestError> {
+    let limits = cx.message_limits();
+    let payload = publish.record.value.as_ref().map_or(0, Bytes::len);
+    if payload > limits.payload.bytes {
+        return Err(too_large(cx, limits.payload));
+    }
+    if publish.record.headers.len() > limits.max_headers {
+        return Err(RequestError::Limit("headers per message"));
+    }
+    if publish.extras.extra_addresses.len() > EXTRA_ADDRESSES_MAX {
+        return Err(RequestError::Limit("addresses per message"));
+    }
+    cx.traffic.add_publish(publish.record.size());
+    if publish.record.timestamp_ms == 0 && publish.extras.delay_ms == 0 {
+        publish.record.timestamp_ms = cx.now.unix_ms;
+    }
+    Ok(())
 }

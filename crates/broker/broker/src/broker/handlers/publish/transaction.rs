@@ -22,7 +22,9 @@ use crate::coordinators::{CoordinatorEvent, PendingEnd};
 use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, subject_of_stream};
+use crate::sessions::SessionEvent;
 use crate::sharding::relay::transactions::RemoteAppend;
+use crate::streams::StreamEvent;
 use crate::streams::registry::stream_name;
 use crate::streams::transactions::{WithheldLog, cursor_op, stored_cursors};
 
@@ -283,6 +285,63 @@ impl TransactionHandler<'_> {
             }
         }
         self.coordinators.start(cx.now.instant, self.timers);
+    }
+
+    /// Schedules the next step of a log's release, or stops withholding if no record is left.
+    fn schedule_release(&mut self, cx: &RequestContext<'_>, log: LogId) {
+        let withheld = self.transactions.logs.get_mut(&log);
+        let Some(withheld) = withheld.filter(|withheld| !withheld.is_releasing) else { return };
+        let (first, stable) =
+            (withheld.offsets.start, cx.engine().bounds(log).map(|bounds| bounds.end));
+        if !withheld.offsets.is_empty()
+            && let Some(stable) = stable
+        {
+            if stable > first {
+                withheld.is_releasing = true;
+                cx.post(cx.worker_of(log), StreamEvent::Release(log));
+            }
+        } else if withheld.in_flight == 0 {
+            if !withheld.offsets.is_empty() {
+                tracing::warn!(
+                    subject = %String::from_utf8_lossy(withheld.subject.as_bytes()),
+                    offsets = ?withheld.offsets,
+                    "a stream was deleted during a transaction; subscribers and queues do not get \
+                     the transactional records at these offsets, even if they were committed"
+                );
+            }
+            self.transactions.logs.remove(&log);
+            cx.submit_detached(vec![cursor_op(log, None)], WriteMode::Async);
+            self.commits.release(log, first);
+            self.commits.set_unordered(log, self.commits.end(log));
+            self.resume_parked(cx);
+        }
+    }
+
+    /// Ends a step that has failed. The next maintenance tick repeats it.
+    pub(super) fn suspend_release(&mut self, log: LogId) {
+        self.transactions.logs.entry(log).and_modify(|withheld| withheld.is_releasing = false);
+    }
+
+    /// Ends a step that has released the records below `next`.
+    pub(super) fn finish_release(&mut self, cx: &RequestContext<'_>, log: LogId, next: u64) {
+        let Some(withheld) = self.transactions.logs.get_mut(&log) else { return };
+        withheld.is_releasing = false;
+        self.commits.release(log, withheld.offsets.start);
+        withheld.offsets.start = withheld.offsets.start.max(next);
+        self.commits.hold(log, withheld.offsets.start);
+        if !withheld.offsets.is_empty() || withheld.in_flight > 0 {
+            cx.submit_detached(
+                vec![cursor_op(log, Some(withheld.offsets.start))],
+                WriteMode::Async,
+            );
+        }
+        self.resume_parked(cx);
+        self.schedule_release(cx, log);
+    }
+
+    /// Continues the sessions that have read up to a withheld record.
+    fn resume_parked(&mut self, cx: &RequestContext<'_>) {
+        self.sessions.take_parked().for_each(|id| cx.post(cx.worker, SessionEvent::Resume(id)));
     }
 }
 

@@ -1,0 +1,134 @@
+//! Retries the publishes that were blocked, whose write has failed, or whose condition needs a lookup.
+
+use std::sync::atomic::Ordering;
+
+use broker_api::{RequestError, SYNC_UP_STREAM};
+use model::filter::Filter;
+use model::record::DeliveryGuarantee;
+use storage::SubmitError;
+
+use super::reply::reject_publish;
+use super::route::RoutedPublish;
+use crate::broker::handle::BrokerHandle;
+use crate::context::EventContext;
+use crate::context::metrics::set;
+use crate::context::sink::ReplyTo;
+use crate::context::tables::write_error;
+use crate::event::EventKind;
+use crate::limits::LimitEvent;
+use crate::publish::batch::Visibility;
+use crate::publish::pending::{AckKind, PendingPublish, PublishOptions};
+use crate::queues::dispatch::QueueTargets;
+use crate::request_context::RequestContext;
+
+/// Maximum number of times that a publish is submitted again for its condition.
+pub(super) const RETRIES_MAX: u8 = 3;
+/// Maximum number of publishes retried per event-loop iteration.
+const BURST: usize = 256;
+
+impl BrokerHandle {
+    /// Looks up the subjects of a condition that the engine could not evaluate, and then retries.
+    pub(super) fn resolve_condition(&self, cx: &mut RequestContext<'_>, pending: PendingPublish) {
+        let options = pending.options().filter(|options| options.retries < RETRIES_MAX);
+        let expected = options
+            .and_then(|options| options.extras.stream_write.as_ref()?.expected_subject_end.clone());
+        let Some(((filter, _), log)) = expected.zip(pending.record.log()) else {
+            return reject_publish(cx, pending.reply_to, RequestError::ResourceExhausted);
+        };
+        let stored = pending
+            .stream()
+            .zip(filter.as_literal())
+            .map(|(stream, subject)| stream.stored_subject(&subject));
+        let filters = [stored.as_ref().map(Filter::literal), Some(filter)];
+        cx.load(pending.size(), move |engine, _| {
+            // The engine remembers the offsets that it finds. After a read error, the retry fails.
+            for filter in filters.iter().flatten() {
+                let _ = engine.subjects(log, filter, None, storage::CONDITION_SUBJECTS_MAX);
+            }
+            EventKind::RetryPublish(Box::new(pending))
+        });
+    }
+
+    /// Submits a publish again after the engine has looked up the subjects of its condition.
+    pub(crate) fn retry_publish(&mut self, cx: &mut RequestContext<'_>, pending: &PendingPublish) {
+        let options = pending.retry_options();
+        let retry = PublishOptions { retries: options.retries + 1, ..PublishOptions::default() };
+        self.publish_admitted(cx, pending.reply_to, retry, options.into_publish(&pending.message));
+    }
+
+    /// Handles a failed write: the publish is blocked or rejected.
+    pub(super) fn on_publish_failed(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: &mut PendingPublish,
+        visibility: Visibility,
+        error: &SubmitError,
+    ) {
+        if let Some(dead) = pending.queues.as_mut().and_then(|queues| queues.dead_letter.take()) {
+            let mut state = self.broker.lock();
+            return state.delivery_handler().on_dead_letter_failed(cx, pending, *dead, error);
+        }
+        if matches!(error, SubmitError::Limit(_)) && is_unconfirmed_upload(pending) {
+            cx.shared.sync_rejections.fetch_add(1, Ordering::Relaxed);
+        }
+        let (options, rejection) = (pending.retry_options(), write_error(error));
+        if is_delivered_anyway(&options, &rejection) {
+            self.deliver_unstored(cx, &pending.message, &pending.route, pending.chained_routes());
+        }
+        if visibility == Visibility::BeforeCommit {
+            return self.block_or_reject(
+                cx,
+                pending.reply_to,
+                &pending.message,
+                options,
+                rejection,
+            );
+        }
+        let must_store = pending.durable_queues().iter().any(|target| target.store_all);
+        let routed = RoutedPublish {
+            reply_to: pending.reply_to,
+            message: pending.message.clone(),
+            route: pending.route.clone(),
+            targets: QueueTargets { must_store, ..QueueTargets::default() },
+            chained_routes: pending.chained_routes().to_vec(),
+            dead_letter: None,
+        };
+        self.handle_no_capacity(cx, routed, options, rejection);
+    }
+
+    /// Retries this worker's blocked publishes while capacity is available.
+    pub(crate) fn retry_blocked(&mut self, cx: &mut RequestContext<'_>) {
+        for _ in 0..BURST {
+            // A publish for a full relay log would be blocked again at once, without end.
+            if cx.shared.resources.storage_error().is_some() || cx.shared.forwarding.has_backlog() {
+                return;
+            }
+            let taken = {
+                let blocked = &mut self.broker.lock().blocked;
+                let taken = blocked.take(self.worker);
+                set(&cx.shared.counters.publishes_blocked, blocked.len());
+                taken
+            };
+            let Some((conn, sequence, waiting)) = taken else { return };
+            let reply_to = ReplyTo { conn, request_id: waiting.request_id };
+            let options =
+                PublishOptions { sequence, was_blocked: true, ..PublishOptions::default() };
+            self.publish_admitted(cx, Some(reply_to), options, waiting.publish);
+        }
+        cx.post(cx.worker, LimitEvent::RetryBlocked);
+    }
+}
+
+/// Returns `true` for a message to the buffer of a site whose publisher would not notice its loss.
+fn is_unconfirmed_upload(pending: &PendingPublish) -> bool {
+    pending.stream().is_some_and(|stream| stream.name == SYNC_UP_STREAM)
+        && pending.ack != AckKind::Position
+        && pending.message.record.guarantee == DeliveryGuarantee::AtMostOnce
+}
+
+/// Returns `true` if subscribers get a message although its stream has rejected it.
+fn is_delivered_anyway(options: &PublishOptions, rejection: &RequestError) -> bool {
+    use broker_api::StreamViolation::{WrongEnd, WrongLastId};
+    options.extras.stream_write.as_ref().is_some_and(|write| write.deliver_unexpected)
+        && matches!(rejection, RequestError::Stream(WrongEnd(_) | WrongLastId))
+}

@@ -1,0 +1,142 @@
+//! Passes a message from routing to its write or to its delivery.
+
+use std::sync::Arc;
+
+use broker_api::{Publish, Published, Reply, RequestError};
+use storage::WriteMode;
+
+use super::order::publisher_of;
+use super::persist::{PlannedWrite, has_copies};
+use super::reply::reply_to_publisher;
+use super::route::{RouteOutcome, RoutedPublish};
+use crate::broker::handle::BrokerHandle;
+use crate::context::Context;
+use crate::context::metrics::add;
+use crate::context::sink::ReplyTo;
+use crate::publish::batch::{PendingBatch, Visibility};
+use crate::publish::pending::PublishOptions;
+use crate::request_context::RequestContext;
+use crate::routing::router::{Route, count_receivers, shared_route};
+
+impl BrokerHandle {
+    /// Publishes a message that has passed the limit checks.
+    pub(crate) fn publish_admitted(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: Option<ReplyTo>,
+        options: PublishOptions,
+        publish: Publish,
+    ) {
+        let route = self.route_of(cx, &publish);
+        self.persist_or_deliver(cx, reply_to, options, publish, &route);
+    }
+
+    #[inline(always)]
+    pub(super) fn persist_or_deliver(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: Option<ReplyTo>,
+        options: PublishOptions,
+        publish: Publish,
+        route: &Arc<Route>,
+    ) {
+        match self.route_publish(cx, reply_to, options, publish, route, None) {
+            RouteOutcome::Live { message, chained_routes } => {
+                let matched = self.deliver_unstored(cx, &message, route, &chained_routes);
+                if let Some(reply_to) = reply_to.filter(|to| to.request_id.is_some()) {
+                    cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
+                }
+            }
+            RouteOutcome::Persist(routed, options) => self.persist(cx, routed, options),
+            RouteOutcome::Stopped => {}
+        }
+    }
+
+    /// Submits the write that a message needs, and delivers the message now or on commit.
+    pub(crate) fn persist(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        routed: RoutedPublish,
+        options: PublishOptions,
+    ) {
+        // Dead letters need no free disk space or memory, because they replace a stored message.
+        if routed.dead_letter.is_none()
+            && let Some(rejection) = self.capacity_error(cx, &routed, &options)
+        {
+            return self.handle_no_capacity(cx, routed, options, rejection);
+        }
+        match self.batch_target(cx, &routed, &options) {
+            Some((conn, log)) => self.add_to_batch(cx, conn, log, routed, &options),
+            None => self.persist_alone(cx, routed, options),
+        }
+    }
+
+    /// Gives a message a write of its own, which is empty if only transient queues keep it.
+    #[inline(never)]
+    fn persist_alone(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        routed: RoutedPublish,
+        options: PublishOptions,
+    ) {
+        self.submit_batch(cx.sink);
+        if let Some(reply_to) = routed.reply_to.filter(|_| has_copies(&routed, &options)) {
+            return self.persist_with_copies(cx, reply_to, routed, options);
+        }
+        let Some(plan) = self.plan_write(cx, routed, options) else { return };
+        let PlannedWrite { mut pending, mut write, worker, visibility, reply_waits } = plan;
+        if write.ops.is_empty() {
+            if count_receivers(&pending.route, pending.chained_routes(), 0) > 0 {
+                self.deliver_or_hold(cx, &pending);
+            }
+            return self.finish_publishes(cx, vec![pending]);
+        }
+        if visibility == Visibility::BeforeCommit {
+            self.deliver_or_hold(cx, &pending);
+            if pending.queues.is_some() && pending.reorder_slot().is_none() {
+                self.broker.lock().delivery_handler().fill_queues(cx, &mut pending);
+            }
+        }
+        if !reply_waits {
+            reply_to_publisher(cx, &pending);
+            pending.reply_to = pending.reply_to.map(|to| ReplyTo::silent(to.conn));
+        }
+        if pending.dead_letter().is_some() {
+            self.broker.lock().queues.begin_dead_letter_write(pending.message.record.size());
+        }
+        let publisher = publisher_of(cx, &pending.message);
+        write.push_publishes(PendingBatch { visibility, ..PendingBatch::new(vec![pending]) });
+        self.submit_in_order(cx, publisher, write, worker);
+    }
+
+    /// Handles a publish that cannot be stored or buffered: it is blocked or rejected. A
+    /// non-persistent message that no stream captures is still delivered to live subscribers.
+    pub(super) fn handle_no_capacity(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        routed: RoutedPublish,
+        options: PublishOptions,
+        rejection: RequestError,
+    ) {
+        let reply_to = routed.reply_to;
+        let can_wait = routed.is_persistent() || options.scheduled().is_some();
+        if !can_wait && shared_route(&routed.route, &routed.chained_routes).stream.is_none() {
+            let chained_routes = &routed.chained_routes[..];
+            let matched = self.deliver_unstored(cx, &routed.message, &routed.route, chained_routes);
+            add(&cx.shared.counters.publishes_rejected, 1);
+            if let Some(source) = options.due {
+                return cx.submit_detached(vec![source.remove_op()], WriteMode::Memory);
+            }
+            if matched == 0 {
+                return if let Some(reply_to) = reply_to {
+                    cx.reject(reply_to, rejection)
+                };
+            }
+            if let Some(reply_to) = reply_to {
+                cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
+            }
+            return;
+        }
+        self.block_or_reject(cx, reply_to, &routed.message, options, rejection);
+    }
+}
