@@ -75,6 +75,7 @@ pub(crate) fn replies_to_inbox(record: &Record) -> bool {
 
 /// Returns a record as a stream stores it. An answered request loses its reply address if that is an
 /// inbox.
+#[inline(always)]
 pub(crate) fn stored_record(record: &Record, is_answered: bool) -> Cow<'_, Record> {
     let mut stored = Cow::Borrowed(record);
     if is_answered && replies_to_inbox(record) {

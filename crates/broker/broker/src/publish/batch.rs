@@ -7,6 +7,7 @@
 
 use broker_api::Message;
 use bytes::BytesMut;
+use model::render;
 use storage::{Appended, Committed, LogId, StoredRecord, SubmitError};
 
 use crate::context::message::stored_record;
@@ -78,6 +79,8 @@ pub(crate) struct PublishBatch {
     /// The unused part of the allocation that the encoded records share.
     block: BytesMut,
     bytes: usize,
+    /// The subject of the newest record in dotted form.
+    dotted: BytesMut,
     /// The length and the bytes of the previous batch, which size the allocations of this one.
     previous: (usize, usize),
 }
@@ -98,15 +101,20 @@ impl PublishBatch {
     pub(crate) fn push(&mut self, publish: PendingPublish) {
         debug_assert!(self.last().is_none_or(|last| last.record == publish.record));
         if self.publishes.is_empty() {
-            self.publishes.reserve_exact(self.previous.0);
-            self.records.reserve_exact(self.previous.0);
+            self.publishes.reserve_exact(self.previous.0.next_power_of_two());
+            self.records.reserve_exact(self.previous.0.next_power_of_two());
         }
         let Message { address, record, .. } = &*publish.message;
         let subject = publish.message.subject().cloned().unwrap_or_default();
+        if self.records.last().is_none_or(|last| last.subject != subject) {
+            self.dotted.clear();
+            render::dotted::write(&subject, &mut self.dotted);
+        }
         let is_answered = publish.ack == AckKind::Position && publish.route.answers_requests();
         let record = &stored_record(record, is_answered);
         let block_bytes = self.previous.1.max(self.bytes).min(BYTES_MAX);
-        let tail = storage::record::encode_in(&mut self.block, block_bytes, address, record);
+        let tail =
+            storage::record::encode_in(&mut self.block, block_bytes, &self.dotted, address, record);
         self.bytes += tail.len();
         self.records.push(StoredRecord { subject, timestamp_ms: record.timestamp_ms, tail });
         self.publishes.push(publish);

@@ -148,7 +148,7 @@ pub(crate) struct RetainedWrite {
 
 impl PendingPublish {
     /// Creates a publish that only goes to the subscribers of its routes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn unstored(
         message: Arc<Message>,
         route: Arc<Route>,
@@ -219,6 +219,7 @@ impl PendingPublish {
     }
 
     /// Returns the number of subscribers and queues that get the message.
+    #[inline(always)]
     pub(crate) fn receivers(&self) -> u32 {
         count_receivers(&self.route, self.chained_routes(), self.queue_count())
     }

@@ -954,6 +954,7 @@ pub(crate) fn matched(numbers: impl IntoIterator<Item = u32>) -> Option<Matched>
     })
 }
 
+#[inline(always)]
 pub(crate) fn count_receivers(route: &Route, chained_routes: &[Arc<Route>], queues: usize) -> u32 {
     let all =
         route.receivers() + chained_routes.iter().map(|r| r.receivers()).sum::<usize>() + queues;

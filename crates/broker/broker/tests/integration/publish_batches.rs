@@ -163,3 +163,15 @@ fn failed_queue_batch_is_retried_in_order() {
     assert_eq!(outcomes(&mut broker, &ids), [Some(true); 2]);
     assert_eq!(drain(&mut broker, "q"), ["1", "2"]);
 }
+
+#[test]
+fn interleaved_publishers_of_a_batch_keep_their_order_in_a_queue() {
+    let (_, mut broker) = setup();
+    queues::declare(&mut broker, 1, queue("q", true));
+    let from = |client, body| (conn(client), to_queue(body, AtLeastOnce).1);
+    let transient = to_queue("5", AtMostOnce);
+    let ids =
+        broker.start_batch([from(2, "1"), from(2, "2"), from(4, "3"), from(2, "4"), transient]);
+    assert_eq!(outcomes(&mut broker, &ids), [Some(true); 5]);
+    assert_eq!(drain(&mut broker, "q"), ["1", "2", "3", "4", "5"]);
+}

@@ -65,26 +65,34 @@ const FLAG_AT_MOST_ONCE: u8 = 8;
 pub fn encode(address: &Address, record: &Record) -> Bytes {
     let mut out = BytesMut::new();
     // Allocate the exact size, to avoid both reallocation and spare capacity.
-    put_tail(&mut out, 0, address, record);
+    put_tail(&mut out, 0, None, address, record);
     out.freeze()
 }
 
 /// Like [`encode`], but splits the tail off `block`, so that many tails share one allocation. If
 /// the tail does not fit, `block` is replaced by one of at least `block_bytes` bytes.
+/// `dotted` is the subject of the address in dotted form, which the caller can reuse.
 pub fn encode_in(
     block: &mut BytesMut,
     block_bytes: usize,
+    dotted: &[u8],
     address: &Address,
     record: &Record,
 ) -> Bytes {
-    put_tail(block, block_bytes, address, record);
+    put_tail(block, block_bytes, Some(dotted), address, record);
     block.split().freeze()
 }
 
-fn put_tail(out: &mut BytesMut, block_bytes: usize, address: &Address, record: &Record) {
+fn put_tail(
+    out: &mut BytesMut,
+    block_bytes: usize,
+    dotted: Option<&[u8]>,
+    address: &Address,
+    record: &Record,
+) {
     let key = match (&record.key, address) {
         (Some(key), _) | (None, Address::Queue(key)) => Key::Given(key),
-        (None, Address::Subject(_, subject)) => Key::Dotted(subject),
+        (None, Address::Subject(_, subject)) => dotted.map_or(Key::Dotted(subject), Key::Given),
     };
     let mut count = record.headers.len();
     let mut length = 0;
@@ -102,10 +110,10 @@ fn put_tail(out: &mut BytesMut, block_bytes: usize, address: &Address, record: &
     if out.capacity() < length {
         *out = BytesMut::with_capacity(length.max(block_bytes));
     }
-    batch::put_varint(out, signed(key_length));
+    put_length(out, key_length);
     key.put(out);
     put_bytes(out, record.value.as_deref());
-    batch::put_varint(out, signed(count));
+    put_length(out, count);
     for header in &record.headers {
         put_parts(out, stored_name(header));
         put_bytes(out, header.value.as_deref());
@@ -125,7 +133,7 @@ fn stored_name(header: &Header) -> [&[u8]; 2] {
 
 /// The stored key of a record.
 enum Key<'a> {
-    Given(&'a Bytes),
+    Given(&'a [u8]),
     Dotted(&'a Subject),
 }
 
@@ -459,9 +467,22 @@ fn put_bytes(out: &mut BytesMut, bytes: Option<&[u8]>) {
     }
 }
 
-fn put_parts(out: &mut BytesMut, parts: [&[u8]; 2]) {
-    batch::put_varint(out, signed(parts[0].len() + parts[1].len()));
-    parts.iter().filter(|part| !part.is_empty()).for_each(|part| out.extend_from_slice(part));
+fn put_parts(out: &mut BytesMut, [first, second]: [&[u8]; 2]) {
+    put_length(out, first.len() + second.len());
+    out.extend_from_slice(first);
+    if !second.is_empty() {
+        out.extend_from_slice(second);
+    }
+}
+
+/// Appends a length as a zigzag number. The common ones need no call of `memcpy`.
+#[inline]
+fn put_length(out: &mut BytesMut, length: usize) {
+    match length {
+        0..64 => out.extend_from_slice(&[(length << 1) as u8]),
+        64..8192 => out.extend_from_slice(&[(length << 1) as u8 | 0x80, (length >> 6) as u8]),
+        _ => batch::put_varint(out, signed(length)),
+    }
 }
 
 /// Returns the number of bytes that [`put_bytes`] appends.

@@ -243,6 +243,7 @@ impl BrokerHandle {
     /// Checks that the engine's index has memory for the entries of a publish: a subject that is
     /// new in `log` or has a long history, and a row of session state. It takes no lock unless
     /// memory is short.
+    #[inline(always)]
     pub(crate) fn admit_stored(
         &mut self,
         cx: &RequestContext<'_>,

@@ -5,9 +5,10 @@
 //! the worker's writes in their original order.
 
 use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{AckLevel, ConnId};
+use broker_api::{AckLevel, ConnId, Message};
 use storage::LogId;
 
 use super::builder::{WriteBuilder, pending_publish, spool_log};
@@ -76,9 +77,8 @@ impl BrokerHandle {
             && extras.extra_addresses.is_empty()
             // During a broadcast, a publisher is limited by the number of its writes (ADR 49).
             && cx.shared.broadcast_bytes.load(Ordering::Relaxed) == 0
-            && message.record.memory() <= RECORD_BYTES_MAX
             && !self.order.has_held(reply_to.conn)
-            && parse_schedule(&cx.shared.protocols.0, &message.address, &message.record).is_none();
+            && is_plain_record(cx, message);
         if !is_single_record {
             return None;
         }
@@ -109,7 +109,17 @@ impl BrokerHandle {
         if !is_plain {
             return None;
         }
-        let (log, _) = target_log(cx, message, route, || Some(self.publisher_hash(reply_to.conn)));
+        // A route with a subject belongs to that subject alone.
+        let neighbor = self.batch.last().filter(|last| {
+            Arc::ptr_eq(&last.route, route)
+                && route.subject.is_some()
+                && last.conn() == Some(reply_to.conn)
+                && last.message.record.key == message.record.key
+        });
+        let log = match neighbor {
+            Some(neighbor) => neighbor.record.log(),
+            None => target_log(cx, message, route, || Some(self.publisher_hash(reply_to.conn))).0,
+        };
         Some((reply_to.conn, log?))
     }
 
@@ -192,4 +202,14 @@ fn is_for_spool(cx: &RequestContext<'_>, routed: &RoutedPublish) -> bool {
         && targets.accepted.len() <= RECEIVERS_MAX
         && targets.accepted.iter().all(|target| is_stored_in(target, is_persistent))
         && target_log(cx, message, route, || None).0.is_none()
+}
+
+/// Returns `true` if a record is small and is no schedule.
+#[inline(always)]
+fn is_plain_record(cx: &RequestContext<'_>, Message { address, record, .. }: &Message) -> bool {
+    if record.has_only_payload() {
+        return record.size() <= RECORD_BYTES_MAX;
+    }
+    record.memory() <= RECORD_BYTES_MAX
+        && parse_schedule(&cx.shared.protocols.0, address, record).is_none()
 }

@@ -230,7 +230,7 @@ impl WriteBuilder {
 
 /// Converts a routed message to a publish without a record, and divides its queues into those that
 /// get a stored reference and the others.
-#[inline]
+#[inline(always)]
 pub(super) fn pending_publish(routed: RoutedPublish, is_captured: bool) -> PendingPublish {
     let RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter } = routed;
     let is_stored = is_captured || message.record.is_persistent();

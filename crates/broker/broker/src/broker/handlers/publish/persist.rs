@@ -197,6 +197,7 @@ impl BrokerHandle {
 
     /// Returns the error for a message that cannot be stored or buffered now. A publish that can
     /// block also waits behind the blocked publishes of its connection.
+    #[inline(always)]
     pub(super) fn capacity_error(
         &self,
         cx: &RequestContext<'_>,

@@ -111,6 +111,7 @@ impl BrokerHandle {
 
     /// Handles a publish that cannot be stored or buffered: it is blocked or rejected. A
     /// non-persistent message that no stream captures is still delivered to live subscribers.
+    #[cold]
     pub(super) fn handle_no_capacity(
         &mut self,
         cx: &mut RequestContext<'_>,
