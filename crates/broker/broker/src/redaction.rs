@@ -27,6 +27,7 @@ const RECREATED_KEYS: &[&[u8]] = &[
     b"server/definitions-permissions",
     b"server/definitions-users",
     b"server/fenced-loss",
+    b"server/key-check",
 ];
 
 /// Returns the value of a row of the shared engine without its secrets, or `None` if the row must be

@@ -11,6 +11,7 @@ pub mod object_storage;
 pub mod protocols;
 pub mod replication;
 pub mod rules;
+pub mod secrets;
 pub mod services;
 #[cfg(feature = "standard")]
 pub mod shard_directories;

@@ -71,6 +71,9 @@ pub enum StartError {
     #[cfg(feature = "standard")]
     #[error(transparent)]
     ObjectStorage(#[from] node::registry::object_storage::ObjectStorageError),
+    /// The key of the stored secrets is invalid or wrong.
+    #[error(transparent)]
+    Secrets(#[from] node::registry::secrets::SecretError),
     /// The broker's state cannot be recovered.
     #[error(transparent)]
     Broker(broker::OpenError),
@@ -150,6 +153,7 @@ pub fn run(
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])
         .map_err(system("failed to register signal handlers"))?;
     log_startup(loaded);
+    node::registry::secrets::load(&loaded.config.security)?;
     #[cfg(feature = "standard")]
     node::registry::object_storage::open(&loaded.config)?;
     let protocols: Arc<[Box<dyn Protocol>]> = protocols::all().into();

@@ -67,7 +67,7 @@ use self::stored_task::REPLY_PREFIX;
 pub use self::stored_task::{AgentReply, Invocation};
 use self::tasks::Tasks;
 use self::usage::Usage;
-pub use self::webhooks::{Notifier, NotifyError, Webhook, Webhooks};
+pub use self::webhooks::{Notifier, NotifyError, OpenedSecret, SecretCipher, Webhook, Webhooks};
 use self::workflows::Workflows;
 use crate::error::Result;
 use crate::mailbox::Mailboxes;
@@ -116,6 +116,9 @@ impl Agents {
         let webhooks = std::mem::take(&mut recovered.webhooks);
         agents.restore(recovered);
         webhooks.iter().for_each(|(key, found)| agents.webhooks.restore(key, found));
+        agents
+            .env
+            .spawn(agents.webhooks.clone().move_to_current_key(webhooks.into_keys().collect()));
         agents.env.spawn(agents.clone().collect_garbage());
         Ok(agents)
     }

@@ -154,7 +154,8 @@ pub enum Credential {
     AccessKey {
         /// The public name of the key.
         key: String,
-        /// The secret. No API returns it after the key was created.
+        /// The secret, which is encrypted if the server has a key.
+        /// No API returns it after the key was created.
         secret: String,
     },
 }

@@ -171,19 +171,8 @@ impl AccessPolicy {
         self.user_with(token, |credential| credential.is_token(token, unix_ms))
     }
 
-    /// Returns the user and credential of a public nkey, if `signature` is its signature of
-    /// `nonce`.
-    pub fn user_with_nkey(
-        &self,
-        key: &[u8],
-        nonce: &[u8],
-        signature: &[u8],
-    ) -> Option<(&User, &Credential)> {
-        self.user_with(key, |credential| credential.is_signature(nonce, signature))
-    }
-
-    /// Looks up a token or nkey by its digest and returns it with its user if `verify` accepts it.
-    fn user_with(
+    /// Looks up a token or key by its digest and returns it with its user if `verify` accepts it.
+    pub fn user_with(
         &self,
         text: &[u8],
         verify: impl Fn(&Credential) -> bool,

@@ -95,6 +95,14 @@ impl Keys {
         self.current.as_ref().map(|key| key.id)
     }
 
+    /// Reverses [`Self::seal`] for a short, encrypted value. Returns `None` if the key is unknown, or if
+    /// the value was changed or has another name.
+    pub fn decrypt(&self, name: &str, stored: &[u8]) -> Option<Vec<u8>> {
+        self.find(blocks(name, stored).next()??.id)?;
+        let length = content_length(name, stored.len() as u64);
+        self.open(&ObjectInfo { name: name.to_owned(), length }, &(0..length), stored).ok()
+    }
+
     /// Returns a name for the content with an identity. It depends on the current key, and then
     /// reveals nothing about the content.
     pub(crate) fn content_name(&self, identity: &str) -> String {
@@ -103,7 +111,11 @@ impl Keys {
     }
 
     /// Returns the stored form of an object.
-    pub(crate) fn seal(&self, name: &str, content: &[u8]) -> Result<Vec<u8>, String> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system provides no random numbers.
+    pub fn seal(&self, name: &str, content: &[u8]) -> Result<Vec<u8>, String> {
         let key = self.current.as_ref().map(|key| key.for_object(name)).transpose()?;
         let length = content.len() as u64;
         let mut out = Vec::with_capacity(stored_length(name, length) as usize);

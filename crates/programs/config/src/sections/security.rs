@@ -4,7 +4,7 @@ use service::AllowedHosts;
 use toml::de::DeValue;
 
 use crate::schema::section;
-use crate::{Config, ConfigValue};
+use crate::{Config, ConfigValue, Secret};
 
 section! {
     /// `[security]`.
@@ -42,6 +42,18 @@ section! {
         /// Locations such as `s3://lake/` or `file:///srv/lake/` below which a connector that is
         /// created at run time can write Parquet files, with the access of `[object_store]`.
         pub allowed_stores: Vec<String> = Vec::new(),
+        /// Random key of at least 32 characters, without spaces or commas, that encrypts the stored
+        /// secrets of connectors, access keys and push notifications.
+        pub encryption_key: Secret = Secret::default(),
+        /// Program and arguments that print this key at startup, instead of `encryption_key`. Further
+        /// lines of the output are previous keys.
+        pub encryption_key_command: Vec<String> = Vec::new(),
+        /// Earlier values of `encryption_key`, separated by commas or line breaks. Their secrets are
+        /// encrypted with the current key at startup.
+        pub previous_encryption_keys: Secret = Secret::default(),
+        /// Starts the server although the key of some stored secrets is lost. They stay unusable
+        /// until they are set again.
+        pub ignore_unreadable_secrets: bool = false,
     }
 }
 

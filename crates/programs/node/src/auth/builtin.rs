@@ -17,6 +17,7 @@ use security::{
 use super::cache::CredentialCache;
 use super::throttle::LoginThrottle;
 use super::{AuthAttempt, Stage, unix_ms};
+use crate::registry::secrets::is_signature;
 
 /// Maximum number of SCRAM exchanges that wait for the client's final message.
 const EXCHANGES: usize = 16_384;
@@ -64,12 +65,12 @@ impl BuiltinAuthenticator {
                     _ => AuthResult::Failure(None),
                 },
             )),
-            Credentials::Nkey { key, nonce, signature } => {
-                Some(Ok(match attempt.policy.user_with_nkey(key, nonce, signature) {
+            Credentials::Nkey { key, nonce, signature } => Some(Ok(
+                match attempt.policy.user_with(key, |it| is_signature(it, nonce, signature)) {
                     Some((user, known)) => accept(user, known),
                     None => AuthResult::Failure(None),
-                }))
-            }
+                },
+            )),
             Credentials::None | Credentials::UserJwt(_) | Credentials::Verified(_) => {
                 Some(Ok(AuthResult::Failure(None)))
             }

@@ -26,6 +26,7 @@ pub(super) fn options(config: &Config) -> Result<AgentOptions, String> {
         result_retention: Duration::from_millis(agents.result_retention.0),
         embedder: embedder(config)?,
         notifier: notifier(config)?,
+        cipher: super::secrets::keys(),
         metrics: Arc::default(),
     })
 }

@@ -188,6 +188,13 @@ pub fn open_replica(
         );
         EngineOpenError { is_damaged_replica: true, ..open_error(directory, reason) }
     })?;
+    #[cfg(feature = "standard")]
+    if shard == 0
+        && let Err(error) = super::secrets::check_replica(&*replica.reader())
+    {
+        storage::replica::Replica::close(&replica);
+        return Err(open_error(directory, error.to_string()));
+    }
     Ok(Arc::new(replica))
 }
 

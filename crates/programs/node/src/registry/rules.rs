@@ -15,6 +15,8 @@ use service::ServiceContext;
 use service::task::{Creator, Destination, Input, TaskError, TaskMonitor};
 use tokio::sync::watch;
 
+use super::secrets::{decrypt, encrypt};
+
 /// Maximum number of pipelines and connectors of a tenant that are created at run time.
 const RULES_MAX: usize = 128;
 /// The attempts to delete the state of a rule, whose last commit can still be in flight.
@@ -330,7 +332,9 @@ impl Rules {
                 );
                 continue;
             }
-            let secrets = secrets.and_then(|secrets| serde_json::from_slice(&secrets).ok());
+            let secrets =
+                secrets.and_then(|stored| decrypt(&key.to_string(), str::from_utf8(&stored).ok()?));
+            let secrets = secrets.and_then(|secrets| serde_json::from_str(&secrets).ok());
             let text =
                 RuleText { public: row.definition.clone(), secrets: secrets.unwrap_or_default() };
             let compiled = self.compile(&key, &text).await;
@@ -470,7 +474,8 @@ impl Rules {
             user: creator.identity.user.to_string(),
             creator: creator.encode_with_scope().into(),
         };
-        let secrets = (!text.secrets.is_empty()).then(|| serde_json::to_vec(&text.secrets));
+        let secrets = serde_json::to_string(&text.secrets).map_err(unavailable)?;
+        let secrets = (!text.secrets.is_empty()).then(|| encrypt(&key.to_string(), secrets));
         let stored = StoredRule {
             definition: serde_json::to_vec(&row).map_err(unavailable)?.into(),
             secrets: secrets.transpose().map_err(unavailable)?.map(Into::into),

@@ -48,6 +48,8 @@ impl Kernel {
     ) -> Result<Self, StartError> {
         let config = &process.loaded.config;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        #[cfg(feature = "standard")]
+        node::registry::secrets::prepare(&*engine, shard)?;
         let secret = broker::node_secret(&*engine, random_bytes()?)?;
         let accounts = process.trusted_accounts.clone();
         let auth = AuthService::start(cores, secret, &config.security, &config.auth, accounts)?;

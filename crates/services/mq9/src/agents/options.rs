@@ -7,7 +7,7 @@ use std::time::Duration;
 use admin_api::TaskState;
 use agent_search::Embedder;
 
-use super::webhooks::Notifier;
+use super::webhooks::{Notifier, SecretCipher};
 
 /// The settings of the agent services. The limits apply to each tenant.
 #[derive(Clone, Debug)]
@@ -34,6 +34,8 @@ pub struct AgentOptions {
     pub embedder: Option<Arc<dyn Embedder>>,
     /// Sends the notifications of webhooks. `None` disables them.
     pub notifier: Option<Arc<dyn Notifier>>,
+    /// Encrypts the settings of webhooks.
+    pub cipher: &'static dyn SecretCipher,
     /// The counters that all tenants share.
     pub metrics: Arc<AgentMetrics>,
 }

@@ -76,6 +76,32 @@ pub trait Notifier: Debug + Send + Sync {
     ) -> BoxFuture<'a, std::result::Result<(), NotifyError>>;
 }
 
+/// Converts between a secret and its stored text. Both are the same if the server has no key.
+pub trait SecretCipher: Debug + Send + Sync {
+    /// Returns the stored text, which is valid only for this owner.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the secret cannot be encrypted.
+    fn seal(&self, owner: &str, secret: String) -> std::result::Result<String, String>;
+
+    /// Reverses [`Self::seal`].
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the operator if the key is missing.
+    fn open(&self, owner: &str, stored: &str) -> std::result::Result<OpenedSecret, String>;
+}
+
+/// A decrypted secret.
+#[expect(missing_debug_implementations, reason = "a secret must not be logged")]
+pub struct OpenedSecret {
+    /// The plain text.
+    pub secret: String,
+    /// `false` if it must be stored again, because the key has changed.
+    pub is_current: bool,
+}
+
 /// Identifies one question of a task, or its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Occasion {
@@ -114,7 +140,13 @@ impl Entry {
 /// The webhooks of a task as they are stored.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct StoredWebhooks {
+    #[serde(skip)]
     entries: Vec<Entry>,
+    /// The JSON of `entries`, as the [`SecretCipher`] stores it.
+    sealed: String,
+    /// `true` if `sealed` does not have the current key.
+    #[serde(skip)]
+    is_outdated: bool,
     /// The user to whom the memory and the stored value are charged.
     user: String,
     /// The end of the task in Unix milliseconds, once nothing remains to be sent.
@@ -146,6 +178,10 @@ pub struct Webhooks {
     sending: Semaphore,
     /// The permits of each user, which the watchers of its tasks hold.
     sending_by_user: Mutex<HashMap<String, Weak<Semaphore>>>,
+}
+
+fn unavailable(reason: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Unavailable, reason.to_string())
 }
 
 fn key(task_id: &str) -> String {
@@ -209,7 +245,7 @@ impl Webhooks {
             (stored.user, stored.finished_ms) = (new.user.clone(), None);
         }
         stored.entries.push(new);
-        self.env.store.put(&key, &stored).await?;
+        self.save(&key, &mut stored).await?;
         watcher.iter().for_each(|watcher| watcher.notify_one());
         charge.into_iter().for_each(|charge| self.start(&id, &stored.user, charge));
         Ok(())
@@ -241,13 +277,45 @@ impl Webhooks {
             let is_named = |entry: &Entry| entry.user == *user && entry.webhook.id == webhook;
             let Some(index) = stored.entries.iter().position(is_named) else { return Ok(()) };
             stored.entries.remove(index);
-            this.env.store.put(&key, &stored).await
+            this.save(&key, &mut stored).await
         };
         self.env.complete(change).await
     }
 
     async fn load(&self, key: &str) -> Result<StoredWebhooks> {
-        Ok(self.env.store.get(key).await?.unwrap_or_default())
+        let Some(mut stored) = self.env.store.get::<StoredWebhooks>(key).await? else {
+            return Ok(StoredWebhooks::default());
+        };
+        let opened = self.env.options.cipher.open(key, &stored.sealed).map_err(unavailable)?;
+        stored.entries = serde_json::from_str(&opened.secret).map_err(unavailable)?;
+        stored.is_outdated = !opened.is_current;
+        Ok(stored)
+    }
+
+    async fn save(&self, key: &str, stored: &mut StoredWebhooks) -> Result<()> {
+        let entries = serde_json::to_string(&stored.entries).map_err(unavailable)?;
+        stored.sealed = self.env.options.cipher.seal(key, entries).map_err(unavailable)?;
+        self.env.store.put(key, stored).await
+    }
+
+    /// Stores those of the values again that do not have the current encryption key.
+    pub(super) async fn move_to_current_key(self: Arc<Self>, keys: Vec<String>) {
+        let mut count = 0;
+        for key in keys {
+            let _guard = self.env.key_locks.lock(&key).await;
+            let result = match self.load(&key).await {
+                Ok(mut stored) if stored.is_outdated => self.save(&key, &mut stored).await,
+                Ok(_) => continue,
+                Err(error) => Err(error),
+            };
+            match result {
+                Ok(()) => count += 1,
+                Err(error) => tracing::warn!("failed to move {key} to the current key: {error}"),
+            }
+        }
+        if count > 0 {
+            tracing::info!(count, "moved the secrets of push notifications to the current key");
+        }
     }
 
     /// Continues with a stored value after a restart. The tasks must have been restored.
@@ -325,8 +393,18 @@ impl Webhooks {
         let _permit = self.sending.acquire().await;
         let task = self.tasks.find(id).await?.map(|handle| handle.details());
         let occasion = task.as_ref().map_or(Some(Occasion::End), Occasion::of);
+        let entries = match self.load(&key).await {
+            Ok(stored) => stored.entries,
+            // Webhooks whose encryption key is lost end with the result of their task.
+            Err(_) if task.is_none() => {
+                self.env.store.delete(&[key]).await?;
+                lock(&self.watched).remove(id);
+                return Ok(Next::Stop);
+            }
+            Err(error) => return Err(error),
+        };
         let mut attempted = Vec::new();
-        for mut entry in self.load(&key).await?.entries {
+        for mut entry in entries {
             if let attempts @ 1.. = entry.attempts_for(occasion) {
                 entry.attempts_left = self.attempt(&entry, id, task.as_ref(), attempts).await;
                 entry.occasion = occasion;
@@ -353,7 +431,7 @@ impl Webhooks {
             Some(_) => None,
         };
         if has_attempted || stored.finished_ms.is_some() {
-            self.env.store.put(&key, &stored).await?;
+            self.save(&key, &mut stored).await?;
         }
         let Some(finished_ms) = stored.finished_ms else {
             return Ok(if is_pending { Next::Retry } else { Next::Wait(occasion) });

@@ -232,6 +232,8 @@ async fn create_access_key(
     getrandom::fill(&mut random).map_err(|_| HttpError::unexpected_reply())?;
     let (key, secret) = (format!("ak{}", hex(&random[..10])), hex(&random[10..]));
     let created = CreatedAccessKey { access_key: key.clone(), secret_key: secret.clone() };
+    let secret = node::registry::secrets::encrypt(&key, secret)
+        .map_err(|_| HttpError::unexpected_reply())?;
     let edit = Edit::AddAccessKey(Credential::AccessKey { key, secret });
     change(&cx, Change::Edit(name, edit)).await?;
     Ok((StatusCode::CREATED, Json(created)))

@@ -1,0 +1,245 @@
+//! Loads the keys, checks them against the stored secrets, and moves these to the current key.
+
+use std::cell::{Cell, RefCell};
+use std::process::{Command, Stdio};
+use std::sync::{LazyLock, OnceLock};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use broker::{ChangeSecret, OpenError};
+use broker_api::ShardId;
+use config::{Secret, SecurityConfig};
+use mq9::agents::{OpenedSecret, SecretCipher};
+use storage::Engine;
+use storage_object::Keys;
+
+use super::{PREFIX, SecretError};
+
+/// The name and the content of a value that is stored like a secret. It reveals a wrong key even if no
+/// table has a secret.
+const KEY_CHECK: &str = "key-check";
+
+static LOADED: OnceLock<SecretKeys> = OnceLock::new();
+
+/// The keys of the stored secrets. The default encrypts nothing.
+#[derive(Debug, Default)]
+pub(crate) struct SecretKeys {
+    keys: Keys,
+    ignores_unreadable: bool,
+}
+
+/// Returns the keys of this process.
+pub(crate) fn keys() -> &'static SecretKeys {
+    static NONE: LazyLock<SecretKeys> = LazyLock::new(SecretKeys::default);
+    LOADED.get().unwrap_or(&NONE)
+}
+
+/// Reads the keys of this process, before the storage is opened.
+///
+/// # Errors
+///
+/// Fails if a key cannot be read or is invalid.
+pub fn load(config: &SecurityConfig) -> Result<(), SecretError> {
+    let keys = read_keys(config).map_err(SecretError)?;
+    if let Some(id) = keys.current_id() {
+        tracing::info!("stored secrets are encrypted with the key {id:08x}");
+    }
+    LOADED
+        .get_or_init(|| SecretKeys { keys, ignores_unreadable: config.ignore_unreadable_secrets });
+    Ok(())
+}
+
+fn read_keys(config: &SecurityConfig) -> Result<Keys, String> {
+    let read = |name: &str, secret: &Secret| {
+        secret
+            .read()
+            .map(Option::unwrap_or_default)
+            .map_err(|reason| format!("security.{name}: {reason}"))
+    };
+    let mut given = read("encryption_key", &config.encryption_key)?;
+    if split(&given).ne([&given[..]]) && !given.is_empty() {
+        return Err("security.encryption_key: it must not contain spaces or commas".to_owned());
+    }
+    if let Some((program, arguments)) = config.encryption_key_command.split_first() {
+        if !given.is_empty() {
+            return Err(
+                "set only one of security.encryption_key and encryption_key_command".to_owned()
+            );
+        }
+        given = run(program, arguments)
+            .map_err(|reason| format!("security.encryption_key_command: {program} {reason}"))?;
+    }
+    let previous = read("previous_encryption_keys", &config.previous_encryption_keys)?;
+    let previous: Vec<_> = split(&given).skip(1).chain(split(&previous)).collect();
+    Keys::new(split(&given).next(), &previous, false)
+        .map_err(|reason| format!("[security]: {reason}"))
+}
+
+fn split(keys: &[u8]) -> impl Iterator<Item = &[u8]> {
+    keys.split(|byte| *byte == b',' || byte.is_ascii_whitespace()).filter(|key| !key.is_empty())
+}
+
+/// Returns the output of the key command. Its own errors go to the server's standard error.
+fn run(program: &str, arguments: &[String]) -> Result<Vec<u8>, String> {
+    tracing::info!("waiting for the encryption key from {program}");
+    let output = Command::new(program).args(arguments).stderr(Stdio::inherit()).output();
+    let output = output.map_err(|error| format!("cannot be started: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("has failed with {}", output.status));
+    }
+    if split(&output.stdout).next().is_none() {
+        return Err("has printed no key".to_owned());
+    }
+    Ok(output.stdout)
+}
+
+/// Fails if a starting server could not lead shard 0 with its keys. Other commands need none.
+pub(crate) fn check_replica(engine: &dyn Engine) -> Result<(), SecretError> {
+    LOADED.get().map_or(Ok(()), |keys| keys.check(engine, ShardId::META))
+}
+
+/// Moves the secrets in the tables of a shard to the current key, before its kernel opens. Blocks.
+///
+/// # Errors
+///
+/// Fails if the key of a secret is missing. Nothing changes then.
+pub fn prepare(engine: &dyn Engine, shard: ShardId) -> Result<(), SecretError> {
+    let keys = keys();
+    keys.check(engine, shard)?;
+    match keys.rewrite(engine, shard) {
+        Ok(0) => {}
+        Ok(count) => tracing::info!(%shard, count, "moved stored secrets to the current key"),
+        // The server must start on a full disk, so that an operator can delete data.
+        Err(error) => tracing::error!(
+            "failed to move the stored secrets to the current key: {error}; keep the previous keys \
+             until the next start"
+        ),
+    }
+    Ok(())
+}
+
+/// Visits the secrets in the tables. A data shard gets the changed users from shard 0.
+fn each_secret(
+    engine: &dyn Engine,
+    shard: ShardId,
+    change: ChangeSecret<'_>,
+) -> Result<(), OpenError> {
+    if shard == ShardId::META {
+        broker::rewrite_access_keys(engine, change)?;
+    }
+    broker::rewrite_rule_secrets(engine, change)
+}
+
+fn stored_check(engine: &dyn Engine) -> String {
+    let stored = broker::server_value(engine, KEY_CHECK);
+    stored.map_or_else(|| KEY_CHECK.to_owned(), |text| String::from_utf8_lossy(&text).into_owned())
+}
+
+impl SecretKeys {
+    /// Returns `true` if the tables can have an encrypted secret, or are to get one. Otherwise they are
+    /// not searched, because that delays a failover.
+    fn is_in_use(&self, engine: &dyn Engine) -> bool {
+        self.keys.current_id().is_some() || broker::server_value(engine, KEY_CHECK).is_some()
+    }
+
+    fn check(&self, engine: &dyn Engine, shard: ShardId) -> Result<(), SecretError> {
+        let unreadable = RefCell::new(Vec::new());
+        let inspect = |owner: &str, stored: &str| {
+            unreadable.borrow_mut().extend(self.open(owner, stored).err());
+            None
+        };
+        if self.is_in_use(engine) {
+            each_secret(engine, shard, &inspect).map_err(|error| SecretError(error.to_string()))?;
+            inspect(KEY_CHECK, &stored_check(engine));
+        }
+        for reason in unreadable.into_inner() {
+            if !self.ignores_unreadable {
+                return Err(SecretError(reason));
+            }
+            tracing::warn!("{reason}");
+        }
+        Ok(())
+    }
+
+    /// Returns the number of changed secrets.
+    fn rewrite(&self, engine: &dyn Engine, shard: ShardId) -> Result<usize, OpenError> {
+        if !self.is_in_use(engine) {
+            return Ok(0);
+        }
+        let is_current = self.open(KEY_CHECK, &stored_check(engine)).is_ok_and(|it| it.is_current);
+        if !is_current && let Ok(check) = self.seal(KEY_CHECK, KEY_CHECK.to_owned()) {
+            broker::put_server_value(engine, KEY_CHECK, check.into())?;
+        }
+        let count = Cell::new(0);
+        each_secret(engine, shard, &|owner, stored| {
+            let opened = self.open(owner, stored).ok().filter(|opened| !opened.is_current)?;
+            count.set(count.get() + 1);
+            self.seal(owner, opened.secret).ok()
+        })?;
+        Ok(count.get())
+    }
+}
+
+impl SecretCipher for SecretKeys {
+    fn seal(&self, owner: &str, secret: String) -> Result<String, String> {
+        if self.keys.current_id().is_none() {
+            return Ok(secret);
+        }
+        let sealed = self.keys.seal(owner, secret.as_bytes());
+        let sealed =
+            sealed.map_err(|reason| format!("cannot store the secret of {owner}: {reason}"))?;
+        Ok(format!("{PREFIX}{}", STANDARD.encode(sealed)))
+    }
+
+    fn open(&self, owner: &str, stored: &str) -> Result<OpenedSecret, String> {
+        let current = self.keys.current_id();
+        let Some(text) = stored.strip_prefix(PREFIX) else {
+            return Ok(OpenedSecret { secret: stored.to_owned(), is_current: current.is_none() });
+        };
+        let sealed = STANDARD.decode(text).unwrap_or_default();
+        let id = sealed.first_chunk().copied().map_or(0, u32::from_be_bytes);
+        let secret =
+            self.keys.decrypt(owner, &sealed).and_then(|bytes| String::from_utf8(bytes).ok());
+        let secret = secret.ok_or_else(|| {
+            format!(
+                "failed to decrypt the stored secret {owner:?}: it needs the key {id:08x}; set that key \
+                 as security.encryption_key, or add it to security.previous_encryption_keys"
+            )
+        })?;
+        Ok(OpenedSecret { secret, is_current: current == Some(id) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn from_command(command: &[&str]) -> Result<SecretKeys, String> {
+        let encryption_key_command = command.iter().map(|word| (*word).to_owned()).collect();
+        let keys =
+            read_keys(&SecurityConfig { encryption_key_command, ..SecurityConfig::default() })?;
+        Ok(SecretKeys { keys, ignores_unreadable: false })
+    }
+
+    #[test]
+    fn secret_needs_its_key_and_its_owner() {
+        let (old, new) = ("a".repeat(32), "b".repeat(32));
+        let stored =
+            from_command(&["echo", &old]).unwrap().seal("ada", "sesame".to_owned()).unwrap();
+        let rotated = from_command(&["echo", &new, &old]).unwrap();
+        let opened = rotated.open("ada", &stored).unwrap();
+        assert_eq!((&*opened.secret, opened.is_current), ("sesame", false));
+        assert!(rotated.open("bob", &stored).is_err());
+        assert!(from_command(&["echo", &new]).unwrap().open("ada", &stored).is_err());
+        assert!(
+            (PREFIX.len()..stored.len()).all(|end| rotated.open("ada", &stored[..end]).is_err())
+        );
+    }
+
+    #[test]
+    fn command_without_a_valid_key_is_rejected() {
+        for command in [&["false"][..], &["true"], &["echo", "short"], &["/no/such/program"]] {
+            assert!(from_command(command).is_err(), "{command:?}");
+        }
+    }
+}
