@@ -1,8 +1,8 @@
 //! Converts between NATS headers and record fields (the NATS column of the field map).
 //!
-//! A header block from a NATS publisher reaches NATS subscribers unchanged. The fields for other
-//! protocols are extracted once, at publish time. A block that cannot be parsed is delivered only
-//! to NATS subscribers.
+//! A header block from a NATS publisher reaches NATS subscribers unchanged, except for
+//! [`REQUEST_INFO`]. The fields for other protocols are extracted once, at publish time. A block
+//! that cannot be parsed is delivered only to NATS subscribers.
 
 use bytes::Bytes;
 use model::fields::{Field, SourceProtocol, row};
@@ -12,6 +12,41 @@ use nats_codec::headers::{HeaderBuilder, Headers};
 /// The cache key under which all receivers of a message share its header block.
 const FORM: u32 = (SourceProtocol::Nats as u32) << 24 | 1;
 
+/// The header in which a server tells a service which account has sent a request. Services trust
+/// it, so no publisher of any protocol can set it (CVE-2026-33246 of nats-server).
+pub(crate) const REQUEST_INFO: &str = "Nats-Request-Info";
+
+fn is_request_info(name: &[u8]) -> bool {
+    // JavaScript and Python also trim the white space of Unicode from a name.
+    let letters = name.iter().filter(|byte| byte.is_ascii_graphic()).map(u8::to_ascii_lowercase);
+    name.len() >= REQUEST_INFO.len()
+        && letters.eq(REQUEST_INFO.bytes().map(|byte| byte.to_ascii_lowercase()))
+}
+
+/// Removes the lines in which a client library could find [`REQUEST_INFO`]. Some libraries accept
+/// malformed blocks, or end a line at a single carriage return.
+pub(crate) fn without_request_info(block: &Bytes) -> Bytes {
+    // Few blocks contain this letter, and the search for it is fast.
+    if !block.contains(&b'q') && !block.contains(&b'Q') {
+        return block.clone();
+    }
+    let is_forged = |line: &[u8]| {
+        let fields = line.split(|byte| *byte == b'\r');
+        let mut names = fields.filter_map(|field| field.split(|byte| *byte == b':').next());
+        names.any(is_request_info)
+    };
+    let lines = block.split_inclusive(|byte| *byte == b'\n');
+    if !lines.clone().any(is_forged) {
+        return block.clone();
+    }
+    lines.filter(|line| !is_forged(line)).flatten().copied().collect()
+}
+
+/// Sets the header block that NATS subscribers get. Only a server's block may have [`REQUEST_INFO`].
+pub fn set_trusted_block(record: &mut Record, block: Bytes) {
+    record.properties_mut().raw = Some(RawProperties { protocol: SourceProtocol::Nats, block });
+}
+
 fn name(field: Field) -> &'static [u8] {
     row(field).nats.name.as_bytes()
 }
@@ -19,15 +54,15 @@ fn name(field: Field) -> &'static [u8] {
 /// Reads the header block of an HPUB into `record`, keeping at most `headers_max` application
 /// headers.
 pub fn read(record: &mut Record, block: &Bytes, headers_max: usize, unix_ms: i64) {
-    if let Ok(parsed) = Headers::parse_first(block, headers_max + MAPPED_FIELDS) {
+    let block = without_request_info(block);
+    if let Ok(parsed) = Headers::parse_first(&block, headers_max + MAPPED_FIELDS) {
         for (key, value) in parsed.fields {
             if !read_field(record, &key, &value, unix_ms) && record.headers.len() < headers_max {
                 record.headers.push(Header { name: key, value: Some(value) });
             }
         }
     }
-    let native = RawProperties { protocol: SourceProtocol::Nats, block: block.clone() };
-    record.properties_mut().raw = Some(native);
+    set_trusted_block(record, block);
 }
 
 /// The number of fields that [`read_field`] maps. They do not count as headers.
@@ -179,7 +214,7 @@ fn build(record: &Record, unix_ms: i64) -> Bytes {
             put(name(Field::Priority), priority.to_string().as_bytes());
         }
     }
-    for header in &record.headers {
+    for header in record.headers.iter().filter(|header| !is_request_info(&header.name)) {
         if let Some(value) = header.value.as_ref().filter(|value| text(value).is_some()) {
             put(&header.name, value);
         }
@@ -189,7 +224,7 @@ fn build(record: &Record, unix_ms: i64) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use super::ttl_ms;
+    use super::*;
 
     #[test]
     fn ttl_header_accepts_seconds_and_durations() {
@@ -213,6 +248,18 @@ mod tests {
         ];
         for (text, want) in cases {
             assert_eq!(ttl_ms(text), want, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn request_info_of_a_publisher_is_removed() {
+        let kept = "NATS/1.0\r\nmalformed\r\nVary: Nats-Request-Info\r\n";
+        for name in ["Nats-Request-Info", " NATS-REQUEST-INFO\u{a0}", "A: b\rnats-request-info"] {
+            let mut record = Record::default();
+            read(&mut record, &format!("{kept}{name}: x\r\n\r\n").into(), 0, 0);
+            assert_eq!(native(&record), Some(&format!("{kept}\r\n").into()));
+            let headers = vec![Header { name: name.into(), value: Some("x".into()) }];
+            assert_eq!(build(&Record { headers, ..Record::default() }, 0), "");
         }
     }
 }

@@ -13,10 +13,8 @@ use model::render;
 use model::subject::{INBOX, Subject};
 use nats_codec::headers;
 
+use crate::field_map::REQUEST_INFO;
 use crate::{Nats, field_map, publish};
-
-/// The header in which nats-server tells a service which account has sent a request.
-const REQUEST_INFO: &str = "Nats-Request-Info";
 
 /// Converts the messages of one import.
 #[derive(Debug)]
@@ -93,6 +91,7 @@ impl Converter {
         let ttl_ms = expires_at_ms.map(|at| at.saturating_sub(now.unix_ms));
         let PublishHeaders { write, invalid, .. } = PublishHeaders::parse(&block, &subject, ttl_ms);
         publish.extras = broker_api::BoxedExtras::of_write(write);
+        field_map::set_trusted_block(&mut publish.record, block);
         (publish, invalid)
     }
 
@@ -124,9 +123,8 @@ impl Converter {
     }
 
     /// Adds the header that names the importer. Services trust it, so the requester's own is removed.
-    fn with_request_info(&self, block: &[u8]) -> Bytes {
-        let is_own = |name: &[u8]| name.trim_ascii().eq_ignore_ascii_case(REQUEST_INFO.as_bytes());
-        let mut kept = without_headers(block, is_own);
+    fn with_request_info(&self, block: &Bytes) -> Bytes {
+        let mut kept = without_headers(&field_map::without_request_info(block), |_| false);
         if !kept.starts_with(b"NATS/1.0") || !kept.ends_with(b"\r\n") {
             kept = BytesMut::from(&b"NATS/1.0\r\n"[..]);
         }

@@ -11,6 +11,8 @@ use nats_codec::ConnectText;
 use crate::deliver::{self, Receiver};
 use crate::{auth, publish};
 
+pub use crate::field_map::set_trusted_block;
+
 /// The number of tokens of an acknowledgement subject before its last one.
 const ACK_TOKENS: usize = 8;
 

@@ -126,6 +126,12 @@ impl LeafLinkSession {
         if message.payload.len() > node.limits.max_message_bytes {
             return self.count_dropped("it exceeds limits.max_message_bytes");
         }
+        // A hub can tell a service on this leaf node which account has sent a request.
+        if self.dialed.is_some()
+            && let Some(block) = message.headers.clone().filter(|block| !block.is_empty())
+        {
+            nats::leaf_link::set_trusted_block(&mut publish.record, block);
+        }
         let (origin, is_isolated) = (self.origin, self.details.is_isolated);
         let forwarded = Forwarded { origin, is_isolated, groups };
         publish.record.properties_mut().forwarded = Some(Box::new(forwarded));
