@@ -507,6 +507,7 @@ impl<C> ConnectionTable<C> {
             remote: connection.remote(),
             encrypted: connection.is_encrypted(),
             certificate: connection.certificate(),
+            ..PeerInfo::default()
         }
     }
 

@@ -1,8 +1,8 @@
-//! Authenticates the clients of all protocols and of HTTP, outside the I/O threads (ADR 21).
+//! Authenticates the clients of all protocols and of HTTP (ADR 21).
 //!
 //! ```text
 //!  certificate    only if the client must authenticate and sends no other credentials
-//!  builtin        built-in users: passwords, tokens, nkeys and SCRAM
+//!  builtin        built-in users: passwords, generated secrets, tokens, nkeys and SCRAM
 //!  operator_mode  the users that NATS accounts issue, with `.creds` files
 //!  password_file  users of a file in the format of mosquitto_passwd
 //!  external       JWT, an HTTP service and LDAP; small builds omit them
@@ -10,13 +10,15 @@
 //!
 //!  pool      thread pools with bounded queues
 //!  cache     recently verified passwords, which need not be hashed again
+//!  rehash    replaces imported password hashes
 //!  throttle  limits the rate of failed attempts per address and per user
 //! ```
 //!
-//! The backends are tried in this order, and the first that knows the client decides. One thread
-//! handles attempts that need no slow hash. Separate pools compute hashes and wait for external
-//! backends, so that neither delays other attempts. An attempt that times out is reported as
-//! unavailable and is never accepted. Authorization is the broker's task.
+//! The backends that the listener allows are tried in this order, and the first that knows the client
+//! decides. A generated secret or token needs only a digest, so the caller's thread checks it. One
+//! pool handles the other attempts that need no slow hash. Separate pools compute hashes and wait for
+//! external backends, so that neither delays other attempts. An attempt that times out is reported
+//! as unavailable and is never accepted. Authorization is the broker's task.
 
 mod builtin;
 mod cache;
@@ -27,18 +29,18 @@ mod external_disabled;
 mod operator_mode;
 mod password_file;
 mod pool;
+mod rehash;
 #[cfg(feature = "standard")]
 mod single_sign_on;
 mod throttle;
 
-use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use broker::{AuthRequest, AuthResult, Authenticator, LoginStatus};
+use broker::{AuthRequest, AuthResult, Authenticator, Broker, LoginStatus};
 use broker_api::{Certificate, ConnId, Credentials, PeerInfo};
 use bytes::Bytes;
-use security::{AccessPolicy, Grant, Identity, PasswordHash};
+use security::{AccessPolicy, Grant, Identity, LoginMethod, LoginMethods, PasswordHash};
 use tokio::sync::oneshot;
 
 use builtin::BuiltinAuthenticator;
@@ -49,14 +51,15 @@ use external::ExternalBackends;
 use external_disabled::ExternalBackends;
 use password_file::PasswordFile;
 use pool::ThreadPool;
+use rehash::Rehasher;
 
-pub use builtin::{credentials_of, random_password};
+pub use builtin::{credentials_of, generate_secret};
 #[cfg(feature = "standard")]
 pub use external::oidc::{OidcError, OidcFlow};
 pub use operator_mode::TrustedAccounts;
 #[cfg(feature = "standard")]
 pub use single_sign_on::SingleSignOn;
-pub use throttle::{LoginThrottle, ThrottleDecision, ThrottleKeys, throttled_logins};
+pub use throttle::{LoginThrottle, ThrottleDecision, ThrottleKeys, Verifier, throttled_logins};
 
 /// Maximum duration of an authentication attempt.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,8 +70,8 @@ const QUEUE_CAPACITY: usize = 4096;
 /// Maximum number of passwords that wait to be hashed, which is a few seconds of work.
 const HASH_QUEUE_CAPACITY: usize = 1024;
 
-/// Number of threads that wait for external backends.
-const EXTERNAL_THREADS: usize = 16;
+/// Maximum number of concurrent requests to external backends, each of which has a thread.
+const EXTERNAL_THREADS: usize = 256;
 
 /// The shortest time between two failures of paced attempts.
 const PACE_INTERVAL: Duration = Duration::from_millis(50);
@@ -102,6 +105,27 @@ impl AuthAttempt {
         Self { conn, origin, credentials, client, policy, deadline, stage, throttle_keys, done }
     }
 
+    /// Returns `true` if the listener accepts a login method.
+    fn allows(&self, method: LoginMethod) -> bool {
+        self.origin.login_methods.allows(method)
+    }
+
+    /// Returns the name that comes with a password.
+    fn user_name(&self) -> Option<&str> {
+        let Credentials::Password { user, .. } = &self.credentials else { return None };
+        str::from_utf8(user).ok()
+    }
+
+    /// Returns the password or token.
+    fn secret(&self) -> Option<&[u8]> {
+        let (Credentials::Token(secret) | Credentials::Password { password: secret, .. }) =
+            &self.credentials
+        else {
+            return None;
+        };
+        Some(&secret.0)
+    }
+
     /// Returns `true` if the current pool may compute a slow hash.
     fn can_hash(&self) -> bool {
         self.stage != Stage::First
@@ -117,7 +141,7 @@ impl AuthAttempt {
 /// The pool that works on an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The thread that receives all attempts, and never waits.
+    /// The pool that receives all attempts, and never waits.
     First,
     /// The pool that computes password hashes.
     Hash,
@@ -171,10 +195,14 @@ struct AuthChain {
     file: Option<PasswordFile>,
     external: Option<ExternalBackends>,
     throttle: Arc<LoginThrottle>,
-    /// The pool of [`Stage::Paced`], and one for known secrets while the first is full. They start
-    /// when they are first needed.
-    paced_pools: [OnceLock<Option<ThreadPool<AuthAttempt>>>; 2],
+    first_pool: AttemptPool,
+    hash_pool: AttemptPool,
+    external_pool: AttemptPool,
+    /// The pool of [`Stage::Paced`], and one for known secrets while the first is full.
+    paced_pools: [AttemptPool; 2],
 }
+
+type AttemptPool = ThreadPool<(Arc<AuthChain>, AuthAttempt)>;
 
 /// The server's authenticator.
 pub struct AuthService {
@@ -182,7 +210,7 @@ pub struct AuthService {
     #[cfg(feature = "standard")]
     pub single_sign_on: Option<SingleSignOn>,
     chain: Arc<AuthChain>,
-    pool: ThreadPool<AuthAttempt>,
+    cores: usize,
 }
 
 impl std::fmt::Debug for AuthService {
@@ -192,12 +220,12 @@ impl std::fmt::Debug for AuthService {
 }
 
 impl AuthService {
-    /// Starts the thread pools. At most half of the cores hash passwords, so that a burst of logins
+    /// Opens the backends. At most half of the cores hash passwords, so that a burst of logins
     /// does not starve connected clients. `secret` must be stable across restarts.
     ///
     /// # Errors
     ///
-    /// Returns [`AuthConfigError`] if a backend is misconfigured or a thread cannot be started.
+    /// Returns [`AuthConfigError`] if a backend is misconfigured.
     pub fn start(
         cores: usize,
         secret: Bytes,
@@ -209,6 +237,9 @@ impl AuthService {
         let path = &config.password_file.path;
         let file = (!path.is_empty()).then(|| PasswordFile::open(path.as_ref())).transpose();
         let throttle = Arc::<LoginThrottle>::default();
+        let pool = |name, threads, capacity| {
+            AttemptPool::new(name, threads, capacity, |(chain, attempt)| chain.advance(attempt))
+        };
         let chain = Arc::new(AuthChain {
             roles: security.external_roles.clone(),
             certificate: security.certificate_user,
@@ -219,35 +250,23 @@ impl AuthService {
             trusted_accounts,
             external: ExternalBackends::open(config)?,
             throttle,
-            paced_pools: Default::default(),
+            first_pool: pool("login", cores.div_ceil(4), QUEUE_CAPACITY),
+            hash_pool: pool("login-hash", (cores / 2).max(1), HASH_QUEUE_CAPACITY),
+            external_pool: pool("login-ask", EXTERNAL_THREADS, QUEUE_CAPACITY),
+            paced_pools: std::array::from_fn(|_| pool("login-paced", 1, HASH_QUEUE_CAPACITY)),
         });
-        let start = |name, threads, capacity| {
-            let chain = chain.clone();
-            let finish = move |attempt| chain.finish(attempt);
-            ThreadPool::start(name, threads, capacity, finish).map_err(system)
-        };
-        let start_external = || start("login-ask", EXTERNAL_THREADS, QUEUE_CAPACITY);
-        let external_pool = chain.external.is_some().then(start_external).transpose()?;
-        let hash_pool = start("login-hash", (cores / 2).clamp(1, 4), HASH_QUEUE_CAPACITY)?;
-        let own = chain.clone();
-        let check = move |mut attempt: AuthAttempt| {
-            attempt.throttle_keys = own.throttle_keys(&attempt);
-            match (own.run_stage(&attempt), &external_pool) {
-                (Ok(result), _) => (attempt.done)(result),
-                (Err(Stage::Paced), _) => own.pace(attempt),
-                (Err(stage @ Stage::External), Some(pool)) => {
-                    submit(pool, AuthAttempt { stage, ..attempt });
-                }
-                (Err(stage), _) => submit(&hash_pool, AuthAttempt { stage, ..attempt }),
-            }
-        };
-        let pool = ThreadPool::start("login", 1, QUEUE_CAPACITY, check).map_err(system)?;
         Ok(Arc::new(Self {
             #[cfg(feature = "standard")]
             single_sign_on: SingleSignOn::start(&config.oidc, chain.clone())?,
             chain,
-            pool,
+            cores,
         }))
+    }
+
+    /// Names the broker that stores the users, in which imported hashes are replaced.
+    pub fn store_hashes_in(&self, broker: &Arc<Broker>) {
+        let rehasher = || Rehasher::new(Arc::downgrade(broker), self.cores.div_ceil(4));
+        self.chain.builtin.rehasher.get_or_init(rehasher);
     }
 
     /// Returns `true` if single sign-on is configured.
@@ -261,17 +280,16 @@ impl AuthService {
     /// Authenticates an HTTP request by the same rules as a protocol client.
     pub async fn identify(
         &self,
-        remote: SocketAddr,
+        origin: PeerInfo,
         credentials: Credentials,
         policy: AccessPolicy,
     ) -> AuthResult {
         let (sender, receiver) = oneshot::channel();
-        let origin = PeerInfo { remote: Some(remote), ..PeerInfo::default() };
         let done = Box::new(move |outcome| {
             // The caller may have disconnected.
             let _ = sender.send(outcome);
         });
-        submit(&self.pool, AuthAttempt::new(None, origin, credentials, policy, done));
+        self.chain.submit(AuthAttempt::new(None, origin, credentials, policy, done));
         receiver.await.unwrap_or(AuthResult::Unavailable)
     }
 }
@@ -280,7 +298,7 @@ impl Authenticator for AuthService {
     fn authenticate(&self, attempt: AuthRequest, done: Box<dyn FnOnce(AuthResult) + Send>) {
         let AuthRequest { conn, request, policy } = attempt;
         let attempt = AuthAttempt::new(Some(conn), request.peer, request.credentials, policy, done);
-        submit(&self.pool, AuthAttempt { client: request.client, ..attempt });
+        self.chain.submit(AuthAttempt { client: request.client, ..attempt });
     }
 
     fn on_disconnect(&self, conn: ConnId) {
@@ -301,22 +319,99 @@ impl Authenticator for AuthService {
     }
 }
 
-fn submit(pool: &ThreadPool<AuthAttempt>, attempt: AuthAttempt) {
-    if let Err(attempt) = pool.try_submit(attempt) {
+impl AuthChain {
+    /// Starts an attempt. A generated secret bypasses the queues and the throttle, whether it is right
+    /// or wrong. Only built-in users have one, so no other backend sees it.
+    fn submit(self: &Arc<Self>, mut attempt: AuthAttempt) {
+        // Many devices with a certificate also send a user name.
+        let methods = attempt.origin.login_methods;
+        if methods == LoginMethods::only(LoginMethod::Certificate) && attempt.secret().is_some() {
+            attempt.credentials = Credentials::None;
+        }
+        let Some(secret) = attempt.secret().filter(|it| security::is_generated_secret(it)) else {
+            return self.enqueue(attempt);
+        };
+        let result = builtin::check_generated(&attempt, secret)
+            .filter(|_| attempt.allows(LoginMethod::Builtin))
+            .unwrap_or_else(|| attempt.failure(attempt.user_name().unwrap_or_default().as_bytes()));
+        (attempt.done)(result);
+    }
+
+    /// Queues an attempt for its stage.
+    fn enqueue(self: &Arc<Self>, mut attempt: AuthAttempt) {
+        let pools = match attempt.stage {
+            Stage::First => std::slice::from_ref(&self.first_pool),
+            Stage::Hash => std::slice::from_ref(&self.hash_pool),
+            Stage::External => std::slice::from_ref(&self.external_pool),
+            Stage::Paced => &self.paced_pools[..=usize::from(self.has_known_secret(&attempt))],
+        };
+        for pool in pools {
+            let Err((_, returned)) = pool.try_submit((self.clone(), attempt)) else { return };
+            attempt = returned;
+        }
         (attempt.done)(AuthResult::Unavailable);
     }
-}
 
-impl AuthChain {
+    /// Completes an attempt, or passes it to its next stage.
+    fn advance(self: &Arc<Self>, mut attempt: AuthAttempt) {
+        let (started, keys) = (Instant::now(), attempt.throttle_keys);
+        let (mut permit, mut is_paced_guess) = (None, false);
+        match attempt.stage {
+            Stage::First => attempt.throttle_keys = self.throttle_keys(&attempt),
+            Stage::Hash | Stage::External => {
+                permit = keys.and_then(|keys| self.throttle.begin_guess(&keys, attempt.deadline));
+            }
+            Stage::Paced => {
+                is_paced_guess = !keys.is_some_and(|keys| self.throttle.is_wrong(&keys, started));
+                if self.has_known_secret(&attempt) {
+                    attempt.deadline = started + AUTH_TIMEOUT;
+                }
+            }
+        }
+        let result = match self.run_stage(&attempt) {
+            Ok(result) => result,
+            Err(stage) => return self.enqueue(AuthAttempt { stage, ..attempt }),
+        };
+        drop(permit);
+        let pauses = is_paced_guess && matches!(result, AuthResult::Failure(_));
+        (attempt.done)(result);
+        if pauses {
+            std::thread::sleep(PACE_INTERVAL.saturating_sub(started.elapsed()));
+        }
+    }
+
     fn throttle_keys(&self, attempt: &AuthAttempt) -> Option<ThrottleKeys> {
         let address = attempt.origin.remote.map(|address| address.ip());
-        if let Credentials::Sasl { .. } = attempt.credentials {
-            let user = self.builtin.scram_user(attempt.conn?)?;
+        if let Credentials::Sasl { message, .. } = &attempt.credentials {
+            let user = self.builtin.guessed_user(attempt, &message.0)?;
             return Some(self.throttle.scram_keys(address, &user));
         }
-        // Only an external backend can reject a right password because of the client id.
-        let client = if self.external.is_some() { &attempt.client[..] } else { &[] };
-        self.throttle.keys(address, &attempt.credentials, client)
+        let user = attempt.user_name().and_then(|name| attempt.policy.user(name));
+        let is_builtin = attempt.allows(LoginMethod::Builtin)
+            && user.is_some_and(|user| user.has_local_credential());
+        let file_hash = self.file_hash(attempt);
+        let mut stored = vec![u8::from(is_builtin)];
+        let verifier = match self.external(attempt).filter(|_| !is_builtin && file_hash.is_none()) {
+            Some(external) if external.needs_signature(attempt) => return None,
+            Some(_) => Verifier::Remote { client: &attempt.client },
+            None => {
+                stored.extend(user.map(|user| user.encode()).unwrap_or_default());
+                stored.extend(file_hash.unwrap_or_default().into_bytes());
+                Verifier::Local { stored: &stored }
+            }
+        };
+        self.throttle.keys(address, &attempt.credentials, verifier)
+    }
+
+    /// Returns the external backends, if the listener uses any.
+    fn external(&self, attempt: &AuthAttempt) -> Option<&ExternalBackends> {
+        self.external.as_ref().filter(|external| external.applies_to(attempt))
+    }
+
+    /// Returns the user's hash in the password file, if the listener uses that file.
+    fn file_hash(&self, attempt: &AuthAttempt) -> Option<String> {
+        let file = self.file.as_ref().filter(|_| attempt.allows(LoginMethod::PasswordFile));
+        file?.hash(attempt.user_name()?)
     }
 
     /// Returns the result of an attempt, or its next stage. This is the only caller of the
@@ -344,64 +439,32 @@ impl AuthChain {
         Ok(result)
     }
 
-    /// Completes an attempt that has left the first stage, unless it must now be paced.
-    fn finish(self: &Arc<Self>, mut attempt: AuthAttempt) {
-        let started = Instant::now();
-        if attempt.stage == Stage::Paced && self.has_known_secret(&attempt) {
-            attempt.deadline = started + AUTH_TIMEOUT;
-        }
-        let Ok(result) = self.run_stage(&attempt) else { return self.pace(attempt) };
-        let pauses = attempt.stage == Stage::Paced && matches!(result, AuthResult::Failure(_));
-        (attempt.done)(result);
-        if pauses {
-            std::thread::sleep(PACE_INTERVAL.saturating_sub(started.elapsed()));
-        }
-    }
-
     /// Returns `true` if the secret has succeeded at this address. The guesses of a neighbor can
     /// delay such an attempt, but cannot make it fail.
     fn has_known_secret(&self, attempt: &AuthAttempt) -> bool {
         attempt.throttle_keys.is_some_and(|keys| self.throttle.is_known(&keys, Instant::now()))
     }
 
-    /// Queues an attempt for [`Stage::Paced`].
-    fn pace(self: &Arc<Self>, attempt: AuthAttempt) {
-        let start = || {
-            // The chain owns this pool, so a strong reference would keep both alive.
-            let chain = Arc::downgrade(self);
-            let finish = move |attempt: AuthAttempt| match chain.upgrade() {
-                Some(chain) => chain.finish(attempt),
-                None => (attempt.done)(AuthResult::Unavailable),
-            };
-            ThreadPool::start("login-paced", 1, HASH_QUEUE_CAPACITY, finish)
-                .inspect_err(|error| tracing::error!(%error, "failed to start a login thread"))
-                .ok()
-        };
-        let mut attempt = AuthAttempt { stage: Stage::Paced, ..attempt };
-        let pools = &self.paced_pools[..=usize::from(self.has_known_secret(&attempt))];
-        for pool in pools.iter().filter_map(|pool| pool.get_or_init(start).as_ref()) {
-            let Err(returned) = pool.try_submit(attempt) else { return };
-            attempt = returned;
-        }
-        (attempt.done)(AuthResult::Unavailable);
-    }
-
     /// Checks the local backends. Returns the next stage if they cannot decide in this pool.
     fn check(&self, attempt: &AuthAttempt) -> Result<AuthResult, Stage> {
         if attempt.credentials.is_none() {
-            let external =
-                attempt.origin.certificate.as_deref().and_then(|one| self.certificate_user(one));
+            let is_allowed = attempt.allows(LoginMethod::Certificate);
+            let certificate = attempt.origin.certificate.as_deref().filter(|_| is_allowed);
+            let external = certificate.and_then(|one| self.certificate_user(one));
             return Ok(external.map_or(AuthResult::Failure(None), |external| {
                 self.accept_external(attempt, external)
             }));
         }
-        if let Credentials::UserJwt(credentials) = &attempt.credentials {
+        if let Credentials::UserJwt(credentials) = &attempt.credentials
+            && attempt.allows(LoginMethod::OperatorMode)
+        {
             let address = attempt.origin.remote.map(|address| address.ip());
             return Ok(self.trusted_accounts.authenticate(credentials, address));
         }
-        let known = self.builtin.check(attempt).or_else(|| self.check_password_file(attempt));
+        let builtin = attempt.allows(LoginMethod::Builtin).then(|| self.builtin.check(attempt));
+        let known = builtin.flatten().or_else(|| self.check_password_file(attempt));
         known.unwrap_or_else(|| {
-            if self.external.is_none() {
+            if self.external(attempt).is_none() {
                 self.builtin.reject_unknown_user(attempt)
             } else {
                 Err(Stage::External)
@@ -412,7 +475,7 @@ impl AuthChain {
     fn check_password_file(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
         let Credentials::Password { user, password } = &attempt.credentials else { return None };
         let (name, password) = (std::str::from_utf8(user).ok()?, &password.0[..]);
-        let hash = self.file.as_ref()?.hash(name)?;
+        let hash = self.file_hash(attempt)?;
         let check = || PasswordHash::parse(&hash).is_some_and(|hash| hash.is_password(password));
         let is = || {
             self.accept_external(
@@ -499,44 +562,65 @@ mod tests {
 
     use super::*;
 
+    struct Fixture {
+        service: Arc<AuthService>,
+        policy: AccessPolicy,
+    }
+
+    impl Fixture {
+        fn new(credentials: Vec<Credential>) -> Self {
+            let (security, config) = (SecurityConfig::default(), AuthConfig::default());
+            let service =
+                AuthService::start(1, "server".into(), &security, &config, Arc::default());
+            let mut policy = AccessPolicy::default();
+            policy.put_user(User { credentials, ..User::new("ada") }).unwrap();
+            Self { service: service.unwrap(), policy }
+        }
+
+        fn submit(&self, password: &str, done: impl FnOnce(AuthResult) + Send + 'static) {
+            let password = Secret(password.to_owned().into());
+            let credentials = Credentials::Password { user: "ada".into(), password };
+            let (origin, policy) = (PeerInfo::default(), self.policy.clone());
+            let attempt = AuthAttempt::new(None, origin, credentials, policy, Box::new(done));
+            self.service.chain.submit(attempt);
+        }
+
+        fn log_in(&self, password: &str) -> AuthResult {
+            let (sender, result) = channel();
+            self.submit(password, move |result| sender.send(result).unwrap());
+            result.recv_timeout(2 * AUTH_TIMEOUT).unwrap()
+        }
+    }
+
     #[test]
-    fn token_is_accepted_while_hash_pool_is_busy() {
-        let (security, config) = (SecurityConfig::default(), AuthConfig::default());
-        let login = AuthService::start(
-            1,
-            Bytes::from_static(b"server"),
-            &security,
-            &config,
-            Arc::default(),
-        )
-        .unwrap();
-        let mut policy = AccessPolicy::default();
-        let credentials = vec![Credential::token("laptop", b"token", None)];
-        policy.put_user(User { credentials, ..User::new("ada") }).unwrap();
-        let submit_attempt =
-            |credentials: Credentials, done: Box<dyn FnOnce(AuthResult) + Send>| {
-                let origin = PeerInfo::default();
-                submit(
-                    &login.pool,
-                    AuthAttempt::new(None, origin, credentials, policy.clone(), done),
-                );
-            };
+    fn generated_and_repeated_secrets_need_no_hash() {
+        let [secret, token] = [(); 2].map(|()| generate_secret().unwrap());
+        let generated = Credential::generated(secret.as_bytes()).unwrap();
+        let fixture = Fixture::new(vec![generated, Credential::token("", token.as_bytes(), None)]);
 
         // Block the only hashing thread in its callback.
         let ((holds, held), (gate, closed)) = (channel(), channel::<()>());
-        let password = Secret("wrong".into());
-        let answered = move |_: AuthResult| {
+        fixture.submit("old", move |_| {
             holds.send(()).unwrap();
             let _ = closed.recv();
-        };
-        submit_attempt(Credentials::Password { user: "bob".into(), password }, Box::new(answered));
+        });
         held.recv().unwrap();
 
-        let (sender, outcome) = channel();
-        let answered = move |outcome| sender.send(outcome).unwrap();
-        submit_attempt(Credentials::Token(Secret("token".into())), Box::new(answered));
-        let outcome = outcome.recv_timeout(AUTH_TIMEOUT).unwrap();
-        assert!(matches!(outcome, AuthResult::Success(..)), "{outcome:?}");
+        for _ in 0..200 {
+            assert!(matches!(fixture.log_in("old"), AuthResult::Failure(_)));
+            assert!(matches!(fixture.log_in(&generate_secret().unwrap()), AuthResult::Failure(_)));
+        }
+        assert!(matches!(fixture.log_in(&secret), AuthResult::Success(..)));
+        assert!(matches!(fixture.log_in(&token), AuthResult::Success(..)));
         drop(gate);
+    }
+
+    #[test]
+    fn wrong_password_is_accepted_once_it_is_set() {
+        let mut fixture = Fixture::new(Vec::new());
+        assert!(matches!(fixture.log_in("the next one"), AuthResult::Failure(_)));
+        let credentials = credentials_of("the next one").unwrap();
+        fixture.policy.put_user(User { credentials, ..User::new("ada") }).unwrap();
+        assert!(matches!(fixture.log_in("the next one"), AuthResult::Success(..)));
     }
 }

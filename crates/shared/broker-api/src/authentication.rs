@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use security::Identity;
+use security::{Identity, LoginMethods};
 
 /// Secret bytes, which `Debug` does not print.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -128,6 +128,8 @@ pub struct PeerInfo {
     pub remote: Option<SocketAddr>,
     /// `true` if the connection is encrypted.
     pub encrypted: bool,
+    /// The login methods of the listener.
+    pub login_methods: LoginMethods,
     /// The verified client certificate, signed by a trusted certificate authority.
     pub certificate: Option<Arc<Certificate>>,
 }

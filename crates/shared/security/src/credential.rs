@@ -4,8 +4,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use argon2::password_hash::PasswordHasher;
 use argon2::password_hash::phc::PasswordHash;
-use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use argon2::{Algorithm, Argon2, Params, Version};
 use hmac::{Hmac, KeyInit, Mac};
 use nkeys::{KeyPair, KeyPairType};
@@ -21,14 +21,17 @@ pub const SALT_BYTES: usize = 16;
 pub const SCRAM_ITERATIONS: u32 = 4096;
 /// The accepted iteration counts. Fewer make guessing cheap; more let logins exhaust the CPU.
 const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
+/// Minimum number of characters of a new password.
+const PASSWORD_MIN: usize = 8;
 /// Maximum length of a password in bytes.
 const PASSWORD_MAX: usize = 1024;
 /// The argon2id parameters: memory in KiB, passes and parallelism. This is the OWASP recommendation
 /// with the least memory (7 MiB, 5 passes), so that edge devices can afford it.
 const ARGON2: (u32, u32, u32) = (7168, 5, 1);
 
-/// The prefix of the hashes that are imported from RabbitMQ.
-const IMPORTED: &str = "$salted-";
+/// The prefixes of the server's own hashes, for chosen passwords and for generated secrets.
+const CHOSEN: &str = "$argon2id$";
+const GENERATED: &str = "$generated$";
 
 /// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -109,7 +112,8 @@ mod base64_bytes {
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Credential {
-    /// A password, stored as an argon2id hash in PHC format, or as an imported hash.
+    /// A password, stored as an argon2id hash in PHC format or as an imported hash, or the digest
+    /// of a generated secret.
     Password {
         /// `$argon2id$v=19$...`
         hash: String,
@@ -171,9 +175,12 @@ impl fmt::Debug for Credential {
 pub enum CredentialError {
     /// The password is empty, too long, or contains characters that SASLprep prohibits (RFC 4013).
     #[error(
-        "invalid password: use 1 to {PASSWORD_MAX} bytes without control or unassigned characters"
+        "invalid password: use at most {PASSWORD_MAX} bytes without control or unassigned characters"
     )]
     Password,
+    /// The new password is too short.
+    #[error("the password is too short: use at least {PASSWORD_MIN} characters")]
+    TooShort,
     /// The iteration count is out of range.
     #[error("invalid SCRAM iteration count: use {} to {}", ITERATIONS.start(), ITERATIONS.end())]
     Iterations,
@@ -207,12 +214,46 @@ impl Credential {
         Ok(Self::Password { hash: hash.to_string() })
     }
 
-    /// Creates the credential of a hash such as `$salted-sha256$SALT$HASH`. Returns `None` for any
-    /// other format.
+    /// Creates the credential of a hash such as `$salted-sha256$SALT$HASH`. Returns `None` for an
+    /// unknown format, and for argon2id, whose parameters could exhaust the memory.
     pub fn imported(hash: &str) -> Option<Self> {
-        let is_valid = hash.starts_with(IMPORTED) && hash.len() <= PASSWORD_MAX;
+        let is_valid = !hash.starts_with(CHOSEN) && hash.len() <= PASSWORD_MAX;
         crate::PasswordHash::parse(hash).filter(|_| is_valid)?;
         Some(Self::Password { hash: hash.to_owned() })
+    }
+
+    /// Creates the credential of a generated secret, which takes the place of a password. Returns
+    /// `None` for any other text.
+    pub fn generated(secret: &[u8]) -> Option<Self> {
+        crate::is_generated_secret(secret).then(|| Self::Password { hash: generated_hash(secret) })
+    }
+
+    /// Returns `true` for a result of [`Self::generated`].
+    pub fn is_generated(&self) -> bool {
+        matches!(self, Self::Password { hash } if hash.starts_with(GENERATED))
+    }
+
+    /// Returns `true` for a result of [`Self::imported`].
+    pub fn is_imported(&self) -> bool {
+        let Self::Password { hash } = self else { return false };
+        hash.starts_with('$') && !hash.starts_with(CHOSEN) && !hash.starts_with(GENERATED)
+    }
+
+    /// Returns a value that tells this password of a user from earlier and later ones. For argon2id,
+    /// it is the salt. An imported hash is replaced with this value as the new salt, so that the
+    /// replacement does not count as a change of the password.
+    pub fn password_id(&self, user: &str) -> Option<[u8; SALT_BYTES]> {
+        let unique = match self {
+            Self::Password { hash } => match crate::PasswordHash::parse(hash) {
+                Some(parsed) if hash.starts_with(CHOSEN) => return parsed.salt.try_into().ok(),
+                // The new salt must reveal nothing about the weaker hash.
+                Some(parsed) => parsed.salt,
+                None => hash.clone().into_bytes(),
+            },
+            Self::Scram { stored_key, .. } => stored_key.clone(),
+            Self::Token { .. } | Self::Nkey { .. } | Self::AccessKey { .. } => return None,
+        };
+        Sha256::new().chain_update(user).chain_update(unique).finalize().first_chunk().copied()
     }
 
     /// Derives the SCRAM keys from a password.
@@ -308,11 +349,12 @@ impl Credential {
             return false;
         }
         match self {
-            Self::Password { hash } if hash.starts_with(IMPORTED) => {
+            Self::Password { hash } if self.is_generated() => {
+                generated_hash(password).as_bytes().ct_eq(hash.as_bytes()).into()
+            }
+            Self::Password { hash } => {
                 crate::PasswordHash::parse(hash).is_some_and(|hash| hash.is_password(password))
             }
-            Self::Password { hash } => PasswordHash::new(hash)
-                .is_ok_and(|hash| argon2().verify_password(password, &hash).is_ok()),
             Self::Scram { mechanism, salt, iterations, stored_key, .. } => {
                 let Ok(text) = std::str::from_utf8(password) else { return false };
                 let Ok(prepared) = stringprep::saslprep(text) else { return false };
@@ -351,8 +393,10 @@ impl Credential {
     }
 
     /// Returns the name of the credential type.
-    pub const fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
+            Self::Password { .. } if self.is_generated() => "generated_secret",
+            Self::Password { .. } if self.is_imported() => "imported_password",
             Self::Password { .. } => "password",
             Self::Scram { mechanism, .. } => mechanism.as_str(),
             Self::Token { .. } => "token",
@@ -360,6 +404,19 @@ impl Credential {
             Self::AccessKey { .. } => "access_key",
         }
     }
+}
+
+/// Checks the length of a password that is about to be set.
+///
+/// # Errors
+///
+/// Returns [`CredentialError::TooShort`] if it has too few characters.
+pub fn check_new_password(password: &str) -> Result<(), CredentialError> {
+    if password.chars().count() < PASSWORD_MIN { Err(CredentialError::TooShort) } else { Ok(()) }
+}
+
+fn generated_hash(secret: &[u8]) -> String {
+    format!("{GENERATED}{}", hex::encode(token_digest(secret)))
 }
 
 /// Returns the stored digest of a token.

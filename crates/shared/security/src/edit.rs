@@ -26,6 +26,8 @@ pub enum Edit {
     },
     /// Replaces all forms of the password. Tokens and nkeys are kept.
     Password(Vec<Credential>),
+    /// Replaces an imported hash with other forms of the same password, if the user still has it.
+    Rehash(Credential, Vec<Credential>),
     /// Adds a token and removes the tokens that have expired at the given Unix time in
     /// milliseconds. At the credential limit, it also evicts the token of the same name that
     /// expires first.
@@ -51,6 +53,7 @@ impl fmt::Display for Edit {
         f.write_str(match self {
             Self::Permissions { .. } => "put",
             Self::Password(_) => "set the password of",
+            Self::Rehash(..) => "replace the imported password hash of",
             Self::AddToken(..) => "add a token of",
             Self::Grants { .. } => "change the grants of",
             Self::RemoveToken(_) => "remove a token of",
@@ -69,6 +72,7 @@ impl Edit {
             (
                 None,
                 Self::Password(_)
+                | Self::Rehash(..)
                 | Self::AddToken(..)
                 | Self::RemoveToken(_)
                 | Self::Grants { .. }
@@ -91,7 +95,8 @@ impl Edit {
                 user.grants.retain(|grant| !replaced.contains(grant));
                 user.grants.extend(add);
             }
-            Self::Password(credentials) => user.set_password(credentials),
+            Self::Rehash(imported, _) if !user.credentials.contains(&imported) => return None,
+            Self::Password(forms) | Self::Rehash(_, forms) => user.set_password(forms),
             Self::AddToken(token, now) => {
                 let expired = |one: &Credential| matches!(one, Credential::Token { expires_ms: Some(end), .. } if *end <= now);
                 user.credentials.retain(|one| !expired(one));
@@ -181,5 +186,22 @@ mod tests {
         assert!(has(b"phone 1") && !has(b"laptop 2") && has(b"laptop 3"));
         let other = add(&ada, token("tablet", 99));
         assert!(other.check().is_err(), "a token with another name evicts nothing");
+    }
+
+    #[test]
+    fn rehash_keeps_the_password_id_and_never_undoes_a_change() {
+        let imported =
+            Credential::imported("$salted-md5$$Xr4ilOzQ4PCOq3aQ0qbuaQ==").expect("valid");
+        assert!(imported.is_password(b"secret"));
+        let ada = User { credentials: vec![imported.clone()], ..User::new("ada") };
+        let hash =
+            |salt: [u8; 16]| vec![Credential::password(b"secret", &salt).expect("a password")];
+        let rehash =
+            Edit::Rehash(imported.clone(), hash(imported.password_id("ada").expect("an id")));
+        let replaced = rehash.clone().apply("ada", Some(&ada)).expect("the hash is unchanged");
+        assert_eq!(replaced.password_id(), ada.password_id());
+        let changed = Edit::Password(hash([1; 16])).apply("ada", Some(&ada)).expect("a user");
+        assert_ne!(changed.password_id(), ada.password_id());
+        assert!(rehash.apply("ada", Some(&changed)).is_none());
     }
 }

@@ -13,7 +13,9 @@
 //! policy         all users and roles; resolves an identity to its permissions
 //! permissions    the compiled permissions of one client, checked on every request
 //! credential     stored passwords, tokens and nkeys
-//! password_hash  the hash formats of Mosquitto and RabbitMQ
+//! generated      the form of the secrets and tokens that the server generates
+//! password_hash  the hash formats of this server, Mosquitto, RabbitMQ and EMQX
+//! login_methods  the ways to log in that a listener accepts
 //! scram          the server side of SCRAM
 //! ```
 //!
@@ -24,7 +26,9 @@ mod ban;
 mod change;
 mod credential;
 mod edit;
+mod generated;
 mod grant;
+mod login_methods;
 mod name_regex;
 mod password_hash;
 mod pattern;
@@ -38,9 +42,13 @@ mod user;
 pub use account_user::{AccountUser, QueuePermission, ResponsePermission};
 pub use ban::{Ban, BanError, BanTarget, Bans, IpNet};
 pub use change::{Change, ChangeError, Grantee};
-pub use credential::{Credential, CredentialError, Mechanism, SALT_BYTES, SCRAM_ITERATIONS};
+pub use credential::{
+    Credential, CredentialError, Mechanism, SALT_BYTES, SCRAM_ITERATIONS, check_new_password,
+};
 pub use edit::Edit;
+pub use generated::{generated_secret, is_generated_secret};
 pub use grant::{Action, Actions, DEFAULT_TENANT, Effect, Grant, GrantError, ResourceKind};
+pub use login_methods::{LoginMethod, LoginMethods};
 pub use name_regex::{NameRegex, RegexError};
 pub use password_hash::PasswordHash;
 pub use pattern::{Pattern, PatternError, Symbol};

@@ -1,40 +1,69 @@
-//! Password hashes in the formats that `mosquitto_passwd` writes to password files, and those of
-//! RabbitMQ.
+//! Password hashes in the formats of this server, `mosquitto_passwd`, RabbitMQ and EMQX.
 //!
 //! ```text
-//! $6$SALT$HASH              SHA-512 of password and salt
-//! $7$ROUNDS$SALT$HASH       PBKDF2 with HMAC-SHA-512
-//! $salted-sha256$SALT$HASH  SHA-256 of salt and password (RabbitMQ); also salted-sha512
 //! $argon2id$v=19$m=..,t=..,p=..$SALT$HASH
+//! $salted-DIGEST$SALT$HASH         the digest of salt and password
+//! $suffixed-DIGEST$SALT$HASH       the digest of password and salt; $6$ is that with sha512
+//! $pbkdf2-DIGEST$ROUNDS$SALT$HASH  PBKDF2 with HMAC; $7$ is that with sha512
+//! $2b$COST$SALTHASH                bcrypt; also $2a$ and $2y$
 //! ```
+//!
+//! `DIGEST` is `md5`, `sha1`, `sha256` or `sha512`. Salts and hashes are in base64.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use base64::Engine as _;
-use base64::engine::GeneralPurpose;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use md5::Md5;
+use pbkdf2::pbkdf2_hmac;
+use sha1_hmac::Sha1;
 use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq;
 
-/// Maximum number of PBKDF2 rounds. More would let logins exhaust the CPU.
-const ROUNDS_MAX: u32 = 10_000_000;
+/// Maximum number of PBKDF2 rounds, and maximum bcrypt cost. More would let logins exhaust the CPU.
+const ROUNDS_MAX: u32 = 2_000_000;
+const BCRYPT_COST_MAX: u32 = 13;
+/// The number of characters of a bcrypt salt.
+const BCRYPT_SALT_LENGTH: usize = 22;
 /// Maximum argon2 memory for one verification, in KiB.
 const MEMORY_MAX: u32 = 262_144;
 
-/// A parsed hash from a password file.
+/// A parsed password hash.
 #[derive(Clone)]
 pub struct PasswordHash {
     algorithm: HashAlgorithm,
-    salt: Vec<u8>,
+    pub(crate) salt: Vec<u8>,
     hash: Vec<u8>,
 }
 
 #[derive(Clone)]
 enum HashAlgorithm {
-    Sha512,
-    SaltedSha256,
-    SaltedSha512,
-    Pbkdf2(u32),
+    SaltFirst(HashFunction),
+    SaltLast(HashFunction),
+    Pbkdf2(HashFunction, u32),
     Argon2(Params),
+    /// The library verifies a password against the whole text.
+    Bcrypt(String),
+}
+
+#[derive(Clone, Copy)]
+struct HashFunction {
+    digest: fn(&[u8]) -> Vec<u8>,
+    pbkdf2: fn(&[u8], &[u8], u32, &mut [u8]),
+}
+
+impl HashFunction {
+    fn named(name: &str) -> Option<Self> {
+        fn digest<D: Digest>(data: &[u8]) -> Vec<u8> {
+            D::digest(data).to_vec()
+        }
+        match name {
+            "md5" => Some(Self { digest: digest::<Md5>, pbkdf2: pbkdf2_hmac::<Md5> }),
+            "sha1" => Some(Self { digest: digest::<Sha1>, pbkdf2: pbkdf2_hmac::<Sha1> }),
+            "sha256" => Some(Self { digest: digest::<Sha256>, pbkdf2: pbkdf2_hmac::<Sha256> }),
+            "sha512" => Some(Self { digest: digest::<Sha512>, pbkdf2: pbkdf2_hmac::<Sha512> }),
+            _ => None,
+        }
+    }
 }
 
 impl std::fmt::Debug for PasswordHash {
@@ -47,57 +76,59 @@ impl PasswordHash {
     /// Parses a hash. Returns `None` if the format is unknown or its cost exceeds the limits.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.strip_prefix('$')?.split('$');
-        let algorithm = match parts.next()? {
-            "6" => HashAlgorithm::Sha512,
-            "salted-sha256" => HashAlgorithm::SaltedSha256,
-            "salted-sha512" => HashAlgorithm::SaltedSha512,
-            "7" => {
-                let rounds = parts.next()?.parse().ok()?;
-                (1..=ROUNDS_MAX).contains(&rounds).then_some(HashAlgorithm::Pbkdf2(rounds))?
+        let (scheme, digest) = match parts.next()? {
+            "2a" | "2b" | "2y" => return Self::parse_bcrypt(text),
+            "6" => ("suffixed", "sha512"),
+            "7" => ("pbkdf2", "sha512"),
+            name => name.split_once('-').unwrap_or((name, "")),
+        };
+        let algorithm = match scheme {
+            "salted" => HashAlgorithm::SaltFirst(HashFunction::named(digest)?),
+            "suffixed" => HashAlgorithm::SaltLast(HashFunction::named(digest)?),
+            "pbkdf2" => {
+                let rounds: u32 = parts.next()?.parse().ok()?;
+                (1..=ROUNDS_MAX).contains(&rounds).then_some(())?;
+                HashAlgorithm::Pbkdf2(HashFunction::named(digest)?, rounds)
             }
-            "argon2id" => {
-                (parts.next()? == "v=19").then_some(())?;
-                HashAlgorithm::Argon2(parse_argon2_params(parts.next()?)?)
+            _ if text.starts_with("$argon2id$v=19$") => {
+                HashAlgorithm::Argon2(parse_argon2_params(parts.nth(1)?)?)
             }
             _ => return None,
         };
-        let base64: &GeneralPurpose = if matches!(algorithm, HashAlgorithm::Argon2(_)) {
-            &STANDARD_NO_PAD
-        } else {
-            &STANDARD
-        };
+        let base64 = if scheme == "argon2id" { &STANDARD_NO_PAD } else { &STANDARD };
         let (salt, hash) = (base64.decode(parts.next()?).ok()?, base64.decode(parts.next()?).ok()?);
-        let is_short =
-            matches!(algorithm, HashAlgorithm::SaltedSha256 | HashAlgorithm::SaltedSha512);
-        let salt_min = if is_short { 4 } else { 8 };
-        let valid =
-            parts.next().is_none() && (16..=64).contains(&hash.len()) && salt.len() >= salt_min;
-        valid.then_some(Self { algorithm, salt, hash })
+        let has_valid_length = match &algorithm {
+            HashAlgorithm::SaltFirst(function) | HashAlgorithm::SaltLast(function) => {
+                hash.len() == (function.digest)(b"").len()
+            }
+            HashAlgorithm::Pbkdf2(..) | HashAlgorithm::Argon2(_) | HashAlgorithm::Bcrypt(_) => {
+                (16..=64).contains(&hash.len())
+            }
+        };
+        (has_valid_length && parts.next().is_none()).then_some(Self { algorithm, salt, hash })
+    }
+
+    fn parse_bcrypt(text: &str) -> Option<Self> {
+        text.is_ascii().then_some(())?;
+        let cost = text.parse::<bcrypt::HashParts>().ok()?.get_cost();
+        let salt = text.rsplit('$').next()?.get(..BCRYPT_SALT_LENGTH)?.into();
+        let algorithm = HashAlgorithm::Bcrypt(text.to_owned());
+        (cost <= BCRYPT_COST_MAX).then_some(Self { algorithm, salt, hash: Vec::new() })
     }
 
     /// Returns `true` if `password` matches. This deliberately takes several milliseconds.
     pub fn is_password(&self, password: &[u8]) -> bool {
-        let mut found = vec![0; self.hash.len()];
+        let (salt, mut found) = (&self.salt[..], vec![0; self.hash.len()]);
         match &self.algorithm {
-            HashAlgorithm::Sha512 => {
-                found = Sha512::new()
-                    .chain_update(password)
-                    .chain_update(&self.salt)
-                    .finalize()
-                    .to_vec();
+            HashAlgorithm::SaltFirst(hash) => found = (hash.digest)(&[salt, password].concat()),
+            HashAlgorithm::SaltLast(hash) => found = (hash.digest)(&[password, salt].concat()),
+            HashAlgorithm::Pbkdf2(hash, rounds) => {
+                (hash.pbkdf2)(password, salt, *rounds, &mut found)
             }
-            HashAlgorithm::SaltedSha256 => {
-                found = Sha256::digest([&self.salt[..], password].concat()).to_vec();
-            }
-            HashAlgorithm::SaltedSha512 => {
-                found = Sha512::digest([&self.salt[..], password].concat()).to_vec();
-            }
-            HashAlgorithm::Pbkdf2(rounds) => {
-                pbkdf2::pbkdf2_hmac::<Sha512>(password, &self.salt, *rounds, &mut found);
-            }
+            HashAlgorithm::Bcrypt(text) => return bcrypt::verify(password, text).unwrap_or(false),
             HashAlgorithm::Argon2(costs) => {
                 let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, costs.clone());
-                if argon2.hash_password_into(password, &self.salt, &mut found).is_err() {
+                if argon2.hash_password_into(password, salt, &mut found).is_err() {
                     return false;
                 }
             }

@@ -1,10 +1,11 @@
 //! The security policy: all users, roles and quotas, and the permissions that they give to an
 //! identity.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use thiserror::Error;
 
 use crate::credential::token_digest;
@@ -23,6 +24,8 @@ pub const EVERYONE: &str = "*";
 const OBJECTS_MAX: usize = 1_000_000;
 /// The number of deleted users from which only those with a deny are remembered.
 const DELETED_USERS_MAX: usize = 10_000;
+/// The number of changes of users that [`AccessPolicy::changed_users`] can report.
+const RECENT_CHANGES_MAX: usize = 1024;
 
 /// The identity of a client after authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,13 +110,17 @@ pub enum AccessPolicyError {
 /// All users, roles and quotas. Cloning is cheap, because the maps are copied on write.
 #[derive(Clone, Debug, Default)]
 pub struct AccessPolicy {
-    users: Arc<BTreeMap<String, Arc<User>>>,
+    /// A change copies only one path of this tree, because each device of a fleet can be a user.
+    users: RedBlackTreeMapSync<String, Arc<User>>,
+    /// The number of changes of users so far, and the names in the latest ones, newest first.
+    user_changes: usize,
+    recent_changes: Arc<VecDeque<Arc<str>>>,
     /// The roles and denies of deleted users, for [`Self::identity_for_denies`].
     deleted_users: Arc<BTreeMap<String, Arc<User>>>,
     roles: Arc<BTreeMap<String, Arc<Role>>>,
     quotas: Arc<BTreeMap<Grantee, Quota>>,
     /// The digests of all tokens and nkeys, with the names of their users.
-    digest_index: Arc<BTreeSet<(Vec<u8>, String)>>,
+    digest_index: RedBlackTreeSetSync<(Vec<u8>, String)>,
 }
 
 impl AccessPolicy {
@@ -197,16 +204,14 @@ impl AccessPolicy {
     ///
     /// Returns [`AccessPolicyError::TooMany`] at the user limit.
     pub fn put_user(&mut self, user: User) -> Result<(), AccessPolicyError> {
-        if self.users.len() >= OBJECTS_MAX && !self.users.contains_key(&user.name) {
+        if self.users.size() >= OBJECTS_MAX && !self.users.contains_key(&user.name) {
             return Err(AccessPolicyError::TooMany);
         }
         self.set_deleted_user(&user.name, None);
         self.remove_digests(&user.name);
-        let digests: Vec<_> = digests_of(&user).collect();
-        if !digests.is_empty() {
-            Arc::make_mut(&mut self.digest_index).extend(digests);
-        }
-        Arc::make_mut(&mut self.users).insert(user.name.clone(), Arc::new(user));
+        digests_of(&user).for_each(|digest| self.digest_index.insert_mut(digest));
+        self.record_change(&user.name);
+        self.users.insert_mut(user.name.clone(), Arc::new(user));
         Ok(())
     }
 
@@ -214,7 +219,31 @@ impl AccessPolicy {
     pub fn remove_user(&mut self, name: &str) -> bool {
         self.put_quota(Grantee::User(name.to_owned()), Quota::default());
         self.remove_digests(name);
-        self.users.contains_key(name) && Arc::make_mut(&mut self.users).remove(name).is_some()
+        self.record_change(name);
+        self.users.remove_mut(name)
+    }
+
+    fn record_change(&mut self, user: &str) {
+        self.user_changes += 1;
+        let recent = Arc::make_mut(&mut self.recent_changes);
+        recent.truncate(RECENT_CHANGES_MAX - 1);
+        recent.push_front(user.into());
+    }
+
+    /// Returns the users that have changed since `before`, from which this policy was cloned.
+    /// Returns `None` if other identities may be affected too.
+    pub fn changed_users(&self, before: &Self) -> Option<HashSet<Arc<str>>> {
+        let count = self.user_changes.checked_sub(before.user_changes)?;
+        let is_complete = count <= self.recent_changes.len()
+            && Arc::ptr_eq(&self.roles, &before.roles)
+            && Arc::ptr_eq(&self.quotas, &before.quotas);
+        is_complete.then(|| self.recent_changes.iter().take(count).cloned().collect())
+    }
+
+    /// Returns the [`User::password_id`] of an identity, or 0 if it has not used a stored password.
+    pub fn password_id(&self, identity: &Identity) -> u64 {
+        let uses_password = identity.builtin && identity.credential_digest.is_none();
+        self.user(&identity.user).filter(|_| uses_password).map_or(0, |user| user.password_id())
     }
 
     /// Like [`Self::remove_user`], but remembers the user's roles and denies until its name is reused.
@@ -262,7 +291,7 @@ impl AccessPolicy {
 
     /// Adds a user of another policy without copying it. Its tokens and keys are not indexed.
     pub(crate) fn share_user(&mut self, user: &Arc<User>) {
-        Arc::make_mut(&mut self.users).insert(user.name.clone(), user.clone());
+        self.users.insert_mut(user.name.clone(), user.clone());
     }
 
     /// Iterates over the remembered roles and denies of all deleted users.
@@ -281,7 +310,7 @@ impl AccessPolicy {
     fn remove_digests(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else { return };
         for token in digests_of(user) {
-            Arc::make_mut(&mut self.digest_index).remove(&token);
+            self.digest_index.remove_mut(&token);
         }
     }
 
@@ -666,6 +695,20 @@ mod tests {
         let limit =
             |policy: &mut AccessPolicy| policy.put_quota(Grantee::User("ada".to_owned()), quota);
         assert_eq!(affected(&limit), [true; 2], "any quota change affects all identities");
+    }
+
+    #[test]
+    fn changed_users_are_reported_only_when_complete() {
+        let mut before = AccessPolicy::default();
+        before.put_user(user("ada", &[])).expect("below the limit");
+        let mut policy = before.clone();
+        policy.put_user(user("bob", &[])).expect("below the limit");
+        assert_eq!(policy.changed_users(&before), Some(HashSet::from(["bob".into()])));
+        assert_eq!(policy.changed_users(&AccessPolicy::default()), None);
+        for _ in 0..RECENT_CHANGES_MAX {
+            policy.remove_user("ada");
+        }
+        assert_eq!(policy.changed_users(&before), None);
     }
 
     #[test]

@@ -22,7 +22,7 @@ const MESSAGE_MAX: usize = 4096;
 pub struct ScramError;
 
 /// The state of a SCRAM exchange after the client-first message.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ScramServer {
     mechanism: Mechanism,
     /// The user name that the client sent.
@@ -32,7 +32,7 @@ pub struct ScramServer {
     sent: Option<ServerFirst>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct ServerFirst {
     server_first: String,
     stored_key: Vec<u8>,

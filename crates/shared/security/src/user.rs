@@ -143,6 +143,19 @@ impl User {
         self.credentials.iter().any(|one| !matches!(one, Credential::Token { .. }))
     }
 
+    /// Returns `true` if the user's password is a generated secret.
+    pub fn has_generated_secret(&self) -> bool {
+        self.credentials.iter().any(Credential::is_generated)
+    }
+
+    /// Returns a number that changes with the password, or 0 if the user has none.
+    pub fn password_id(&self) -> u64 {
+        let hash = self.credentials.iter().find(|one| matches!(one, Credential::Password { .. }));
+        let id =
+            hash.into_iter().chain(&self.credentials).find_map(|one| one.password_id(&self.name));
+        id.and_then(|id| id.first_chunk().copied()).map_or(0, u64::from_be_bytes)
+    }
+
     /// Replaces all forms of the password. Tokens and keys are kept.
     pub(crate) fn set_password(&mut self, forms: Vec<Credential>) {
         self.credentials

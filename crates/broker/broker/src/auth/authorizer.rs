@@ -247,6 +247,7 @@ impl AuthState {
             self.tenant_quota(&policy).rates() != self.tenant_quota(&self.policy).rates();
         let mut affected = AffectedConnections { anonymous: has_new_rates, ..Default::default() };
         let connection_quota = self.tenant_quota(&policy).per_connection().or(self.default_quota);
+        let changed_users = policy.changed_users(&self.policy);
         for (conn, auth) in self.connections.iter_mut() {
             let Some(principal) = &auth.principal else { continue };
             // The admin API serves anonymous clients only until the first user exists.
@@ -257,7 +258,10 @@ impl AuthState {
             // lock.
             if connection_quota == self.connection_quota
                 && !(captures_changed && auth.permissions.has_any_deny(ResourceKind::Stream))
-                && policy.is_unchanged_for(&principal.identity, &self.policy)
+                && changed_users.as_ref().map_or_else(
+                    || policy.is_unchanged_for(&principal.identity, &self.policy),
+                    |users| !users.contains(&principal.identity.user),
+                )
             {
                 continue;
             }

@@ -2,29 +2,16 @@
 
 use broker_api::VerifiedLogin;
 use bytes::Bytes;
-use security::{AccessPolicy, Credential, Identity};
+use security::{AccessPolicy, Identity};
 
 use super::authenticator::AuthResult;
-use crate::routing::target::hash;
 
 /// Describes a login that has just succeeded.
 pub(crate) fn describe_login(policy: &AccessPolicy, identity: &Identity) -> VerifiedLogin {
-    let uses_password = identity.builtin && identity.credential_digest.is_none();
-    let user = policy.user(&identity.user).filter(|_| uses_password);
-    let digest_of = |credential: &Credential| {
-        if let Credential::Password { hash: text } = credential {
-            hash(text.as_bytes())
-        } else if let Credential::Scram { stored_key, .. } = credential {
-            hash(stored_key)
-        } else {
-            0
-        }
-    };
-    let credentials = user.iter().flat_map(|user| &user.credentials);
     VerifiedLogin {
         identity: identity.clone(),
         tenant: policy.tenant(identity).to_owned(),
-        password_hash: credentials.map(digest_of).fold(0, u64::wrapping_add),
+        password_hash: policy.password_id(identity),
     }
 }
 

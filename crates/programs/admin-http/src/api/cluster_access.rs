@@ -23,7 +23,7 @@ use super::context::{ApiContext, check_origin, credentials, is_local_request};
 use super::{ApiResult, HttpError};
 use crate::front::ATTEMPT_TIMEOUT;
 use crate::{ClusterFront, Peer, ServerStatus};
-use node::auth::{LoginThrottle, ThrottleDecision, ThrottleKeys};
+use node::auth::{LoginThrottle, ThrottleDecision, ThrottleKeys, Verifier};
 use node::cluster::messages::{AdminRequest, AdminStream, Authorize, HttpClient, receive};
 
 /// The area of `admin` grants.
@@ -79,7 +79,7 @@ impl Approvals {
             Some(text) => credentials(text.to_str().ok()?).ok()?,
             None => Credentials::Token(Secret(key.to_vec().into())),
         };
-        self.throttle.keys(Some(address), &given, &key)
+        self.throttle.keys(Some(address), &given, Verifier::Remote { client: &key })
     }
 }
 

@@ -191,7 +191,7 @@ fn connect_client(
     identity: &Identity,
 ) -> ApiResult<driver::LocalClient> {
     let Peer { address, encrypted, .. } = peer;
-    let origin = PeerInfo { remote: Some(address), encrypted, certificate: None };
+    let origin = PeerInfo { remote: Some(address), encrypted, ..PeerInfo::default() };
     let client = services.local_clients.connect(origin, identity.clone());
     client.ok_or_else(|| authentication_failed(services, peer, Some(&identity.user)))
 }
@@ -686,7 +686,8 @@ pub(super) async fn authenticate(
     credentials: Credentials,
 ) -> ApiResult<Identity> {
     let policy = services.broker.policy();
-    match services.auth.identify(peer.address, credentials, policy).await {
+    let origin = PeerInfo { remote: Some(peer.address), ..PeerInfo::default() };
+    match services.auth.identify(origin, credentials, policy).await {
         AuthResult::Success(identity, _) => Ok(identity),
         AuthResult::Failure(user) => Err(authentication_failed(services, peer, user.as_deref())),
         AuthResult::Challenge(_) => Err(HttpError::unexpected_reply()),

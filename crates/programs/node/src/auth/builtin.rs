@@ -1,4 +1,4 @@
-//! Authenticates built-in users by password, token, nkey or SCRAM.
+//! Authenticates built-in users by password, generated secret, token, nkey or SCRAM.
 
 use std::collections::HashMap;
 use std::hint::black_box;
@@ -15,6 +15,7 @@ use security::{
 };
 
 use super::cache::CredentialCache;
+use super::rehash::{Rehasher, random_salt, scram_keys};
 use super::throttle::LoginThrottle;
 use super::{AuthAttempt, Stage, unix_ms};
 use crate::registry::secrets::is_signature;
@@ -24,10 +25,6 @@ const EXCHANGES: usize = 16_384;
 /// Time after which a waiting SCRAM exchange can be discarded.
 const EXCHANGE_TIME: Duration = Duration::from_secs(30);
 
-/// The characters of a generated password: 5 bits each, without look-alikes.
-const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
-const PASSWORD_LENGTH: usize = 24;
-
 /// The authenticator for the users of the access policy.
 pub(super) struct BuiltinAuthenticator {
     /// Derives SCRAM challenges for unknown users. It is stable across restarts.
@@ -36,6 +33,8 @@ pub(super) struct BuiltinAuthenticator {
     throttle: Arc<LoginThrottle>,
     exchanges: Mutex<HashMap<ConnId, (ScramServer, Instant)>>,
     dummy_credentials: OnceLock<[Credential; 2]>,
+    /// It is set in the kernel that stores the users.
+    pub(super) rehasher: OnceLock<Rehasher>,
 }
 
 impl BuiltinAuthenticator {
@@ -46,6 +45,7 @@ impl BuiltinAuthenticator {
             throttle,
             exchanges: Mutex::default(),
             dummy_credentials: OnceLock::new(),
+            rehasher: OnceLock::new(),
         })
     }
 
@@ -53,10 +53,7 @@ impl BuiltinAuthenticator {
     pub(super) fn check(&self, attempt: &AuthAttempt) -> Option<Result<AuthResult, Stage>> {
         match &attempt.credentials {
             Credentials::Password { user, password } => self.password(attempt, user, &password.0),
-            Credentials::Token(token) => {
-                let (user, known) = attempt.policy.user_with_token(&token.0, unix_ms())?;
-                Some(Ok(accept(user, known)))
-            }
+            Credentials::Token(_) => None,
             Credentials::Sasl { mechanism, message } => Some(Ok(
                 match (str::from_utf8(mechanism).ok().and_then(Mechanism::of), attempt.conn) {
                     (Some(mechanism), Some(conn)) => {
@@ -77,10 +74,16 @@ impl BuiltinAuthenticator {
         }
     }
 
-    /// Returns the user whose SCRAM proof a connection sends next.
-    pub(super) fn scram_user(&self, conn: ConnId) -> Option<String> {
+    /// Returns the user whose password a SCRAM message could be guessing. The first message and the
+    /// valid proof of a generated secret are no guesses.
+    pub(super) fn guessed_user(&self, attempt: &AuthAttempt, message: &[u8]) -> Option<String> {
         let exchanges = self.exchanges.lock().expect("no panic under this lock");
-        exchanges.get(&conn).map(|(exchange, _)| exchange.user.clone())
+        let exchange = exchanges.get(&attempt.conn?)?.0.clone();
+        drop(exchanges);
+        let name = exchange.user.clone();
+        let is_generated =
+            attempt.policy.user(&name).is_some_and(|user| user.has_generated_secret());
+        (!is_generated || exchange.finish(message).is_err()).then_some(name)
     }
 
     /// Discards the SCRAM exchange of a closed connection.
@@ -95,19 +98,26 @@ impl BuiltinAuthenticator {
         password: &[u8],
     ) -> Option<Result<AuthResult, Stage>> {
         let user = std::str::from_utf8(name).ok().and_then(|name| attempt.policy.user(name))?;
-        if let Some(token) = token_of(user, password) {
-            return Some(Ok(accept(user, token)));
-        }
         if !user.has_local_credential() {
             return None;
         }
-        let check = || self.is_password(&user.credentials, password) && user.enabled;
+        let check = || {
+            let imported = user.credentials.iter().find(|one| one.is_imported());
+            match imported.filter(|hash| user.enabled && hash.is_password(password)) {
+                Some(hash) => {
+                    self.rehasher.get().inspect(|queue| queue.submit(&user.name, hash, password));
+                    true
+                }
+                None => self.is_password(&user.credentials, password) && user.enabled,
+            }
+        };
         let accept = || AuthResult::Success(identity_of(user, None), Bytes::new());
         Some(self.verify_password(attempt, name, password, &user.encode(), check, accept))
     }
 
     /// Verifies a password and returns the result of `accept` on success. The slow `check` is
-    /// skipped if the same password was recently verified against the same `stored` credentials.
+    /// skipped if the same password was recently verified against the same `stored` credentials,
+    /// with either result.
     pub(super) fn verify_password(
         &self,
         attempt: &AuthAttempt,
@@ -119,7 +129,8 @@ impl BuiltinAuthenticator {
     ) -> Result<AuthResult, Stage> {
         let now = Instant::now();
         let proof = self.cache.digest(&[name, password, stored]);
-        let lookup = || self.cache.contains(&proof, now);
+        let is_wrong = attempt.throttle_keys.is_some_and(|keys| self.throttle.is_wrong(&keys, now));
+        let lookup = || is_wrong || self.cache.contains(&proof, now);
         let is_cached = match &attempt.throttle_keys {
             Some(keys) if !attempt.can_hash() => {
                 self.throttle.limit_cache_lookup(keys, now, lookup)
@@ -127,7 +138,7 @@ impl BuiltinAuthenticator {
             _ => lookup(),
         };
         if is_cached {
-            return Ok(accept());
+            return Ok(if is_wrong { attempt.failure(name) } else { accept() });
         }
         if !attempt.can_hash() {
             return Err(Stage::Hash);
@@ -149,12 +160,13 @@ impl BuiltinAuthenticator {
         self.verify_password(attempt, user, &password.0, &[], check, || AuthResult::Failure(None))
     }
 
-    /// Returns `true` if the password matches the credentials. Missing credentials are replaced by
+    /// Returns `true` if the password matches one of the slow hashes. Missing ones are replaced by
     /// dummies, so that a mismatch always takes the same time.
     fn is_password(&self, own: &[Credential], password: &[u8]) -> bool {
         self.dummy_credentials().iter().any(|dummy| {
             let kind = std::mem::discriminant(dummy);
-            match own.iter().find(|one| std::mem::discriminant(*one) == kind) {
+            let mut slow = own.iter().filter(|one| !one.is_generated() && !one.is_imported());
+            match slow.find(|one| std::mem::discriminant(*one) == kind) {
                 Some(credential) => credential.is_password(password),
                 None => {
                     black_box(dummy.is_password(password));
@@ -223,9 +235,18 @@ fn accept(user: &User, proof: &Credential) -> AuthResult {
     AuthResult::Success(identity_of(user, Some(proof)), Bytes::new())
 }
 
-/// Returns the user's unexpired token credential that matches `token`.
-fn token_of<'a>(user: &'a User, token: &[u8]) -> Option<&'a Credential> {
-    user.credentials.iter().find(|credential| credential.is_token(token, unix_ms()))
+/// Checks a generated secret or token. Returns `None` if it is wrong.
+pub(super) fn check_generated(attempt: &AuthAttempt, secret: &[u8]) -> Option<AuthResult> {
+    if let Credentials::Token(_) = attempt.credentials {
+        let (user, token) = attempt.policy.user_with_token(secret, unix_ms())?;
+        return Some(accept(user, token));
+    }
+    let user = attempt.policy.user(attempt.user_name()?)?;
+    let matches = |one: &&Credential| match one.is_generated() {
+        true => one.is_password(secret),
+        false => one.is_token(secret, unix_ms()),
+    };
+    user.credentials.iter().find(matches).map(|proof| accept(user, proof))
 }
 
 /// Returns the user's identity, restricted to the scope and lifetime of the token, if one was used.
@@ -243,8 +264,8 @@ fn identity_of(user: &User, proof: Option<&Credential>) -> Identity {
     }
 }
 
-/// Derives the stored credentials of a password: an Argon2 hash and the keys of both SCRAM
-/// mechanisms.
+/// Derives the stored credentials of a new password: an Argon2 hash, or the digest of a generated
+/// secret, and the keys of both SCRAM mechanisms.
 ///
 /// # Errors
 ///
@@ -254,28 +275,23 @@ fn identity_of(user: &User, proof: Option<&Credential>) -> Identity {
 ///
 /// Panics if the operating system provides no random bytes.
 pub fn credentials_of(password: &str) -> Result<Vec<Credential>, CredentialError> {
-    let salt = || {
-        let mut salt = [0; SALT_BYTES];
-        getrandom::fill(&mut salt).expect("the operating system provides random bytes");
-        salt
+    security::check_new_password(password)?;
+    let hash = match Credential::generated(password.as_bytes()) {
+        Some(digest) => digest,
+        None => Credential::password(password.as_bytes(), &random_salt())?,
     };
-    let scram = |mechanism| Credential::scram(mechanism, password, &salt(), SCRAM_ITERATIONS);
-    Ok(vec![
-        Credential::password(password.as_bytes(), &salt())?,
-        scram(Mechanism::Sha256)?,
-        scram(Mechanism::Sha512)?,
-    ])
+    Ok([hash].into_iter().chain(scram_keys(password)?).collect())
 }
 
-/// Generates a password of 24 characters (120 bits).
+/// Generates a secret or token.
 ///
 /// # Errors
 ///
 /// Fails if the operating system provides no random bytes.
-pub fn random_password() -> io::Result<String> {
-    let mut random = [0; PASSWORD_LENGTH];
+pub fn generate_secret() -> io::Result<String> {
+    let mut random = [0; 20];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
-    Ok(random.iter().map(|byte| char::from(ALPHABET[usize::from(byte & 31)])).collect())
+    Ok(security::generated_secret(&random))
 }
 
 #[cfg(test)]
@@ -288,10 +304,10 @@ mod tests {
 
     fn policy() -> AccessPolicy {
         let mut policy = AccessPolicy::default();
-        let mut credentials = credentials_of("secret").unwrap();
+        let mut credentials = credentials_of("password").unwrap();
         credentials.push(Credential::token("laptop", b"token", None));
         policy.put_user(User { credentials, ..User::new("ada") }).unwrap();
-        let credentials = credentials_of("secret").unwrap();
+        let credentials = credentials_of("password").unwrap();
         policy.put_user(User { credentials, enabled: false, ..User::new("off") }).unwrap();
         policy
     }
@@ -310,7 +326,8 @@ mod tests {
 
     /// Returns the result when no other backend is configured.
     fn decide(builtin: &BuiltinAuthenticator, attempt: &AuthAttempt) -> AuthResult {
-        let known = builtin.check(attempt);
+        let generated = attempt.secret().and_then(|secret| check_generated(attempt, secret));
+        let known = generated.map(Ok).or_else(|| builtin.check(attempt));
         known.unwrap_or_else(|| builtin.reject_unknown_user(attempt)).unwrap()
     }
 
@@ -335,14 +352,15 @@ mod tests {
     fn password_or_token_authenticates_only_its_user() {
         let (builtin, policy) = (builtin(), policy());
         let check = |credentials| decide(&builtin, &attempt(credentials, &policy));
-        assert_accepted(&check(password("ada", "secret")), "ada");
+        assert_accepted(&check(password("ada", "password")), "ada");
         assert_accepted(&check(password("ada", "token")), "ada");
         assert_accepted(&check(Credentials::Token(Secret("token".into()))), "ada");
-        for (user, given) in [("ada", "Secret"), ("ada", ""), ("bob", "secret"), ("off", "secret")]
+        for (user, given) in
+            [("ada", "Password"), ("ada", ""), ("bob", "password"), ("off", "password")]
         {
             assert_rejected(&check(password(user, given)));
         }
-        assert_rejected(&check(Credentials::Token(Secret("secret".into()))));
+        assert_rejected(&check(Credentials::Token(Secret("password".into()))));
         assert_rejected(&check(Credentials::None));
     }
 
@@ -358,7 +376,7 @@ mod tests {
             let known = builtin.check(&attempt(credentials, &policy));
             known.map(Result::unwrap)
         };
-        assert_accepted(&check(password("ada", "token")).unwrap(), "ada");
+        assert_accepted(&decide(&builtin, &attempt(password("ada", "token"), &policy)), "ada");
         assert!(check(password("ada", "an LDAP password")).is_none());
         assert_rejected(&check(password("bob", "an LDAP password")).unwrap());
     }
@@ -384,11 +402,11 @@ mod tests {
     #[test]
     fn changed_password_is_not_served_from_the_cache() {
         let (builtin, policy) = (builtin(), policy());
-        assert_accepted(&decide(&builtin, &attempt(password("ada", "secret"), &policy)), "ada");
+        assert_accepted(&decide(&builtin, &attempt(password("ada", "password"), &policy)), "ada");
         let mut changed = policy.clone();
-        let credentials = credentials_of("other").unwrap();
+        let credentials = credentials_of("another one").unwrap();
         changed.put_user(User { credentials, ..User::new("ada") }).unwrap();
-        assert_rejected(&decide(&builtin, &attempt(password("ada", "secret"), &changed)));
+        assert_rejected(&decide(&builtin, &attempt(password("ada", "password"), &changed)));
     }
 
     #[test]
@@ -398,16 +416,15 @@ mod tests {
             let attempt = AuthAttempt { stage: Stage::First, ..attempt(credentials, &policy) };
             builtin.check(&attempt).unwrap_or_else(|| builtin.reject_unknown_user(&attempt))
         };
-        for (user, given) in [("ada", "secret"), ("ada", "wrong"), ("bob", "wrong")] {
+        for (user, given) in [("ada", "password"), ("ada", "wrong"), ("bob", "wrong")] {
             assert!(
                 matches!(check_without_hash(password(user, given)), Err(Stage::Hash)),
                 "{user} {given}"
             );
         }
-        assert_accepted(&check_without_hash(password("ada", "token")).unwrap(), "ada");
         assert_rejected(&check_without_hash(Credentials::Token(Secret("wrong".into()))).unwrap());
-        assert_accepted(&decide(&builtin, &attempt(password("ada", "secret"), &policy)), "ada");
-        assert_accepted(&check_without_hash(password("ada", "secret")).unwrap(), "ada");
+        assert_accepted(&decide(&builtin, &attempt(password("ada", "password"), &policy)), "ada");
+        assert_accepted(&check_without_hash(password("ada", "password")).unwrap(), "ada");
     }
 
     #[test]
@@ -440,8 +457,8 @@ mod tests {
 
     #[test]
     fn generated_passwords_differ() {
-        let (one, other) = (random_password().unwrap(), random_password().unwrap());
-        assert_eq!(one.len(), PASSWORD_LENGTH);
+        let (one, other) = (generate_secret().unwrap(), generate_secret().unwrap());
+        assert!(credentials_of(&one).unwrap()[0].is_generated());
         assert_ne!(one, other);
     }
 }

@@ -20,7 +20,9 @@ mod ldap;
 pub(super) mod oidc;
 
 use broker_api::Credentials;
+use security::LoginMethod;
 
+use super::throttle::is_jwt;
 use super::{AuthAttempt, AuthConfigError, BackendUnavailable, ExternalUser};
 use config::AuthConfig;
 use http::HttpAuthenticator;
@@ -59,6 +61,30 @@ impl ExternalBackends {
         Ok(any.then_some(all))
     }
 
+    fn jwt(&self, attempt: &AuthAttempt) -> Option<&JwtAuthenticator> {
+        self.jwt.as_ref().filter(|_| attempt.allows(LoginMethod::Jwt))
+    }
+
+    fn http(&self, attempt: &AuthAttempt) -> Option<&HttpAuthenticator> {
+        self.http.as_ref().filter(|_| attempt.allows(LoginMethod::HttpAuth))
+    }
+
+    fn ldap(&self, attempt: &AuthAttempt) -> Option<&LdapAuthenticator> {
+        self.ldap.as_ref().filter(|_| attempt.allows(LoginMethod::Ldap))
+    }
+
+    /// Returns `true` if the listener of an attempt uses any of the backends.
+    pub(super) fn applies_to(&self, attempt: &AuthAttempt) -> bool {
+        self.jwt(attempt).is_some() || self.http(attempt).is_some() || self.ldap(attempt).is_some()
+    }
+
+    /// Returns `true` if only a valid JWT can make an attempt succeed, which nobody can guess.
+    pub(super) fn needs_signature(&self, attempt: &AuthAttempt) -> bool {
+        attempt.secret().is_some_and(is_jwt)
+            && self.jwt(attempt).is_some()
+            && self.http(attempt).is_none()
+    }
+
     /// Returns the authenticated user, or `None` if no backend accepts the credentials.
     ///
     /// # Errors
@@ -69,18 +95,19 @@ impl ExternalBackends {
         &self,
         attempt: &AuthAttempt,
     ) -> Result<Option<ExternalUser>, BackendUnavailable> {
-        if let (Some(jwt), Some(token)) = (&self.jwt, bearer(&attempt.credentials)) {
+        if let (Some(jwt), Some(token)) = (self.jwt(attempt), attempt.secret()) {
             match jwt.read(token, attempt.deadline) {
                 Ok(found) => return Ok(Some(found)),
                 Err(JwtError::Unavailable) => return Err(BackendUnavailable),
+                Err(JwtError::Invalid) if self.needs_signature(attempt) => return Ok(None),
                 Err(JwtError::Invalid) => {}
             }
         }
-        let http = self.http.as_ref();
+        let http = self.http(attempt);
         let mut result =
             http.map_or(BackendResult::Unknown, |c| c.authenticate(attempt, attempt.deadline));
         if let (BackendResult::Unknown, Some(ldap), Credentials::Password { user, password }) =
-            (&result, &self.ldap, &attempt.credentials)
+            (&result, self.ldap(attempt), &attempt.credentials)
             && let (Ok(user), Ok(password)) =
                 (std::str::from_utf8(user), std::str::from_utf8(&password.0))
         {
@@ -91,18 +118,5 @@ impl ExternalBackends {
             BackendResult::Rejected | BackendResult::Unknown => Ok(None),
             BackendResult::Unavailable => Err(BackendUnavailable),
         }
-    }
-}
-
-/// Returns the token, which a client can also send as its password.
-fn bearer(credentials: &Credentials) -> Option<&[u8]> {
-    match credentials {
-        Credentials::Token(token) => Some(&token.0),
-        Credentials::Password { password, .. } => Some(&password.0),
-        Credentials::None
-        | Credentials::Nkey { .. }
-        | Credentials::UserJwt(_)
-        | Credentials::Sasl { .. }
-        | Credentials::Verified(_) => None,
     }
 }

@@ -12,6 +12,14 @@ impl ExternalBackends {
         Ok(None)
     }
 
+    pub(super) fn applies_to(&self, _: &AuthAttempt) -> bool {
+        match *self {}
+    }
+
+    pub(super) fn needs_signature(&self, _: &AuthAttempt) -> bool {
+        match *self {}
+    }
+
     pub(super) fn authenticate(
         &self,
         _: &AuthAttempt,

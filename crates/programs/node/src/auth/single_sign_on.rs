@@ -35,15 +35,14 @@ impl std::fmt::Debug for SingleSignOn {
 }
 
 impl SingleSignOn {
-    /// Starts the threads. Returns `None` if no provider is configured.
+    /// Opens the client. Returns `None` if no provider is configured.
     pub(super) fn start(
         config: &OidcConfig,
         chain: Arc<AuthChain>,
     ) -> Result<Option<Self>, AuthConfigError> {
         let Some(client) = OidcClient::open(config)? else { return Ok(None) };
         let pool =
-            ThreadPool::start("login-oidc", THREADS, WAITING_MAX, move |job: Job| job(&client));
-        let pool = pool.map_err(|error| AuthConfigError::new("oidc", &error.to_string()))?;
+            ThreadPool::new("login-oidc", THREADS, WAITING_MAX, move |job: Job| job(&client));
         Ok(Some(Self { chain, pool }))
     }
 

@@ -1,40 +1,45 @@
 //! Limits the rate at which credentials can be guessed (ADR 108).
 //!
 //! The throttle decides before a credential is examined, so its decision is the same for a right
-//! and a wrong one.
+//! and a wrong one. Repeating a wrong secret is not guessing, so it counts only once.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use broker_api::Credentials;
 use model::log_throttle::LogThrottle;
 
-/// Maximum number of failure counters, and of remembered pairs of a user and an address. At the
+/// Maximum number of failure counters, of secrets, and of pairs of a user and an address. At the
 /// limit, the half that expires first is removed.
 const KEYS_MAX: usize = 50_000;
 
 /// The time after its last login for which a user is exempt at an address.
 const EXEMPTION_TIME: Duration = Duration::from_secs(30 * 86_400);
 
-/// The failures beyond a burst that still count. Attempts that run in parallel can cause them.
-const OVERSHOOT: u32 = 20;
+/// The time after its last use for which a wrong secret is remembered.
+const WRONG_SECRET_TIME: Duration = Duration::from_secs(86_400);
+
+/// Maximum number of new secrets of one user that are verified at the same time.
+const PARALLEL_GUESSES: usize = 16;
 
 /// A rate of failures: a burst, and then one per interval.
 #[derive(Clone, Copy, Debug)]
 struct Rate {
     burst: u32,
+    /// The failures beyond the burst that still count. Attempts that run in parallel cause them.
+    overshoot: u32,
     interval: Duration,
 }
 
 // The rates increase in this order, so that one source alone does not use up the next limit.
-const SAME_SECRET: Rate = Rate { burst: 10, interval: Duration::from_secs(4) };
-const USER_AT_ADDRESS: Rate = Rate { burst: 10, interval: Duration::from_secs(2) };
-const USER: Rate = Rate { burst: 30, interval: Duration::from_secs(1) };
-const ADDRESS: Rate = Rate { burst: 100, interval: Duration::from_millis(100) };
+const SAME_SECRET: Rate = Rate { burst: 10, overshoot: 20, interval: Duration::from_secs(4) };
+const USER_AT_ADDRESS: Rate = Rate { burst: 10, overshoot: 20, interval: Duration::from_secs(2) };
+const USER: Rate = Rate { burst: 30, overshoot: 20, interval: Duration::from_secs(1) };
+const ADDRESS: Rate = Rate { burst: 100, overshoot: 256, interval: Duration::from_millis(100) };
 
 static REFUSED: AtomicU64 = AtomicU64::new(0);
 
@@ -47,8 +52,6 @@ pub fn throttled_logins() -> u64 {
 #[derive(Clone, Copy, Debug, Hash)]
 enum Name<'a> {
     User(&'a [u8]),
-    /// An nkey or an access key.
-    Key(&'a [u8]),
     /// A token names its user only after it has been verified, so all tokens share this name.
     Token,
 }
@@ -67,12 +70,38 @@ impl Counter {
     }
 }
 
+/// The facts on which the result for a secret depends.
+#[derive(Clone, Copy, Debug)]
+pub enum Verifier<'a> {
+    /// A wrong secret stays wrong until the stored credentials change.
+    Local {
+        /// The stored credentials.
+        stored: &'a [u8],
+    },
+    /// Another server decides, so a wrong secret is verified again at a limited rate.
+    Remote {
+        /// The client id, on which the decision can depend.
+        client: &'a [u8],
+    },
+}
+
+/// The keyed digests of a password or token.
+#[derive(Clone, Copy, Debug)]
+struct SecretKeys {
+    /// The digest with the user name, which is the same for all clients.
+    digest: u64,
+    /// The failures of this secret from this client.
+    from_client: Counter,
+    /// The failures from this address including repetitions, for [`Verifier::Remote`].
+    repeats: Option<Counter>,
+}
+
 /// The counters that apply to one attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct ThrottleKeys {
     network: Option<IpAddr>,
     exemption: u64,
-    same_secret: Option<Counter>,
+    secret: Option<SecretKeys>,
     user_at_address: Counter,
     user: Option<Counter>,
     address: Counter,
@@ -107,6 +136,10 @@ impl ExpiringKeys {
         self.0.get(&key).map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
 
+    fn contains(&self, key: u64, now: Instant) -> bool {
+        !self.remaining(key, now).is_zero()
+    }
+
     fn set(&mut self, key: u64, until: Instant) {
         if self.0.len() >= KEYS_MAX && !self.0.contains_key(&key) {
             let mut all: Vec<_> = self.0.drain().collect();
@@ -122,13 +155,25 @@ struct ThrottleState {
     /// Each failure extends the expiry of its counters by one interval.
     counters: ExpiringKeys,
     exemptions: ExpiringKeys,
-    /// The keyed hashes of the secrets that have succeeded, each with its user and address.
+    /// Both digests of the secrets that have succeeded.
     known_secrets: ExpiringKeys,
+    wrong_secrets: ExpiringKeys,
+    /// The user of each [`GuessPermit`].
+    guesses: Vec<u64>,
 }
 
 impl ThrottleState {
     fn is_exempt(&self, keys: &ThrottleKeys, now: Instant) -> bool {
-        !self.exemptions.remaining(keys.exemption, now).is_zero()
+        self.exemptions.contains(keys.exemption, now)
+    }
+
+    /// Returns `true` if a remote verifier has been asked about wrong secrets too often.
+    fn is_repeated_too_often(&self, secret: SecretKeys, now: Instant) -> bool {
+        // A secret that is right for other clients must not be refused for the whole address.
+        let is_always_wrong = self.wrong_secrets.contains(secret.digest, now)
+            && !self.known_secrets.contains(secret.digest, now);
+        let repeats = secret.repeats.filter(|_| is_always_wrong);
+        repeats.into_iter().chain([secret.from_client]).any(|it| self.is_exceeded(it, now))
     }
 
     fn is_exceeded(&self, Counter { key, rate }: Counter, now: Instant) -> bool {
@@ -137,7 +182,7 @@ impl ThrottleState {
 
     fn count(&mut self, Counter { key, rate }: Counter, now: Instant) {
         let remaining = self.counters.remaining(key, now) + rate.interval;
-        self.counters.set(key, now + remaining.min(rate.interval * (rate.burst + OVERSHOOT)));
+        self.counters.set(key, now + remaining.min(rate.interval * (rate.burst + rate.overshoot)));
     }
 }
 
@@ -147,31 +192,81 @@ pub struct LoginThrottle {
     /// The hash has a random key, so that a client cannot construct collisions.
     hasher: RandomState,
     state: Mutex<ThrottleState>,
+    guess_ended: Condvar,
+}
+
+/// One of the [`PARALLEL_GUESSES`] of a user.
+pub(super) struct GuessPermit<'a> {
+    throttle: &'a LoginThrottle,
+    user: u64,
+}
+
+impl Drop for GuessPermit<'_> {
+    fn drop(&mut self) {
+        let guesses = &mut self.throttle.lock().guesses;
+        if let Some(index) = guesses.iter().position(|user| *user == self.user) {
+            guesses.swap_remove(index);
+        }
+        self.throttle.guess_ended.notify_all();
+    }
 }
 
 impl LoginThrottle {
     /// Returns the keys of an attempt, or `None` if it has nothing to guess or is a step of SASL.
-    /// `client` is the client id if the result can depend on it, and otherwise empty.
     pub fn keys(
         &self,
         address: Option<IpAddr>,
         credentials: &Credentials,
-        client: &[u8],
+        verifier: Verifier<'_>,
     ) -> Option<ThrottleKeys> {
         let (name, secret) = match credentials {
-            // The name next to a JWT is not verified, so it must not become exempt.
-            Credentials::Password { password, .. } if is_jwt(&password.0) => {
-                (Name::Token, &password.0)
-            }
             Credentials::Password { user, password } => (Name::User(user), &password.0),
             Credentials::Token(token) => (Name::Token, &token.0),
-            Credentials::Nkey { key, .. } => return Some(self.keys_of(address, Name::Key(key))),
-            Credentials::UserJwt(it) => return Some(self.keys_of(address, Name::Key(&it.jwt.0))),
-            Credentials::None | Credentials::Sasl { .. } | Credentials::Verified(_) => return None,
+            Credentials::None
+            | Credentials::Nkey { .. }
+            | Credentials::UserJwt(_)
+            | Credentials::Sasl { .. }
+            | Credentials::Verified(_) => return None,
         };
-        let keys = self.keys_of(address, name);
-        let key = self.hasher.hash_one(("secret", keys.exemption, secret, client));
-        Some(ThrottleKeys { same_secret: Some(Counter { key, rate: SAME_SECRET }), ..keys })
+        // The name next to a JWT is not verified, so it must not become exempt.
+        let keys = self.keys_of(address, if is_jwt(secret) { Name::Token } else { name });
+        let (stored, client) = match verifier {
+            Verifier::Local { stored } => (Some(stored), None),
+            Verifier::Remote { client } => (None, Some(client)),
+        };
+        let from_client = self.hasher.hash_one(("client", keys.exemption, secret, client));
+        let repeats = self.hasher.hash_one(("repeats", keys.network));
+        let secret = SecretKeys {
+            digest: self.hasher.hash_one(("secret", name, secret, stored)),
+            from_client: Counter { key: from_client, rate: SAME_SECRET },
+            repeats: client.map(|_| Counter { key: repeats, rate: ADDRESS }),
+        };
+        Some(ThrottleKeys { secret: Some(secret), ..keys })
+    }
+
+    /// Waits until a guess may be verified, or until the deadline. Guesses are counted only when they
+    /// have failed, so their number would otherwise grow with the number of threads. A secret that
+    /// was verified before is no guess and needs no permit.
+    pub(super) fn begin_guess(
+        &self,
+        keys: &ThrottleKeys,
+        deadline: Instant,
+    ) -> Option<GuessPermit<'_>> {
+        let (digest, now) = (keys.secret?.digest, Instant::now());
+        let user = keys.user.unwrap_or(keys.user_at_address).key;
+        let is_guess = |state: &ThrottleState| {
+            !state.known_secrets.contains(digest, now) && !state.wrong_secrets.contains(digest, now)
+        };
+        let must_wait = |state: &mut ThrottleState| {
+            is_guess(state)
+                && state.guesses.iter().filter(|other| **other == user).count() >= PARALLEL_GUESSES
+        };
+        let waited = self.guess_ended.wait_timeout_while(self.lock(), deadline - now, must_wait);
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        is_guess(&state).then(|| {
+            state.guesses.push(user);
+            GuessPermit { throttle: self, user }
+        })
     }
 
     /// Returns the keys of a SCRAM proof, which shares the counters of the user's password.
@@ -194,14 +289,13 @@ impl LoginThrottle {
             Name::User(user) => {
                 Some(hasher.hash_one(Name::User(&user.trim_ascii().to_ascii_lowercase())))
             }
-            Name::Key(_) => Some(hasher.hash_one(name)),
             Name::Token => None,
         };
         let pair = hasher.hash_one(("pair", network, user));
         ThrottleKeys {
             network,
             exemption: hasher.hash_one((network, name)),
-            same_secret: None,
+            secret: None,
             user_at_address: Counter { key: pair, rate: USER_AT_ADDRESS },
             user: user.map(|key| Counter { key, rate: USER }),
             address: Counter { key: hasher.hash_one(("address", network)), rate: ADDRESS },
@@ -213,7 +307,7 @@ impl LoginThrottle {
         static LOG: LogThrottle = LogThrottle::new(1);
         let state = self.lock();
         let is_exempt = state.is_exempt(keys, now);
-        if !keys.same_secret.is_some_and(|counter| state.is_exceeded(counter, now)) {
+        if !keys.secret.is_some_and(|secret| state.is_repeated_too_often(secret, now)) {
             if !keys.counters(is_exempt).any(|counter| state.is_exceeded(counter, now)) {
                 return ThrottleDecision::Verify;
             } else if is_exempt {
@@ -237,21 +331,37 @@ impl LoginThrottle {
     pub fn on_success(&self, keys: &ThrottleKeys, now: Instant) {
         let mut state = self.lock();
         state.exemptions.set(keys.exemption, now + EXEMPTION_TIME);
-        if let Some(secret) = keys.same_secret {
-            state.known_secrets.set(secret.key, now + EXEMPTION_TIME);
+        if let Some(secret) = keys.secret {
+            state.known_secrets.set(secret.from_client.key, now + EXEMPTION_TIME);
+            state.known_secrets.set(secret.digest, now + EXEMPTION_TIME);
         }
     }
 
     /// Returns `true` if the secret of an attempt has succeeded before, at the same address.
     pub(super) fn is_known(&self, keys: &ThrottleKeys, now: Instant) -> bool {
-        let remaining = |secret: Counter| self.lock().known_secrets.remaining(secret.key, now);
-        keys.same_secret.is_some_and(|secret| !remaining(secret).is_zero())
+        keys.secret.is_some_and(|it| self.lock().known_secrets.contains(it.from_client.key, now))
     }
 
-    /// Counts a failure.
+    /// Returns `true` if the secret of an attempt has failed before, at any address.
+    pub(super) fn is_wrong(&self, keys: &ThrottleKeys, now: Instant) -> bool {
+        keys.secret.is_some_and(|secret| self.lock().wrong_secrets.contains(secret.digest, now))
+    }
+
+    /// Counts a failure as a guess, unless its secret has failed before.
     pub fn on_failure(&self, keys: &ThrottleKeys, now: Instant) {
         let mut state = self.lock();
-        for counter in keys.counters(state.is_exempt(keys, now)).chain(keys.same_secret) {
+        if let Some(SecretKeys { digest, from_client, repeats }) = keys.secret {
+            let is_repeat = state.wrong_secrets.contains(digest, now);
+            state.wrong_secrets.set(digest, now + WRONG_SECRET_TIME);
+            if let Some(repeats) = repeats {
+                state.count(from_client, now);
+                state.count(repeats, now);
+            }
+            if is_repeat {
+                return;
+            }
+        }
+        for counter in keys.counters(state.is_exempt(keys, now)) {
             state.count(counter, now);
         }
     }
@@ -284,7 +394,7 @@ impl LoginThrottle {
 }
 
 /// Returns `true` if a password has the form of a signed JSON Web Token (RFC 7515 §7.1).
-fn is_jwt(password: &[u8]) -> bool {
+pub(super) fn is_jwt(password: &[u8]) -> bool {
     // The shortest signature, that of HS256, has 43 characters.
     let mut parts = password.split(|byte| *byte == b'.');
     parts.nth(2).is_some_and(|signature| signature.len() >= 43) && parts.next().is_none()
@@ -313,12 +423,17 @@ mod tests {
     ) -> ThrottleKeys {
         let (user, password) = (user.to_owned().into(), Secret(secret.to_string().into()));
         let credentials = Credentials::Password { user, password };
-        throttle.keys(Some(IpAddr::V4(host.into())), &credentials, b"").unwrap()
+        throttle
+            .keys(Some(IpAddr::V4(host.into())), &credentials, Verifier::Remote { client: b"" })
+            .unwrap()
     }
 
-    /// Makes 200 wrong attempts, and returns the number of those that are verified at once.
+    /// Makes 200 wrong attempts with new numbers, and returns how many are verified at once.
     fn guess(throttle: &LoginThrottle, now: Instant, nth: impl Fn(u32) -> ThrottleKeys) -> usize {
-        let verified = (0..200).map(nth).filter(|keys| throttle.decide(keys, now) == Verify);
+        static NEXT: AtomicU64 = AtomicU64::new(1_000_000);
+        let first = NEXT.fetch_add(200, Ordering::Relaxed) as u32;
+        let verified =
+            (first..first + 200).map(nth).filter(|keys| throttle.decide(keys, now) == Verify);
         verified.inspect(|keys| throttle.on_failure(keys, now)).count()
     }
 
@@ -335,6 +450,30 @@ mod tests {
         };
         assert_eq!(verified(start), [11, 11, 31, 101]);
         assert_eq!(verified(start + Duration::from_secs(4)), [1, 2, 4, 40]);
+    }
+
+    #[test]
+    fn repeated_secret_is_one_guess() {
+        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        assert_eq!(guess(throttle, now, |n| keys(throttle, n, "fleet", "old")), 200);
+        assert_eq!(guess(throttle, now, |n| keys(throttle, n, "fleet", n)), 30);
+        let behind_nat = |n: u32| keys(throttle, 1, &(n % 50).to_string(), "old");
+        assert_eq!(guess(throttle, now, behind_nat), 101, "the backend's load is limited");
+        assert_eq!(throttle.decide(&keys(throttle, 1, "ada", "right"), now), Verify);
+    }
+
+    #[test]
+    fn new_secrets_of_one_user_wait_for_each_other() {
+        let (throttle, now) = (&LoginThrottle::default(), Instant::now());
+        let deadline = now + Duration::from_millis(50);
+        let begin =
+            |secret: usize| throttle.begin_guess(&keys(throttle, 1, "ada", secret), deadline);
+        throttle.on_success(&keys(throttle, 2, "ada", 99), now);
+        let permits: Vec<_> = (0..PARALLEL_GUESSES).map(begin).collect();
+        assert!(begin(99).is_none());
+        assert!(begin(100).is_some() && Instant::now() >= deadline);
+        drop(permits);
+        assert!(throttle.lock().guesses.is_empty());
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     let given = args.password.read()?;
     let password = match &given {
         Some(given) => given.clone(),
-        None => auth::random_password().map_err(one_line)?,
+        None => auth::generate_secret().map_err(one_line)?,
     };
     let credentials = auth::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(ADMIN) };

@@ -92,7 +92,7 @@ pub(super) fn run(args: &InitClusterArgs) -> Result<(), String> {
     if args.no_user || api.request("GET", "login", "")?["setup_required"] != true {
         return Ok(());
     }
-    let password = given.clone().map_or_else(auth::random_password, Ok).map_err(one_line)?;
+    let password = given.clone().map_or_else(auth::generate_secret, Ok).map_err(one_line)?;
     api.request("POST", "setup", &json!({ "user": ADMIN, "password": password }).to_string())?;
     match given {
         Some(_) => print("created user admin with all permissions\n"),

@@ -198,7 +198,7 @@ fn finish(engines: &RestoredEngines, restored: &Restored) -> Result<(), String> 
     }
     print("object_store.encryption_key was not set, so the following must be set again:\n")?;
     restored.omitted.iter().try_for_each(|secret| print(&format!("  {secret}\n")))?;
-    let password = auth::random_password().map_err(one_line)?;
+    let password = auth::generate_secret().map_err(one_line)?;
     let credentials = auth::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(RECOVERY_USER) };
     broker::put_user(&*engines[&0], &user).map_err(one_line)?;

@@ -68,6 +68,9 @@ impl Kernel {
         );
         let tenants = host.open(engine.clone(), config.security.port_tenants.0.clone(), factory)?;
         process.trusted_accounts.add_kernel(&tenants);
+        if shard == ShardId::META {
+            auth.store_hashes_in(tenants.first());
+        }
         Ok(Self { engine, shard, auth, tenants, registry })
     }
 

@@ -43,7 +43,11 @@ impl Broker {
     /// Applies several changes in one write and returns the result of each. The actor's own
     /// permission is checked on the final policy, so one change can revoke it and the next restore
     /// it.
-    pub(crate) fn change_policies(
+    ///
+    /// # Panics
+    ///
+    /// Panics if an earlier policy change panicked.
+    pub fn change_policies(
         &self,
         changes: Vec<Change>,
         actor: &Actor,

@@ -16,14 +16,8 @@ use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::pagination::Paginator;
 
-/// Number of random bytes in a token.
-const TOKEN_BYTES: usize = 32;
-
 /// Number of bytes of a token's digest that form its id.
 const ID_BYTES: usize = 8;
-
-/// The prefix of all tokens, by which secret scanners can recognize them.
-const PREFIX: &str = "rmq_";
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(list, create)).routes(routes!(remove))
@@ -124,9 +118,7 @@ async fn create(
     let now = node::auth::unix_ms();
     let span = request.expires_in.map(|seconds| i64::try_from(seconds.saturating_mul(1000)));
     let expires_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
-    let mut random = [0; TOKEN_BYTES];
-    getrandom::fill(&mut random).map_err(|_| HttpError::unexpected_reply())?;
-    let token = format!("{PREFIX}{}", hex(&random));
+    let token = node::auth::generate_secret().map_err(|_| HttpError::unexpected_reply())?;
     let mut credential = Credential::token(&request.name, token.as_bytes(), expires_ms);
     if let Credential::Token { roles, .. } = &mut credential {
         *roles = request.roles;

@@ -12,6 +12,11 @@ use super::AuthConfigError;
 /// Maximum size of a response body.
 const RESPONSE_BYTES_MAX: u64 = 256 << 10;
 
+/// Maximum number of connections that stay open for later requests.
+const IDLE_CONNECTIONS: usize = 64;
+/// The size of each buffer of a connection, which must hold the headers.
+const BUFFER_BYTES: usize = 32 << 10;
+
 /// The name and value of a configuration key; the name is for error messages.
 pub(super) type KeyValue<'a> = (&'static str, &'a str);
 
@@ -37,6 +42,10 @@ impl HttpClient {
         let config = Agent::config_builder()
             .tls_config(roots.http().build())
             .max_redirects(0)
+            .max_idle_connections(IDLE_CONNECTIONS)
+            .max_idle_connections_per_host(IDLE_CONNECTIONS)
+            .input_buffer_size(BUFFER_BYTES)
+            .output_buffer_size(BUFFER_BYTES)
             .http_status_as_error(false)
             .proxy(None)
             .build();
