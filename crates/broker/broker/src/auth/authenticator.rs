@@ -73,4 +73,6 @@ pub(crate) struct AuthCompletion {
     pub(crate) reply_to: ReplyTo,
     pub(crate) client: Bytes,
     pub(crate) result: AuthResult,
+    /// The snapshot against which the credentials were verified.
+    pub(crate) policy: AccessPolicy,
 }

@@ -269,7 +269,15 @@ impl AuthState {
             // tenant stays.
             let is_moved =
                 policy.tenant(&principal.identity) != self.policy.tenant(&principal.identity);
-            if is_moved || !policy.is_active(&principal.identity) {
+            // A replaced secret is revoked like a token. Any other new password closes only the links,
+            // which reconnect whenever they are affected.
+            let has_new_password = policy.password_id(&principal.identity)
+                != self.policy.password_id(&principal.identity);
+            affected.conns.extend(has_new_password.then_some(*conn));
+            let user = self.policy.user(&principal.identity.user);
+            let is_revoked =
+                has_new_password && user.is_some_and(|user| user.has_generated_secret());
+            if is_moved || is_revoked || !policy.is_active(&principal.identity) {
                 affected.to_kick.push(*conn);
             }
             let permissions = self.captures.compile(

@@ -105,7 +105,8 @@ impl BrokerHandle {
                         check_login(&policy, login, cx.now.unix_ms)
                     }
                 };
-                let completion = AuthCompletion { reply_to, client: request.client, result };
+                let completion =
+                    AuthCompletion { reply_to, client: request.client, result, policy };
                 // The dispatcher must see the result, to move the connection to its tenant.
                 self.authenticating.insert(conn);
                 return cx.shared.post(cx.worker, AuthEvent::Authenticated(Box::new(completion)));
@@ -140,11 +141,11 @@ impl BrokerHandle {
         self.authenticating.insert(conn);
         let (events, worker) = (cx.shared.events.clone(), cx.worker);
         let client = Bytes::copy_from_slice(&request.client);
-        let auth_request = AuthRequest { conn, request, policy };
+        let auth_request = AuthRequest { conn, request, policy: policy.clone() };
         authenticator.authenticate(
             auth_request,
             Box::new(move |result| {
-                let completion = AuthCompletion { reply_to, client, result };
+                let completion = AuthCompletion { reply_to, client, result, policy };
                 events.post(
                     worker,
                     BrokerEvent(AuthEvent::Authenticated(Box::new(completion)).into()),
@@ -159,15 +160,21 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         completion: AuthCompletion,
     ) {
-        let AuthCompletion { reply_to, client, result } = completion;
+        let AuthCompletion { reply_to, client, mut result, policy: verified } = completion;
         let conn = reply_to.conn;
         if !self.authenticating.remove(&conn) {
             return; // The connection has closed, so state created now would never be removed.
         }
+        let policy = cx.shared.authorizer.policy();
+        if let AuthResult::Success(identity, _) = &result
+            && policy.password_id(identity) != verified.password_id(identity)
+        {
+            // The password has changed meanwhile, so the client must try again.
+            result = AuthResult::Unavailable;
+        }
         match result {
             AuthResult::Success(identity, last) => {
                 let mut authenticated = authenticated_reply(&identity, last, cx.now.unix_ms);
-                let policy = cx.shared.authorizer.policy();
                 authenticated.login = Some(Box::new(describe_login(&policy, &identity)));
                 authenticated.roles = policy.roles_of(&identity);
                 self.permissions.invalidate(conn);
