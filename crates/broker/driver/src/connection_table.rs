@@ -503,11 +503,12 @@ impl<C> ConnectionTable<C> {
     /// Returns the peer address and TLS details of a connection.
     pub(crate) fn peer_info(&mut self, conn: ConnId) -> PeerInfo {
         let Some(connection) = self.slab.find(conn) else { return PeerInfo::default() };
+        let listener = self.shared.settings.node.get().listener(connection.admission.port);
         PeerInfo {
             remote: connection.remote(),
             encrypted: connection.is_encrypted(),
             certificate: connection.certificate(),
-            ..PeerInfo::default()
+            login_methods: listener.login_methods,
         }
     }
 

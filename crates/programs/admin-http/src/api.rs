@@ -162,10 +162,7 @@ pub(super) async fn authorize_metrics(
         return cluster_access::authorize_read(front, parts, "metrics").await;
     }
     let Some(services) = status.services.get() else { return Ok(()) };
-    let is_local = context::is_local_request(parts);
-    let auth_required =
-        if is_local { services.local_auth_required } else { services.remote_auth_required };
-    if !auth_required {
+    if !context::needs_credentials(services, parts) {
         return Ok(());
     }
     ApiContext::from_request_parts(parts, status).await?.require_describe("metrics").map(|_| ())

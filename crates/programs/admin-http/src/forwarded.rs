@@ -100,10 +100,15 @@ async fn serve_stream(
     send(&mut stream, &true).await?;
     let status = http.status.clone();
     match request {
-        AdminRequest::Http(HttpClient { address, encrypted, has_cluster_secret }) => {
+        AdminRequest::Http(HttpClient {
+            address,
+            encrypted,
+            login_methods,
+            has_cluster_secret,
+        }) => {
             http.serve(
                 HttpStream::Forwarded(stream),
-                Peer { address, encrypted, has_cluster_secret },
+                Peer { address, encrypted, login_methods, has_cluster_secret },
             );
             Ok(())
         }

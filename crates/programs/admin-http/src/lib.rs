@@ -367,6 +367,7 @@ impl ServerStatus {
 pub fn serve(
     status: Arc<ServerStatus>,
     sockets: Vec<(TcpListener, Option<Arc<CertificateStore>>)>,
+    config: &config::Config,
 ) -> io::Result<Handle> {
     let handlers = start_runtime("services")?;
     if sockets.is_empty() {
@@ -381,7 +382,8 @@ pub fn serve(
     for (socket, certificates) in sockets {
         socket.set_nonblocking(true)?;
         let socket = tokio::net::TcpListener::from_std(socket)?;
-        runtime.spawn(server.clone().listen(socket, certificates));
+        let login_methods = config.login_methods(socket.local_addr()?.port());
+        runtime.spawn(server.clone().listen(socket, certificates, login_methods));
     }
     Ok(server.handlers)
 }

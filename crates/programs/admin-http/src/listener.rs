@@ -18,6 +18,7 @@ use futures_util::{StreamExt as _, stream};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use node::net::tls::CertificateStore;
+use security::LoginMethods;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -50,6 +51,8 @@ pub(super) struct Peer {
     /// The client's address, which a trusted proxy may have reported.
     pub(super) address: SocketAddr,
     pub(super) encrypted: bool,
+    /// The login methods of the listener.
+    pub(super) login_methods: LoginMethods,
     /// Whether the cluster node that has forwarded the request has verified the cluster secret.
     pub(super) has_cluster_secret: bool,
 }
@@ -65,7 +68,12 @@ pub(super) struct HttpServer {
 
 impl HttpServer {
     /// Serves the connections of a socket, with TLS if it has certificates. Never returns.
-    pub(super) async fn listen(self, socket: TcpListener, tls: Option<Arc<CertificateStore>>) {
+    pub(super) async fn listen(
+        self,
+        socket: TcpListener,
+        tls: Option<Arc<CertificateStore>>,
+        login_methods: LoginMethods,
+    ) {
         let connections = &self.status.connections;
         loop {
             let shares_files = connections.count() > RESERVED_CONNECTIONS;
@@ -81,8 +89,12 @@ impl HttpServer {
                     // The head and the body of a response can be separate writes. The call fails only
                     // if the connection has already ended.
                     let _ = stream.set_nodelay(true);
-                    let peer =
-                        Peer { address, encrypted: tls.is_some(), has_cluster_secret: false };
+                    let peer = Peer {
+                        address,
+                        encrypted: tls.is_some(),
+                        login_methods,
+                        has_cluster_secret: false,
+                    };
                     let before = connections.count();
                     if self.expects_proxy_header(&stream, address) {
                         self.serve_proxied(stream, tls.clone(), peer);

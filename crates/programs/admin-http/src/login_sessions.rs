@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use broker_api::Now;
-use security::{AccessPolicy, Credential, Identity};
+use security::{AccessPolicy, Identity, LoginMethods};
 use sha2::{Digest, Sha256};
 
 /// Maximum duration of a session, however active it is.
@@ -25,12 +25,14 @@ type SecretDigest = [u8; 32];
 /// One login session.
 pub(super) struct LoginSession {
     pub(super) identity: Identity,
+    /// The login methods of the listener on which the session has begun.
+    pub(super) login_methods: LoginMethods,
     pub(super) csrf_token: String,
     pub(super) idle_timeout: Duration,
     /// The end of the session as Unix time in milliseconds.
     pub(super) expires_ms: i64,
-    /// The user's stored passwords at the time of the login.
-    passwords: Vec<Credential>,
+    /// The user's password at the time of the login.
+    password_id: u64,
     /// The time of the last activity, or `None` once the session has ended.
     last_used: Mutex<Option<Instant>>,
 }
@@ -50,7 +52,7 @@ impl LoginSession {
     pub(super) fn is_valid(&self, policy: &AccessPolicy, now: Now) -> bool {
         let is_current = now.unix_ms < self.expires_ms
             && policy.is_active(&self.identity)
-            && passwords(policy, &self.identity).eq(&self.passwords);
+            && password_id(policy, &self.identity) == self.password_id;
         let mut last_used = self.last_used();
         *last_used = last_used.filter(|used| {
             is_current && now.instant.saturating_duration_since(*used) < self.idle_timeout
@@ -90,6 +92,7 @@ impl LoginSessions {
     pub(super) fn start(
         &self,
         identity: Identity,
+        login_methods: LoginMethods,
         policy: &AccessPolicy,
         idle_timeout: Duration,
         now: Now,
@@ -97,9 +100,10 @@ impl LoginSessions {
         let cookie = random_secret()?;
         let session = Arc::new(LoginSession {
             csrf_token: random_secret()?,
+            login_methods,
             idle_timeout,
             expires_ms: identity.expires_ms.unwrap_or(i64::MAX).min(now.unix_ms + LIFETIME_MS),
-            passwords: passwords(policy, &identity).cloned().collect(),
+            password_id: password_id(policy, &identity),
             last_used: Mutex::new(Some(now.instant)),
             identity,
         });
@@ -135,16 +139,9 @@ impl LoginSessions {
     }
 }
 
-/// Returns the stored passwords of a built-in user.
-fn passwords<'a>(
-    policy: &'a AccessPolicy,
-    identity: &Identity,
-) -> impl Iterator<Item = &'a Credential> {
-    let user = policy.user(&identity.user).filter(|_| identity.builtin);
-    user.into_iter().flat_map(|user| &user.credentials).filter(|credential| match credential {
-        Credential::Password { .. } | Credential::Scram { .. } => true,
-        Credential::Token { .. } | Credential::Nkey { .. } | Credential::AccessKey { .. } => false,
-    })
+/// Identifies the password of a built-in user, also if the session has begun with a token.
+fn password_id(policy: &AccessPolicy, identity: &Identity) -> u64 {
+    policy.user(&identity.user).filter(|_| identity.builtin).map_or(0, |user| user.password_id())
 }
 
 fn digest(secret: &[u8]) -> SecretDigest {
@@ -171,7 +168,10 @@ mod tests {
 
     fn start(sessions: &LoginSessions, user: &str, now: Now) -> Arc<LoginSession> {
         let identity = Identity { builtin: false, ..Identity::builtin(user) };
-        sessions.start(identity, &AccessPolicy::default(), IDLE, now).unwrap().1
+        sessions
+            .start(identity, LoginMethods::default(), &AccessPolicy::default(), IDLE, now)
+            .unwrap()
+            .1
     }
 
     #[test]

@@ -296,7 +296,7 @@ fn certificates(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::R
     for expiry in services.certificates.iter().flat_map(|store| store.revocation_list_expiries()) {
         family.sample(&[("name", &expiry.name)], u64::try_from(expiry.expires_at).unwrap_or(0))?;
     }
-    let help = "Open connections that were closed because their client certificate was revoked.";
+    let help = "Open connections that were closed for a revoked or expired client certificate.";
     let revoked = services.certificates.as_ref().map_or(0, |store| store.revoked_connections());
     out.counter("connections_revoked_total", help, revoked)
 }

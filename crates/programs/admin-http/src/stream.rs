@@ -5,7 +5,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker, ready};
 
-use driver::TlsProvider;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore};
@@ -73,7 +72,9 @@ impl HttpStream {
         match certificates {
             None => Self::Plain(stream),
             Some(certificates) => {
-                let accept = handshake(TlsAcceptor::from(certificates.server()), stream);
+                let Ok(local) = stream.local_addr() else { return Self::Failed };
+                let accept =
+                    handshake(TlsAcceptor::from(certificates.server(local.port())), stream);
                 Self::Handshake(Box::pin(accept), certificates.clone())
             }
         }
@@ -93,10 +94,11 @@ impl HttpStream {
             let stream = outcome?;
             let (socket, tls) = stream.get_ref();
             let revocation: Option<Revocation> = match tls.peer_certificates() {
-                Some(chain) if certificates.revocation_version().is_some() => {
-                    Some(Box::pin(certificates.until_revoked(chain.to_vec(), socket.peer_addr()?)))
+                Some(chain) => {
+                    let (port, peer) = (socket.local_addr()?.port(), socket.peer_addr()?);
+                    Some(Box::pin(certificates.until_revoked(port, chain.to_vec(), peer)))
                 }
-                _ => None,
+                None => None,
             };
             *self = Self::Tls(stream, revocation);
         }

@@ -60,6 +60,7 @@ pub use sections::imports::{ExportConfig, ImportConfig, import_rules};
 pub use sections::jetstream::JetStreamConfig;
 pub use sections::leafnode::{LeafnodeConfig, RemoteConfig, RemoteUrl};
 pub use sections::limits::{LimitsConfig, MemoryConfig};
+pub use sections::listener_tables::ListenerConfig;
 pub use sections::listeners::{
     Endpoint, Endpoints, Listeners, Networks, PortLimits, Ports, Transport, TransportConfig,
 };
@@ -178,6 +179,8 @@ section! {
         pub tracing: TracingConfig,
         /// `[mqtt]`.
         pub clients: ClientConfig,
+        /// `[[listener]]`.
+        pub listener_tables: Vec<Table<ListenerConfig>>,
         /// `[[stream]]`.
         pub streams: Vec<StreamConfig>,
         /// `[[pipeline]]`.

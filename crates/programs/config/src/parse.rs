@@ -54,6 +54,7 @@ pub(super) fn read(
             DeValue::Array(_) if word == "stream" => streams(loaded, &source, value)?,
             _ if word == "pipeline" => tables(&mut loaded.config.pipelines, &source, value)?,
             _ if word == "connector" => tables(&mut loaded.config.connectors, &source, value)?,
+            _ if word == "listener" => tables(&mut loaded.config.listener_tables, &source, value)?,
             _ if word == "export" => tables(&mut loaded.config.exports, &source, value)?,
             _ if word == "import" => tables(&mut loaded.config.imports, &source, value)?,
             DeValue::Table(table) if is_section(sections, word) => {

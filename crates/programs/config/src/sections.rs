@@ -12,6 +12,7 @@ pub(super) mod imports;
 pub(super) mod jetstream;
 pub(super) mod leafnode;
 pub(super) mod limits;
+pub(super) mod listener_tables;
 pub(super) mod listeners;
 #[cfg(feature = "standard")]
 pub(super) mod mq9;

@@ -34,6 +34,7 @@ pub fn show(loaded: &LoadedConfig, sections: &[ProtocolSection]) -> String {
     tables::show(&mut text, &loaded.config.connectors);
     tables::show(&mut text, &loaded.config.exports);
     tables::show(&mut text, &loaded.config.imports);
+    tables::show(&mut text, &loaded.config.listener_tables);
     text
 }
 
@@ -86,6 +87,7 @@ pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]
     let keys = keys.chain(tables::differences(&config.connectors, &other.connectors));
     let keys = keys.chain(tables::differences(&config.exports, &other.exports));
     let keys = keys.chain(tables::differences(&config.imports, &other.imports));
+    let keys = keys.chain(tables::differences(&config.listener_tables, &other.listener_tables));
     let streams = other.streams.iter().filter(|stream| !is_declared(stream));
     keys.chain(streams.map(|stream| format!("[[stream]] {}", stream.name))).collect()
 }
@@ -164,6 +166,7 @@ pub fn reference(sections: &[ProtocolSection]) -> String {
     tables::reference::<super::ConnectorConfig>(&mut text);
     tables::reference::<super::ExportConfig>(&mut text);
     tables::reference::<super::ImportConfig>(&mut text);
+    tables::reference::<super::ListenerConfig>(&mut text);
     let _ = writeln!(text, "\n## Profiles\n\n{ABOUT_PROFILES} Variable `{PROFILE_VARIABLE}`.");
     for (name, profile) in PROFILES {
         let _ = write!(text, "\n### {name}\n\n```toml\n{profile}```\n");

@@ -374,7 +374,7 @@ impl ConfigManager {
             configured_cluster_name: before.configured_cluster_name.clone(),
             stream_api: before.stream_api,
             domain: before.domain.clone(),
-            requires_client_certificate: before.requires_client_certificate,
+            listeners: before.listeners.clone(),
             ..node(&loaded.config, &validated, before.cluster_id.clone())
         };
         apply_connection_limits(limits, &loaded.config, &node.limits);
@@ -385,6 +385,14 @@ impl ConfigManager {
             kernel.tenants.first().set_quota(loaded.config.quota.quota());
         }
         monitor.set_thresholds(loaded.config.alarms.thresholds());
+    }
+}
+
+fn listener_rules(config: &Config, port: u16) -> broker_api::ListenerRules {
+    let mode = config.tls_of(port).client_certificates;
+    broker_api::ListenerRules {
+        login_methods: config.login_methods(port),
+        requires_client_certificate: mode == config::ClientCertificates::Required,
     }
 }
 
@@ -420,8 +428,11 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         topic_defaults: config.catalog.topic_defaults(),
         advertised_address: validated.advertised_address.clone(),
         tls_advertised_address: validated.tls_advertised_address.clone(),
-        requires_client_certificate: config.tls.client_certificates
-            == config::ClientCertificates::Required,
+        listeners: config
+            .customized_ports()
+            .chain([0])
+            .map(|port| (port, listener_rules(config, port)))
+            .collect(),
         accepts_user_jwts: false,
         server_reference: validated.server_reference.clone(),
         auto_subscribe: config.clients.auto_subscribe.clone(),

@@ -41,8 +41,8 @@ use self::kernel::Kernel;
 use crate::lame_duck;
 use admin_http::{NodeServices, ServerStatus, Stage};
 use config::{
-    self, Config, ConfigHistory, Endpoints, EngineKind, LoadedConfig, SecurityConfig, TlsConfig,
-    Transport, ValidatedConfig, ValueSource,
+    self, Config, ConfigHistory, Endpoints, EngineKind, LoadedConfig, SecurityConfig, Transport,
+    ValidatedConfig, ValueSource,
 };
 use node::auth;
 use node::monitor::{self, HealthMonitor, LocalStorage, MonitorSources};
@@ -165,7 +165,7 @@ pub fn run(
         purge_delay_ms = 0;
     }
     let status = ServerStatus::new(VERSION, &budget, loaded.config.http.max_connections as usize);
-    let certificates = open_certificates(&loaded.config.tls)?;
+    let certificates = open_certificates(&loaded.config)?;
     #[cfg(feature = "standard")]
     let definitions = match &*loaded.config.queueing.load_definitions {
         "" => None,
@@ -522,11 +522,14 @@ fn tracer(
 }
 
 /// Loads the TLS certificates, if any are configured, and starts watching their files.
-fn open_certificates(keys: &TlsConfig) -> Result<Option<Arc<CertificateStore>>, StartError> {
-    if keys.certificates.is_empty() {
+fn open_certificates(config: &Config) -> Result<Option<Arc<CertificateStore>>, StartError> {
+    let ports: Vec<_> = config.customized_ports().map(|port| (port, config.tls_of(port))).collect();
+    if config.tls.certificates.is_empty()
+        && ports.iter().all(|(_, tls)| tls.certificates.is_empty())
+    {
         return Ok(None);
     }
-    let certificates = CertificateStore::open(keys)?;
+    let certificates = CertificateStore::open(&config.tls, ports)?;
     certificates.watch().map_err(system("failed to start the certificate watcher"))?;
     Ok(Some(certificates))
 }
@@ -601,7 +604,8 @@ fn serve_http(
     let more = management_port::listen(loaded);
     let more = more.map_err(system("failed to listen on http.management_port"))?;
     sockets.extend(more.into_iter().map(|socket| (socket, None)));
-    admin_http::serve(status.clone(), sockets).map_err(system("failed to start the HTTP server"))
+    admin_http::serve(status.clone(), sockets, &loaded.config)
+        .map_err(system("failed to start the HTTP server"))
 }
 
 /// Binds the listeners of all protocols.
@@ -684,14 +688,16 @@ fn serve_quic(
 /// Returns the attributes that the driver needs for a listener's connections.
 fn listener_info(config: &Config, protocol: usize, socket: &BoundSocket) -> ListenerInfo {
     let proxied = &config.transport.proxy_protocol_ports.0;
+    let port = socket.port().unwrap_or_default();
     ListenerInfo {
         protocol,
         encrypted: socket.transport().is_encrypted() && !socket.transport().is_quic(),
         websocket: socket.transport().is_websocket(),
         proxied: !socket.transport().is_quic()
             && socket.port().is_some_and(|port| proxied.contains(&port)),
-        requires_auth: config.security.requires_authentication(socket.is_local()),
-        admission: Admission { port: socket.port().unwrap_or_default(), over_limit: false },
+        requires_auth: config.security.requires_authentication(socket.is_local())
+            || !config.login_methods(port).allows(security::LoginMethod::Anonymous),
+        admission: Admission { port, over_limit: false },
     }
 }
 

@@ -59,7 +59,7 @@ pub(crate) fn initial(peer: &Peer) -> Info {
         api_lvl: node.stream_api.then_some(jetstream::API_LEVEL.into()),
         auth_required: peer.auth_required,
         tls_required: peer.encrypted,
-        tls_verify: peer.encrypted && node.requires_client_certificate,
+        tls_verify: peer.encrypted && node.listener(peer.local.port()).requires_client_certificate,
         nonce: Some(auth::nonce(peer)),
         max_payload: node.limits.payload_limit().bytes as u64,
         client_id: Some(client_id(peer)),

@@ -134,6 +134,15 @@ pub struct PeerInfo {
     pub certificate: Option<Arc<Certificate>>,
 }
 
+/// What the listeners on a port require from their clients.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ListenerRules {
+    /// The accepted ways to log in.
+    pub login_methods: LoginMethods,
+    /// `true` if a TLS handshake fails without a client certificate.
+    pub requires_client_certificate: bool,
+}
+
 /// The names in a client's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]

@@ -61,8 +61,8 @@ mod write;
 pub use acquire::{Acquire, Acquired, AcquiredRange, RangeOutcome};
 pub use atomic::{ATOMIC_MESSAGES_MAX, AtomicPublish, AtomicPublished};
 pub use authentication::{
-    Authenticate, Authenticated, Certificate, ConnectionType, Credentials, PeerInfo, Secret,
-    UserJwt, VerifiedLogin,
+    Authenticate, Authenticated, Certificate, ConnectionType, Credentials, ListenerRules, PeerInfo,
+    Secret, UserJwt, VerifiedLogin,
 };
 pub use channel_stats::{ChannelDetails, ChannelStats, ConsumerStats};
 pub use client_event::{

@@ -284,8 +284,8 @@ pub struct Node {
     pub advertised_address: Option<(String, u16)>,
     /// The host and port advertised to clients that connected over TLS.
     pub tls_advertised_address: Option<(String, u16)>,
-    /// `true` if a TLS handshake fails without a client certificate.
-    pub requires_client_certificate: bool,
+    /// The rules of the listeners by port. Port 0 has those of all other ports.
+    pub listeners: std::collections::BTreeMap<u16, crate::ListenerRules>,
     /// `true` if clients can log in with NATS user JWTs.
     pub accepts_user_jwts: bool,
     /// If set, clients are redirected to this `host:port` instead of being served (MQTT Server
@@ -311,6 +311,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the rules of the listeners on a port.
+    pub fn listener(&self, port: u16) -> crate::ListenerRules {
+        self.listeners.get(&port).or_else(|| self.listeners.get(&0)).copied().unwrap_or_default()
+    }
+
     /// Returns the name of the cluster, which is its id unless the operator has chosen one.
     pub fn cluster_name(&self) -> &str {
         match self.configured_cluster_name.as_str() {
@@ -341,7 +346,7 @@ impl Default for Node {
             topic_defaults: crate::TopicDefaults::default(),
             advertised_address: None,
             tls_advertised_address: None,
-            requires_client_certificate: false,
+            listeners: std::collections::BTreeMap::new(),
             accepts_user_jwts: false,
             server_reference: None,
             auto_subscribe: Vec::new(),

@@ -45,22 +45,24 @@ pub(crate) const HANDSHAKE_RECORD: u8 = 22;
 
 /// The source of the certificates and revocation lists of the TLS listeners.
 pub trait TlsProvider: Send + Sync {
-    /// Returns the configuration for a new connection.
-    fn server_config(&self) -> Arc<ServerConfig>;
+    /// Returns the configuration for a new connection to a port.
+    fn server_config(&self, port: u16) -> Arc<ServerConfig>;
 
     /// Returns a number that starts at 0 and increases when the revocation lists are reloaded, or
-    /// `None` if none are configured.
+    /// `None` if no listener requests client certificates.
     fn revocation_version(&self) -> Option<u64> {
         None
     }
 
-    /// Checks a chain that a handshake has verified against the current revocation lists.
+    /// Checks a chain that a handshake has verified against the current time and revocation lists.
+    /// Returns the Unix time in milliseconds at which the next of its certificates expires.
     ///
     /// # Errors
     ///
-    /// Returns the text for the log if the chain is revoked. The caller must close the connection.
-    fn check_revocation(&self, _chain: &[CertificateDer<'_>]) -> Result<(), String> {
-        Ok(())
+    /// Returns the text for the log if the chain is revoked or has expired. The caller must close the
+    /// connection.
+    fn check_revocation(&self, _port: u16, _chain: &[CertificateDer<'_>]) -> Result<i64, String> {
+        Ok(i64::MAX)
     }
 }
 
@@ -129,6 +131,8 @@ impl From<Error> for TlsReadError {
 /// The TLS state of a connection.
 pub(crate) struct Tls {
     rustls: UnbufferedServerConnection,
+    /// The Unix time in milliseconds at which the client's chain must be checked again.
+    pub(crate) chain_expires_ms: i64,
     /// The start of an incomplete record.
     partial: Vec<u8>,
     /// Records that have not been written to the socket yet.
@@ -192,6 +196,7 @@ impl Tls {
             partial: Vec::new(),
             ciphertext: BytesMut::new(),
             handshake: Some(Box::new(handshake)),
+            chain_expires_ms: i64::MAX,
             peer_closed: false,
             over: false,
         })

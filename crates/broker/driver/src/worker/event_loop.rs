@@ -258,7 +258,8 @@ impl<R: BrokerApi> Worker<R> {
                 // A plaintext greeting cannot precede a WebSocket upgrade.
                 let tls_first_timeout =
                     handler.tls_first_timeout(&settings.node.get()).filter(|_| !info.websocket);
-                let config = with_alpn(provider.server_config(), handler.tls_alpn());
+                let config =
+                    with_alpn(provider.server_config(info.admission.port), handler.tls_alpn());
                 let Ok(tls) = Tls::new(config, now, tls_first_timeout) else {
                     return self.release_slot(info.admission);
                 };

@@ -131,8 +131,10 @@ impl<R: BrokerApi> Worker<R> {
         let config = shared.settings.tls.as_ref().filter(|_| first == [HANDSHAKE_RECORD]);
         if let Some(config) = config {
             let handler = shared.settings.protocols.get(usize::from(connection.protocol));
-            let config =
-                with_alpn(config.server_config(), handler.and_then(|handler| handler.tls_alpn()));
+            let config = with_alpn(
+                config.server_config(connection.admission.port),
+                handler.and_then(|handler| handler.tls_alpn()),
+            );
             let tls = Tls::new(config, now, None);
             let tls = tls.map_err(|error| CloseReason::Tls(error.to_string()))?;
             connection.tls = Some(Box::new(tls));

@@ -1,4 +1,4 @@
-//! Closes the connections whose client certificates were revoked after their handshake (ADR 108).
+//! Closes the connections whose client certificates were revoked or have expired (ADR 108).
 
 use std::time::{Duration, Instant};
 
@@ -18,17 +18,27 @@ const SCAN_TIME: Duration = Duration::from_millis(5);
 /// The progress of one worker in checking its connections.
 #[derive(Debug)]
 pub(super) struct RevocationScan {
-    /// The time of the next step, or `None` if the server has no revocation lists.
+    /// The time of the next step, or `None` if no listener requests client certificates.
     pub(super) due: Option<Instant>,
     /// The version of the lists at the start of the last scan.
     version: u64,
+    /// Whether this scan has new lists. Otherwise, it checks only the chains that have expired.
+    has_new_lists: bool,
+    /// The earliest expiry of the checked chains, as Unix time in milliseconds.
+    next_expiry_ms: i64,
     /// The slots that this scan has not checked yet.
     slots: Vec<u32>,
 }
 
 impl RevocationScan {
     pub(super) fn new() -> Self {
-        Self { due: Some(Instant::now()), version: 0, slots: Vec::new() }
+        Self {
+            due: Some(Instant::now()),
+            version: 0,
+            has_new_lists: false,
+            next_expiry_ms: i64::MAX,
+            slots: Vec::new(),
+        }
     }
 }
 
@@ -41,18 +51,28 @@ impl<R: BrokerApi> Worker<R> {
             scan.due = None;
             return;
         };
-        if scan.slots.is_empty() && std::mem::replace(&mut scan.version, version) != version {
+        if scan.slots.is_empty()
+            && (scan.version != version || scan.next_expiry_ms <= self.now.unix_ms)
+        {
+            scan.has_new_lists = std::mem::replace(&mut scan.version, version) != version;
+            scan.next_expiry_ms = i64::MAX;
             scan.slots = self.table.slab.slots();
         }
         let end = Instant::now() + SCAN_TIME;
         while let Some(slot) = self.revocation.slots.pop() {
             // A connection that is still opening is checked at the end of its handshakes.
-            let is_open = self
+            let connection = self
                 .table
                 .slab
                 .get(slot)
-                .is_some_and(|c| c.session.is_some() && c.phase != Phase::Opening);
-            if is_open && let Err(reason) = self.check_revocation(slot) {
+                .filter(|c| c.session.is_some() && c.phase != Phase::Opening);
+            let Some(tls) = connection.and_then(|connection| connection.tls.as_ref()) else {
+                continue;
+            };
+            let scan = &mut self.revocation;
+            if !scan.has_new_lists && self.now.unix_ms < tls.chain_expires_ms {
+                scan.next_expiry_ms = scan.next_expiry_ms.min(tls.chain_expires_ms);
+            } else if let Err(reason) = self.check_revocation(slot) {
                 self.close(slot, reason, &mut Outbox::new());
             }
             if Instant::now() >= end {
@@ -63,14 +83,18 @@ impl<R: BrokerApi> Worker<R> {
         self.revocation.due = Some(self.now.instant + CHECK_INTERVAL);
     }
 
-    /// Fails if the current lists revoke the client certificate of a connection.
+    /// Fails if the client certificate of a connection is revoked or has expired.
     pub(super) fn check_revocation(&mut self, slot: u32) -> Result<(), CloseReason> {
-        let tls = self.table.slab.get(slot).and_then(|connection| connection.tls.as_ref());
-        match (tls.and_then(|tls| tls.client_chain()), &self.table.shared.settings.tls) {
-            (Some(chain), Some(provider)) => {
-                provider.check_revocation(chain).map_err(CloseReason::Tls)
-            }
-            _ => Ok(()),
+        if let Some(provider) = &self.table.shared.settings.tls
+            && let Some(connection) = self.table.slab.get(slot)
+            && let Some(tls) = &mut connection.tls
+            && let Some(chain) = tls.client_chain()
+        {
+            let checked = provider.check_revocation(connection.admission.port, chain);
+            tls.chain_expires_ms = checked.map_err(CloseReason::Tls)?;
+            let scan = &mut self.revocation;
+            scan.next_expiry_ms = scan.next_expiry_ms.min(tls.chain_expires_ms);
         }
+        Ok(())
     }
 }

@@ -81,11 +81,14 @@ impl Cookie {
 /// Returns the valid session that the request's cookie names. Other cookies are ignored.
 pub(super) fn find_session(
     status: &ServerStatus,
+    peer: Peer,
     headers: &HeaderMap,
 ) -> Option<Arc<LoginSession>> {
     let services = status.services()?;
     let mut values = SESSION_COOKIE.values(services, headers);
-    values.find_map(|value| status.logins.find(value, &services.broker.policy(), read_clocks()))
+    let find = |value| status.logins.find(value, &services.broker.policy(), read_clocks());
+    // A browser sends its cookies to all ports of a host.
+    values.find_map(find).filter(|session| peer.login_methods.covers(session.login_methods))
 }
 
 /// Checks that the console itself sent a request that has a session cookie, and records the

@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 use super::audit_hook::AuditedAction;
-use super::context::{ApiContext, check_origin, credentials, is_local_request};
+use super::context::{ApiContext, check_origin, credentials, is_local_request, needs_credentials};
 use super::{ApiResult, HttpError};
 use crate::front::ATTEMPT_TIMEOUT;
 use crate::{ClusterFront, Peer, ServerStatus};
@@ -87,7 +87,14 @@ impl Approvals {
 fn approval_key(parts: &Parts, area: &str) -> Option<[u8; 32]> {
     let headers = &parts.headers;
     let given = headers.get(header::AUTHORIZATION).or_else(|| headers.get(header::COOKIE))?;
-    Some(Sha256::new().chain_update(area).chain_update([0]).chain_update(given).finalize().into())
+    let methods = parts.extensions.get::<ConnectInfo<Peer>>()?.login_methods;
+    Some(
+        Sha256::new()
+            .chain_update(format!("{area} {methods:?}"))
+            .chain_update(given)
+            .finalize()
+            .into(),
+    )
 }
 
 /// Describes the client of a request. Fails if it sends a wrong cluster secret.
@@ -109,6 +116,7 @@ pub(crate) fn client(front: &ClusterFront, parts: &Parts) -> Result<HttpClient, 
     Ok(HttpClient {
         address: peer.address,
         encrypted: peer.encrypted,
+        login_methods: peer.login_methods,
         has_cluster_secret: secret.is_some(),
     })
 }
@@ -141,12 +149,7 @@ pub(super) async fn authorize_read(
     area: &str,
 ) -> ApiResult<()> {
     let (client, services) = (client(front, parts)?, &front.services);
-    let needs_credentials = if is_local_request(parts) {
-        services.local_auth_required
-    } else {
-        services.remote_auth_required
-    };
-    if client.has_cluster_secret || !needs_credentials {
+    if client.has_cluster_secret || !needs_credentials(services, parts) {
         return Ok(());
     }
     let (request, key) = (question(client, parts, area, None), approval_key(parts, area));
@@ -178,7 +181,7 @@ pub(super) async fn authorize_change(
     check_origin(&parts.headers)?;
     let is_trusted = is_bootstrap
         && is_local_request(parts)
-        && !front.services.local_auth_required
+        && !needs_credentials(&front.services, parts)
         && front.announcement.borrow().is_none();
     if !client.has_cluster_secret && !is_trusted {
         let request = question(client, parts, AREA, Some(change));
@@ -214,8 +217,8 @@ pub(crate) async fn decide(status: &Arc<ServerStatus>, request: Authorize) -> Op
 
 async fn check(status: &Arc<ServerStatus>, request: Authorize) -> ApiResult<()> {
     let Authorize { client, method, headers, area, change } = request;
-    let HttpClient { address, encrypted, has_cluster_secret } = client;
-    let peer = Peer { address, encrypted, has_cluster_secret };
+    let HttpClient { address, encrypted, login_methods, has_cluster_secret } = client;
+    let peer = Peer { address, encrypted, login_methods, has_cluster_secret };
     let mut builder = Request::builder().method(method.as_str()).extension(ConnectInfo(peer));
     for (name, value) in headers {
         builder = builder.header(name, value.into_bytes());

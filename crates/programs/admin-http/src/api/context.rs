@@ -26,7 +26,7 @@ use broker_api::{
 use bytes::Bytes;
 use driver::CallError;
 use driver::websocket::is_loopback_host;
-use security::{Action, Grant, Identity};
+use security::{Action, Grant, Identity, LoginMethod};
 
 use super::audit_hook::{self, AuditedAction};
 use super::response_memory::PagePermit;
@@ -151,7 +151,8 @@ impl FromRequestParts<Arc<ServerStatus>> for ApiContext {
             None => websocket_token(&parts.headers)?,
         };
         let is_bearer = matches!(given, Some(Credentials::Token(_)));
-        let session = browser::find_session(status, &parts.headers).filter(|_| given.is_none());
+        let session =
+            browser::find_session(status, peer, &parts.headers).filter(|_| given.is_none());
         let identity = match (given, &session) {
             (Some(credentials), _) => authenticate(services, peer, credentials).await?,
             (None, Some(session)) => {
@@ -604,7 +605,9 @@ pub(super) fn anonymous_identity(
     peer: Peer,
     headers: &HeaderMap,
 ) -> Result<Identity, HttpError> {
-    let is_trusted = !services.local_auth_required && is_local(peer, headers);
+    let is_trusted = !services.local_auth_required
+        && peer.login_methods.allows(LoginMethod::Anonymous)
+        && is_local(peer, headers);
     if services.has_users() || !(is_trusted || peer.has_cluster_secret) {
         return Err(authentication_required());
     }
@@ -616,6 +619,14 @@ pub(super) fn anonymous_identity(
     }
     let grants = vec!["allow describe admin **".parse().expect("a valid grant")].into();
     Ok(Identity { grants, ..Identity::anonymous() })
+}
+
+/// Returns `true` if a protocol client in the place of this caller would have to log in.
+pub(super) fn needs_credentials(node: &crate::NodeServices, parts: &Parts) -> bool {
+    let peer = parts.extensions.get::<ConnectInfo<Peer>>();
+    let is_required =
+        if is_local_request(parts) { node.local_auth_required } else { node.remote_auth_required };
+    is_required || peer.is_some_and(|peer| !peer.login_methods.allows(LoginMethod::Anonymous))
 }
 
 /// Returns `true` if both the peer and the `Host` header are local. The second check prevents DNS
@@ -686,7 +697,8 @@ pub(super) async fn authenticate(
     credentials: Credentials,
 ) -> ApiResult<Identity> {
     let policy = services.broker.policy();
-    let origin = PeerInfo { remote: Some(peer.address), ..PeerInfo::default() };
+    let Peer { address, encrypted, login_methods, .. } = peer;
+    let origin = PeerInfo { remote: Some(address), encrypted, certificate: None, login_methods };
     match services.auth.identify(origin, credentials, policy).await {
         AuthResult::Success(identity, _) => Ok(identity),
         AuthResult::Failure(user) => Err(authentication_failed(services, peer, user.as_deref())),
@@ -716,7 +728,12 @@ mod tests {
     fn request_through_local_proxy_is_not_local() {
         let peer = |address: &str| {
             let address = address.parse().expect("an address");
-            Peer { address, encrypted: false, has_cluster_secret: false }
+            Peer {
+                address,
+                encrypted: false,
+                login_methods: security::LoginMethods::default(),
+                has_cluster_secret: false,
+            }
         };
         assert!(is_local(peer("127.0.0.1:5"), &HeaderMap::new()));
         assert!(!is_local(peer("10.0.0.1:5"), &HeaderMap::new()));

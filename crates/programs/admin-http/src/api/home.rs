@@ -159,11 +159,12 @@ async fn forward(
 ) -> ApiResult<Response> {
     translate_connection(&cx, ShardId(home), request.uri_mut()).await?;
     let peer = request.extensions().get::<ConnectInfo<Peer>>().map(|info| info.0);
-    let Peer { address, encrypted, has_cluster_secret, .. } =
+    let Peer { address, encrypted, login_methods, has_cluster_secret, .. } =
         peer.ok_or_else(HttpError::unexpected_reply)?;
     let identity = HeaderValue::try_from(STANDARD.encode(wire::encode(&*cx.actor().identity)));
     request.headers_mut().insert(IDENTITY, identity.map_err(|_| HttpError::unexpected_reply())?);
-    let client = AdminRequest::Http(HttpClient { address, encrypted, has_cluster_secret });
+    let client =
+        AdminRequest::Http(HttpClient { address, encrypted, login_methods, has_cluster_secret });
     let stream = front.connect_patiently(home, &client).await.map_err(|error| {
         let text = format!("failed to reach shard {home}, the home of the tenant: {error}");
         HttpError::new(Code::Unavailable, text).hint("`robust-ctl cluster status` shows its state")

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use node::os::user_semaphore::UserSemaphore;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rabbitmq_management::{ApiError, Backend, BoxFuture, BrokerClient, ServerState};
-use security::{Grant, Identity};
+use security::{Grant, Identity, LoginMethods};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tower_service::Service as _;
@@ -106,7 +106,12 @@ pub(crate) async fn import(
         admin: super::router(status).with_state(status.clone()),
         status: status.clone(),
         node: services.config.node(),
-        peer: Peer { address, encrypted: true, has_cluster_secret: false },
+        peer: Peer {
+            address,
+            encrypted: true,
+            login_methods: LoginMethods::default(),
+            has_cluster_secret: false,
+        },
         identity: Identity { roles, ..service::privileged_identity("definitions") },
         lists: None,
     };

@@ -133,6 +133,14 @@ impl Endpoint {
         }
     }
 
+    /// Returns the port, which is 0 for a Unix socket.
+    pub(crate) fn port(&self) -> u16 {
+        match self {
+            Self::Ip(address) => address.port(),
+            Self::Unix(_) => 0,
+        }
+    }
+
     fn read(text: &str) -> Option<Self> {
         match text.strip_prefix(UNIX) {
             Some("") => None,

@@ -3,12 +3,12 @@
 use crate::load::LoadedConfig;
 use crate::schema::section;
 use crate::value::ConfigValue;
-use crate::{Config, ConfigError, Endpoints, ProtocolSection};
+use crate::{Config, ConfigError, Endpoint, Endpoints, ProtocolSection};
 
 section! {
     /// `[tls]`.
     pub struct TlsConfig in "tls" at Config.tls {
-        /// PEM files with the certificate chains of all TLS listeners. The server name (SNI) that a
+        /// PEM files with the certificate chains of the TLS listeners. The server name (SNI) that a
         /// client requests selects the certificate, and the first is the default. Changed files are
         /// reloaded without a restart.
         pub certificates: Vec<String> = Vec::new(),
@@ -93,42 +93,57 @@ impl ConfigValue for TlsVersion {
 impl LoadedConfig {
     /// Checks that certificates and keys match in number and exist for all TLS listeners.
     pub(crate) fn check_tls(&self, sections: &[ProtocolSection]) -> Result<(), ConfigError> {
-        let (config, tls) = (&self.config, &self.config.tls);
-        if tls.keys.len() != tls.certificates.len() {
-            let message = format!(
-                "expected one key per certificate, in the same order; found {} in \
-                     tls.certificates and {} in tls.keys",
-                tls.certificates.len(),
-                tls.keys.len()
-            );
-            return Err(self.invalid("tls.keys", &message));
-        }
-        if tls.certificates.is_empty() {
-            let listeners = config.listeners().filter(|(_, transport, _)| transport.is_encrypted());
-            let listeners = listeners.filter(|(.., Endpoints(endpoints))| !endpoints.is_empty());
-            let listeners = listeners.filter_map(|(protocol, transport, _)| {
-                Some(format!("{}.{}", sections.get(protocol)?.name, transport.key()))
-            });
-            let http = (!config.http.tls_listen.0.is_empty()).then(|| "http.tls_listen".to_owned());
-            if let Some(key) = listeners.chain(http).next() {
-                let message = "requires tls.certificates and tls.keys; `robust-ctl cert dev` creates \
-                     them for testing";
-                return Err(self.invalid(&key, message));
-            }
-        }
-        if tls.client_certificates != ClientCertificates::None && tls.client_ca_file.is_empty() {
-            let message = "requires tls.client_ca_file, which verifies the client certificates";
-            return Err(self.invalid("tls.client_certificates", message));
-        }
-        if !tls.crl_files.is_empty() && tls.client_certificates == ClientCertificates::None {
-            let message = "has no effect without client certificates; set tls.client_certificates";
-            return Err(self.invalid("tls.crl_files", message));
+        let config = &self.config;
+        config
+            .tls
+            .check("tls")
+            .map_err(|(key, text)| self.invalid(&format!("tls.{key}"), &text))?;
+        config.check_listener_tables()?;
+        let lacks_certificate = |Endpoints(all): &Endpoints| {
+            all.iter().map(Endpoint::port).any(|port| config.tls_of(port).certificates.is_empty())
+        };
+        let listeners = config.listeners().filter(|(_, transport, _)| transport.is_encrypted());
+        let listeners = listeners.filter(|(.., endpoints)| lacks_certificate(endpoints));
+        let listeners = listeners.filter_map(|(protocol, transport, _)| {
+            Some(format!("{}.{}", sections.get(protocol)?.name, transport.key()))
+        });
+        let http = lacks_certificate(&config.http.tls_listen.clone().into());
+        if let Some(key) = listeners.chain(http.then(|| "http.tls_listen".to_owned())).next() {
+            let message = "requires tls.certificates and tls.keys; `robust-ctl cert dev` creates \
+                 them for testing";
+            return Err(self.invalid(&key, message));
         }
         Ok(())
     }
 }
 
 impl TlsConfig {
+    /// Checks that the keys of a section fit together. The error has a key and its problem.
+    pub(crate) fn check(&self, section: &str) -> Result<(), (&'static str, String)> {
+        if self.keys.len() != self.certificates.len() {
+            let message = format!(
+                "expected one key per certificate, in the same order; found {} in \
+                 {section}.certificates and {} in {section}.keys",
+                self.certificates.len(),
+                self.keys.len()
+            );
+            return Err(("keys", message));
+        }
+        if self.client_certificates != ClientCertificates::None && self.client_ca_file.is_empty() {
+            let message = format!(
+                "requires {section}.client_ca_file, which verifies the client certificates"
+            );
+            return Err(("client_certificates", message));
+        }
+        if !self.crl_files.is_empty() && self.client_certificates == ClientCertificates::None {
+            let message = format!(
+                "has no effect without client certificates; set {section}.client_certificates"
+            );
+            return Err(("crl_files", message));
+        }
+        Ok(())
+    }
+
     /// Returns the path of each certificate with the path of its key.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.certificates.iter().map(String::as_str).zip(self.keys.iter().map(String::as_str))

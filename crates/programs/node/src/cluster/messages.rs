@@ -44,6 +44,8 @@ pub struct HttpClient {
     pub address: SocketAddr,
     /// Whether the client has connected with TLS.
     pub encrypted: bool,
+    /// The login methods of the listener.
+    pub login_methods: security::LoginMethods,
     /// Whether the client has presented a cluster secret.
     pub has_cluster_secret: bool,
 }

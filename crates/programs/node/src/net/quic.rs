@@ -206,7 +206,7 @@ impl QuicEndpoint {
 
     /// Builds the configuration for a new connection from the current certificates.
     fn config(&self) -> io::Result<Arc<ServerConfig>> {
-        let mut tls = (*self.certificates.server()).clone();
+        let mut tls = (*self.certificates.server(self.local.port())).clone();
         tls.alpn_protocols = vec![self.alpn.into()];
         let tls = QuicServerConfig::try_from(tls).map_err(io::Error::other)?;
         let mut config = ServerConfig::with_crypto(Arc::new(tls));
@@ -225,14 +225,18 @@ impl QuicEndpoint {
     }
 
     /// Relays the streams of a connection until the first stream ends or the client certificate is
-    /// revoked.
+    /// revoked or expires.
     async fn serve(&self, connection: &Connection, first: (SendStream, RecvStream)) {
         let chain = connection.peer_identity();
         let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
         let chain = chain.map(|chain| *chain).unwrap_or_default();
         let certificate =
             chain.first().and_then(|own| driver::certificate::names(own)).map(Arc::new);
-        let revoked = self.certificates.clone().until_revoked(chain, connection.remote_address());
+        let revoked = self.certificates.clone().until_revoked(
+            self.local.port(),
+            chain,
+            connection.remote_address(),
+        );
         let client = BridgedPeer {
             remote: connection.remote_address(),
             local: self.local,

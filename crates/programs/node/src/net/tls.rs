@@ -18,6 +18,7 @@ mod self_signed;
 mod sni;
 mod verifier;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +31,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::sync::watch;
 
-use config::TlsConfig;
+use config::{ClientCertificates, TlsConfig};
 use files::{LoadedCertificates, PemFiles};
 
 pub use files::TlsConfigError;
@@ -39,23 +40,66 @@ pub(crate) use files::client_config;
 /// Interval at which the files are checked for changes.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// The longest time for which a timer is trusted to follow the system clock.
+const TIMER_MS_MAX: i64 = 3_600_000;
+
 /// Remaining validity below which loading a certificate logs a warning.
 const SOON_SECONDS: i64 = 14 * 86_400;
 
-/// The current TLS server configuration, loaded from the configured files.
+/// The current TLS server configurations, loaded from the configured files.
 #[derive(Debug)]
 pub struct CertificateStore {
-    config: TlsConfig,
-    current: watch::Sender<Arc<LoadedCertificates>>,
-    /// The fingerprint of the files at the last check, whether they were valid or not. A reload
-    /// holds this lock, so that it cannot replace newer lists with older ones.
-    fingerprint: Mutex<u64>,
-    reloads: AtomicU64,
+    general: ListenerFiles,
+    /// The ports that have their own settings.
+    ports: BTreeMap<u16, ListenerFiles>,
+    reloads: watch::Sender<u64>,
     revoked_connections: AtomicU64,
 }
 
+/// The files of the listeners that have the same settings.
+#[derive(Debug)]
+struct ListenerFiles {
+    config: TlsConfig,
+    current: Mutex<Arc<LoadedCertificates>>,
+    /// The fingerprint of the files at the last check, whether they were valid or not. A reload
+    /// holds this lock, so that it cannot replace newer lists with older ones.
+    fingerprint: Mutex<u64>,
+}
+
+impl ListenerFiles {
+    fn open(config: TlsConfig) -> Result<Self, TlsConfigError> {
+        let files = PemFiles::read(&config)?;
+        let current = Mutex::new(Arc::new(files.check(&config)?));
+        Ok(Self { config, current, fingerprint: Mutex::new(files.fingerprint()) })
+    }
+
+    fn current(&self) -> Arc<LoadedCertificates> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Reloads the files. Returns `false` if they are unchanged or invalid.
+    fn reload(&self) -> bool {
+        let mut previous = self.fingerprint.lock().unwrap_or_else(PoisonError::into_inner);
+        let files = PemFiles::read(&self.config);
+        let fingerprint = files.as_ref().map_or(0, PemFiles::fingerprint);
+        if std::mem::replace(&mut *previous, fingerprint) == fingerprint {
+            return false;
+        }
+        match files.and_then(|files| files.check(&self.config)) {
+            Ok(loaded) => {
+                *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(loaded);
+                true
+            }
+            Err(error) => {
+                tracing::error!("{error}; keeping the previous certificates and revocation lists");
+                false
+            }
+        }
+    }
+}
+
 /// The expiry of a file with certificates or revocation lists.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Expiry {
     /// The path of the file, as configured.
     pub name: String,
@@ -64,59 +108,78 @@ pub struct Expiry {
 }
 
 impl CertificateStore {
-    /// Loads the configured files.
+    /// Loads the files of the general settings, and those of the ports that have their own.
     ///
     /// # Errors
     ///
     /// Returns a [`TlsConfigError`] for the first unreadable or invalid file.
-    pub fn open(config: &TlsConfig) -> Result<Arc<Self>, TlsConfigError> {
-        let files = PemFiles::read(config)?;
-        let loaded = files.check(config)?;
-        log_expiries(&loaded.expiries);
-        Ok(Arc::new(Self {
-            config: config.clone(),
-            current: watch::Sender::new(Arc::new(loaded)),
-            fingerprint: Mutex::new(files.fingerprint()),
-            reloads: AtomicU64::new(0),
+    pub fn open(
+        general: &TlsConfig,
+        ports: Vec<(u16, TlsConfig)>,
+    ) -> Result<Arc<Self>, TlsConfigError> {
+        let open = |(port, config)| ListenerFiles::open(config).map(|files| (port, files));
+        let store = Self {
+            general: ListenerFiles::open(general.clone())?,
+            ports: ports.into_iter().map(open).collect::<Result<_, _>>()?,
+            reloads: watch::Sender::new(0),
             revoked_connections: AtomicU64::new(0),
-        }))
+        };
+        log_expiries(&store.expiries());
+        Ok(Arc::new(store))
     }
 
-    /// Returns the TLS configuration for a new connection.
-    pub fn server(&self) -> Arc<ServerConfig> {
-        self.current().server.clone()
+    /// Returns the TLS configuration for a new connection to a port.
+    pub fn server(&self, port: u16) -> Arc<ServerConfig> {
+        let files = self.files_of(port);
+        #[cfg(feature = "standard")]
+        if files.config.certificates.is_empty() {
+            return self_signed::server();
+        }
+        files.current().server.clone()
     }
 
     /// Returns the expiry of each certificate file.
     pub fn expiries(&self) -> Vec<Expiry> {
-        self.current().expiries.clone()
+        self.distinct(|loaded| &loaded.expiries)
     }
 
     /// Returns the time at which each file with revocation lists is due for an update.
     pub fn revocation_list_expiries(&self) -> Vec<Expiry> {
-        self.current().clients.list_expiries.clone()
+        self.distinct(|loaded| &loaded.clients.list_expiries)
     }
 
-    /// Returns the number of connections that were closed because their certificate was revoked.
+    /// Collects expiries from all listeners, of which several can use the same file.
+    fn distinct(&self, select: fn(&LoadedCertificates) -> &[Expiry]) -> Vec<Expiry> {
+        let mut all: Vec<_> =
+            self.all_files().flat_map(|files| select(&files.current()).to_vec()).collect();
+        all.sort_unstable();
+        all.dedup_by(|later, first| later.name == first.name);
+        all
+    }
+
+    /// Returns the number of connections that were closed for a revoked or expired certificate.
     pub fn revoked_connections(&self) -> u64 {
         self.revoked_connections.load(Ordering::Relaxed)
     }
 
-    /// Completes when a verified chain is revoked. The caller must then close the connection. This
-    /// is for the listeners whose TLS does not run on the workers.
+    /// Completes when a verified chain is revoked or expires. The caller must then close the
+    /// connection. This is for the listeners whose TLS does not run on the workers.
     pub async fn until_revoked(
         self: Arc<Self>,
+        port: u16,
         chain: Vec<CertificateDer<'static>>,
         peer: SocketAddr,
     ) {
         static LOG: LogThrottle = LogThrottle::new(10);
-        let mut reloads = self.current.subscribe();
+        let mut reloads = self.reloads.subscribe();
         let cause = loop {
-            if let Err(cause) = self.check_revocation(&chain) {
-                break cause;
-            }
-            // This cannot fail, because `self` owns the sender.
-            let _ = reloads.changed().await;
+            let remaining_ms = match self.check_revocation(port, &chain) {
+                Ok(expires_ms) => expires_ms - unix_seconds() * 1000,
+                Err(cause) => break cause,
+            };
+            let remaining =
+                Duration::from_millis(remaining_ms.clamp(0, TIMER_MS_MAX).unsigned_abs());
+            let _ = tokio::time::timeout(remaining, reloads.changed()).await;
         };
         if let Some(suppressed) = LOG.admit(driver::read_clocks().unix_ms) {
             tracing::info!(%peer, suppressed, "connection closed: {cause}");
@@ -126,22 +189,10 @@ impl CertificateStore {
     /// Reloads the files if they have changed. Invalid files are logged once per version, and the
     /// previous certificates and revocation lists stay in use.
     pub fn reload(&self) {
-        let mut previous = self.fingerprint.lock().unwrap_or_else(PoisonError::into_inner);
-        let files = PemFiles::read(&self.config);
-        let fingerprint = files.as_ref().map_or(0, PemFiles::fingerprint);
-        if std::mem::replace(&mut *previous, fingerprint) == fingerprint {
-            return;
-        }
-        match files.and_then(|files| files.check(&self.config)) {
-            Ok(loaded) => {
-                log_expiries(&loaded.expiries);
-                self.current.send_replace(Arc::new(loaded));
-                self.reloads.fetch_add(1, Ordering::Release);
-                tracing::info!("reloaded TLS certificates and revocation lists");
-            }
-            Err(error) => {
-                tracing::error!("{error}; keeping the previous certificates and revocation lists");
-            }
+        if self.all_files().filter(|files| files.reload()).count() > 0 {
+            log_expiries(&self.expiries());
+            self.reloads.send_modify(|count| *count += 1);
+            tracing::info!("reloaded TLS certificates and revocation lists");
         }
     }
 
@@ -176,32 +227,44 @@ impl CertificateStore {
         Ok(())
     }
 
-    fn current(&self) -> Arc<LoadedCertificates> {
-        self.current.borrow().clone()
+    fn files_of(&self, port: u16) -> &ListenerFiles {
+        self.ports.get(&port).unwrap_or(&self.general)
+    }
+
+    fn all_files(&self) -> impl Iterator<Item = &ListenerFiles> {
+        self.ports.values().chain([&self.general])
     }
 }
 
 impl TlsProvider for CertificateStore {
-    fn server_config(&self) -> Arc<ServerConfig> {
-        self.server()
+    fn server_config(&self, port: u16) -> Arc<ServerConfig> {
+        self.server(port)
     }
 
     fn revocation_version(&self) -> Option<u64> {
-        (!self.config.crl_files.is_empty()).then(|| self.reloads.load(Ordering::Acquire))
+        let mut modes = self.all_files().map(|files| files.config.client_certificates);
+        modes.any(|mode| mode != ClientCertificates::None).then(|| *self.reloads.borrow())
     }
 
-    fn check_revocation(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
-        let [own, intermediates @ ..] = chain else { return Ok(()) };
-        let clients = &self.current().clients;
-        if self.config.crl_files.is_empty()
-            || !chain.iter().any(|certificate| clients.revoked.contains(certificate))
+    fn check_revocation(&self, port: u16, chain: &[CertificateDer<'_>]) -> Result<i64, String> {
+        let [own, intermediates @ ..] = chain else { return Ok(i64::MAX) };
+        let (files, now) = (self.files_of(port), unix_seconds());
+        let clients = &files.current().clients;
+        let ends = chain.iter().filter_map(|certificate| expiry::expires_at(certificate));
+        let (past, future): (Vec<i64>, Vec<i64>) = ends.partition(|end| *end < now);
+        let is_listed = !files.config.crl_files.is_empty()
+            && chain.iter().any(|certificate| clients.revoked.contains(certificate));
+        // A client can send certificates that its chain does not need.
+        if (past.is_empty() && !is_listed)
             || clients.verifier.verify_client_cert(own, intermediates, UnixTime::now()).is_ok()
         {
-            return Ok(());
+            // A certificate is valid during its last second (RFC 5280 §4.1.2.5).
+            return Ok(future.iter().min().map_or(i64::MAX, |end| (end + 1) * 1000));
         }
         self.revoked_connections.fetch_add(1, Ordering::Relaxed);
         let name = driver::certificate::names(own).and_then(|names| names.common_name);
-        Err(format!("the client certificate {:?} is revoked", name.unwrap_or_default()))
+        let state = if is_listed { "is revoked" } else { "has expired" };
+        Err(format!("the client certificate {:?} {state}", name.unwrap_or_default()))
     }
 }
 

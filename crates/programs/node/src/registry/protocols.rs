@@ -293,7 +293,7 @@ pub fn monitored_server(node: &broker_api::Node) -> serde_json::Value {
         "server_name": node.name,
         "version": nats::NATS_SERVER_VERSION,
         "proto": 1,
-        "tls_verify": node.requires_client_certificate,
+        "tls_verify": node.listener(0).requires_client_certificate,
         "max_payload": node.limits.payload_limit().bytes,
         "max_pending": node.limits.slow_consumer_bytes,
         "max_subscriptions": node.limits.max_subscriptions,

@@ -11,7 +11,7 @@ fn serve() -> (SocketAddr, Arc<ServerStatus>) {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
     let status = ServerStatus::new("1.2.3", &Arc::default(), 64);
-    admin_http::serve(status.clone(), vec![(socket, None)]).unwrap();
+    admin_http::serve(status.clone(), vec![(socket, None)], &config::Config::default()).unwrap();
     (address, status)
 }
 

@@ -103,7 +103,8 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 fn serve(protocol: FakeProtocol) -> (Server, Authority, TempDir) {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let keys = dir.tls_config(&authority, &["localhost"]);
-    let server = Server::start_with(2, protocol, Some(CertificateStore::open(&keys).unwrap()));
+    let server =
+        Server::start_with(2, protocol, Some(CertificateStore::open(&keys, Vec::new()).unwrap()));
     (server, authority, dir)
 }
 
@@ -316,7 +317,7 @@ fn min_version_is_enforced() {
     let server = Server::start_with(
         1,
         FakeProtocol::default(),
-        Some(CertificateStore::open(&keys).unwrap()),
+        Some(CertificateStore::open(&keys, Vec::new()).unwrap()),
     );
     let error = Client::connect(&server, authority.trusted(&TLS12)).fails();
     assert!(error.contains("ProtocolVersion"), "{error}");
@@ -338,7 +339,7 @@ fn client_certificate_is_verified() {
         let server = Server::start_with(
             1,
             FakeProtocol::default(),
-            Some(CertificateStore::open(&keys).unwrap()),
+            Some(CertificateStore::open(&keys, Vec::new()).unwrap()),
         );
         for version in VERSIONS {
             let known = authority.trusted_with(version, &authority.client("device-7"));
@@ -379,7 +380,7 @@ fn sni_selects_certificate() {
     let server = Server::start_with(
         1,
         FakeProtocol::default(),
-        Some(CertificateStore::open(&keys).unwrap()),
+        Some(CertificateStore::open(&keys, Vec::new()).unwrap()),
     );
     for (name, fits) in [
         ("second.example", true),
@@ -406,7 +407,7 @@ fn sni_selects_certificate() {
 fn reload_applies_valid_files_and_ignores_invalid_ones() {
     let (authority, dir) = (Authority::new(), TempDir::new());
     let keys = dir.tls_config(&authority, &["old.example"]);
-    let certificates = CertificateStore::open(&keys).unwrap();
+    let certificates = CertificateStore::open(&keys, Vec::new()).unwrap();
     let server = Server::start_with(1, FakeProtocol::default(), Some(certificates.clone()));
     let reaches = |name: &str| {
         let config = authority.trusted(&TLS13);
@@ -441,7 +442,7 @@ fn file_error_is_one_line_with_key_and_path() {
     let keys = dir.tls_config(&authority, &["localhost"]);
     let other = dir.tls_config(&authority, &["localhost"]);
     let check = |keys: TlsConfig, expected: String| {
-        assert_eq!(CertificateStore::open(&keys).unwrap_err().to_string(), expected);
+        assert_eq!(CertificateStore::open(&keys, Vec::new()).unwrap_err().to_string(), expected);
     };
     let (certificate, key) = (keys.certificates[0].clone(), keys.keys[0].clone());
     check(

@@ -140,7 +140,8 @@ fn frames_of_any_size_are_echoed() {
 #[test]
 fn frames_are_echoed_over_tls() {
     let (authority, dir) = (Authority::new(), TempDir::new());
-    let certificates = CertificateStore::open(&dir.tls_config(&authority, &["localhost"])).unwrap();
+    let certificates =
+        CertificateStore::open(&dir.tls_config(&authority, &["localhost"]), Vec::new()).unwrap();
     let server = Server::start_at(LISTENER, 1, FakeProtocol::default(), Some(certificates));
     let name = ServerName::try_from("localhost").unwrap();
     let tls = ClientConnection::new(Arc::new(authority.trusted(&TLS13)), name).unwrap();

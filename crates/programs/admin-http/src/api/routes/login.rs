@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use broker_api::{Credentials, Secret};
 use driver::read_clocks;
-use security::{AccessPolicy, Identity};
+use security::{AccessPolicy, Identity, LoginMethod};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::browser::{SESSION_COOKIE, find_session, use_session};
@@ -40,7 +40,8 @@ fn view(
         }),
         setup_required: !services.has_users(),
         anonymous: anonymous_identity(services, peer, &parts.headers).is_ok(),
-        single_sign_on: services.auth.has_single_sign_on(),
+        single_sign_on: services.auth.has_single_sign_on()
+            && peer.login_methods.allows(LoginMethod::Oidc),
     }
 }
 
@@ -52,7 +53,7 @@ async fn show(
 ) -> ApiResult<Json<LoginStatus>> {
     let (services, peer) = admit(&status, &parts)?;
     // The broker refuses the session of a banned user.
-    let session = find_session(&status, &parts.headers)
+    let session = find_session(&status, peer, &parts.headers)
         .filter(|session| ApiContext::connect(&status, peer, session.identity.clone()).is_ok());
     if let Some(session) = &session {
         use_session(session, &parts)?;
@@ -98,12 +99,18 @@ pub(super) async fn start_session(
 ) -> ApiResult<Response> {
     let (services, peer) = admit(status, parts)?;
     let cx = ApiContext::connect(status, peer, identity.clone())?;
-    if let Some(previous) = find_session(status, &parts.headers) {
+    if let Some(previous) = find_session(status, peer, &parts.headers) {
         previous.end();
     }
     let now = read_clocks();
     status.logins.prune(&services.broker.policy(), now);
-    let started = status.logins.start(identity, policy, services.session_idle_timeout, now);
+    let started = status.logins.start(
+        identity,
+        peer.login_methods,
+        policy,
+        services.session_idle_timeout,
+        now,
+    );
     let (cookie, session) = started.map_err(|_| HttpError::unexpected_reply())?;
     cx.audit(broker::AuditKind::Login, action);
     let cookie = SESSION_COOKIE.set(services, peer, &parts.headers, Some(&cookie));
@@ -119,7 +126,7 @@ pub(super) async fn start_session(
 )]
 async fn log_out(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<Response> {
     let (services, peer) = admit(&status, &parts)?;
-    if let Some(session) = find_session(&status, &parts.headers) {
+    if let Some(session) = find_session(&status, peer, &parts.headers) {
         use_session(&session, &parts)?;
         session.end();
     }

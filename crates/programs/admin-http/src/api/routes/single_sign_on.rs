@@ -39,7 +39,7 @@ async fn begin(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResu
     let (services, peer) = admit(&status, &parts)?;
     let secret = random_secret().map_err(|_| HttpError::unexpected_reply())?;
     let flow = flow(Some(secret.as_bytes()), &parts.headers);
-    let url = configured(services)?.begin(peer.address.ip(), flow).await;
+    let url = configured(services, peer)?.begin(peer.address.ip(), flow).await;
     let url = url.map_err(|error| report(services, peer, error))?;
     let cookie = FLOW_COOKIE.set(services, peer, &parts.headers, Some(&secret));
     Ok((cookie, Json(OidcRedirect { url })).into_response())
@@ -61,7 +61,8 @@ async fn finish(
     let (services, peer) = admit(&status, &parts)?;
     let flow = flow(FLOW_COOKIE.values(services, &parts.headers).next(), &parts.headers);
     let policy = services.broker.policy();
-    let identity = configured(services)?.finish(peer.address.ip(), flow, callback, &policy).await;
+    let identity =
+        configured(services, peer)?.finish(peer.address.ip(), flow, callback, &policy).await;
     let identity = identity.map_err(|error| report(services, peer, error))?;
     let action = format!("log in through single sign-on with roles {}", identity.roles.join(", "));
     let response = start_session(&status, &parts, identity, &policy, action).await?;
@@ -69,8 +70,9 @@ async fn finish(
     Ok((AppendHeaders(deleted), response).into_response())
 }
 
-fn configured(services: &Services) -> ApiResult<&SingleSignOn> {
-    services.auth.single_sign_on.as_ref().ok_or_else(|| {
+fn configured(services: &Services, peer: Peer) -> ApiResult<&SingleSignOn> {
+    let is_allowed = peer.login_methods.allows(security::LoginMethod::Oidc);
+    services.auth.single_sign_on.as_ref().filter(|_| is_allowed).ok_or_else(|| {
         HttpError::new(Code::Unauthenticated, "single sign-on is not configured")
             .hint("log in with a password, or set oidc.issuer")
     })

@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 use super::sni::SniResolver;
 
 /// Returns the configuration. If no certificate could be generated, its handshakes fail.
-fn server() -> Arc<ServerConfig> {
+pub(super) fn server() -> Arc<ServerConfig> {
     static CONFIG: LazyLock<Arc<ServerConfig>> = LazyLock::new(|| {
         let provider = Arc::new(default_provider());
         let key = generate(&provider);
@@ -45,7 +45,7 @@ fn generate(provider: &CryptoProvider) -> Result<CertifiedKey, Box<dyn std::erro
 pub(super) struct SelfSigned;
 
 impl driver::TlsProvider for SelfSigned {
-    fn server_config(&self) -> Arc<ServerConfig> {
+    fn server_config(&self, _: u16) -> Arc<ServerConfig> {
         server()
     }
 }

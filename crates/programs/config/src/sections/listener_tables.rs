@@ -1,0 +1,164 @@
+//! `[[listener]]`: the TLS settings and login methods of specific ports.
+
+use security::{LoginMethod, LoginMethods};
+use toml::de::DeValue;
+
+use crate::schema::section;
+use crate::tables::check_name;
+use crate::{
+    CertificateUser, ClientCertificates, Config, ConfigError, ConfigValue, Endpoint, Key, Ports,
+    Table, TableKeys, TlsConfig, TlsVersion,
+};
+
+section! {
+    /// One `[[listener]]`.
+    pub struct ListenerConfig in "listener" at ListenerConfig {
+        /// Name of the table, for messages. It is required.
+        pub name: String = String::new(),
+        /// Ports to which the table applies. Each must appear in a key such as `mqtt.tls_listen`.
+        pub ports: Ports = Ports::default(),
+        /// Ways to log in that these ports accept. Each also needs its own settings, so this list
+        /// can only remove methods. Without `anonymous`, local clients must log in too.
+        pub login_methods: LoginMethods = LoginMethods::default(),
+        /// Replaces `tls.certificates`.
+        pub certificates: Vec<String> = Vec::new(),
+        /// Replaces `tls.keys`.
+        pub keys: Vec<String> = Vec::new(),
+        /// Replaces `tls.client_ca_file`.
+        pub client_ca_file: String = String::new(),
+        /// Replaces `tls.client_certificates`.
+        pub client_certificates: ClientCertificates = ClientCertificates::None,
+        /// Replaces `tls.crl_files`.
+        pub crl_files: Vec<String> = Vec::new(),
+        /// Replaces `tls.min_version`.
+        pub min_version: TlsVersion = TlsVersion::Tls12,
+    }
+}
+
+/// The keys that replace those of `[tls]`.
+const TLS_KEYS: &[&str] =
+    &["certificates", "keys", "client_ca_file", "client_certificates", "crl_files", "min_version"];
+
+impl TableKeys for ListenerConfig {
+    const NAME: &'static str = "listener";
+    const ABOUT: &'static str = "Each `[[listener]]` table gives ports \
+        [their own settings](../guides/security/devices.md#give-listeners-their-own-settings). An \
+        omitted TLS key has its value from `[tls]`.";
+    const IS_BUILT: bool = true;
+
+    fn keys() -> &'static [Key<Self>] {
+        Self::KEYS
+    }
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+}
+
+impl ConfigValue for LoginMethods {
+    const EXPECTED: &'static str = "a list with one or more of \"anonymous\", \"certificate\", \
+        \"builtin\", \"password_file\", \"operator_mode\", \"jwt\", \"http_auth\", \"ldap\" and \"oidc\"";
+
+    fn from_text(text: &str) -> Option<Self> {
+        Self::parse(&Vec::from_text(text)?)
+    }
+
+    fn from_toml(value: &DeValue<'_>) -> Option<Self> {
+        Self::parse(&Vec::from_toml(value)?)
+    }
+
+    fn to_toml(&self) -> String {
+        self.names().to_toml()
+    }
+}
+
+impl Config {
+    fn listener_table(&self, port: u16) -> Option<&Table<ListenerConfig>> {
+        self.listener_tables.iter().find(|table| table.values.ports.0.contains(&port))
+    }
+
+    /// Returns the ports that have a `[[listener]]` table.
+    pub fn customized_ports(&self) -> impl Iterator<Item = u16> {
+        self.listener_tables.iter().flat_map(|table| &table.values.ports.0).copied()
+    }
+
+    /// Returns the login methods of a port.
+    pub fn login_methods(&self, port: u16) -> LoginMethods {
+        self.listener_table(port).map(|table| table.values.login_methods).unwrap_or_default()
+    }
+
+    /// Returns the TLS settings of a port.
+    pub fn tls_of(&self, port: u16) -> TlsConfig {
+        fn pick<T: Clone>(is_set: bool, own: &T, general: &T) -> T {
+            if is_set { own.clone() } else { general.clone() }
+        }
+        let Some(table) = self.listener_table(port) else { return self.tls.clone() };
+        let (own, tls, is_set) = (&table.values, &self.tls, |key| table.is_set(key));
+        let mode =
+            pick(is_set("client_certificates"), &own.client_certificates, &tls.client_certificates);
+        let has_own_lists = is_set("crl_files") || mode == ClientCertificates::None;
+        TlsConfig {
+            certificates: pick(is_set("certificates"), &own.certificates, &tls.certificates),
+            keys: pick(is_set("keys"), &own.keys, &tls.keys),
+            client_ca_file: pick(
+                is_set("client_ca_file"),
+                &own.client_ca_file,
+                &tls.client_ca_file,
+            ),
+            client_certificates: mode,
+            crl_files: pick(has_own_lists, &own.crl_files, &tls.crl_files),
+            min_version: pick(is_set("min_version"), &own.min_version, &tls.min_version),
+        }
+    }
+
+    /// Validates the tables. A mistake in one could leave a port less protected than intended.
+    pub(crate) fn check_listener_tables(&self) -> Result<(), ConfigError> {
+        for (index, table) in self.listener_tables.iter().enumerate() {
+            check_name(table, &self.listener_tables[..index])?;
+            if table.values.ports.0.is_empty() {
+                return Err(table.invalid("ports", "list at least one port"));
+            }
+            table.values.ports.0.iter().try_for_each(|port| self.check_port(table, *port))?;
+        }
+        Ok(())
+    }
+
+    fn check_port(&self, table: &Table<ListenerConfig>, port: u16) -> Result<(), ConfigError> {
+        if self.customized_ports().filter(|other| *other == port).count() > 1 {
+            return Err(table.invalid("ports", format!("port {port} is listed more than once")));
+        }
+        let Some(is_encrypted) = self.is_port_encrypted(port).filter(|_| port != 0) else {
+            let message =
+                format!("no listener has port {port}; add it to a key such as mqtt.listen");
+            return Err(table.invalid("ports", message));
+        };
+        if !is_encrypted {
+            table.forbid(TLS_KEYS, &format!("on port {port}, which has no TLS"))?;
+        }
+        let tls = self.tls_of(port);
+        tls.check("listener").map_err(|(key, message)| table.invalid(key, message))?;
+        let can_use_certificate = is_encrypted
+            && tls.client_certificates != ClientCertificates::None
+            && self.security.certificate_user != CertificateUser::None;
+        let lists_certificate = table.is_set("login_methods")
+            && table.values.login_methods.allows(LoginMethod::Certificate);
+        if lists_certificate && !can_use_certificate {
+            let message =
+                "\"certificate\" requires TLS, client_certificates and security.certificate_user";
+            return Err(table.invalid("login_methods", message));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a listener on this port has TLS, or `None` if the port has no listener.
+    fn is_port_encrypted(&self, port: u16) -> Option<bool> {
+        let protocols = self.listeners().flat_map(|(_, transport, endpoints)| {
+            endpoints.0.iter().map(Endpoint::port).map(move |own| (own, transport.is_encrypted()))
+        });
+        let http = self.http.listen.0.iter().map(|address| (address.port(), false));
+        let https = self.http.tls_listen.0.iter().map(|address| (address.port(), true));
+        let management = u16::try_from(self.http.management_port).map(|own| (own, false));
+        let all = protocols.chain(http).chain(https).chain(management);
+        all.filter(|(own, _)| *own == port).map(|(_, is_encrypted)| is_encrypted).max()
+    }
+}
