@@ -1,11 +1,14 @@
-import { KeyRound } from "lucide-react";
+import { Dices, KeyRound } from "lucide-react";
 import { useRef } from "react";
 import { api, type Schema } from "@/api/client";
 import { t } from "@/i18n";
 import { Badge, Badges } from "@/ui/Badge";
+import { Snippet } from "@/ui/Copy";
+import { Dialog, openDialog } from "@/ui/Dialog";
 import { CheckboxField, FieldRow, type FormValues, TextField } from "@/ui/Form";
 import { confirmed, FormDialog, opens } from "@/ui/FormDialog";
 import { ResourceList } from "@/ui/ResourceList";
+import { Notice } from "@/ui/states";
 import type { Column } from "@/ui/Table";
 import { accessKeyActions } from "./AccessKeys";
 import { ensureAbsent, useNewName } from "./create";
@@ -80,11 +83,31 @@ function PasswordDialog({ name }: { name: string }) {
   );
 }
 
+function SecretDialog({ name }: { name: string }) {
+  const generate = async () => {
+    const { secret } = await api.post("/users/{name}/secret", { path: { name } });
+    openDialog(
+      <Dialog title={text.newPassword}>
+        <div className="dialog-body">
+          <Notice tone="warning">{text.copySecret}</Notice>
+          <Snippet text={secret} />
+        </div>
+      </Dialog>,
+    );
+  };
+  return (
+    <FormDialog title={text.generateSecret} submit={generate} submitLabel={t.common.create} done={null}>
+      <p>{text.secretPurpose(name)}</p>
+    </FormDialog>
+  );
+}
+
 function actions(user: User) {
   const { name } = user;
   return [
     opens(<UserDialog user={user} />),
     opens(<PasswordDialog name={name} />, text.setPassword, KeyRound),
+    opens(<SecretDialog name={name} />, text.generateSecret, Dices),
     ...accessKeyActions(user),
     confirmed({
       name,

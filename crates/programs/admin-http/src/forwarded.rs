@@ -156,10 +156,10 @@ async fn serve_stream(
             send(&mut stream, &usage.await?).await
         }
         #[cfg(feature = "standard")]
-        AdminRequest::IsOwner { tenant, user } => {
+        AdminRequest::FindOwner { tenant, users } => {
             let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
-            let is_owner = services.running.mq9.is_owner(&tenant, &user).await;
-            send(&mut stream, &is_owner.map_err(|error| error.message)).await
+            let owner = services.running.mq9.find_owner(&tenant, users).await;
+            send(&mut stream, &owner.map_err(|error| error.message)).await
         }
         AdminRequest::Watch => loop {
             let current = announcements.borrow_and_update().clone();

@@ -97,17 +97,17 @@ impl Mq9 {
         InternalStream::new("state").exists(&client).await == Ok(true)
     }
 
-    /// Returns `true` if mailboxes, agents, tools or workflows of a tenant belong to a user name.
+    /// Returns the first user name to which mailboxes, agents, tools or workflows of a tenant belong.
     ///
     /// # Errors
     ///
     /// Fails as [`Self::tenant`] does.
-    pub async fn is_owner(&self, tenant: &str, user: &str) -> Result<bool> {
+    pub async fn find_owner(&self, tenant: &str, users: Vec<String>) -> Result<Option<String>> {
         if !self.has_state(tenant).await {
-            return Ok(false);
+            return Ok(None);
         }
         let Tenant { mailboxes, agents } = self.tenant(tenant).await?;
-        Ok(mailboxes.is_owner(user) || agents.is_owner(user))
+        Ok(users.into_iter().find(|user| mailboxes.is_owner(user) || agents.is_owner(user)))
     }
 
     /// Returns the statistics of the mailboxes.

@@ -74,7 +74,7 @@ fn default_true() -> bool {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewPassword {
-    /// The password. The server stores only hashes of it.
+    /// The password, with at least 8 characters. The server stores only hashes of it.
     pub password: String,
 }
 
@@ -88,14 +88,87 @@ impl fmt::Debug for NewPassword {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewPasswordHash {
-    /// `$salted-sha256$SALT$HASH` or `$salted-sha512$SALT$HASH` in base64. The hash covers the salt
-    /// and then the password, as in RabbitMQ.
+    /// A bcrypt hash, `$salted-DIGEST$SALT$HASH` (salt first), `$suffixed-DIGEST$SALT$HASH` or
+    /// `$pbkdf2-DIGEST$ROUNDS$SALT$HASH`, in base64. `DIGEST` is `md5`, `sha1`, `sha256` or `sha512`.
     pub hash: String,
 }
 
 impl fmt::Debug for NewPasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("NewPasswordHash")
+    }
+}
+
+/// A secret that the server has generated. It is returned only once.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GeneratedSecret {
+    /// The secret, which the user sends as its password.
+    pub secret: String,
+}
+
+impl fmt::Debug for GeneratedSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("GeneratedSecret")
+    }
+}
+
+/// A request to create many users.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewUsers {
+    /// Their tenant. The default is that of the caller.
+    #[serde(default)]
+    pub tenant: Option<String>,
+    /// The roles of each user.
+    #[serde(default)]
+    pub roles: Vec<String>,
+    /// At most 1,000 users.
+    pub users: Vec<NewUser>,
+}
+
+/// One of many new users. Without a password or a hash, it gets a generated secret.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewUser {
+    /// The user name.
+    pub name: String,
+    /// A password, which takes about 50 ms to hash, or a secret that was generated earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+    /// A hash from another system, as in `NewPasswordHash`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_hash: Option<String>,
+}
+
+impl fmt::Debug for NewUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+/// The result of creating many users.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CreatedUsers {
+    /// The users of the request, except those that existed before.
+    pub users: Vec<NewUserResult>,
+}
+
+/// The result for one new user.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NewUserResult {
+    /// The user name.
+    pub name: String,
+    /// The generated secret, which is returned only once. It does not work with SCRAM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<String>,
+    /// The reason why the user was not created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl fmt::Debug for NewUserResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
     }
 }
 
@@ -115,7 +188,7 @@ pub struct GrantChanges {
 pub struct FirstUser {
     /// The user name, such as `admin`.
     pub user: String,
-    /// The password. The server stores only hashes of it.
+    /// The password, with at least 8 characters. The server stores only hashes of it.
     pub password: String,
 }
 

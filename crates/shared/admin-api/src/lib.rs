@@ -95,9 +95,10 @@ mod transaction;
 mod workflow;
 
 pub use access::{
-    AccessCheck, AccessCheckResult, Ban, CreatedAccessKey, CreatedToken, FirstUser, GrantChanges,
-    NewBan, NewPassword, NewPasswordHash, NewToken, Role, RoleSpec, Tenant, TenantQuery, Token,
-    User, UserFilter, UserOptions, UserSpec, Verdict, subject_glob,
+    AccessCheck, AccessCheckResult, Ban, CreatedAccessKey, CreatedToken, CreatedUsers, FirstUser,
+    GeneratedSecret, GrantChanges, NewBan, NewPassword, NewPasswordHash, NewToken, NewUser,
+    NewUserResult, NewUsers, Role, RoleSpec, Tenant, TenantQuery, Token, User, UserFilter,
+    UserOptions, UserSpec, Verdict, subject_glob,
 };
 pub use agent::{Agent, AgentMatches, AgentQuery, AgentStatus, SearchMode, Tool, WaitQuery};
 pub use agent_task::{

@@ -57,6 +57,8 @@ impl fmt::Display for Grantee {
 pub enum Change {
     /// Adds or replaces a user.
     PutUser(User),
+    /// Adds a user, provided that its name is unused.
+    CreateUser(User),
     /// Adds a user, provided that no user exists.
     PutFirstUser(User),
     /// Removes a user, which closes the user's connections.
@@ -114,6 +116,7 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PutUser(user) => write!(f, "put user {}", user.name),
+            Self::CreateUser(user) => write!(f, "create user {}", user.name),
             Self::PutFirstUser(user) => write!(f, "create the first user {}", user.name),
             Self::Edit(name, edit) => write!(f, "{edit} user {name}"),
             Self::RemoveUser(name) => write!(f, "remove user {name}"),
@@ -144,7 +147,12 @@ impl AccessPolicy {
             Change::PutFirstUser(_) if self.has_users() => {
                 Err(AccessPolicyError::UsersExist.into())
             }
-            Change::PutUser(user) | Change::PutFirstUser(user) => self.put_checked(user),
+            Change::CreateUser(user) if self.user(&user.name).is_some() => {
+                Err(AccessPolicyError::NameInUse.into())
+            }
+            Change::PutUser(user) | Change::CreateUser(user) | Change::PutFirstUser(user) => {
+                self.put_checked(user)
+            }
             Change::Edit(name, edit) => {
                 let user = edit.apply(&name, self.user(&name).map(|user| &**user));
                 let user = user.ok_or_else(|| match self.user(&name) {

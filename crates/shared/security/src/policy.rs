@@ -102,6 +102,9 @@ pub enum AccessPolicyError {
     /// The first user cannot be created again.
     #[error("cannot create the first user, because a user already exists; log in instead")]
     UsersExist,
+    /// A new user has the name of an existing one.
+    #[error("the user already exists")]
+    NameInUse,
     /// The limit on the number of users or roles is reached.
     #[error("limit of {OBJECTS_MAX} users or roles reached; delete unused ones")]
     TooMany,

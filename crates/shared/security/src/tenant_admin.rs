@@ -165,6 +165,7 @@ impl<'a> TenantAdministrator<'a> {
                 policy.change(change)
             }
             Change::PutUser(User { name, .. })
+            | Change::CreateUser(User { name, .. })
             | Change::RemoveUser(name)
             | Change::Edit(name, _)
             | Change::Grant(Grantee::User(name), _)

@@ -21,7 +21,7 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
     let path = parts.uri.path();
     let path: Vec<_> = path.strip_prefix(ROOT).unwrap_or(path).split('/').skip(1).take(3).collect();
     let is_authorized = match path[..] {
-        [area @ ("backups" | "config")]
+        [area @ ("backups" | "config" | "users")]
         | [area @ ("bans" | "config" | "quotas" | "roles" | "users"), _]
         | [area @ "users", _, "grants" | "password-hash"]
         | [area @ "pipelines", _] => cx.require_alter(area).map(|_| true)?,

@@ -42,3 +42,4 @@ pub(super) mod tenant;
 pub(super) mod top;
 mod topic;
 pub(super) mod transaction;
+mod user_import;

@@ -110,12 +110,12 @@ pub enum AdminRequest {
     Usage,
     /// Returns one shard's part of the usage per day.
     DailyUsage(UsageRange),
-    /// Returns whether mailboxes or agents of a tenant belong to a user name, or why that is unknown.
-    IsOwner {
+    /// Returns a user name to which mailboxes or agents of a tenant belong, or why that is unknown.
+    FindOwner {
         /// The name of the tenant.
         tenant: String,
-        /// The name of the user.
-        user: String,
+        /// The names of the users.
+        users: Vec<String>,
     },
     /// Charges a node's traffic to the rates of users and tenants, and returns their balances.
     Rates(Vec<driver::RateReport>),

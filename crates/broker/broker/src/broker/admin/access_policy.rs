@@ -96,7 +96,7 @@ impl Broker {
                 }
                 event
             });
-            self.write_audited(ops, events.collect())
+            self.write_audited(ops, combine(events.collect()))
         });
         if let Err(failed) = stored {
             return results.into_iter().map(|result| result.and(Err(failed.clone()))).collect();
@@ -204,4 +204,24 @@ fn tenant_of(grantee: &Grantee, policies: [&AccessPolicy; 2]) -> String {
         Grantee::Tenant(name) if name != security::DEFAULT_TENANT => name.clone(),
         Grantee::Tenant(_) | Grantee::Role(_) => String::new(),
     }
+}
+
+/// Combines the events of a bulk change that differ only in the user, so that the import of a fleet
+/// does not displace the rest of the audit log.
+fn combine(mut events: Vec<AuditEvent>) -> Vec<AuditEvent> {
+    const SEPARATE_EVENTS_MAX: usize = 16;
+    const ACTION_BYTES_MAX: usize = 2000;
+    if events.len() > SEPARATE_EVENTS_MAX {
+        events.dedup_by(|next, first| {
+            let Some((verb, name)) = next.action.split_once(" user ") else { return false };
+            let fits = first.action.split_once(" user ").is_some_and(|(own, _)| own == verb)
+                && (&first.tenant, &first.details) == (&next.tenant, &next.details)
+                && first.action.len() + name.len() < ACTION_BYTES_MAX;
+            if fits {
+                first.action.extend([", ", name]);
+            }
+            fits
+        });
+    }
+    events
 }

@@ -36,10 +36,10 @@ pub(super) async fn change(cx: &ApiContext, change: Change) -> ApiResult<()> {
 }
 
 /// Commits a change on behalf of the caller, on a blocking thread because it waits for the disk.
-pub(super) async fn commit_change(
+pub(super) async fn commit_change<T: Send + 'static>(
     cx: &ApiContext,
-    change: impl FnOnce(&Broker, Actor, i64) -> Result<(), ChangeError> + Send + 'static,
-) -> ApiResult<()> {
+    change: impl FnOnce(&Broker, Actor, i64) -> Result<T, ChangeError> + Send + 'static,
+) -> ApiResult<T> {
     let (broker, actor) = (cx.services()?.broker.clone(), cx.actor());
     let now = read_clocks().unix_ms;
     let changed = tokio::task::spawn_blocking(move || change(&broker, actor, now));

@@ -55,17 +55,23 @@ async fn open(cx: &ApiContext) -> ApiResult<(Mailboxes, Caller)> {
 }
 
 /// Fails if a new user would become the owner of what an earlier user of this name has left.
-pub(super) async fn check_unused_name(cx: &ApiContext, tenant: &str, user: &str) -> ApiResult<()> {
-    if !is_owner(cx, tenant, user).await? {
-        return Ok(());
-    }
+pub(super) async fn check_unused_names(
+    cx: &ApiContext,
+    tenant: &str,
+    users: Vec<String>,
+) -> ApiResult<()> {
+    let Some(user) = find_owner(cx, tenant, users).await? else { return Ok(()) };
     let message = format!("cannot create user {user:?}: this name still owns mailboxes or agents");
     Err(HttpError::new(Code::Conflict, message)
         .hint("delete them, or give them to the new user with --adopt (`?adopt=true` in the API)"))
 }
 
-/// Asks the home of a tenant whether mailboxes or agents belong to a user name.
-async fn is_owner(cx: &ApiContext, tenant: &str, user: &str) -> ApiResult<bool> {
+/// Asks the home of a tenant for one of the user names to which mailboxes or agents belong.
+async fn find_owner(
+    cx: &ApiContext,
+    tenant: &str,
+    users: Vec<String>,
+) -> ApiResult<Option<String>> {
     let services = cx.services()?;
     #[cfg(feature = "standard")]
     if let Some(broker) = services.tenants.broker(tenant).filter(|broker| !broker.is_home())
@@ -77,21 +83,21 @@ async fn is_owner(cx: &ApiContext, tenant: &str, user: &str) -> ApiResult<bool> 
         const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
         let home = broker.home().0;
-        let request = AdminRequest::IsOwner { tenant: tenant.to_owned(), user: user.to_owned() };
+        let request = AdminRequest::FindOwner { tenant: tenant.to_owned(), users };
         let ask = async {
             let mut stream = front.connect_patiently(home, &request).await?;
-            let answer = receive::<Result<bool, String>>(&mut stream);
+            let answer = receive::<Result<Option<String>, String>>(&mut stream);
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await??;
             answer.map_err(std::io::Error::other)
         };
         return ask.await.map_err(|error| {
             let text =
-                format!("failed to look up the mailboxes of {user:?} on shard {home}: {error}");
+                format!("failed to look up the mailboxes of a new user on shard {home}: {error}");
             HttpError::new(Code::Unavailable, text)
                 .hint("`robust-ctl cluster status` shows its state")
         });
     }
-    services.running.mq9.is_owner(tenant, user).await.map_err(|error| failed(cx, error))
+    services.running.mq9.find_owner(tenant, users).await.map_err(|error| failed(cx, error))
 }
 
 /// Converts the result of a deletion.

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use admin_api::{
-    CreatedAccessKey, GrantChanges, NewPassword, NewPasswordHash, Page, PageQuery, User,
-    UserFilter, UserOptions, UserSpec,
+    CreatedAccessKey, CreatedUsers, GeneratedSecret, GrantChanges, NewPassword, NewPasswordHash,
+    NewUser, NewUserResult, NewUsers, Page, PageQuery, User, UserFilter, UserOptions, UserSpec,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use broker::Change;
-use security::{Credential, CredentialError, Edit};
+use security::{AccessPolicy, Credential, CredentialError, Edit};
 
-use super::access_policy::{change, grants_of, texts_of};
+use super::access_policy::{change, commit_change, grants_of, texts_of};
 use super::tokens::hex;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::{Body, ListQuery, PlainQuery};
@@ -22,11 +22,15 @@ use node::auth;
 /// The area of `admin` grants.
 const AREA: &str = "users";
 
+/// Maximum number of users that one request creates.
+const NEW_USERS_MAX: usize = 1000;
+
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .routes(routes!(list))
+        .routes(routes!(list, create_many))
         .routes(routes!(show, put, remove))
         .routes(routes!(set_password))
+        .routes(routes!(generate_secret))
         .routes(routes!(set_password_hash))
         .routes(routes!(change_grants))
         .routes(routes!(create_access_key))
@@ -104,20 +108,11 @@ async fn put(
 ) -> ApiResult<Json<User>> {
     cx.require_alter(AREA)?;
     let policy = cx.visible_policy();
-    if let Some(unknown) = to.roles.iter().find(|role| policy.role(role).is_none()) {
-        return Err(HttpError::invalid(format!("role {unknown:?} not found; create it first")));
-    }
     let present = || policy.user(&name).map(|user| user.tenant.to_string());
-    let tenant = to.tenant.or_else(present).filter(|name| !name.is_empty());
-    let tenant = tenant.unwrap_or_else(|| cx.confined_to().unwrap_or_default().to_owned());
-    if cx.confined_to().is_some_and(|own| own != tenant)
-        || cx.services()?.tenants.broker(&tenant).is_none()
-    {
-        return Err(HttpError::invalid(format!("tenant {tenant:?} not found; create it first")));
-    }
+    let tenant = check_membership(&cx, &policy, to.tenant.or_else(present), &to.roles)?;
     if policy.user(&name).is_none() && !options.adopt {
         #[cfg(feature = "standard")]
-        super::mailboxes::check_unused_name(&cx, &tenant, &name).await?;
+        super::mailboxes::check_unused_names(&cx, &tenant, vec![name.clone()]).await?;
     }
     let (enabled, grants) = (to.enabled, grants_of(&to.grants)?);
     let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
@@ -129,6 +124,106 @@ async fn put(
     let policy = cx.services()?.broker.policy();
     let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
     Ok(Json(view(user)))
+}
+
+/// Checks that the caller can see the tenant and the roles of a user, and returns the tenant.
+fn check_membership(
+    cx: &ApiContext,
+    policy: &AccessPolicy,
+    tenant: Option<String>,
+    roles: &[String],
+) -> ApiResult<String> {
+    if let Some(unknown) = roles.iter().find(|role| policy.role(role).is_none()) {
+        return Err(HttpError::invalid(format!("role {unknown:?} not found; create it first")));
+    }
+    let tenant = tenant.filter(|name| !name.is_empty());
+    let tenant = tenant.unwrap_or_else(|| cx.confined_to().unwrap_or_default().to_owned());
+    if cx.confined_to().is_some_and(|own| own != tenant)
+        || cx.services()?.tenants.broker(&tenant).is_none()
+    {
+        return Err(HttpError::invalid(format!("tenant {tenant:?} not found; create it first")));
+    }
+    Ok(tenant)
+}
+
+/// Creates many users in one write. Existing users are skipped, so the request can be repeated.
+#[utoipa::path(
+    post,
+    path = "/users",
+    tag = "access",
+    request_body = NewUsers,
+    responses((status = 200, body = CreatedUsers))
+)]
+async fn create_many(
+    cx: ApiContext,
+    Body(NewUsers { tenant, roles, mut users }): Body<NewUsers>,
+) -> ApiResult<Json<CreatedUsers>> {
+    cx.require_alter(AREA)?;
+    if users.len() > NEW_USERS_MAX {
+        return Err(HttpError::invalid(format!("send at most {NEW_USERS_MAX} users per request")));
+    }
+    let policy = cx.visible_policy();
+    let tenant = check_membership(&cx, &policy, tenant, &roles)?;
+    let template = security::User { tenant, roles, ..security::User::new("template") };
+    template.check().map_err(|error| HttpError::invalid(error.to_string()))?;
+    users.retain(|user| policy.user(&user.name).is_none());
+    #[cfg(feature = "standard")]
+    {
+        let names = users.iter().map(|user| user.name.clone()).collect();
+        super::mailboxes::check_unused_names(&cx, &template.tenant, names).await?;
+    }
+    let (mut changes, mut results) = (Vec::new(), Vec::new());
+    for NewUser { name, password, password_hash } in users {
+        let secret =
+            (password.is_none() && password_hash.is_none()).then(new_secret).transpose()?;
+        let credentials = credentials_of(password.or_else(|| secret.clone()), password_hash).await;
+        let credentials =
+            credentials.map_err(|error| error.hint(format!("correct user {name}")))?;
+        let user = security::User { name: name.clone(), credentials, ..template.clone() };
+        changes.push(Change::CreateUser(user));
+        results.push(NewUserResult { name, secret, error: None });
+    }
+    let outcomes = commit_change(&cx, move |broker, actor, now| {
+        let outcomes = broker.change_policies(changes, &actor, now);
+        // If any user was created, the caller must get its secret.
+        match outcomes.first() {
+            Some(Err(error)) if outcomes.iter().all(Result::is_err) => Err(error.clone()),
+            _ => Ok(outcomes),
+        }
+    })
+    .await?;
+    for (result, outcome) in results.iter_mut().zip(outcomes) {
+        if let Err(error) = outcome {
+            (result.secret, result.error) = (None, Some(error.to_string()));
+        }
+    }
+    Ok(Json(CreatedUsers { users: results }))
+}
+
+/// Returns the credentials of one of many new users. A generated secret gets no SCRAM keys, which
+/// would take a thousand times longer than its digest.
+async fn credentials_of(
+    password: Option<String>,
+    hash: Option<String>,
+) -> ApiResult<Vec<Credential>> {
+    match (password, hash) {
+        (None, Some(hash)) => Ok(vec![imported_hash(&hash)?]),
+        (Some(password), None) => match Credential::generated(password.as_bytes()) {
+            Some(digest) => Ok(vec![digest]),
+            None => hash_password(password).await,
+        },
+        _ => Err(HttpError::invalid("a user cannot have both password and password_hash")),
+    }
+}
+
+fn imported_hash(hash: &str) -> ApiResult<Credential> {
+    let text = "invalid hash: its format is unknown, its length does not match its algorithm, or \
+                its cost is too high";
+    Credential::imported(hash).ok_or_else(|| HttpError::invalid(text))
+}
+
+fn new_secret() -> ApiResult<String> {
+    auth::generate_secret().map_err(|_| HttpError::unexpected_reply())
 }
 
 /// Deletes a user and closes its connections.
@@ -169,8 +264,26 @@ async fn set_password(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replaces a user's password with a hash from RabbitMQ. The user cannot log in with SCRAM until a
-/// password is set. An empty hash removes the password.
+/// Replaces a user's password with a generated secret, which is verified quickly and is never
+/// throttled. Only this response contains the secret.
+#[utoipa::path(
+    post,
+    path = "/users/{name}/secret",
+    tag = "access",
+    params(("name" = String, Path, description = "The user's name.")),
+    responses((status = 201, body = GeneratedSecret))
+)]
+async fn generate_secret(
+    cx: ApiContext,
+    Path(name): Path<String>,
+) -> ApiResult<(StatusCode, Json<GeneratedSecret>)> {
+    let secret = new_secret()?;
+    set_password(cx, Path(name), Body(NewPassword { password: secret.clone() })).await?;
+    Ok((StatusCode::CREATED, Json(GeneratedSecret { secret })))
+}
+
+/// Replaces a user's password with a hash from another system, which the server replaces after the
+/// first login. SCRAM works from then on. An empty hash removes the password.
 #[utoipa::path(
     put,
     path = "/users/{name}/password-hash",
@@ -185,11 +298,9 @@ async fn set_password_hash(
     Body(NewPasswordHash { hash }): Body<NewPasswordHash>,
 ) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
-    let invalid =
-        || HttpError::invalid("invalid hash: expected $salted-sha256$SALT$HASH in base64");
     let credentials = match hash.is_empty() {
         true => Vec::new(),
-        false => vec![Credential::imported(&hash).ok_or_else(invalid)?],
+        false => vec![imported_hash(&hash)?],
     };
     change(&cx, Change::Edit(name, Edit::Password(credentials))).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
+use super::user_import::ImportArgs;
 use crate::ctl::command_context::{CommandContext, ListArgs};
 use crate::ctl::error::{CliError, ErrorClass};
 use crate::ctl::http::Resource;
@@ -55,6 +56,13 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         password: PasswordSource,
     },
+    /// Replace a user's password with a generated secret for a device or a site, and print it once.
+    GenerateSecret {
+        /// The user name.
+        name: String,
+    },
+    /// Create the users of a CSV file, with generated secrets or with the hashes of EMQX.
+    Import(ImportArgs),
     /// Create an access key for RocketMQ clients, and print its secret once.
     CreateAccessKey {
         /// The user name.
@@ -213,6 +221,15 @@ impl UserCommand {
         let at = |name: &str| Resource::new(["users", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["users"]), part, USERS),
+            Self::Import(import) => import.run(cx),
+            Self::GenerateSecret { name } => {
+                let resource = Resource::new(["users", name, "secret"]);
+                let response = cx.api.send(Method::POST, &resource, None::<&()>)?;
+                match response["secret"].as_str().filter(|_| !cx.printer.is_structured()) {
+                    Some(secret) => cx.printer.raw(format!("{secret}\n").as_bytes()),
+                    None => cx.printer.one(&response),
+                }
+            }
             Self::CreateAccessKey { name } => {
                 let keys = Resource::new(["users", name, "access-keys"]);
                 cx.printer.one(&cx.api.send(Method::POST, &keys, None::<&()>)?)
@@ -267,7 +284,9 @@ fn create_user(
     };
     let body = json!({ "password": password.expose() });
     let resource = Resource::new(["users", name, "password"]);
+    let hint = format!("the user has no password yet; run `robust-ctl user password {name}`");
     cx.change(Method::PUT, &resource, Some(&body), &format!("created user {name}"))
+        .map_err(|error| error.hint(hint))
 }
 
 impl RoleCommand {

@@ -1,0 +1,164 @@
+//! `robust-ctl user import`, which reads the CSV format of EMQX's user import.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use admin_api::{CreatedUsers, NewUser, NewUserResult, NewUsers};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+use serde::Deserialize;
+use ureq::http::Method;
+
+use crate::ctl::command_context::CommandContext;
+use crate::ctl::error::{CliError, ErrorClass};
+use crate::ctl::http::Resource;
+
+/// The number of users in one request, and that number if the server must compute slow hashes.
+const BATCH_USERS: usize = 1000;
+const SLOW_BATCH_USERS: usize = 20;
+
+const ALGORITHMS: [&str; 10] = [
+    "plain",
+    "md5",
+    "sha",
+    "sha256",
+    "sha512",
+    "bcrypt",
+    "pbkdf2-md5",
+    "pbkdf2-sha",
+    "pbkdf2-sha256",
+    "pbkdf2-sha512",
+];
+
+/// Arguments of `user import`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ImportArgs {
+    /// A CSV file with the column `user_id`, and optionally `password`, or `password_hash` and `salt`.
+    /// Existing users are skipped.
+    file: PathBuf,
+    /// Generate a secret for each user without a password, and append it to this CSV file.
+    #[arg(long, value_name = "FILE")]
+    generate_secrets: Option<PathBuf>,
+    /// A role of all users. Can be repeated.
+    #[arg(long = "role", value_name = "ROLE")]
+    roles: Vec<String>,
+    /// The tenant of all users.
+    #[arg(long, value_name = "TENANT")]
+    tenant: Option<String>,
+    /// The algorithm of the column `password_hash`.
+    #[arg(long, value_name = "ALGORITHM", value_parser = ALGORITHMS)]
+    hash: Option<String>,
+    /// The place of the salt, for md5 and the sha algorithms.
+    #[arg(long, value_name = "POSITION", value_parser = ["prefix", "suffix", "disable"])]
+    salt_position: Option<String>,
+    /// The number of iterations of PBKDF2.
+    #[arg(long, value_name = "N", default_value_t = 4096)]
+    iterations: u32,
+}
+
+#[derive(Deserialize)]
+struct Row {
+    user_id: String,
+    password: Option<String>,
+    password_hash: Option<String>,
+    salt: Option<String>,
+}
+
+impl ImportArgs {
+    /// Reads the whole file, and then creates its users.
+    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+        let users = self.read()?;
+        let unsaved = |error: io::Error| CliError::local("failed to save the secrets", error);
+        let secrets = self.generate_secrets.as_deref().map(open_secrets);
+        let mut secrets = secrets.transpose().map_err(unsaved)?;
+        let mut passwords = users.iter().filter_map(|user| user.password.as_ref());
+        let is_fast = passwords.all(|password| password.starts_with("rmq_"));
+        let (mut new, mut failed) = (0, 0);
+        for batch in users.chunks(if is_fast { BATCH_USERS } else { SLOW_BATCH_USERS }) {
+            let (tenant, roles) = (self.tenant.clone(), self.roles.clone());
+            let body = NewUsers { tenant, roles, users: batch.to_vec() };
+            let response = cx.api.send(Method::POST, &Resource::new(["users"]), Some(&body))?;
+            let created: CreatedUsers = serde_json::from_value(response)
+                .map_err(|error| CliError::local("invalid response", error))?;
+            if let Some(file) = &mut secrets {
+                save_secrets(file, &created.users).map_err(unsaved)?;
+            }
+            new += created.users.len();
+            for NewUserResult { name, error, .. } in created.users {
+                if let Some(error) = error {
+                    failed += 1;
+                    cx.printer.note(&format!("failed to create user {name}: {error}"))?;
+                }
+            }
+        }
+        let summary = format!("users created: {}, existing: {}", new - failed, users.len() - new);
+        if failed > 0 {
+            return Err(CliError::new(ErrorClass::Failed, format!("{summary}, failed: {failed}")));
+        }
+        cx.printer.done(&summary)
+    }
+
+    fn read(&self) -> Result<Vec<NewUser>, CliError> {
+        let unreadable = |error: csv::Error| CliError::local(self.file.display(), error);
+        let mut users = Vec::new();
+        for row in csv::Reader::from_path(&self.file).map_err(unreadable)?.deserialize::<Row>() {
+            let Row { user_id: name, mut password, mut password_hash, salt } =
+                row.map_err(unreadable)?;
+            let invalid = |reason: &str| CliError::usage(format!("cannot import {name}: {reason}"));
+            if self.hash.as_deref() == Some("plain") {
+                password = password.or(password_hash.take());
+            }
+            let converted = password_hash.map(|hash| self.convert(hash, &salt.unwrap_or_default()));
+            let password_hash = converted.transpose().map_err(invalid)?;
+            if password.is_none() && password_hash.is_none() && self.generate_secrets.is_none() {
+                return Err(invalid("the user has no password; pass --generate-secrets FILE"));
+            }
+            users.push(NewUser { name, password, password_hash });
+        }
+        Ok(users)
+    }
+
+    /// Converts a hash of EMQX to the form of the admin API.
+    fn convert(&self, hash: String, salt: &str) -> Result<String, &'static str> {
+        let algorithm = match self.hash.as_deref().ok_or("name the algorithm with --hash")? {
+            "bcrypt" => return Ok(hash),
+            "sha" => "sha1",
+            "pbkdf2-sha" => "pbkdf2-sha1",
+            other => other,
+        };
+        let (scheme, salt) = match self.salt_position.as_deref() {
+            _ if algorithm.starts_with("pbkdf2") => {
+                (format!("{algorithm}${}", self.iterations), salt)
+            }
+            Some("prefix") => (format!("salted-{algorithm}"), salt),
+            Some("suffix") => (format!("suffixed-{algorithm}"), salt),
+            Some(_) => (format!("salted-{algorithm}"), ""),
+            None => return Err("this algorithm needs --salt-position"),
+        };
+        let hash = hex::decode(hash).map_err(|_| "the hash is not hexadecimal")?;
+        Ok(format!("${scheme}${}${}", STANDARD.encode(salt), STANDARD.encode(hash)))
+    }
+}
+
+/// Opens a file that only its owner can read. It keeps the secrets of an earlier import.
+fn open_secrets(path: &Path) -> io::Result<csv::Writer<File>> {
+    let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
+    let is_empty = file.metadata()?.len() == 0;
+    let mut writer = csv::Writer::from_writer(file);
+    if is_empty {
+        writer.write_record(["user_id", "password"])?;
+    }
+    Ok(writer)
+}
+
+fn save_secrets(file: &mut csv::Writer<File>, users: &[NewUserResult]) -> io::Result<()> {
+    for user in users {
+        if let Some(secret) = &user.secret {
+            file.write_record([&user.name, secret])?;
+        }
+    }
+    file.flush()
+}
