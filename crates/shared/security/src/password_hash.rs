@@ -108,6 +108,19 @@ impl PasswordHash {
         (has_valid_length && parts.next().is_none()).then_some(Self { algorithm, salt, hash })
     }
 
+    /// Returns `true` if a verification takes much longer than that of the server's own hashes.
+    pub(crate) fn is_costly(&self) -> bool {
+        match &self.algorithm {
+            HashAlgorithm::Pbkdf2(_, rounds) => *rounds > 50_000,
+            HashAlgorithm::Bcrypt(text) => {
+                text.parse::<bcrypt::HashParts>().is_ok_and(|it| it.get_cost() > 10)
+            }
+            HashAlgorithm::SaltFirst(_) | HashAlgorithm::SaltLast(_) | HashAlgorithm::Argon2(_) => {
+                false
+            }
+        }
+    }
+
     fn parse_bcrypt(text: &str) -> Option<Self> {
         text.is_ascii().then_some(())?;
         let cost = text.parse::<bcrypt::HashParts>().ok()?.get_cost();

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    ADMIN, AccessPolicy, Action, Change, ChangeError, EVERYONE, Edit, Effect, Grant, Grantee,
-    Identity, ResourceKind, Role, User,
+    ADMIN, AccessPolicy, Action, Change, ChangeError, Credential, EVERYONE, Edit, Effect, Grant,
+    Grantee, Identity, PasswordHash, ResourceKind, Role, User,
 };
 
 /// The estimated memory up to which the administrators of a tenant can add users, roles and grants.
@@ -47,6 +47,11 @@ fn applies_in(grant: &Grant, tenant: &str) -> bool {
 fn is_role_of(role: &Role, tenant: &str) -> bool {
     has_suffix(&role.name, tenant)
         && role.grants.iter().all(|it| it.tenant.as_deref() == Some(tenant))
+}
+
+fn is_costly(credential: &Credential) -> bool {
+    let Credential::Password { hash } = credential else { return false };
+    PasswordHash::parse(hash).is_some_and(|hash| hash.is_costly())
 }
 
 fn deny<T>(reason: impl Into<String>) -> Result<T, ChangeError> {
@@ -232,6 +237,11 @@ impl<'a> TenantAdministrator<'a> {
         }
         self.check_roles(policy, old.as_ref().map_or(&[][..], |old| &old.roles), &new.roles)?;
         self.check_user(policy, &new)?;
+        // All tenants share the threads that verify passwords.
+        let is_kept = |one| old.as_ref().is_some_and(|old| old.credentials.contains(one));
+        if new.credentials.iter().any(|one| is_costly(one) && !is_kept(one)) {
+            return deny(format!("the hash of user {name} is too costly; set a new password"));
+        }
         if policy.has_foreign_key(&new) {
             return deny(format!("a key of user {name} is already in use; generate another one"));
         }
@@ -357,7 +367,7 @@ fn grants_in(policy: &AccessPolicy, tenant: &str, roles: &[String], own: &[Grant
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Credential, Quota};
+    use crate::Quota;
 
     fn grants(texts: &[&str]) -> Vec<Grant> {
         texts.iter().map(|text| text.parse().expect("a grant")).collect()

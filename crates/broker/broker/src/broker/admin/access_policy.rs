@@ -89,7 +89,10 @@ impl Broker {
             let mut described = BTreeSet::new();
             let events = done.into_iter().map(|(action, grantee)| {
                 let mut event = AuditEvent::done(actor, unix_ms, action);
-                event.tenant = tenant_of(&grantee, [&policy, &before]);
+                event.tenant = match before.tenant(&actor.identity) {
+                    "" => tenant_of(&grantee, [&policy, &before]),
+                    own => own.to_owned(),
+                };
                 // The first event of a user or role has the result of all its changes.
                 if described.insert(grantee.id()) {
                     event.details = details::of_grantee(&before, &policy, &grantee);
