@@ -34,7 +34,7 @@ pub(crate) mod shutdown;
 mod traffic;
 mod ttl_history;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -259,8 +259,8 @@ pub(crate) struct Queues {
     map: HashMap<QueueId, Queue>,
     /// Settled references that are not yet written, per queue.
     settled: HashMap<QueueId, Vec<u64>>,
-    /// Changes of delivery counts that are not yet written, per queue and queue offset.
-    released: HashMap<QueueId, HashMap<u64, RefState>>,
+    /// Changes of delivery counts that are not yet written, per queue and oldest first.
+    released: HashMap<QueueId, VecDeque<RefState>>,
     failed_flushes: Arc<AtomicUsize>,
     next_transient: u64,
     /// The number of messages that are not stored, including unacknowledged ones.
@@ -410,14 +410,18 @@ impl Queues {
     /// Takes the settlements and delivery-state changes since the last call, as operations.
     pub(crate) fn take_changes(&mut self) -> Vec<Op> {
         let mut ops = Vec::new();
-        for (queue, offsets) in self.settled.drain() {
-            push_settles(queue, offsets, &mut ops);
-        }
-        for (queue, states) in self.released.drain() {
-            let states: Vec<RefState> = states.into_values().collect();
+        // The references of a deleted queue were deleted with it.
+        for (queue, states) in self.released.drain().filter(|(id, _)| self.map.contains_key(id)) {
+            let settled = self.settled.get_mut(&queue).map(Vec::as_mut_slice).unwrap_or_default();
+            settled.sort_unstable();
+            let mut states = latest_states(states);
+            states.retain(|state| settled.binary_search(&state.queue_offset).is_err());
             for states in states.chunks(OFFSETS_PER_OP) {
                 ops.push(Op::UpdateRefs { queue: queue.log(), states: states.to_vec() });
             }
+        }
+        for (queue, offsets) in self.settled.drain().filter(|(id, _)| self.map.contains_key(id)) {
+            push_settles(queue, offsets, &mut ops);
         }
         ops
     }
@@ -435,7 +439,7 @@ impl Queues {
             {
                 let newer = self.released.entry(QueueId(id)).or_default();
                 for state in states {
-                    newer.entry(state.queue_offset).or_insert(state);
+                    newer.push_front(state);
                 }
             }
         }
@@ -504,8 +508,11 @@ impl Queues {
                 }
             }
             Some(queue_offset) => {
-                if let Some(states) = self.released.get_mut(&queue) {
-                    states.remove(&queue_offset);
+                // Most deliveries are settled in order, and a flush leaves out the others.
+                if let Some(states) = self.released.get_mut(&queue)
+                    && states.front().is_some_and(|state| state.queue_offset == queue_offset)
+                {
+                    states.pop_front();
                 }
             }
         }
@@ -516,27 +523,34 @@ impl Queues {
     /// flush.
     fn acknowledge(&mut self, queue: QueueId, entry: &QueueEntry) {
         self.release(queue, entry);
-        // The references of a deleted queue were deleted with it.
-        if let Some(queue_offset) = entry.queue_offset().filter(|_| self.map.contains_key(&queue)) {
+        if let Some(queue_offset) = entry.queue_offset() {
             self.settled.entry(queue).or_default().push(queue_offset);
         }
     }
 
     /// Schedules a message's delivery count and expiry time for the next flush.
     fn record_state(&mut self, queue: QueueId, entry: &QueueEntry) {
-        let Some(queue_offset) = entry.queue_offset().filter(|_| self.map.contains_key(&queue))
-        else {
+        let Some(queue_offset) = entry.queue_offset() else {
             return;
         };
         let expires_ms = entry.expires_ms().unwrap_or(0);
         let state = RefState { queue_offset, deliveries: entry.deliveries, expires_ms };
-        self.released.entry(queue).or_default().insert(queue_offset, state);
+        self.released.entry(queue).or_default().push_back(state);
     }
 
     /// Records how many bytes the reorder buffers hold.
     pub(crate) fn set_reorder_bytes(&mut self, bytes: usize) {
         self.reorder_bytes = bytes;
     }
+}
+
+/// Returns the last state of each reference, ordered by queue offset.
+fn latest_states(changes: VecDeque<RefState>) -> Vec<RefState> {
+    let mut states = Vec::from(changes);
+    states.reverse();
+    states.sort_by_key(|state| state.queue_offset);
+    states.dedup_by_key(|state| state.queue_offset);
+    states
 }
 
 /// Estimates the memory of an empty queue in bytes, including the entry of its owner.

@@ -91,6 +91,16 @@ pub fn decode(buffer: &mut BytesMut, limits: &Limits) -> Result<Option<Frame>, D
     if end != FRAME_END {
         return Err(DecodeError::frame(channel, "invalid_frame_end_marker"));
     }
+    // A consumer sends basic.ack for each message, and it needs no share of the buffer.
+    if (kind, size) == (METHOD, 13)
+        && let Some(&[0, 60, 0, 80, tag @ .., flags]) =
+            buffer.get(FRAME_HEAD..).and_then(<[u8]>::first_chunk::<13>)
+    {
+        buffer.advance(size + FRAME_OVERHEAD);
+        let ack =
+            crate::basic::Ack { delivery_tag: u64::from_be_bytes(tag), multiple: flags & 1 == 1 };
+        return Ok(Some(Frame::Method { channel, method: ack.into() }));
+    }
     let mut payload = buffer.split_to(FRAME_HEAD + size + 1).freeze();
     payload.advance(FRAME_HEAD);
     payload.truncate(size);

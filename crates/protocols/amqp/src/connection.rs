@@ -320,6 +320,7 @@ impl OpenConnection {
     }
 
     /// Returns the channel if it is open.
+    #[inline]
     pub(crate) fn channel(&mut self, number: u16) -> Option<&mut Channel> {
         match self.channels.get_mut(&number)? {
             ChannelSlot::Open(channel) => Some(channel),

@@ -11,7 +11,7 @@ use crate::error::{AmqpError, not_implemented, unexpected_frame};
 use crate::session::{Context, Termination};
 
 impl OpenConnection {
-    /// Handles one frame.
+    /// Handles one frame. It takes the content of a header or a body, and leaves a method unchanged.
     pub(crate) fn on_frame(
         &mut self,
         cx: &mut Context<'_>,

@@ -193,19 +193,19 @@ impl OpenConnection {
             let (routing_key, properties) = (method.routing_key.clone(), properties.clone());
             Box::new(ReturnableMessage { routing_key, properties, body: body.clone() })
         });
-        let publish = build_publish(cx, method, &properties, &view, body)?;
+        let mut publish = build_publish(cx, method, &properties, &view, body)?;
         let persistent = publish.ack_level == AckLevel::Stored;
         // Without confirms the publisher cannot be told about a rejection, so the broker waits for
         // capacity instead.
         let block_when_full = persistent && channel.confirms.is_none();
-        let report_queue_drops = channel.confirms.is_some();
-        let request = Request::Publish(Publish { block_when_full, report_queue_drops, ..publish });
+        publish.block_when_full = block_when_full;
+        publish.report_queue_drops = channel.confirms.is_some();
         let confirm = channel.confirms.as_mut().map(Confirms::next_sequence);
         if self.client.is_identified {
             self.unchecked.add(channel.generation);
         }
         if confirm.is_none() && !method.mandatory && !persistent && !uses_quorum {
-            cx.out.send_oneway(request);
+            cx.out.send_oneway(Request::Publish(publish));
             return Ok(());
         }
         let generation = channel.generation;
@@ -219,7 +219,7 @@ impl OpenConnection {
             returned,
         };
         let token = self.publishes.push(pending);
-        cx.out.send_request(token, request);
+        cx.out.send_request(token, Request::Publish(publish));
         Ok(())
     }
 
@@ -332,16 +332,21 @@ fn build_publish(
             (field_map::to_record(&properties, body, cx.now.unix_ms + delay), delay_ms)
         }
     };
-    let (mut routing_headers, mut extra_addresses) = (Vec::new(), Vec::new());
+    let mut publish = Publish::new(to, record);
+    publish.ack_level = ack_level;
     if let Some(headers) = view.headers {
-        extra_addresses = extra_keys::addresses(headers, &to)?;
-        if !method.exchange.is_empty() {
-            routing_headers = bind::routing_headers(headers);
-        }
+        let extra_addresses = extra_keys::addresses(headers, &publish.to)?;
+        let routing_headers =
+            if method.exchange.is_empty() { Vec::new() } else { bind::routing_headers(headers) };
+        let extras = PublishExtras {
+            routing_headers,
+            delay_ms,
+            extra_addresses,
+            ..PublishExtras::default()
+        };
+        publish.extras = extras.into();
     }
-    let extras =
-        PublishExtras { routing_headers, delay_ms, extra_addresses, ..PublishExtras::default() };
-    Ok(Publish { ack_level, extras: extras.into(), ..Publish::new(to, record) })
+    Ok(publish)
 }
 
 /// Parses the value of `x-delay`, which is an integer or its digits. Returns `None` for no delay.

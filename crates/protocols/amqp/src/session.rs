@@ -11,15 +11,16 @@
 
 use std::time::{Duration, Instant};
 
-use amqp_codec::frame::put_method;
+use amqp_codec::frame::{FRAME_OVERHEAD, put_method};
 use amqp_codec::{
     Frame, Limits, Method, ReplyCode, UnsupportedProtocol, connection, decode,
     decode_protocol_header, protocol_header,
 };
 use broker_api::{
-    AccessRequest, Close, Input, Notice, Now, Outbox, Peer, Reply, RequestError, RequestId, Session,
+    AccessRequest, Close, Input, Notice, Now, Outbox, Peer, Published, Reply, RequestError,
+    RequestId, Session,
 };
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::connection::OpenConnection;
 use crate::error::AmqpError;
@@ -117,10 +118,24 @@ impl AmqpSession {
                 Err(unsupported) => return Err(reject_protocol(cx, unsupported)),
             }
         }
+        // The messages of one read usually have the same basic.publish, which is decoded once.
+        let (mut publish_bytes, mut publish) = (Vec::new(), None);
         while !self.is_waiting() {
+            let next_publish = publish_frame(buffer);
+            let is_publish = next_publish.is_some();
+            if let Some(bytes) = next_publish {
+                if let Some(frame) = publish.as_mut().filter(|_| bytes == publish_bytes) {
+                    buffer.advance(publish_bytes.len());
+                    self.frame(cx, frame)?;
+                    continue;
+                }
+                bytes.clone_into(&mut publish_bytes);
+                publish = None;
+            }
             let header_channel = content_header_channel(buffer);
             match decode(buffer, &self.limits()) {
                 Ok(None) => break,
+                Ok(Some(frame)) if is_publish => self.frame(cx, publish.insert(frame))?,
                 Ok(Some(ref mut frame)) => self.frame(cx, frame)?,
                 Err(error) => {
                     let lost = error.code == ReplyCode::FrameError;
@@ -139,6 +154,18 @@ impl AmqpSession {
             }
         }
         Ok(())
+    }
+
+    fn end_input(&mut self, now: Now, out: &mut Outbox) {
+        if let Stage::Open(open_connection) = &mut self.stage {
+            open_connection.set_last_assembled(None);
+        }
+        if !out.has_no_frames() {
+            self.last_sent = now.instant;
+        }
+        if self.is_waiting() {
+            out.pause();
+        }
     }
 
     fn limits(&self) -> Limits {
@@ -262,6 +289,7 @@ impl AmqpSession {
         }
     }
 
+    #[inline]
     fn handle_result(
         &mut self,
         cx: &mut Context<'_>,
@@ -407,6 +435,12 @@ fn content_header_channel(buffer: &[u8]) -> Option<u16> {
     Some(u16::from_be_bytes([high, low]))
 }
 
+/// Returns the bytes of the next frame if that is a complete basic.publish.
+fn publish_frame(buffer: &[u8]) -> Option<&[u8]> {
+    let [1, _, _, 0, 0, high, low, 0, 60, 0, 40] = *buffer.first_chunk()? else { return None };
+    buffer.get(..usize::from(u16::from_be_bytes([high, low])) + FRAME_OVERHEAD)
+}
+
 fn close_method(error: &AmqpError) -> connection::Close {
     connection::Close {
         reply_code: error.code.number(),
@@ -474,16 +508,24 @@ impl Session for AmqpSession {
             Input::Notice(notice) => self.notice(&mut cx, notice),
             Input::Timeout => self.timeout(&mut cx),
         };
-        if let Stage::Open(open_connection) = &mut self.stage {
-            open_connection.set_last_assembled(None);
-        }
-        if !out.has_no_frames() {
-            self.last_sent = now.instant;
-        }
-        if self.is_waiting() {
-            out.pause();
-        }
+        self.end_input(now, out);
         result
+    }
+
+    fn on_published(
+        &mut self,
+        now: Now,
+        replies: &[(RequestId, Published)],
+        out: &mut Outbox,
+    ) -> Result<(), Close> {
+        let mut cx = Context { now, out };
+        for (token, published) in replies {
+            let Stage::Open(open_connection) = &mut self.stage else { break };
+            let result = open_connection.on_reply(&mut cx, *token, Reply::Published(*published));
+            self.handle_result(&mut cx, result)?;
+        }
+        self.end_input(now, out);
+        Ok(())
     }
 
     fn memory(&self) -> usize {

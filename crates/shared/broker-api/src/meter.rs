@@ -83,7 +83,6 @@ struct Counter {
 impl Counter {
     /// Makes an interval the current one. The time of a worker can be slightly behind that of
     /// another, so the interval before the current one changes nothing.
-    #[inline]
     fn advance(&mut self, unix_ms: i64) {
         let interval = unix_ms.max(0).unsigned_abs() / METER_INTERVAL_MS;
         if interval == self.interval || interval + 1 == self.interval {
@@ -108,14 +107,24 @@ impl MessageMeter {
     #[inline]
     pub fn add(&mut self, unix_ms: i64, event: MessageEvent, count: usize) {
         let index = event as usize;
+        let interval = unix_ms.cast_unsigned() / METER_INTERVAL_MS;
+        let counter = match self.0.get_mut(index) {
+            Some(counter) if counter.interval == interval => counter,
+            Some(_) | None => self.advanced(index, unix_ms),
+        };
+        counter.total += count as u64;
+        counter.current = counter.current.saturating_add(count.try_into().unwrap_or(u32::MAX));
+    }
+
+    /// Returns a counter for its first event in an interval.
+    #[cold]
+    fn advanced(&mut self, index: usize, unix_ms: i64) -> &mut Counter {
         if index >= self.0.len() {
             self.0.reserve_exact(index + 1 - self.0.len());
             self.0.resize(index + 1, Counter::default());
         }
-        let counter = &mut self.0[index];
-        counter.advance(unix_ms);
-        counter.total += count as u64;
-        counter.current = counter.current.saturating_add(count.try_into().unwrap_or(u32::MAX));
+        self.0[index].advance(unix_ms);
+        &mut self.0[index]
     }
 
     /// Returns the number of all events of one kind.

@@ -219,7 +219,7 @@ impl RequestId {
 }
 
 /// Identifies a connection within this server process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct ConnId {
     /// The I/O worker that owns the connection.
@@ -229,6 +229,15 @@ pub struct ConnId {
     /// Incremented whenever the slot is reused, so that late messages do not reach the wrong
     /// connection.
     pub generation: u32,
+}
+
+impl std::hash::Hash for ConnId {
+    /// Hashes one number instead of three, because each delivery looks up its connection repeatedly.
+    #[inline]
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        let place = u64::from(self.worker) << 48 | u64::from(self.slot);
+        state.write_u64(place ^ u64::from(self.generation) << 24);
+    }
 }
 
 /// The monotonic and wall-clock time, which the driver reads once per event-loop iteration.

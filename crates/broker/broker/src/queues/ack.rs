@@ -19,12 +19,12 @@ impl Queues {
         outcome: Settlement,
     ) {
         let UnackedDelivery { queue: id, mut entry, .. } = unacked;
-        if let Some(queue) = self.get_mut(id) {
+        let acks = usize::from(outcome == Settlement::Ack);
+        if let Some(queue) = self.count(cx, id, MessageEvent::Ack, acks) {
             queue.unacked = queue.unacked.saturating_sub(1);
         }
         match outcome {
             Settlement::Ack => {
-                self.count(cx, id, MessageEvent::Ack, 1);
                 self.acknowledge(id, &entry);
                 return timers.flush_soon(cx);
             }

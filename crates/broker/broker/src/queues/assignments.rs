@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use broker_api::{ConnId, Delivery, Matched, Message};
+use broker_api::{ConnId, Message, MessageEvent};
 
 use super::entry::QueueEntry;
 use super::{QueueEvent, QueueTimer, Queues};
@@ -221,36 +221,9 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         assignment: Assignment,
     ) {
-        let Assignment { queue: id, entry, message, conn, number, windows } = assignment;
-        let needs_ack = windows.is_some();
-        let delivery = self.delivery(id, &entry, message, Matched::One(number), needs_ack);
-        cx.counters().add_deliveries(&delivery.message, 1);
-        self.count(cx, id, broker_api::MessageEvent::deliver(needs_ack), 1);
+        let (conn, event) = (assignment.conn, MessageEvent::deliver(assignment.windows.is_some()));
+        let delivery = self.record_delivery(cx, timers, assignment, event);
         cx.sink().deliver(conn, delivery);
-        self.on_delivered(cx, timers, conn, id, entry, windows);
-    }
-
-    /// Returns the delivery of an entry.
-    pub(super) fn delivery(
-        &self,
-        id: QueueId,
-        entry: &QueueEntry,
-        message: Arc<Message>,
-        matched: Matched,
-        needs_ack: bool,
-    ) -> Delivery {
-        let has_count =
-            self.get(id).is_some_and(|queue| queue.declaration.options().report_delivery_count);
-        Delivery {
-            message,
-            matched,
-            tag: needs_ack.then(|| entry.tag(id)),
-            redelivered: entry.redelivered,
-            deliveries: has_count.then_some(entry.deliveries),
-            retained: false,
-            settled: !needs_ack,
-            queued: true,
-        }
     }
 
     /// Returns the memory of all assigned messages in bytes.

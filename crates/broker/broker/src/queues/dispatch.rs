@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    ConnId, Matched, Message, MessageEvent, Notice, Overflow, Pull, Pulled, Reply, RequestError,
+    ConnId, Delivery, Matched, Message, MessageEvent, Notice, Overflow, Pull, Pulled, Reply,
+    RequestError,
 };
 use bytes::Bytes;
 use model::budget::PressureLevel;
@@ -216,12 +217,13 @@ impl Queues {
         // A client's batch is stored unchanged, so the reference must keep the expiry time.
         let unstamped = (timed && !is_stamped).then(|| entry.clone());
         queue.backlog.push(entry);
+        let may_drop = queue.must_drop_head();
         if let Some(entry) = unstamped {
             self.record_state(id, &entry);
             timers.flush_soon(cx);
         }
         self.dispatch_ready(cx, timers, connections, id, is_only);
-        if timed || self.is_over(id) {
+        if timed || (may_drop && self.is_over(id)) {
             self.enforce_limits(cx, timers, id);
         }
         PushResult::Accepted
@@ -291,9 +293,9 @@ impl Queues {
                 return;
             }
             let Some((entry, message)) = self.next_entry(cx, timers, id, is_new) else { return };
-            if let Some(queue) = self.get_mut(id) {
-                queue.consumers.advance(at);
-            }
+            let Some(queue) = self.map.get_mut(&id) else { return };
+            queue.consumers.advance(at);
+            let is_last = queue.backlog.ready() == 0;
             if !cx.authorize_queued(conn, &message) {
                 // The consumer is cancelled, and the entry stays for the other consumers.
                 self.put_back(id, entry);
@@ -307,6 +309,9 @@ impl Queues {
                 timers,
                 Assignment { queue: id, entry, message, conn, number, windows },
             );
+            if is_last {
+                return;
+            }
         }
         // Continue in the next iteration, after slow connections have been paused.
         self.schedule_dispatch(cx, id);
@@ -319,39 +324,52 @@ impl Queues {
         }
     }
 
-    /// Records a delivery that occupies these prefetch windows until it is acknowledged. Without
-    /// windows, the delivery needs no acknowledgement and the message leaves the queue.
-    pub(super) fn on_delivered(
+    /// Counts a message as delivered, and returns its delivery. Without prefetch windows, it needs
+    /// no acknowledgement and leaves the queue.
+    pub(super) fn record_delivery(
         &mut self,
         cx: &impl Context,
         timers: &mut Timers<impl From<QueueTimer>>,
-        conn: ConnId,
-        id: QueueId,
-        mut entry: QueueEntry,
-        windows: Option<Arc<[u32]>>,
-    ) {
-        if entry.redelivered {
+        assignment: Assignment,
+        event: MessageEvent,
+    ) -> Delivery {
+        let Assignment { queue: id, mut entry, message, conn, number, windows } = assignment;
+        let (tag, needs_ack, mut deliveries) = (entry.tag(id), windows.is_some(), None);
+        if let Some(queue) = self.count(cx, id, event, 1) {
+            queue.unacked += u64::from(needs_ack);
+            deliveries =
+                queue.declaration.options().report_delivery_count.then_some(entry.deliveries);
+        }
+        cx.counters().add_deliveries(&message, 1);
+        let redelivered = entry.redelivered;
+        if redelivered {
             self.count(cx, id, MessageEvent::Redeliver, 1);
         }
-        if let Some(queue_offset) = entry.queue_offset().filter(|_| entry.redelivered) {
+        if let Some(queue_offset) = entry.queue_offset().filter(|_| redelivered) {
             self.stop_awaiting(cx, timers, id, queue_offset);
         }
-        let Some(windows) = windows else {
-            self.acknowledge(id, &entry);
-            return timers.flush_soon(cx);
-        };
-        entry.deliveries = entry.deliveries.saturating_add(1).min(OVERFLOW_MARK - 1);
-        entry.evict();
-        if entry.queue_offset().is_some() {
-            self.record_state(id, &entry);
+        if entry.queue_offset().is_some() || !needs_ack {
             timers.flush_soon(cx);
         }
-        if let Some(queue) = self.get_mut(id) {
-            queue.unacked += 1;
+        if let Some(windows) = windows {
+            entry.deliveries = entry.deliveries.saturating_add(1).min(OVERFLOW_MARK - 1);
+            entry.evict();
+            self.record_state(id, &entry);
+            let unacked = UnackedDelivery { queue: id, entry, windows };
+            self.clients.entry(conn).unsettled.insert(tag, unacked);
+        } else {
+            self.acknowledge(id, &entry);
         }
-        let tag = entry.tag(id);
-        let unacked = UnackedDelivery { queue: id, entry, windows };
-        self.clients.entry(conn).unsettled.insert(tag, unacked);
+        Delivery {
+            message,
+            matched: Matched::One(number),
+            tag: needs_ack.then_some(tag),
+            redelivered,
+            deliveries,
+            retained: false,
+            settled: !needs_ack,
+            queued: true,
+        }
     }
 
     /// Takes the next deliverable message. Messages that have expired or exceeded the delivery
@@ -449,11 +467,11 @@ impl Queues {
         }
         self.enforce_limits(cx, timers, id);
         let remaining = self.get(id).map_or(0, |queue| queue.len() as u64);
-        cx.counters().add_deliveries(&message, 1);
-        let needs_ack = !pull.no_ack;
-        self.count(cx, id, MessageEvent::get(needs_ack), 1);
-        let delivery = self.delivery(id, &entry, message, Matched::Many(Box::default()), needs_ack);
-        self.on_delivered(cx, timers, conn, id, entry, needs_ack.then(Arc::default));
+        let windows = (!pull.no_ack).then(Arc::default);
+        let assignment = Assignment { queue: id, entry, message, conn, number: 0, windows };
+        let mut delivery =
+            self.record_delivery(cx, timers, assignment, MessageEvent::get(!pull.no_ack));
+        delivery.matched = Matched::Many(Box::default());
         let pulled = Pulled { delivery, remaining };
         cx.reply(reply_to, Reply::Pulled(Some(Box::new(pulled))));
     }

@@ -7,7 +7,7 @@ use hashbrown::HashMap;
 use model::budget::slot_bytes;
 use model::record::Exchange;
 
-use super::Queues;
+use super::{Queue, Queues};
 use crate::context::Context;
 use crate::context::ids::QueueId;
 
@@ -52,11 +52,19 @@ impl Traffic {
 }
 
 impl Queues {
-    /// Counts events of a queue's consumers.
-    pub(super) fn count(&mut self, cx: &impl Context, id: QueueId, event: MessageEvent, n: usize) {
-        let Some(queue) = self.map.get_mut(&id) else { return };
+    /// Counts events of a queue's consumers, and returns the queue.
+    #[inline]
+    pub(super) fn count(
+        &mut self,
+        cx: &impl Context,
+        id: QueueId,
+        event: MessageEvent,
+        n: usize,
+    ) -> Option<&mut Queue> {
+        let queue = self.map.get_mut(&id)?;
         queue.meter.add(cx.now().unix_ms, event, n);
         self.traffic.total.add(cx.now().unix_ms, event, n);
+        Some(queue)
     }
 
     /// Counts a message that was appended directly to the stream of a stream queue.

@@ -460,6 +460,7 @@ mod death {
     }
 }
 
+#[inline(always)]
 fn put_bytes(out: &mut BytesMut, bytes: Option<&[u8]>) {
     match bytes {
         None => batch::put_varint(out, -1),
@@ -467,6 +468,7 @@ fn put_bytes(out: &mut BytesMut, bytes: Option<&[u8]>) {
     }
 }
 
+#[inline(always)]
 fn put_parts(out: &mut BytesMut, [first, second]: [&[u8]; 2]) {
     put_length(out, first.len() + second.len());
     out.extend_from_slice(first);
@@ -476,7 +478,7 @@ fn put_parts(out: &mut BytesMut, [first, second]: [&[u8]; 2]) {
 }
 
 /// Appends a length as a zigzag number. The common ones need no call of `memcpy`.
-#[inline]
+#[inline(always)]
 fn put_length(out: &mut BytesMut, length: usize) {
     match length {
         0..64 => out.extend_from_slice(&[(length << 1) as u8]),
@@ -491,6 +493,7 @@ fn bytes_length(bytes: Option<&[u8]>) -> usize {
 }
 
 /// Returns the number of bytes that [`put_parts`] appends.
+#[inline(always)]
 fn parts_length(parts: [&[u8]; 2]) -> usize {
     let length = parts[0].len() + parts[1].len();
     batch::varint_length(signed(length)) + length
