@@ -88,7 +88,7 @@ impl<'a> RequestContext<'a> {
 
 impl RequestContext<'_> {
     /// Returns the limits of a message. The settings are read once for each context.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn message_limits(&mut self) -> MessageLimits {
         *self.message_limits.get_or_insert_with(|| {
             let limits = &self.shared.node.get().limits;

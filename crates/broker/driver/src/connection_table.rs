@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use broker::{ConnectionSink, RateLimit};
 use broker_api::{
-    ConnId, Delivery, Matched, Notice, Now, PeerInfo, Reply, RequestId, SlowReceiver,
+    ConnId, Delivery, Matched, Notice, Now, PeerInfo, Published, Reply, RequestId, SlowReceiver,
 };
 use model::budget::{MemoryAccount, PressureLevel};
 use model::log_throttle::LogThrottle;
@@ -393,10 +393,13 @@ fn inbox<'a>(
     with_inbox: &mut Vec<u32>,
     slot: u32,
 ) -> &'a mut Inbox {
-    connection.inbox.get_or_insert_with(|| {
-        with_inbox.push(slot);
-        pool.pop().unwrap_or_default()
-    })
+    match &mut connection.inbox {
+        Some(inbox) => inbox,
+        none => {
+            with_inbox.push(slot);
+            none.insert(pool.pop().unwrap_or_default())
+        }
+    }
 }
 
 impl<C> ConnectionSink for ConnectionTable<C> {
@@ -415,20 +418,24 @@ impl<C> ConnectionSink for ConnectionTable<C> {
 
     fn reply(&mut self, conn: ConnId, token: RequestId, reply: Reply) {
         if conn.worker == self.worker {
-            let reply = self.round_trip.reply(reply);
             if let Reply::Published(published) = reply {
-                if let Some(inbox) = self.inbox(conn) {
-                    inbox.push_published(token, published);
-                }
-                return;
+                return self.published(conn, token, published);
             }
             // Many waiting requests can complete at once, and an inbox is not charged.
             self.reply_bytes += reply_bytes(&reply);
             self.full |= self.reply_bytes > INBOX_BYTES;
-            self.push_event(conn, InboxEvent::Reply(token, reply));
+            self.push_event(conn, InboxEvent::Reply(token, self.round_trip.reply(reply)));
         } else {
             let message = WorkerMessage::Reply(conn, token, Box::new(reply));
             self.post(usize::from(conn.worker), message, MESSAGE_OVERHEAD);
+        }
+    }
+
+    fn published(&mut self, conn: ConnId, token: RequestId, published: Published) {
+        if conn.worker != self.worker {
+            self.reply(conn, token, Reply::Published(published));
+        } else if let Some(inbox) = self.inbox(conn) {
+            inbox.push_published(token, published);
         }
     }
 

@@ -76,7 +76,7 @@ impl Publish {
         self.depends_only_on_address() && other.depends_only_on_address() && self.to == other.to
     }
 
-    #[inline]
+    #[inline(always)]
     fn depends_only_on_address(&self) -> bool {
         // The pattern names every option, so that a new one cannot be ignored by mistake.
         let Self {

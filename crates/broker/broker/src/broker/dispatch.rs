@@ -111,7 +111,9 @@ impl BrokerHandle {
         let mut route = None;
         let mut epoch = cx.shared.router.epoch();
         for _ in 0..RUN_MAX {
-            let Some((request_id, request @ Request::Publish(_))) = requests.front() else {
+            let [(request_id, request @ Request::Publish(_)), rest @ ..] =
+                requests.as_mut_slices().0
+            else {
                 return;
             };
             let reply_to = ReplyTo { conn, request_id: *request_id };
@@ -126,11 +128,15 @@ impl BrokerHandle {
                 requests.pop_front();
                 continue;
             }
-            let covers_next = cx.reply_target.is_none() && starts_with_one_destination(requests);
-            let Some((_, Request::Publish(publish))) = requests.pop_front() else {
-                unreachable!("the first request is a publish")
-            };
-            self.publish_on(cx, Some(reply_to), publish, &mut route);
+            let Request::Publish(publish) = request else { unreachable!("this is a publish") };
+            let covers_next = cx.reply_target.is_none()
+                && matches!(rest, [(_, Request::Publish(next)), ..] if publish.has_same_destination(next));
+            let is_admitted = self.prepare(cx, Some(reply_to), publish, &mut route);
+            if let Some((_, Request::Publish(publish))) = requests.pop_front()
+                && is_admitted
+            {
+                self.publish_prepared(cx, Some(reply_to), publish, route.as_ref());
+            }
             self.publish_derived(cx);
             if !covers_next {
                 route = None;
@@ -666,13 +672,6 @@ impl BrokerHandle {
             StreamEvent::ReleaseLoaded(log, step) => self.on_release_read(cx, log, step),
         }
     }
-}
-
-/// Returns `true` if the first two requests are publishes with the same destination.
-#[inline]
-fn starts_with_one_destination(requests: &RequestQueue) -> bool {
-    let Some((_, Request::Publish(first))) = requests.front() else { return false };
-    matches!(requests.get(1), Some((_, Request::Publish(next))) if first.has_same_destination(next))
 }
 
 impl StreamHandler<'_> {

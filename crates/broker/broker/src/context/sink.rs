@@ -1,6 +1,6 @@
 //! The output from the broker towards connections.
 
-use broker_api::{ConnId, Delivery, Notice, Reply, RequestId};
+use broker_api::{ConnId, Delivery, Notice, Published, Reply, RequestId};
 use security::RateLimit;
 
 /// The broker's output on one I/O worker. Output reaches each connection in order, on whichever
@@ -12,6 +12,10 @@ pub trait ConnectionSink {
     fn deliver(&mut self, conn: ConnId, delivery: Delivery);
     /// Sends a reply to a connection.
     fn reply(&mut self, conn: ConnId, request_id: RequestId, reply: Reply);
+    /// Sends [`Reply::Published`] to a connection.
+    fn published(&mut self, conn: ConnId, request_id: RequestId, published: Published) {
+        self.reply(conn, request_id, Reply::Published(published));
+    }
     /// Sends a server-initiated notice to a connection.
     fn notice(&mut self, conn: ConnId, notice: Notice);
     /// Forwards the output that is batched for other workers, so that it arrives before anything

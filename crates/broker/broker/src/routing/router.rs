@@ -260,6 +260,7 @@ impl Route {
 }
 
 /// Returns the route that passes through the shared exchange, where streams capture messages.
+#[inline(always)]
 pub(crate) fn shared_route<'a>(route: &'a Route, chained_routes: &'a [Arc<Route>]) -> &'a Route {
     let chained = || chained_routes.iter().map(|route| &**route).find(|route| route.shared);
     if route.shared { route } else { chained().unwrap_or(route) }

@@ -74,36 +74,57 @@ impl BrokerHandle {
             let Some(kept) = self.keep_or_forward(cx, publish) else { return };
             publish = kept;
         }
-        self.publish_on(cx, reply_to, publish, &mut None);
+        let mut route = None;
+        if self.prepare(cx, reply_to, &mut publish, &mut route) {
+            self.publish_prepared(cx, reply_to, publish, route.as_ref());
+        }
     }
 
-    /// Admits a message and publishes it on `route`, which is looked up if it is `None`.
+    /// Admits a message, and looks up `route` if it is `None`. A delayed message gets no route.
+    /// Returns `false` if the message is rejected.
     #[inline(always)]
-    pub(crate) fn publish_on(
+    pub(crate) fn prepare(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: Option<ReplyTo>,
-        mut publish: Publish,
+        publish: &mut Publish,
         route: &mut Option<Arc<Route>>,
-    ) {
+    ) -> bool {
         if let Some(target) = cx.reply_target.take() {
-            target.redirect(&mut publish);
+            target.redirect(publish);
         }
-        if let Err(rejection) = admit(cx, &mut publish) {
-            return reject_publish(cx, reply_to, rejection);
+        if let Err(rejection) = admit(cx, publish) {
+            reject_publish(cx, reply_to, rejection);
+            return false;
         }
         let is_schedule =
             publish.extras.stream_write.as_ref().is_some_and(|write| write.schedule.is_some());
         let author = reply_to.filter(|_| is_schedule).map(|reply_to| reply_to.conn);
         reset_broker_properties(cx, &mut publish.record, author);
         if let Some(reply_to) = reply_to.filter(|_| publish.extras.delay_ms > 0) {
-            self.add_delayed_sender(cx, reply_to.conn, &mut publish);
-            return self.publish_delayed(cx, reply_to, publish);
+            debug_assert!(route.is_none(), "a delayed message shares no route");
+            self.add_delayed_sender(cx, reply_to.conn, publish);
+        } else if route.is_none() {
+            *route = Some(self.route_of(cx, publish));
         }
+        true
+    }
+
+    /// Publishes a message that [`Self::prepare`] has admitted.
+    #[inline(always)]
+    pub(crate) fn publish_prepared(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: Option<ReplyTo>,
+        publish: Publish,
+        route: Option<&Arc<Route>>,
+    ) {
+        let Some(route) = route else {
+            return self.publish_delayed(cx, reply_to.unwrap_or(ReplyTo::NOBODY), publish);
+        };
         let sequence =
             if publish.block_when_full { cx.shared.resources.take_sequence() } else { 0 };
         let options = PublishOptions { sequence, ..PublishOptions::default() };
-        let route = route.get_or_insert_with(|| self.route_of(cx, &publish));
         self.persist_or_deliver(cx, reply_to, options, publish, route);
     }
 }

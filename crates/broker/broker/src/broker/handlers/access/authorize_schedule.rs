@@ -80,7 +80,7 @@ impl BrokerHandle {
 
 /// Replaces the properties that only the broker may set, because a copied record brings its own.
 /// `author` is the client, if it was authorized to publish the record as a schedule.
-#[inline]
+#[inline(always)]
 pub(crate) fn reset_broker_properties(
     cx: &RequestContext<'_>,
     record: &mut Record,

@@ -193,6 +193,7 @@ impl BrokerHandle {
 
     /// Delivers an unstored message on its route and its chained routes, or holds it behind its
     /// publisher's writes. Returns the number of receivers.
+    #[inline(always)]
     pub(super) fn deliver_unstored(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -31,8 +31,8 @@ pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingP
         cx.shared.shards.is_relay_log(log)
             && cx.shared.forwarding.hold(log, (offset, reply_to, published))
     });
-    if !is_held {
-        cx.reply(reply_to, Reply::Published(published));
+    if !is_held && let Some(request_id) = reply_to.request_id {
+        cx.sink.published(reply_to.conn, request_id, published);
     }
 }
 

@@ -91,40 +91,45 @@ impl BrokerHandle {
 
     /// Applies a route to a message and decides whether it must be stored. `found` is the result of an
     /// earlier [`Self::find_queues`], which has also checked the exchange.
+    #[inline(always)]
     pub(crate) fn route_publish(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: Option<ReplyTo>,
         options: PublishOptions,
-        mut publish: Publish,
+        publish: Publish,
         route: &Arc<Route>,
         found: Option<&[Bytes]>,
     ) -> RouteOutcome {
+        let Publish { ack_level, block_when_full, report_queue_drops, extras, .. } = publish;
+        let conn = reply_to.map(|to| to.conn);
+        let mut message = Arc::new(Message::new(publish.to, publish.record, conn));
         if reply_to.is_some()
             && found.is_none()
-            && let Err(rejection) = self.check_exchange(route, &publish.to)
+            && let Err(rejection) = self.check_exchange(route, &message.address)
         {
             reject_publish(cx, reply_to, rejection);
             return RouteOutcome::Stopped;
         }
         let (mut queues, chained_routes) =
-            resolve_header_bindings(route, &publish.extras.routing_headers, Some(&publish.record));
+            resolve_header_bindings(route, &extras.routing_headers, Some(&message.record));
         if let Some(names) = found {
             queues = Cow::Owned(self.with_found_queues(&queues, names));
         }
-        let (shared, conn) = (shared_route(route, &chained_routes), reply_to.map(|to| to.conn));
+        let shared = shared_route(route, &chained_routes);
         if let Some(stream) = &shared.stream {
-            if let Err(rejection) = self.apply_record_rules(cx, stream, &mut publish.record) {
-                let message = Message::new(publish.to, publish.record, conn);
+            let record = &mut unshared(&mut message).record;
+            if let Err(rejection) = self.apply_record_rules(cx, stream, record) {
                 self.block_or_reject(cx, reply_to, &message, options, rejection);
                 return RouteOutcome::Stopped;
             }
-            if publish.ack_level == AckLevel::Captured && !stream.options.no_ack {
-                publish.record.make_persistent();
+            if ack_level == AckLevel::Captured && !stream.options.no_ack {
+                record.make_persistent();
             }
         }
-        let mut message = Arc::new(Message::new(publish.to, publish.record, conn));
-        self.create_reply_alias(cx, &message, &options.principal);
+        if message.record.properties.is_some() {
+            self.create_reply_alias(cx, &message, &options.principal);
+        }
         if options.is_counted() && queues.is_empty() && !is_for_subscribers(&message.address) {
             self.broker.lock().count_publish(cx, counted_exchange(&message.address), 0);
         }
@@ -133,7 +138,7 @@ impl BrokerHandle {
             || shared.stream.is_some()
             || message.record.retain
             || message.record.is_persistent();
-        let may_write = publish.extras.session_state.is_some()
+        let may_write = extras.session_state.is_some()
             || options.due.is_some()
             || shared.capture_lease.is_some();
         if !is_kept && !may_write {
@@ -146,7 +151,7 @@ impl BrokerHandle {
             cx.reject(reply_to.unwrap_or(ReplyTo::NOBODY), RequestError::Unmatched);
             return RouteOutcome::Stopped;
         }
-        let unshared = Arc::get_mut(&mut message).expect("no receiver has the message yet");
+        let unshared = unshared(&mut message);
         let targets = match self.select_targets(cx, &queues, subscribers, unshared, &options) {
             Ok(targets) => targets,
             Err(rejection) => {
@@ -154,7 +159,7 @@ impl BrokerHandle {
                 return RouteOutcome::Stopped;
             }
         };
-        if publish.ack_level == AckLevel::Captured
+        if ack_level == AckLevel::Captured
             && route.answers_requests()
             && route.receivers() == 0
             && replies_to_inbox(&unshared.record)
@@ -170,7 +175,6 @@ impl BrokerHandle {
         }
         defer_certificate(cx, route, &message, &options);
         let route = route.clone();
-        let Publish { ack_level, block_when_full, report_queue_drops, extras, .. } = publish;
         RouteOutcome::Persist(
             RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None },
             PublishOptions { ack_level, block_when_full, report_queue_drops, extras, ..options },
@@ -178,7 +182,7 @@ impl BrokerHandle {
     }
 
     /// Selects the queues that accept a message, which also has this number of subscribers.
-    #[inline]
+    #[inline(always)]
     fn select_targets(
         &self,
         cx: &mut RequestContext<'_>,
@@ -367,6 +371,7 @@ impl BrokerHandle {
 
 /// Returns `true` for a subject outside the declared exchanges. Such a message is counted only if it
 /// reaches a queue, so that publishing to subscribers takes no lock.
+#[inline(always)]
 pub(super) fn is_for_subscribers(address: &Address) -> bool {
     matches!(address, Address::Subject(exchange, _) if declared_name(exchange).is_none())
 }
@@ -398,8 +403,12 @@ impl BrokerState {
     }
 }
 
+fn unshared(message: &mut Arc<Message>) -> &mut Message {
+    Arc::get_mut(message).expect("no receiver has the message yet")
+}
+
 /// Requests the certificate of a message that is a Sparkplug birth.
-#[inline]
+#[inline(always)]
 fn defer_certificate(
     cx: &mut RequestContext<'_>,
     route: &Route,

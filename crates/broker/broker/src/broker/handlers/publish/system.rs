@@ -110,7 +110,7 @@ impl BrokerHandle {
     }
 
     /// Publishes the messages that other messages have caused: certificates and dead letters.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn publish_derived(&mut self, cx: &mut RequestContext<'_>) {
         while !cx.deferred.births.is_empty() {
             let birth = cx.deferred.births.remove(0);
