@@ -167,9 +167,9 @@ def test_permissions_apply_to_an_open_route(sharded, tmp_path):
 
     for user in ("writer", "reader", "other"):
         grant(user, "allow all subject **")
-        assert admin.request("PUT", f"users/{user}/password", {"password": "secret"})[0] == 204
+        assert admin.request("PUT", f"users/{user}/password", {"password": "passphrase"})[0] == 204
     first, second = sharded.others(sharded.shard_leader(2))
-    login = {"pass": "secret"}
+    login = {"pass": "passphrase"}
     with (
         subscriber(second, ">", user="reader", **login) as reader,
         subscriber(second, ">", user="other", **login) as other,

@@ -35,13 +35,13 @@ def admin(sharded, tmp_path):
     admin = Api(sharded.nodes[1], "admin", "admin-password")
     assert admin.request("PUT", "tenants/acme?shard=2") == (200, {"name": "acme", "home_shard": 2})
     assert admin.request("PUT", "users/ada", {"grants": ALL, "tenant": "acme"})[0] == 200
-    assert admin.request("PUT", "users/ada/password", {"password": "secret"})[0] == 204
+    assert admin.request("PUT", "users/ada/password", {"password": "passphrase"})[0] == 204
     return admin
 
 
 def ada(node, **options):
     client = mqtt.Client(node.address("mqtt"), **options)
-    client.paho.username_pw_set("ada", "secret")
+    client.paho.username_pw_set("ada", "passphrase")
     return client.connect()
 
 
@@ -62,12 +62,12 @@ def test_new_tenants_go_to_the_shard_with_the_fewest(admin):
 
 def test_admin_api_follows_the_tenant_to_its_home(sharded, admin):
     first, second, third = sharded.nodes
-    with amqp.connect(first.address("amqp"), "ada", "secret", vhost="acme") as connection:
+    with amqp.connect(first.address("amqp"), "ada", "passphrase", vhost="acme") as connection:
         channel = connection.channel()
         channel.confirm_delivery()
         channel.queue_declare("jobs", durable=True)
         channel.basic_publish("", "jobs", b"one")
-    assert names(admin, "queues", ACME) == names(Api(third, "ada", "secret"), "queues") == ["jobs"]
+    assert names(admin, "queues", ACME) == names(Api(third, "ada", "passphrase"), "queues") == ["jobs"]
     assert names(admin, "queues") == []
     assert Api(third, "ada", "wrong").request("GET", "queues", headers={"Robust-Identity": "AA=="})[0] == 401
     assert sharded.shard_leader(2).metric("robust_queued_messages") == 1
@@ -101,7 +101,7 @@ def test_management_api_works_in_a_virtual_host_on_a_data_shard(sharded, admin):
             assert [got["payload"] for got in api.post("queues", "acme", queue, "get", ackmode=mode)] == ["x"]
         assert api.get("queues", "acme", queue)["messages"] == 0
 
-        connection = amqp.connect(node.address("amqp"), "ada", "secret", vhost="acme")
+        connection = amqp.connect(node.address("amqp"), "ada", "passphrase", vhost="acme")
         connection.channel().basic_consume(queue, lambda *_: None, consumer_tag="tag")
         [consumer] = api.get("queues", "acme", queue)["consumer_details"]
         assert consumer["consumer_tag"] == "tag"
@@ -180,7 +180,7 @@ def test_sessions_and_services_run_at_the_home_and_survive_its_failover(sharded,
 def test_new_user_does_not_inherit_mailboxes_at_another_home(sharded, admin):
     grants = {"grants": ["allow create mailbox **"], "tenant": "acme"}
     assert admin.request("PUT", "users/ada", grants)[0] == 200
-    assert Api(sharded.nodes[0], "ada", "secret").request("POST", "mailboxes", {})[0] < 300
+    assert Api(sharded.nodes[0], "ada", "passphrase").request("POST", "mailboxes", {})[0] < 300
     assert admin.request("DELETE", "users/ada")[0] == 204
     paths = ("users/ada", "users/bob", "users/ada?adopt=true")
     assert [admin.request("PUT", path, grants)[0] for path in paths] == [409, 200, 200]

@@ -26,7 +26,7 @@ to = "shop.echo"
 
 
 def connect(node, user, subject):
-    return RawClient(node.address("nats"), user=user, **{"pass": "secret"}).send(f"SUB {subject} 1\r\n").ping()
+    return RawClient(node.address("nats"), user=user, **{"pass": "passphrase"}).send(f"SUB {subject} 1\r\n").ping()
 
 
 def is_answered(cluster, seconds=1):
@@ -51,7 +51,7 @@ def test_import_survives_the_failover_of_each_shard(tmp_path):
         for shard, name in enumerate(("shop", "billing"), 1):
             assert admin.request("PUT", f"tenants/{name}?shard={shard}")[0] == 200
             assert admin.request("PUT", f"users/{name}", {"grants": ["allow all subject **"], "tenant": name})[0] == 200
-            assert admin.request("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
+            assert admin.request("PUT", f"users/{name}/password", {"password": "passphrase"})[0] == 204
         wait_until(lambda: is_answered(cluster), "a request is answered", SETTLE_TIMEOUT)
         # Each home must also fail while the leader of shard 0 stays, so all other nodes fail first.
         leader = cluster.settle()
@@ -72,7 +72,7 @@ def test_import_is_active_for_the_first_clients_after_a_restart(tmp_path):
         for name in ("shop", "billing"):
             assert admin.request("PUT", f"tenants/{name}")[0] == 200
             assert admin.request("PUT", f"users/{name}", {"grants": ["allow all subject **"], "tenant": name})[0] == 200
-            assert admin.request("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
+            assert admin.request("PUT", f"users/{name}/password", {"password": "passphrase"})[0] == 204
         node.kill()
         node.start()
         wait_until(node.is_ready, f"{node} is ready", SETTLE_TIMEOUT)

@@ -37,10 +37,10 @@ def admin(secured):
 
 
 def create_user(admin, name, **spec):
-    """Creates a user with the password `secret`."""
+    """Creates a user with the password `passphrase`."""
     status, user = admin.request("PUT", f"users/{name}", spec)
     assert status == 200, user
-    assert admin.request("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
+    assert admin.request("PUT", f"users/{name}/password", {"password": "passphrase"})[0] == 204
     return user
 
 
@@ -53,7 +53,7 @@ def test_anonymous_requests_are_rejected(secured):
 def test_user_permissions_follow_grants_and_roles(secured, admin):
     user = create_user(admin, "ada", grants=["allow publish subject ada/**"])
     assert user["grants"] == ["allow publish subject ada/**"] and user["credentials"] == []
-    ada = Api(secured, "ada", "secret")
+    ada = Api(secured, "ada", "passphrase")
     assert ada.get("whoami")["user"] == "ada"
     status, body = ada.request("GET", "users")
     assert (status, body["error"]["code"]) == (403, "permission_denied")
@@ -76,7 +76,7 @@ def test_user_permissions_follow_grants_and_roles(secured, admin):
 
 def test_administrator_cannot_lock_itself_out(secured, admin):
     create_user(admin, "oscar", roles=["admin"])
-    oscar = Api(secured, "oscar", "secret")
+    oscar = Api(secured, "oscar", "passphrase")
     for method, body in (("PUT", {}), ("PUT", {"roles": ["admin"], "enabled": False}), ("DELETE", None)):
         status, response = oscar.request(method, "users/oscar", body)
         assert status == 409 and "as another administrator" in response["error"]["message"], response
@@ -95,7 +95,7 @@ def test_token_is_limited_by_roles_and_expiry(secured, admin):
     admin.request("PUT", "roles/look", {"grants": ["allow describe admin **"]})
     admin.request("PUT", "roles/change", {"grants": ["allow alter admin **"]})
     create_user(admin, "eve", roles=["look", "change"])
-    eve = Api(secured, "eve", "secret")
+    eve = Api(secured, "eve", "passphrase")
     status, created = eve.request("POST", "tokens", {"name": "laptop", "expires_in": 3600, "roles": ["look"]})
     assert status == 201, created
     token = Api(secured, token=created["token"])
@@ -144,7 +144,7 @@ def test_deleting_connection_kicks_client(secured, admin):
 
 def test_audit_event_has_user_action_and_address(secured, admin):
     create_user(admin, "mallory")
-    Api(secured, "mallory", "secret").request("DELETE", "users/admin")
+    Api(secured, "mallory", "passphrase").request("DELETE", "users/admin")
     admin.request("DELETE", "users/mallory")
     events = admin.all("audit")
     done = next(event for event in events if event["action"] == "remove user mallory")
@@ -203,7 +203,7 @@ def test_audit_log_records_each_administrative_change(secured, admin):
 def test_audit_event_names_tenant_of_user(secured, admin):
     assert admin.request("PUT", "tenants/orchard")[0] == 200
     create_user(admin, "pip", tenant="orchard", grants=["allow all queue **"])
-    assert Api(secured, "pip", "secret").request("PUT", "queues/crates", {})[0] == 200
+    assert Api(secured, "pip", "passphrase").request("PUT", "queues/crates", {})[0] == 200
     [event] = admin.get("audit?user=pip")["items"]
     assert event["action"] == "create queue crates of tenant orchard"
 
@@ -213,8 +213,8 @@ def test_metrics_require_describe_permission(secured, admin):
     create_user(admin, "nosy", grants=["allow all subject **"])
     assert secured.http("/health/live")[0] == 200
     assert secured.http("/metrics")[0] == 401
-    assert secured.http("/metrics", Api(secured, "nosy", "secret").headers)[0] == 403
-    status, page = secured.http("/metrics", Api(secured, "prometheus", "secret").headers)
+    assert secured.http("/metrics", Api(secured, "nosy", "passphrase").headers)[0] == 403
+    status, page = secured.http("/metrics", Api(secured, "prometheus", "passphrase").headers)
     assert status == 200 and "robust_ready 1\n" in page
 
 
@@ -229,21 +229,21 @@ def test_api_is_available_when_connection_quota_is_used_up(secured, admin):
     create_user(admin, "victor", roles=["admin"])
     assert admin.request("PUT", "quotas/user:victor", {"connections": 1})[0] < 300
     assert admin.request("PUT", "tenants/victors")[0] < 300
-    victor = Api(secured, "victor", "secret")
+    victor = Api(secured, "victor", "passphrase")
     client = mqtt.Client(secured.address("mqtt"))
-    client.paho.username_pw_set("victor", "secret")
+    client.paho.username_pw_set("victor", "passphrase")
     with client.connect():
         assert len(victor.get("connections?user=victor")["items"]) == 1
         assert victor.request("GET", "streams", headers={"Tenant": "victors"})[0] == 200
         more = mqtt.Client(secured.address("mqtt"))
-        more.paho.username_pw_set("victor", "secret")
+        more.paho.username_pw_set("victor", "passphrase")
         with pytest.raises(AssertionError, match="Quota exceeded"):
             more.connect()
 
 
 def test_banned_user_is_rejected_until_ban_is_removed(secured, admin):
     create_user(admin, "trent", grants=["allow consume subject **"])
-    trent = Api(secured, "trent", "secret")
+    trent = Api(secured, "trent", "passphrase")
     assert trent.get("whoami")["user"] == "trent"
     url = f"ws://127.0.0.1:{secured.ports['http']}/api/v1/events?tail=%23"
     tail = websocket.create_connection(url, timeout=20, header=trent.headers, suppress_origin=True)

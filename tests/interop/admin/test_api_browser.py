@@ -28,7 +28,7 @@ def fetch(server, path, method="GET", body=None, headers=None):
         connection.close()
 
 
-def log_in(server, user, password="secret"):
+def log_in(server, user, password="passphrase"):
     """Returns an API client that sends the cookie and the CSRF token of a new login session."""
     status, headers, body = fetch(server, "/api/v1/login", "POST", {"user": user, "password": password})
     assert status == 200, body
@@ -61,9 +61,9 @@ def admin(secured):
 
 @pytest.fixture
 def user(admin, token):
-    """Returns the name of a new user with the password `secret`, who can consume all subjects."""
+    """Returns the name of a new user with the password `passphrase`, who can consume all subjects."""
     assert admin.request("PUT", f"users/{token}", {"grants": ["allow consume subject **"]})[0] == 200
-    assert admin.request("PUT", f"users/{token}/password", {"password": "secret"})[0] == 204
+    assert admin.request("PUT", f"users/{token}/password", {"password": "passphrase"})[0] == 204
     return token
 
 
@@ -90,10 +90,10 @@ def test_tenant_header_does_not_reveal_which_tenants_exist(secured, admin, user)
     def select(api):
         return api.request("GET", "streams", headers={"Tenant": user})
 
-    missing = select(Api(secured, user, "secret"))
+    missing = select(Api(secured, user, "passphrase"))
     assert (missing[0], select(admin)[0]) == (403, 404)
     assert admin.request("PUT", f"tenants/{user}", {})[0] < 300
-    assert select(Api(secured, user, "secret")) == missing
+    assert select(Api(secured, user, "passphrase")) == missing
 
 
 def test_client_side_routes_get_the_page_and_other_paths_do_not(secured):
@@ -165,7 +165,7 @@ def test_failed_login_sets_no_cookie_and_opens_no_dialog(secured, user):
     status, headers, _ = fetch(secured, "/api/v1/login", "POST", {"user": user, "password": "wrong"}, origin)
     assert (status, headers["Set-Cookie"], headers["WWW-Authenticate"]) == (401, None, None)
     assert fetch(secured, "/api/v1/whoami")[1]["WWW-Authenticate"].startswith("Basic")
-    login = {"user": user, "password": "secret"}
+    login = {"user": user, "password": "passphrase"}
     assert fetch(secured, "/api/v1/login", "POST", login, {"Origin": "http://evil.example"})[0] == 403
     assert fetch(secured, "/api/v1/login", "POST", login, {"Content-Type": "text/plain"})[0] == 400
 
@@ -206,7 +206,7 @@ def test_session_and_its_event_stream_end(secured, admin, user, change):
     if change == "logout":
         assert browser.request("DELETE", "login")[0] == 204
     elif change == "password":
-        assert admin.request("PUT", f"users/{user}/password", {"password": "secret"})[0] == 204
+        assert admin.request("PUT", f"users/{user}/password", {"password": "passphrase"})[0] == 204
     elif change == "disable":
         assert admin.request("PUT", f"users/{user}", {"enabled": False})[0] == 200
         assert admin.request("PUT", f"users/{user}", {"enabled": True})[0] == 200

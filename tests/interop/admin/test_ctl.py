@@ -521,11 +521,11 @@ def test_ban_add_list_and_remove(admin):
 def test_user_quota_is_enforced(admin):
     def eve():
         client = mqtt.Client(admin.server.address("mqtt"))
-        client.paho.username_pw_set("eve", "secret")
+        client.paho.username_pw_set("eve", "passphrase")
         return client.connect()
 
     admin.run("user", "set", "eve")
-    admin.run("user", "password", "eve", "--password-stdin", text="secret\n")
+    admin.run("user", "password", "eve", "--password-stdin", text="passphrase\n")
     admin.run("quota", "set", "user:eve", "--connections", 1, "--bytes-in-per-second", "1MiB")
     admin.run("quota", "set", "user:eve", "--queues", 3, "--bytes-in-per-second", "none")
     assert admin.json("quota", "show", "user:eve")["limits"] == {"connections": 1, "queues": 3}
@@ -564,8 +564,8 @@ def test_deleted_subscription_stops_deliveries(admin):
 def log_in(admin, user, *options):
     """Creates a user with these options and returns an MQTT connection authenticated as that user."""
     admin.run("user", "set", user, *options)
-    admin.run("user", "password", user, "--password-stdin", text="secret\n")
-    return MqttProbe(admin.server.address("mqtt"), user, "secret")
+    admin.run("user", "password", user, "--password-stdin", text="passphrase\n")
+    return MqttProbe(admin.server.address("mqtt"), user, "passphrase")
 
 
 def test_role_changes_apply_to_connected_user(admin):
@@ -598,7 +598,7 @@ def test_user_revoke_and_delete_apply_to_connected_user(admin):
     assert admin.run("user", "list", "-o", "name").split() == ["admin"]
     wait_until(lambda: admin.json("connection", "list") == [], "the user's connection is closed")
     with pytest.raises(AssertionError, match="CONNACK"):
-        MqttProbe(admin.server.address("mqtt"), "eve", "secret")
+        MqttProbe(admin.server.address("mqtt"), "eve", "passphrase")
     eve.wire.close()
 
 
@@ -635,11 +635,11 @@ def test_in_option_selects_tenant(admin):
     admin.run(
         "user", "set", "ada", "--tenant", "acme", *(f"--grant=allow all {kind} **" for kind in ("subject", "session"))
     )
-    admin.run("user", "password", "ada", "--password-stdin", text="secret\n")
+    admin.run("user", "password", "ada", "--password-stdin", text="passphrase\n")
     admin.run("--in", "acme", "stream", "create", "plant", "--filter", "plant/#")
     assert admin.run("stream", "list", "--match", "plant", "-o", "name") == ""
     client = mqtt.Client(admin.server.address("mqtt"), client_id="meter")
-    client.paho.username_pw_set("ada", "secret")
+    client.paho.username_pw_set("ada", "passphrase")
     with client.connect():
         client.subscribe("plant/#", 1)
         admin.run("--in", "acme", "publish", "plant/1", "21")

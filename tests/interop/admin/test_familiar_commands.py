@@ -54,10 +54,10 @@ def test_exchange_ls_and_describe(ctl):
 
 def test_user_create_sets_grants_and_password(admin):
     grant = "allow publish subject a/**"
-    admin.run("user", "create", "ada", "--grant", grant, "--password-stdin", text="secret\n")
+    admin.run("user", "create", "ada", "--grant", grant, "--password-stdin", text="passphrase\n")
     assert admin.json("user", "describe", "ada")["grants"] == [grant]
     client = mqtt.Client(admin.server.address("mqtt"))
-    client.paho.username_pw_set("ada", "secret")
+    client.paho.username_pw_set("ada", "passphrase")
     client.connect().disconnect()
 
 
@@ -218,7 +218,7 @@ def test_stream_and_queue_errors_name_object_and_remedy(ctl, token):
 
 def test_access_and_configuration_errors_state_the_cause(admin):
     assert 'role "admin" is built in' in admin.run("role", "rm", "admin", "-y", code=6)
-    assert "user bo not found" in admin.run("user", "password", "bo", "--password-stdin", text="secret\n", code=5)
+    assert "user bo not found" in admin.run("user", "password", "bo", "--password-stdin", text="passphrase\n", code=5)
     assert "write secret/**" in admin.run("user", "create", "bo", "--grant", "deny publish subject secret/>", code=2)
     message = admin.run("config", "set", "mqtt.max_keep_alive=abc", code=2)
     assert message.startswith("robust-ctl: mqtt.max_keep_alive: expected"), message

@@ -102,10 +102,10 @@ def test_connection_node_and_server_histories_count_a_client(sampled, api, token
 
 def test_tenants_have_separate_histories(tmp_path):
     with contextlib.closing(start_with_admin(tmp_path, more=FREQUENT)) as server:
-        admin, ada = Api(server, "admin", ADMIN_PASSWORD), Api(server, "ada", "secret")
+        admin, ada = Api(server, "admin", ADMIN_PASSWORD), Api(server, "ada", "passphrase")
         admin.request("PUT", "tenants/acme", {})
         admin.request("PUT", "users/ada", {"grants": ["allow all queue jobs"], "tenant": "acme"})
-        admin.request("PUT", "users/ada/password", {"password": "secret"})
+        admin.request("PUT", "users/ada/password", {"password": "passphrase"})
         admin.request("PUT", "queues/jobs", {})
         admin.request("POST", "messages", {"queue": "jobs", "value": {"text": "x"}})
         wait_for_value(admin, "queues/jobs/history", "ready", 1)

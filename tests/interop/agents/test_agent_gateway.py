@@ -341,7 +341,7 @@ SEND = {"message": {"messageId": "m", "role": "ROLE_USER", "parts": [{"text": "h
 def test_gateway_applies_authentication_grants_tenants_and_limits(tmp_path):
     password = init_admin(tmp_path)
     server = Server(tmp_path)
-    admin, ada = Api(server, "admin", password), Api(server, "ada", "secret")
+    admin, ada = Api(server, "admin", password), Api(server, "ada", "passphrase")
 
     def tool(api, name, headers=None, /, **arguments):
         body = {"method": "tools/call", "params": {"name": name, "arguments": arguments}}
@@ -353,7 +353,7 @@ def test_gateway_applies_authentication_grants_tenants_and_limits(tmp_path):
 
     with contextlib.closing(server):
         assert admin.request("PUT", "users/ada", {"grants": []})[0] < 300
-        assert admin.request("PUT", "users/ada/password", {"password": "secret"})[0] < 300
+        assert admin.request("PUT", "users/ada/password", {"password": "passphrase"})[0] < 300
         assert admin.request("PUT", "tenants/acme", {})[0] < 300
         assert tool(admin, "mq9_register_agent", name="a") and tool(admin, "mq9_create_mailbox", name="private")
         for path in ("mcp", "a2a/a"):

@@ -292,10 +292,10 @@ def test_permissions_apply_to_registration_answers_and_resumed_runs(start, tmp_p
     planner = [*creator, "allow publish,describe agent a"]
     for user, grants in {"worker": creator, "planner": planner, "other": creator}.items():
         assert admin.request("PUT", f"users/{user}", {"grants": grants})[0] == 200
-        assert admin.request("PUT", f"users/{user}/password", {"password": "secret"})[0] == 204
+        assert admin.request("PUT", f"users/{user}/password", {"password": "passphrase"})[0] == 204
 
     def login(user):
-        return AgentClient(server, user=user, password="secret")
+        return AgentClient(server, user=user, password="passphrase")
 
     with login("worker") as worker, login("planner") as caller, login("other") as other:
         worker.register("a", capabilities=["c"])

@@ -146,14 +146,14 @@ def test_requests_do_not_write_to_the_log(own_server):
 def test_reply_is_refused_for_another_user(tmp_path):
     password = init_admin(tmp_path)
     server = Server(tmp_path)
-    admin, ada = Api(server, "admin", password), Api(server, "ada", "secret")
+    admin, ada = Api(server, "admin", password), Api(server, "ada", "passphrase")
 
     def tool(api, name, /, **arguments):
         return result_of(start_call(server, name, json.dumps(arguments), headers=api.headers))
 
     try:
         assert admin.request("PUT", "users/ada", {"grants": ["allow consume mailbox agent.a"]})[0] < 300
-        assert admin.request("PUT", "users/ada/password", {"password": "secret"})[0] < 300
+        assert admin.request("PUT", "users/ada/password", {"password": "passphrase"})[0] < 300
         tool(admin, "mq9_register_agent", name="a")
         task_id = tool(admin, "mq9_invoke_agent", agent="a", wait_ms=0)["structuredContent"]["task_id"]
         fetched = tool(ada, "mq9_fetch_messages", mail_address="agent.a", max_wait_ms=int(TIMEOUT * 1000))

@@ -29,12 +29,12 @@ class Site:
     def user(self, name, *grants, roles=()):
         """Creates a user and returns its client of the admin API."""
         assert self.admin.request("PUT", f"users/{name}", {"grants": grants, "roles": roles})[0] == 200
-        assert self.admin.request("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
-        return Api(self.server, name, "secret")
+        assert self.admin.request("PUT", f"users/{name}/password", {"password": "passphrase"})[0] == 204
+        return Api(self.server, name, "passphrase")
 
     def connect(self, kind, name, *grants):
         self.user(name, *grants)
-        return self.stack.enter_context(kind(self.server, user=name, password="secret"))
+        return self.stack.enter_context(kind(self.server, user=name, password="passphrase"))
 
 
 @pytest.fixture
@@ -80,7 +80,12 @@ def test_clients_cannot_write_limit_or_displace_the_streams(start):
         ada.run(ada.nats.jetstream().add_stream(name="first", subjects=["$mq9.mail.>"]))
     ada.send(ada.create("inbox"), b"real")
     assert site.admin.request("PATCH", "streams/mq9.mail", {"max_records": 1})[0] >= 400
-    login = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN", "sasl.username=ada", "sasl.password=secret"]
+    login = [
+        "security.protocol=SASL_PLAINTEXT",
+        "sasl.mechanism=PLAIN",
+        "sasl.username=ada",
+        "sasl.password=passphrase",
+    ]
     options = [part for setting in login for part in ("-X", setting)]
     with pytest.raises(AssertionError, match="authorization failed"):
         kcat(site.server.address("kafka"), *options, "-P", "-t", "mq9.mail", "-k", "inbox", given="forged")
@@ -145,7 +150,7 @@ def test_each_user_has_its_own_limits_also_after_a_restart(start):
         client.ok(f"API.PIPELINE.RUN.{name}", {"wait": False})
         client.take(f"agent.{name}")
     site.server.kill_and_restart()
-    with AgentClient(site.server, user="eve", password="secret") as eve:
+    with AgentClient(site.server, user="eve", password="passphrase") as eve:
         assert eve.code("API.AGENT.REGISTER", {"name": "second"}) == 429
         assert eve.code("API.AGENT.INVOKE.eve", {"wait": False}) == 429
         assert eve.code("API.PIPELINE.RUN.eve", {"wait": False}) == 429
@@ -194,7 +199,7 @@ def test_resumed_run_keeps_the_scope_of_its_token(start):
         scoped.ok("API.PIPELINE.RUN.p", {"wait": False})
     worker.take("agent.first")
     site.server.kill_and_restart()
-    with AgentClient(site.server, user="worker", password="secret") as worker:
+    with AgentClient(site.server, user="worker", password="passphrase") as worker:
         worker.ok("API.AGENT.HEARTBEAT.restricted")
         worker.answer("agent.first", output=1)
         assert len(worker.pending("agent.public", 5000)) == 1

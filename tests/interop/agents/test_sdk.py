@@ -456,10 +456,10 @@ async def test_users_need_only_their_password_and_the_documented_grants(loop, tm
         admin = Api(server, "admin", ADMIN_PASSWORD)
         for user in grants:
             assert admin.request("PUT", f"users/{user}", {"grants": grants[user]})[0] == 200
-            assert admin.request("PUT", f"users/{user}/password", {"password": "secret"})[0] == 204
+            assert admin.request("PUT", f"users/{user}/password", {"password": "passphrase"})[0] == 204
         with pytest.raises(nats.errors.Error, match="Authorization"):
             await connect(url(server), user="ada", password="wrong")
-        login = functools.partial(connect, url(server), password="secret")
+        login = functools.partial(connect, url(server), password="passphrase")
         async with await login(user="bob") as bob, await login(user="ada") as ada:
             await request(bob, "API.AGENT.REGISTER", name="echo")
             serving = asyncio.create_task(bob.serve("echo", lambda task: asyncio.sleep(0, task.caller)))

@@ -3,6 +3,8 @@
 It lets the protocol tests run unchanged with authentication and authorization enabled.
 """
 
+import base64
+import hashlib
 import contextlib
 import json
 import socket
@@ -15,6 +17,8 @@ from .server import HOST, Server
 
 # The password must be as long as "guest", because it replaces that word inside an AMQP frame.
 USER, PASSWORD = "guest", "login"
+# Such a short password can only be imported.
+HASH = "$salted-sha256$$" + base64.b64encode(hashlib.sha256(PASSWORD.encode()).digest()).decode()
 # The deny grant forces a permission check for every publish.
 USER_SPEC = {"roles": ["admin"], "grants": ["deny publish subject forbidden/**"]}
 # An incomplete first packet or line of this size is forwarded unchanged.
@@ -131,7 +135,7 @@ class AuthenticatedServer(Server):
         advertise = 'advertised_address = "{}:{}"'.format(*self.proxies["kafka"].address)
         super().__init__(directory, more='[security]\nanonymous = "never"\n', sections={"kafka": [advertise]})
         api = Api(self, "admin", password)
-        for path, body in ((f"users/{USER}", USER_SPEC), (f"users/{USER}/password", {"password": PASSWORD})):
+        for path, body in ((f"users/{USER}", USER_SPEC), (f"users/{USER}/password-hash", {"hash": HASH})):
             status, response = api.request("PUT", path, body)
             assert status < 300, response
         for name, proxy in self.proxies.items():

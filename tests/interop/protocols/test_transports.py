@@ -121,9 +121,9 @@ def test_websocket_from_foreign_origin_must_authenticate(tmp_path, origin, host,
     server = Server(tmp_path, sections=sections)
     try:
         assert connect(CONNECT) == expected
-        assert Api(server).request("POST", "setup", {"user": "ada", "password": "secret"})[0] == 201
+        assert Api(server).request("POST", "setup", {"user": "ada", "password": "passphrase"})[0] == 201
         assert connect(CONNECT) == expected
-        assert connect(b"\x10\x1a\x00\x04MQTT\x04\xc2\x00\x3c\x00\x01q\x00\x03ada\x00\x06secret") == ACCEPTED
+        assert connect(b"\x10\x1e\x00\x04MQTT\x04\xc2\x00\x3c\x00\x01q\x00\x03ada\x00\x0apassphrase") == ACCEPTED
     finally:
         server.close()
 

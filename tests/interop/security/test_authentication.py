@@ -45,7 +45,7 @@ def test_init_creates_administrator_once(tmp_path):
     file = tmp_path / "data" / "initial-admin"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     password = file.read_text().strip()
-    assert len(password) == 24 and password in done.stdout
+    assert password.startswith("rmq_") and password in done.stdout
     again = init(tmp_path)
     assert again.returncode == 1 and "a user already exists" in again.stderr
     assert file.read_text().strip() == password
@@ -144,7 +144,7 @@ def create_user(server, name):
     """Creates a user for one test, because repeated failures throttle all logins with that name."""
     admin = Api(server, "admin", server.password)
     assert admin.request("PUT", f"users/{name}", {})[0] in (200, 201)
-    assert admin.request("PUT", f"users/{name}/password", {"password": "right"})[0] == 204
+    assert admin.request("PUT", f"users/{name}/password", {"password": "the-right-one"})[0] == 204
     return name
 
 
@@ -158,7 +158,7 @@ def test_kafka_scram_authentication(secured, mechanism):
         client = AdminClient({"bootstrap.servers": servers, "sasl.password": password, **login})
         return client.list_topics(timeout=seconds)
 
-    assert topics("right").brokers
+    assert topics("the-right-one").brokers
     with pytest.raises(KafkaException):
         topics("wrong", 3)
 
@@ -178,7 +178,7 @@ def test_java_client_sasl_authentication(secured, mechanism, tmp_path):
         address = "{}:{}".format(*secured.address("kafka"))
         return kafka.java(TOPICS, "--bootstrap-server", address, "--command-config", config, "--list")
 
-    kafka.finish(listing("right"))
+    kafka.finish(listing("the-right-one"))
     wrong = listing("wrong")
     out, err = wrong.communicate(timeout=60)
     assert wrong.returncode != 0 and "invalid username or password" in out, out + err

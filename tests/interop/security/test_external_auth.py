@@ -84,8 +84,8 @@ def test_password_file_user_can_create_administrator(tmp_path):
     with contextlib.closing(Server(tmp_path, more=more)) as server:
         rescue = Api(server, "rescue", "tr0ub4dor")
         assert rescue.request("PUT", "users/chief", {"roles": ["admin"]})[0] == 200
-        assert rescue.request("PUT", "users/chief/password", {"password": "sesame"})[0] == 204
-        assert Api(server, "chief", "sesame").get("users")["items"]
+        assert rescue.request("PUT", "users/chief/password", {"password": "open sesame"})[0] == 204
+        assert Api(server, "chief", "open sesame").get("users")["items"]
 
 
 def test_api_token_does_not_replace_external_password(tmp_path):
@@ -102,7 +102,7 @@ def test_api_token_does_not_replace_external_password(tmp_path):
         client(server, "ada", "tr0ub4dor").disconnect()
         client(server, "ada", created["token"]).disconnect()
         assert_rejected(server, "ada", "wrong")
-        assert ada.request("PUT", "users/ada/password", {"password": "sesame"})[0] == 403
+        assert ada.request("PUT", "users/ada/password", {"password": "open sesame"})[0] == 403
         assert Api(server, "admin", password).request("PUT", "users/ada", {"roles": []})[0] == 200
         assert ada.request("POST", "tokens", {"name": "without-the-role"})[0] == 403
 

@@ -22,12 +22,12 @@ def server(tmp_path):
 
 def create_user(admin, name, **spec):
     assert admin.request("PUT", f"users/{name}", {"grants": ALL} | spec)[0] == 200
-    assert admin.request("PUT", f"users/{name}/password", {"password": "secret"})[0] == 204
+    assert admin.request("PUT", f"users/{name}/password", {"password": "passphrase"})[0] == 204
 
 
 def mqtt_client(server, user):
     client = mqtt.Client(server.address("mqtt"))
-    client.paho.username_pw_set(user, "secret")
+    client.paho.username_pw_set(user, "passphrase")
     return client.connect()
 
 
@@ -36,7 +36,7 @@ def assert_isolated(server, payload):
     with mqtt_client(server, "ada") as ada, mqtt_client(server, "flo") as flo:
         ada.subscribe("plant/#", 1)
         flo.subscribe("plant/#", 1)
-        connection = amqp.connect(server.address("amqp"), "abe", "secret", vhost="acme")
+        connection = amqp.connect(server.address("amqp"), "abe", "passphrase", vhost="acme")
         channel = connection.channel()
         queue = channel.queue_declare("", exclusive=True).method.queue
         channel.queue_bind(queue, "amq.topic", "plant.#")
@@ -69,7 +69,7 @@ def test_tenants_are_isolated(server):
     assert_isolated(server, b"1")
     for user, vhost in (("flo", "acme"), ("ada", "other")):
         with pytest.raises(pika.exceptions.ProbableAccessDeniedError, match=r"\(530\)"):
-            amqp.connect(server.address("amqp"), user, "secret", vhost=vhost)
+            amqp.connect(server.address("amqp"), user, "passphrase", vhost=vhost)
 
     with mqtt_client(server, "ada") as ada:
         ada.publish("plant/kept", b"of acme", 1, retain=True)

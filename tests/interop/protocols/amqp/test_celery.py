@@ -25,9 +25,9 @@ def create_virtual_host(server, name):
     assert Api(server).request("POST", "setup", login)[0] < 300
     admin = Management.of(server, *login.values())
     admin.put("vhosts", name)
-    admin.put("users", "worker", password="secret")
+    admin.put("users", "worker", password="passphrase")
     admin.put("permissions", name, "worker", configure=".*", write=".*", read=".*")
-    return "worker:secret"
+    return "worker:passphrase"
 
 
 @pytest.fixture(scope="module", params=["classic", "quorum"])

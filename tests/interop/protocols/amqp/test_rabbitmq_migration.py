@@ -16,7 +16,7 @@ pytestmark = pytest.mark.jvm
 PASSWORD = "correct horse battery"
 SETUP = """
 declare vhost name=/prod
-declare user name=ada password=secret tags=monitoring,policymaker
+declare user name=ada password=passphrase tags=monitoring,policymaker
 declare permission vhost=/prod user=ada configure=^ada write=.* read=^(jobs|ada)
 declare permission vhost=/prod user=root configure=.* write=.* read=.*
 -V /prod declare exchange name=events type=topic
@@ -109,7 +109,7 @@ def test_one_command_imports_the_definitions_of_rabbitmq(rabbit, configured, tmp
     assert api.get("users", "ada")["tags"] == ["monitoring", "policymaker"]
     with pytest.raises(pika.exceptions.ProbableAuthenticationError):
         amqp.connect(server.address("amqp"), "ada", "wrong", "/prod")
-    with amqp.connect(server.address("amqp"), "ada", "secret", "/prod") as connection:
+    with amqp.connect(server.address("amqp"), "ada", "passphrase", "/prod") as connection:
         channel = connection.channel()
         channel.confirm_delivery()
         channel.basic_publish("events", "job.1", b"work")

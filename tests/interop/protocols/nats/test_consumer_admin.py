@@ -48,7 +48,7 @@ def test_consumer_list_has_pages_and_follows_grants(tmp_path):
     password = ADMIN_PASSWORD
     server = start_with_admin(tmp_path)
     try:
-        admin, ada = Api(server, "admin", password), Api(server, "ada", "secret")
+        admin, ada = Api(server, "admin", password), Api(server, "ada", "passphrase")
         wire = Wire(server, **{"user": "admin", "pass": password})
         expected = [(stream, name) for stream in ("a", "a-b", "c") for name in "xyz"]
         for stream in ("a", "a-b", "b", "c"):
@@ -63,7 +63,7 @@ def test_consumer_list_has_pages_and_follows_grants(tmp_path):
         assert listed(admin, "?match=y", 1) == expected[1::3]
         assert listed(admin, "?stream=a-b") == expected[3:6]
         admin.request("PUT", "users/ada", {"grants": ["allow describe stream c", "allow describe group y"]})
-        admin.request("PUT", "users/ada/password", {"password": "secret"})
+        admin.request("PUT", "users/ada/password", {"password": "passphrase"})
         assert listed(ada) == [("c", "y")]
         assert ada.request("GET", "consumers/c/x")[0] == 403
         assert ada.request("POST", "consumers/c/y/pause", {})[0] == ada.request("DELETE", "consumers/c/y")[0] == 403

@@ -19,7 +19,7 @@ from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import TIMEOUT, let_time_pass, wait_until
 
 TENANTS = ("A", "B", "C")
-PASSWORD = "secret"
+PASSWORD = "passphrase"
 EVERYTHING = [f"allow all {kind} **" for kind in ("subject", "stream", "group", "session")]
 
 EXPORTS = [

@@ -115,8 +115,8 @@ def test_monitoring_requires_permissions(start, tmp_path):
     admin, headers = Api(server, "admin", password), {}
     for area in ("metrics", "connections"):
         assert admin.request("PUT", f"users/{area}", {"grants": [f"allow describe admin {area}"]})[0] < 300
-        assert admin.request("PUT", f"users/{area}/password", {"password": "secret"})[0] < 300
-        headers[area] = Api(server, area, "secret").headers
+        assert admin.request("PUT", f"users/{area}/password", {"password": "passphrase"})[0] < 300
+        headers[area] = Api(server, area, "passphrase").headers
 
     def statuses(headers):
         return [server.http(path, headers)[0] for path in ("/healthz", "/varz", "/connz", "/jsz")]

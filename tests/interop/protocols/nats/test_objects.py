@@ -196,11 +196,11 @@ def test_grants_and_denies_apply_to_objects(tmp_path):
     password = ADMIN_PASSWORD
     server = start_with_admin(tmp_path)
     try:
-        admin, ada = Objects(server, "b", "admin", password).create(), Objects(server, "b", "ada", "secret")
+        admin, ada = Objects(server, "b", "admin", password).create(), Objects(server, "b", "ada", "passphrase")
 
         def statuses(*grants):
             assert admin.request("PUT", "users/ada", {"grants": grants})[0] < 300
-            assert admin.request("PUT", "users/ada/password", {"password": "secret"})[0] < 300
+            assert admin.request("PUT", "users/ada/password", {"password": "passphrase"})[0] < 300
             admin.delete("new")
             listed = ada.request("GET", "buckets/b/objects")[0]
             return [listed, ada.read("a")[0], ada.put("new", b"1"), ada.put("a", b"2"), ada.delete("a")]
