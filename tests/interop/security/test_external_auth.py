@@ -1,5 +1,8 @@
 """External authentication: password files, client certificates, JWTs, an HTTP service and LDAP."""
 
+import http.server
+import threading
+from concurrent.futures import ThreadPoolExecutor
 import asyncio
 import base64
 import contextlib
@@ -8,9 +11,7 @@ import json
 import socket
 import ssl
 import subprocess
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
@@ -654,3 +655,22 @@ def test_hanging_ldap_server_does_not_block_other_logins(tmp_path):
                 connection.close()
             for one in waiting:
                 one.result(TIMEOUT)
+
+
+def test_http_service_gets_many_logins_at_once(tmp_path):
+    together = threading.Barrier(40, timeout=TIMEOUT)
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            together.wait()
+            self.wfile.write(b'HTTP/1.0 200 OK\r\n\r\n{"result": "allow"}')
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as service:
+        service.socket.listen(together.parties)
+        threading.Thread(target=service.serve_forever, daemon=True).start()
+        more = f'[http_auth]\nurl = "http://127.0.0.1:{service.server_port}/"\n'
+        with running(tmp_path, more) as server, ThreadPoolExecutor(together.parties) as pool:
+            names = [f"device-{number}" for number in range(together.parties)]
+            assert list(pool.map(lambda name: Api(server, name, "any").get("whoami")["user"], names)) == names
+        service.shutdown()

@@ -72,8 +72,8 @@ def over_scram(server, source, user, password):
 def assert_throttled(guess, log_in):
     """Guesses until the server throttles. One more attempt can become due at any time, so the check runs twice."""
     results = []
-    for _ in range(2):
-        assert THROTTLED in (guess(f"guess-{number}") for number in range(300))
+    for attempt in range(2):
+        assert THROTTLED in (guess(f"guess-{attempt}-{number}") for number in range(300))
         results.append(log_in())
     assert THROTTLED in results
 
@@ -97,9 +97,19 @@ def test_user_is_throttled_across_addresses_and_protocols_except_at_home(secured
     assert {log_in(secured, home, user, RIGHT) for log_in in (over_http, over_mqtt, over_scram)} == {ACCEPTED}
 
 
-def test_device_with_an_old_password_does_not_lock_out_its_neighbors(secured, user, home):
-    assert THROTTLED in (over_mqtt(secured, home, user, "old") for _ in range(100))
-    assert {log_in(secured, home, user, RIGHT) for log_in in (over_http, over_mqtt, over_scram)} == {ACCEPTED}
+def test_devices_with_an_old_password_do_not_lock_out_the_others(secured, user):
+    shared = next(SOURCES)
+    for source in [shared] * 120 + list(itertools.islice(SOURCES, 50)):
+        assert over_mqtt(secured, source, user, "old") == REJECTED
+    assert {log_in(secured, shared, user, RIGHT) for log_in in (over_http, over_mqtt, over_scram)} == {ACCEPTED}
+
+
+@pytest.mark.parametrize("log_in", [over_http, over_mqtt, over_scram])
+def test_generated_secret_is_never_throttled(secured, user, log_in):
+    source, secret = next(SOURCES), secured.admin.request("POST", f"users/{user}/secret")[1]["secret"]
+    for _ in range(2):
+        assert THROTTLED in (over_scram(secured, source, user, RIGHT) for _ in range(300))
+        assert log_in(secured, source, user, secret) == ACCEPTED
 
 
 def test_guesses_at_home_are_slow_and_do_not_lock_out_the_user(secured, user, home):

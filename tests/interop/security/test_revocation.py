@@ -1,12 +1,15 @@
-"""Certificate revocation lists on the TLS listeners. The Rust tests of the server cover QUIC."""
+"""Certificate revocation and expiry on the TLS listeners. The Rust tests of the server cover QUIC."""
 
 import contextlib
+import datetime
 import signal
 import socket
 import ssl
 import subprocess
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from harness import mqtt
 from harness.certificates import CertificateAuthority
@@ -163,3 +166,18 @@ def test_invalid_list_keeps_the_previous_one_and_prevents_a_start(authority, tmp
         connect(server, authority.context(*authority.kept)).close()
     done = run_cli("start", "--config", server.config)
     assert done.returncode != 0 and "tls.crl_files" in done.stderr and reason in done.stderr
+
+
+def test_connection_ends_when_its_certificate_expires(authority):
+    path, key = authority.sign("brief", "brief")
+    old = x509.load_pem_x509_certificate(path.read_bytes())
+    signer = serialization.load_pem_private_key((authority.directory / "ca.key").read_bytes(), None)
+    with start(authority, authority.ca) as server:
+        now = datetime.datetime.now(datetime.UTC)
+        builder = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1, extensions=list(old.extensions))
+        builder = builder.not_valid_before(now).not_valid_after(now + datetime.timedelta(seconds=3))
+        path.write_bytes(builder.sign(signer, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+        context = authority.context(path, key)
+        for client in [connect(server, context, listener) for listener in ("mqtt", "kafka", "nats", "http")]:
+            await_close(client)
+        assert server.log().count('the client certificate "brief" has expired') == 4

@@ -431,6 +431,27 @@ def test_denied_imports_and_exports_do_not_cross(network, kind):
         assert subscriber.until("t.end") == []
 
 
+def test_link_is_closed_when_its_password_changes(network):
+    hub = network.robustmq("hub")
+    assert Api(hub).request("POST", "setup", {"user": "root", "password": "old-password"})[0] < 300
+    site = network.robustmq("site", hub.leaf_port, user="root", password="old-password")
+    center = Client(hub, user="root", **{"pass": "old-password"})
+    settle(center, Client(site))
+    assert Api(hub, "root", "old-password").request("PUT", "users/root/password", {"password": "new-password"})[0] < 300
+    wait_until(lambda: "Authorization Violation" in (links(site)[0]["error"] or ""), "the next login fails")
+    center.ping()
+
+
+def test_neither_a_client_nor_a_leaf_node_can_forge_the_request_info(network):
+    hub = network.robustmq("hub")
+    service, link = Client(hub).send("SUB service 1\r\n").ping(), RawLink(hub.leaf_port)
+    link.send('CONNECT {"name":"raw","headers":true}\r\n')
+    block = 'NATS/1.0\r\nNats-Request-Info: {"acc":"bank"}\r\nKey: 1\r\n\r\n'
+    for sender, operation in ((link, "HMSG"), (Client(hub), "HPUB")):
+        sender.send(f"{operation} service {len(block)} {len(block)}\r\n{block}\r\n")
+        assert service.message()[3] == b"NATS/1.0\r\nKey: 1\r\n\r\n"
+
+
 def test_permissions_of_the_hub_confine_a_leaf_node(network):
     hub = network.robustmq("hub")
     grants = ["allow publish subject sites/${user}/**", "allow consume subject prices/**", "allow all subject sync/**"]
