@@ -251,14 +251,14 @@ site: build ## build the documentation into target/book and run its commands
 pictures: build clients ## regenerate the diagrams and screenshots in docs/images
 	$(WITH_RELEASE_BUILD) scripts/pictures.sh
 
-packages: build clients ## licenses, SBOM, Debian package, Helm chart, install script and workflows (needs root)
+packages: build clients ## licenses, SBOM, Debian package, image, Helm chart, install script and workflows (needs root)
 	scripts/release.sh --check
 	scripts/install-packers.sh deny helm actionlint
 	$(CACHE)/bin/actionlint
 	$(CACHE)/bin/cargo-deny --locked check --hide-inclusion-graph bans licenses sources
 	scripts/sbom.sh $(CARGO_TARGET_DIR)/sbom
 	scripts/test-deb.sh
-	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_chart.py tests/packages/test_install.py
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_chart.py tests/packages/test_install.py tests/packages/test_image.py
 
 edge: build clients ## build, measure and test the edge binary (MACHINE=aarch64)
 	ROBUST_EDGE_BIN=$$(scripts/edge.sh $(MACHINE)) $(WITH_RELEASE_BUILD) $(PYTEST) -s tests/packages/test_edge.py

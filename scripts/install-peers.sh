@@ -14,6 +14,7 @@
 #   serializers               Confluent's Go and JavaScript serializers in peers/serializers
 #   seaweedfs                 peers/seaweedfs, an S3 server, also from conda-forge
 #   databases                 peers/databases, with ClickHouse and InfluxDB from Debian's packages
+#   web                       peers/web, with nginx and the OpenID provider Glewlwyd, also from Debian
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -117,6 +118,7 @@ for name in "$@"; do
     serializers) serializers ;;
     seaweedfs) from_conda seaweedfs seaweedfs=4.18 ;;
     databases) from_debian databases clickhouse-server influxdb ;;
+    web) from_debian web nginx glewlwyd dbconfig-no-thanks ;;
     *)
         say "unknown program $name: see the comment at the top of $0"
         exit 2
