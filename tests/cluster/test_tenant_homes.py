@@ -78,7 +78,10 @@ def test_admin_api_follows_the_tenant_to_its_home(sharded, admin):
 
     wait_until(lambda: admin.get("overview")["queues"] == 2, "the overview counts the queues", SETTLE_TIMEOUT)
     assert admin.request("DELETE", "queues/jobs", headers=ACME)[0] == 204
-    wait_until(lambda: "delete queue jobs of tenant acme" in json.dumps(admin.get("audit")), "shard 0 has the event")
+    wait_until(
+        lambda: ("delete queue jobs", "acme") in [(it["action"], it["tenant"]) for it in admin.all("audit")],
+        "shard 0 has the event",
+    )
 
     def usage():
         return next(item for item in admin.all("usage") if item["tenant"] == "acme")
@@ -109,7 +112,10 @@ def test_management_api_works_in_a_virtual_host_on_a_data_shard(sharded, admin):
         with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
             connection.sleep(SETTLE_TIMEOUT)
     api.put("policies", "acme", "short", pattern="jobs", definition={"max-length": 1})
-    wait_until(lambda: "put policy short of tenant acme" in json.dumps(admin.get("audit")), "shard 0 has the event")
+    wait_until(
+        lambda: ("put policy short", "acme") in [(it["action"], it["tenant"]) for it in admin.all("audit")],
+        "shard 0 has the event",
+    )
 
 
 @pytest.mark.slow

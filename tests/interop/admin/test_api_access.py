@@ -194,10 +194,11 @@ def test_audit_log_records_each_administrative_change(secured, admin):
         "ban user:seen",
         "end the ban of user:seen",
         "put tenant watched",
-        "create queue theirs of tenant watched",
+        "create queue theirs",
         "trace client seen",
     ]
     assert {(event["user"], event["result"]) for event in events} == {("admin", "done")}
+    assert events[1]["details"] == "max_records: none -> 5" and events[-2]["tenant"] == "watched"
 
 
 def test_audit_event_names_tenant_of_user(secured, admin):
@@ -205,7 +206,7 @@ def test_audit_event_names_tenant_of_user(secured, admin):
     create_user(admin, "pip", tenant="orchard", grants=["allow all queue **"])
     assert Api(secured, "pip", "passphrase").request("PUT", "queues/crates", {})[0] == 200
     [event] = admin.get("audit?user=pip")["items"]
-    assert event["action"] == "create queue crates of tenant orchard"
+    assert (event["action"], event["tenant"]) == ("create queue crates", "orchard")
 
 
 def test_metrics_require_describe_permission(secured, admin):

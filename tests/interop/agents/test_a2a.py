@@ -8,7 +8,6 @@ import http.client
 import http.server
 import json
 import os
-import queue
 import re
 import resource
 import socket
@@ -32,6 +31,7 @@ from harness.certificates import CertificateAuthority
 from harness.server import HOST
 from harness.servers import start_server
 from harness.waiting import TIMEOUT, wait_until
+from harness.webhook import Receiver
 
 PUSH = f'[agents]\npush_hosts = ["{HOST}"]\n'
 FAILED_PUSHES = 'agent_push_notifications_total{.*"failed".*}'
@@ -113,38 +113,10 @@ def agent(server, stack, token):
     return Agent(server, stack, token)
 
 
-class Receiver(http.server.ThreadingHTTPServer):
-    """A webhook that responds with `statuses` first, and then with 200."""
-
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def do_POST(self):
-            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            self.send_response(self.server.statuses.pop(0) if self.server.statuses else 200)
-            self.send_header("Location", "/redirected")
-            self.end_headers()
-            self.server.requests.put((self.path, self.headers, body))
-
-        def log_message(self, *_):
-            pass
-
-    def __init__(self):
-        super().__init__((HOST, 0), self.Handler)
-        self.requests, self.statuses, self.url = queue.Queue(), [], f"http://{HOST}:{self.server_port}/hook"
-
-    def next(self):
-        return self.requests.get(timeout=TIMEOUT)
-
-    def next_state(self):
-        body = self.next()[2]
-        return body.get("task", body)["status"]["state"]
-
-
 @pytest.fixture
 def receiver():
     with Receiver() as receiver:
-        threading.Thread(target=receiver.serve_forever, args=[0.01], daemon=True).start()
         yield receiver
-        receiver.shutdown()
 
 
 def metric(text, name):

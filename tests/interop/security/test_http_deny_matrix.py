@@ -23,6 +23,11 @@ KINDS = ("subject", "stream", "queue", "exchange", "group", "transactional_id", 
 EVERYTHING = [f"all {kind} **" for kind in KINDS]
 DESCRIBE = [f"describe {kind} **" for kind in KINDS if kind != "subject"]
 REFUSED = (401, 403, 404)
+# The requests other than GET that are no administrative change: they send messages or only compute a result.
+NO_CHANGE = re.compile(
+    r"/(access-checks|search|test|get|messages|request|records|publish|agent-tasks|runs|mcp|keys/\{key\})$"
+    r"|/a2a/|/objects/|/compatibility/|/schema-registry/subjects/\{name\}$"
+)
 
 
 def test_every_route_is_classified():
@@ -41,9 +46,18 @@ def test_route_needs_its_grant_and_obeys_a_deny(tmp_path):
         without_grants = [target.call("eve", route) for route in routes]
         for route, missing in zip(routes, without_grants):
             target.grant(EVERYTHING, route.grants[:1])
-            denied = target.call("eve", route)
+            denied, kinds = audited(target, route)
+            if denied[0] in (401, 403) and kinds != {"denial"}:
+                wrong.append(f"{route} with a deny has the audit events {kinds}")
             target.grant(route.grants)
-            control = target.call("eve", route)
+            control, kinds = audited(target, route)
+            if route.method != "GET" and control[0] < 300 and not NO_CHANGE.search(route.path):
+                # A declaration changes nothing if the resource exists.
+                if (
+                    "change" not in kinds
+                    and "change" not in audited(target, route, name=f"new{routes.index(route)}")[1]
+                ):
+                    wrong.append(f"{route} has no audit event")
             for case, response in (("no grant", missing), ("a deny", denied)):
                 if route.access == "guarded":
                     is_right = response[0] in REFUSED and control[0] not in (401, 403, response[0])
@@ -52,6 +66,17 @@ def test_route_needs_its_grant_and_obeys_a_deny(tmp_path):
                 if not is_right:
                     wrong.append(f"{route} with {case}: {response!s:.200}, with the grant: {control!s:.200}")
     assert not wrong, "\n".join(wrong)
+
+
+def audited(target, route, **names):
+    """Calls a route as `eve`. Returns the response, and the kinds of the audit events that it has added or repeated."""
+
+    def newest():
+        events = target.admin("GET", "audit?user=eve&reverse=true&limit=200")["items"]
+        return {(event["kind"], event["number"], event["count"]) for event in events}
+
+    before = newest()
+    return target.call("eve", route, **names), {kind for kind, _, _ in newest() - before}
 
 
 def lists_target(response):
@@ -163,9 +188,14 @@ def test_no_route_reveals_a_record_of_any_store(target):
         texts = {str(route): target.call("eve", route, name=store.name, subject=store.subject)[1] for route in reads}
         return [route for route, text in texts.items() if any(form in text for form in forms)]
 
-    wrong = []
+    wrong, checked = [], set()
     for kind, store in target.stores.items():
-        assert revealing(kind, store, EVERYTHING), f"the control has not found the {kind}"
+        found = revealing(kind, store, EVERYTHING)
+        assert found, f"the control has not found the {kind}"
+        for route in (route for route in reads if str(route) in set(found) - checked):
+            if "read" not in audited(target, route, name=store.name, subject=store.subject)[1]:
+                wrong.append(f"{route} reads the {kind} without an audit event")
+        checked.update(found)
         others = DESCRIBE + [f"all {other} **" for other in KINDS if other not in store.granted_by]
         wrong += [f"{kind} without a grant: {route}" for route in revealing(kind, store, others)]
         for deny in store.denies:

@@ -1,0 +1,43 @@
+"""A receiver of webhooks and push notifications."""
+
+import http.server
+import json
+import queue
+import threading
+
+from .server import HOST
+from .waiting import TIMEOUT
+
+
+class Receiver(http.server.ThreadingHTTPServer):
+    """A webhook that responds with `statuses` first, and then with 200."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            self.send_response(self.server.statuses.pop(0) if self.server.statuses else 200)
+            self.send_header("Location", "/redirected")
+            self.end_headers()
+            self.server.requests.put((self.path, self.headers, body))
+
+        def log_message(self, *_):
+            pass
+
+    def __init__(self):
+        super().__init__((HOST, 0), self.Handler)
+        self.requests, self.statuses, self.url = queue.Queue(), [], f"http://{HOST}:{self.server_port}/hook"
+
+    def __enter__(self):
+        threading.Thread(target=self.serve_forever, args=[0.01], daemon=True).start()
+        return self
+
+    def __exit__(self, *_):
+        self.shutdown()
+        self.server_close()
+
+    def next(self):
+        return self.requests.get(timeout=TIMEOUT)
+
+    def next_state(self):
+        body = self.next()[2]
+        return body.get("task", body)["status"]["state"]
