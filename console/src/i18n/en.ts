@@ -1185,10 +1185,11 @@ export const en = {
   },
   audit: {
     title: "Audit log",
-    description: "Administrative changes and denied requests. Repeated events are combined.",
+    description: "Administrative changes, reads of messages and denied requests. Repeated events are combined.",
     search: "Search actions",
     empty: { title: "No events", hint: "Administrative changes and denied requests appear here." },
     result: "Result",
+    tenant: "Tenant",
     anyResult: "All results",
     done: "Done",
     denied: "Denied",

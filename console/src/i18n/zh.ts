@@ -1152,10 +1152,11 @@ export const zh: typeof en = {
   },
   audit: {
     title: "审计日志",
-    description: "管理操作和被拒绝的请求，重复的事件会合并显示。",
+    description: "管理操作、消息读取和被拒绝的请求，重复的事件会合并显示。",
     search: "搜索操作",
     empty: { title: "没有事件", hint: "管理操作和被拒绝的请求会显示在这里。" },
     result: "结果",
+    tenant: "租户",
     anyResult: "所有结果",
     done: "成功",
     denied: "被拒绝",

@@ -19,13 +19,15 @@ const columns: Column<Schema<"AuditEvent">>[] = [
   { header: t.common.user, cell: ({ user }) => <b>{format.user(user)}</b> },
   {
     header: t.tester.action,
-    cell: ({ action, count }) => (
+    cell: ({ action, count, details }) => (
       <>
         <code>{action}</code> {count > 1 && <Badge>× {format.number(count)}</Badge>}
+        {details && <div className="muted">{details}</div>}
       </>
     ),
     layout: "wrap",
   },
+  { header: text.tenant, secondary: true, cell: ({ tenant }) => tenant || NONE },
   { header: t.common.client, secondary: true, cell: ({ client }) => client || NONE },
   { header: t.common.address, cell: ({ address }) => <code>{address ?? NONE}</code> },
 ];
