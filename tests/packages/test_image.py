@@ -31,7 +31,7 @@ SETTINGS = {
     "security.anonymous": "never",
     "security.encryption_key": "file:/run/key",
     "http.path_prefix": "/mq",
-    "tier.upload_within": "1s",
+    "tier.upload_within": "2s",
     "object_store.endpoint": STORE,
     "oidc.issuer": f"{PROVIDER}/api/oidc",
     "oidc.ca_file": "/run/ca.pem",

@@ -79,13 +79,14 @@ class Target:
             directory, PASSWORD, more=f'[security]\nanonymous = "never"\n{more}', sections=sections
         )
         self.tokens, self.ids, self.grants = {}, {}, []
+        self.source, self.last_event = None, 0
 
     def close(self):
         self.server.close()
 
     def open(self, user, method, path, body=None, headers=None):
         """Sends a request and returns its connection."""
-        connection = http.client.HTTPConnection(*self.server.address("http"), timeout=60)
+        connection = http.client.HTTPConnection(*self.server.address("http"), timeout=60, source_address=self.source)
         body = json.dumps(body) if isinstance(body, dict) else body or None
         connection.request(
             method, path, body, HEADERS | (headers or {}) | {"Authorization": f"Bearer {self.tokens[user]}"}

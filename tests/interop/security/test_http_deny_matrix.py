@@ -6,6 +6,7 @@ with the grant, which shows that the request is valid and would reach the data.
 
 import base64
 import dataclasses
+import ipaddress
 import re
 import struct
 
@@ -23,6 +24,11 @@ KINDS = ("subject", "stream", "queue", "exchange", "group", "transactional_id", 
 EVERYTHING = [f"all {kind} **" for kind in KINDS]
 DESCRIBE = [f"describe {kind} **" for kind in KINDS if kind != "subject"]
 REFUSED = (401, 403, 404)
+ADDRESSES = ipaddress.ip_network("127.1.0.0/16").hosts()
+OTHER_SETTINGS = {
+    "PATCH /api/v1/consumers/{stream}/{name}/config": '{"max_deliver": 4}',
+    "PATCH /api/v1/exchanges/{name}/policy": '{"alternate-exchange": "other"}',
+}
 # The requests other than GET that are no administrative change: they send messages or only compute a result.
 NO_CHANGE = re.compile(
     r"/(access-checks|search|test|get|messages|request|records|publish|agent-tasks|runs|mcp|keys/\{key\})$"
@@ -51,13 +57,8 @@ def test_route_needs_its_grant_and_obeys_a_deny(tmp_path):
                 wrong.append(f"{route} with a deny has the audit events {kinds}")
             target.grant(route.grants)
             control, kinds = audited(target, route)
-            if route.method != "GET" and control[0] < 300 and not NO_CHANGE.search(route.path):
-                # A declaration changes nothing if the resource exists.
-                if (
-                    "change" not in kinds
-                    and "change" not in audited(target, route, name=f"new{routes.index(route)}")[1]
-                ):
-                    wrong.append(f"{route} has no audit event")
+            if not is_change_audited(target, route, control, kinds):
+                wrong.append(f"{route} has no audit event")
             for case, response in (("no grant", missing), ("a deny", denied)):
                 if route.access == "guarded":
                     is_right = response[0] in REFUSED and control[0] not in (401, 403, response[0])
@@ -69,14 +70,31 @@ def test_route_needs_its_grant_and_obeys_a_deny(tmp_path):
 
 
 def audited(target, route, **names):
-    """Calls a route as `eve`. Returns the response, and the kinds of the audit events that it has added or repeated."""
+    """Calls a route as `eve`. Returns the response, and the kinds of its audit events."""
+    # Each request has its own address, so that its events are not merged with earlier ones.
+    address = str(next(ADDRESSES))
+    target.source = (address, 0)
+    response = target.call("eve", route, **names)
+    target.source = None
+    events = target.admin("GET", f"audit?after={target.last_event}&limit=1000")["items"]
+    target.last_event = events[-1]["number"] if events else target.last_event
+    return response, {event["kind"] for event in events if (event["user"], event["address"]) == ("eve", address)}
 
-    def newest():
-        events = target.admin("GET", "audit?user=eve&reverse=true&limit=200")["items"]
-        return {(event["kind"], event["number"], event["count"]) for event in events}
 
-    before = newest()
-    return target.call("eve", route, **names), {kind for kind, _, _ in newest() - before}
+def is_change_audited(target, route, response, kinds):
+    if route.method == "GET" or response[0] >= 300 or NO_CHANGE.search(route.path) or '"republished":0' in response[1]:
+        return True
+    if "change" in kinds:
+        return True
+    # A declaration changes nothing if the resource exists, so it is repeated with another name or other settings.
+    if str(route) in OTHER_SETTINGS:
+        changed = dataclasses.replace(route, body=OTHER_SETTINGS[str(route)])
+    else:
+        changed = dataclasses.replace(
+            route, target=re.sub(r"\{(name|bucket)\}", f"new{ROUTES.index(route)}", route.target)
+        )
+    target.grant(EVERYTHING)
+    return "change" in audited(target, changed)[1]
 
 
 def lists_target(response):
