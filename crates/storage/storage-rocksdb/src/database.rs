@@ -35,8 +35,8 @@ pub(crate) mod prefix {
     pub(crate) const HEADER: u8 = b'm';
 }
 
-/// The version of the layout. Version 1 is that of the development builds before version 0.1.0.
-pub(crate) const VERSION: u8 = 2;
+/// The version of the layout. Lower ones are those of the development builds before version 0.1.0.
+pub(crate) const VERSION: u8 = 3;
 const BATCHES: &str = "batches";
 /// The size of each memtable in bytes. A column family has at most two.
 const MEMTABLE_BYTES: usize = 16 << 20;

@@ -327,7 +327,7 @@ fn file_of_another_version_is_refused_and_never_repaired() {
     let (intact, _) = populated();
     // The length of the checksummed header of each kind of file, its number of copies, and a format.
     let older = [("CURRENT", 64, 1, 1), (".manifest", 4096, 1, 1), (".seg", 4096, 2, 1)];
-    let newer = older.map(|(end, length, copies, _)| (end, length, copies, 3));
+    let newer = older.map(|(end, length, copies, _)| (end, length, copies, u8::MAX));
     for (end, length, copies, format) in
         older.into_iter().chain(newer).chain([(".state", 64, 1, 2)])
     {

@@ -9,7 +9,7 @@ use storage_journal::objects::{ObjectError, ObjectInfo};
 use crate::envelope::hex;
 
 /// The version of the format. Lower ones are those of the development builds before version 0.1.0.
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 
 /// The identity and the size of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn manifest_of_another_version_is_refused() {
-        for version in [1, 2, VERSION + 1] {
+        for version in [1, VERSION - 1, VERSION + 1] {
             let json = format!(r#"{{"version":{version}}}"#);
             let reason = Manifest::decode(json.as_bytes()).unwrap_err();
             assert!(reason.contains("another server version"), "{reason}");
