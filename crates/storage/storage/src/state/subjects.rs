@@ -449,7 +449,7 @@ impl SubjectTable {
             Column::One(slot) => Subjects::One(name(slot)),
             Column::Each(slots) => {
                 // A batch usually repeats a few subjects, so each of them is copied once.
-                let mut copies = HashMap::new();
+                let mut copies = HashMap::with_capacity(slots.len().min(self.len()));
                 let copy = |slot| copies.entry(slot).or_insert_with(|| name(slot)).clone();
                 Subjects::Each(slots.iter().map(copy).collect::<Arc<[_]>>())
             }

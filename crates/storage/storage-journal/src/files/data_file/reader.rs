@@ -112,7 +112,7 @@ impl ExtentReader<'_> {
     /// Reads the batches of one block.
     pub(super) fn block(&self, at: usize) -> Result<Vec<FlushedBatch>, DataFileError> {
         let (columns, data) = (self.columns(at..at + 1)?, self.data(at..at + 1)?);
-        self.batches(at, &columns, &data, &mut Names::new())
+        self.batches(at, &columns, &data, &mut Names::new(), 0, usize::MAX)
     }
 
     /// Reads and decodes the column part of one block.
@@ -135,17 +135,21 @@ impl ExtentReader<'_> {
         let mut names = Names::new();
         let mut bytes = 0;
         for block in blocks {
-            let read = match self.batches(block, &columns, &data, &mut names) {
+            let read = match self.batches(block, &columns, &data, &mut names, from, max_bytes) {
                 Ok(read) => read,
                 Err(error) if batches.is_empty() => return Err(error),
                 Err(_) => break,
             };
-            for batch in read.into_iter().filter(|batch| batch.last >= from) {
+            for batch in read {
                 bytes += batch.bytes.len();
                 if bytes > max_bytes && !batches.is_empty() {
                     return Ok(batches);
                 }
                 batches.push(batch);
+            }
+            // The rest of the block did not fit, so no later batch must follow.
+            if batches.last().is_some_and(|batch| batch.last < self.index.blocks[block].last) {
+                break;
             }
         }
         Ok(batches)
@@ -284,13 +288,16 @@ impl ExtentReader<'_> {
         column::decode(&bytes, &block, self.index.subject_count(), selection).map_err(corrupt)
     }
 
-    /// Returns the batches of a block, validated against its column part.
+    /// Returns the batches of a block from the one that contains or follows `from` on, as far as they
+    /// fit into `max_bytes`, and at least one. All batches are validated against the column part.
     pub(super) fn batches(
         &self,
         at: usize,
         columns: &Chunk,
         data: &Chunk,
         names: &mut Names,
+        from: Offset,
+        max_bytes: usize,
     ) -> Result<Vec<FlushedBatch>, DataFileError> {
         let block = self.index.blocks.get(at).copied().unwrap_or_default();
         let corrupt =
@@ -303,12 +310,20 @@ impl ExtentReader<'_> {
         let Columns { entries, spans } = self.decoded(at, columns, &SubjectSelection::All)?;
         let mut spans = spans.as_slice();
         let mut batches = Vec::with_capacity(entries.len());
+        let mut wanted_bytes = 0;
         for batch_entry in entries {
             let one = split_batch(&mut bytes, &batch_entry);
             let one = one.ok_or_else(|| corrupt("the batches do not match the column"))?;
             let count = spans.partition_point(|span| span.last <= batch_entry.last);
             let (own, rest) = spans.split_at(count);
             spans = rest;
+            if batch_entry.last < from {
+                continue;
+            }
+            wanted_bytes += one.len();
+            if wanted_bytes > max_bytes && !batches.is_empty() {
+                continue;
+            }
             let subjects = self.subjects(own, names);
             let subjects = subjects.ok_or_else(|| {
                 self.data_file.section_corruption(self.index, "invalid subject in dictionary")
@@ -331,6 +346,7 @@ impl ExtentReader<'_> {
 
     /// Returns the subjects of a batch's records.
     fn subjects(&self, spans: &[Span], names: &mut Names) -> Option<Subjects> {
+        names.reserve(spans.len().min(self.index.subject_count() as usize));
         let mut name = |id: u32| match names.get(&id) {
             Some(subject) => Some(subject.clone()),
             None => {
