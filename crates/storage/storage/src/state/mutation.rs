@@ -200,6 +200,7 @@ impl Payload {
     pub fn to_bytes(&self, base: Offset) -> Bytes {
         let mut out = Vec::new();
         self.write(&mut out, base);
-        out.into()
+        // An engine can keep the batch in memory, so it must have no spare capacity.
+        out.into_boxed_slice().into()
     }
 }
