@@ -260,6 +260,9 @@ class BalancedCluster:
     def ports(self):
         return next(node for node in self.cluster.nodes if node is not self.leader).ports
 
+    def cpu_seconds(self):
+        return sum(node.cpu_seconds() for node in self.cluster.nodes)
+
     def next(self, protocol):
         return next(self.turns[protocol]).address(protocol)
 

@@ -235,6 +235,11 @@ class Server:
                 return int(line.split()[1]) * 1024
         raise AssertionError("no VmRSS")
 
+    def cpu_seconds(self):
+        """Returns the user and system time of the process."""
+        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
     def data_bytes(self):
         """Returns the size of the data directory, counting only 4 KiB blocks that are not all zeros.
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-from pathlib import Path
 
 import pytest
 from confluent_kafka import Producer
@@ -21,11 +20,6 @@ ADMIN = {"user": "admin", "password": "correct horse"}
 COLUMNS = {"time": "timestamp", "device": "value.device", "seq": "value.seq", "temp": "value.temp"}
 
 
-def cpu_seconds(server):
-    fields = Path(f"/proc/{server.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def measure(server):
     """Checks the CPU time of the whole server while the sink reads a backlog."""
     assert Api(server).request("POST", "setup", ADMIN)[0] == 201
@@ -38,10 +32,10 @@ def measure(server):
         if seq % 50_000 == 0:
             producer.flush(60)
     assert producer.flush(60) == 0
-    before = cpu_seconds(server)
+    before = server.cpu_seconds()
     assert api.request("POST", "connectors/sink/resume", {})[0] < 300
     wait_until(lambda: api.get("connectors/sink")["sent"] >= ROWS, "all rows are written", 300, interval=0.5)
-    rate = ROWS / max(cpu_seconds(server) - before, 0.01)
+    rate = ROWS / max(server.cpu_seconds() - before, 0.01)
     print(f"{rate:,.0f} rows per second of CPU time")
     assert rate >= ROWS_PER_CPU_SECOND
 

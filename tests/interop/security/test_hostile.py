@@ -1,5 +1,6 @@
 """Hostile peers get a protocol error and are disconnected. Memory stays bounded, and other clients are unaffected."""
 
+import contextlib
 import random
 import socket
 import struct
@@ -36,17 +37,17 @@ HUGE = {
 def send_raw(address, data, half_close=False):
     """Sends bytes and reads until the peer closes. Returns the response and whether the peer closed."""
     with socket.create_connection(address, TIMEOUT) as peer:
-        try:
+        # The server can close before it has read everything. Its response is still readable then.
+        with contextlib.suppress(OSError):
             peer.sendall(data)
             if half_close:
                 peer.shutdown(socket.SHUT_WR)
-            response = b""
+        response = b""
+        try:
             while more := peer.recv(65_536):
                 response += more
-        except TimeoutError:
-            return response, False
-        except OSError:
-            return response if "heard" in locals() else b"", True
+        except OSError as error:
+            return response, not isinstance(error, TimeoutError)
     return response, True
 
 

@@ -404,6 +404,8 @@ def test_queue_delete_cancels_consumers(connection, channel, token):
 
 
 def test_expired_amqp_message_is_not_delivered(channel):
+    # The expiration counts from the arrival of the message, which the confirm proves.
+    channel.confirm_delivery()
     queue = private_queue(channel)
     channel.basic_publish("", queue, b"short", pika.BasicProperties(expiration="200"))
     channel.basic_publish("", queue, b"long", pika.BasicProperties(expiration="60000"))
@@ -644,11 +646,11 @@ def test_acked_messages_are_not_redelivered_after_kill_9(own_server, token):
         channel.basic_publish("", token, b"%d" % number, PERSISTENT)
     for _ in range(5):
         channel.basic_ack(channel.basic_get(token)[0].delivery_tag)
+    channel.queue_declare(token, passive=True)
+    let_time_pass(1, "acknowledgements are written in the background")
     # These confirmed publishes reach the disk after the acks on the same channel.
     for number in range(10, 12):
         channel.basic_publish("", token, b"%d" % number, PERSISTENT)
-    channel.queue_declare(token, passive=True)
-    let_time_pass(1, "acknowledgements are written in the background")
     own_server.kill_and_restart()
     channel = connect(address).channel()
     assert [int(body) for body in bodies(channel, token)] == list(range(5, 12))

@@ -173,27 +173,24 @@ def test_missing_dead_letter_exchange_drops_message(confirmed, token):
 
 
 def test_dead_letter_cycle_drops_message(confirmed, token):
-    declare(
-        confirmed, f"{token}-b", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-a"
-    )
-    declare(
-        confirmed, f"{token}-a", x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=f"{token}-b"
-    )
-    seen = declare(confirmed, f"{token}-seen")
-    send(confirmed, f"{token}-a", b"x")
-
-    def all_empty():
-        return not any(ready(confirmed, queue) for queue in (f"{token}-a", f"{token}-b", seen))
-
-    wait_until(all_empty, "the message is dropped")
+    a, b, seen = f"{token}-a", f"{token}-b", declare(confirmed, f"{token}-seen")
+    for queue, target in ((a, b), (b, a)):
+        declare(
+            confirmed, queue, x_message_ttl=20, x_dead_letter_exchange="amq.direct", x_dead_letter_routing_key=target
+        )
+        confirmed.queue_bind(queue, "amq.direct", queue)
+        confirmed.queue_bind(seen, "amq.direct", queue)
+    send(confirmed, a, b"x")
+    # Both queues are also empty while the message moves, so a third one gets a copy of each dead letter.
+    assert {take(confirmed, seen)[0].routing_key for _ in range(2)} == {a, b}
     let_time_pass(0.2, "several rounds of the cycle")
-    assert all_empty()
+    assert [ready(confirmed, queue) for queue in (a, b, seen)] == [0, 0, 0]
 
 
 def test_queue_ttl_and_message_ttl_expire_messages(confirmed, token):
     dead = declare(confirmed, f"{token}-dead")
-    queue = declare(confirmed, token, x_message_ttl=2_500, x_dead_letter_exchange="", x_dead_letter_routing_key=dead)
-    send(confirmed, queue, b"own", expiration="1000")
+    queue = declare(confirmed, token, x_message_ttl=3_500, x_dead_letter_exchange="", x_dead_letter_routing_key=dead)
+    send(confirmed, queue, b"own", expiration="1750")
     send(confirmed, queue, b"queue")
     assert ready(confirmed, queue) == 2
     assert take(confirmed, dead)[2] == b"own"
@@ -213,10 +210,10 @@ def test_zero_ttl_delivers_only_to_waiting_consumer(confirmed, token):
 
 def test_unused_queue_expires(connection, channel, token):
     channel.queue_declare(token, arguments={"x-expires": 1_500})
-    for _ in range(2):
-        let_time_pass(1, "less than x-expires")
+    for _ in range(10):
+        let_time_pass(0.2, "less than x-expires")
         channel.queue_declare(token, passive=True)
-    let_time_pass(2.5, "longer than x-expires")
+    let_time_pass(3, "longer than x-expires")
     with pytest.raises(pika.exceptions.ChannelClosedByBroker) as caught:
         channel.queue_declare(token, passive=True)
     assert caught.value.reply_code == 404
@@ -347,11 +344,14 @@ def own_channel(own_server):
 def test_delivery_count_survives_kill_9(own_server, own_channel, token):
     channel = own_channel
     queue = declare(channel, token, durable=True, x_delivery_limit=2)
+    other = declare(channel, f"{token}-other", durable=True)
     send(channel, queue, b"x")
     for count in range(3):
         method, properties, _ = take(channel, queue)
         assert (method.redelivered, (properties.headers or {}).get("x-delivery-count", 0)) == (count > 0, count)
         let_time_pass(1, "deliveries are written in the background")
+        # This confirmed publish reaches the disk after the writes that have started before it.
+        send(channel, other, b"x")
         channel = restart(own_server)
     assert ready(channel, queue) in (0, 1)
     assert channel.basic_get(queue)[0] is None, "the delivery limit was reached after three deliveries"
@@ -421,9 +421,9 @@ def test_dead_letters_survive_kill_9(own_server, own_channel, token):
 
 
 def test_queue_drop_counters_are_exported(own_server, own_channel, token):
-    queue = declare(own_channel, token, durable=True, x_max_length=1, x_message_ttl=700)
-    for body in (b"1", b"2"):
-        send(own_channel, queue, body)
+    queue = declare(own_channel, token, durable=True, x_max_length=1)
+    send(own_channel, queue, b"dropped")
+    send(own_channel, queue, b"expired", expiration="700")
 
     def is_counted():
         page = own_server.http("/metrics")[1]

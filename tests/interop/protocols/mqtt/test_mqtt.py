@@ -286,9 +286,9 @@ def test_delayed_will_is_cancelled_by_reconnect(address, token):
 
     with Client(address) as watcher:
         watcher.subscribe(token, 1)
-        client_with_will(1).connect().drop()
+        client_with_will(2).connect().drop()
         back = client_with_will(1).connect()
-        let_time_pass(1.5, "the delay of the first will")
+        let_time_pass(2.5, "the delay of the first will")
         watcher.publish(token, b"nothing yet", 1)
         assert watcher.next().payload == b"nothing yet"
         back.drop()

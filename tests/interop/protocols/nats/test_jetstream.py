@@ -119,7 +119,7 @@ def test_stream_lifecycle_with_nats_py(server, token, storage):
         with pytest.raises(NotFoundError):
             await js.stream_info(token)
         with pytest.raises(nats.errors.NoRespondersError):
-            await client.request(f"{token}.a")
+            await client.request(f"{token}.a", timeout=TIMEOUT)
 
     with_nats(server.address("nats"), scenario)
 
@@ -375,7 +375,7 @@ BUCKET = {"max_msgs_per_subject": 1, "discard": "new", "allow_direct": True, "al
 def test_key_with_ttl_is_replaced_by_a_marker_that_expires(js, token):
     js.create(token, **BUCKET)
     key = f"{token}.key"
-    assert js.update(token, allow_msg_ttl=True, subject_delete_marker_ttl=SECOND)["config"]["allow_msg_ttl"]
+    assert js.update(token, allow_msg_ttl=True, subject_delete_marker_ttl=2 * SECOND)["config"]["allow_msg_ttl"]
     assert code(js.publish(key, b"", {"Nats-TTL": "500ms"})) == 10165
     create = {"Nats-Expected-Last-Subject-Sequence": 0}
     js.publish(f"{token}.other", b"stays")
@@ -387,7 +387,7 @@ def test_key_with_ttl_is_replaced_by_a_marker_that_expires(js, token):
 
 
 def test_max_age_leaves_one_marker_per_subject(js, token):
-    js.create(token, max_age=SECOND, subject_delete_marker_ttl=60 * SECOND, allow_direct=True)
+    js.create(token, max_age=2 * SECOND, subject_delete_marker_ttl=60 * SECOND, allow_direct=True)
     for subject in "aab":
         js.send(f"{token}.{subject}")
     assert [json.loads(js.receive()[2])["seq"] for _ in range(3)] == [1, 2, 3]

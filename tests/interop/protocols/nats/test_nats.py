@@ -70,13 +70,15 @@ def test_queue_group_delivers_each_message_to_one_member(address, token):
     async def scenario(publisher, one, two, three):
         members = [await client.subscribe(f"{token}.*", "workers") for client in (one, two, three)]
         plain_subscriber = await one.subscribe(f"{token}.>")
+        ends = [await client.subscribe(f"end.{token}", f"g{n}") for n, client in enumerate((one, two, three))]
         for client in (one, two, three):
             await flush_fully(client)
         for number in range(300):
             await publisher.publish(f"{token}.x", b"%d" % number)
-        await flush_fully(publisher)
-        for client in (one, two, three):
-            await client.flush()
+        # A member's PONG can overtake deliveries from another connection, but the publisher's last message cannot.
+        await publisher.publish(f"end.{token}")
+        for end in ends:
+            await end.next_msg(TIMEOUT)
         all_messages = [(await plain_subscriber.next_msg(TIMEOUT)).data for _ in range(300)]
         assert all_messages == [b"%d" % n for n in range(300)]
         shares = []

@@ -437,12 +437,12 @@ def pull_with_sql(client, topic, expression):
     return client.request(11, **where, sysFlag=4, expressionType="SQL92", subscription=expression)[0]["code"]
 
 
-def test_sql_filter_with_a_long_list_is_cheap(remoting, token):
+def test_sql_filter_with_a_long_list_is_cheap(robustmq, remoting, token):
     for value in ["1" * 30_000] * 48 + ["7"]:
         assert remoting.send(token, b"x", {"a": value})["code"] == 0
-    start = time.monotonic()
+    start = robustmq.cpu_seconds()
     assert pull_with_sql(remoting, token, f"a IN ({'1,' * 8000}7)") == 0
-    assert time.monotonic() - start < 1
+    assert robustmq.cpu_seconds() - start < 1
     assert pull_with_sql(remoting, token, "a IN (b, c)") == INVALID_FILTER
 
 
