@@ -357,7 +357,7 @@ impl BrokerHandle {
         match event.0 {
             EventKind::Loaded(event, _permit) => self.on_event(now, *event, cx.sink),
             EventKind::Written(write) => self.on_written(cx, *write),
-            EventKind::RetryPublish(pending) => self.retry_publish(cx, &pending),
+            EventKind::RetryPublish(pending) => self.retry_publish(cx, pending),
             EventKind::RetryWrite(to, write, count) => self.write_records(cx, to, *write, count),
             EventKind::ResumeFanOut(log) => self.resume_fan_out(cx, log),
             EventKind::Order(event) => self.on_order_event(cx, event),

@@ -50,7 +50,15 @@ impl BrokerHandle {
     }
 
     /// Submits a publish again after the engine has looked up the subjects of its condition.
-    pub(crate) fn retry_publish(&mut self, cx: &mut RequestContext<'_>, pending: &PendingPublish) {
+    pub(crate) fn retry_publish(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pending: Box<PendingPublish>,
+    ) {
+        // Only the publisher's worker tracks the order of its writes.
+        if let Some(conn) = pending.conn().filter(|conn| conn.worker != self.worker) {
+            return cx.post(conn.worker, EventKind::RetryPublish(pending));
+        }
         let options = pending.retry_options();
         let retry = PublishOptions { retries: options.retries + 1, ..PublishOptions::default() };
         self.publish_admitted(cx, pending.reply_to, retry, options.into_publish(&pending.message));
