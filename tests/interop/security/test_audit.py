@@ -178,6 +178,24 @@ def test_no_wildcard_capture_binding_mirror_link_or_import_gets_an_event(target,
         assert "until_ms" not in str(seen + [target.admin("GET", path) for path in paths])
 
 
+def test_dead_letter_omits_the_event(target):
+    with mqtt_client(target, "admin") as reader:
+        reader.subscribe("dead-letter/#")
+        rule = "from = '$SYS/audit'\nfilter = 'int(value.action) > 0'\nto = 'never'"
+        target.admin("PUT", "pipelines/failing", {"definition": rule})
+        target.admin("PUT", "queues/rejected", {})
+        letter = reader.next()
+        target.admin("DELETE", "pipelines/failing")
+    assert letter.payload == b"" and "an audit event was rejected" in str(letter.properties)
+
+
+def test_move_of_a_user_is_hidden_from_both_tenants(target):
+    for tenant in ("first", "second"):
+        target.admin("PUT", f"tenants/{tenant}")
+        target.admin("PUT", "users/moved", {"tenant": tenant})
+    assert [event["tenant"] for event in target.admin("GET", "audit?match=*moved")["items"]] == ["first", ""]
+
+
 def test_no_client_can_forge_an_event(target):
     forged = {"subject": "$SYS/audit", "value": {"text": "forged"}}
     assert not NatsProbe(*login(target, "nats", "admin")).publish("$SYS.audit")

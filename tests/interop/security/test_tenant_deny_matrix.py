@@ -11,6 +11,7 @@ from confluent_kafka import KafkaError
 from confluent_kafka import admin as kafka
 
 from harness import amqp
+from harness.api import Api
 from harness.http_routes import PASSWORD, ROUTES, populated_target
 from harness.librdkafka import settings
 from harness.probes import NatsProbe
@@ -134,6 +135,9 @@ def check_import_and_audit(target):
     assert ["permission denied" in str(result) for result in results] == [False, True, True]
     assert call("POST", "users", {"tenant": "target", "users": [{"name": "a@acme"}]})[0] == 400
     assert call("POST", "users/bulk@acme/secret")[0] == 201
+    own = Api(target.server, "eve", PASSWORD)
+    target.admin("PUT", "users/eve/password", {"password": PASSWORD})
+    assert "too costly" in str(own.request("PUT", "users/eve/password-hash", {"hash": costly}))
 
     wait_until(lambda: "put role apps@acme" in call("GET", "audit?limit=1000")[1], "the tenant sees its change")
     assert call("GET", "streams/__audit/records")[0] in (403, 404)

@@ -58,6 +58,10 @@ fn deny<T>(reason: impl Into<String>) -> Result<T, ChangeError> {
     Err(ChangeError::Denied(reason.into()))
 }
 
+fn cost_denial<T>(user: &str) -> Result<T, ChangeError> {
+    deny(format!("the hash of user {user} is too costly; set a new password"))
+}
+
 fn quota_denial<T>() -> Result<T, ChangeError> {
     deny("the change affects a quota; ask an administrator of the server")
 }
@@ -163,6 +167,11 @@ impl<'a> TenantAdministrator<'a> {
     ) -> Result<Grantee, ChangeError> {
         let is_own = |name: &str| self.identity.builtin && *name == *self.identity.user;
         match &change {
+            Change::Edit(name, Edit::Password(new))
+                if is_own(name) && new.iter().any(is_costly) =>
+            {
+                cost_denial(name)
+            }
             Change::Edit(name, Edit::RemoveToken(_)) if is_own(name) => policy.change(change),
             Change::Edit(name, Edit::Password(_) | Edit::AddToken(..))
                 if is_own(name) && self.identity.scope.is_none() =>
@@ -240,7 +249,7 @@ impl<'a> TenantAdministrator<'a> {
         // All tenants share the threads that verify passwords.
         let is_kept = |one| old.as_ref().is_some_and(|old| old.credentials.contains(one));
         if new.credentials.iter().any(|one| is_costly(one) && !is_kept(one)) {
-            return deny(format!("the hash of user {name} is too costly; set a new password"));
+            return cost_denial(name);
         }
         if policy.has_foreign_key(&new) {
             return deny(format!("a key of user {name} is already in use; generate another one"));

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use model::log_throttle::LogThrottle;
 use model::record::{Address, DeliveryGuarantee, Header, Properties, Record};
 use model::subject::Subject;
+use model::system_subjects::AUDIT;
 
 use crate::task::{TaskError, TaskMonitor};
 
@@ -123,7 +124,17 @@ impl DeadLetters {
 
     /// Returns the dead letter for a record.
     pub fn letter(&self, rejected: &Rejected) -> Record {
-        let Record { key, value, headers, properties, .. } = rejected.record.clone();
+        let Record { key, mut value, headers, properties, .. } = rejected.record.clone();
+        let mut reason = rejected.reason.as_str();
+        // The readers of a dead letter need no permission for the audit log, and the reason can quote
+        // the event. The server's log has all events anyway.
+        if !rejected.is_remote && rejected.subject == AUDIT {
+            if self.log.admit(now_ms()).is_some() {
+                tracing::warn!(reason, "{} rejected an audit event", self.monitor.label());
+            }
+            (value, reason) =
+                (None, "an audit event was rejected; the server's log has the reason");
+        }
         let reply_to = properties.as_ref().and_then(|properties| properties.reply_to.clone());
         let properties = properties.map(|properties| Box::new(kept_properties(*properties)));
         let mut letter = Record { key, value, headers, properties, ..Record::default() };
@@ -133,7 +144,7 @@ impl DeadLetters {
             let text: String = text.map(|one| if one.is_control() { ' ' } else { one }).collect();
             letter.headers.push(Header { name: name.into(), value: Some(Bytes::from(text)) });
         };
-        add(REASON_HEADER, &rejected.reason);
+        add(REASON_HEADER, reason);
         add(TASK_HEADER, self.monitor.label());
         add(SUBJECT_HEADER, &rejected.subject);
         if let Some((partition, offset)) = rejected.position {

@@ -197,12 +197,14 @@ impl Broker {
     }
 }
 
-/// Returns the tenant of a grantee, from the first policy that has it.
+/// Returns the tenant of a grantee. The move of a user belongs to neither tenant, because it names both.
 fn tenant_of(grantee: &Grantee, policies: [&AccessPolicy; 2]) -> String {
     match grantee {
         Grantee::User(name) => {
-            let user = policies.into_iter().find_map(|policy| policy.user(name));
-            user.map(|user| user.tenant.clone()).unwrap_or_default()
+            let mut tenants =
+                policies.into_iter().filter_map(|it| it.user(name)).map(|it| &it.tenant);
+            let first = tenants.next();
+            first.filter(|first| tenants.all(|it| it == *first)).cloned().unwrap_or_default()
         }
         Grantee::Tenant(name) if name != security::DEFAULT_TENANT => name.clone(),
         Grantee::Tenant(_) | Grantee::Role(_) => String::new(),

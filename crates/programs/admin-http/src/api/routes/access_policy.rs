@@ -84,6 +84,14 @@ async fn check(
         true => filter(&request.name).map(|filter| (filter.to_string(), spelled(&filter)))?,
         false => (request.name.clone(), request.name),
     };
+    let area = canonical.split('.').next().unwrap_or_default();
+    if kind == ResourceKind::Admin
+        && !policy.tenant(&identity).is_empty()
+        && !security::is_tenant_area(action, area)
+    {
+        let reason = "this area needs a user of the default tenant".to_owned();
+        return Ok(Json(admin_api::AccessCheckResult { name, verdict: Verdict::Denied, reason }));
+    }
     let explained = broker.explain(&identity, request.client.as_bytes(), action, kind, &canonical);
     let verdict = match explained.decision {
         security::Decision::Allowed => Verdict::Allowed,
