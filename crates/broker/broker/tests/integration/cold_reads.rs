@@ -66,8 +66,8 @@ fn pull(no_ack: bool) -> Request {
 #[test]
 fn all_tests_pass_when_no_record_is_resident() {
     // These modules do not use the harness's engine, or use a cold engine of their own.
-    let skipped =
-        ["background::", "cold_reads::", "exactly_once::", "order::"].map(|name| format!("--skip={name}"));
+    let skipped = ["background::", "cold_reads::", "exactly_once::", "order::"]
+        .map(|name| format!("--skip={name}"));
     let mut tests = Command::new(std::env::current_exe().unwrap());
     let output = tests.env(COLD_READS, "1").arg("--quiet").args(skipped).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));

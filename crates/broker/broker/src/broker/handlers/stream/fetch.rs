@@ -230,9 +230,25 @@ impl ReadHandler<'_> {
             return is_due;
         }
         let Some(fetch) = fetches.take(id, timers) else { return false };
+        // The reader's own worker may not yet know of a new origin or a changed grant.
+        let is_allowed = is_allowed(cx, &state.catalog, &fetch);
         drop(state);
-        cx.sink.reply(fetch.conn, fetch.request_id, read_reply(self.broker, result));
+        if is_allowed {
+            cx.sink.reply(fetch.conn, fetch.request_id, read_reply(self.broker, result));
+        } else {
+            self.reply_with_denials(cx, fetch);
+        }
         false
+    }
+
+    /// Completes a delayed fetch that has lost the permission for one of its partitions.
+    fn reply_with_denials(&self, cx: &mut RequestContext<'_>, fetch: DelayedFetch) {
+        let of_requester = cx.permissions.replace(cx.shared.authorizer.permissions(fetch.conn));
+        let items = fetch.items.into_iter().map(|(item, _)| item).collect();
+        let items = self.sources(cx, fetch.conn, items);
+        cx.permissions = of_requester;
+        let result = read_partitions(self.broker, &items, fetch.max_bytes);
+        cx.sink.reply(fetch.conn, fetch.request_id, read_reply(self.broker, result));
     }
 
     /// Reads all partitions of a delayed fetch in a load. Replying with the resident ones alone
@@ -334,24 +350,24 @@ impl BrokerHandle {
             let state = broker.lock();
             state.fetches.connections().filter(|(_, conn)| is_affected(*conn)).collect()
         };
-        for (id, conn) in waiting {
-            cx.permissions = Some(self.permissions.get(&cx.shared.authorizer, conn));
+        for (id, _) in waiting {
             let mut state = broker.lock();
-            let Some(fetch) = state.fetches.get(id) else { continue };
-            let allowed = |item: &ReadItem| cx.permit(&state.catalog, &item.stream, READ).is_ok();
-            if fetch.items.iter().all(|(item, _)| allowed(item)) {
-                continue;
+            let BrokerState { catalog, fetches, timers, .. } = &mut *state;
+            if fetches.get(id).is_some_and(|fetch| !is_allowed(cx, catalog, fetch))
+                && let Some(fetch) = fetches.take(id, timers)
+            {
+                drop(state);
+                self.read_handler().reply_with_denials(cx, fetch);
             }
-            let BrokerState { fetches, timers, .. } = &mut *state;
-            let Some(fetch) = fetches.take(id, timers) else { continue };
-            drop(state);
-            let items = fetch.items.into_iter().map(|(item, _)| item).collect();
-            let items = self.read_handler().sources(cx, conn, items);
-            let result = read_partitions(&broker, &items, fetch.max_bytes);
-            cx.sink.reply(conn, fetch.request_id, read_reply(&self.broker, result));
         }
-        cx.permissions = None;
     }
+}
+
+/// Returns `true` if the client can still read all partitions that a delayed fetch has resolved.
+fn is_allowed(cx: &RequestContext<'_>, catalog: &Catalog, fetch: &DelayedFetch) -> bool {
+    let permissions = cx.shared.authorizer.permissions(fetch.conn);
+    let mut resolved = fetch.items.iter().filter(|(_, source)| source.is_ok());
+    resolved.all(|(item, _)| gate::authorize(catalog, &permissions, &item.stream, READ).is_ok())
 }
 
 /// Resolves a partition that this kernel stores. A relay log has other offsets, so it is never read.

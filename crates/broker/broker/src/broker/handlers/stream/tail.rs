@@ -20,7 +20,7 @@ use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
-use crate::streams::gate::Access;
+use crate::streams::gate::{self, Access};
 use crate::streams::reader::PartitionReader;
 use crate::streams::registry::stream_name;
 use crate::streams::source::read_error;
@@ -226,6 +226,16 @@ impl ReadHandler<'_> {
                 cx.post(cx.worker, StreamEvent::PollTailReader(key));
             }
             Ok(batch) => {
+                // The reader's own worker may not yet know of a new origin or a changed grant.
+                let (permissions, access) =
+                    (cx.shared.authorizer.permissions(key.0), Access::Replay(&reader.filter));
+                if let Err(denied) =
+                    gate::authorize(&state.catalog, &permissions, &reader.stream, access)
+                {
+                    cx.deny(key.0, denied.0);
+                    readers.end(cx, key, Reply::Error(RequestError::PermissionDenied));
+                    return;
+                }
                 state.queues.count_stream_read(cx, key, batch.messages.len());
                 let reply = Reply::TailBatch(TailBatch { number: key.1, ..batch });
                 readers.end(cx, key, reply);
