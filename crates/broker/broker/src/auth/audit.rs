@@ -32,6 +32,8 @@ const CLIENT_DENIALS_MAX: usize = 32;
 const RECENT_MAX: usize = 64;
 /// Maximum number of events of one kind that wait while writes fail.
 const UNWRITTEN_MAX: usize = 1024;
+/// Maximum number of events of one kind that are listed while they are being written.
+const WRITING_MAX: usize = 64;
 /// The number of rows that are read at a time.
 const PAGE_ROWS: usize = 256;
 /// The percentages of the memory budget for the rows of changes, and for those of each other kind.
@@ -174,6 +176,7 @@ impl AuditLog {
     pub(crate) fn put_back(&self, batch: AuditBatch) {
         let section = &mut self.lock().sections[batch.kind as usize];
         section.is_failing = true;
+        section.writing.clear();
         section.unwritten.extend(batch.events);
         section.unwritten.sort_by_key(|event| (event.number, event.count));
         section.drop_excess();
@@ -259,6 +262,8 @@ struct Section {
     /// The events into which a repetition can be merged, oldest first.
     recent: VecDeque<AuditEvent>,
     unwritten: Vec<AuditEvent>,
+    /// The newest events whose write has not completed, which the list must already show.
+    writing: Vec<AuditEvent>,
     /// A write has failed, so the next one waits for the sweep.
     is_failing: bool,
     dropped: usize,
@@ -272,7 +277,7 @@ struct Section {
 impl Section {
     /// Iterates over the events that can be newer than their rows. The current version comes last.
     fn in_memory(&self) -> impl Iterator<Item = &AuditEvent> {
-        self.unwritten.iter().chain(&self.recent)
+        self.writing.iter().chain(&self.unwritten).chain(&self.recent)
     }
 
     /// Counts an event in a recent one, or returns `false`. A denial beyond the limits is first
@@ -341,10 +346,13 @@ impl Section {
     fn take_batch(&mut self, kind: AuditKind) -> Option<AuditBatch> {
         self.is_failing = false;
         let events = std::mem::take(&mut self.unwritten);
+        self.writing.extend_from_slice(&events);
+        self.writing.drain(..self.writing.len().saturating_sub(WRITING_MAX));
         (!events.is_empty()).then_some(AuditBatch { kind, events, log: self.log })
     }
 
     fn add_row(&mut self, event: &AuditEvent) {
+        self.writing.retain(|it| it.number != event.number || it.count > event.count);
         let rows = self.rows.entry((event.tenant.clone(), event.user.clone())).or_default();
         if let Err(at) = rows.binary_search_by_key(&event.number, |row| row.number) {
             let bytes = event.memory();
