@@ -29,7 +29,7 @@ SETTINGS = {
     "tier.delete_delay": "15s",
     "tier.erase_within": "2m",
     # The usage of the machine's disk must not evict anything.
-    "tier.max_disk_percent": 95,
+    "tier.max_disk_percent": 100,
     "default_stream.max_age": f"{RETENTION_SECONDS}s",
     "agents.result_retention": "30s",
     "mq9.max_messages_per_mailbox": 100,

@@ -21,7 +21,7 @@ SMALL = {
     "tier.object_bytes": "1MiB",
     "tier.local_max_age": "0s",
     # The usage of the machine's disk must not evict anything.
-    "tier.max_disk_percent": 95,
+    "tier.max_disk_percent": 100,
     "tier.delete_delay": "1s",
 }
 

@@ -194,7 +194,8 @@ def test_default_stream_keeps_altered_limits_until_configuration_changes(start):
 
     disk = os.statvfs(server.data)
     partitions = ctl.json("stream", "show", "_default")["partitions"]
-    assert limits()[1] == min(10 << 30, disk.f_blocks * disk.f_frsize // 4) // partitions
+    usable = (disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize
+    assert limits()[1] == min(10 << 30, usable // 4) // partitions
     publish(server, 3)
     assert ctl.json("stream", "purge", "_default", "-y") == {"removed": 3}
     ctl.run("stream", "alter", "_default", "--max-age", "1h", "--max-bytes", "1MiB")

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal en
 def tiered(configured, tmp_path_factory):
     store = tmp_path_factory.mktemp("store")
     limits = {"storage.erase_within": "2s", "tier.upload_within": "2s", "tier.erase_within": "2s"}
-    tier = {"tier.url": f"file://{store}", "tier.delete_delay": "500ms", "tier.max_disk_percent": 95}
+    tier = {"tier.url": f"file://{store}", "tier.delete_delay": "500ms", "tier.max_disk_percent": 100}
     server = configured(to_toml(limits | tier))
     write_and_delete(server)
     return server.directory / "data", store

@@ -139,7 +139,7 @@ impl LoadedConfig {
                 tier.delete_delay.0.saturating_mul(2)..=u64::MAX,
                 "at least twice tier.delete_delay",
             ),
-            ("tier.max_disk_percent", tier.max_disk_percent.into(), 1..=95, "1 to 95"),
+            ("tier.max_disk_percent", tier.max_disk_percent.into(), 1..=100, "1 to 100"),
             ("tier.upload_concurrency", tier.upload_concurrency.into(), 1..=64, "1 to 64"),
             ("tier.object_bytes", tier.object_bytes.0, 64 << 10..=256 << 20, "64KiB to 256MiB"),
             ("tier.catalog_interval", tier.catalog_interval.0, 1_000..=3_600_000, "1s to 1h"),

@@ -111,10 +111,13 @@ pub fn open_files_max() -> u64 {
 }
 
 /// Returns the free and total bytes of the file system that holds a directory.
+///
+/// Blocks that the file system reserves for other users count in neither figure.
 pub fn disk(directory: &Path) -> Option<(u64, u64)> {
     let stat = rustix::fs::statvfs(directory).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-    Some((bytes(stat.f_bavail), bytes(stat.f_blocks)))
+    let reserved = stat.f_bfree.saturating_sub(stat.f_bavail);
+    Some((bytes(stat.f_bavail), bytes(stat.f_blocks.saturating_sub(reserved))))
 }
 
 /// Raises the open file limit to the hard limit and returns the resulting limit.

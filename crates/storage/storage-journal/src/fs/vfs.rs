@@ -18,7 +18,8 @@ use crate::fs::deletion;
 /// The size and type of the file system that holds a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// The total size in bytes.
+    /// The used and the available bytes. As in the percentage that `df` shows, blocks that the file
+    /// system reserves for other users do not count.
     pub total: u64,
     /// The bytes available to this process.
     pub available: u64,
@@ -439,8 +440,9 @@ impl Vfs for RealFs {
         let found = rustix::fs::statfs(&self.root).ok()?;
         let block = u64::try_from(found.f_bsize).ok()?;
         let kind = u64::try_from(found.f_type).ok()?;
+        let reserved = found.f_bfree.saturating_sub(found.f_bavail);
         Some(DiskSpace {
-            total: found.f_blocks.saturating_mul(block),
+            total: found.f_blocks.saturating_sub(reserved).saturating_mul(block),
             available: found.f_bavail.saturating_mul(block),
             rewrites: !NEW_BLOCKS.contains(&kind),
         })
