@@ -4,8 +4,9 @@
 //! [type: 4 bits][flags: 4 bits][remaining length: 1..4 bytes, 7 bits each, low first][body]
 //! ```
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, BytesMut};
 
+use crate::reader::Reader;
 use crate::{DecodeError, Version};
 
 /// The packet type: the upper four bits of the first byte (MQTT 5.0 §2.1.2).
@@ -98,7 +99,7 @@ impl Default for Limits {
     }
 }
 
-/// A complete packet split off the buffer.
+/// The fixed header of a complete packet at the front of a buffer.
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) packet: PacketType,
@@ -106,57 +107,49 @@ pub(crate) struct Frame {
     pub(crate) flags: u8,
     /// Whether the remaining length is in its shortest form, as MQTT 5 requires.
     pub(crate) shortest: bool,
-    pub(crate) body: Bytes,
-}
-
-struct Header {
-    bytes: usize,
-    remaining: usize,
-    shortest: bool,
-}
-
-/// Reads the remaining length; `None` when more bytes are needed.
-#[inline(always)]
-fn header(buffer: &[u8]) -> Result<Option<Header>, DecodeError> {
-    let mut remaining = 0usize;
-    for position in 0..4usize {
-        let Some(&byte) = buffer.get(1 + position) else { return Ok(None) };
-        remaining |= usize::from(byte & 0x7F) << (7 * position);
-        if byte & 0x80 == 0 {
-            let shortest = byte != 0 || position == 0;
-            return Ok(Some(Header { bytes: 2 + position, remaining, shortest }));
-        }
-    }
-    Err(DecodeError::Packet("the remaining length is longer than four bytes"))
-}
-
-/// Splits one packet off the buffer. Returns `None` if the packet is incomplete.
-///
-/// The size and type are checked as soon as the header has arrived.
-#[inline(always)]
-pub(crate) fn take(
-    buffer: &mut BytesMut,
-    packet_bytes_max: u32,
-) -> Result<Option<Frame>, DecodeError> {
-    let Some(&first) = buffer.first() else { return Ok(None) };
-    let packet = PacketType::from_first_byte(first).ok_or(DecodeError::Packet("packet type 0"))?;
-    let Some(header) = header(buffer)? else { return Ok(None) };
-    let size = header.bytes + header.remaining;
-    if size as u64 > u64::from(packet_bytes_max) {
-        return Err(DecodeError::TooLarge { size: size as u64, max: packet_bytes_max });
-    }
-    if buffer.len() < size {
-        return Ok(None);
-    }
-    let mut body = buffer.split_to(size).freeze();
-    bytes::Buf::advance(&mut body, header.bytes);
-    Ok(Some(Frame { packet, flags: first & 0x0F, shortest: header.shortest, body }))
+    header_bytes: usize,
+    packet_bytes: usize,
 }
 
 impl Frame {
+    /// Reads the fixed header. Returns `None` if the packet is incomplete.
+    ///
+    /// The size and type are checked as soon as the header has arrived.
+    #[inline(always)]
+    pub(crate) fn peek(buffer: &[u8], max: u32) -> Result<Option<Self>, DecodeError> {
+        let Some(&first) = buffer.first() else { return Ok(None) };
+        let packet =
+            PacketType::from_first_byte(first).ok_or(DecodeError::Packet("packet type 0"))?;
+        let mut remaining = 0usize;
+        for position in 0..4usize {
+            let Some(&byte) = buffer.get(1 + position) else { return Ok(None) };
+            remaining |= usize::from(byte & 0x7F) << (7 * position);
+            if byte & 0x80 != 0 {
+                continue;
+            }
+            let header_bytes = 2 + position;
+            let packet_bytes = header_bytes + remaining;
+            if packet_bytes as u64 > u64::from(max) {
+                return Err(DecodeError::TooLarge { size: packet_bytes as u64, max });
+            }
+            let shortest = byte != 0 || position == 0;
+            let frame = Self { packet, flags: first & 0x0F, shortest, header_bytes, packet_bytes };
+            return Ok((packet_bytes <= buffer.len()).then_some(frame));
+        }
+        Err(DecodeError::Packet("the remaining length is longer than four bytes"))
+    }
+
+    /// Removes the packet from the buffer in which [`Self::peek`] has found it.
+    #[inline(always)]
+    pub(crate) fn take_body(&self, buffer: &mut BytesMut) -> Reader {
+        let mut body = buffer.split_to(self.packet_bytes).freeze();
+        body.advance(self.header_bytes);
+        Reader::new(body)
+    }
+
     /// Validates the flags and the length encoding of the fixed header.
     #[inline(always)]
-    pub(crate) fn checked(self, version: Version) -> Result<Self, DecodeError> {
+    pub(crate) fn check(&self, version: Version) -> Result<(), DecodeError> {
         if version.is_v5() && !self.shortest {
             return Err(DecodeError::Packet("variable byte integer is not minimally encoded"));
         }
@@ -166,6 +159,6 @@ impl Frame {
         if fixed && self.flags != self.packet.first_byte() & 0x0F {
             return Err(DecodeError::Packet("invalid reserved flags in the fixed header"));
         }
-        Ok(self)
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::num::NonZeroU16;
 
 use bytes::{Buf, BytesMut};
 
-use crate::frame::{self, Frame};
+use crate::frame::Frame;
 use crate::reader::Reader;
 use crate::sink;
 use crate::{
@@ -97,9 +97,10 @@ pub fn decode(
     if let Some(packet_id) = decode_puback(buffer, limits) {
         return Ok(Some(Packet::PubAck(Ack::new(packet_id, ReasonCode::Success))));
     }
-    let Some(frame) = frame::take(buffer, limits.packet_bytes_max)? else { return Ok(None) };
-    let Frame { packet, flags, body, .. } = frame.checked(version)?;
-    let body = &mut Reader::new(body);
+    let Some(frame) = Frame::peek(buffer, limits.packet_bytes_max)? else { return Ok(None) };
+    let body = &mut frame.take_body(buffer);
+    frame.check(version)?;
+    let Frame { packet, flags, .. } = frame;
     let ack = |body: &mut Reader| Ack::decode(packet, body, version, limits);
     Ok(Some(match packet {
         PacketType::Connect => Packet::Connect(Box::new(Connect::decode(body, limits)?)),
@@ -144,9 +145,10 @@ pub fn decode_publish(
     if buffer.first().is_none_or(|first| first >> 4 != PacketType::Publish as u8) {
         return Ok(None);
     }
-    let Some(frame) = frame::take(buffer, limits.packet_bytes_max)? else { return Ok(None) };
-    let Frame { flags, body, .. } = frame.checked(version)?;
-    Publish::decode(flags, &mut Reader::new(body), version, limits).map(Some)
+    let Some(frame) = Frame::peek(buffer, limits.packet_bytes_max)? else { return Ok(None) };
+    let body = &mut frame.take_body(buffer);
+    frame.check(version)?;
+    Publish::decode(frame.flags, body, version, limits).map(Some)
 }
 
 /// Decodes the first packet of a connection, which must be a CONNECT [MQTT-3.1.0-1]. Returns `None`
@@ -168,13 +170,12 @@ pub fn decode_connect(
         Some(_) => return Err(DecodeError::Protocol("the first packet is not a CONNECT")),
     }
     let max = limits.connect_bytes_max.min(limits.packet_bytes_max);
-    let Some(frame) = frame::take(buffer, max)? else { return Ok(None) };
-    let (flags, shortest) = (frame.flags, frame.shortest);
-    let connect = Connect::decode(&mut Reader::new(frame.body), limits)?;
-    if flags != 0 && connect.version != Version::V31 {
+    let Some(frame) = Frame::peek(buffer, max)? else { return Ok(None) };
+    let connect = Connect::decode(&mut frame.take_body(buffer), limits)?;
+    if frame.flags != 0 && connect.version != Version::V31 {
         return Err(DecodeError::Packet("invalid reserved flags in the fixed header"));
     }
-    if connect.version.is_v5() && !shortest {
+    if connect.version.is_v5() && !frame.shortest {
         return Err(DecodeError::Packet("variable byte integer is not minimally encoded"));
     }
     Ok(Some(connect))

@@ -13,7 +13,6 @@ use broker_api::{
 use bytes::Bytes;
 use model::limits::Limits;
 use model::record::Address;
-use model::subject::SubjectError;
 use mqtt_codec::publish::PublishQos;
 use mqtt_codec::{Ack, Packet, PacketId, Publish, Qos, ReasonCode, Version};
 
@@ -59,17 +58,13 @@ pub(crate) struct Inbound {
     aliases: Option<Box<InboundAliases>>,
 }
 
-/// Addresses by topic alias. Aliases last as long as the connection [MQTT-3.3.2-7].
-type InboundAliases = [Option<Address>; TOPIC_ALIAS_MAXIMUM as usize];
+/// Topic names by topic alias. Aliases last as long as the connection [MQTT-3.3.2-7].
+type InboundAliases = [Option<Bytes>; TOPIC_ALIAS_MAXIMUM as usize];
 
 /// The action to take for the broker's reply to a publish.
 enum ReplyAction {
     Ack(ReasonCode),
     Disconnect(DisconnectCause),
-}
-
-fn alias_slot(aliases: &mut InboundAliases, alias: NonZeroU16) -> Option<&mut Option<Address>> {
-    aliases.get_mut(usize::from(alias.get()) - 1)
 }
 
 impl Inbound {
@@ -91,12 +86,8 @@ impl Inbound {
 
     /// Returns the approximate size in bytes of the topic aliases and the pending acknowledgements.
     pub(crate) fn memory(&self) -> usize {
-        let topic_bytes = |address: &Address| match address {
-            Address::Subject(_, subject) => subject.as_bytes().len(),
-            Address::Queue(name) => name.len(),
-        };
         let aliases = self.aliases.as_deref().map_or(0, |aliases| {
-            size_of::<InboundAliases>() + aliases.iter().flatten().map(topic_bytes).sum::<usize>()
+            size_of::<InboundAliases>() + aliases.iter().flatten().map(Bytes::len).sum::<usize>()
         });
         aliases + self.pending.capacity() * size_of::<PendingAck>()
     }
@@ -123,15 +114,19 @@ impl Inbound {
         let well_formed = publish.payload_is_as_indicated();
         let Publish { qos: publish_qos, retain, topic, topic_alias, properties, payload, .. } =
             publish;
-        let Ok(to) = self.address(topic.into_bytes(), topic_alias)? else {
+        let mut topic = topic.into_bytes();
+        if let Some(alias) = topic_alias {
+            self.apply_alias(alias, &mut topic)?;
+        }
+        let Some(delay_ms) = take_delay(&mut topic) else {
+            return self.reject(publish_qos, ReasonCode::TopicNameInvalid, writer, cx);
+        };
+        let Ok(to) = fields::address(topic) else {
             return self.reject(publish_qos, ReasonCode::TopicNameInvalid, writer, cx);
         };
         if !well_formed {
             return self.reject(publish_qos, ReasonCode::PayloadFormatInvalid, writer, cx);
         }
-        let Some((to, delay_ms)) = delayed(to) else {
-            return self.reject(publish_qos, ReasonCode::TopicNameInvalid, writer, cx);
-        };
         if will::is_reserved(&to) {
             return self.deny(publish_qos, writer, cx);
         }
@@ -168,46 +163,39 @@ impl Inbound {
         };
         let request_id =
             id.map(|id| RequestKind::Publish.request_id(self.queue_ack(id, qos, None)));
-        let record = fields::record(payload, qos, retain, properties.as_deref(), at_ms);
         let request = broker_api::Publish {
+            record: fields::record(payload, qos, retain, properties.as_deref(), at_ms),
+            to,
             ack_level: if id.is_some() { AckLevel::Stored } else { AckLevel::Routed },
             // Before MQTT 5 a publish cannot be rejected, so it blocks until there is capacity.
             block_when_full: id.is_some() && !writer.version.is_v5(),
+            mandatory: false,
+            report_queue_drops: false,
+            retain_only: false,
+            is_response: false,
             extras,
-            ..broker_api::Publish::new(to, record)
         };
         cx.out.requests.push((request_id, Request::Publish(request)));
         Ok(())
     }
 
-    /// Resolves a topic name or topic alias to an address. The inner error means that the topic is
-    /// valid in MQTT but is not a valid subject.
-    #[inline(always)]
-    fn address(
-        &mut self,
-        topic: Bytes,
-        alias: Option<NonZeroU16>,
-    ) -> Result<Result<Address, SubjectError>, DisconnectCause> {
-        let Some(alias) = alias else { return Ok(fields::address(topic)) };
+    /// Defines an alias for a topic name, or replaces an empty name with that of the alias.
+    fn apply_alias(&mut self, alias: NonZeroU16, topic: &mut Bytes) -> Result<(), DisconnectCause> {
         let aliases = self
             .aliases
             .get_or_insert_with(|| Box::new([const { None }; TOPIC_ALIAS_MAXIMUM as usize]));
-        let Some(slot) = alias_slot(aliases, alias) else {
+        let Some(slot) = aliases.get_mut(usize::from(alias.get()) - 1) else {
             let reason = format!("topic alias exceeds the maximum of {TOPIC_ALIAS_MAXIMUM}"); // [MQTT-3.3.2-9]
             return Err(DisconnectCause::Violation(ReasonCode::TopicAliasInvalid, reason));
         };
         if topic.is_empty() {
-            return match slot {
-                Some(address) => Ok(Ok(address.clone())),
-                None => Err(DisconnectCause::violation(
-                    ReasonCode::ProtocolError,
-                    "unknown topic alias",
-                )),
-            };
+            let unknown =
+                || DisconnectCause::violation(ReasonCode::ProtocolError, "unknown topic alias");
+            *topic = slot.clone().ok_or_else(unknown)?;
+        } else {
+            *slot = Some(Bytes::copy_from_slice(topic));
         }
-        let address = fields::address(Bytes::copy_from_slice(&topic));
-        *slot = address.clone().ok();
-        Ok(address)
+        Ok(())
     }
 
     /// Rejects an invalid message with a reason code, or closes the connection if no code can be
@@ -353,19 +341,15 @@ impl Inbound {
     }
 }
 
-/// Splits EMQX's `$delayed/SECONDS/TOPIC` into the target address and the delay in milliseconds.
-/// Other addresses have a delay of 0. Returns `None` if the delay or the topic is invalid.
+/// Removes EMQX's prefix `$delayed/SECONDS/` from a topic, and returns the delay in milliseconds.
+/// Other topics have a delay of 0. Returns `None` if the delay is invalid.
 #[inline(always)]
-pub(crate) fn delayed(to: Address) -> Option<(Address, u64)> {
-    let topic = match &to {
-        Address::Subject(_, subject) => subject.as_bytes().strip_prefix(b"$delayed/"),
-        Address::Queue(_) => None,
-    };
-    let Some(topic) = topic else { return Some((to, 0)) };
-    let slash = topic.iter().position(|byte| *byte == b'/')?;
-    let seconds: u64 = std::str::from_utf8(topic.get(..slash)?).ok()?.parse().ok()?;
-    let to = fields::address(Bytes::copy_from_slice(topic.get(slash + 1..)?)).ok()?;
-    (1..=DELAY_SECS_MAX).contains(&seconds).then_some((to, seconds * 1000))
+pub(crate) fn take_delay(topic: &mut Bytes) -> Option<u64> {
+    let Some(rest) = topic.strip_prefix(b"$delayed/") else { return Some(0) };
+    let slash = rest.iter().position(|byte| *byte == b'/')?;
+    let seconds: u64 = std::str::from_utf8(rest.get(..slash)?).ok()?.parse().ok()?;
+    *topic = Bytes::copy_from_slice(rest.get(slash + 1..)?);
+    (1..=DELAY_SECS_MAX).contains(&seconds).then(|| seconds * 1000)
 }
 
 /// Hashes the topic and payload, to tell a retransmission from a new message with the same

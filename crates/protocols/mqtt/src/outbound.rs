@@ -624,6 +624,7 @@ impl Outbound {
         }
     }
 
+    #[inline(always)]
     fn start(&mut self, outgoing: Outgoing, writer: PacketWriter, cx: &mut Context<'_>) {
         let (id, tag) = (self.free_id(cx), outgoing.tag);
         let DeliveryOptions { qos, shared, .. } = outgoing.options;

@@ -6,7 +6,7 @@ use model::record::Address;
 use mqtt_codec::ReasonCode;
 
 use crate::fields;
-use crate::inbound::delayed;
+use crate::inbound::take_delay;
 
 /// Converts the will of a CONNECT. The result owns its bytes, so that it does not pin the read
 /// buffer. Returns `None` for a reserved topic: such a will is dropped instead of being rejected,
@@ -16,9 +16,10 @@ use crate::inbound::delayed;
 ///
 /// Returns the CONNACK reason code and text if the topic or payload is invalid.
 pub(crate) fn convert(will: &mqtt_codec::Will) -> Result<Option<Will>, (ReasonCode, &'static str)> {
-    let to = fields::address(will.topic.detached().into_bytes());
-    let (to, postponed_ms) =
-        to.ok().and_then(delayed).ok_or((ReasonCode::TopicNameInvalid, "invalid will topic"))?;
+    let invalid = (ReasonCode::TopicNameInvalid, "invalid will topic");
+    let mut topic = will.topic.detached().into_bytes();
+    let postponed_ms = take_delay(&mut topic).ok_or(invalid)?;
+    let to = fields::address(topic).map_err(|_| invalid)?;
     if !will.payload_is_as_indicated() {
         let reason = "will payload does not match its payload format indicator";
         return Err((ReasonCode::PayloadFormatInvalid, reason));

@@ -305,5 +305,7 @@ fn delayed_topic_sets_delay_and_target() {
     {
         assert_eq!(script.send_packet(publish(wrong, AtLeastOnce, 2)), "PUBACK #2 90", "{wrong}");
     }
+    let overflowing = format!("$delayed/{}/a", u64::MAX);
+    assert_eq!(script.send_packet(publish(&overflowing, AtLeastOnce, 2)), "PUBACK #2 90");
     assert_eq!(script.send_packet(publish("$delayed/5/$SYS/a", AtMostOnce, 0)), "");
 }
