@@ -119,6 +119,7 @@ impl Step {
 impl JetStream {
     /// Returns `true` if messages to this subject are for [`JetStream::on_request`].
     /// The messages for other domains are ordinary messages.
+    #[inline]
     pub fn handles_subject(subject: &[u8], node: &Node) -> bool {
         subject.starts_with(b"$JS.") && domain::is_local(subject, node)
     }

@@ -37,7 +37,7 @@ impl ClientDecoder {
     /// # Errors
     ///
     /// Returns [`DecodeError`] if the client violated the protocol. The connection must be closed.
-    #[inline]
+    #[inline(always)]
     pub fn decode(
         &mut self,
         buffer: &mut BytesMut,
@@ -51,22 +51,6 @@ impl ClientDecoder {
             (payload.slice(line.subject), line.reply.map(|at| payload.slice(at)));
         payload.advance(line.payload.start);
         Ok(Some(ClientOp::Publish(Publish { subject, reply, headers: None, payload })))
-    }
-
-    /// Removes the next operation if it is a PUB without a reply subject, and `parse` accepts its
-    /// subject. Returns that subject and the payload. After `None`, use [`Self::decode`].
-    #[inline(always)]
-    pub fn decode_bare<T>(
-        &self,
-        buffer: &mut BytesMut,
-        limits: &Limits,
-        parse: impl FnOnce(&[u8]) -> Option<T>,
-    ) -> Option<(T, Bytes)> {
-        let line = self.usual_line(buffer, limits).filter(|line| line.reply.is_none())?;
-        let subject = parse(buffer.get(line.subject.clone())?)?;
-        let mut payload = line.take_frame(buffer);
-        payload.advance(line.payload.start);
-        Some((subject, payload))
     }
 
     #[inline(always)]

@@ -190,21 +190,17 @@ impl NatsSession {
         }
     }
 
+    #[inline(never)]
     fn bytes(&mut self, now: Now, buffer: &mut BytesMut, out: &mut Outbox) -> Result<(), Close> {
         let size_limit = self.peer.node.limits.payload_limit();
         // Only CONNECT is valid before authentication, so no payload is buffered until then.
         let awaits_login = self.awaits_login();
         let payload_max = if awaits_login { 0 } else { size_limit.bytes };
-        let mut follows_message = false;
         while !self.is_blocked() {
             let mut limits = Limits { payload_max, ..Limits::default() };
             if self.stage == Stage::Initial && self.peer.node.accepts_user_jwts {
                 limits.control_line_max = JWT_LINE_BYTES_MAX;
             }
-            if follows_message && self.user_limits.is_none() {
-                self.publish_bare(now, buffer, &limits, out);
-            }
-            let requests = out.requests.len();
             match self.decoder.decode(buffer, &limits) {
                 Ok(Some(op)) => self.operation(now, op, out)?,
                 Ok(None) => break,
@@ -216,25 +212,8 @@ impl NatsSession {
                     return Err(close_on_decode_error(error, out));
                 }
             }
-            follows_message =
-                matches!(out.requests.get(requests), Some((None, Request::Publish(_))));
         }
         Ok(())
-    }
-
-    /// Converts the next publishes that have only a subject and a payload, and call no API. An earlier
-    /// publish of the same read has passed the checks of the connection.
-    #[inline(never)]
-    fn publish_bare(&mut self, now: Now, buffer: &mut BytesMut, limits: &Limits, out: &mut Outbox) {
-        while let Some((subject, payload)) = self.decoder.decode_bare(buffer, limits, |name| {
-            if name.starts_with(b"$") { None } else { self.subjects.read(name) }
-        }) {
-            self.activity.on_publish(now);
-            self.ok(out);
-            let record = publish::record(None, payload, None, &self.peer.node.limits, now);
-            let to = Address::Subject(publish::exchange_of(&subject, &self.private), subject);
-            out.send_oneway(Request::Publish(Publish::new(to, record)));
-        }
     }
 
     /// Returns `true` if the client must authenticate and has not done so.
@@ -242,6 +221,7 @@ impl NatsSession {
         self.peer.auth_required && !matches!(self.stage, Stage::Connected | Stage::InfoSent)
     }
 
+    #[inline(always)]
     fn operation(&mut self, now: Now, op: ClientOp, out: &mut Outbox) -> Result<(), Close> {
         self.active = true;
         if self.awaits_login() && !matches!(op, ClientOp::Connect(_)) {
@@ -359,6 +339,7 @@ impl NatsSession {
         self.pong_due || self.authenticating || self.system_calls > 0
     }
 
+    #[inline(always)]
     fn publish(
         &mut self,
         now: Now,
@@ -378,9 +359,11 @@ impl NatsSession {
             return Ok(());
         }
         #[cfg(feature = "jetstream")]
-        let op = self.without_domain(op);
+        let mut op = op;
         #[cfg(feature = "jetstream")]
-        if self.call_system(now, &op, out) {
+        self.remove_domain(&mut op.subject);
+        #[cfg(feature = "jetstream")]
+        if (op.reply.is_some() || op.headers.is_some()) && self.call_system(now, &op, out) {
             self.ok(out);
             return Ok(());
         }
@@ -429,21 +412,21 @@ impl NatsSession {
             properties.wants_no_responders = self.options.no_responders && op.reply.is_some();
         }
         let exchange = publish::exchange_of(&subject, &self.private);
+        let limits = self.user_limits.as_mut();
+        let is_response = limits.is_some_and(|limits| limits.take_response(now, &op.subject));
         let mut publish = Publish::new(Address::Subject(exchange, subject), record);
-        if let Some(limits) = &mut self.user_limits {
-            publish.is_response = limits.take_response(now, &op.subject);
-        }
+        publish.is_response = is_response;
         #[cfg(feature = "jetstream")]
         if op.reply.is_some() || op.headers.is_some() {
             self.publish_capturable(now, publish, op.subject, op.reply, op.headers.as_ref(), out);
             return Ok(());
         }
-        let request = Request::Publish(publish);
         match op.reply {
             Some(reply) if self.options.no_responders => {
-                self.submit(PendingReply::Request { subject: op.subject, reply }, request, out);
+                let pending = PendingReply::Request { subject: op.subject, reply };
+                self.submit(pending, Request::Publish(publish), out);
             }
-            Some(_) | None => out.send_oneway(request),
+            Some(_) | None => out.requests.push((None, Request::Publish(publish))),
         }
         Ok(())
     }

@@ -16,13 +16,12 @@ use crate::{field_map, publish};
 impl NatsSession {
     /// Replaces the subject of a write to a key-value or object store in the server's own domain.
     #[inline]
-    pub(super) fn without_domain(&self, mut op: nats_codec::Publish) -> nats_codec::Publish {
+    pub(super) fn remove_domain(&self, subject: &mut Bytes) {
         if self.peer.node.domain.is_some()
-            && let Some(subject) = jetstream::domain_alias(&op.subject, &self.peer.node)
+            && let Some(alias) = jetstream::domain_alias(subject, &self.peer.node)
         {
-            op.subject = subject;
+            *subject = alias;
         }
-        op
     }
 
     /// Publishes a message whose headers and reply subject a capturing stream acts on.
