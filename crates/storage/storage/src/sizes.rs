@@ -101,6 +101,7 @@ impl SizeRun {
     }
 
     /// Returns `true` if both runs consist of single records of one size.
+    #[inline]
     fn has_sizes_of(&self, other: &Self) -> bool {
         let size = if other.count == 1 { other.bytes } else { other.bytes / other.count };
         let is_even = |run: &Self| {
@@ -112,6 +113,7 @@ impl SizeRun {
 
 /// Appends a run to a list. It joins an adjacent run if that changes no size, or if both together
 /// are smaller than `joined_bytes`.
+#[inline]
 pub(crate) fn push(runs: &mut Vec<SizeRun>, run: SizeRun, joined_bytes: u64) {
     let last = runs.last_mut().filter(|last| last.is_unknown() == run.is_unknown());
     match last.filter(|last| last.end() == run.base) {

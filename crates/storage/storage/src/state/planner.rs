@@ -7,6 +7,7 @@
 
 use std::borrow::Cow;
 use std::cell::RefCell;
+use std::iter::once;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -701,7 +702,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 if index == 0 {
                     self.opened.push(log);
                 }
-                self.note_append(log, SizeRun::record(base, &record.tail), &record.subject);
+                self.note_append(log, once((SizeRun::record(base, &record.tail), &record.subject)));
                 if let Some(id) = dedup {
                     self.note_dedup_id(log, id, base);
                 }
@@ -769,7 +770,7 @@ impl<'a, P: Location> Planner<'a, P> {
         }
         let queue_offsets = self.assign_queue_offsets(&targets, durable);
         let targets = batch_refs(targets.into_iter(), &queue_offsets).collect();
-        self.note_append(log, SizeRun::batch(base, header.count, &bytes), &subject);
+        self.note_append(log, once((SizeRun::batch(base, header.count, &bytes), &subject)));
         let meta = BatchMeta {
             log,
             base,
@@ -816,9 +817,10 @@ impl<'a, P: Location> Planner<'a, P> {
         }
         let base = self.assign(log, count, durable);
         let queue_offsets = self.assign_queue_offsets(&targets, durable);
-        for (offset, record) in (base..).zip(&records) {
-            self.note_append(log, SizeRun::record(offset, &record.tail), &record.subject);
-        }
+        let runs = (base..)
+            .zip(&records)
+            .map(|(offset, record)| (SizeRun::record(offset, &record.tail), &record.subject));
+        self.note_append(log, runs);
         let expected = &mut self.expected;
         let new = || OpenBatch::new(expected.remove(&log).unwrap_or_default(), 0);
         let open_batch = self.open_batches.entry(log).or_insert_with(new);

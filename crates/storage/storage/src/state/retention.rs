@@ -88,6 +88,7 @@ pub(super) struct Changes {
 }
 
 impl Changes {
+    #[inline]
     fn note_appended(&mut self, base: Offset, last: Offset) {
         match self.appended.last_mut() {
             Some((_, end)) if *end + 1 == base => *end = last,
@@ -195,21 +196,31 @@ impl<P: Location> Planner<'_, P> {
         self.trim(log, floor, Some(RemovalReason::NoInterest));
     }
 
-    /// Records an append for the purpose of retention.
-    pub(super) fn note_append(&mut self, log: LogId, run: SizeRun, subject: &Subject) {
-        if let Some(usage) = self.usage.get_mut().get_mut(&log) {
-            usage.records += run.count;
-            usage.bytes += run.bytes;
-        }
+    /// Records the parts of an append for the purpose of retention.
+    pub(super) fn note_append<'s>(
+        &mut self,
+        log: LogId,
+        runs: impl Iterator<Item = (SizeRun, &'s Subject)> + Clone,
+    ) {
         let pending = self.pending_log_mut(log);
-        let changes = &mut pending.changes;
-        changes.note_appended(run.base, run.end() - 1);
-        let Some(limits) = &mut pending.limits else { return };
-        if limits.policy.max_bytes.is_some() {
-            sizes::push(&mut changes.sizes, run, 0);
+        let (changes, limits) = (&mut pending.changes, &pending.limits);
+        let keeps_sizes = limits.as_ref().is_some_and(|limits| limits.policy.max_bytes.is_some());
+        let max_per_subject = limits.as_ref().and_then(|limits| limits.policy.max_per_subject);
+        let (mut records, mut bytes) = (0, 0);
+        for (run, _) in runs.clone() {
+            records += run.count;
+            bytes += run.bytes;
+            changes.note_appended(run.base, run.end() - 1);
+            if keeps_sizes {
+                sizes::push(&mut changes.sizes, run, 0);
+            }
         }
-        if let Some(limit) = limits.policy.max_per_subject {
-            self.count_appended(log, subject, run.offsets(), limit);
+        if let Some(usage) = self.usage.get_mut().get_mut(&log) {
+            usage.records += records;
+            usage.bytes += bytes;
+        }
+        if let Some(limit) = max_per_subject {
+            runs.for_each(|(run, subject)| self.count_appended(log, subject, run.offsets(), limit));
         }
     }
 
