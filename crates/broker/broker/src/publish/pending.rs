@@ -267,16 +267,9 @@ pub(crate) struct PublishOptions {
     pub(crate) block_when_full: bool,
     pub(crate) report_queue_drops: bool,
     pub(crate) extras: BoxedExtras,
-    /// The number of times that the publish was submitted again for its condition.
-    pub(crate) retries: u8,
-    /// The number of streams that have republished the message in a row.
-    pub(crate) republished: u8,
+    pub(crate) origin: PublishOrigin,
     /// The sequence number among publishes that can block.
     pub(crate) sequence: u64,
-    /// The publish was blocked and is being retried.
-    pub(crate) was_blocked: bool,
-    /// The message belongs to a transaction, which counts it after the commit.
-    pub(crate) is_transactional: bool,
     /// The stored form of this will or delayed message. It is removed in the same write.
     pub(crate) due: Option<DueSource>,
     pub(crate) will_client: Option<WillClient>,
@@ -284,7 +277,37 @@ pub(crate) struct PublishOptions {
     pub(crate) principal: Option<Arc<Principal>>,
 }
 
+/// The way in which a message enters the publish path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum PublishOrigin {
+    #[default]
+    New,
+    /// The publish has waited for capacity.
+    Unblocked,
+    /// The publish was submitted again for its condition, this many times.
+    Retried(u8),
+    /// This many streams have republished the message in a row.
+    Republished(u8),
+    /// The message belongs to a transaction, which counts it after the commit.
+    Transaction,
+}
+
+impl PublishOrigin {
+    pub(crate) fn retries(self) -> u8 {
+        if let Self::Retried(count) = self { count } else { 0 }
+    }
+
+    pub(crate) fn republished(self) -> u8 {
+        if let Self::Republished(count) = self { count } else { 0 }
+    }
+}
+
 impl PublishOptions {
+    /// Returns the default options for a message with this origin.
+    pub(crate) fn of(origin: PublishOrigin) -> Self {
+        Self { origin, ..Self::default() }
+    }
+
     /// Returns options that only wait for the message to be stored.
     pub(crate) fn stored() -> Self {
         Self { ack_level: AckLevel::Stored, ..Self::default() }
@@ -303,7 +326,7 @@ impl PublishOptions {
 
     /// Returns `true` if routing counts the publish: it is neither repeated nor in a transaction.
     pub(crate) fn is_counted(&self) -> bool {
-        !self.was_blocked && self.retries == 0 && !self.is_transactional
+        matches!(self.origin, PublishOrigin::New | PublishOrigin::Republished(_))
     }
 
     /// Returns the entry of a message that comes from the scheduler's log.

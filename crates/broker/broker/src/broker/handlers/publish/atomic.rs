@@ -29,7 +29,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::limits::commit_charge::CommitCharge;
-use crate::publish::pending::{PendingPublish, PublishOptions, QueueOrder};
+use crate::publish::pending::{PendingPublish, PublishOptions, PublishOrigin, QueueOrder};
 use crate::publish::pending_atomic::{PendingAtomic, PendingCounts};
 use crate::publish::reorder::Publisher;
 use crate::publish::write::WriteEffect;
@@ -231,7 +231,7 @@ impl BrokerHandle {
         publish: Publish,
         found: Option<&[Bytes]>,
     ) -> Result<Option<RoutedPublish>, RequestError> {
-        let options = PublishOptions { is_transactional: true, ..PublishOptions::default() };
+        let options = PublishOptions::of(PublishOrigin::Transaction);
         let route = self.route_of(cx, &publish);
         match self.route_publish(cx, Some(reply_to), options, publish, &route, found) {
             RouteOutcome::Stopped => Ok(None),

@@ -17,7 +17,9 @@ use super::reply::reject_publish;
 use super::route::{RoutedPublish, is_stored_in};
 use crate::broker::handle::BrokerHandle;
 use crate::context::sink::ConnectionSink;
-use crate::publish::pending::{PendingPublish, PublishOptions, QueueOrder, StorageState};
+use crate::publish::pending::{
+    PendingPublish, PublishOptions, PublishOrigin, QueueOrder, StorageState,
+};
 use crate::publish::reorder::Publisher;
 use crate::request_context::RequestContext;
 use crate::routing::target::LOG_DEFAULT_MODE;
@@ -55,11 +57,8 @@ impl BrokerHandle {
             block_when_full,
             report_queue_drops: _,
             extras,
-            retries: _,
-            republished: 0,
+            origin: PublishOrigin::New | PublishOrigin::Unblocked | PublishOrigin::Retried(_),
             sequence: _,
-            was_blocked: _,
-            is_transactional: false,
             due: None,
             will_client: None,
             principal: None,

@@ -26,7 +26,9 @@ use crate::context::metrics::add;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
 use crate::publish::batch::Visibility;
-use crate::publish::pending::{AckKind, PendingPublish, PublishOptions, RetainedWrite};
+use crate::publish::pending::{
+    AckKind, PendingPublish, PublishOptions, PublishOrigin, RetainedWrite,
+};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
@@ -239,7 +241,7 @@ impl BrokerHandle {
             return Some(RequestError::ResourceExhausted);
         }
         let has_blocked_predecessor = options.block_when_full
-            && !options.was_blocked
+            && options.origin != PublishOrigin::Unblocked
             && cx.shared.counters.publishes_blocked.load(Ordering::Relaxed) > 0
             && routed.reply_to.is_some_and(|to| self.broker.lock().blocked.contains(to.conn));
         has_blocked_predecessor.then_some(RequestError::ResourceExhausted)
@@ -345,7 +347,7 @@ fn are_needed_after_write(options: &PublishOptions) -> bool {
         |write: &StreamWrite| write.expected_subject_end.is_some() || write.deliver_unexpected;
     options.block_when_full
         || options.due.is_some()
-        || options.republished > 0
+        || options.origin.republished() > 0
         || options.extras.stream_write.as_deref().is_some_and(is_conditional)
 }
 

@@ -7,7 +7,7 @@ use storage::LogId;
 
 use crate::broker::handle::BrokerHandle;
 use crate::context::metrics::add;
-use crate::publish::pending::{AckKind, PendingPublish, PublishOptions};
+use crate::publish::pending::{AckKind, PendingPublish, PublishOptions, PublishOrigin};
 use crate::request_context::RequestContext;
 use crate::routing::target::{TargetStream, is_private};
 
@@ -21,7 +21,7 @@ pub(crate) struct CommittedRecord {
     pub(crate) offset: u64,
     /// The offset of the previous record of its subject.
     pub(crate) previous: Option<u64>,
-    /// See [`PublishOptions::republished`].
+    /// See [`PublishOrigin::Republished`].
     pub(crate) republished: u8,
 }
 
@@ -37,7 +37,7 @@ impl BrokerHandle {
             && let Some((log, offset)) = pending.record.position()
             && let Some(subject) = pending.message.subject()
         {
-            let republished = pending.options().map_or(0, |options| options.republished);
+            let republished = pending.options().map_or(0, |options| options.origin.republished());
             let position = CommittedRecord { log, offset, previous, republished };
             let subject = stream.stored_subject(subject);
             let mut record = pending.message.record.clone();
@@ -87,8 +87,7 @@ impl BrokerHandle {
             properties.reply_to = None;
         }
         (record.retain, record.timestamp_ms) = (false, cx.now.unix_ms);
-        let options =
-            PublishOptions { republished: position.republished + 1, ..PublishOptions::default() };
+        let options = PublishOptions::of(PublishOrigin::Republished(position.republished + 1));
         self.publish_admitted(cx, None, options, Publish::new(stream.address_of(to), record));
     }
 }

@@ -17,7 +17,7 @@ use crate::context::tables::write_error;
 use crate::event::EventKind;
 use crate::limits::LimitEvent;
 use crate::publish::batch::Visibility;
-use crate::publish::pending::{AckKind, PendingPublish, PublishOptions};
+use crate::publish::pending::{AckKind, PendingPublish, PublishOptions, PublishOrigin};
 use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 
@@ -29,7 +29,7 @@ const BURST: usize = 256;
 impl BrokerHandle {
     /// Looks up the subjects of a condition that the engine could not evaluate, and then retries.
     pub(super) fn resolve_condition(&self, cx: &mut RequestContext<'_>, pending: PendingPublish) {
-        let options = pending.options().filter(|options| options.retries < RETRIES_MAX);
+        let options = pending.options().filter(|options| options.origin.retries() < RETRIES_MAX);
         let expected = options
             .and_then(|options| options.extras.stream_write.as_ref()?.expected_subject_end.clone());
         let Some(((filter, _), log)) = expected.zip(pending.record.log()) else {
@@ -60,7 +60,7 @@ impl BrokerHandle {
             return cx.post(conn.worker, EventKind::RetryPublish(pending));
         }
         let options = pending.retry_options();
-        let retry = PublishOptions { retries: options.retries + 1, ..PublishOptions::default() };
+        let retry = PublishOptions::of(PublishOrigin::Retried(options.origin.retries() + 1));
         self.publish_admitted(cx, pending.reply_to, retry, options.into_publish(&pending.message));
     }
 
@@ -120,7 +120,7 @@ impl BrokerHandle {
             let Some((conn, sequence, waiting)) = taken else { return };
             let reply_to = ReplyTo { conn, request_id: waiting.request_id };
             let options =
-                PublishOptions { sequence, was_blocked: true, ..PublishOptions::default() };
+                PublishOptions { sequence, ..PublishOptions::of(PublishOrigin::Unblocked) };
             self.publish_admitted(cx, Some(reply_to), options, waiting.publish);
         }
         cx.post(cx.worker, LimitEvent::RetryBlocked);

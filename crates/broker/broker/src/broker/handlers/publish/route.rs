@@ -22,7 +22,7 @@ use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::message::{detach, detached_address, remove_reply_address, replies_to_inbox};
 use crate::context::sink::ReplyTo;
-use crate::publish::pending::PublishOptions;
+use crate::publish::pending::{PublishOptions, PublishOrigin};
 use crate::queues::dead_letters::PendingDeadLetter;
 use crate::queues::dispatch::{QueueTarget, QueueTargets};
 use crate::queues::room::QueueGrowth;
@@ -415,7 +415,7 @@ fn defer_certificate(
     message: &Arc<Message>,
     options: &PublishOptions,
 ) {
-    if route.is_birth && !options.is_transactional {
+    if route.is_birth && options.origin != PublishOrigin::Transaction {
         cx.deferred.births.push(message.clone());
     }
 }
