@@ -5,8 +5,9 @@ use std::time::Instant;
 
 use broker_api::{
     AccessRequest, ClientEventKind, ConnId, DetachSession, DisconnectReason, ExchangeStatus,
-    Notice, Now, Operation, Published, QueueRequest, ReadRequest, Reply, Request, RequestError,
-    RequestId, RequestQueue, ServiceRequest, SessionRequest, StreamRequest, WriteRequest,
+    Notice, Now, Operation, Publish, Published, QueueRequest, ReadRequest, Reply, Request,
+    RequestError, RequestId, RequestQueue, ServiceRequest, SessionRequest, StreamRequest,
+    WriteRequest,
 };
 
 use super::handle::BrokerHandle;
@@ -51,6 +52,14 @@ const BROADCAST_BYTES_MAX: usize = 256 << 20;
 const RUN_MAX: usize = 32;
 /// Maximum number of timers that fire in one event-loop iteration. Each can expire 256 messages.
 const TIMERS_PER_ITERATION: usize = 64;
+
+#[inline(always)]
+fn pop_publish(requests: &mut RequestQueue) -> Publish {
+    let Some((_, Request::Publish(publish))) = requests.pop_front() else {
+        unreachable!("the first request is a publish")
+    };
+    publish
+}
 
 impl BrokerHandle {
     /// Executes a request. Replies and deliveries go to the sink, now or while handling a later
@@ -132,10 +141,12 @@ impl BrokerHandle {
             let covers_next = cx.reply_target.is_none()
                 && matches!(rest, [(_, Request::Publish(next)), ..] if publish.has_same_destination(next));
             let is_admitted = self.prepare(cx, Some(reply_to), publish, &mut route);
-            if let Some((_, Request::Publish(publish))) = requests.pop_front()
-                && is_admitted
-            {
-                self.publish_prepared(cx, Some(reply_to), publish, route.as_ref());
+            match &route {
+                _ if !is_admitted => drop(requests.pop_front()),
+                Some(route) => {
+                    self.publish_prepared(cx, Some(reply_to), pop_publish(requests), route)
+                }
+                None => self.publish_delayed(cx, reply_to, pop_publish(requests)),
             }
             self.publish_derived(cx);
             if !covers_next {

@@ -76,7 +76,10 @@ impl BrokerHandle {
         }
         let mut route = None;
         if self.prepare(cx, reply_to, &mut publish, &mut route) {
-            self.publish_prepared(cx, reply_to, publish, route.as_ref());
+            match &route {
+                Some(route) => self.publish_prepared(cx, reply_to, publish, route),
+                None => self.publish_delayed(cx, reply_to.unwrap_or(ReplyTo::NOBODY), publish),
+            }
         }
     }
 
@@ -110,18 +113,15 @@ impl BrokerHandle {
         true
     }
 
-    /// Publishes a message that [`Self::prepare`] has admitted.
+    /// Publishes a message that [`Self::prepare`] has admitted and given a route.
     #[inline(always)]
     pub(crate) fn publish_prepared(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: Option<ReplyTo>,
         publish: Publish,
-        route: Option<&Arc<Route>>,
+        route: &Arc<Route>,
     ) {
-        let Some(route) = route else {
-            return self.publish_delayed(cx, reply_to.unwrap_or(ReplyTo::NOBODY), publish);
-        };
         let sequence =
             if publish.block_when_full { cx.shared.resources.take_sequence() } else { 0 };
         let options = PublishOptions { sequence, ..PublishOptions::default() };

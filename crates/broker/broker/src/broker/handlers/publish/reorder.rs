@@ -38,6 +38,18 @@ impl BrokerHandle {
         }
     }
 
+    /// Like [`Self::finish_publishes`], but allocates no list for a message that waits for nothing.
+    pub(super) fn finish_unwritten(
+        &self,
+        cx: &mut RequestContext<'_>,
+        mut pending: PendingPublish,
+    ) {
+        if pending.queues.is_none() || pending.reorder_slot().is_some() {
+            return self.finish_publishes(cx, vec![pending]);
+        }
+        self.broker.lock().delivery_handler().finish_publish(cx, &mut pending);
+    }
+
     /// Puts messages into their queues and replies to their publishers, as soon as the earlier
     /// messages of these publishers have entered theirs.
     pub(super) fn finish_publishes(

@@ -89,7 +89,7 @@ impl BrokerHandle {
             if count_receivers(&pending.route, pending.chained_routes(), 0) > 0 {
                 self.deliver_or_hold(cx, &pending);
             }
-            return self.finish_publishes(cx, vec![pending]);
+            return self.finish_unwritten(cx, pending);
         }
         if visibility == Visibility::BeforeCommit {
             self.deliver_or_hold(cx, &pending);
