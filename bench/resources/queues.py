@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Measures the cost of many queues, of long queues and of the pages of long lists.
 
-    bench/resources/queues.py BINARY [--scale 1.0] [--only many backlog dead_letters]
+    bench/resources/queues.py BINARY [--scale 1.0] [--only many lists backlog dead_letters]
 
 | Case | Load at scale 1 | Limits |
 |---|---|---|
 | many | 20,000 queues with 11 messages and 3 bindings each, 100,000 sessions | 200 MiB for the queues, 50 ms per page |
+| lists | 100,000 users, mailboxes and retained messages, 5,000 streams, consumers and connections | 50 ms per page |
 | backlog | Five million messages enter one queue and are then consumed | Writes of 3 times their bodies |
 | dead_letters | 50,000 dead letters are consumed after a restart | Reads of 20 times their bodies |
 
@@ -14,7 +15,9 @@ The exit status is 1 if a figure exceeds its limit. The temporary directory must
 
 import argparse
 import contextlib
+import json
 import os
+import socket
 import statistics
 import struct
 import sys
@@ -26,7 +29,8 @@ import state
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/interop"))
 
-from harness import amqp
+from harness import amqp, nats
+from harness.management import Management
 
 BODY = b"x" * 256
 MIB = 1 << 20
@@ -41,13 +45,23 @@ PAGES = [
     "queues/%2F?page=1&name=7%24&use_regex=true",
     "bindings?page=3",
     "exchanges?page=1",
+    "v1/lag",
+    "v1/subscriptions?match=none",
+    "v1/subjects",
+]
+OTHER_PAGES = [
+    *(f"v1/{name}{query}" for name in ("users", "mailboxes", "retained", "consumers") for query in ("", "?match=none")),
+    *(f"{name}?page=2" for name in ("users", "connections", "channels", "consumers")),
+    "v1/connections?sort=-sent_bytes",
+    "v1/streams?sort=-bytes",
 ]
 
 
-def connect(server):
-    client = amqp.RawClient(server.address("amqp")).handshake().open_channel()
+def connect(server, *login):
+    client = amqp.RawClient(server.address("amqp"))
+    client.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     client.socket.settimeout(300)
-    return client
+    return client.handshake(*login).open_channel()
 
 
 def declare(server, names, bindings=0):
@@ -97,11 +111,16 @@ def process_figure(server, file, name):
     return int(Path(f"/proc/{server.process.pid}/{file}").read_text().split(f"{name}:")[1].split()[0])
 
 
-def page_ms(server, path):
+def page_ms(get, path):
     start = time.perf_counter()
-    status, body = server.http(f"/api/{path}")[:2]
+    status, body = get(path)[:2]
     assert status == 200, f"{path}: {body}"
     return 1000 * (time.perf_counter() - start)
+
+
+def pages(get, paths):
+    for path in paths:
+        yield f"Milliseconds for `/api/{path}`", statistics.median(page_ms(get, path) for _ in range(5)), 50
 
 
 def many(server, scale):
@@ -115,8 +134,30 @@ def many(server, scale):
     sessions = range(int(100_000 * scale))
     state.sessions(server, sessions)
     state.subjects(server, sessions)
-    for path in PAGES:
-        yield f"Milliseconds for `/api/{path}`", statistics.median(page_ms(server, path) for _ in range(5)), 50
+    yield from pages(lambda path: server.http(f"/api/{path}"), PAGES)
+
+
+def lists(server, scale):
+    numbers, few = range(int(100_000 * scale)), range(int(5_000 * scale))
+    state.retained(server, numbers)
+    declare(server, ["shared"])
+    with nats.RawClient(server.address("nats")).send("SUB inbox 1\r\n") as client:
+        for name in (f"s{number}" for number in few):
+            consumer = {"stream_name": "s0", "config": {"durable_name": name}}
+            for operation, body in (("STREAM.CREATE", {"name": name}), ("CONSUMER.CREATE.s0", consumer)):
+                text = json.dumps(body)
+                reply = client.send(f"PUB $JS.API.{operation}.{name} inbox {len(text)}\r\n{text}\r\n").message()[4]
+                assert b'"error"' not in reply, reply
+    state.mailboxes(server, numbers)
+    api = Management.of(server, "admin", "admin-password")
+    for start in numbers[::1_000]:
+        users = [{"name": f"device-{number}"} for number in numbers[start : start + 1_000]]
+        assert api.request("POST", "v1/users", {"users": users})[0] == 200
+    with contextlib.ExitStack() as stack:
+        for _ in few:
+            client = stack.enter_context(connect(server, api.user, api.password))
+            client.send(amqp.method(1, 60, 20, b"\0\0" + amqp.short("shared") + bytes(6))).method()
+        yield from pages(lambda path: api.request("GET", path), OTHER_PAGES)
 
 
 def backlog(server, scale):
@@ -153,7 +194,7 @@ def dead_letters(server, scale):
 
 
 def main():
-    cases = {case.__name__: case for case in (many, backlog, dead_letters)}
+    cases = {case.__name__: case for case in (many, lists, backlog, dead_letters)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
     parser.add_argument("--scale", type=float, default=1.0)

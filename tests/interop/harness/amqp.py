@@ -88,9 +88,9 @@ class RawClient:
             if frame[0] == 1:
                 return (*struct.unpack(">HH", frame[2][:4]), frame[2][4:])
 
-    def handshake(self):
+    def handshake(self, user="guest", password="guest"):
         assert self.method()[:2] == (10, 10), "connection.start"
-        response = b"\0guest\0guest"
+        response = f"\0{user}\0{password}".encode()
         self.send(
             method(
                 0,

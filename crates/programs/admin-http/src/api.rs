@@ -81,7 +81,6 @@ mod schema_text;
 #[cfg(feature = "standard")]
 mod schemas;
 mod search_expression;
-mod sorting;
 mod subject_scan;
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Serves the lists of queues, exchanges and bindings without holding all their items as JSON values.
+//! Serves the lists that can be long without holding all their items as JSON values.
 //! The admin API filters, sorts and counts them.
 
 use std::ops::Range;
@@ -8,16 +8,17 @@ use security::NameRegex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::admin::{Admin, check_count, encode, parse};
+use crate::access::user_view;
+use crate::admin::{Admin, GLOBAL, check_count, encode, parse};
 use crate::backend::{ApiError, ApiResult, Response};
 use crate::listing::{Query, select_columns};
-use crate::monitoring::node_name;
+use crate::monitoring::{channel_views, connection_view, consumer_views, node_name};
 use crate::topology::{self, exchange_view, implicit_view, queue_view, stored_view};
 
 /// The number of items in one call to the admin API.
 const STEP: usize = 1_000;
 
-/// A part of the list of one virtual host.
+/// A part of the list of one virtual host, or a list of the whole server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     Queues,
@@ -25,14 +26,23 @@ enum Part {
     Exchanges,
     DefaultBindings,
     Bindings,
+    Users,
+    Connections,
+    Channels,
+    Consumers,
 }
 
 impl Part {
+    /// Returns the start of a request to the admin API, which further parameters follow.
     fn path(self) -> &'static str {
         match self {
-            Self::Queues | Self::DefaultBindings => "queues",
-            Self::DefaultExchange | Self::Exchanges => "exchanges",
-            Self::Bindings => "bindings",
+            Self::Queues | Self::DefaultBindings => "queues?",
+            Self::DefaultExchange | Self::Exchanges => "exchanges?",
+            Self::Bindings => "bindings?",
+            Self::Users => "users?",
+            Self::Connections => "connections?protocol=amqp&each=connection&",
+            Self::Channels => "connections?protocol=amqp&each=channel&",
+            Self::Consumers => "connections?protocol=amqp&each=consumer&",
         }
     }
 
@@ -40,19 +50,23 @@ impl Part {
     fn views(self, admin: Admin<'_>, vhost: &str, body: &[u8]) -> ApiResult<SortedPage<Value>> {
         fn convert<T: DeserializeOwned>(
             body: &[u8],
-            view: &dyn Fn(&T) -> Value,
+            view: &dyn Fn(&T) -> Option<Value>,
         ) -> ApiResult<SortedPage<Value>> {
             let SortedPage::<T> { items, next, total, matched } = parse(body)?;
-            Ok(SortedPage { items: items.iter().map(view).collect(), next, total, matched })
+            Ok(SortedPage { items: items.iter().filter_map(view).collect(), next, total, matched })
         }
         let node = node_name(&admin.0.state().node.name);
         match self {
-            Self::Queues => convert(body, &|queue| queue_view(queue, vhost, &node)),
+            Self::Queues => convert(body, &|queue| Some(queue_view(queue, vhost, &node))),
             Self::DefaultExchange | Self::Exchanges => {
-                convert(body, &|it| exchange_view(it, vhost))
+                convert(body, &|it| Some(exchange_view(it, vhost)))
             }
-            Self::DefaultBindings => convert(body, &|queue| implicit_view(queue, vhost)),
-            Self::Bindings => convert(body, &|binding| stored_view(binding, vhost)),
+            Self::DefaultBindings => convert(body, &|queue| Some(implicit_view(queue, vhost))),
+            Self::Bindings => convert(body, &|binding| Some(stored_view(binding, vhost))),
+            Self::Users => convert(body, &|user| Some(user_view(user))),
+            Self::Connections => convert(body, &connection_view),
+            Self::Channels => convert(body, &|it| channel_views(it).pop()),
+            Self::Consumers => convert(body, &|it| consumer_views(it).pop()),
         }
     }
 }
@@ -77,25 +91,38 @@ pub(crate) async fn get(
     path: &[&str],
     query: Query<'_>,
 ) -> ApiResult<Option<Response>> {
+    let is_plain_page = query.get("page").is_some() && query.get("name").is_none();
     let parts: &[Part] = match path {
         ["queues"] | ["queues", _] => &[Part::Queues],
         ["exchanges"] | ["exchanges", _] => &[Part::DefaultExchange, Part::Exchanges],
         ["bindings"] | ["bindings", _] if query.get("name").is_none() => {
             &[Part::DefaultBindings, Part::Bindings]
         }
+        ["users"] => &[Part::Users],
+        ["connections"] if is_plain_page => &[Part::Connections],
+        ["channels"] if is_plain_page => &[Part::Channels],
+        ["consumers"] if is_plain_page => &[Part::Consumers],
         _ => return Ok(None),
     };
     let (window, is_reversed) = (query.window()?, query.is_set("sort_reverse"));
     let field = match (query.get("sort").as_deref(), path[0], &window) {
         (None, ..) if !is_reversed => Some("key".to_owned()),
-        (Some("name"), "queues" | "exchanges", Some(_)) => Some("key".to_owned()),
+        (Some("name"), "queues" | "exchanges" | "users", Some(_)) => Some("key".to_owned()),
         (Some(field), "queues", Some(_)) => queue_field(field),
+        (Some("connected_at"), "connections", _) => Some("connected_at_ms".to_owned()),
+        (Some("recv_oct"), "connections", _) => Some("received_bytes".to_owned()),
+        (Some("send_oct"), "connections", _) => Some("sent_bytes".to_owned()),
+        (Some("send_pend"), "connections", _) => Some("pending_bytes".to_owned()),
         _ => None,
     };
     let Some(field) = field else { return Ok(None) };
     let only = path.get(1).copied().filter(|_| path != ["queues", "detailed"]);
     let mut sources = Vec::new();
-    for vhost in admin.vhosts(only).await? {
+    let vhosts = match path[0] {
+        "queues" | "exchanges" | "bindings" => admin.vhosts(only).await?,
+        _ => vec![GLOBAL.to_owned()],
+    };
+    for vhost in vhosts {
         sources.extend(parts.iter().map(|part| (vhost.clone(), *part)));
     }
     let sort = if is_reversed { format!("-{field}") } else { field };
@@ -122,7 +149,7 @@ async fn whole(
         }
         let mut next = Some(String::new());
         while let Some(after) = next {
-            let path = format!("{}?limit={STEP}&after={}", part.path(), encode(&after));
+            let path = format!("{}limit={STEP}&after={}", part.path(), encode(&after));
             let page = part.views(admin, vhost, &admin.0.read_page(vhost, path).await?)?;
             page.items.into_iter().for_each(&mut push);
             next = page.next;
@@ -183,14 +210,16 @@ async fn read(
         });
     }
     let filter = regex.map(|regex| format!("&regex={}", encode(&regex))).unwrap_or_default();
-    let list = format!("{}?sort={}{filter}", part.path(), encode(sort));
+    let list = format!("{}sort={}{filter}", part.path(), encode(sort));
+    let mut after = wanted.start;
     loop {
-        let (after, missing) = (wanted.start + items.len(), wanted.len() - items.len());
+        let missing = wanted.end - after;
         let path = format!("{list}&after={after}&limit={}", missing.clamp(1, STEP));
         let page = part.views(admin, vhost, &admin.0.call("GET", vhost, path, None).await?)?;
         items.extend(page.items.into_iter().take(missing));
         check_count(items.len())?;
-        if page.next.is_none() || items.len() == wanted.len() {
+        after = page.next.as_ref().and_then(|next| next.parse().ok()).unwrap_or(wanted.end);
+        if after >= wanted.end {
             return Ok(SortedPage { items, ..page });
         }
     }

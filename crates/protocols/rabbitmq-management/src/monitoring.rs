@@ -135,7 +135,7 @@ fn peer_view(connection: &Connection) -> Value {
     })
 }
 
-fn connection_view(connection: &Connection) -> Option<Value> {
+pub(crate) fn connection_view(connection: &Connection) -> Option<Value> {
     let details = connection.channels.as_ref()?;
     let mut view = json!({
         "type": "network", "protocol": "AMQP 0-9-1", "state": "running", "ssl": connection.encrypted,
@@ -167,48 +167,60 @@ pub(crate) async fn close_user_connections(admin: Admin<'_>, user: &str) -> ApiR
     Ok(())
 }
 
-/// Converts each channel, with the fields that identify it.
-async fn each_channel(
+/// Returns the channels of a connection, each with the fields that identify it.
+fn channels_of(connection: &Connection) -> impl Iterator<Item = (&Channel, Value)> {
+    connection.channels.iter().flat_map(|details| &details.items).map(|channel| {
+        let name = connection_name(connection);
+        let own = json!({ "name": format!("{name} ({})", channel.number), "number": channel.number, "connection_name": name });
+        (channel, extended(peer_view(connection), own))
+    })
+}
+
+pub(crate) fn channel_views(connection: &Connection) -> Vec<Value> {
+    let view = |(channel, base): (&Channel, Value)| {
+        let view = json!({
+            "state": "running", "confirm": channel.confirms, "prefetch_count": channel.prefetch,
+            "consumer_count": channel.consumers.len(), "messages_unacknowledged": channel.unacked,
+            "connection_details": peer_view(connection),
+        });
+        stats::with_stats(extended(base, view), &channel.message_stats, Subject::Channel)
+    };
+    channels_of(connection).map(view).collect()
+}
+
+pub(crate) fn consumer_views(connection: &Connection) -> Vec<Value> {
+    let mut all = Vec::new();
+    for (channel, base) in channels_of(connection) {
+        all.extend(channel.consumers.iter().map(|consumer| {
+            json!({
+                "consumer_tag": consumer.tag, "ack_required": !consumer.no_ack,
+                "prefetch_count": channel.prefetch, "channel_details": base,
+                "queue": { "name": consumer.queue, "vhost": vhost_of(connection) },
+            })
+        }));
+    }
+    all
+}
+
+async fn all_views(
     admin: Admin<'_>,
     only: Option<&str>,
-    convert: fn(&Connection, &Channel, Value) -> Vec<Value>,
+    views: fn(&Connection) -> Vec<Value>,
 ) -> ApiResult<Vec<Value>> {
     let mut all = Vec::new();
     for connection in open_connections(admin, only).await? {
-        for channel in connection.channels.iter().flat_map(|details| &details.items) {
-            let name = connection_name(&connection);
-            let own = json!({ "name": format!("{name} ({})", channel.number), "number": channel.number, "connection_name": name });
-            all.extend(convert(&connection, channel, extended(peer_view(&connection), own)));
-        }
+        all.extend(views(&connection));
         crate::admin::check_count(all.len())?;
     }
     Ok(all)
 }
 
 pub(crate) async fn channels(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Vec<Value>> {
-    each_channel(admin, only, |connection, channel, base| {
-        let view = json!({
-            "state": "running", "confirm": channel.confirms, "prefetch_count": channel.prefetch,
-            "consumer_count": channel.consumers.len(), "messages_unacknowledged": channel.unacked,
-            "connection_details": peer_view(connection),
-        });
-        vec![stats::with_stats(extended(base, view), &channel.message_stats, Subject::Channel)]
-    })
-    .await
+    all_views(admin, only, channel_views).await
 }
 
 pub(crate) async fn consumers(admin: Admin<'_>, only: Option<&str>) -> ApiResult<Vec<Value>> {
-    each_channel(admin, only, |connection, channel, base| {
-        let view = |consumer: &admin_api::ChannelConsumer| {
-            json!({
-                "consumer_tag": consumer.tag, "ack_required": !consumer.no_ack,
-                "prefetch_count": channel.prefetch, "channel_details": base,
-                "queue": { "name": consumer.queue, "vhost": vhost_of(connection) },
-            })
-        };
-        channel.consumers.iter().map(view).collect()
-    })
-    .await
+    all_views(admin, only, consumer_views).await
 }
 
 /// Returns a queue with its consumers, if the caller can see connections.

@@ -106,6 +106,23 @@ pub struct ConnectionFilter {
     /// Include the channels of AMQP connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub channels: Option<bool>,
+    /// List each open AMQP `connection`, `channel` or `consumer` as an item, which is its connection
+    /// without the other channels or consumers. It requires `sort`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[param(inline)]
+    pub each: Option<ConnectionPart>,
+}
+
+/// A part of an AMQP connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ConnectionPart {
+    /// The whole connection.
+    Connection,
+    /// One channel.
+    Channel,
+    /// One consumer.
+    Consumer,
 }
 
 /// A client session, which can outlive its connection.

@@ -114,8 +114,8 @@ pub use cluster::{
 };
 pub use config::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues};
 pub use connection::{
-    Channel, ChannelConsumer, Channels, Connection, ConnectionFilter, Session, SessionFilter,
-    Subscription, SubscriptionFilter,
+    Channel, ChannelConsumer, Channels, Connection, ConnectionFilter, ConnectionPart, Session,
+    SessionFilter, Subscription, SubscriptionFilter,
 };
 pub use consumer::{Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery, ConsumerSettings};
 pub use dead_letter::{Failure, FailureKind, RepublishMail, RepublishRecords, RepublishedRecords};

@@ -69,8 +69,10 @@ pub struct SortedPage<T> {
     pub matched: Option<usize>,
 }
 
-impl<T> From<Page<T>> for SortedPage<T> {
-    fn from(Page { items, next }: Page<T>) -> Self {
-        Self { items, next, total: None, matched: None }
+impl<T> SortedPage<T> {
+    /// Converts the items and keeps the rest.
+    pub fn map<U>(self, into: impl FnMut(T) -> U) -> SortedPage<U> {
+        let Self { items, next, total, matched } = self;
+        SortedPage { items: items.into_iter().map(into).collect(), next, total, matched }
     }
 }

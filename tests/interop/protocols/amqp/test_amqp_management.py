@@ -495,6 +495,26 @@ def test_pages_agree_with_the_whole_lists_of_several_vhosts(guest):
     assert (page["filtered_count"], page["total_count"], [it["name"] for it in page["items"]]) == (4, 9, ["b.7"])
 
 
+def test_pages_of_clients_and_users_agree_with_the_whole_lists(server, guest):
+    guest.put("queues", "/", "q")
+    with amqp.connect(server.address("amqp")) as one, amqp.connect(server.address("amqp")) as other:
+        for channel in [one.channel(), one.channel(), other.channel()] * 3:
+            channel.basic_consume("q", print)
+
+        def check(api, path, count):
+            path += "&columns=name,consumer_count,consumer_tag,channel_details.name"
+            pages = [api.request("GET", f"{path}&page_size=2&page={at // 2 + 1}")[1] for at in range(0, count, 2)]
+            assert [item for page in pages for item in page["items"]] == api.request("GET", path)[1], path
+            assert {page["total_count"] for page in pages} == {count}
+
+        for path, count in (("connections?sort=recv_oct", 2), ("channels?", 3), ("consumers?", 9)):
+            check(guest, path, count)
+    assert Api(server).request("POST", "setup", {"user": "admin", "password": PASSWORD})[0] < 300
+    users = [{"name": f"device-{number}"} for number in range(4)]
+    assert Api(server, "admin", PASSWORD).request("POST", "users", {"users": users})[0] == 200
+    check(Management.of(server, "admin", PASSWORD), "users?sort=name&sort_reverse=true", 5)
+
+
 def test_admin_api_sorts_by_a_count_and_rejects_other_fields(server, guest):
     for name, bodies in (("a", "x"), ("b", "xxx"), ("c", "xx")):
         guest.put("queues", "/", name)

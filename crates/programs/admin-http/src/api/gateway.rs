@@ -51,7 +51,7 @@ impl CallerView {
         let (path, cursors) = (format!("/mcp/{listing:?}"), self.status.cursors.clone());
         let (cx, paginator) = (&self.cx, Paginator::of(PageRequest { query, path, cursors })?);
         Ok(match listing {
-            Listing::Streams => json!(streams::page(cx, &paginator).await),
+            Listing::Streams => json!(streams::page(cx, &paginator).await?),
             Listing::Groups => json!(groups::page(cx, &paginator).await?),
             Listing::Consumers => json!(consumers::page(cx, &paginator, None).await?),
         })

@@ -1,19 +1,45 @@
-//! Cursor-based pagination of lists.
+//! The parameters, the cursors and the time limit of a page. The broker's [`Pager`] selects its items.
 
 use std::time::{Duration, Instant};
 
-use admin_api::{LIMIT, LIMIT_MAX, Page, PageQuery};
-use broker::Page as BrokerPage;
+use admin_api::{LIMIT, LIMIT_MAX, Page, PageQuery, SortQuery, SortedPage};
+use broker::{Fields, Page as BrokerPage, PageSpec, Pager, SortOrder, UnknownField};
+use broker_api::MessageMeter;
 use bytes::Bytes;
+use security::NameRegex;
 
-use super::HttpError;
 use super::cursors::CursorTable;
+use super::{ApiResult, HttpError};
 
 /// Maximum length of a `match` pattern in bytes.
 const PATTERN_MAX: usize = 1024;
 /// The encoded size of AMQP arguments at which a page ends. Their JSON form can take a hundred times
 /// as much memory.
-pub(super) const PAGE_ARGUMENT_BYTES: usize = 256 << 10;
+const PAGE_ARGUMENT_BYTES: usize = 256 << 10;
+/// Maximum number of items before a sorted page that are held in memory.
+const HELD_MAX: usize = 50_000;
+/// The number of objects that are scanned while the broker's lock is held.
+const SCAN_BATCH: usize = 256;
+/// The time after which other requests get the thread. One regular expression can take as long.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+
+impl From<UnknownField> for HttpError {
+    fn from(UnknownField(field): UnknownField) -> Self {
+        Self::invalid(format!("the list cannot be sorted by {field:?}"))
+            .hint("use `key` or the name of a count of its items")
+    }
+}
+
+/// Returns a field such as `message_stats.publish.recent`.
+pub(super) fn meter_figure(meter: &MessageMeter, field: &str) -> Option<u64> {
+    let (event, part) = field.strip_prefix("message_stats.")?.split_once('.')?;
+    let count = meter.read(driver::read_clocks().unix_ms).find(|(name, _)| *name == event);
+    match part {
+        "total" => Some(count.map_or(0, |(_, count)| count.total)),
+        "recent" => Some(count.map_or(0, |(_, count)| count.recent)),
+        _ => None,
+    }
+}
 
 /// Limits the work of one list request. A request that has spent its budget returns the items found
 /// so far with a cursor, so a selective filter can yield a short or empty page.
@@ -25,7 +51,7 @@ pub(super) struct ScanBudget {
 
 impl ScanBudget {
     /// The time for each 1,000 requested items.
-    const TIME: Duration = Duration::from_millis(80);
+    const TIME: Duration = Duration::from_millis(30);
     /// Number of objects that are scanned however long it takes, so that the pages of a small list
     /// do not depend on the load of the machine.
     const SCAN_MIN: usize = 10_000;
@@ -52,15 +78,12 @@ pub(super) struct Paginator {
     pub(super) after: String,
     /// Maximum number of items.
     pub(super) limit: usize,
-    pattern: Option<String>,
+    pub(super) spec: PageSpec,
     path: String,
     cursors: CursorTable,
 }
 
 impl Paginator {
-    /// Number of objects that are scanned while the broker's lock is held.
-    const SCAN_BATCH: usize = 1_000;
-
     pub(super) fn of(PageRequest { query, path, cursors }: PageRequest) -> Result<Self, HttpError> {
         let limit = query.limit.unwrap_or(LIMIT);
         if !(1..=LIMIT_MAX).contains(&limit) {
@@ -72,7 +95,32 @@ impl Paginator {
             )));
         }
         let after = cursors.resolve(&path, query.after.unwrap_or_default())?;
-        Ok(Self { after, limit: limit as usize, pattern: query.pattern, path, cursors })
+        let spec =
+            PageSpec { glob: query.pattern, max_bytes: PAGE_ARGUMENT_BYTES, ..PageSpec::default() };
+        Ok(Self { after, limit: limit as usize, spec, path, cursors })
+    }
+
+    /// Like [`Self::of`], for a list that can be sorted. The scan then starts at its first item.
+    pub(super) fn sortable(request: PageRequest, query: SortQuery) -> ApiResult<Self> {
+        let mut paginator = Self::of(request)?;
+        let Some(sort) = query.sort else {
+            return match query.regex {
+                Some(_) => Err(HttpError::invalid("regex requires sort; add sort=key")),
+                None => Ok(paginator),
+            };
+        };
+        let field = sort.strip_prefix('-').unwrap_or(&sort);
+        let field = (field != "key").then(|| field.to_owned());
+        paginator.spec.order = Some(SortOrder { field, is_descending: sort.starts_with('-') });
+        paginator.spec.skipped = usize::try_from(paginator.number_after()?).unwrap_or(usize::MAX);
+        paginator.after.clear();
+        if paginator.spec.held() > HELD_MAX {
+            let text = format!("a sorted list ends after {HELD_MAX} items");
+            return Err(HttpError::invalid(text).hint("reverse the order, or add a filter"));
+        }
+        let regex = query.regex.as_deref().map(NameRegex::parse_small).transpose();
+        paginator.spec.regex = regex.map_err(|error| HttpError::invalid(error.to_string()))?;
+        Ok(paginator)
     }
 
     /// Returns an opaque cursor for a scanned key, which the caller may not be allowed to see.
@@ -86,13 +134,13 @@ impl Paginator {
         ScanBudget { deadline: Instant::now() + ScanBudget::TIME * thousands, scanned: 0 }
     }
 
-    pub(super) fn has_pattern(&self) -> bool {
-        self.pattern.is_some()
+    pub(super) fn is_sorted(&self) -> bool {
+        self.spec.order.is_some()
     }
 
     /// Returns `true` if the key matches the pattern, regardless of the page's bounds.
     pub(super) fn matches(&self, key: &str) -> bool {
-        self.pattern.as_ref().is_none_or(|pattern| is_match(pattern.as_bytes(), key.as_bytes()))
+        self.spec.matches(key)
     }
 
     /// Parses `after` for a list with numeric keys.
@@ -103,13 +151,6 @@ impl Paginator {
         self.after.parse().map_err(|_| {
             HttpError::invalid("after must be a number; pass the `next` value of the previous page")
         })
-    }
-
-    /// Builds a page from matching items, of which there are more than the limit.
-    pub(super) fn cut<T>(&self, mut items: Vec<T>, key: impl Fn(&T) -> String) -> Page<T> {
-        items.truncate(self.limit);
-        let next = items.last().map(key);
-        Page { items, next }
     }
 
     /// Builds a page from items in key order. Items before the page are skipped, and the iterator
@@ -134,80 +175,75 @@ impl Paginator {
         let next = matching.next().and(page.last()).map(key);
         Page { items: page, next }
     }
-}
 
-impl Paginator {
-    /// Builds a page from a list that is scanned in batches. `scan` receives the key to start after
-    /// and the batch size. Other requests run between batches.
-    pub(super) async fn collect<T>(
-        &self,
-        scan: impl FnMut(&[u8], usize) -> BrokerPage<T>,
-        key: impl Fn(&T) -> String,
-    ) -> Page<T> {
-        self.collect_with_size(scan, key, |_| 0, usize::MAX).await
+    pub(super) fn pager<T>(&self, fields: Fields<T>) -> Pager<'_, T> {
+        Pager::new(&self.spec, fields, self.limit)
     }
 
-    /// Like [`Self::collect`], but also ends the page after `max_bytes`.
-    pub(super) async fn collect_with_size<T>(
-        &self,
-        mut scan: impl FnMut(&[u8], usize) -> BrokerPage<T>,
-        key: impl Fn(&T) -> String,
-        size: impl Fn(&T) -> usize,
-        max_bytes: usize,
-    ) -> Page<T> {
-        let (mut items, mut bytes) = (Vec::new(), 0);
-        let mut after = Bytes::copy_from_slice(self.after.as_bytes());
-        let mut budget = self.budget();
-        loop {
-            let part = scan(&after, Self::SCAN_BATCH);
-            for item in part.items.into_iter().filter(|item| self.matches(&key(item))) {
-                if items.len() == self.limit || bytes >= max_bytes {
-                    let next = items.last().map(&key);
-                    return Page { items, next };
-                }
-                bytes += size(&item);
-                items.push(item);
+    /// Offers a batch of items, and lets other requests run meanwhile.
+    pub(super) async fn offer<T>(&self, pager: &mut Pager<'_, T>, items: Vec<T>) -> ApiResult<()> {
+        let mut since = Instant::now();
+        for item in items {
+            if !pager.is_full() && pager.count(&item) {
+                pager.add(item)?;
             }
-            let Some(next) = part.next else { return Page { items, next: None } };
-            after = next;
-            if budget.spend(Self::SCAN_BATCH) {
-                let next = self.opaque(String::from_utf8_lossy(&after).into_owned());
-                return Page { items, next: Some(next) };
+            if self.spec.regex.is_some() && since.elapsed() > TIME_SLICE {
+                tokio::task::yield_now().await;
+                since = Instant::now();
             }
-            tokio::task::yield_now().await;
         }
+        tokio::task::yield_now().await;
+        Ok(())
     }
-}
 
-/// Matches a glob in which `*` is any sequence of bytes and `\` escapes the next byte. The time is
-/// at most the product of both lengths.
-pub(super) fn is_match(pattern: &[u8], name: &[u8]) -> bool {
-    let (mut at, mut pos) = (0, 0);
-    // The position from which to retry if the last star must match one more byte.
-    let mut star = None;
-    while pos < name.len() {
-        let (literal, width) = match pattern.get(at..) {
-            Some([b'*', ..]) => {
-                star = Some((at + 1, pos));
-                at += 1;
-                continue;
-            }
-            Some([b'\\', byte, ..]) => (Some(byte), 2),
-            Some([byte, ..]) => (Some(byte), 1),
-            Some([]) | None => (None, 0),
+    /// Returns the page. `scanned` is the cursor at which the budget has ended the scan.
+    pub(super) fn finish<T>(
+        &self,
+        pager: Pager<'_, T>,
+        cursor: impl Fn(&T) -> String,
+        scanned: Option<String>,
+    ) -> SortedPage<T> {
+        let (total, matched) = self.is_sorted().then_some((pager.total, pager.matched)).unzip();
+        let (items, has_more) = pager.finish();
+        let next = match has_more {
+            true if self.is_sorted() => Some((self.spec.skipped + items.len()).to_string()),
+            true => items.last().map(cursor),
+            false => scanned,
         };
-        if literal == Some(&name[pos]) {
-            at += width;
-            pos += 1;
-        } else if let Some((after, from)) = star {
-            star = Some((after, from + 1));
-            at = after;
-            pos = from + 1;
-        } else {
-            return false;
-        }
+        SortedPage { items, next, total, matched }
     }
-    pattern[at..].iter().all(|byte| *byte == b'*')
+
+    /// Builds a page from a list in the order of its names. `next_batch` receives the key to start
+    /// after and the size of the batch.
+    pub(super) async fn scan<T>(
+        &self,
+        fields: Fields<T>,
+        next_batch: impl FnMut(&[u8], usize) -> BrokerPage<T>,
+    ) -> ApiResult<SortedPage<T>> {
+        let name = fields.name;
+        self.scan_by(fields, next_batch, move |item| name(item).into_owned()).await
+    }
+
+    /// Like [`Self::scan`], for a list whose keys are not its names.
+    pub(super) async fn scan_by<T>(
+        &self,
+        fields: Fields<T>,
+        mut next_batch: impl FnMut(&[u8], usize) -> BrokerPage<T>,
+        cursor: impl Fn(&T) -> String,
+    ) -> ApiResult<SortedPage<T>> {
+        let (mut pager, mut budget) = (self.pager(fields), self.budget());
+        let mut after = Bytes::copy_from_slice(self.after.as_bytes());
+        let scanned = loop {
+            let BrokerPage { items, next } = next_batch(&after, SCAN_BATCH);
+            self.offer(&mut pager, items).await?;
+            let Some(next) = next.filter(|_| !pager.is_full()) else { break None };
+            if !self.is_sorted() && budget.spend(SCAN_BATCH) {
+                break Some(self.opaque(String::from_utf8_lossy(&next).into_owned()));
+            }
+            after = next;
+        };
+        Ok(self.finish(pager, cursor, scanned))
+    }
 }
 
 #[cfg(test)]
@@ -219,7 +255,7 @@ mod tests {
         Paginator {
             after: after.to_owned(),
             limit,
-            pattern: pattern.map(str::to_owned),
+            spec: PageSpec { glob: pattern.map(str::to_owned), ..PageSpec::default() },
             path,
             cursors,
         }
@@ -243,25 +279,5 @@ mod tests {
         assert!(!late.spend(ScanBudget::SCAN_MIN) && late.spend(1));
         let deadline = Instant::now() + Duration::from_secs(3600);
         assert!(!ScanBudget { deadline, scanned: 0 }.spend(1_000_000));
-    }
-
-    #[test]
-    fn glob_star_matches_any_sequence() {
-        let cases = [
-            ("", "", true),
-            ("*", "", true),
-            ("a*c", "abbc", true),
-            ("a*c", "abcb", false),
-            ("*ab*ab", "abaabab", true),
-            ("*a", "", false),
-            ("a", "ab", false),
-            ("\\*", "*", true),
-            ("\\*", "a", false),
-            ("a\\", "a\\", true),
-        ];
-        for (pattern, name, expected) in cases {
-            let found = is_match(pattern.as_bytes(), name.as_bytes());
-            assert_eq!(found, expected, "{pattern} {name}");
-        }
     }
 }

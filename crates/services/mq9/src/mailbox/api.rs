@@ -328,15 +328,17 @@ impl Mailboxes {
 
     /// Lists the mailboxes that the caller can describe, or the public ones.
     pub async fn list(&self, caller: &Caller, query: MailboxQuery) -> MailboxPage {
-        self.list_matching(caller, query, |_| true).await
+        self.list_matching(caller, query, |_| true, |_| false).await
     }
 
-    /// Like [`Self::list`], for the addresses that meet a condition.
+    /// Like [`Self::list`], for the addresses that meet a condition. `is_spent` gets the size of
+    /// each step, and can end the page on an address that the caller may not see.
     pub async fn list_matching(
         &self,
         caller: &Caller,
         query: MailboxQuery,
         matches: impl Fn(&str) -> bool + Send + Sync,
+        mut is_spent: impl FnMut(usize) -> bool + Send,
     ) -> MailboxPage {
         let (limit, mut mailboxes) = (limit_of(query.limit), Vec::new());
         let mut from = match query.after.clone().filter(|after| *after >= query.prefix) {
@@ -372,6 +374,9 @@ impl Mailboxes {
                 last.map(|address| address.as_ref().to_owned())
             });
             let Some(last) = last else { return MailboxPage { mailboxes, next: None } };
+            if mailboxes.len() <= limit && is_spent(SCAN_STEP) {
+                return MailboxPage { mailboxes, next: Some(last) };
+            }
             from = Bound::Excluded(last);
             tokio::task::yield_now().await;
         }

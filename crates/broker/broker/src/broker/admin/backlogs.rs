@@ -101,12 +101,12 @@ impl Backlog {
         Self { lag, unacked: Some(queue.unacked()), ..own }
     }
 
-    fn of_session(session: &SessionStatus, counter: &mut LagCounter) -> Self {
+    fn of_session(session: &SessionStatus, lag: Lag) -> Self {
         let own = Self::new(
             ConsumerKey::new(ConsumerKey::SESSION, &session.name),
             session.owner.iter().count(),
         );
-        Self { lag: counter.session(session), unacked: Some(session.unacked.into()), ..own }
+        Self { lag, unacked: Some(session.unacked.into()), ..own }
     }
 
     /// Adds a position. Of a committed offset and a shared consumer in one partition, the later counts.
@@ -135,6 +135,8 @@ pub struct BacklogScope {
     pub kind: Option<&'static str>,
     /// Selects one name.
     pub name: Option<Bytes>,
+    /// The sessions to visit instead of all, if the caller has already counted their lag.
+    pub sessions: Option<Vec<(SessionStatus, Lag)>>,
 }
 
 impl BacklogScope {
@@ -345,6 +347,9 @@ impl Broker {
         if !scope.has_sessions || !scope.has_kind(ConsumerKey::SESSION) {
             return ControlFlow::Continue(());
         }
+        if let Some(counted) = &scope.sessions {
+            return counted.iter().try_for_each(|(it, lag)| visit(Backlog::of_session(it, *lag)));
+        }
         let ids = match &scope.name {
             Some(name) => self.lock().sessions.id_of(name).into_iter().collect(),
             None => self.lock().sessions.ids(SESSIONS_MAX + 1),
@@ -356,10 +361,16 @@ impl Broker {
                 ids.iter().filter_map(|id| state.sessions.status_of(*id, &mut logs)).collect()
             };
             for session in sessions.iter().filter(|session| session.subscriptions > 0) {
-                visit(Backlog::of_session(session, counter))?;
+                visit(Backlog::of_session(session, counter.session(session)))?;
             }
         }
         if ids.len() > SESSIONS_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    /// Returns `false` if a partition on this shard is known to have no shared consumers.
+    pub fn can_have_consumers(&self, partition: &ConsumerName, shard: ShardId) -> bool {
+        shard != self.shared.shards.own()
+            || self.lock().consumers.of_partition(partition).next().is_some()
     }
 
     /// Returns the other shards that can have shared consumers of the tenant.

@@ -51,7 +51,7 @@ async fn list(
         let next = events.get(STEP - 1).map(|event| event.number);
         items.extend(events.into_iter().filter(is_match).map(view));
         if items.len() > paginator.limit {
-            return Ok(Json(paginator.cut(items, |event| event.number.to_string())));
+            return Ok(Json(paginator.first(items.into_iter(), |event| event.number.to_string())));
         }
         match next {
             Some(next) if !budget.spend(STEP) => cursor = next,

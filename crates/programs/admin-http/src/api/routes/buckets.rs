@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::{Extension, Json, Router};
-use broker::{Page as BrokerPage, StreamSummary};
+use broker::{Fields, Page as BrokerPage, StreamSummary};
 use broker_api::{RecordBound, RecordSelector, Request, StreamRequest};
 use serde::Deserialize;
 
@@ -98,7 +98,9 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
         let items = page.items.iter().filter_map(view).collect();
         BrokerPage { items, next: next.map(|next| next.slice(prefix.len()..)) }
     };
-    Ok(Json(paginator.collect(scan, |bucket: &Bucket| bucket.name.clone()).await))
+    let fields = Fields::<Bucket>::named(|bucket| bucket.name.as_str().into());
+    let page = paginator.scan(fields, scan).await?;
+    Ok(Json(Page { items: page.items, next: page.next }))
 }
 
 /// Returns a bucket.

@@ -8,14 +8,16 @@ pub(crate) mod home;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use admin_api::{
-    Channel, ChannelConsumer, Channels, Connection, ConnectionFilter, Page, PageQuery,
+    Channel, ChannelConsumer, Channels, Connection, ConnectionFilter, ConnectionPart, PageQuery,
+    SortQuery, SortedPage,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{ClientInfo, PerTenant};
+use broker::{ClientInfo, Fields, PerTenant};
 use broker_api::{ConnId, ShardId};
 use driver::ConnectionSnapshot;
 use node::registry::protocols::public_name;
@@ -110,27 +112,106 @@ impl<'a> ConnectionScan<'a> {
     get,
     path = "/connections",
     tag = "connections",
-    params(PageQuery, ConnectionFilter),
-    responses((status = 200, body = Page<Connection>))
+    params(PageQuery, SortQuery, ConnectionFilter),
+    responses((status = 200, body = SortedPage<Connection>))
 )]
 async fn list(
     cx: ApiContext,
-    request: ListQuery<ConnectionFilter>,
-) -> ApiResult<Json<Page<Connection>>> {
-    let page = scan_page(&cx, request).await?;
+    request: ListQuery<ConnectionFilter, SortQuery>,
+) -> ApiResult<Json<SortedPage<Connection>>> {
+    let services = cx.require_describe(AREA)?;
+    let paginator = Paginator::sortable(request.page, request.order)?;
+    let with_channels = request.filter.channels == Some(true) || request.filter.each.is_some();
+    let SortedPage { items: rows, next, total, matched } =
+        scan_page(&cx, &paginator, request.filter).await?;
+    // Each connection is described once, however many of its parts are on the page.
+    let groups: Vec<_> = rows.chunk_by(|one, other| Arc::ptr_eq(&one.of, &other.of)).collect();
+    let mut whole = Vec::new();
+    for group in &groups {
+        let (one, client) = &*group[0].of;
+        let channels = with_channels.then(|| channels(services, one, &client.0)).flatten();
+        whole.push(Connection { channels, ..view(services, one, client.clone()) });
+    }
     #[cfg(feature = "standard")]
-    let page = home::add_consumers(&cx, page).await?;
-    Ok(Json(page))
+    let whole = home::add_consumers(&cx, whole).await?;
+    let mut items = Vec::new();
+    for (group, connection) in groups.into_iter().zip(whole) {
+        items.extend(split(connection, group));
+    }
+    Ok(Json(SortedPage { items, next, total, matched }))
+}
+
+/// An item of the list: a connection, or the part of it with these indexes.
+struct Row {
+    of: Arc<(ConnectionSnapshot, PerTenant<ClientInfo>)>,
+    channel: Option<usize>,
+    consumer: Option<usize>,
+}
+
+const FIELDS: Fields<Row> = Fields {
+    name: |row| {
+        let (_, (_, info)) = &*row.of;
+        info.client.as_str().into()
+    },
+    figure: |Row { of, .. }, field| match field {
+        "connected_at_ms" => Some(of.0.connected_at_ms.cast_unsigned()),
+        "received_bytes" => Some(of.0.received),
+        "sent_bytes" => Some(of.0.sent),
+        "pending_bytes" => Some(of.0.pending_bytes as u64),
+        _ => None,
+    },
+    bytes: |_| 0,
+};
+
+fn add_rows(
+    rows: &mut Vec<Row>,
+    of: &Arc<(ConnectionSnapshot, PerTenant<ClientInfo>)>,
+    each: Option<ConnectionPart>,
+) {
+    let row = |channel, consumer| Row { of: of.clone(), channel, consumer };
+    match (each, of.0.stats.as_ref().and_then(|stats| stats.channels.as_ref())) {
+        (None, _) | (Some(ConnectionPart::Connection), Some(_)) => rows.push(row(None, None)),
+        (Some(_), None) => {}
+        (Some(ConnectionPart::Channel), Some(details)) => {
+            rows.extend((0..details.channels.len()).map(|at| row(Some(at), None)));
+        }
+        (Some(ConnectionPart::Consumer), Some(details)) => {
+            for (at, channel) in details.channels.iter().enumerate() {
+                rows.extend((0..channel.consumers.len()).map(|index| row(Some(at), Some(index))));
+            }
+        }
+    }
+}
+
+/// Returns a copy of a connection for each of its rows, with only the part of that row.
+fn split(mut connection: Connection, rows: &[Row]) -> Vec<Connection> {
+    let Some(details) = connection.channels.as_mut().filter(|_| rows[0].channel.is_some()) else {
+        return vec![connection; rows.len()];
+    };
+    let all = std::mem::take(&mut details.items);
+    let part = |row: &Row| {
+        let channel = all.get(row.channel?)?;
+        let consumers = match row.consumer {
+            Some(at) => vec![channel.consumers.get(at)?.clone()],
+            None => channel.consumers.clone(),
+        };
+        let (mut copy, message_stats) = (connection.clone(), channel.message_stats.clone());
+        copy.channels.as_mut()?.items.push(Channel { consumers, message_stats, ..*channel });
+        Some(copy)
+    };
+    rows.iter().filter_map(part).collect()
 }
 
 async fn scan_page(
     cx: &ApiContext,
-    request: ListQuery<ConnectionFilter>,
-) -> ApiResult<Page<Connection>> {
-    let services = cx.require_describe(AREA)?;
-    let paginator = Paginator::of(request.page)?;
-    let with_channels = request.filter.channels == Some(true);
-    let matcher = ConnectionMatcher::new(services, request.filter)?;
+    paginator: &Paginator,
+    filter: ConnectionFilter,
+) -> ApiResult<SortedPage<Row>> {
+    let (services, each) = (cx.services()?, filter.each);
+    if each.is_some() && !paginator.is_sorted() {
+        return Err(HttpError::invalid("each requires sort; add sort=key"));
+    }
+    let matcher = ConnectionMatcher::new(services, filter)?;
     let (worker, slot) = match &*paginator.after {
         "" => (0, 0),
         id => {
@@ -139,26 +220,25 @@ async fn scan_page(
         }
     };
     let mut scan = ConnectionScan::from(services, worker, slot);
-    let (mut items, mut budget) = (Vec::new(), paginator.budget());
-    while let Some(mut seen) = scan.next().await {
+    let (mut pager, mut budget, mut scanned) = (paginator.pager(FIELDS), paginator.budget(), None);
+    while !pager.is_full()
+        && let Some(mut seen) = scan.next().await
+    {
         seen.retain(|one| matcher.matches(one));
-        for (one, (tenant, info)) in seen.iter().zip(client_infos(services, &seen)) {
+        let (clients, mut rows) = (client_infos(services, &seen), Vec::new());
+        for (one, (tenant, info)) in seen.into_iter().zip(clients) {
             let of_user = matcher.user.as_ref().is_none_or(|user| *user == info.user);
-            if of_user && cx.includes_tenant(&tenant) && paginator.matches(&info.client) {
-                let channels = with_channels.then(|| channels(services, one, &tenant)).flatten();
-                items.push(Connection { channels, ..view(services, one, (tenant, info)) });
+            if of_user && cx.includes_tenant(&tenant) {
+                add_rows(&mut rows, &Arc::new((one, (tenant, info))), each);
             }
         }
-        if items.len() > paginator.limit {
-            return Ok(paginator.cut(items, |connection| connection.id.clone()));
-        }
-        if budget.spend(driver::QUERY_PAGE_SIZE) {
-            // The next page continues after the scanned range, including connections that did not
-            // match.
-            return Ok(Page { items, next: scan.cursor() });
+        paginator.offer(&mut pager, rows).await?;
+        if !paginator.is_sorted() && budget.spend(driver::QUERY_PAGE_SIZE) {
+            scanned = scan.cursor();
+            break;
         }
     }
-    Ok(Page { items, next: None })
+    Ok(paginator.finish(pager, |last| id_of(last.of.0.conn), scanned))
 }
 
 /// Returns a connection, with its channels if it has any.
@@ -176,10 +256,10 @@ async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Connecti
     let found = found.into_iter().filter(|(_, it)| cx.includes_tenant(&it.tenant));
     let items =
         found.map(|(one, it)| Connection { channels: channels(services, &one, &it.tenant), ..it });
-    let page = Page { items: items.collect(), next: None };
+    let items: Vec<_> = items.collect();
     #[cfg(feature = "standard")]
-    let page = home::add_consumers(&cx, page).await?;
-    page.items.into_iter().next().map(Json).ok_or_else(|| HttpError::not_found("connection", &id))
+    let items = home::add_consumers(&cx, items).await?;
+    items.into_iter().next().map(Json).ok_or_else(|| HttpError::not_found("connection", &id))
 }
 
 /// Describes those of these connections that are open.
@@ -240,7 +320,8 @@ struct ConnectionMatcher {
 
 impl ConnectionMatcher {
     fn new(services: &Services, filter: ConnectionFilter) -> ApiResult<Self> {
-        let ConnectionFilter { protocol, user, address, min_pending_bytes, channels: _ } = filter;
+        let ConnectionFilter { protocol, user, address, min_pending_bytes, channels: _, each: _ } =
+            filter;
         let protocol = protocol
             .map(|name| {
                 let known = (0..).zip(&services.protocols);

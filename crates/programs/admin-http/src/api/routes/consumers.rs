@@ -118,9 +118,12 @@ impl PageBuilder<'_> {
     async fn add_stream(&mut self, stream: &StreamSummary) -> ApiResult<bool> {
         // A view has no consumers.
         let partitions = if stream.durability.is_some() { stream.partitions.len() } else { 0 };
-        for partition in (0..).take(partitions) {
+        for (partition, shard) in (0..).zip(&stream.shards).take(partitions) {
             let consumer_name =
                 ConsumerName { stream: stream.name.clone(), partition, name: Bytes::new() };
+            if !self.cx.broker().can_have_consumers(&consumer_name, *shard) {
+                continue;
+            }
             match self.add_partition(&consumer_name).await {
                 Ok(true) => return Ok(true),
                 Ok(false) => {}

@@ -10,7 +10,7 @@ use node::cluster::messages::{AdminRequest, UsageRange};
 use super::usage::ask_data_shards;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::ListQuery;
-use crate::api::pagination::{Paginator, is_match};
+use crate::api::pagination::Paginator;
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -33,7 +33,10 @@ pub(crate) fn daily_usage_of(tenants: &Tenants, range: &UsageRange) -> Vec<Daily
     let includes = |day, tenant: &str| {
         day <= range.last_day
             && (range.tenant.is_empty() || range.tenant == tenant)
-            && range.pattern.as_ref().is_none_or(|it| is_match(it.as_bytes(), tenant.as_bytes()))
+            && range
+                .pattern
+                .as_ref()
+                .is_none_or(|it| broker::matches_glob(it.as_bytes(), tenant.as_bytes()))
     };
     let view = |((day, tenant), row): ((u32, String), broker::DailyUsage)| {
         let start = UNIX_EPOCH + Duration::from_secs(u64::from(day) * DAY_SECONDS);

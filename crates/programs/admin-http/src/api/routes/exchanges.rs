@@ -1,20 +1,17 @@
 //! `/exchanges` and `/bindings`.
 
-use std::borrow::Cow;
 #[cfg(feature = "standard")]
 use std::sync::Arc;
 
 #[cfg(feature = "standard")]
 use admin_api::ExchangeSpec;
-use admin_api::{
-    Binding, BindingFilter, BindingSpec, Exchange, Page, PageQuery, SortQuery, SortedPage,
-};
+use admin_api::{Binding, BindingFilter, BindingSpec, Exchange, PageQuery, SortQuery, SortedPage};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use broker::Page as BrokerPage;
+use broker::{Fields, Page as BrokerPage};
 use broker_api::{
     BindTarget, Delete, ExchangeDeclaration, MessageMeter, QueueRequest, Reply, Request,
 };
@@ -26,8 +23,7 @@ use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::declarations;
 use crate::api::encoding::{Spelling, binding_filter, queue_key, queue_name, text};
 use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::{PAGE_ARGUMENT_BYTES, Paginator};
-use crate::api::sorting::{Listed, Sorter, meter_figure};
+use crate::api::pagination::{Paginator, meter_figure};
 use node::registry::protocols;
 
 pub(super) fn routes() -> Routes {
@@ -38,35 +34,23 @@ pub(super) fn routes() -> Routes {
     routes.routes(routes!(list)).routes(routes!(bindings, bind)).routes(routes!(unbind))
 }
 
-impl Listed for (MessageMeter, ExchangeDeclaration) {
-    fn name(&self) -> Cow<'_, str> {
-        text(&self.1.name).into()
-    }
+const FIELDS: Fields<(MessageMeter, ExchangeDeclaration)> = Fields {
+    name: |(_, exchange)| String::from_utf8_lossy(&exchange.name),
+    figure: |(meter, _), field| meter_figure(meter, field),
+    bytes: |(_, exchange)| exchange.arguments.len(),
+};
 
-    fn figure(&self, field: &str) -> Option<u64> {
-        meter_figure(&self.0, field)
-    }
+const BINDING_FIELDS: Fields<broker_api::Binding> = Fields {
+    name: |binding| filter_text(binding).into(),
+    figure: |_, _| None,
+    bytes: |binding| binding.identity.len(),
+};
 
-    fn argument_bytes(&self) -> usize {
-        self.1.arguments.len()
-    }
-}
-
-impl Listed for broker_api::Binding {
-    fn name(&self) -> Cow<'_, str> {
-        // The binding of a shared subscription has its topic filter instead of a binding key.
-        let spelling =
-            if self.identity.is_empty() { Spelling::Slashed } else { Spelling::RoutingKey };
-        spelling.filter(&self.filter).into()
-    }
-
-    fn figure(&self, _: &str) -> Option<u64> {
-        None
-    }
-
-    fn argument_bytes(&self) -> usize {
-        self.identity.len()
-    }
+fn filter_text(binding: &broker_api::Binding) -> String {
+    // The binding of a shared subscription has its topic filter instead of a binding key.
+    let spelling =
+        if binding.identity.is_empty() { Spelling::Slashed } else { Spelling::RoutingKey };
+    spelling.filter(&binding.filter)
 }
 
 fn meter(cx: &ApiContext, exchange: &ExchangeDeclaration) -> MessageMeter {
@@ -103,24 +87,13 @@ async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
 ) -> ApiResult<Json<SortedPage<Exchange>>> {
-    let paginator = Paginator::of(request.page)?;
+    let paginator = Paginator::sortable(request.page, request.order)?;
     let look = |after: &[u8], limit| {
-        cx.with_handle(|handle, conn| handle.exchanges_after(conn, after, limit))
+        let BrokerPage { items, next } =
+            cx.with_handle(|handle, conn| handle.exchanges_after(conn, after, limit));
+        BrokerPage { items: items.into_iter().map(|it| (meter(&cx, &it), it)).collect(), next }
     };
-    if let Some(sorter) = Sorter::of(&paginator, &request.order)? {
-        let metered = |after: Option<Bytes>, limit| {
-            let BrokerPage { items, next } = look(&after.unwrap_or_default(), limit);
-            BrokerPage { items: items.into_iter().map(|it| (meter(&cx, &it), it)).collect(), next }
-        };
-        return Ok(Json(sorter.scan(metered).await?.finish(|(_, exchange)| view(&cx, exchange))));
-    }
-    let name = |exchange: &ExchangeDeclaration| text(&exchange.name);
-    let size = |exchange: &ExchangeDeclaration| exchange.arguments.len();
-    let Page { items, next } =
-        paginator.collect_with_size(look, name, size, PAGE_ARGUMENT_BYTES).await;
-    Ok(Json(
-        Page { items: items.iter().map(|exchange| view(&cx, exchange)).collect(), next }.into(),
-    ))
+    Ok(Json(paginator.scan(FIELDS, look).await?.map(|(_, exchange)| view(&cx, &exchange))))
 }
 
 /// Returns an exchange.
@@ -192,7 +165,7 @@ async fn bindings(
     cx: ApiContext,
     request: ListQuery<BindingFilter, SortQuery>,
 ) -> ApiResult<Json<SortedPage<Binding>>> {
-    let paginator = Paginator::of(request.page)?;
+    let paginator = Paginator::sortable(request.page, request.order)?;
     let queue = request.filter.queue.as_deref().map(queue_key);
     let is_from_source = |binding: &broker_api::Binding| {
         request.filter.source.as_deref().is_none_or(|source| {
@@ -200,7 +173,9 @@ async fn bindings(
             source == own.unwrap_or(protocols::SHARED_EXCHANGE)
         })
     };
-    let look = |after: Option<broker_api::Binding>, limit| {
+    let mut after =
+        if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
+    let look = |_: &[u8], limit| {
         cx.with_handle(|handle, conn| {
             let mut page = handle.bindings_after(conn, after.as_ref(), queue.as_ref(), limit);
             page.items.retain(|binding| {
@@ -211,35 +186,12 @@ async fn bindings(
                 is_from_source(binding)
                     && (!is_private(binding) || handle.binding(conn, &shared()).is_none())
             });
-            page
+            after = page.next;
+            BrokerPage { items: page.items, next: after.as_ref().map(|last| id(last).into()) }
         })
     };
-    if let Some(sorter) = Sorter::of(&paginator, &request.order)? {
-        return Ok(Json(sorter.scan(look).await?.finish(binding_view)));
-    }
-    let mut after =
-        if paginator.after.is_empty() { None } else { Some(parse_id(&paginator.after)?) };
-    let (mut items, mut bytes, mut budget) = (Vec::new(), 0, paginator.budget());
-    loop {
-        let limit = paginator.limit - items.len();
-        let BrokerPage { items: found, next } = look(after, limit);
-        after = next;
-        for binding in found {
-            let view = binding_view(&binding);
-            if paginator.matches(&view.filter) {
-                bytes += if view.arguments.is_empty() { 0 } else { binding.identity.len() };
-                items.push(view);
-            }
-            if bytes >= PAGE_ARGUMENT_BYTES {
-                return Ok(Json(Page { items, next: Some(paginator.opaque(id(&binding))) }.into()));
-            }
-        }
-        if after.is_none() || items.len() == paginator.limit || budget.spend(limit) {
-            break;
-        }
-        tokio::task::yield_now().await;
-    }
-    Ok(Json(Page { items, next: after.as_ref().map(|after| paginator.opaque(id(after))) }.into()))
+    let page = paginator.scan_by(BINDING_FIELDS, look, |last| paginator.opaque(id(last))).await?;
+    Ok(Json(page.map(|binding| binding_view(&binding))))
 }
 
 /// Binds a queue to a filter, so that it receives the matching messages of all protocols, or binds a
@@ -322,7 +274,7 @@ fn binding_view(binding: &broker_api::Binding) -> Binding {
         BindTarget::Exchange(name) => (None, Some(text(name))),
     };
     let (key, arguments) = protocols::binding_json(binding);
-    let filter = binding.name().into_owned();
+    let filter = filter_text(binding);
     Binding {
         key: if binding.identity.is_empty() { filter.clone() } else { key },
         filter,

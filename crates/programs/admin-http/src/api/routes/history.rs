@@ -154,7 +154,13 @@ fn read_consumer(cx: &ApiContext, consumer: &ConsumerRef) -> ApiResult<Json<Hist
 /// Returns a consumer as a connection sees it, or without one as a whole.
 fn find_backlog(cx: &ApiContext, key: &ConsumerKey, viewer: Option<ConnId>) -> Option<Backlog> {
     let (kind, name) = (Some(key.kind), Some(key.name.clone()));
-    let scope = BacklogScope { viewer, has_sessions: cx.can_describe("connections"), kind, name };
+    let scope = BacklogScope {
+        viewer,
+        has_sessions: cx.can_describe("connections"),
+        kind,
+        name,
+        sessions: None,
+    };
     let mut found = None;
     cx.broker().backlogs(scope, &mut |backlog| {
         if backlog.key != *key {

@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::Response;
-use broker::{Page as BrokerPage, StreamSummary};
+use broker::{Fields, Page as BrokerPage, StreamSummary};
 use broker_api::{Durability, RecordBound, RecordSelector};
 use bytes::Bytes;
 use model::filter::Filter;
@@ -84,7 +84,9 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
         let items = page.items.iter().filter_map(view).collect();
         BrokerPage { items, next: next.map(|next| next.slice(prefix.len()..)) }
     };
-    Ok(Json(paginator.collect(scan, |bucket: &KvBucket| bucket.name.clone()).await))
+    let fields = Fields::<KvBucket>::named(|bucket| bucket.name.as_str().into());
+    let page = paginator.scan(fields, scan).await?;
+    Ok(Json(Page { items: page.items, next: page.next }))
 }
 
 /// Returns a key-value bucket.

@@ -59,13 +59,19 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
         return Err(HttpError::invalid(format!("the ranking ends after {LIMIT_MAX} consumers")));
     }
     let end = (skipped + paginator.limit).min(LIMIT_MAX as usize);
+    let has_sessions = stream.is_none() && cx.can_describe("connections");
+    let ranks_sessions =
+        has_sessions && name.is_none() && kind.is_none_or(|kind| kind == ConsumerKind::Session);
+    let sessions =
+        ranks_sessions.then(|| super::sessions::slowest(cx.broker(), paginator, end + 1));
     let scope = BacklogScope {
         viewer: Some(cx.with_handle(|_, conn| conn)),
-        has_sessions: stream.is_none() && cx.can_describe("connections"),
+        has_sessions,
+        sessions: sessions.transpose()?,
         kind: kind.map(ConsumerKind::as_str),
         name: name.map(Bytes::from),
     };
-    let mut ranking = Ranking::new(end + 1);
+    let (mut ranking, mut position) = (Ranking::new(end + 1), 0_usize);
     let is_complete = cx.broker().backlogs(scope, &mut |backlog| {
         if backlog.lag.records >= min_lag.unwrap_or(0)
             && stream
@@ -73,7 +79,8 @@ fn rank(cx: &ApiContext, paginator: &Paginator, filter: LagFilter) -> ApiResult<
                 .is_none_or(|it| backlog.streams.iter().any(|own| own == it.as_bytes()))
             && paginator.matches(&text(&backlog.key.name))
         {
-            ranking.offer((Reverse(backlog.lag.records), backlog.key.clone()), backlog);
+            position += 1;
+            ranking.offer((Reverse(backlog.lag.records), backlog.key.kind, position), backlog);
         }
         ControlFlow::Continue(())
     });

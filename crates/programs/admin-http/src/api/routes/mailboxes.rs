@@ -118,8 +118,11 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     let (mailboxes, caller) = open(&cx).await?;
     let (after, limit) = (Some(paginator.after.clone()), u32::try_from(paginator.limit).ok());
     let query = MailboxQuery { after, limit, ..MailboxQuery::default() };
-    let page = mailboxes.list_matching(&caller, query, |address| paginator.matches(address)).await;
-    Ok(Json(Page { items: page.mailboxes, next: page.next }))
+    let (matches, mut budget) = (|address: &str| paginator.matches(address), paginator.budget());
+    let page = mailboxes.list_matching(&caller, query, matches, |step| budget.spend(step)).await;
+    let is_listed = page.next.as_ref() == page.mailboxes.last().map(|last| &last.address);
+    let next = page.next.map(|key| if is_listed { key } else { paginator.opaque(key) });
+    Ok(Json(Page { items: page.mailboxes, next }))
 }
 
 /// Creates a mailbox that belongs to the caller.

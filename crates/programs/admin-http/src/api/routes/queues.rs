@@ -1,27 +1,24 @@
 //! `/queues`: queues and their settings.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use admin_api::{
-    DeadLetterTarget, DeleteQueueQuery, Discard, Page, PageQuery, Purged, Queue, QueueSpec,
-    SortQuery, SortedPage,
+    DeadLetterTarget, DeleteQueueQuery, Discard, PageQuery, Purged, Queue, QueueSpec, SortQuery,
+    SortedPage,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{ConsumerKey, Page as BrokerPage, QueueSummary};
+use broker::{ConsumerKey, Fields, Page as BrokerPage, QueueSummary};
 use broker_api::{
     DeadLetter, Declare, Delete, Overflow, QueueOptions, QueueRequest, Reply, Request,
 };
-use bytes::Bytes;
 use model::record::{Address, Exchange};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{Spelling, queue_key, queue_name};
 use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
-use crate::api::pagination::{PAGE_ARGUMENT_BYTES, Paginator};
-use crate::api::sorting::{Listed, Sorter, meter_figure};
+use crate::api::pagination::{Paginator, meter_figure};
 use node::registry::protocols;
 
 pub(super) fn routes() -> Routes {
@@ -53,27 +50,19 @@ fn view(cx: &ApiContext, queue: &QueueSummary) -> Queue {
     }
 }
 
-impl Listed for QueueSummary {
-    fn name(&self) -> Cow<'_, str> {
-        queue_name(&self.status.declaration.name).into()
-    }
-
-    fn figure(&self, field: &str) -> Option<u64> {
-        Some(match field {
-            "ready" => self.status.ready,
-            "unacked" => self.unacked,
-            "messages" => self.status.ready + self.unacked,
-            "ready_bytes" => self.ready_bytes,
-            "consumers" => self.status.consumers.into(),
-            "memory_bytes" => self.memory_bytes as u64,
-            _ => meter_figure(&self.meter, field)?,
-        })
-    }
-
-    fn argument_bytes(&self) -> usize {
-        self.status.declaration.arguments.len()
-    }
-}
+const FIELDS: Fields<QueueSummary> = Fields {
+    name: |queue| queue_name(&queue.status.declaration.name).into(),
+    figure: |queue, field| match field {
+        "ready" => Some(queue.status.ready),
+        "unacked" => Some(queue.unacked),
+        "messages" => Some(queue.status.ready + queue.unacked),
+        "ready_bytes" => Some(queue.ready_bytes),
+        "consumers" => Some(queue.status.consumers.into()),
+        "memory_bytes" => Some(queue.memory_bytes as u64),
+        _ => meter_figure(&queue.meter, field),
+    },
+    bytes: |queue| queue.status.declaration.arguments.len(),
+};
 
 fn dead_letter_target(to: &DeadLetter) -> DeadLetterTarget {
     let in_exchange = |exchange: &Exchange, subject| {
@@ -104,7 +93,7 @@ async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
 ) -> ApiResult<Json<SortedPage<Queue>>> {
-    let paginator = Paginator::of(request.page)?;
+    let paginator = Paginator::sortable(request.page, request.order)?;
     let look = |after: &[u8], limit| {
         let after = broker::queue_key(after);
         let BrokerPage { items, next } =
@@ -112,17 +101,7 @@ async fn list(
         let next = next.map(|key| broker::queue_label(&key).into_owned().into());
         BrokerPage { items, next }
     };
-    if let Some(sorter) = Sorter::of(&paginator, &request.order)? {
-        let sorted = sorter
-            .scan(|after: Option<Bytes>, limit| look(&after.unwrap_or_default(), limit))
-            .await?;
-        return Ok(Json(sorted.finish(|queue| view(&cx, queue))));
-    }
-    let name = |queue: &QueueSummary| queue_name(&queue.status.declaration.name);
-    let size = QueueSummary::argument_bytes;
-    let Page { items, next } =
-        paginator.collect_with_size(look, name, size, PAGE_ARGUMENT_BYTES).await;
-    Ok(Json(Page { items: items.iter().map(|queue| view(&cx, queue)).collect(), next }.into()))
+    Ok(Json(paginator.scan(FIELDS, look).await?.map(|queue| view(&cx, &queue))))
 }
 
 /// Returns a queue.

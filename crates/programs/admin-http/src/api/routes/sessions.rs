@@ -1,20 +1,18 @@
 //! `/sessions`: client sessions, connected or offline.
 
-use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
-use admin_api::{Page, PageQuery, Session, SessionFilter, SortQuery, SortedPage};
+use admin_api::{PageQuery, Session, SessionFilter, SortQuery, SortedPage};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{Broker, Lag, SessionStatus};
+use broker::{Broker, Fields, Lag, PageSpec, Pager, SessionStatus, SortOrder};
 use broker_api::{Expiry, ShardId};
 
 use super::connections::id_on;
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::ListQuery;
 use crate::api::pagination::Paginator;
-use crate::api::sorting::{Listed, Sorter};
 use crate::api::subject_scan::run_blocking;
 
 /// The area of `admin` grants, which sessions share with connections.
@@ -39,30 +37,21 @@ async fn list(
     request: ListQuery<SessionFilter, SortQuery>,
 ) -> ApiResult<Json<SortedPage<Session>>> {
     cx.require_describe(AREA)?;
-    let paginator = Paginator::of(request.page)?;
+    let paginator = Paginator::sortable(request.page, request.order)?;
     // Counting the lag can read the logs.
-    let (filter, order) = (request.filter, request.order);
-    let build = move |cx: &ApiContext| match Sorter::of(&paginator, &order)? {
-        Some(sorter) => sorted(cx.broker(), sorter, &filter, &order),
-        None => page(cx.broker(), &paginator, &filter).map(SortedPage::from),
-    };
-    run_blocking(cx, build).await.map(Json)
+    run_blocking(cx, move |cx| page(cx.broker(), &paginator, &request.filter)).await.map(Json)
 }
 
-impl Listed for (SessionStatus, Lag) {
-    fn name(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(&self.0.name)
-    }
-
-    fn figure(&self, field: &str) -> Option<u64> {
-        Some(match field {
-            "lag" => self.1.records,
-            "unacked" => self.0.unacked.into(),
-            "subscriptions" => self.0.subscriptions as u64,
-            _ => return None,
-        })
-    }
-}
+const FIELDS: Fields<(SessionStatus, Lag)> = Fields {
+    name: |(session, _)| String::from_utf8_lossy(&session.name),
+    figure: |(session, lag), field| match field {
+        "lag" => Some(lag.records),
+        "unacked" => Some(session.unacked.into()),
+        "subscriptions" => Some(session.subscriptions as u64),
+        _ => None,
+    },
+    bytes: |_| 0,
+};
 
 fn is_selected(filter: &SessionFilter, session: &SessionStatus) -> bool {
     let SessionFilter { user, connected, min_lag: _, min_unacked } = filter;
@@ -71,66 +60,80 @@ fn is_selected(filter: &SessionFilter, session: &SessionStatus) -> bool {
         && u64::from(session.unacked) >= min_unacked.unwrap_or(0)
 }
 
+fn highest_lag_first() -> SortOrder {
+    SortOrder { field: Some("lag".to_owned()), is_descending: true }
+}
+
 /// Counts the lag only of the sessions that would reach the page with the most favorable result.
-fn sorted(
+fn select<'a>(
     broker: &Broker,
-    mut sorter: Sorter<'_, (SessionStatus, Lag)>,
-    filter: &SessionFilter,
-    order: &SortQuery,
-) -> ApiResult<SortedPage<Session>> {
+    spec: &'a PageSpec,
+    limit: usize,
+    min_lag: u64,
+    batches: &mut dyn Iterator<Item = Vec<SessionStatus>>,
+    is_selected: &dyn Fn(&SessionStatus) -> bool,
+) -> ApiResult<Pager<'a, (SessionStatus, Lag)>> {
     let (started, mut counter) = (Instant::now(), broker.lag_counter());
-    let wants_highest = order.sort.as_deref() == Some("-lag");
-    for batch in broker.session_batches() {
-        if started.elapsed() < COUNTING_TIME {
+    let wants_highest = spec.order == Some(highest_lag_first());
+    let mut pager = Pager::new(spec, FIELDS, limit);
+    while !pager.is_full()
+        && let Some(batch) = batches.next()
+    {
+        if spec.order.is_some() && started.elapsed() < COUNTING_TIME {
             counter = broker.lag_counter();
         }
-        for session in batch.into_iter().filter(|session| is_selected(filter, session)) {
+        for session in batch.into_iter().filter(is_selected) {
             let mut item = (session, Lag::default());
-            if !sorter.count(&item) {
+            if !pager.count(&item) {
                 continue;
             } else if wants_highest {
                 item.1.records = counter.session_bound(&item.0);
             }
-            if sorter.admits(&item)? {
+            if pager.admits(&item) {
                 item.1 = counter.session(&item.0);
-                if item.1.records >= filter.min_lag.unwrap_or(0) {
-                    sorter.add(item)?;
+                if item.1.records >= min_lag {
+                    pager.add(item)?;
                 }
             }
         }
     }
-    Ok(sorter.finish(|(session, lag)| view(broker.home(), session, *lag)))
+    Ok(pager)
+}
+
+/// Returns the matching sessions with the highest lag among those that have subscriptions.
+pub(super) fn slowest(
+    broker: &Broker,
+    paginator: &Paginator,
+    limit: usize,
+) -> ApiResult<Vec<(SessionStatus, Lag)>> {
+    let spec = PageSpec { order: Some(highest_lag_first()), ..paginator.spec.clone() };
+    let is_selected = |session: &SessionStatus| session.subscriptions > 0;
+    Ok(select(broker, &spec, limit, 0, &mut broker.session_batches(), &is_selected)?.finish().0)
 }
 
 fn page(
     broker: &Broker,
     paginator: &Paginator,
     filter: &SessionFilter,
-) -> ApiResult<Page<Session>> {
-    let min_lag = filter.min_lag.unwrap_or(0);
-    let is_match = |session: &SessionStatus| {
-        is_selected(filter, session) && paginator.matches(&String::from_utf8_lossy(&session.name))
-    };
-    let mut after = paginator.number_after()?;
-    let (mut items, mut budget, mut counter) =
-        (Vec::new(), paginator.budget(), broker.lag_counter());
-    loop {
-        let (found, next) = broker.sessions(after);
-        for session in found.iter().filter(|session| is_match(session)) {
-            let lag = counter.session(session);
-            if lag.records >= min_lag {
-                items.push(view(broker.home(), session, lag));
-            }
-            if items.len() > paginator.limit {
-                return Ok(paginator.cut(items, |session| session.id.to_string()));
-            }
-        }
-        let Some(next) = next else { return Ok(Page { items, next: None }) };
-        if budget.spend(ids_scanned(after, next)) {
-            return Ok(Page { items, next: Some(next.to_string()) });
-        }
+) -> ApiResult<SortedPage<Session>> {
+    let (mut after, mut budget) = (Some(paginator.number_after()?), paginator.budget());
+    let mut within_budget = std::iter::from_fn(|| {
+        let from = after.filter(|_| !budget.spend(0))?;
+        let (batch, next) = broker.sessions(from);
+        budget.spend(ids_scanned(from, next.unwrap_or(from)));
         after = next;
-    }
+        Some(batch)
+    });
+    let select = |batches: &mut dyn Iterator<Item = Vec<SessionStatus>>| {
+        let (spec, min_lag) = (&paginator.spec, filter.min_lag.unwrap_or(0));
+        select(broker, spec, paginator.limit, min_lag, batches, &|it| is_selected(filter, it))
+    };
+    let (pager, scanned) = match paginator.is_sorted() {
+        true => (select(&mut broker.session_batches())?, None),
+        false => (select(&mut within_budget)?, after.map(|id| id.to_string())),
+    };
+    let page = paginator.finish(pager, |(last, _)| last.id.to_string(), scanned);
+    Ok(page.map(|(session, lag)| view(broker.home(), &session, lag)))
 }
 
 /// Deletes a session and its pending messages, and disconnects its client.

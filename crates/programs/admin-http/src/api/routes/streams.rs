@@ -1,16 +1,15 @@
 //! `/streams`: creates, changes, purges and deletes streams. Reading is in `records`.
 
-use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use admin_api::{
-    Cleanup, Code, Discard, Durability, Page, PageQuery, Partition, Purged, Retention,
-    RetentionPolicy, SortQuery, SortedPage, Stream, StreamPurge, StreamSpec, ViewSpec,
+    Cleanup, Code, Discard, Durability, PageQuery, Partition, Purged, Retention, RetentionPolicy,
+    SortQuery, SortedPage, Stream, StreamPurge, StreamSpec, ViewSpec,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::{LogOwner, Page as BrokerPage, StreamSummary};
+use broker::{Fields, LogOwner, Page as BrokerPage, StreamSummary};
 use broker_api::{
     Alter, Compaction, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, RecordRules, Reply, Request,
     StreamDeclaration, StreamRef, StreamRequest, ViewDeclaration, WriteRequest,
@@ -23,7 +22,6 @@ use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{Spelling, filter, text};
 use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::pagination::Paginator;
-use crate::api::sorting::{Listed, Sorter};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -50,40 +48,33 @@ async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
 ) -> ApiResult<Json<SortedPage<Stream>>> {
-    let paginator = Paginator::of(request.page)?;
-    if let Some(sorter) = Sorter::of(&paginator, &request.order)? {
-        let look = |after: Option<Bytes>, limit| batch(&cx, &after.unwrap_or_default(), limit);
-        return Ok(Json(sorter.scan(look).await?.finish(Stream::clone)));
-    }
-    Ok(Json(page(&cx, &paginator).await.into()))
+    page(&cx, &Paginator::sortable(request.page, request.order)?).await.map(Json)
 }
 
 /// Returns one page of the streams and views.
-pub(in crate::api) async fn page(cx: &ApiContext, paginator: &Paginator) -> Page<Stream> {
-    paginator.collect(|after, limit| batch(cx, after, limit), |stream| stream.name.clone()).await
+pub(in crate::api) async fn page(
+    cx: &ApiContext,
+    paginator: &Paginator,
+) -> ApiResult<SortedPage<Stream>> {
+    let look = |after: &[u8], limit| {
+        let BrokerPage { items, next } =
+            cx.with_handle(|handle, conn| handle.streams_after(conn, after, limit));
+        BrokerPage { items: items.iter().map(|stream| view(stream, false)).collect(), next }
+    };
+    paginator.scan(FIELDS, look).await
 }
 
-fn batch(cx: &ApiContext, after: &[u8], limit: usize) -> BrokerPage<Stream> {
-    let BrokerPage { items, next } =
-        cx.with_handle(|handle, conn| handle.streams_after(conn, after, limit));
-    BrokerPage { items: items.into_iter().map(|stream| view(&stream, false)).collect(), next }
-}
-
-impl Listed for Stream {
-    fn name(&self) -> Cow<'_, str> {
-        Cow::Borrowed(&self.name)
-    }
-
-    fn figure(&self, field: &str) -> Option<u64> {
-        Some(match field {
-            "partitions" => self.partitions.into(),
-            "records" => self.records.unwrap_or(0),
-            "bytes" => self.bytes.unwrap_or(0),
-            "pinned_bytes" => self.pinned_bytes.unwrap_or(0),
-            _ => return None,
-        })
-    }
-}
+const FIELDS: Fields<Stream> = Fields {
+    name: |stream| stream.name.as_str().into(),
+    figure: |stream, field| match field {
+        "partitions" => Some(stream.partitions.into()),
+        "records" => Some(stream.records.unwrap_or(0)),
+        "bytes" => Some(stream.bytes.unwrap_or(0)),
+        "pinned_bytes" => Some(stream.pinned_bytes.unwrap_or(0)),
+        _ => None,
+    },
+    bytes: |_| 0,
+};
 
 /// Returns a stream or view with its partitions.
 #[utoipa::path(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use admin_api::{Message, Page, PageQuery, Subject, SubjectFilter};
 use axum::Json;
 use axum::response::Response;
-use broker::Page as BrokerPage;
+use broker::{Fields, Page as BrokerPage};
 use bytes::Bytes;
 use driver::read_clocks;
 use model::filter::{Filter, WildcardScope};
@@ -116,7 +116,7 @@ async fn subjects(
     responses((status = 200, body = Page<Message>))
 )]
 async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResult<Response> {
-    let paginator = Paginator::of(request.page)?;
+    let mut paginator = Paginator::of(request.page)?;
     let filter = requested_filter(&request.filter)?;
     if !paginator.after.is_empty() {
         subject(&paginator.after)?;
@@ -129,11 +129,13 @@ async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResul
         });
         BrokerPage { items: part.items, next: part.next.map(|next| spelled(&next).into()) }
     };
-    let key = |found: &Arc<broker_api::Message>| found.subject().map(spelled).unwrap_or_default();
+    let fields: Fields<Arc<broker_api::Message>> = Fields {
+        name: |found| found.subject().map(spelled).unwrap_or_default().into(),
+        figure: |_, _| None,
+        bytes: |found| found.record.size(),
+    };
     let permit = cx.page_permit().await;
-    let page = paginator
-        .collect_with_size(look, key, |found| found.record.size(), permit.max_bytes())
-        .await;
-    let page: Page<Message> = page.map(|found| message(&found, true));
+    paginator.spec.max_bytes = permit.max_bytes();
+    let page = paginator.scan(fields, look).await?.map::<Message>(|found| message(&found, true));
     permit.respond(&page)
 }

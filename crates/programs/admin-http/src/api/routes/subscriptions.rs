@@ -179,7 +179,9 @@ async fn list(
     };
     let items = page.items;
     if items.len() > paginator.limit {
-        return Ok(Json(paginator.cut(items, |subscription| subscription.id.clone())));
+        return Ok(Json(
+            paginator.first(items.into_iter(), |subscription| subscription.id.clone()),
+        ));
     }
     Ok(Json(Page { items, next: next.map(|last| format!("{}/{}", last.key(), u32::MAX)) }))
 }

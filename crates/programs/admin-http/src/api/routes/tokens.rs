@@ -73,7 +73,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
         let behind = |token: &Token| user.name != from || key(token) > paginator.after;
         items.extend(tokens.into_iter().filter(|one| behind(one) && paginator.matches(&one.name)));
         if items.len() > paginator.limit {
-            return Ok(Json(paginator.cut(items, key)));
+            return Ok(Json(paginator.first(items.into_iter(), key)));
         }
     }
     Ok(Json(Page { items, next: None }))

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use admin_api::{
     CreatedAccessKey, CreatedUsers, GeneratedSecret, GrantChanges, NewPassword, NewPasswordHash,
-    NewUser, NewUserResult, NewUsers, Page, PageQuery, User, UserFilter, UserOptions, UserSpec,
+    NewUser, NewUserResult, NewUsers, PageQuery, SortQuery, SortedPage, User, UserFilter,
+    UserOptions, UserSpec,
 };
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use broker::Change;
+use broker::{Change, Fields, Page as BrokerPage};
 use security::{AccessPolicy, Credential, CredentialError, Edit};
 
 use super::access_policy::{change, commit_change, grants_of, texts_of};
@@ -63,17 +64,29 @@ fn access_key_of(credential: &Credential) -> Option<String> {
     get,
     path = "/users",
     tag = "access",
-    params(PageQuery, UserFilter),
-    responses((status = 200, body = Page<User>))
+    params(PageQuery, SortQuery, UserFilter),
+    responses((status = 200, body = SortedPage<User>))
 )]
-async fn list(cx: ApiContext, request: ListQuery<UserFilter>) -> ApiResult<Json<Page<User>>> {
-    let policy = cx.describe_policy(AREA)?;
-    let paginator = Paginator::of(request.page)?;
-    let role = request.filter.role;
-    let has_role =
-        |user: &&Arc<security::User>| role.as_ref().is_none_or(|role| user.roles.contains(role));
-    let users = policy.users_after(&paginator.after).filter(has_role);
-    Ok(Json(paginator.page(users, |user| &user.name).map(|user| view(user))))
+async fn list(
+    cx: ApiContext,
+    request: ListQuery<UserFilter, SortQuery>,
+) -> ApiResult<Json<SortedPage<User>>> {
+    cx.require_describe(AREA)?;
+    let paginator = Paginator::sortable(request.page, request.order)?;
+    // The visible policy of a tenant would be a copy of all its users.
+    let (policy, tenant, role) = (cx.broker().policy(), cx.confined_to(), request.filter.role);
+    let look = |after: &[u8], limit: usize| {
+        let after = String::from_utf8_lossy(after);
+        let mut items: Vec<_> = policy.users_after(&after).take(limit).cloned().collect();
+        let next = items.get(limit - 1).map(|last| last.name.clone().into());
+        items.retain(|user| {
+            tenant.is_none_or(|tenant| user.tenant == tenant)
+                && role.as_ref().is_none_or(|role| user.roles.contains(role))
+        });
+        BrokerPage { items, next }
+    };
+    let fields = Fields::<Arc<security::User>>::named(|user| user.name.as_str().into());
+    Ok(Json(paginator.scan(fields, look).await?.map(|user| view(&user))))
 }
 
 /// Returns a user.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use admin_api::{Code, Connection, Page};
+use admin_api::{Code, Connection};
 use broker_api::{ConnId, ShardId};
 
 use super::{ConnectionScan, channels, client_infos, id_on, read_id_on, view};
@@ -96,11 +96,11 @@ async fn send(
 /// Adds the consumers that only other shards know to the channels of a page.
 pub(super) async fn add_consumers(
     cx: &ApiContext,
-    mut page: Page<Connection>,
-) -> ApiResult<Page<Connection>> {
+    mut items: Vec<Connection>,
+) -> ApiResult<Vec<Connection>> {
     let tenants = &cx.services()?.tenants;
     let mut by_home = BTreeMap::<ShardId, Vec<&mut Connection>>::new();
-    for connection in &mut page.items {
+    for connection in &mut items {
         if connection.channels.as_ref().is_some_and(|channels| channels.consumers > 0)
             && let Some(broker) =
                 tenants.broker(&connection.tenant).filter(|broker| !broker.is_home())
@@ -120,7 +120,7 @@ pub(super) async fn add_consumers(
             }
         }
     }
-    Ok(page)
+    Ok(items)
 }
 
 /// Returns the id that a connection of shard 0 has on another shard, if it uses that shard.
