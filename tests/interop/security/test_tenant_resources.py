@@ -110,3 +110,20 @@ def test_usage_is_kept_per_day_across_restarts(tmp_path):
         assert [(row["day"], row["messages_in"]) for row in csv.DictReader(exported.splitlines())] == [
             (today["day"], "1")
         ]
+
+
+def test_tenant_sees_nothing_of_an_earlier_one_with_its_name(tmp_path):
+    with two_tenants(tmp_path) as (server, admin):
+        acme = Api(server, "acme", PASSWORD)
+        assert acme.request("PUT", "queues/earlier", {})[0] < 300 and acme.request("POST", "messages", MESSAGE)[0] < 300
+        assert admin.request("DELETE", "users/acme")[0] == admin.request("DELETE", "tenants/acme")[0] == 204
+        assert admin.request("PUT", "tenants/acme")[0] == 200
+        assert admin.request("PUT", "users/later", {"tenant": "acme", "roles": ["admin"]})[0] == 200
+        assert admin.request("PUT", "users/later/password", {"password": PASSWORD})[0] == 204
+        server.stop()
+        server.start()
+        later = Api(server, "later", PASSWORD)
+        assert [event["action"] for event in later.all("audit")] == ["put user later", "set the password of user later"]
+        assert admin.all("audit?match=*earlier")
+        assert later.request("POST", "messages", MESSAGE)[0] < 300
+        assert [sum(day["messages_in"] for day in api.all("usage/daily", limit=1)) for api in (later, admin)] == [1, 2]

@@ -336,6 +336,11 @@ impl Broker {
         &self.shared.tenant
     }
 
+    /// Returns the tenant's id. Unlike its name, it is never given to another tenant.
+    pub fn tenant_id(&self) -> u32 {
+        self.shared.shards.tenant()
+    }
+
     /// Returns the current counters and gauges.
     pub fn stats(&self) -> BrokerStats {
         let counters = &self.shared.counters;

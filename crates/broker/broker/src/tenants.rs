@@ -327,6 +327,7 @@ impl Tenants {
         let broker = Broker::open_with_peers(engine, events, options, peers, shards)?;
         broker.set_workers(self.workers);
         self.first.share_policy_with(&broker);
+        self.first.shared.audit.set_tenant_id(&name, Some(number));
         let mut others = self.write_others();
         others.names.insert(name, number);
         self.first.shared.peers.named_tenants.store(others.names.len() as u64, Ordering::Relaxed);
@@ -381,6 +382,7 @@ impl Tenants {
 
     /// Closes the broker of a removed tenant. The caller holds the change lock.
     fn close_tenant(&self, name: Arc<str>, number: TenantId) {
+        self.first.shared.audit.set_tenant_id(&name, None);
         self.store_usage();
         let mut others = self.write_others();
         others.names.remove(&name);

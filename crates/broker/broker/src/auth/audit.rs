@@ -89,6 +89,18 @@ struct AuditState {
     /// The last sequence number assigned.
     last: u64,
     sections: [Section; AuditKind::ALL.len()],
+    /// The ids of the named tenants.
+    tenant_ids: BTreeMap<String, u32>,
+}
+
+impl AuditState {
+    /// Shortens a new event, and adds the id of a tenant that it only names.
+    fn complete(&self, event: &mut AuditEvent) {
+        event.truncate();
+        if event.tenant_id == 0 {
+            event.tenant_id = self.tenant_ids.get(&event.tenant).copied().unwrap_or(0);
+        }
+    }
 }
 
 impl AuditLog {
@@ -116,6 +128,14 @@ impl AuditLog {
         self.state.lock().expect("lock is not poisoned")
     }
 
+    /// Sets the id of the tenant that now has a name, or `None` after its removal.
+    pub(crate) fn set_tenant_id(&self, name: &str, id: Option<u32>) {
+        match id {
+            Some(id) => self.lock().tenant_ids.insert(name.to_owned(), id),
+            None => self.lock().tenant_ids.remove(name),
+        };
+    }
+
     /// Makes the next batches go to the audit stream if the catalog has it.
     pub(crate) fn find_stream(&self, catalog: &Catalog) {
         let stream = catalog.stream(AUDIT_STREAM.as_bytes());
@@ -127,8 +147,8 @@ impl AuditLog {
     /// Numbers an event and returns its row, which the caller writes together with the change. It
     /// then passes the event to [`Self::add`].
     pub(crate) fn prepare(&self, event: &mut AuditEvent) -> Op {
-        event.truncate();
         let mut state = self.lock();
+        state.complete(event);
         state.last += 1;
         event.number = state.last;
         event.row()
@@ -136,8 +156,9 @@ impl AuditLog {
 
     /// Adds an event, or counts it as a repetition. Returns the events to write now.
     pub(crate) fn add(&self, mut event: AuditEvent) -> Option<AuditBatch> {
-        event.truncate();
-        let AuditState { last, sections } = &mut *self.lock();
+        let mut state = self.lock();
+        state.complete(&mut event);
+        let AuditState { last, sections, .. } = &mut *state;
         let (kind, section) = (event.kind, &mut sections[event.kind as usize]);
         if event.number == 0 {
             if section.merge(&mut event) {

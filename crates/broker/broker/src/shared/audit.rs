@@ -30,6 +30,7 @@ impl SharedState {
     pub(crate) fn record_audit(self: &Arc<Self>, mut event: AuditEvent) {
         if !self.tenant.is_empty() {
             event.tenant = self.tenant.to_string();
+            event.tenant_id = self.shards.tenant();
         }
         let owner = self.audit_owner();
         if let Some(batch) = owner.audit.add(event) {

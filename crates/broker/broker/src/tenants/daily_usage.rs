@@ -5,7 +5,7 @@
 //! deleted tenant. A row has the totals of its day, so the next write replaces one that has failed.
 //!
 //! ```text
-//! key = day u32, tenant name        value = 4 x u64 traffic, 3 x f64 hours
+//! key = day u32, tenant name, 0 u8, tenant id u32        value = 4 x u64 traffic, 3 x f64 hours
 //! ```
 
 use std::collections::BTreeMap;
@@ -51,8 +51,8 @@ impl DailyUsage {
     }
 }
 
-fn row_key(day: u32, tenant: &str) -> Bytes {
-    [&day.to_be_bytes(), tenant.as_bytes()].concat().into()
+fn row_key(day: u32, tenant: &str, id: TenantId) -> Bytes {
+    [&day.to_be_bytes(), tenant.as_bytes(), &[0], &id.to_be_bytes()].concat().into()
 }
 
 fn day_of(now: Now) -> u32 {
@@ -103,8 +103,10 @@ impl Tenants {
             let load = |key: &Bytes| {
                 DailyUsage::decode(&self.engine.get(table::USAGE, key).unwrap_or_default())
             };
-            let row =
-                ledger.rows.entry(row_key(day_of(now), broker.tenant())).or_insert_with_key(load);
+            let row = ledger
+                .rows
+                .entry(row_key(day_of(now), broker.tenant(), id))
+                .or_insert_with_key(load);
             for (index, sum) in row.traffic.iter_mut().enumerate() {
                 *sum += traffic[index].saturating_sub(last[index]);
             }
@@ -125,7 +127,7 @@ impl Tenants {
         }
         let rows = TableScanner::new(&*self.engine, table::USAGE).flatten();
         let mut keys: Vec<_> = rows.map(|(key, _)| key).collect();
-        let oldest = row_key(today.saturating_sub(RETENTION_DAYS), "");
+        let oldest = row_key(today.saturating_sub(RETENTION_DAYS), "", 0);
         keys.truncate(
             keys.partition_point(|key| *key < oldest).max(keys.len().saturating_sub(ROWS_MAX)),
         );
@@ -155,24 +157,37 @@ impl Tenants {
         }
     }
 
-    /// Returns the first `limit` rows that `includes` selects, from a day and a tenant name on. Days are
-    /// counted from 1970 in UTC. It can block.
+    /// Returns the rows that `includes` selects, for `limit` pairs of a day and a tenant name from the
+    /// given one on. Successive tenants of one name have separate rows. Days are counted from 1970 in
+    /// UTC. It can block.
     pub fn daily_usage(
         &self,
         (day, tenant): (u32, &str),
-        includes: &dyn Fn(u32, &str) -> bool,
+        includes: &dyn Fn(u32, &str, TenantId) -> bool,
         limit: usize,
     ) -> Vec<((u32, String), DailyUsage)> {
-        let from = row_key(day, tenant);
+        let from = row_key(day, tenant, 0);
         let select = |(mut key, row): (Bytes, DailyUsage)| {
-            let (day, tenant) = (key.try_get_u32().ok()?, std::str::from_utf8(&key).ok()?);
-            includes(day, tenant).then(|| ((day, tenant.to_owned()), row))
+            let day = key.try_get_u32().ok()?;
+            let (name, id) = key.split_last_chunk()?;
+            let tenant = std::str::from_utf8(name.strip_suffix(b"\0")?).ok()?;
+            let id = TenantId::from_be_bytes(*id);
+            includes(day, tenant, id).then(|| ((day, tenant.to_owned()), id, row))
         };
         let recent = self.ledger().rows.clone().split_off(&from);
         let stored = TableScanner::starting_at(&*self.engine, table::USAGE, &from).flatten();
         let stored = stored.map(|(key, row)| (key, DailyUsage::decode(&row)));
-        let mut rows: BTreeMap<_, _> = stored.filter_map(select).take(limit).collect();
-        rows.extend(recent.into_iter().filter_map(select));
-        rows.into_iter().take(limit).collect()
+        let mut found = BTreeMap::<(u32, String), BTreeMap<TenantId, DailyUsage>>::new();
+        for (position, id, row) in stored.filter_map(select) {
+            found.entry(position).or_default().insert(id, row);
+            if found.len() > limit {
+                break;
+            }
+        }
+        for (position, id, row) in recent.into_iter().filter_map(select) {
+            found.entry(position).or_default().insert(id, row);
+        }
+        let page = found.into_iter().take(limit);
+        page.flat_map(|(at, rows)| rows.into_values().map(move |row| (at.clone(), row))).collect()
     }
 }

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use admin_api::{History, HistorySeries};
-use broker::ConsumerKey;
+use broker::{ConsumerKey, TenantId};
 use broker_api::ConnId;
 use config::HistoryConfig;
 use model::budget::{MemoryBudget, MemoryClass, heap_bytes, slot_bytes};
@@ -46,8 +46,8 @@ impl Key {
         Self(key.into())
     }
 
-    pub(super) fn in_tenant(tenant: &str, name: &[u8]) -> Self {
-        Self::new(&[tenant.as_bytes(), name])
+    pub(super) fn in_tenant(tenant: TenantId, name: &[u8]) -> Self {
+        Self::new(&[&tenant.to_le_bytes(), name])
     }
 
     pub(super) fn of_connection(conn: ConnId) -> Self {
@@ -56,7 +56,7 @@ impl Key {
     }
 
     /// Returns the kind and the key under which a consumer of any protocol is recorded.
-    pub(super) fn of_consumer(tenant: &str, consumer: &ConsumerKey) -> (Kind, Self) {
+    pub(super) fn of_consumer(tenant: TenantId, consumer: &ConsumerKey) -> (Kind, Self) {
         let ConsumerKey { kind, name, partition } = consumer;
         match *kind {
             ConsumerKey::QUEUE | ConsumerKey::SHARED_SUBSCRIPTION => {
@@ -67,7 +67,7 @@ impl Key {
                 let (stream, partition) = partition.clone().unwrap_or_default();
                 let partition = partition.to_le_bytes();
                 let names: [&[u8]; 5] =
-                    [tenant.as_bytes(), kind.as_bytes(), name, &stream, &partition];
+                    [&tenant.to_le_bytes(), kind.as_bytes(), name, &stream, &partition];
                 (Kind::Consumer, Self::new(&names))
             }
         }

@@ -83,8 +83,8 @@ pub struct UsageRange {
     pub from: (u32, String),
     /// The last day.
     pub last_day: u32,
-    /// The only tenant, or empty for all.
-    pub tenant: String,
+    /// The id of the only tenant, or 0 for all.
+    pub tenant: u32,
     /// A glob for the names of the tenants.
     pub pattern: Option<String>,
     /// Maximum number of rows.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! key = [number: u64 BE]
-//! row = [first time][last time][count][kind][tenant][user][client][address][action][details]
+//! row = [first time][last time][count][kind][tenant id][tenant][user][client][address][action][details]
 //! ```
 
 use std::net::IpAddr;
@@ -72,6 +72,8 @@ pub struct AuditEvent {
     pub kind: AuditKind,
     /// The tenant, or empty for the default tenant and for the server as a whole.
     pub tenant: String,
+    /// The id that tells the tenant from others that have had its name. The audit log sets it.
+    pub tenant_id: u32,
     /// The user name, or empty for an anonymous client.
     pub user: String,
     /// The client id.
@@ -112,6 +114,7 @@ impl AuditEvent {
     /// address only, because they can choose a new client id for every connection.
     pub(super) fn has_same_source(&self, other: &Self) -> bool {
         (self.address, &self.user, &self.tenant) == (other.address, &other.user, &other.tenant)
+            && self.tenant_id == other.tenant_id
             && (self.user.is_empty() || self.client == other.client)
     }
 
@@ -128,6 +131,7 @@ impl AuditEvent {
             .number(self.until_ms.cast_unsigned())
             .number(self.count)
             .number(self.kind as u64)
+            .number(self.tenant_id.into())
             .bytes(self.tenant.as_bytes())
             .bytes(self.user.as_bytes())
             .bytes(self.client.as_bytes())
@@ -144,6 +148,7 @@ impl AuditEvent {
         let (unix_ms, until_ms) = (number()?.cast_signed(), number()?.cast_signed());
         let count = number()?;
         let kind = *AuditKind::ALL.get(usize::try_from(number()?).ok()?)?;
+        let tenant_id = u32::try_from(number()?).ok()?;
         let mut text = || Some(String::from_utf8_lossy(&row.bytes().ok()?).into_owned());
         Some(Self {
             number: u64::from_be_bytes(key.try_into().ok()?),
@@ -152,6 +157,7 @@ impl AuditEvent {
             count,
             kind,
             tenant: text()?,
+            tenant_id,
             user: text()?,
             client: text()?,
             address: text()?.parse().ok(),

@@ -114,12 +114,12 @@ async fn sample_resources(services: &Services, store: &HistoryStore) {
     let replication = &services.running.replication;
     // Of two sites with the same name, the first one is recorded, which `/sites/{name}` also shows.
     let own = replication.own_site().map(|site| (Arc::<str>::default(), site));
-    let sites = own.into_iter().chain(replication.hub.loaded_sites()).map(|(tenant, site)| {
-        Measurement::new(
-            Key::in_tenant(&tenant, site.name.as_bytes()),
-            values(figures::SITE, &site),
-        )
-    });
+    let sites =
+        own.into_iter().chain(replication.hub.loaded_sites()).filter_map(|(tenant, site)| {
+            let key =
+                Key::in_tenant(services.tenants.broker(&tenant)?.tenant_id(), site.name.as_bytes());
+            Some(Measurement::new(key, values(figures::SITE, &site)))
+        });
     store.record(Kind::Site, store.now_ms(), sites);
     for kind in [Kind::Stream, Kind::Queue, Kind::Site] {
         store.forget(kind, began_ms);
@@ -132,7 +132,7 @@ async fn sample_streams(broker: &Broker, store: &HistoryStore) {
         let page = broker.stream_samples(&from, PAGE);
         after = page.get(PAGE - 1).map(|last| last.name.clone());
         let measured = page.into_iter().filter_map(|stream| {
-            let key = Key::in_tenant(broker.tenant(), &stream.name);
+            let key = Key::in_tenant(broker.tenant_id(), &stream.name);
             let values = values(figures::STREAM, &stream.partitions?);
             Some(Measurement { key, id: stream.id, values })
         });
@@ -147,7 +147,7 @@ async fn sample_queues(broker: &Broker, store: &HistoryStore) {
         let page = broker.queue_samples(&from, PAGE);
         after = page.get(PAGE - 1).map(|last| last.summary.status.declaration.name.clone());
         let measured = page.into_iter().map(|queue| Measurement {
-            key: Key::in_tenant(broker.tenant(), &queue.summary.status.declaration.name),
+            key: Key::in_tenant(broker.tenant_id(), &queue.summary.status.declaration.name),
             id: queue.id,
             values: values(figures::QUEUE, &queue.summary),
         });
@@ -177,7 +177,7 @@ async fn sample_consumers(status: &Arc<ServerStatus>, services: &Services, store
 fn sample_groups(broker: &Broker, store: &HistoryStore) -> bool {
     let mut all = Vec::new();
     let is_complete = broker.backlogs(BacklogScope::default(), &mut |backlog| {
-        if let (Kind::Consumer, key) = Key::of_consumer(broker.tenant(), &backlog.key) {
+        if let (Kind::Consumer, key) = Key::of_consumer(broker.tenant_id(), &backlog.key) {
             let is_group = backlog.key.partition.is_none();
             all.push((is_group, Measurement::new(key, values(figures::CONSUMER, &backlog))));
         }
@@ -196,7 +196,7 @@ fn sample_sessions(broker: &Broker, store: &HistoryStore) {
     let kind = Some(ConsumerKey::SESSION);
     let scope = BacklogScope { has_sessions: true, kind, ..BacklogScope::default() };
     broker.backlogs(scope, &mut |backlog| {
-        let (kind, key) = Key::of_consumer(broker.tenant(), &backlog.key);
+        let (kind, key) = Key::of_consumer(broker.tenant_id(), &backlog.key);
         let measured = Measurement::new(key, values(figures::SESSION, &backlog));
         match store.record(kind, store.now_ms(), [measured]) {
             true => ControlFlow::Continue(()),

@@ -37,8 +37,9 @@ async fn list(
         0 if is_reverse => u64::MAX,
         after => after,
     };
+    let tenant_id = cx.broker().tenant_id();
     let is_match = |event: &broker::AuditEvent| {
-        cx.includes_tenant(&event.tenant)
+        (tenant_id == 0 || tenant_id == event.tenant_id)
             && user.as_ref().is_none_or(|user| *user == event.user)
             && result.as_ref().is_none_or(|result| result == event.kind.result())
             && kind.as_ref().is_none_or(|kind| kind == event.kind.as_str())

@@ -30,9 +30,9 @@ fn parse_day(text: &str) -> ApiResult<u32> {
 
 /// Returns the rows of one kernel. It can block.
 pub(crate) fn daily_usage_of(tenants: &Tenants, range: &UsageRange) -> Vec<DailyUsage> {
-    let includes = |day, tenant: &str| {
+    let includes = |day, tenant: &str, id: u32| {
         day <= range.last_day
-            && (range.tenant.is_empty() || range.tenant == tenant)
+            && (range.tenant == 0 || range.tenant == id)
             && range
                 .pattern
                 .as_ref()
@@ -76,10 +76,10 @@ async fn list(cx: ApiContext, request: ListQuery<DayRange>) -> ApiResult<Json<Pa
     paginator.limit = paginator.limit.min(PAGE_ROWS_MAX);
     let mut from = (request.filter.from.as_deref().map_or(Ok(0), parse_day)?, String::new());
     if let Some((day, tenant)) = paginator.after.split_once('/') {
-        from = from.max((parse_day(day)?, format!("{tenant}\0")));
+        from = from.max((parse_day(day)?, format!("{tenant}\x01")));
     }
     let last_day = request.filter.to.as_deref().map_or(Ok(u32::MAX), parse_day)?;
-    let tenant = cx.broker().tenant().to_string();
+    let tenant = cx.broker().tenant_id();
     let range = UsageRange { from, last_day, tenant, pattern, limit: paginator.limit + 1 };
     let mut rows: Vec<DailyUsage> =
         ask_data_shards(cx.status(), &AdminRequest::DailyUsage(range.clone())).await?;

@@ -98,7 +98,7 @@ async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<H
         return Err(HttpError::new(Code::Conflict, format!("view {name:?} has no history"))
             .hint("use the history of the stream that stores its records"));
     }
-    read(&cx, Kind::Stream, &Key::in_tenant(cx.broker().tenant(), &stream.name))
+    read(&cx, Kind::Stream, &Key::in_tenant(cx.broker().tenant_id(), &stream.name))
 }
 
 /// Returns the last hour of a queue.
@@ -111,7 +111,7 @@ async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<H
 )]
 async fn of_queue(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     queues::describe(&cx, &name).await?;
-    read(&cx, Kind::Queue, &Key::in_tenant(cx.broker().tenant(), &queue_key(&name)))
+    read(&cx, Kind::Queue, &Key::in_tenant(cx.broker().tenant_id(), &queue_key(&name)))
 }
 
 /// Returns the last hour of a consumer of any protocol. The caller must see all streams that it reads.
@@ -134,7 +134,7 @@ async fn of_consumer(
 
 fn read_consumer(cx: &ApiContext, consumer: &ConsumerRef) -> ApiResult<Json<History>> {
     let (name, identity) = (&consumer.name, lag::key_of(consumer));
-    let (kind, key) = Key::of_consumer(cx.broker().tenant(), &identity);
+    let (kind, key) = Key::of_consumer(cx.broker().tenant_id(), &identity);
     let visible = find_backlog(cx, &identity, Some(cx.with_handle(|_, conn| conn)))
         .ok_or_else(|| HttpError::not_found(identity.kind, name))?;
     if kind == Kind::Queue && visible.unacked.is_none() {
@@ -198,5 +198,5 @@ async fn of_connection(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json
 )]
 async fn of_site(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     sites::find(&cx, &name).await?;
-    read(&cx, Kind::Site, &Key::in_tenant(cx.broker().tenant(), name.as_bytes()))
+    read(&cx, Kind::Site, &Key::in_tenant(cx.broker().tenant_id(), name.as_bytes()))
 }
