@@ -127,3 +127,13 @@ def test_tenant_sees_nothing_of_an_earlier_one_with_its_name(tmp_path):
         assert admin.all("audit?match=*earlier")
         assert later.request("POST", "messages", MESSAGE)[0] < 300
         assert [sum(day["messages_in"] for day in api.all("usage/daily", limit=1)) for api in (later, admin)] == [1, 2]
+
+
+def test_wrong_password_is_an_event_of_the_tenant_of_the_user(tmp_path):
+    with two_tenants(tmp_path) as (server, _):
+        assert Api(server, "acme", "wrong").request("GET", "streams")[0] == 401
+        with pytest.raises(AssertionError):
+            NatsProbe(server.address("nats"), "beta", "wrong")
+        for name in ("acme", "beta"):
+            events = Api(server, name, PASSWORD).all("audit?kind=denial")
+            assert [event["action"] for event in events] == [f"log in as {name}"]

@@ -166,7 +166,7 @@ impl RequestContext<'_> {
         self.shared.record_audit(AuditEvent { details, ..event });
     }
 
-    fn audit_event(
+    pub(crate) fn audit_event(
         &self,
         kind: AuditKind,
         principal: Option<&Principal>,

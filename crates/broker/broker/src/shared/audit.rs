@@ -38,6 +38,15 @@ impl SharedState {
         }
     }
 
+    /// Records a failed login in the tenant of the user, or in this one if the user is unknown.
+    pub(crate) fn record_failed_login(self: &Arc<Self>, user: Option<&str>, event: AuditEvent) {
+        let policy = self.authorizer.policy();
+        match user.and_then(|name| policy.user(name)).map(|user| user.tenant.clone()) {
+            Some(tenant) => self.audit_owner().record_audit(AuditEvent { tenant, ..event }),
+            None => self.record_audit(event),
+        }
+    }
+
     /// Writes the waiting events, and the counts of those that are a minute old at `unix_ms`.
     pub(crate) fn flush_audit(&self, unix_ms: i64) {
         self.audit.take_batches(unix_ms).into_iter().for_each(|batch| self.write_audit(batch));

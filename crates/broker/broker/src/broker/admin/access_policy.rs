@@ -175,7 +175,7 @@ impl Broker {
     /// client.
     pub fn deny_login(&self, user: Option<&str>, address: IpAddr, unix_ms: i64) {
         let event = AuditEvent::anonymous(AuditKind::Denial, unix_ms, login_action(user));
-        self.record_audit(AuditEvent { address: Some(address), ..event });
+        self.shared.record_failed_login(user, AuditEvent { address: Some(address), ..event });
     }
 
     /// Returns `true` if this kernel has recorded a denial for the actor since `unix_ms`.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use security::{BanTarget, Change, Identity, Quota, RateLimit};
 
 use crate::auth::AuthEvent;
-use crate::auth::audit::AuditKind;
+use crate::auth::audit::{AuditEvent, AuditKind};
 use crate::auth::authenticator::{
     AuthCompletion, AuthRequest, AuthResult, Authenticator, LoginStatus,
 };
@@ -210,14 +210,15 @@ impl BrokerHandle {
                         self.on_login(conn, cx.sink);
                     }
                     Err(error) => {
-                        deny_login(cx, conn, client, Some(&user));
+                        cx.shared.record_audit(failed_login(cx, conn, client, Some(&user)));
                         cx.reject(reply_to, error);
                     }
                 }
             }
             AuthResult::Challenge(bytes) => cx.reply(reply_to, Reply::Challenge(bytes)),
             AuthResult::Failure(user) => {
-                deny_login(cx, conn, client, user.as_deref());
+                let user = user.as_deref();
+                cx.shared.record_failed_login(user, failed_login(cx, conn, client, user));
                 cx.reject(reply_to, RequestError::PermissionDenied);
             }
             AuthResult::Unavailable => cx.reject(reply_to, RequestError::StorageUnavailable),
@@ -268,13 +269,18 @@ impl BrokerHandle {
     }
 }
 
-/// Records a failed authentication in the audit log, with the client id that was presented.
-fn deny_login(cx: &mut RequestContext<'_>, conn: ConnId, client: Bytes, user: Option<&str>) {
+/// Returns the audit event of a failed authentication, with the client id that was presented.
+fn failed_login(
+    cx: &RequestContext<'_>,
+    conn: ConnId,
+    client: Bytes,
+    user: Option<&str>,
+) -> AuditEvent {
     let anonymous =
         || Arc::new(Principal { identity: Arc::new(Identity::anonymous()), client, address: None });
-    let actor = Some(cx.shared.authorizer.principal(conn).unwrap_or_else(anonymous));
+    let actor = cx.shared.authorizer.principal(conn).unwrap_or_else(anonymous);
     let address = cx.shared.peers.address(conn);
-    cx.deny_principal(&actor, address, login_action(user));
+    cx.audit_event(AuditKind::Denial, Some(&*actor), address, login_action(user))
 }
 
 /// Returns the audit-log text of an authentication attempt.
