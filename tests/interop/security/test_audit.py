@@ -213,3 +213,13 @@ def test_no_client_can_forge_an_event(target):
         assert b"error" in client.request("$JS.API.CONSUMER.CREATE.target", push)
         republish = {"name": "r", "republish": {"src": "r", "dest": "$SYS.audit"}}
         assert b"error" in client.request("$JS.API.STREAM.CREATE.r", republish)
+
+
+def test_denied_deletion_is_recorded_as_a_deletion(target):
+    target.grant([])
+    assert not KafkaProbe(*login(target, "kafka", "eve")).delete_topic("kept1")
+    with target.nats("eve") as client:
+        for call in ("DELETE.kept2", "PURGE.kept3"):
+            assert b"error" in client.request(f"$JS.API.STREAM.{call}", b"")
+    actions = {event["action"] for event in target.admin("GET", "audit?kind=denial&match=*kept*")["items"]}
+    assert {"delete stream kept1", "delete stream kept2", "purge stream kept3"} <= actions

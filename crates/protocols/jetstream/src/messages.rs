@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use broker_api::{
-    FoundRecord, FoundRecords, GetRecords, PurgeSelector, PurgeStream, ReadRequest, RecordBound,
-    RecordSelector, Reply, Request, RequestError, StreamViolation, WriteRequest,
+    Action, FoundRecord, FoundRecords, GetRecords, PurgeSelector, PurgeStream, ReadRequest,
+    RecordBound, RecordSelector, Reply, Request, RequestError, StreamViolation, WriteRequest,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use model::filter::{Filter, WildcardScope};
@@ -19,7 +19,7 @@ use crate::error::{ApiError, ErrorCode};
 use crate::json::{Timestamp, parse, parse_filter};
 use crate::name::{StreamName, offset, sequence};
 use crate::streams::sources::find_mirror;
-use crate::streams::{describe, described, failure, optional_filter};
+use crate::streams::{describe_for, failure, optional_filter};
 use crate::task::{ApiResult, TaskContext};
 
 /// The headers that a direct get adds. They replace a publisher's headers of the same names.
@@ -163,7 +163,7 @@ pub(crate) async fn delete(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
     }
     let selector = PurgeSelector::Offsets(vec![offset(seq).ok_or(ErrorCode::BAD_REQUEST)?]);
     // The name must not stand for a view or several partitions.
-    described(&name, cx.call(describe(&name)).await)?;
+    describe_for(cx, Action::Purge, &name).await?;
     let purge = PurgeStream { stream: name.stream_ref(), partition: name.partition(), selector };
     let reply = cx.call(WriteRequest::Purge(purge)).await;
     let Reply::StreamPurged(purged) = reply else {

@@ -10,9 +10,9 @@ pub(crate) mod mapping;
 pub(crate) mod sources;
 
 use broker_api::{
-    Alter, InspectStreams, LISTED_MAX, Node, PurgeSelector, PurgeStream, ReadRequest, Reply,
-    Request, RequestError, StreamDetail, StreamDetails, StreamRequest, StreamSelector,
-    StreamViolation, WriteRequest,
+    Action, Alter, ApiCall, InspectStreams, LISTED_MAX, Node, PurgeSelector, PurgeStream,
+    ReadRequest, Reply, Request, RequestError, StreamDetail, StreamDetails, StreamRequest,
+    StreamSelector, StreamViolation, WriteRequest,
 };
 use model::filter::{Filter, WildcardScope};
 use serde::Deserialize;
@@ -73,6 +73,19 @@ pub(crate) fn described(
     let details = page.partitions.pop().ok_or(ErrorCode::STREAM_NOT_FOUND)?;
     check_name(name, details.declaration.partitions)?;
     Ok((StreamConfig::of(&details), details))
+}
+
+/// Looks up a stream that the client wants to change.
+pub(crate) async fn describe_for(
+    cx: &mut TaskContext,
+    action: Action,
+    name: &StreamName,
+) -> Result<(StreamConfig, StreamDetails), ApiError> {
+    let reply = cx.call(describe(name)).await;
+    if matches!(reply, Reply::Error(RequestError::PermissionDenied)) {
+        cx.send_oneway(ReadRequest::ApiCall(ApiCall::Attempt(action, name.stream_ref())));
+    }
+    described(name, reply)
 }
 
 /// Checks that a name has a partition if its stream has several, and only then.
@@ -165,7 +178,7 @@ pub(crate) async fn create(cx: &mut TaskContext, token: &str, body: &[u8]) -> Ap
 
 pub(crate) async fn update(cx: &mut TaskContext, token: &str, body: &[u8]) -> ApiResult {
     let (name, config) = parse_config(&cx.peer.node, token, body)?;
-    let (old, details) = described(&name, cx.call(describe(&name)).await)?;
+    let (old, details) = describe_for(cx, Action::Alter, &name).await?;
     config.check_update(&old)?;
     if config.size_limit() != old.size_limit() {
         let (max_bytes, is_memory) = config.size_limit();
@@ -271,7 +284,7 @@ pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) ->
 
 pub(crate) async fn delete(cx: &mut TaskContext, token: &str) -> ApiResult {
     let name = whole_stream(token)?;
-    let (_, details) = described(&name, cx.call(describe(&name)).await)?;
+    let (_, details) = describe_for(cx, Action::Delete, &name).await?;
     let reply = cx.call(StreamRequest::Delete(name.stream_ref())).await;
     if !matches!(reply, Reply::Deleted(_)) {
         return Err(failure(&name, &reply, ErrorCode::STREAM_DELETE));
@@ -290,7 +303,7 @@ pub(crate) async fn purge(cx: &mut TaskContext, token: &str, body: &[u8]) -> Api
     }
     let (name, filter) = (StreamName::parse(token), optional_filter(&filter)?);
     // A removal must not apply to a view, or silently to the first of several partitions.
-    described(&name, cx.call(describe(&name)).await)?;
+    describe_for(cx, Action::Purge, &name).await?;
     let mut reply = cx.call(purge_request(&name, filter.clone(), offset(seq), keep)).await;
     if matches!(reply, Reply::Error(RequestError::OutOfRange)) {
         // The sequence is beyond the last message.

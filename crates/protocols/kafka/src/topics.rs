@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use broker_api::{
-    Declared, Durability, Node, Reply, StreamDeclaration, StreamRef, StreamRequest, StreamStatus,
+    Action, ApiCall, Declared, Durability, Node, ReadRequest, Reply, RequestError,
+    StreamDeclaration, StreamRef, StreamRequest, StreamStatus,
 };
 use bytes::Bytes;
 use kafka_codec::messages::create_topics_request::CreatableTopic;
@@ -184,6 +185,10 @@ pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> Del
         match streams.get(at) {
             None => response.error_code = error::unknown_topic(requested).into(),
             Some(StreamStatus { error: Some(error), .. }) => {
+                if *error == RequestError::PermissionDenied {
+                    let attempt = ApiCall::Attempt(Action::Delete, requested.clone());
+                    cx.call(ReadRequest::ApiCall(attempt)).await;
+                }
                 response.error_code = error::code(error, requested).into();
             }
             Some(status) => {

@@ -16,9 +16,9 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use broker_api::{
-    AddPartitions, Durability, InspectStreams, Position, ReadRequest, RecordRules, Reply, Request,
-    RequestError, Retention, StreamDeclaration, StreamDetail, StreamOptions, StreamRef,
-    StreamRequest, StreamSelector,
+    Action, AddPartitions, ApiCall, Durability, InspectStreams, Position, ReadRequest, RecordRules,
+    Reply, Request, RequestError, Retention, StreamDeclaration, StreamDetail, StreamOptions,
+    StreamRef, StreamRequest, StreamSelector,
 };
 use bytes::Bytes;
 use model::render::stream_name;
@@ -331,6 +331,11 @@ pub(crate) async fn delete(client: &Client, name: &str) -> Result<()> {
     // The broker would also delete a view of this name, which is not a topic.
     let stream = match inspect(client, name).await {
         Err(error) if error.kind == ErrorKind::TopicNotFound => return Ok(()),
+        Err(error) if error.kind == ErrorKind::Denied => {
+            let attempt = ApiCall::Attempt(Action::Delete, StreamRef::Name(stream_of(name)?.0));
+            let _denied = client.call(Request::Read(ReadRequest::ApiCall(attempt))).await;
+            return Err(error);
+        }
         found => found?.stream_ref(),
     };
     let deleted = client.call(Request::Stream(StreamRequest::Delete(stream))).await;

@@ -165,7 +165,9 @@ impl ReadRequest {
             },
             Self::ApiCall(ApiCall::Admit(_)) => Destination::Any { creates: false },
             Self::ApiCall(ApiCall::Count { .. }) => Destination::Monitoring { needs_home: false },
-            Self::Reread(_) | Self::CountReceivers(_) => Destination::Home,
+            Self::ApiCall(ApiCall::Attempt(..)) | Self::Reread(_) | Self::CountReceivers(_) => {
+                Destination::Home
+            }
         }
     }
 }

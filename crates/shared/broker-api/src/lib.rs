@@ -126,6 +126,7 @@ pub use rules::{Compression, RecordRules, SchemaRegistry, TopicDefaults};
 pub use schedule::{Schedule, ScheduleRecord, ScheduleSubjects};
 pub use scope::{Scope, can_receive};
 pub use search::{RecordFilter, RecordState, RecordStatus, SearchPage, SearchRequest};
+pub use security::Action;
 pub use service::ServiceCall;
 pub use session::{
     ClientRules, Close, ConnId, CurrentNode, Input, Node, Notice, Now, Peer, Protocol, RequestId,

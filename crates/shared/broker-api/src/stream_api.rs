@@ -18,6 +18,9 @@ pub enum ApiCall {
     /// [`crate::ReadRequest::Records`], or `Error(Reserved)`. If a deny grant forbids the address,
     /// the reply is `Done` and follows a [`crate::Notice::PublishDenied`].
     Get(Address, GetRecords),
+    /// Checks the permission for a change of a stream. A session sends it if the lookup before the
+    /// change was denied, so that the audit log names the change. Reply: `Done` or `Error`.
+    Attempt(security::Action, crate::StreamRef),
     /// Counts a completed call. Reply: `Done`.
     Count {
         /// `true` if the response was an error.

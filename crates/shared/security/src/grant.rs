@@ -22,6 +22,7 @@ pub enum Effect {
 
 /// An action on a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
 #[repr(u8)]
 pub enum Action {
     /// Publish messages to the resource.

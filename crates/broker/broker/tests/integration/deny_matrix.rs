@@ -68,7 +68,7 @@ matrix! {
         | Request::Shard(_)
 
         | Request::Access(AccessRequest::CheckPublishDenies(_))
-        | Request::Read(ReadRequest::ApiCall(ApiCall::Admit(_)))
+        | Request::Read(ReadRequest::ApiCall(ApiCall::Admit(_) | ApiCall::Attempt(..)))
         | Request::Session(SessionRequest::Attach(_) | SessionRequest::Link(_))
         | Request::Service(ServiceRequest::Coordinator(_) | ServiceRequest::Call(_)),
 

@@ -139,6 +139,9 @@ fn read_request(request: &ReadRequest) -> String {
         }
         ReadRequest::CountReceivers(_) => "count the receivers of a subject".to_owned(),
         ReadRequest::Reread(reread) => format!("read {} messages again", reread.offsets.len()),
+        ReadRequest::ApiCall(broker_api::ApiCall::Attempt(action, _)) => {
+            format!("attempt to {} a stream", action.as_str())
+        }
         ReadRequest::ApiCall(broker_api::ApiCall::Count { .. }) => "end a call".to_owned(),
         ReadRequest::Inspect(_) => "inspect streams".to_owned(),
         ReadRequest::Records(get) => format!("get records of {}", stream(&get.stream)),

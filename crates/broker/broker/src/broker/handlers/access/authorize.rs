@@ -239,6 +239,9 @@ impl PermissionHandler<'_> {
             ReadRequest::CountReceivers(to) => resource_of(to).map_or(Ok(()), |(kind, name)| {
                 check_permission(permissions, (Action::Consume, kind, name))
             }),
+            ReadRequest::ApiCall(broker_api::ApiCall::Attempt(action, stream)) => {
+                self.check_stream(permissions, *action, stream)
+            }
             // These are authorized per item, where the items are looked up.
             ReadRequest::Batches(_) | ReadRequest::Reread(_) | ReadRequest::ApiCall(_) => Ok(()),
         }

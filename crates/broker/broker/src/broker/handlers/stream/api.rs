@@ -24,6 +24,7 @@ impl ReadHandler<'_> {
         let (to, get) = match call {
             ApiCall::Admit(to) => (to, None),
             ApiCall::Get(to, get) => (to, Some(get)),
+            ApiCall::Attempt(..) => return cx.reply(reply_to, Reply::Done),
             ApiCall::Count { failed } => {
                 add(&cx.shared.counters.stream_api_calls, 1);
                 add(&cx.shared.counters.stream_api_errors, usize::from(failed));
