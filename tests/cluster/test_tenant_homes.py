@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import signal
 
 import pika
 import pytest
@@ -210,3 +211,11 @@ def test_administrator_rate_and_daily_usage_span_the_nodes(sharded, admin):
     assert seconds_to_publish(publishers, 250) > 4, "three separate rates would take 1.5 seconds"
     wait_until(lambda: sum(day["messages_in"] for day in boss.all("usage/daily")) == 750, "the home has all messages")
     assert sum(day["connection_hours"] for day in boss.all("usage/daily")) > 0
+
+
+@pytest.mark.slow
+def test_reload_of_each_node_is_audited(sharded, admin):
+    for node in sharded.nodes:
+        node.process.send_signal(signal.SIGHUP)
+    expected = {f"reload configuration of node {node.name}" for node in sharded.nodes}
+    wait_until(lambda: {it["action"] for it in admin.all("audit?user=$signal")} == expected, "each has an event")

@@ -370,6 +370,15 @@ impl ClusterFront {
         timeout(ANSWER_TIMEOUT, receive(&mut stream)).await?
     }
 
+    /// Records on the leader that a signal has made this node reload its configuration.
+    pub async fn audit_reload(self: Arc<Self>) {
+        let change = format!("reload configuration of node {}", self.node.name());
+        let request = AdminRequest::Audit { client: None, change };
+        if let Err(error) = self.connect_patiently(0, &request).await {
+            tracing::warn!(%error, "the audit log lacks the reload, because no leader is reachable");
+        }
+    }
+
     /// Shares the rates of users and tenants with the leader of shard 0. Without a leader, each node
     /// enforces them alone. Never returns.
     pub async fn share_rates(self: Arc<Self>) {

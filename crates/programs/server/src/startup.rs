@@ -397,7 +397,12 @@ fn run_single_node(
     }
     process.announce_started()?;
     process.log_ready();
-    wait_for_shutdown(signals, &node.config, &process.status, &config.node, &driver);
+    let audit = || {
+        let (actor, action) = ("$signal".into(), "reload configuration".to_owned());
+        let event = broker::AuditEvent::done(&actor, read_clocks().unix_ms, action);
+        kernel.tenants.first().record_audit(event);
+    };
+    wait_for_shutdown(signals, &node.config, &process.status, &config.node, &driver, &audit);
     systemd::stopping();
     driver.drain();
     kernel.tenants.flush(read_clocks());
@@ -454,20 +459,12 @@ fn wait_for_shutdown<C: Send>(
     status: &ServerStatus,
     node: &config::NodeConfig,
     driver: &Driver<C>,
+    audit_reload: &dyn Fn(),
 ) {
     let is_shutdown = |signal: &i32| {
-        if *signal == SIGHUP {
-            // `reload` logs its errors.
-            if manager.reload().is_ok()
-                && let Some(services) = status.services()
-            {
-                let (actor, action) = ("$signal".into(), "reload configuration".to_owned());
-                services.broker.record_audit(broker::AuditEvent::done(
-                    &actor,
-                    read_clocks().unix_ms,
-                    action,
-                ));
-            }
+        // `reload` logs its errors.
+        if *signal == SIGHUP && manager.reload().is_ok() {
+            audit_reload();
         }
         *signal != SIGHUP
     };

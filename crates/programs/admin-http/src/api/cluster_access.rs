@@ -191,7 +191,9 @@ pub(super) async fn authorize_change(
             .map_or(Ok(()), |error| Err(error.into()));
     }
     tracing::info!(peer = %client.address, "requested: {change}");
-    if let Ok(mut stream) = front.connect(0, &AdminRequest::Audit { client, change }).await {
+    if let Ok(mut stream) =
+        front.connect(0, &AdminRequest::Audit { client: Some(client), change }).await
+    {
         // The log has the change even if the leader fails to record it.
         let _ = timeout(ATTEMPT_TIMEOUT, receive::<()>(&mut stream)).await;
     }
@@ -231,9 +233,9 @@ async fn check(status: &Arc<ServerStatus>, request: Authorize) -> ApiResult<()> 
 }
 
 /// Records on the leader a change that another node has authorized without a user.
-pub(crate) fn audit(status: &Arc<ServerStatus>, client: HttpClient, change: String) {
-    let identity = Arc::new(service::privileged_identity("cluster"));
-    let actor = Actor { identity, address: Some(client.address.ip().to_canonical()) };
+pub(crate) fn audit(status: &Arc<ServerStatus>, client: Option<HttpClient>, change: String) {
+    let identity = Arc::new(service::privileged_identity(client.map_or("signal", |_| "cluster")));
+    let actor = Actor { identity, address: client.map(|it| it.address.ip().to_canonical()) };
     if let Some(services) = status.services() {
         AuditedAction::new(services.broker.clone(), AuditKind::Change, &actor, change).end(false);
     }

@@ -100,8 +100,8 @@ pub enum AdminRequest {
     Authorize(Authorize),
     /// Records a change that the node has authorized itself.
     Audit {
-        /// The client that has made the change.
-        client: HttpClient,
+        /// The client that has made the change, or `None` for a signal.
+        client: Option<HttpClient>,
         /// The description of the change.
         change: String,
     },

@@ -140,7 +140,9 @@ pub(super) fn run(
         let follow = move || follower.run(stop.clone(), |view| leaders.follow(scope, &stop, view));
         let thread = std::thread::Builder::new().name("topology".to_owned());
         thread.spawn_scoped(scope, follow).map_err(no_thread())?;
-        wait_for_shutdown(signals, &front.services.config, &process.status, &config.node, &driver);
+        let (manager, status) = (&front.services.config, &process.status);
+        let audit = || drop(process.runtime.spawn(Arc::clone(&front).audit_reload()));
+        wait_for_shutdown(signals, manager, status, &config.node, &driver, &audit);
         systemd::stopping();
         leaders.hand_over();
         Ok::<_, StartError>(())
