@@ -219,3 +219,23 @@ def test_reload_of_each_node_is_audited(sharded, admin):
         node.process.send_signal(signal.SIGHUP)
     expected = {f"reload configuration of node {node.name}" for node in sharded.nodes}
     wait_until(lambda: {it["action"] for it in admin.all("audit?user=$signal")} == expected, "each has an event")
+
+
+@pytest.mark.slow
+def test_tenant_leaves_connections_on_each_node(tmp_path):
+    with contextlib.closing(Cluster(tmp_path, more="[limits]\nmax_connections = 40\n")) as cluster:
+        leader = cluster.found().settle()
+        Ctl(tmp_path, leader).run("setup", "--password-stdin", text="admin-password\n")
+        admin = Api(leader, "admin", "admin-password")
+        assert admin.request("PUT", "tenants/acme")[0] == 200
+        assert admin.request("PUT", "users/ada", {"grants": ALL, "tenant": "acme"})[0] == 200
+        assert admin.request("PUT", "users/ada/password", {"password": "passphrase"})[0] == 204
+        held = {}
+        for node in cluster.nodes:
+            held[node] = [NatsProbe(node.address("nats"), "ada", "passphrase") for _ in range(32)]
+            with pytest.raises(AssertionError, match="maximum"):
+                NatsProbe(node.address("nats"), "ada", "passphrase")
+            held[node] += [NatsProbe(node.address("nats"), "admin", "admin-password") for _ in range(3)]
+        leader.kill()
+        cluster.settle(cluster.others(leader))
+        assert all(client.publish("a") for node in cluster.others(leader) for client in held[node])

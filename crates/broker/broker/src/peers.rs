@@ -3,6 +3,7 @@
 //! The broker needs the addresses for bans and for the audit log. It cannot ask for them, because a
 //! connection can be on another node (ADR 45).
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,12 +12,30 @@ use broker_api::ConnId;
 use hashbrown::HashMap;
 
 /// An open connection.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Peer {
     generation: u32,
     tenant: u32,
+    /// A hash of the name of the node that has the socket, or 0 for this node.
+    node: u32,
     /// `None` for a client inside the server.
     address: Option<IpAddr>,
+}
+
+/// The clients that are counted together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Group {
+    Tenant(u32),
+    Node(u32),
+    TenantOnNode(u32, u32),
+}
+
+impl Peer {
+    fn groups(self) -> impl Iterator<Item = Group> {
+        let Self { tenant, node, address, .. } = self;
+        let groups = [Group::Tenant(tenant), Group::Node(node), Group::TenantOnNode(tenant, node)];
+        groups.into_iter().filter(move |_| address.is_some())
+    }
 }
 
 /// The open connections of one worker.
@@ -24,23 +43,22 @@ struct Peer {
 struct WorkerPeers {
     slots: Vec<Option<Peer>>,
     count: usize,
-    /// The number of connections with an address, by tenant id.
-    clients: HashMap<u32, u64>,
+    /// The number of connections with an address.
+    clients: HashMap<Group, u64>,
 }
 
 impl WorkerPeers {
     fn replace(&mut self, slot: usize, peer: Option<Peer>) {
         let before = std::mem::replace(&mut self.slots[slot], peer);
         self.count = self.count + usize::from(peer.is_some()) - usize::from(before.is_some());
-        if let Some(Peer { tenant, address: Some(_), .. }) = peer {
-            *self.clients.entry(tenant).or_default() += 1;
+        for group in peer.into_iter().flat_map(Peer::groups) {
+            *self.clients.entry(group).or_default() += 1;
         }
-        if let Some(Peer { tenant, address: Some(_), .. }) = before
-            && let Some(count) = self.clients.get_mut(&tenant)
-        {
+        for group in before.into_iter().flat_map(Peer::groups) {
+            let Some(count) = self.clients.get_mut(&group) else { continue };
             *count -= 1;
             if *count == 0 {
-                self.clients.remove(&tenant);
+                self.clients.remove(&group);
             }
         }
     }
@@ -55,7 +73,7 @@ impl WorkerPeers {
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     workers: Box<[Mutex<WorkerPeers>]>,
-    /// The number of connections that the tenants share, or 0 if this kernel does not divide them.
+    /// The number of connections of each node, or 0 if this kernel does not divide them.
     pub(crate) capacity: AtomicU64,
     /// The number of tenants besides the default tenant.
     pub(crate) named_tenants: AtomicU64,
@@ -72,13 +90,24 @@ impl Peers {
     }
 
     pub(crate) fn insert(&self, conn: ConnId, address: Option<IpAddr>) {
+        self.update(conn, |peer| Peer { address, ..peer });
+    }
+
+    /// Adds a connection whose socket is on another node.
+    #[expect(clippy::cast_possible_truncation, reason = "a cluster has few nodes")]
+    pub(crate) fn insert_remote(&self, conn: ConnId, node: &str) {
+        let node = BuildHasherDefault::<DefaultHasher>::default().hash_one(node) as u32;
+        self.update(conn, |peer| Peer { node, ..peer });
+    }
+
+    fn update(&self, conn: ConnId, change: impl FnOnce(Peer) -> Peer) {
         let Some(mut peers) = self.of(conn.worker) else { return };
         let slot = conn.slot as usize;
         if peers.slots.len() <= slot {
             peers.slots.resize(slot + 1, None);
         }
-        let tenant = peers.find(conn).map_or(0, |peer| peer.tenant);
-        peers.replace(slot, Some(Peer { generation: conn.generation, tenant, address }));
+        let peer = change(peers.find(conn).unwrap_or_default());
+        peers.replace(slot, Some(Peer { generation: conn.generation, ..peer }));
     }
 
     pub(crate) fn set_tenant(&self, conn: ConnId, tenant: u32) {
@@ -95,12 +124,24 @@ impl Peers {
         }
     }
 
-    /// Returns the numbers of a tenant's clients and of all connections, without HTTP requests.
-    pub(crate) fn count(&self, tenant: u32) -> (u64, u64) {
-        self.workers.iter().rev().skip(1).fold((0, 0), |(own, all), peers| {
+    /// Returns the number of a tenant's clients on all nodes.
+    pub(crate) fn count(&self, tenant: u32) -> u64 {
+        self.count_group(Group::Tenant(tenant))
+    }
+
+    /// Returns the numbers of a tenant's clients and of all clients on the node of a connection.
+    pub(crate) fn count_on_node_of(&self, conn: ConnId, tenant: u32) -> (u64, u64) {
+        let node = self.of(conn.worker).and_then(|peers| peers.find(conn)).map_or(0, |it| it.node);
+        (self.count_group(Group::TenantOnNode(tenant, node)), self.count_group(Group::Node(node)))
+    }
+
+    /// Counts clients, without HTTP requests.
+    fn count_group(&self, group: Group) -> u64 {
+        let of_worker = |peers: &Mutex<WorkerPeers>| {
             let peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
-            (own + peers.clients.get(&tenant).unwrap_or(&0), all + peers.count as u64)
-        })
+            peers.clients.get(&group).copied().unwrap_or(0)
+        };
+        self.workers.iter().rev().skip(1).map(of_worker).sum()
     }
 
     /// Returns `true` if a worker has no connections.

@@ -290,10 +290,11 @@ impl SharedState {
         }
     }
 
-    /// Fails if the tenant has used up its share of the connections, apart from `ignored` of its own.
-    /// A quota replaces the share.
+    /// Fails if the tenant has used up its share of the connections on the node of `conn`, apart from
+    /// `ignored` of its own. A quota replaces the share.
     pub(crate) fn check_connection_share(
         &self,
+        conn: ConnId,
         ignored: u64,
     ) -> Result<(), broker_api::RequestError> {
         let capacity = self.peers.capacity.load(Ordering::Relaxed);
@@ -301,7 +302,7 @@ impl SharedState {
         if capacity == 0 || tenants == 1 || self.authorizer.tenant_quota().connections.is_some() {
             return Ok(());
         }
-        let (own, all) = self.peers.count(self.shards.tenant());
+        let (own, all) = self.peers.count_on_node_of(conn, self.shards.tenant());
         let used = all.saturating_sub(ignored);
         let connections = SharedCapacity { used, free: capacity.saturating_sub(used), tenants };
         match connections.is_exhausted_for(own.saturating_sub(ignored)) {

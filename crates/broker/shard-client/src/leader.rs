@@ -133,9 +133,14 @@ impl Leader {
     ) -> bool {
         let Some(tenants) = self.dispatcher.get_mut() else { return false };
         let address = client.address.ip();
-        let is_accepted = match &client.identity {
+        let register = |tenants: &mut TenantDispatcher| match &client.identity {
             Some(identity) => tenants.set_authenticated(now, conn, Some(address), identity.clone()),
             None => tenants.on_connect(conn, address, client.port, client.requires_login),
+        };
+        let via = remote.as_ref().and_then(|it| self.connections.shard_conns.get(&it.shard_conn));
+        let is_accepted = match via {
+            Some(via) => tenants.register_remote(conn, &via.transport.peer, register),
+            None => register(tenants),
         };
         if is_accepted {
             if client.is_over_limit {

@@ -75,4 +75,6 @@ pub(crate) struct AuthCompletion {
     pub(crate) result: AuthResult,
     /// The snapshot against which the credentials were verified.
     pub(crate) policy: AccessPolicy,
+    /// `true` if the client has logged in with an earlier leader, and is still connected.
+    pub(crate) is_resumed: bool,
 }

@@ -94,7 +94,7 @@ impl Tenants {
             ledger.traffic.insert(id, traffic);
             let last = last_traffic.get(&id).copied().unwrap_or_default();
             let connections =
-                if self.shard() == ShardId::META { broker.shared.peers.count(id).0 } else { 0 };
+                if self.shard() == ShardId::META { broker.shared.peers.count(id) } else { 0 };
             let stored = ledger.stored.get(&id).copied().unwrap_or_default();
             let levels = [connections, stored.local, stored.object];
             if traffic == last && levels == [0; 3] {

@@ -228,7 +228,7 @@ impl TenantDispatcher {
         }
         let principal = principal.ok_or(RequestError::PermissionDenied)?;
         if conn.worker < self.tenants.workers {
-            self.tenants.admit_connection(tenant)?;
+            self.tenants.admit_connection(conn, tenant)?;
         }
         self.leave_tenant(now, conn, sink);
         let (identity, client) = (Identity::clone(&principal.identity), principal.client.clone());
@@ -493,6 +493,21 @@ impl TenantDispatcher {
         self.with_connection(conn, |handle| handle.set_paused(now, conn, paused, sink));
     }
 
+    /// Calls `register` for a new connection, which counts against the shares of another cluster node.
+    pub fn register_remote(
+        &mut self,
+        conn: ConnId,
+        node: &str,
+        register: impl FnOnce(&mut Self) -> bool,
+    ) -> bool {
+        self.tenants.first.shared.peers.insert_remote(conn, node);
+        let is_added = register(self);
+        if !is_added {
+            self.tenants.first.shared.peers.remove(conn);
+        }
+        is_added
+    }
+
     /// Registers a new connection on a listener port. If `login` is set, it must authenticate
     /// before it is served. Returns `false` if the port's tenant does not exist or has no room.
     pub fn on_connect(&mut self, conn: ConnId, address: IpAddr, port: u16, login: bool) -> bool {
@@ -501,8 +516,8 @@ impl TenantDispatcher {
             Some((_, name)) => self.tenants.read_others().names.get(&**name).copied(),
         };
         // The anonymous clients of a port may never log in.
-        let tenant =
-            tenant.filter(|id| login || *id == 0 || self.tenants.admit_connection(*id).is_ok());
+        let tenant = tenant
+            .filter(|id| login || *id == 0 || self.tenants.admit_connection(conn, *id).is_ok());
         let register = |handle: &mut BrokerHandle| {
             if login {
                 handle.require_authentication(conn);

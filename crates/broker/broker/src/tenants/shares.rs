@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use broker_api::RequestError;
+use broker_api::{ConnId, RequestError};
 
 use super::{TenantId, Tenants};
 use crate::limits::shares::SharedCapacity;
@@ -14,15 +14,22 @@ impl Tenants {
         self.first.shared.peers.named_tenants.load(Ordering::Relaxed) + 1
     }
 
-    /// Sets the number of connections that the tenants share.
+    /// Sets the number of connections that the tenants share on each node.
     pub fn set_connection_capacity(&self, connections: u64) {
         self.first.shared.peers.capacity.store(connections, Ordering::Relaxed);
     }
 
     /// Checks that a tenant's share has room for one more connection.
-    pub(super) fn admit_connection(&self, tenant: TenantId) -> Result<(), RequestError> {
-        let checked =
-            self.by_id(tenant).ok_or(RequestError::NotFound)?.shared.check_connection_share(0);
+    pub(super) fn admit_connection(
+        &self,
+        conn: ConnId,
+        tenant: TenantId,
+    ) -> Result<(), RequestError> {
+        let checked = self
+            .by_id(tenant)
+            .ok_or(RequestError::NotFound)?
+            .shared
+            .check_connection_share(conn, 0);
         if let Err(RequestError::Limit(limit)) = checked {
             model::reached_limits::report(limit);
         }

@@ -27,12 +27,7 @@ pub(super) async fn share_node(node: Arc<NodeServices>, tenants: Arc<Tenants>) {
     loop {
         // All clients log in on shard 0.
         if tenants.shard() == ShardId::META {
-            let topology = node.config.node().topology.get();
-            // A silent node counts, so that a new leader does not reject the clients that resume.
-            let nodes = topology.iter().flat_map(|it| &it.nodes);
-            let brokers = nodes.filter(|it| !it.is_online || !it.endpoints.is_empty()).count();
-            tenants
-                .set_connection_capacity((node.config.max_connections() * brokers.max(1)) as u64);
+            tenants.set_connection_capacity(node.config.max_connections() as u64);
         }
         let mut pause = INTERVAL;
         if tenants.count() > 1 {

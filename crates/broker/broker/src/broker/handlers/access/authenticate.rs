@@ -105,8 +105,9 @@ impl BrokerHandle {
                         check_login(&policy, login, cx.now.unix_ms)
                     }
                 };
+                let client = request.client;
                 let completion =
-                    AuthCompletion { reply_to, client: request.client, result, policy };
+                    AuthCompletion { reply_to, client, result, policy, is_resumed: true };
                 // The dispatcher must see the result, to move the connection to its tenant.
                 self.authenticating.insert(conn);
                 return cx.shared.post(cx.worker, AuthEvent::Authenticated(Box::new(completion)));
@@ -128,7 +129,7 @@ impl BrokerHandle {
         if let Some(user) = claimed_user
             && cx.shared.authorizer.is_authenticated(conn)
         {
-            if let Err(error) = cx.shared.check_connection_share(1) {
+            if let Err(error) = cx.shared.check_connection_share(conn, 1) {
                 return cx.reject(reply_to, error);
             }
             self.on_unverified_login(conn, &request.client, &user);
@@ -145,7 +146,8 @@ impl BrokerHandle {
         authenticator.authenticate(
             auth_request,
             Box::new(move |result| {
-                let completion = AuthCompletion { reply_to, client, result, policy };
+                let completion =
+                    AuthCompletion { reply_to, client, result, policy, is_resumed: false };
                 events.post(
                     worker,
                     BrokerEvent(AuthEvent::Authenticated(Box::new(completion)).into()),
@@ -160,7 +162,8 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         completion: AuthCompletion,
     ) {
-        let AuthCompletion { reply_to, client, mut result, policy: verified } = completion;
+        let AuthCompletion { reply_to, client, mut result, policy: verified, is_resumed } =
+            completion;
         let conn = reply_to.conn;
         if !self.authenticating.remove(&conn) {
             return; // The connection has closed, so state created now would never be removed.
@@ -183,9 +186,11 @@ impl BrokerHandle {
                 let former = self.broker.lock().sessions.owner_of(&client);
                 let (address, now) = (cx.shared.peers.address(conn), cx.now.unix_ms);
                 // A client that logs in again already has its connection.
-                let admitted = match authorizer.principal(conn) {
-                    Some(_) => Ok(()),
-                    None => cx.shared.check_connection_share(1 + u64::from(former.is_some())),
+                let admitted = match is_resumed || authorizer.principal(conn).is_some() {
+                    true => Ok(()),
+                    false => {
+                        cx.shared.check_connection_share(conn, 1 + u64::from(former.is_some()))
+                    }
                 };
                 let log_in = |()| {
                     authorizer.set_authenticated(
