@@ -137,3 +137,15 @@ def test_wrong_password_is_an_event_of_the_tenant_of_the_user(tmp_path):
         for name in ("acme", "beta"):
             events = Api(server, name, PASSWORD).all("audit?kind=denial")
             assert [event["action"] for event in events] == [f"log in as {name}"]
+
+
+def test_rate_includes_the_messages_to_mailboxes(tmp_path):
+    with two_tenants(tmp_path) as (server, admin):
+        http, client = Api(server, "acme", PASSWORD), nats(server, "acme")
+        address = http.request("POST", "mailboxes", {})[1]["address"]
+        publishers = [
+            lambda _: client.publish(f"$mq9.AI.MSG.SEND.{address}"),
+            lambda _: http.request("POST", f"mailboxes/{address}/messages", {"value": {"text": "x"}})[0] == 200,
+        ]
+        assert admin.request("PUT", "quotas/tenant:acme", {"messages_in_per_second": 20})[0] == 200
+        assert seconds_to_publish(publishers, 25) > 1.2

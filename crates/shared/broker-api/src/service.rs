@@ -14,3 +14,19 @@ pub struct ServiceCall {
     /// The arguments.
     pub record: Record,
 }
+
+impl ServiceCall {
+    /// Returns `true` if the call sends a message to a mailbox, or work to an agent. It then counts
+    /// against the rate of published messages.
+    pub fn sends_message(&self) -> bool {
+        const OPERATIONS: [&str; 5] = [
+            "MSG.SEND.",
+            "MAILBOX.MSG.",
+            "API.AGENT.INVOKE",
+            "API.TOOL.INVOKE.",
+            "API.PIPELINE.RUN.",
+        ];
+        self.service == "mq9"
+            && OPERATIONS.iter().any(|it| self.operation.starts_with(it.as_bytes()))
+    }
+}

@@ -1,6 +1,6 @@
 //! Applies the rates of users and tenants to the messages that they publish over HTTP.
 //!
-//! The response is delayed instead of the request, so concurrent requests keep their order.
+//! The response to a publish is delayed instead of the request, so concurrent ones keep their order.
 
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,22 @@ impl LocalClient {
         if messages == 0 {
             return Ok(None);
         }
+        self.charge(messages, published_bytes(request))
+    }
+
+    /// Charges a message that the caller passes to a service, and waits until the rates are met.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the user or the tenant is far beyond its rate.
+    pub async fn admit_message(&self, bytes: usize) -> Result<(), RequestError> {
+        if let Some(at) = self.charge(1, bytes)? {
+            tokio::time::sleep_until(at.into()).await;
+        }
+        Ok(())
+    }
+
+    fn charge(&self, messages: usize, bytes: usize) -> Result<Option<Instant>, RequestError> {
         let mut state = self.clients.lock();
         // The server's own clients have no address and no rates.
         if state.sink.find(self.conn).is_none_or(|client| client.peer.remote.is_none()) {
@@ -42,7 +58,7 @@ impl LocalClient {
             return Err(RequestError::Limit(LIMIT));
         }
         buckets.take(now, Rate::MessagesIn, as_f64(messages as u64));
-        buckets.take(now, Rate::BytesIn, as_f64(published_bytes(request) as u64));
+        buckets.take(now, Rate::BytesIn, as_f64(bytes as u64));
         let wait = buckets.inbound_debt(now).min(DELAY_MAX);
         Ok((!wait.is_zero()).then(|| now + wait))
     }

@@ -368,6 +368,8 @@ pub(crate) fn published_count(request: &Request) -> usize {
         write.records.len()
     } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
         atomic.publishes.len()
+    } else if let Request::Service(broker_api::ServiceRequest::Call(call)) = request {
+        usize::from(call.sends_message())
     } else {
         usize::from(matches!(request, Request::Publish(_)))
     }

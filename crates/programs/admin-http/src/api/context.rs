@@ -321,6 +321,12 @@ impl ApiContext {
         result.map_err(|error| self.explain(error.into()))
     }
 
+    /// Applies the caller's rate quotas to a message for a mailbox or an agent.
+    #[cfg(feature = "standard")]
+    pub(super) async fn admit_message(&self, bytes: usize) -> Result<(), HttpError> {
+        Ok(self.client.admit_message(bytes).await?)
+    }
+
     /// Sends a request whose reply is not needed.
     pub(super) fn send_oneway(&self, request: Request) {
         drop(self.client.send(request));

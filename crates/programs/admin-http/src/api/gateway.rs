@@ -97,6 +97,7 @@ async fn mcp(
     head: Parts,
     body: Bytes,
 ) -> ApiResult<Response> {
+    cx.admit_message(body.len()).await?;
     let (session, _) = open(cx, &status).await?;
     limits.release_body(SMALL_BODY_CHARGE);
     Ok(status.gateway.mcp(session, head, body).await?)
@@ -110,6 +111,7 @@ async fn a2a(
     head: Parts,
     body: Bytes,
 ) -> ApiResult<Response> {
+    cx.admit_message(body.len()).await?;
     let (session, _) = open(cx, &status).await?;
     limits.release_body(SMALL_BODY_CHARGE);
     let response = status.gateway.a2a(session, &agent, head, body).await?;

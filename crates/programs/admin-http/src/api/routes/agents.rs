@@ -252,6 +252,7 @@ async fn invoke(
     Body(mut new): Body<NewAgentTask>,
 ) -> ApiResult<Json<AgentTask>> {
     let (agents, caller) = open(&cx).await?;
+    cx.admit_message(new.task.len() + new.input.get().len()).await?;
     fill_from_headers(&headers, &mut new.idempotency_key, &mut new.traceparent);
     let invocation = new.try_into().map_err(|error| failed(&cx, error))?;
     respond(&cx, agents.invoke(&caller, invocation).await.map(|task| task.snapshot()))

@@ -253,6 +253,7 @@ async fn send(
         ttl: request.ttl_ms.map(Duration::from_millis),
         headers: Vec::new(),
     };
+    cx.admit_message(message.payload.len()).await?;
     let id =
         mailboxes.send(&caller, &address, message).await.map_err(|error| failed(&cx, error))?;
     Ok(Json(SentMailboxMessage { id }))

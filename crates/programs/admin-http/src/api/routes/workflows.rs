@@ -101,6 +101,7 @@ async fn start_run(
 ) -> ApiResult<Json<WorkflowRun>> {
     let (agents, caller) = open(&cx).await?;
     fill_from_headers(&headers, &mut new.idempotency_key, &mut new.traceparent);
+    cx.admit_message(new.input.get().len()).await?;
     respond(&cx, agents.start_run(&caller, &name, new).await)
 }
 
