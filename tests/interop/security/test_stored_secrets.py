@@ -18,7 +18,7 @@ def server(tmp_path):
     """A server without a key, which uploads everything at once, and does not encrypt its objects and backups."""
     settings = SETTINGS | {f"{name}.url": (tmp_path / name).as_uri() for name in ("tier", "backup")}
     settings |= {"tier.upload_within": "2s", "tier.erase_within": "2s", "tier.delete_delay": "1s"}
-    settings |= {"tier.catalog_interval": "1s", "storage.erase_within": "1s"}
+    settings |= {"tier.catalog_interval": "1s"}
     for name in ("tier", "backup"):
         (tmp_path / name).mkdir()
     with Receiver() as receiver, contextlib.closing(start_with_admin(tmp_path, more=to_toml(settings))) as server:

@@ -109,7 +109,9 @@ pub use sessions::listing::{SessionStatus, SubscriptionStatus};
 pub use sharding::shards::message::fuzz_frame;
 pub use sharding::shards::placement::is_routed_write;
 pub use shared::Protocols;
-pub use stored_secrets::{ChangeSecret, rewrite_access_keys, rewrite_rule_secrets};
+pub use stored_secrets::{
+    ChangeSecret, erase_replaced_secrets, rewrite_access_keys, rewrite_rule_secrets,
+};
 pub use streams::reader::{OffsetMessages, PartitionReader};
 pub use streams::subject_reader::{BrowsedPartition, SubjectIndex, SubjectPage, SubjectReader};
 pub use tenants::daily_usage::DailyUsage;

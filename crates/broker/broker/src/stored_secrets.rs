@@ -3,13 +3,19 @@
 
 use bytes::Bytes;
 use security::{Credential, User};
-use storage::Engine;
+use storage::{Engine, Op, WriteBatch, WriteMode};
 
 use crate::context::tables::{OpenError, RULE_SECRETS, table};
 use crate::node::rewrite_rows;
 
 /// Receives the name of a secret's owner and the stored text. Returns the new text, if it changes.
 pub type ChangeSecret<'a> = &'a dyn Fn(&str, &str) -> Option<String>;
+
+/// Starts the erasure of the replaced secrets of all tenants. If the write fails, the usual limit applies.
+pub fn erase_replaced_secrets(engine: &dyn Engine) {
+    let write = WriteBatch { ops: vec![Op::request_erasure()], mode: WriteMode::Durable };
+    engine.submit(write, Box::new(drop));
+}
 
 /// Changes the secrets of the rules of all tenants. No kernel may be open on the engine. Blocks.
 ///

@@ -216,6 +216,20 @@ pub enum Op {
     UseReserve,
 }
 
+/// The table of the row that [`Op::request_erasure`] writes.
+pub(crate) const ERASURE_TABLE: Table = "erasure";
+
+impl Op {
+    /// Makes every replica begin to erase its deleted data now. It has no effect in a tenant's namespace.
+    pub fn request_erasure() -> Self {
+        Self::Put {
+            table: ERASURE_TABLE,
+            key: Bytes::from_static(b"requested"),
+            value: Bytes::new(),
+        }
+    }
+}
+
 /// The records in a range of a log, by subject.
 #[derive(Clone, Debug)]
 pub struct SubjectOffsets {

@@ -671,6 +671,7 @@ impl<P: Location> State<P> {
         {
             log.row.epoch_tag = value.map_or(0, |row| epochs::last_tag(row));
         }
+        self.timed_work.is_erasure_requested |= table == crate::engine::ERASURE_TABLE;
         let rows = self.table_mut(table);
         let old = match value {
             Some(value) => rows.put(key, value, true),

@@ -194,6 +194,13 @@ impl Store {
         Ok(())
     }
 
+    /// Deletes the replaced records, and starts their erasure. After a failure, both happen later.
+    pub(super) async fn erase_replaced(&self) {
+        if self.delete(&[]).await.is_ok() {
+            self.client.with_handle(|handle, _| handle.erase_replaced_secrets());
+        }
+    }
+
     /// Schedules the deletion of a value that will not change any more.
     pub(super) fn expire(&self, value: Expiring) {
         let mut index = self.index();

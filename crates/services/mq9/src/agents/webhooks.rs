@@ -314,6 +314,7 @@ impl Webhooks {
             }
         }
         if count > 0 {
+            self.env.store.erase_replaced().await;
             tracing::info!(count, "moved the secrets of push notifications to the current key");
         }
     }

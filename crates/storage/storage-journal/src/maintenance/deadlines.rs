@@ -122,6 +122,9 @@ impl Deadlines {
         for limit_ms in work.erasures.millis() {
             self.add_erasure(limit_ms.unwrap_or(u64::MAX), since_ms);
         }
+        if work.is_erasure_requested {
+            self.add_erasure(u64::MAX, now_ms.saturating_sub_unsigned(self.erase_within_ms / 2));
+        }
         if state.take_flush_request() {
             self.upload_now(now_ms);
         }

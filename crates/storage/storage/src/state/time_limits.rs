@@ -55,6 +55,8 @@ pub struct TimedWork {
     pub uploads: TimeLimits,
     /// The erasure limits of the logs that have new dead records, and of the replaced rows.
     pub erasures: TimeLimits,
+    /// A write has asked for an erasure that begins at once.
+    pub is_erasure_requested: bool,
 }
 
 /// Returns `true` if a table belongs to the engine, so that its rows contain nothing to erase.

@@ -19,6 +19,11 @@ impl BrokerHandle {
         CallerInfo { address, ..shared.caller(principal.as_deref(), permissions) }
     }
 
+    /// Starts the erasure of the secrets that a service has replaced.
+    pub fn erase_replaced_secrets(&self) {
+        crate::stored_secrets::erase_replaced_secrets(&*self.broker.shared.audit_owner().engine);
+    }
+
     /// Starts a call to a service. The reply follows as an event.
     pub(crate) fn call_service(
         &self,

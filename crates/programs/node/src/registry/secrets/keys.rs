@@ -176,6 +176,10 @@ impl SecretKeys {
             count.set(count.get() + 1);
             self.seal(owner, opened.secret).ok()
         })?;
+        // The files can also have secrets that were deleted before the key changed.
+        if count.get() > 0 || !is_current {
+            broker::erase_replaced_secrets(engine);
+        }
         Ok(count.get())
     }
 }
