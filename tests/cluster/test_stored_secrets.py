@@ -9,7 +9,7 @@ from harness.cluster import Cluster
 from harness.s3 import to_toml
 from harness.servers import ADMIN_PASSWORD
 from harness.stored_secrets import NEW_KEY, OLD_KEY, SETTINGS, StoredSecrets, call
-from harness.waiting import TIMEOUT
+from harness.waiting import TIMEOUT, wait_until
 from harness.webhook import Receiver
 
 
@@ -43,3 +43,14 @@ def test_key_is_rotated_with_rolling_restarts(tmp_path):
         for node in cluster.nodes:
             node.kill()
         assert stored.found_in(tmp_path) == set()
+
+
+@pytest.mark.slow
+def test_new_node_reports_a_wrong_key(tmp_path):
+    with contextlib.closing(Cluster(tmp_path, more=with_keys(OLD_KEY))) as cluster:
+        leader = cluster.found(1).settle()
+        cluster.options["more"] = with_keys(NEW_KEY)
+        node = cluster.add()
+        node.start()
+        wait_until(lambda: "lacks the cluster's key" in node.log(), "the node reports its key")
+        assert "lacks the cluster's key" not in leader.log()

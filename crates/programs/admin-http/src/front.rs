@@ -418,7 +418,11 @@ impl ClusterFront {
     async fn receive_announcements(&self) -> io::Result<()> {
         let mut stream = self.connect(0, &AdminRequest::Watch).await?;
         loop {
-            let announcement = timeout(WATCH_TIMEOUT, receive(&mut stream)).await??;
+            let announcement: Announcement = timeout(WATCH_TIMEOUT, receive(&mut stream)).await??;
+            let is_first = self.announcement.borrow().is_none();
+            if is_first && self.services.config.current().config.cluster.has_storage() {
+                node::registry::secrets::report_wrong_key(&announcement.key_check);
+            }
             self.announcement.send_replace(Some(announcement));
         }
     }

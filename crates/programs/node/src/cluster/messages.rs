@@ -149,6 +149,8 @@ pub struct Announcement {
     pub definitions: Vec<u8>,
     /// Whether the leader is still importing these definitions.
     pub is_importing: bool,
+    /// A text that is encrypted with the leader's key for stored secrets.
+    pub key_check: String,
 }
 
 /// Writes and flushes one frame.

@@ -17,7 +17,7 @@ use security::Credential;
 #[cfg(feature = "standard")]
 pub(super) use self::keys::{check_replica, keys};
 #[cfg(feature = "standard")]
-pub use self::keys::{load, prepare};
+pub use self::keys::{key_check, load, prepare, report_wrong_key};
 
 const PREFIX: &str = "encrypted:";
 

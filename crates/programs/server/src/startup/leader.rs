@@ -429,6 +429,7 @@ async fn announce(
 ) {
     let cluster_id = front.services.config.node().cluster_id.clone();
     let mut next = Announcement { cluster_id, definitions: import.digest, ..<_>::default() };
+    next.key_check = node::registry::secrets::key_check();
     let mut is_first = true;
     loop {
         let preferred = view::preferred(&front.node.view().borrow(), front.node.name());

@@ -98,6 +98,18 @@ pub(crate) fn check_replica(engine: &dyn Engine) -> Result<(), SecretError> {
     LOADED.get().map_or(Ok(()), |keys| keys.check(engine, ShardId::META))
 }
 
+/// Returns a text that only a node with the current key of this one can decrypt.
+pub fn key_check() -> String {
+    keys().seal(KEY_CHECK, KEY_CHECK.to_owned()).unwrap_or_default()
+}
+
+/// Logs an error if this node cannot decrypt the [`key_check`] of its leader.
+pub fn report_wrong_key(of_leader: &str) {
+    if let Err(reason) = keys().open(KEY_CHECK, of_leader) {
+        tracing::error!("this node lacks the cluster's key, so it cannot lead a shard: {reason}");
+    }
+}
+
 /// Moves the secrets in the tables of a shard to the current key, before its kernel opens. Blocks.
 ///
 /// # Errors
