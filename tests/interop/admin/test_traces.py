@@ -1,5 +1,6 @@
 """Distributed tracing: the W3C trace context propagates across all protocols, and spans reach a collector."""
 
+import contextlib
 import json
 import re
 import threading
@@ -10,6 +11,7 @@ import pika
 import pytest
 
 from harness import amqp
+from harness.certificates import CertificateAuthority
 from harness.cross_protocol import PROTOCOLS, field_map
 from harness.mqtt import Client
 from harness.server import Server
@@ -23,7 +25,7 @@ CONTEXT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-01")
 class Collector:
     """A minimal OpenTelemetry collector that accepts OTLP as JSON over HTTP."""
 
-    def __init__(self):
+    def __init__(self, authority=None):
         self.spans, collector = [], self
 
         class Handler(BaseHTTPRequestHandler):
@@ -42,6 +44,8 @@ class Collector:
                 pass
 
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        if authority:
+            authority.secure(self.server)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def url(self):
@@ -137,3 +141,13 @@ def test_sample_ratio_starts_traces_and_unreachable_collector_drops_spans(tmp_pa
         wait_until(lambda: dropped.search(server.http("/metrics")[1]), "dropped spans are counted", 20)
     finally:
         server.close()
+
+
+def test_spans_reach_an_https_collector(tmp_path):
+    authority = CertificateAuthority(tmp_path / "ca")
+    collector = Collector(authority)
+    url = collector.url().replace("http:", "https:")
+    more = f'[tracing]\nendpoint = "{url}"\nca_file = "{authority.ca}"\nsample_ratio = 1.0\n'
+    with contextlib.closing(Server(tmp_path, 2, more)) as server, Client(server.address("mqtt")) as client:
+        client.publish("secure", b"x", qos=1)
+        wait_until(lambda: collector.spans_of("secure"), "the span arrives")

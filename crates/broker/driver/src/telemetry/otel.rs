@@ -58,15 +58,15 @@ const PRODUCER: u8 = 4;
 /// The URL of an OTLP/HTTP collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// `host:port`.
-    authority: String,
-    path: String,
+    url: String,
+    /// The file with the CA certificates of an HTTPS collector, or empty for those of the system.
+    ca_file: String,
 }
 
 impl Endpoint {
-    /// Parses `http://host:port/path`. The path defaults to `/v1/traces`.
-    pub fn parse(url: &str) -> Option<Self> {
-        let rest = url.strip_prefix("http://")?;
+    /// Parses `http://host:port/path` or `https://host:port/path`. The path defaults to `/v1/traces`.
+    pub fn parse(url: &str, ca_file: &str) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://").filter(|it| matches!(it.0, "http" | "https"))?;
         let (authority, path) = match rest.find('/') {
             Some(at) => rest.split_at(at),
             None => (rest, "/v1/traces"),
@@ -74,13 +74,14 @@ impl Endpoint {
         let (host, port) = authority.rsplit_once(':')?;
         let good = !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0);
         let plain = url.bytes().all(|byte| byte.is_ascii_graphic());
-        (good && plain).then(|| Self { authority: authority.to_owned(), path: path.to_owned() })
+        let url = format!("{scheme}://{authority}{path}");
+        (good && plain).then(|| Self { url, ca_file: ca_file.to_owned() })
     }
 }
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http://{}{}", self.authority, self.path)
+        f.write_str(&self.url)
     }
 }
 
@@ -127,7 +128,7 @@ impl Tracer {
     ///
     /// # Errors
     ///
-    /// Returns an error if the thread cannot be spawned.
+    /// Returns an error if the CA file is invalid or the thread cannot be spawned.
     #[cfg(feature = "otlp")]
     pub fn start(
         endpoint: Endpoint,
@@ -139,10 +140,12 @@ impl Tracer {
         let (sender, spans) = std::sync::mpsc::sync_channel(QUEUE);
         let counts = Arc::new(SpanCounts::default());
         let tracer = Self::new(sender, counts.clone(), ratio, seed);
+        let roots = client_tls::CaCertificates::load(&endpoint.ca_file)
+            .map_err(|reason| std::io::Error::other(format!("tracing.ca_file: {reason}")))?;
         let service = export::Service { version, instance };
         std::thread::Builder::new()
             .name("traces".to_owned())
-            .spawn(move || export::run(&spans, &endpoint, &service, &counts))?;
+            .spawn(move || export::run(&spans, &endpoint, &roots, &service, &counts))?;
         Ok(Arc::new(tracer))
     }
 
@@ -583,13 +586,13 @@ mod tests {
 
     #[test]
     fn endpoint_requires_http_url_with_port() {
-        let good = Endpoint::parse("http://127.0.0.1:4318").expect("good");
+        let good = Endpoint::parse("http://127.0.0.1:4318", "").expect("good");
         assert_eq!(good.to_string(), "http://127.0.0.1:4318/v1/traces");
-        assert!(Endpoint::parse("http://collector:4318/x").is_some());
+        assert!(Endpoint::parse("https://collector:4318/x", "").is_some());
         for bad in
-            ["https://a:1/x", "a:1", "http://a/x", "http://:1", "http://a:0", "http://a:1/\r\n"]
+            ["ftp://a:1/x", "a:1", "http://a/x", "http://:1", "http://a:0", "http://a:1/\r\n"]
         {
-            assert_eq!(Endpoint::parse(bad), None, "{bad:?}");
+            assert_eq!(Endpoint::parse(bad, ""), None, "{bad:?}");
         }
     }
 }

@@ -11,6 +11,9 @@ section! {
         /// OTLP/HTTP endpoint to which spans are exported, such as
         /// `http://127.0.0.1:4318/v1/traces`. An empty value disables tracing.
         pub endpoint: String = String::new(),
+        /// PEM file with the CA certificates of an `https` endpoint. If empty, those of the system are
+        /// used.
+        pub ca_file: String = String::new(),
         /// Fraction of the messages without a `traceparent` header that start a trace. For other
         /// messages, the header's sampled flag decides.
         pub sample_ratio: f64 = 0.0,
@@ -31,11 +34,10 @@ impl LoadedConfig {
         }
         let bad = || {
             let message = format!(
-                "expected a URL such as http://127.0.0.1:4318/v1/traces, found {url:?}; \
-                     for TLS, forward the spans through a local collector"
+                "expected a URL with a port, such as http://127.0.0.1:4318/v1/traces, found {url:?}"
             );
             self.invalid("tracing.endpoint", &message)
         };
-        Endpoint::parse(url).map(Some).ok_or_else(bad)
+        Endpoint::parse(url, &self.config.tracing.ca_file).map(Some).ok_or_else(bad)
     }
 }

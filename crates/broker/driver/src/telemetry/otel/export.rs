@@ -32,12 +32,14 @@ pub(super) struct Service {
 pub(super) fn run(
     spans: &Receiver<Span>,
     endpoint: &Endpoint,
+    roots: &client_tls::CaCertificates,
     service: &Service,
     counts: &Arc<SpanCounts>,
 ) {
     // Spans go only to the configured address: no proxy from the environment and no redirects.
     let config =
         Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT)).max_redirects(0).proxy(None);
+    let config = config.tls_config(roots.http().build());
     let (agent, url) = (config.build().new_agent(), endpoint.to_string());
     let mut last_warning: Option<Instant> = None;
     while let Ok(first) = spans.recv() {
