@@ -9,7 +9,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::DeliveryGuarantee;
 
-use crate::authorization::{put_user, setup_as_ada};
+use crate::authorization::{is_permission_denied, put_user, setup_as_ada};
 use crate::harness::{TestBroker, conn};
 use crate::publish::{append, describe, name, producer_batch};
 use crate::retention::{declaration, declare, setup};
@@ -288,4 +288,32 @@ fn tail_omits_denied_subjects_and_fails_when_permission_is_revoked() {
     broker.run_until_idle();
     let reply = broker.sink.replies.remove(&request_id);
     assert!(matches!(reply, Some(Reply::Error(RequestError::PermissionDenied))), "{reply:?}");
+}
+
+#[test]
+fn waiting_reader_gets_no_record_before_its_worker_learns_of_a_revocation() {
+    let item = broker_api::ReadItem {
+        isolation: broker_api::Isolation::Committed,
+        stream: name("t"),
+        partition: 0,
+        offset: 0,
+        max_bytes: 1000,
+    };
+    let read =
+        broker_api::Read { items: vec![item], min_bytes: 1, max_bytes: 1000, wait_ms: 60_000 };
+    for request in [tail("#", at(0)), ReadRequest::Batches(read).into()] {
+        let (mut broker, ada) = setup_as_ada(&["allow consume stream t"]);
+        declare(&mut broker, "t", "t/#", Retention::default());
+        let request_id = broker.start(ada, request);
+        broker.run_until_idle();
+        put_user(&broker, "ada", &[]);
+        for _worker in 0..2 {
+            broker.withhold_event("Reauthorize(");
+        }
+        broker.run_until_idle();
+        assert!(!broker.sink.replies.contains_key(&request_id), "the reader still waits");
+        fill(&mut broker, 0..1);
+        let reply = broker.sink.replies.get(&request_id);
+        assert!(is_permission_denied(reply), "{reply:?}");
+    }
 }
