@@ -83,11 +83,13 @@ impl Histogram {
 impl Histogram {
     /// Returns the cumulative count for each of these powers of two, the total count and the sum.
     pub(crate) fn below(&self, powers: Range<u32>) -> (Vec<u64>, u64, u64) {
-        let counts: Vec<u64> =
-            self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect();
-        let below = |power: u32| counts.iter().take(bucket_of(1_u64 << power) + 1).sum();
-        let below = powers.map(below).collect();
-        (below, counts.iter().sum(), self.sum.load(Ordering::Relaxed))
+        let (mut cumulative, mut count) = ([0; BUCKETS], 0);
+        for (total, bucket) in cumulative.iter_mut().zip(&self.buckets) {
+            count += bucket.load(Ordering::Relaxed);
+            *total = count;
+        }
+        let below = powers.map(|power| cumulative[bucket_of(1_u64 << power)]).collect();
+        (below, count, self.sum.load(Ordering::Relaxed))
     }
 }
 

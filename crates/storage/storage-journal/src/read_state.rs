@@ -295,8 +295,8 @@ impl ReadState {
         self.throttle.pause(self.waiting_segments(), bytes)
     }
 
-    /// Offers the batches of a committed group to the tail cache. A batch that is part of `group`
-    /// and fills most of it shares that buffer, and the others are copied.
+    /// Offers the batches of a committed group to the tail cache. Large batches that fill most of
+    /// `group` share that buffer, and the others are copied.
     pub(crate) fn cache_batches(
         &self,
         mut batches: Vec<(LogId, Offset, &[u8])>,
@@ -306,8 +306,10 @@ impl ReadState {
         let mut cache = lock();
         batches.retain(|(log, _, batch)| cache.admit(*log, batch.len()));
         drop(cache);
+        let lengths = batches.iter().map(|(_, _, batch)| batch.len());
+        let group = group.filter(|group| shares_buffer(lengths, group.len()));
         let own = |batch: &[u8]| match group {
-            Some(group) if shares_buffer(batch.len(), group.len()) => group.slice_ref(batch),
+            Some(group) if tail_cache::is_large(batch.len(), group.len()) => group.slice_ref(batch),
             Some(_) | None => Bytes::copy_from_slice(batch),
         };
         let owned: Vec<_> =

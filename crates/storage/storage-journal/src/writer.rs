@@ -556,7 +556,7 @@ impl WalWriter {
     fn finish(&mut self, mut in_flight: InFlightGroup) {
         let framed = std::mem::take(&mut in_flight.framed);
         if let Some(placed) = in_flight.placed {
-            self.apply(&framed, placed, &mut in_flight.group);
+            self.apply(&framed, placed, &mut in_flight);
         }
         self.read_state.counters.removals.add(in_flight.removals);
         self.complete(in_flight, &Ok(()));
@@ -602,9 +602,11 @@ impl WalWriter {
     }
 
     /// Applies a committed group to the index, including the WAL location of each batch.
-    fn apply(&self, framed: &[EncodedStep], placed: GroupPosition, group: &mut GroupBuilder) {
+    fn apply(&self, framed: &[EncodedStep], placed: GroupPosition, in_flight: &mut InFlightGroup) {
         let segment_id = u32::try_from(placed.segment).expect("fewer segments than 2^32");
-        let is_shared = framed.iter().any(|one| shares_buffer(one.length, group.length()));
+        let group = &mut in_flight.group;
+        let reserved = group.length().max(in_flight.bytes.0 + in_flight.bytes.1);
+        let is_shared = shares_buffer(framed.iter().map(|one| one.length), reserved);
         let shared = is_shared.then(|| group.take_bytes());
         let bytes = |start: usize| match &shared {
             Some(shared) => shared.get(start..),

@@ -28,6 +28,7 @@ pub const GROUP_BYTES_MAX: usize = 576 << 20;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RQGP");
 const FORMAT: u16 = 1;
+static PADDING: [u8; ALIGN as usize] = [0; ALIGN as usize];
 
 /// The header of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,8 +203,11 @@ impl GroupBuilder {
         self.bytes.reserve(bytes + ALIGN as usize);
     }
 
-    /// Takes the buffer without copying it, and leaves the group empty.
+    /// Takes the buffer and leaves the group empty. A buffer that has grown for earlier groups shrinks.
     pub(crate) fn take_bytes(&mut self) -> Bytes {
+        if self.bytes.capacity() > 2 * self.bytes.len() {
+            self.bytes.shrink_to_fit();
+        }
         self.frames.clear();
         Bytes::from(std::mem::replace(&mut self.bytes, vec![0; HEADER_BYTES]))
     }
@@ -239,7 +243,7 @@ impl GroupBuilder {
             frames_crc: 0,
         };
         seal(&mut self.bytes, &self.frames, &header, uuid).expect("frames are in bounds");
-        self.bytes.resize(length.next_multiple_of(ALIGN as usize), 0);
+        self.bytes.extend_from_slice(&PADDING[..length.next_multiple_of(PADDING.len()) - length]);
         &self.bytes
     }
 

@@ -73,10 +73,15 @@ impl TailCache {
     }
 }
 
-/// Returns `true` if a batch is large and fills most of its group, so that the cache keeps the
-/// group's buffer instead of a copy.
-pub(crate) fn shares_buffer(batch_bytes: usize, group_bytes: usize) -> bool {
-    batch_bytes >= (64 << 10).max(group_bytes / 2)
+/// Returns `true` if a batch is large enough to keep the buffer of its group in memory.
+pub(super) fn is_large(batch_bytes: usize, group_bytes: usize) -> bool {
+    batch_bytes >= (8 << 10).max(group_bytes / 8)
+}
+
+/// Returns `true` if the large batches fill most of their group, so that the cache keeps the group's
+/// buffer instead of copies of them.
+pub(crate) fn shares_buffer(lengths: impl Iterator<Item = usize>, group_bytes: usize) -> bool {
+    lengths.filter(|length| is_large(*length, group_bytes)).sum::<usize>() > group_bytes / 4 * 3
 }
 
 fn counter_of(log: LogId) -> usize {
@@ -97,6 +102,16 @@ mod tests {
         assert_eq!(cache.batches.len(), 10);
         assert!(cache.get((LogId(1), 40)).is_some() && cache.get((LogId(1), 39)).is_none());
         assert!(!cache.admit(LogId(2), 10_000), "an oversized batch is not cached");
+    }
+
+    #[test]
+    fn buffer_is_shared_only_if_a_few_large_batches_fill_it() {
+        let shares =
+            |count, length, group| shares_buffer(std::iter::repeat_n(length, count), group);
+        assert!(shares(5, 16_000, 81_000));
+        assert!(!shares(3, 16_000, 81_000), "the cache would not count much of the buffer");
+        assert!(!shares(50, 16_000, 810_000), "the reader of one batch would retain too much");
+        assert!(!shares(1, 4_000, 4_100), "the padding would double the memory");
     }
 
     #[test]

@@ -28,6 +28,8 @@ const NEAR_RECORDS: usize = 64;
 const RECENT_SLOTS: usize = 32;
 /// The length from which a read skips a range of excluded offsets without reading it.
 const SKIPPED_MIN: u64 = 1_024;
+/// The maximum number of batches for which a read allocates its list in advance.
+const RESERVED_BATCHES_MAX: usize = 128;
 /// Maximum number of retries after the data was moved.
 const ATTEMPTS: usize = 20;
 
@@ -742,6 +744,13 @@ impl<P: Location> State<P> {
             let any = !found.is_empty() || !page.batches.is_empty();
             if any && bytes > page.remaining_bytes() {
                 break;
+            }
+            if found.is_empty() {
+                // The following batches probably resemble the first one.
+                let stored =
+                    log.row.next.saturating_sub(batch.base) / (batch.last - batch.base + 1);
+                let fitting = (page.remaining_bytes() / bytes.max(1)).min(RESERVED_BATCHES_MAX);
+                found.reserve(fitting.min(usize::try_from(stored).unwrap_or(usize::MAX)));
             }
             // The batches of a Kafka partition all have one subject, which is copied once.
             let subjects = match found.last() {
