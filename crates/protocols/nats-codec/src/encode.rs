@@ -189,19 +189,21 @@ pub(crate) fn put_sizes(out: &mut BytesMut, headers: usize, body: usize) {
 }
 
 /// Writes a number in decimal.
-#[inline]
-pub fn put_number(out: &mut BytesMut, mut value: u64) {
-    let mut digits = [b'0'; DIGITS_MAX];
-    let mut used = 0;
-    for slot in digits.iter_mut().rev() {
-        *slot = b'0' + u8::try_from(value % 10).unwrap_or(0);
-        used += 1;
-        value /= 10;
-        if value == 0 {
-            break;
-        }
+pub fn put_number(out: &mut BytesMut, value: u64) {
+    // Eight digits fit in a word, which is written without a call of `memcpy`.
+    let (high, mut rest) = (value / 100_000_000, value % 100_000_000);
+    let (mut word, mut digits) = (0_u64, 0_usize);
+    while rest != 0 {
+        (word, rest, digits) = (word << 8 | (rest % 10), rest / 10, digits + 1);
     }
-    out.extend_from_slice(digits.get(DIGITS_MAX - used..).unwrap_or_default());
+    digits = digits.max(1);
+    if high != 0 {
+        put_number(out, high);
+        (word, digits) = (word << (8 * (8 - digits)), 8);
+    }
+    let end = out.len() + digits;
+    out.extend_from_slice(&(word | u64::from_le_bytes([b'0'; 8])).to_le_bytes());
+    out.truncate(end);
 }
 
 #[cfg(test)]
@@ -219,7 +221,8 @@ mod tests {
 
     #[test]
     fn put_number_matches_display() {
-        for value in [0, 1, 9, 10, 99, 100, 12_345, 1_048_576, u64::MAX] {
+        let edges = (0..20).map(|power| 10_u64.pow(power)).flat_map(|at| at - 1..=at + 1);
+        for value in edges.chain([12_345, 1_048_576, u64::MAX]) {
             let mut out = BytesMut::new();
             put_number(&mut out, value);
             assert_eq!(&out[..], value.to_string().as_bytes());

@@ -339,8 +339,18 @@ impl Filter {
         if !self.is_in_scope(subject) {
             return false;
         }
-        let mut levels = self.levels();
-        let mut tokens = Tokens::of(subject);
+        // The leading literal levels are compared as bytes, which is faster than splitting them.
+        let mut separator = 0;
+        for (at, (wanted, byte)) in self.text.iter().zip(subject).enumerate() {
+            match wanted {
+                b'+' | b'#' => break,
+                _ if wanted != byte => return false,
+                b'/' => separator = at,
+                _ => {}
+            }
+        }
+        let mut levels = Levels(Tokens::of(&self.text[separator..]));
+        let mut tokens = Tokens::of(&subject[separator..]);
         // The backtracking point: the levels after the last `#` and the tokens that it has not
         // consumed. Only the last `#` needs to be retried, because it can consume anything that an
         // earlier one could.

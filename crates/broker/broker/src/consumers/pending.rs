@@ -253,7 +253,10 @@ impl PendingAcks {
     }
 
     fn touch(&mut self, offset: u64) {
-        self.mark_changed([offset / PAGE_OFFSETS]);
+        let page = offset / PAGE_OFFSETS;
+        if self.changed.as_ref().is_some_and(|changed| changed.last() != Some(&page)) {
+            self.mark_changed([page]);
+        }
     }
 
     pub(super) fn mark_changed(&mut self, pages: impl IntoIterator<Item = u64>) {
