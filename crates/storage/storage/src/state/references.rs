@@ -11,8 +11,10 @@ use crate::engine::{LogId, Offset};
 /// The base-2 logarithm of the number of offsets per block.
 const BLOCK_SHIFT: u32 = 8;
 /// The approximate memory of a block without its lists, and of a redelivery state, in bytes.
-const BLOCK_BYTES: usize = 128;
+const BLOCK_BYTES: usize = 160;
 const STATE_BYTES: usize = 48;
+/// The state of most unacknowledged references: one delivery and no expiry time.
+const DELIVERED_ONCE: (u32, i64) = (1, 0);
 
 /// Returns the block that contains an offset.
 pub(super) fn refs_block(offset: u64) -> u64 {
@@ -58,6 +60,8 @@ struct Block {
     occupied: usize,
     slots: Vec<Slot>,
     sources: Vec<Source>,
+    /// The references with the state [`DELIVERED_ONCE`].
+    delivered: Bits,
 }
 
 impl Block {
@@ -70,7 +74,15 @@ impl Block {
         let [source, low, high] = *slot.filter(|slot| **slot != VACANT)?;
         let Source { log, base, priority } = self.sources[usize::from(source)];
         let offset = base + u64::from(u16::from_le_bytes([low, high]));
-        Some(StoredRef { log, offset, priority, deliveries: 0, expires_ms: 0 })
+        let (word, bit) = position(index as u64);
+        let deliveries = u32::from(self.delivered[word] & bit != 0);
+        Some(StoredRef { log, offset, priority, deliveries, expires_ms: 0 })
+    }
+
+    fn set_delivered(&mut self, index: usize, state: (u32, i64)) {
+        let (word, bit) = position(index as u64);
+        let word = &mut self.delivered[word];
+        *word = if state == DELIVERED_ONCE { *word | bit } else { *word & !bit };
     }
 
     /// Fills a vacant slot.
@@ -102,6 +114,7 @@ impl Block {
         let (at, [low, high]) = (index - self.start, distance.to_le_bytes());
         self.slots.resize(self.slots.len().max(at + 1), VACANT);
         self.slots[at] = [source, low, high];
+        self.set_delivered(index, (reference.deliveries, reference.expires_ms));
         self.occupied += 1;
     }
 }
@@ -110,7 +123,7 @@ impl Block {
 #[derive(Clone, Debug, Default)]
 pub struct References {
     blocks: BTreeMap<u64, Block>,
-    /// The delivery count and the expiry time of the references that have either.
+    /// The delivery count and the expiry time of the references whose block cannot express them.
     states: BTreeMap<u64, (u32, i64)>,
     /// The memory of the lists of all blocks in bytes.
     list_bytes: usize,
@@ -136,7 +149,7 @@ impl References {
         self.list_bytes -= block.bytes();
         block.insert(index, reference);
         self.list_bytes += block.bytes();
-        if (reference.deliveries, reference.expires_ms) != (0, 0) {
+        if !matches!((reference.deliveries, reference.expires_ms), (0, 0) | DELIVERED_ONCE) {
             self.states.insert(queue_offset, (reference.deliveries, reference.expires_ms));
         }
         true
@@ -159,12 +172,12 @@ impl References {
 
     /// Sets the delivery count and the expiry time. Returns `false` if the reference does not exist.
     pub(super) fn set_state(&mut self, queue_offset: u64, state: (u32, i64)) -> bool {
-        let block = self.blocks.get(&refs_block(queue_offset));
-        if block.and_then(|block| block.get(index_in_block(queue_offset))).is_none() {
-            return false;
-        }
+        let block = self.blocks.get_mut(&refs_block(queue_offset));
+        let index = index_in_block(queue_offset);
+        let Some(block) = block.filter(|block| block.get(index).is_some()) else { return false };
+        block.set_delivered(index, state);
         match state {
-            (0, 0) => self.states.remove(&queue_offset),
+            (0, 0) | DELIVERED_ONCE => self.states.remove(&queue_offset),
             _ => self.states.insert(queue_offset, state),
         };
         true
@@ -177,7 +190,8 @@ impl References {
             indexes.filter_map(move |at| Some((number << BLOCK_SHIFT | at as u64, block.get(at)?)))
         });
         all.skip_while(move |(at, _)| *at < from).map(|(at, reference)| {
-            let (deliveries, expires_ms) = self.states.get(&at).copied().unwrap_or_default();
+            let (deliveries, expires_ms) =
+                self.states.get(&at).copied().unwrap_or((reference.deliveries, 0));
             (at, StoredRef { deliveries, expires_ms, ..reference })
         })
     }
@@ -315,12 +329,16 @@ mod tests {
         let (mut refs, mut expected) = (References::default(), BTreeMap::new());
         for _ in 0..20_000 {
             let at = 200 + random.below(400);
+            let state @ (deliveries, expires_ms) =
+                [(0, 0), (1, 0), (2, 0), (1, 9)][index_in_block(random.below(4))];
             if random.below(2) == 0 {
                 let (log, offset) = (LogId(random.below(300)), random.below(3) * 65_535);
-                let deliveries = u32::from(random.below(2) == 0);
-                let new = StoredRef { log, offset, priority: 1, deliveries, expires_ms: 0 };
+                let new = StoredRef { log, offset, priority: 1, deliveries, expires_ms };
                 assert_eq!(refs.insert(at, &new), !expected.contains_key(&at));
                 expected.entry(at).or_insert(new);
+            } else if random.below(4) == 0 {
+                assert_eq!(refs.set_state(at, state), expected.contains_key(&at));
+                expected.entry(at).and_modify(|old| (old.deliveries, old.expires_ms) = state);
             } else {
                 assert_eq!(refs.remove(at), expected.remove(&at).map(|old| (old.log, old.offset)));
             }
