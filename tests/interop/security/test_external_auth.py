@@ -674,3 +674,19 @@ def test_http_service_gets_many_logins_at_once(tmp_path):
             names = [f"device-{number}" for number in range(together.parties)]
             assert list(pool.map(lambda name: Api(server, name, "any").get("whoami")["user"], names)) == names
         service.shutdown()
+
+
+def test_certificate_does_not_fall_back_to_the_default_tenant(tmp_path):
+    with certificate_server(tmp_path, "common_name") as server:
+
+        def assert_refused():
+            with pytest.raises(AssertionError, match=f"{BAD}|Not authorized"):
+                device(server)
+
+        server.device = server.authority.sign("ops", "ops", "DNS:ops", organization="acme")
+        assert server.admin.request("PUT", "users/ops", {})[0] == 200
+        assert_refused()
+        server.device = server.authority.sign("pump", "pump", "DNS:pump")
+        assert_refused()
+        assert server.admin.request("PUT", "users/pump", {"tenant": "acme"})[0] == 200
+        device(server).disconnect()

@@ -450,7 +450,7 @@ impl AuthChain {
         if attempt.credentials.is_none() {
             let is_allowed = attempt.allows(LoginMethod::Certificate);
             let certificate = attempt.origin.certificate.as_deref().filter(|_| is_allowed);
-            let external = certificate.and_then(|one| self.certificate_user(one));
+            let external = certificate.and_then(|one| self.certificate_user(&attempt.policy, one));
             return Ok(external.map_or(AuthResult::Failure(None), |external| {
                 self.accept_external(attempt, external)
             }));
@@ -521,10 +521,12 @@ impl AuthChain {
         {
             return Err(external.user);
         }
-        let tenant = own.map_or(&external.tenant, |user| &user.tenant);
+        let Some(tenant) = policy.tenant_of_external(&external.user, &external.tenant) else {
+            return Err(external.user);
+        };
         let roles = self.roles.iter().cloned().chain(external.roles).collect();
         Ok(Identity {
-            tenant: tenant.as_str().into(),
+            tenant: tenant.into(),
             roles,
             grants: external.grants.into(),
             builtin: own.is_some(),
@@ -534,14 +536,21 @@ impl AuthChain {
     }
 
     /// Returns the user that a client certificate names.
-    fn certificate_user(&self, certificate: &Certificate) -> Option<ExternalUser> {
+    fn certificate_user(
+        &self,
+        policy: &AccessPolicy,
+        certificate: &Certificate,
+    ) -> Option<ExternalUser> {
         let user = match self.certificate {
             CertificateUser::None => None,
             CertificateUser::CommonName => certificate.common_name.clone(),
             CertificateUser::AlternativeName => certificate.alternative_names.first().cloned(),
         };
         let user = user.filter(|name| security::check_name(name).is_ok())?;
-        let tenant = certificate.organization.clone().filter(|_| self.tenant);
+        let tenant = certificate.organization.clone().filter(|it| self.tenant && !it.is_empty());
+        if self.tenant && tenant.is_none() && policy.user(&user).is_none() {
+            return None;
+        }
         Some(ExternalUser { user, tenant: tenant.unwrap_or_default(), ..ExternalUser::default() })
     }
 }

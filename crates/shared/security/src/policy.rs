@@ -22,7 +22,7 @@ pub const EVERYONE: &str = "*";
 
 /// Maximum number of users, and of roles.
 const OBJECTS_MAX: usize = 1_000_000;
-/// The number of deleted users from which only those with a deny are remembered.
+/// The number of deleted users from which roles without a deny are no reason to remember one.
 const DELETED_USERS_MAX: usize = 10_000;
 /// The number of changes of users that [`AccessPolicy::changed_users`] can report.
 const RECENT_CHANGES_MAX: usize = 1024;
@@ -119,7 +119,7 @@ pub struct AccessPolicy {
     user_changes: usize,
     recent_changes: Arc<VecDeque<Arc<str>>>,
     /// The roles and denies of deleted users, for [`Self::identity_for_denies`].
-    deleted_users: Arc<BTreeMap<String, Arc<User>>>,
+    deleted_users: RedBlackTreeMapSync<String, Arc<User>>,
     roles: Arc<BTreeMap<String, Arc<Role>>>,
     quotas: Arc<BTreeMap<Grantee, Quota>>,
     /// The digests of all tokens and nkeys, with the names of their users.
@@ -256,10 +256,12 @@ impl AccessPolicy {
         let mut kept = User { credentials: Vec::new(), enabled: false, ..(**user).clone() };
         kept.grants.retain(is_deny);
         let can_deny = |role: &Arc<Role>| {
-            self.deleted_users.len() < DELETED_USERS_MAX || role.grants.iter().any(is_deny)
+            self.deleted_users.size() < DELETED_USERS_MAX || role.grants.iter().any(is_deny)
         };
         let mut roles = kept.roles.iter().filter_map(|role| self.roles.get(role));
-        if !kept.grants.is_empty() || roles.any(can_deny) {
+        // The external login of this name must not fall back to the default tenant.
+        let sets_tenant = !user.tenant.is_empty() && !user.has_local_credential();
+        if sets_tenant || !kept.grants.is_empty() || roles.any(can_deny) {
             self.set_deleted_user(name, Some(kept));
         }
         self.remove_user(name)
@@ -270,12 +272,22 @@ impl AccessPolicy {
         self.deleted_users.get(name)
     }
 
+    /// Returns the tenant of an external login, or `None` if it must be refused. `claimed` is the tenant
+    /// that its backend has named, or empty. The roles of a login must not reach another tenant.
+    pub fn tenant_of_external<'a>(&'a self, name: &str, claimed: &'a str) -> Option<&'a str> {
+        if let Some(user) = self.user(name) {
+            return (claimed.is_empty() || claimed == user.tenant).then_some(user.tenant.as_str());
+        }
+        let had_tenant = self.deleted_user(name).is_some_and(|user| !user.tenant.is_empty());
+        (!had_tenant || !claimed.is_empty()).then_some(claimed)
+    }
+
     /// Sets the result of [`Self::deleted_user`].
     pub fn set_deleted_user(&mut self, name: &str, user: Option<User>) {
         if let Some(user) = user {
-            Arc::make_mut(&mut self.deleted_users).insert(name.to_owned(), Arc::new(user));
-        } else if self.deleted_users.contains_key(name) {
-            Arc::make_mut(&mut self.deleted_users).remove(name);
+            self.deleted_users.insert_mut(name.to_owned(), Arc::new(user));
+        } else {
+            self.deleted_users.remove_mut(name);
         }
     }
 

@@ -229,10 +229,14 @@ impl<'a> TenantAdministrator<'a> {
         }
         let grantee = draft.change(change)?;
         let Some(mut new) = draft.user(name).map(|user| User::clone(user)) else {
-            return match policy.quota_of(&grantee).is_empty() {
-                true => policy.change(Change::RemoveUser(name.to_owned())),
-                false => quota_denial(),
-            };
+            if !policy.quota_of(&grantee).is_empty() {
+                return quota_denial();
+            }
+            // The policy must remember the tenant of an external user who was first given a password.
+            if let Some(old) = &old {
+                policy.put_user(User { credentials: Vec::new(), ..User::clone(old) })?;
+            }
+            return policy.change(Change::RemoveUser(name.to_owned()));
         };
         if !new.tenant.is_empty() && new.tenant != self.tenant {
             return deny(format!("user {name} must belong to tenant {}", self.tenant));
@@ -450,6 +454,19 @@ mod tests {
         assert!(!is_denied(&mut policy, role("r@acme", &["allow all admin **"])));
         let outsider = Identity { roles: ["r@acme".to_owned()].into(), ..Identity::anonymous() };
         assert!(!policy.permissions(&outsider, b"").has_any_allow(ResourceKind::Admin));
+    }
+
+    #[test]
+    fn external_login_cannot_leave_its_tenant() {
+        for credentials in [Vec::new(), vec![Credential::Nkey { key: "U".to_owned() }]] {
+            let mut policy = policy(&[]);
+            policy.put_user(User { credentials, ..user("ada", &[]) }).expect("room");
+            assert_eq!(policy.tenant_of_external("ada", ""), Some("acme"));
+            assert_eq!(policy.tenant_of_external("ada", "rival"), None);
+            assert!(!is_denied(&mut policy, Change::RemoveUser("ada".to_owned())));
+            assert_eq!(policy.tenant_of_external("ada", ""), None);
+            assert_eq!(policy.tenant_of_external("ada", "acme"), Some("acme"));
+        }
     }
 
     #[test]

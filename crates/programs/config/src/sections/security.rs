@@ -22,7 +22,7 @@ section! {
         /// authenticate and sends no other credentials.
         pub certificate_user: CertificateUser = CertificateUser::None,
         /// Whether the organization (`O`) of the certificate selects the tenant of a client that
-        /// the certificate authenticates. A built-in user keeps its own tenant.
+        /// the certificate authenticates. A certificate without one then needs a built-in user.
         pub certificate_tenant: bool = false,
         /// Tenant of anonymous and externally authenticated clients on specific ports, as in
         /// `["1884=acme"]`. A built-in user keeps its own tenant.
