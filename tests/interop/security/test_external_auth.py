@@ -690,3 +690,15 @@ def test_certificate_does_not_fall_back_to_the_default_tenant(tmp_path):
         assert_refused()
         assert server.admin.request("PUT", "users/pump", {"tenant": "acme"})[0] == 200
         device(server).disconnect()
+
+
+def test_changed_line_of_the_password_file_disconnects_its_user(tmp_path):
+    file, names = tmp_path / "passwords", ("kept", "changed", "removed")
+    file.write_text("".join(mosquitto_line(name, "tr0ub4dor") for name in names))
+    with running(tmp_path, f'[password_file]\npath = "{file}"\n') as server:
+        kept, *others = (client(server, name, "tr0ub4dor") for name in names)
+        file.write_text(mosquitto_line("kept", "tr0ub4dor") + mosquitto_line("changed", "open sesame"))
+        for other in others:
+            other.ended.get(timeout=TIMEOUT)
+        kept.publish("a", b"x", qos=1)
+        assert kept.ended.empty()

@@ -475,7 +475,8 @@ impl Tenants {
             if shared.closed.load(Ordering::Relaxed) {
                 continue;
             }
-            for conn in shared.authorizer.connections_of(|it| it.identity.account_user.is_some()) {
+            let can_change = |it: &Identity| it.account_user.is_some() || it.file_entry.is_some();
+            for conn in shared.authorizer.connections_of(|it| can_change(&it.identity)) {
                 shared.recheck_login(conn);
             }
         }

@@ -35,6 +35,7 @@ mod single_sign_on;
 mod throttle;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{AuthRequest, AuthResult, Authenticator, Broker, LoginStatus};
@@ -159,6 +160,7 @@ struct ExternalUser {
     roles: Vec<String>,
     grants: Vec<Grant>,
     expires_ms: Option<i64>,
+    file_entry: Option<u64>,
 }
 
 /// A backend that might know the user did not respond.
@@ -211,6 +213,8 @@ pub struct AuthService {
     pub single_sign_on: Option<SingleSignOn>,
     chain: Arc<AuthChain>,
     cores: usize,
+    /// `false` on a data shard, whose copy of the password file can be older than a login.
+    follows_file: AtomicBool,
 }
 
 impl std::fmt::Debug for AuthService {
@@ -260,6 +264,7 @@ impl AuthService {
             single_sign_on: SingleSignOn::start(&config.oidc, chain.clone())?,
             chain,
             cores,
+            follows_file: AtomicBool::new(false),
         }))
     }
 
@@ -267,6 +272,24 @@ impl AuthService {
     pub fn store_hashes_in(&self, broker: &Arc<Broker>) {
         let rehasher = || Rehasher::new(Arc::downgrade(broker), self.cores.div_ceil(4));
         self.chain.builtin.rehasher.get_or_init(rehasher);
+    }
+
+    /// Keeps disconnecting the clients whose entry in the password file has changed, if there is a file.
+    pub async fn follow_password_file(self: Arc<Self>, tenants: Arc<broker::Tenants>) {
+        self.follows_file.store(true, Ordering::Relaxed);
+        let (mut previous, mut is_applied) = (Arc::default(), false);
+        while self.chain.file.is_some() {
+            tokio::time::sleep(password_file::POLL_INTERVAL).await;
+            let chain = self.chain.clone();
+            let read = move || chain.file.as_ref().map(PasswordFile::users);
+            let Ok(Some(users)) = tokio::task::spawn_blocking(read).await else { return };
+            // A file that is still being written must not disconnect the users that it lacks.
+            let is_stable = Arc::ptr_eq(&previous, &users);
+            if is_stable && !is_applied {
+                tenants.recheck_logins();
+            }
+            (previous, is_applied) = (users, is_stable);
+        }
     }
 
     /// Returns `true` if single sign-on is configured.
@@ -315,6 +338,12 @@ impl Authenticator for AuthService {
     }
 
     fn status(&self, identity: &Identity) -> LoginStatus {
+        if let Some((file, id)) = self.chain.file.as_ref().zip(identity.file_entry)
+            && self.follows_file.load(Ordering::Relaxed)
+            && !file.has_entry(&identity.user, id)
+        {
+            return LoginStatus::Revoked;
+        }
         self.chain.trusted_accounts.status(identity)
     }
 }
@@ -477,10 +506,11 @@ impl AuthChain {
         let (name, password) = (std::str::from_utf8(user).ok()?, &password.0[..]);
         let hash = self.file_hash(attempt)?;
         let check = || PasswordHash::parse(&hash).is_some_and(|hash| hash.is_password(password));
+        let file_entry = Some(password_file::entry_id(&hash));
         let is = || {
             self.accept_external(
                 attempt,
-                ExternalUser { user: name.to_owned(), ..ExternalUser::default() },
+                ExternalUser { user: name.to_owned(), file_entry, ..ExternalUser::default() },
             )
         };
         Some(self.builtin.verify_password(attempt, user, password, hash.as_bytes(), check, is))
@@ -531,6 +561,7 @@ impl AuthChain {
             grants: external.grants.into(),
             builtin: own.is_some(),
             expires_ms: external.expires_ms,
+            file_entry: external.file_entry,
             ..Identity::builtin(&external.user)
         })
     }

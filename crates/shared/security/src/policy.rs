@@ -51,6 +51,8 @@ pub struct Identity {
     /// The digest of the token or nkey that was used. The connection is closed when the user no
     /// longer has it.
     pub credential_digest: Option<Arc<[u8]>>,
+    /// Identifies the entry of the password file that was used. The connection is closed when it changes.
+    pub file_entry: Option<u64>,
     /// Set if a NATS user JWT has proven the identity.
     pub account_user: Option<Arc<AccountUser>>,
 }
@@ -73,6 +75,7 @@ impl Identity {
             scope: None,
             expires_ms: None,
             credential_digest: None,
+            file_entry: None,
             account_user: None,
         }
     }

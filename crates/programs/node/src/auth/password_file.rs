@@ -3,15 +3,16 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use security::PasswordHash;
 
 /// Minimum interval between two checks for changes.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of the file.
 const BYTES_MAX: u64 = 64 << 20;
 
@@ -19,21 +20,22 @@ const BYTES_MAX: u64 = 64 << 20;
 pub(super) struct PasswordFile {
     path: PathBuf,
     snapshot: Mutex<FileSnapshot>,
+    /// This lock is not held while the file is read, because workers take it.
+    users: RwLock<Arc<HashMap<String, String>>>,
 }
 
 struct FileSnapshot {
     checked_at: Instant,
     state: Option<(SystemTime, u64)>,
-    users: Arc<HashMap<String, String>>,
 }
 
 impl PasswordFile {
     /// Loads the file. A syntax error is reported with its line number.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let state = state(path)?;
-        let users = Arc::new(users(path)?);
-        let snapshot = FileSnapshot { checked_at: Instant::now(), state: Some(state), users };
-        Ok(Self { path: path.to_owned(), snapshot: Mutex::new(snapshot) })
+        let users = RwLock::new(Arc::new(users(path)?));
+        let snapshot = FileSnapshot { checked_at: Instant::now(), state: Some(state) };
+        Ok(Self { path: path.to_owned(), snapshot: Mutex::new(snapshot), users })
     }
 
     /// Returns the password hash of a user.
@@ -42,7 +44,7 @@ impl PasswordFile {
     }
 
     /// Returns the current users. If the file has become unreadable, the previous users stay valid.
-    fn users(&self) -> Arc<HashMap<String, String>> {
+    pub(super) fn users(&self) -> Arc<HashMap<String, String>> {
         let mut snapshot = self.snapshot.lock().expect("no panic under this lock");
         if snapshot.checked_at.elapsed() >= POLL_INTERVAL {
             snapshot.checked_at = Instant::now();
@@ -50,13 +52,29 @@ impl PasswordFile {
             if now != snapshot.state {
                 snapshot.state = now;
                 match users(&self.path) {
-                    Ok(users) => snapshot.users = Arc::new(users),
+                    Ok(users) => {
+                        *self.users.write().expect("no panic under this lock") = Arc::new(users)
+                    }
                     Err(error) => tracing::warn!("{error}; keeping the previous users"),
                 }
             }
         }
-        snapshot.users.clone()
+        self.loaded()
     }
+
+    fn loaded(&self) -> Arc<HashMap<String, String>> {
+        self.users.read().expect("no panic under this lock").clone()
+    }
+
+    /// Returns `true` if a user still has the hash with this [`entry_id`]. It does not read the file.
+    pub(super) fn has_entry(&self, name: &str, id: u64) -> bool {
+        self.loaded().get(name).is_some_and(|hash| entry_id(hash) == id)
+    }
+}
+
+/// Returns a number that tells a hash from the other ones of its user.
+pub(super) fn entry_id(hash: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(hash)
 }
 
 fn state(path: &Path) -> io::Result<(SystemTime, u64)> {

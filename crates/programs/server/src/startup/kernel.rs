@@ -101,6 +101,7 @@ impl Kernel {
         self.serve_data(node, status, node.local_clients.clone(), running)?;
         imports::start(&context, node.config.node());
         process.trusted_accounts.create_tenants(&self.tenants);
+        context.spawn(self.auth.clone().follow_password_file(self.tenants.clone()));
         node::leaf_links::connect(config, &context, &process.protocols, workers)?;
         let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
         node.monitor

@@ -49,7 +49,7 @@ impl AuthResponse {
         };
         // An invalid grant could be a deny, so it cannot be skipped.
         let grants = grants.iter().flatten().map(parse).collect::<Option<_>>()?;
-        Some(ExternalUser { user, tenant, roles, grants, expires_ms: None })
+        Some(ExternalUser { user, tenant, roles, grants, ..ExternalUser::default() })
     }
 }
 

@@ -354,6 +354,7 @@ mod tests {
     fn token_yields_user_and_expiry() {
         let found = jwt().read(token(&claims(), Algorithm::HS256).as_bytes(), Instant::now());
         let expected = ExternalUser {
+            file_entry: None,
             user: "ada".to_owned(),
             tenant: "acme".to_owned(),
             roles: vec!["devices".to_owned()],
