@@ -5,8 +5,8 @@
 
 Each device is a user with a generated secret, and has a session for `homie/ID/+/+/set`. Two percent have an outdated
 secret, which they try five times, and half share one address. MESSAGES are stored for each device, the server is
-killed, and the devices return in waves. The run fails unless every good device gets its messages at its first attempt,
-within two CPU minutes including the restart.
+killed, and the devices return in waves, in random order. The run fails unless every good device gets its messages at its
+first attempt, within two CPU minutes including the restart.
 """
 
 import argparse
@@ -14,6 +14,7 @@ import contextlib
 import csv
 import ipaddress
 import os
+import random
 import resource
 import socket
 import sys
@@ -140,6 +141,7 @@ def run(server, password, options):
     with step(server, "restart"):
         server.start_timeout = 600
         server.kill_and_restart()
+    random.Random(0).shuffle(devices)
     with step(server, "come back"):
         for wave in batches(devices, options.wave):
             come_back(server, wave, stale, options.messages)

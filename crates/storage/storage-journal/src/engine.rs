@@ -345,6 +345,15 @@ impl Engine for JournalEngine {
         self.read_state.reader(log).query().read(log, from, limits)
     }
 
+    fn read_part(
+        &self,
+        log: LogId,
+        offsets: Range<Offset>,
+        limits: ReadLimits,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        self.read_state.reader(log).query().read_part(log, offsets, limits)
+    }
+
     fn read_isolated(
         &self,
         log: LogId,

@@ -82,6 +82,15 @@ impl Engine for RocksDbEngine {
         self.shared.query().read(log, from, limits)
     }
 
+    fn read_part(
+        &self,
+        log: LogId,
+        offsets: Range<Offset>,
+        limits: ReadLimits,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        self.shared.query().read_part(log, offsets, limits)
+    }
+
     fn read_isolated(
         &self,
         log: LogId,

@@ -722,6 +722,22 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
         limits: ReadLimits,
     ) -> Result<Vec<StoredBatch>, ReadError>;
 
+    /// Like [`Engine::read`] from `offsets.start`, but saves the work for the subjects of other
+    /// records. The `base`, `last` and `subjects` of a batch can describe only its part in `offsets`.
+    /// The caller must ignore the other records in its `bytes`, which can be deleted ones.
+    ///
+    /// # Errors
+    ///
+    /// See [`Engine::read`].
+    fn read_part(
+        &self,
+        log: LogId,
+        offsets: Range<Offset>,
+        limits: ReadLimits,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        self.read(log, offsets.start, limits)
+    }
+
     /// Like [`Engine::read`] without pinned records, at another isolation level.
     ///
     /// # Errors

@@ -20,7 +20,7 @@ use crate::engine::{
 use crate::record_memory::RecordMemory;
 use crate::removals::RemovalCounts;
 use crate::state::planner::{PlanStep, Planner};
-use crate::state::query::{BatchSource, FetchError, Query, Search};
+use crate::state::query::{BatchSource, FetchError, Query, Search, WantedPart};
 use crate::state::{DeletedOffsets, Extent, LocatedBatch, State, memory_metric};
 use crate::transaction::{Isolation, ProducerStatus};
 
@@ -132,6 +132,15 @@ impl Engine for MemoryEngine {
         limits: ReadLimits,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         self.query().read(log, from, limits)
+    }
+
+    fn read_part(
+        &self,
+        log: LogId,
+        offsets: Range<Offset>,
+        limits: ReadLimits,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        self.query().read_part(log, offsets, limits)
     }
 
     fn read_isolated(
@@ -304,7 +313,13 @@ impl<P, S: FetchBatch<P>> BatchSource<P> for WithoutExtents<S> {
         self.0.fetch(&found.location)
     }
 
-    fn read(&self, _: &Extent, _: Offset, _: usize) -> Result<Vec<StoredBatch>, FetchError> {
+    fn read(
+        &self,
+        _: &Extent,
+        _: Offset,
+        _: usize,
+        _: WantedPart,
+    ) -> Result<Vec<StoredBatch>, FetchError> {
         no_extent()
     }
 

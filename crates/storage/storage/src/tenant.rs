@@ -175,6 +175,15 @@ impl Engine for TenantEngine {
         self.engine.read(self.log(log), from, limits)
     }
 
+    fn read_part(
+        &self,
+        log: LogId,
+        offsets: Range<Offset>,
+        limits: ReadLimits,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        self.engine.read_part(self.log(log), offsets, limits)
+    }
+
     fn read_isolated(
         &self,
         log: LogId,

@@ -164,6 +164,8 @@ impl Engine for TurnTakingEngine {
 
     delegate! {
         fn read(log: LogId, from: Offset, limits: ReadLimits) -> Result<Vec<StoredBatch>, ReadError>;
+        fn read_part(log: LogId, offsets: Range<Offset>, limits: ReadLimits)
+            -> Result<Vec<StoredBatch>, ReadError>;
         fn read_isolated(log: LogId, from: Offset, max_bytes: usize, isolation: storage::Isolation)
             -> Result<Vec<StoredBatch>, ReadError>;
         fn producers(log: LogId) -> Vec<storage::ProducerStatus>;

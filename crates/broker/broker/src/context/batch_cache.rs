@@ -77,7 +77,9 @@ impl BatchCache {
             }
             if let Some(records) = self.open(&stored.bytes, &mut opened) {
                 let trusted = batch::is_broker_built(&stored.bytes);
-                for (_, view) in records.starting_at(from) {
+                // A narrowed batch has further records, which are not part of the read.
+                let views = records.starting_at(from).map(|(_, view)| view);
+                for view in views.take_while(|view| view.offset <= stored.last) {
                     if built > 0 && is_full(step.messages.len(), built) {
                         step.next = Some(view.offset);
                         break 'batches;

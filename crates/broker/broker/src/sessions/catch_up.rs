@@ -56,6 +56,8 @@ const INDEX_SHARE: u64 = 5;
 const SPARSE_OFFSETS: u64 = 64;
 /// Bytes to read after a search that has skipped fewer offsets than that.
 const PROBE_BYTES: usize = 16 * 1024;
+/// The number of offsets to read after any other search.
+const NEAR_OFFSETS: u64 = 4;
 /// Maximum number of subscriptions that are matched one by one. Beyond it the router is used,
 /// although it also visits the subscriptions of other sessions.
 const MATCHED_SINGLY: usize = 512;
@@ -82,13 +84,15 @@ impl CatchUpRead {
         router: &SharedRouter,
     ) -> Result<CatchUpBatch, ReadError> {
         let (log, from) = (self.log, self.from);
-        let read = |start, max_bytes| read_from(engine, cache, log, start, max_bytes);
-        let Some(search) = &self.search else { return read(from, self.max_bytes) };
+        let read = |offsets, max_bytes| read_from(engine, cache, log, offsets, max_bytes);
+        let Some(search) = &self.search else { return read(from..u64::MAX, self.max_bytes) };
         match search.find(engine, log, from)? {
-            IndexAnswer::Start(start) if start - from < SPARSE_OFFSETS => read(start, PROBE_BYTES),
-            IndexAnswer::Start(start) => read(start, MESSAGE_BYTES),
+            IndexAnswer::Start(start) if start - from < SPARSE_OFFSETS => {
+                read(start..u64::MAX, PROBE_BYTES)
+            }
+            IndexAnswer::Start(start) => read(start..start + NEAR_OFFSETS, MESSAGE_BYTES),
             IndexAnswer::Missing(offsets) => {
-                let batch = read(offsets.start, READ_BYTES)?;
+                let batch = read(offsets.start..u64::MAX, READ_BYTES)?;
                 if search.has_room() {
                     let covered = offsets.start..offsets.end.min(batch.next);
                     search.index.add(router, log, covered, &batch.messages);
@@ -103,11 +107,12 @@ fn read_from(
     engine: &dyn Engine,
     cache: &BatchCache,
     log: LogId,
-    from: u64,
+    offsets: Range<u64>,
     max_bytes: usize,
 ) -> Result<CatchUpBatch, ReadError> {
+    let from = offsets.start;
     let end = engine.bounds(log).map_or(from, |bounds| bounds.end);
-    let batches = engine.read(log, from, ReadLimits { max_bytes, include_pinned: true })?;
+    let batches = engine.read_part(log, offsets, ReadLimits { max_bytes, include_pinned: true })?;
     let step = cache.decode(&batches, from, StepLimits { records: usize::MAX, bytes: max_bytes });
     // An empty read means that no record is left below the end offset seen before the read.
     let next = step.next.unwrap_or(end.max(from));

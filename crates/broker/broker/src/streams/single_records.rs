@@ -93,7 +93,7 @@ impl LoadedRecords {
         });
         let records = usize::try_from(near.clone().max()? - from + 1).ok()?;
         let limits = ReadLimits { max_bytes: records * RECORD_BYTES, include_pinned };
-        let stored = match engine.read(log, from, limits) {
+        let stored = match engine.read_part(log, from..from + records as u64, limits) {
             Ok(stored) => stored,
             Err(ReadError::NoLog | ReadError::OutOfRange { .. }) => Vec::new(),
             Err(ReadError::NotResident | ReadError::Unreadable(_)) => return None,

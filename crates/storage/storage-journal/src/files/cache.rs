@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use hashbrown::HashMap;
 use model::filter::Filter;
 use model::subject::Subject;
-use storage::state::query::{FetchError, Search};
+use storage::state::query::{FetchError, Search, WantedPart};
 use storage::state::{DeletedOffsets, Extent};
 use storage::{Offset, ReadError, StoredBatch};
 
@@ -211,8 +211,9 @@ impl ExtentQueries<'_> {
         extent: &Extent,
         from: Offset,
         max_bytes: usize,
+        part: WantedPart,
     ) -> Result<Vec<StoredBatch>, FetchError> {
-        let batches = self.read_batches(extent, from, max_bytes)?;
+        let batches = self.with(extent, |open| open.narrowed(part).read(from, max_bytes))?;
         Ok(batches.into_iter().map(stored).collect())
     }
 

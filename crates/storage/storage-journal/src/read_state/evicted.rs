@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use model::filter::Filter;
-use storage::state::query::{FetchError, Search};
+use storage::state::query::{FetchError, Search, WantedPart};
 use storage::state::{DeletedOffsets, Extent, State};
 use storage::{Downloads, LogId, NonBlocking, Offset, ReadError, StoredBatch, StoredBytes};
 
@@ -220,14 +220,14 @@ impl<'a> EvictedQueries<'a> {
     ) -> Result<Vec<StoredBatch>, FetchError> {
         let queries = self.open(found)?;
         let scope = NonBlocking::enter();
-        let cached = queries.read(&found.extent, from, max_bytes);
+        let cached = queries.read(&found.extent, from, max_bytes, WantedPart::ALL);
         drop(scope);
         if cached.is_ok() || !storage::may_block() {
             return cached;
         }
         if let Some(downloads) = Downloads::current() {
             let max_bytes = max_bytes.min(downloads.remaining_bytes());
-            let read = queries.read(&found.extent, from, max_bytes);
+            let read = queries.read(&found.extent, from, max_bytes, WantedPart::ALL);
             if matches!(read, Err(FetchError::Failed(ReadError::NotResident))) {
                 downloads.spend(self.prefetch(from, max_bytes, Prefetch::Reply));
             }
@@ -237,7 +237,7 @@ impl<'a> EvictedQueries<'a> {
         self.prefetch(from, max_bytes, Prefetch::Reply);
         queries.ranges(&found.extent, from, max_bytes)?;
         self.prefetch(from, max_bytes, Prefetch::Reply);
-        queries.read(&found.extent, from, max_bytes)
+        queries.read(&found.extent, from, max_bytes, WantedPart::ALL)
     }
 
     /// Like [`Self::open`], for a search that has passed `visited` extents. As many indexes are

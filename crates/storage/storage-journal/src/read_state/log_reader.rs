@@ -14,7 +14,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 use storage::replica::RecordRange;
-use storage::state::query::{BatchSource, FetchError, Query, Search};
+use storage::state::query::{BatchSource, FetchError, Query, Search, WantedPart};
 use storage::state::{DeletedOffsets, Extent, LocatedBatch};
 use storage::{LogId, LostOffsets, Offset, StoredBatch};
 
@@ -280,9 +280,10 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         extent: &Extent,
         from: Offset,
         max_bytes: usize,
+        part: WantedPart,
     ) -> Result<Vec<StoredBatch>, FetchError> {
         let found = self.local(extent, |file| {
-            self.read_state.io_budget.read(max_bytes, |bytes| file.read(extent, from, bytes))
+            self.read_state.io_budget.read(max_bytes, |bytes| file.read(extent, from, bytes, part))
         })?;
         found.map_or_else(|| self.evicted.read(extent, from, max_bytes), Ok)
     }

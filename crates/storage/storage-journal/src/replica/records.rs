@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use storage::replica::RecordRange;
 use storage::state::Extent;
-use storage::state::query::{BatchSource, FetchError};
+use storage::state::query::{BatchSource, FetchError, WantedPart};
 use storage::{LogId, Offset, StoredBatch};
 
 use crate::engine::EngineParts;
@@ -108,7 +108,11 @@ fn read_extent(
         let appended_ms = extent.appended_ms;
         FlushedBatch { base, last, max_timestamp_ms, appended_ms, bytes, subjects }
     };
-    Ok(reader.read(extent, from, CHUNK_BYTES)?.into_iter().map(with_time).collect())
+    Ok(reader
+        .read(extent, from, CHUNK_BYTES, WantedPart::ALL)?
+        .into_iter()
+        .map(with_time)
+        .collect())
 }
 
 /// Stores a chunk for the repair that has requested it, and returns the offset at which it ends.

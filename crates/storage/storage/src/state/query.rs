@@ -76,7 +76,8 @@ pub trait BatchSource<P> {
     }
 
     /// Reads about `max_bytes` of an extent's batches, starting with the first that ends at or
-    /// after `from`. Returns at least one batch unless `from` is past the last one.
+    /// after `from`. Returns at least one batch unless `from` is past the last one. The source can
+    /// narrow the batches to `part`.
     ///
     /// # Errors
     ///
@@ -86,6 +87,7 @@ pub trait BatchSource<P> {
         extent: &Extent,
         from: Offset,
         max_bytes: usize,
+        part: WantedPart,
     ) -> Result<Vec<StoredBatch>, FetchError>;
 
     /// Returns `true` if [`BatchSource::read`] would have to download more than `max_bytes`. A read
@@ -180,6 +182,31 @@ pub trait BatchSource<P> {
     fn appended_since(&self, extent: &Extent, clock_ms: i64) -> Result<Offset, FetchError>;
 }
 
+/// The offsets to which a read narrows its batches. See [`Engine::read_part`](crate::Engine::read_part).
+#[derive(Clone, Copy, Debug)]
+pub struct WantedPart {
+    first: Offset,
+    last: Offset,
+}
+
+impl WantedPart {
+    /// The part of a read that returns whole batches.
+    pub const ALL: Self = Self { first: 0, last: Offset::MAX };
+
+    /// Returns the first and the last offset that remain of a batch. A batch without a wanted offset
+    /// stays whole.
+    pub fn narrow(self, base: Offset, last: Offset) -> (Offset, Offset) {
+        let narrowed = (base.max(self.first), last.min(self.last));
+        if narrowed.0 <= narrowed.1 { narrowed } else { (base, last) }
+    }
+
+    /// Returns `true` if no batch must follow the one that ends at `last`, because the rest of that
+    /// batch could be skipped.
+    pub fn ends_by(self, last: Offset) -> bool {
+        self.last <= last
+    }
+}
+
 /// The criteria of a record search.
 #[derive(Clone, Debug)]
 pub struct Search<'a> {
@@ -250,7 +277,22 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         from: Offset,
         limits: ReadLimits,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.read_page(log, from, limits, Isolation::Committed)
+        self.read_page(log, from, limits, Isolation::Committed, WantedPart::ALL)
+    }
+
+    /// See [`Engine::read_part`](crate::Engine::read_part).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the engine method.
+    pub fn read_part(
+        &self,
+        log: LogId,
+        offsets: Range<Offset>,
+        limits: ReadLimits,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        let part = WantedPart { first: offsets.start, last: offsets.end.saturating_sub(1) };
+        self.read_page(log, offsets.start, limits, Isolation::Committed, part)
     }
 
     /// See [`Engine::read_isolated`](crate::Engine::read_isolated).
@@ -265,7 +307,8 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         max_bytes: usize,
         isolation: Isolation,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.read_page(log, from, ReadLimits { max_bytes, include_pinned: false }, isolation)
+        let limits = ReadLimits { max_bytes, include_pinned: false };
+        self.read_page(log, from, limits, isolation, WantedPart::ALL)
     }
 
     fn read_page(
@@ -274,8 +317,9 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
         from: Offset,
         limits: ReadLimits,
         isolation: Isolation,
+        part: WantedPart,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        let mut page = Page { batches: Vec::new(), bytes: 0, limits, isolation };
+        let mut page = Page { batches: Vec::new(), bytes: 0, limits, isolation, part };
         let mut at = from;
         let mut attempts = 0;
         loop {
@@ -291,11 +335,12 @@ impl<P: Location, S: BatchSource<P>> Query<'_, P, S> {
                 {
                     return Ok(page.batches);
                 }
-                LogPart::Extent(extent, hidden) => {
-                    self.source.read(&extent, at, page.remaining_bytes()).and_then(|batches| {
+                LogPart::Extent(extent, hidden) => self
+                    .source
+                    .read(&extent, at, page.remaining_bytes(), page.part_from(at))
+                    .and_then(|batches| {
                         page.add_extent_batches(batches, &hidden, &mut at, extent.last)
-                    })
-                }
+                    }),
                 LogPart::Wal(found) => page.add_wal_batches(self.source, log, found, &mut at),
             };
             match result {
@@ -610,15 +655,23 @@ struct Page {
     bytes: usize,
     limits: ReadLimits,
     isolation: Isolation,
+    part: WantedPart,
 }
 
 impl Page {
+    /// Returns the part for the batches from `at` on. After the wanted offsets, batches stay whole.
+    fn part_from(&self, at: Offset) -> WantedPart {
+        if at > self.part.last { WantedPart::ALL } else { self.part }
+    }
+
     fn remaining_bytes(&self) -> usize {
         self.limits.max_bytes.saturating_sub(self.bytes)
     }
 
     fn is_full(&self) -> bool {
-        !self.batches.is_empty() && self.bytes >= self.limits.max_bytes
+        self.batches.last().is_some_and(|batch| {
+            self.bytes >= self.limits.max_bytes || self.part.ends_by(batch.last)
+        })
     }
 
     fn add_extent_batches(
@@ -662,6 +715,7 @@ impl Page {
         self.batches.reserve(batches.len());
         let hides_any = hidden.deleted().next(0).or(hidden.excluded.next(0)).is_some();
         let (from, mut batches) = (*at, batches.into_iter());
+        let part = self.part_from(from);
         while let Some(found) = batches.find(|found| found.last >= from) {
             let bytes = match source.fetch_ahead(log, &found, batches.as_slice()) {
                 Err(FetchError::Lost) => {
@@ -671,8 +725,10 @@ impl Page {
                 fetched => fetched?,
             };
             self.bytes += bytes.len();
-            *at = found.last + 1;
-            let LocatedBatch { base, last, max_timestamp_ms, subjects, .. } = found;
+            // The subjects are narrowed already, but the source needed the offsets of the whole batch.
+            let (base, last) = part.narrow(found.base, found.last);
+            *at = last + 1;
+            let LocatedBatch { max_timestamp_ms, subjects, .. } = found;
             let batch = StoredBatch { base, last, max_timestamp_ms, bytes, subjects };
             match hides_any {
                 true => self.batches.extend(without_deleted(batch, &hidden, self.isolation)?),
@@ -735,7 +791,7 @@ impl<P: Location> State<P> {
             return Ok(LogPart::Extent(extent, hidden));
         }
         let mut found: Vec<LocatedBatch<P>> = Vec::new();
-        let (mut bytes, mut last_column) = (0, None);
+        let (mut bytes, mut last_column, part) = (0, None, page.part_from(at));
         for batch in log.index.from(at).take_while(|batch| !hidden.is_unstable(batch.base)) {
             if !include_pinned && batch.hidden {
                 continue;
@@ -752,13 +808,21 @@ impl<P: Location> State<P> {
                 let fitting = (page.remaining_bytes() / bytes.max(1)).min(RESERVED_BATCHES_MAX);
                 found.reserve(fitting.min(usize::try_from(stored).unwrap_or(usize::MAX)));
             }
+            let (base, last) = part.narrow(batch.base, batch.last);
+            let is_whole = (base, last) == (batch.base, batch.last);
             // The batches of a Kafka partition all have one subject, which is copied once.
             let subjects = match found.last() {
+                _ if !is_whole => log
+                    .subjects
+                    .subjects(&batch.column.part(batch.index(base)..batch.index(last) + 1)),
                 Some(last) if last_column.as_ref() == Some(&batch.column) => last.subjects.clone(),
                 Some(_) | None => log.subjects.subjects(&batch.column),
             };
             found.push(LocatedBatch::new(&batch, subjects));
-            last_column = Some(batch.column);
+            if part.ends_by(last) {
+                break;
+            }
+            last_column = is_whole.then_some(batch.column);
         }
         Ok(LogPart::Wal((found, hidden)))
     }

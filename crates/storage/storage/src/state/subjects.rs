@@ -60,6 +60,14 @@ impl Column {
         }
     }
 
+    /// Returns the column of the records at these indexes.
+    pub(super) fn part(&self, indexes: Range<usize>) -> Self {
+        match self {
+            Self::One(slot) => Self::One(*slot),
+            Self::Each(_) => Self::Each(indexes.map(|index| self.of(index)).collect()),
+        }
+    }
+
     /// Returns `true` if any record has this slot.
     pub(super) fn contains(&self, slot: u32) -> bool {
         match self {

@@ -672,7 +672,9 @@ impl Model {
             .or_else(|| differ("expired record after `contiguous_from`", &hidden, &None))
             .or_else(|| {
                 let expected: Vec<_> = log.visible().map(|(at, r)| (at, r.clone())).collect();
-                differ("records", &read_all(engine, id, first), &Ok(expected))
+                let expected = Ok(expected);
+                differ("records", &read_all(engine, id, first), &expected)
+                    .or_else(|| differ("parts", &read_parts(engine, id, first), &expected))
             })
             .or_else(|| subjects_difference(engine, id, log))
             .or_else(|| times_difference(engine, id, log))
@@ -726,8 +728,6 @@ fn read_all(
         let Some(last) = batches.last() else { return Ok(found) };
         at = last.last + 1;
         for batch in &batches {
-            let records = batch::records(&batch.bytes);
-            let records = records.map_err(|error| ReadError::Unreadable(error.to_string()))?;
             let claims = (batch.base, batch.last);
             let header = BatchHeader::decode(&batch.bytes);
             let header = header.map_err(|error| ReadError::Unreadable(error.to_string()))?;
@@ -735,18 +735,38 @@ fn read_all(
                 let result = format!("batch {claims:?} has the header {header:?}");
                 return Err(ReadError::Unreadable(result));
             }
-            found.extend(records.into_iter().filter(|record| record.offset >= from).map(
-                |record| {
-                    let subject = subject_of(batch, record.offset);
-                    let (timestamp_ms, value) = (record.timestamp_ms, record.value);
-                    (
-                        record.offset,
-                        Record { subject, timestamp_ms, value, deleted: false, volatile: false },
-                    )
-                },
-            ));
+            found.extend(records_of(batch, from)?);
         }
     }
+}
+
+/// Reads all visible records in parts of growing length.
+fn read_parts(
+    engine: &dyn Engine,
+    id: LogId,
+    mut at: Offset,
+) -> Result<Vec<(Offset, Record)>, ReadError> {
+    let mut found = Vec::new();
+    loop {
+        let batches = engine.read_part(id, at..at + 2 + found.len() as u64, ALL)?;
+        let Some(last) = batches.last() else { return Ok(found) };
+        for batch in &batches {
+            found.extend(records_of(batch, at)?);
+        }
+        at = last.last + 1;
+    }
+}
+
+/// Returns the records of a batch from `from` to its last offset.
+fn records_of(batch: &StoredBatch, from: Offset) -> Result<Vec<(Offset, Record)>, ReadError> {
+    let records = batch::records(&batch.bytes);
+    let mut records = records.map_err(|error| ReadError::Unreadable(error.to_string()))?;
+    records.retain(|record| (from..=batch.last).contains(&record.offset));
+    let convert = |batch::RecordView { offset, timestamp_ms, value, .. }| {
+        let subject = subject_of(batch, offset);
+        (offset, Record { subject, timestamp_ms, value, deleted: false, volatile: false })
+    };
+    Ok(records.into_iter().map(convert).collect())
 }
 
 fn subject_of(batch: &StoredBatch, offset: Offset) -> Subject {

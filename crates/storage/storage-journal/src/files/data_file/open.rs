@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use storage::state::query::WantedPart;
+
 use super::extent_index::{ColumnsLocation, ExtentIndex, SECTION_HEADER_BYTES};
 use super::layout::{self, Footer, NamedFile, seed};
 use super::{
@@ -129,7 +131,7 @@ impl DataFile {
     /// Returns a reader for one extent.
     pub fn reader<'a>(&'a self, index: &'a ExtentIndex) -> ExtentReader<'a> {
         debug_assert_eq!(self.id, index.id, "the index belongs to another data file");
-        ExtentReader { data_file: self, index, damage: None }
+        ExtentReader { data_file: self, index, damage: None, part: WantedPart::ALL }
     }
 
     /// Returns the file that contains the index.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use model::subject::Subject;
 use storage::batch::{self, BatchHeader};
+use storage::state::query::WantedPart;
 use storage::{Offset, Subjects};
 
 use super::column::{self, BatchEntry, Columns, Span};
@@ -26,6 +27,7 @@ pub struct ExtentReader<'a> {
     pub(super) index: &'a ExtentIndex,
     /// If this is set, damaged blocks are reported to it and skipped instead of causing an error.
     pub(crate) damage: Option<&'a dyn DamageSink>,
+    pub(super) part: WantedPart,
 }
 
 /// The result of one disk read: a range of blocks and its start position.
@@ -54,6 +56,11 @@ impl ReadRanges {
 }
 
 impl ExtentReader<'_> {
+    /// Returns a reader that narrows its batches to `part`.
+    pub(crate) fn narrowed(self, part: WantedPart) -> Self {
+        Self { part, ..self }
+    }
+
     /// Reads batches, starting with the one that contains or follows `from`. It returns about
     /// `max_bytes`, at most 8 MiB, and at least one batch if there is one.
     ///
@@ -309,7 +316,7 @@ impl ExtentReader<'_> {
         }
         let Columns { entries, spans } = self.decoded(at, columns, &SubjectSelection::All)?;
         let mut spans = spans.as_slice();
-        let mut batches = Vec::with_capacity(entries.len());
+        let mut batches: Vec<FlushedBatch> = Vec::with_capacity(entries.len());
         let mut wanted_bytes = 0;
         for batch_entry in entries {
             let one = split_batch(&mut bytes, &batch_entry);
@@ -321,16 +328,20 @@ impl ExtentReader<'_> {
                 continue;
             }
             wanted_bytes += one.len();
-            if wanted_bytes > max_bytes && !batches.is_empty() {
+            if batches
+                .last()
+                .is_some_and(|it| wanted_bytes > max_bytes || self.part.ends_by(it.last))
+            {
                 continue;
             }
-            let subjects = self.subjects(own, names);
+            let (base, last) = self.part.narrow(batch_entry.base, batch_entry.last);
+            let subjects = self.subjects(own, base, last, names);
             let subjects = subjects.ok_or_else(|| {
                 self.data_file.section_corruption(self.index, "invalid subject in dictionary")
             })?;
             batches.push(FlushedBatch {
-                base: batch_entry.base,
-                last: batch_entry.last,
+                base,
+                last,
                 max_timestamp_ms: batch_entry.max_timestamp_ms,
                 appended_ms: batch_entry.appended_ms,
                 bytes: one,
@@ -344,8 +355,16 @@ impl ExtentReader<'_> {
         }
     }
 
-    /// Returns the subjects of a batch's records.
-    fn subjects(&self, spans: &[Span], names: &mut Names) -> Option<Subjects> {
+    /// Returns the subjects of a batch's records from `first` to `last`.
+    fn subjects(
+        &self,
+        spans: &[Span],
+        first: Offset,
+        last: Offset,
+        names: &mut Names,
+    ) -> Option<Subjects> {
+        let spans = &spans[spans.partition_point(|span| span.last < first)..];
+        let spans = &spans[..spans.partition_point(|span| span.first <= last)];
         names.reserve(spans.len().min(self.index.subject_count() as usize));
         let mut name = |id: u32| match names.get(&id) {
             Some(subject) => Some(subject.clone()),
@@ -360,7 +379,7 @@ impl ExtentReader<'_> {
         }
         let mut each = Vec::new();
         for span in spans {
-            let records = usize::try_from(span.last - span.first + 1).ok()?;
+            let records = usize::try_from(span.last.min(last) - span.first.max(first) + 1).ok()?;
             // A batch with several subjects cannot have more records than bytes, so reject a higher
             // count before allocating.
             if each.len().checked_add(records)? > super::BATCH_BYTES_MAX {
