@@ -20,6 +20,7 @@ pub(crate) mod listing;
 pub(crate) mod memory;
 pub(crate) mod offline;
 mod packed;
+mod read_budget;
 mod record_status;
 pub(crate) mod restore;
 pub(crate) mod shutdown;
@@ -224,9 +225,10 @@ pub(crate) struct Sessions {
     resuming: HashSet<SessionId>,
     /// The sessions that cannot catch up until a broadcast is finished.
     parked: HashSet<SessionId>,
-    /// The sessions whose catch-up waits for a load, or for the retry of a failed one.
+    /// The sessions whose catch-up waits for a load, the retry of a failed one, or a read budget.
     loading: HashSet<SessionId>,
     failed_loads: Vec<SessionId>,
+    read_budgets: HashMap<u16, read_budget::ReadBudget>,
     backlog_index: Arc<BacklogIndex>,
     offline: OfflineSessions,
     /// The number of cursor flushes so far.
@@ -561,6 +563,8 @@ pub(crate) enum SessionEvent {
     GenerationEnded(SessionId),
     /// The session continues to deliver from its logs.
     Resume(SessionId),
+    /// The iteration in which this worker has spent its budget for catch-up reads has ended.
+    RenewReadBudget,
     /// The receiving worker flushes its output, and then sends `Flushed` to `worker`.
     Flush { session: SessionId, log: LogId, worker: u16 },
     /// The transient messages that another worker has sent to the session have arrived.

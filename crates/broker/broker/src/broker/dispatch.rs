@@ -805,6 +805,7 @@ impl SessionHandler<'_> {
             SessionEvent::CatchUpLoaded(read) => self.on_catch_up_loaded(cx, *read),
             SessionEvent::GenerationEnded(id) => self.delete_session_state(cx, id),
             SessionEvent::Resume(id) => self.sessions.on_resume(cx, self.connections, id),
+            SessionEvent::RenewReadBudget => self.sessions.renew_read_budget(cx, self.connections),
             SessionEvent::Flush { session, log, worker } => {
                 cx.sink.flush();
                 cx.shared.post(worker, SessionEvent::Flushed { session, log });

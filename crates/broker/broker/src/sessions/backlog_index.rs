@@ -24,7 +24,7 @@ use crate::routing::inverse_transform::as_published;
 use crate::routing::shared_router::SharedRouter;
 
 /// The number of offsets that the engine scans in the time that one record takes to be indexed.
-const SCANS_PER_INDEXING: u64 = 16;
+pub(super) const SCANS_PER_INDEXING: u64 = 16;
 /// The records of a filter share an entry if their offsets differ by at most this number.
 const RUN_GAP_MAX: u64 = 16;
 /// The estimated memory of an entry in bytes.

@@ -22,7 +22,7 @@ use model::filter::Filter;
 use model::record::DeliveryGuarantee;
 use storage::{Engine, LogId, ReadError, ReadLimits, ranges};
 
-use super::backlog_index::{BacklogIndex, IndexAnswer};
+use super::backlog_index::{BacklogIndex, IndexAnswer, SCANS_PER_INDEXING};
 use super::deliver::deliver_record;
 use super::subscription::StoredSubscription;
 use super::waiting::release_waiting;
@@ -58,6 +58,8 @@ const SPARSE_OFFSETS: u64 = 64;
 const PROBE_BYTES: usize = 16 * 1024;
 /// The number of offsets to read after any other search.
 const NEAR_OFFSETS: u64 = 4;
+/// The bytes that can be read in the time that one record takes to be decoded and matched.
+const RECORD_WORK: usize = 1024;
 /// Maximum number of subscriptions that are matched one by one. Beyond it the router is used,
 /// although it also visits the subscriptions of other sessions.
 const MATCHED_SINGLY: usize = 512;
@@ -86,7 +88,8 @@ impl CatchUpRead {
         let (log, from) = (self.log, self.from);
         let read = |offsets, max_bytes| read_from(engine, cache, log, offsets, max_bytes);
         let Some(search) = &self.search else { return read(from..u64::MAX, self.max_bytes) };
-        match search.find(engine, log, from)? {
+        let mut scanned = 0;
+        let batch = match search.find(engine, log, from, &mut scanned)? {
             IndexAnswer::Start(start) if start - from < SPARSE_OFFSETS => {
                 read(start..u64::MAX, PROBE_BYTES)
             }
@@ -99,7 +102,8 @@ impl CatchUpRead {
                 }
                 Ok(batch)
             }
-        }
+        };
+        Ok(CatchUpBatch { scanned, ..batch? })
     }
 }
 
@@ -116,7 +120,7 @@ fn read_from(
     let step = cache.decode(&batches, from, StepLimits { records: usize::MAX, bytes: max_bytes });
     // An empty read means that no record is left below the end offset seen before the read.
     let next = step.next.unwrap_or(end.max(from));
-    Ok(CatchUpBatch { messages: step.messages, next, bytes: step.bytes })
+    Ok(CatchUpBatch { messages: step.messages, next, bytes: step.bytes, scanned: 0 })
 }
 
 /// A search for the first record that a session may need.
@@ -137,13 +141,19 @@ impl RecordSearch {
     }
 
     /// Finds the offset to read from. No record between `from` and it matches the session.
-    fn find(&self, engine: &dyn Engine, log: LogId, from: u64) -> Result<IndexAnswer, ReadError> {
+    fn find(
+        &self,
+        engine: &dyn Engine,
+        log: LogId,
+        from: u64,
+        scanned: &mut u64,
+    ) -> Result<IndexAnswer, ReadError> {
         if from >= self.upto {
             return Ok(IndexAnswer::Start(from));
         }
         let answer = self.index.find(log, &self.filters, from..self.upto);
         let IndexAnswer::Missing(missing) = &answer else { return Ok(answer) };
-        let found = self.ask_engine(engine, log, missing.start..self.upto)?;
+        let found = self.ask_engine(engine, log, missing.start..self.upto, scanned)?;
         Ok(found.map_or(answer, IndexAnswer::Start))
     }
 
@@ -154,6 +164,7 @@ impl RecordSearch {
         engine: &dyn Engine,
         log: LogId,
         offsets: Range<u64>,
+        scanned: &mut u64,
     ) -> Result<Option<u64>, ReadError> {
         let from = offsets.start;
         // The subject index does not contain pinned records, so it cannot be used below them.
@@ -170,6 +181,7 @@ impl RecordSearch {
             let found = engine.next(log, filter, from)?.unwrap_or(offsets.end).max(from);
             if needs_scan {
                 self.index.count_scan(log, found - from);
+                *scanned += found - from;
             }
             start = start.min(found);
         }
@@ -202,6 +214,17 @@ pub(crate) struct CatchUpBatch {
     pub(crate) messages: Vec<(u64, Arc<Message>)>,
     next: u64,
     pub(crate) bytes: usize,
+    /// The number of offsets that the engine can have scanned to find the first record.
+    scanned: u64,
+}
+
+impl CatchUpBatch {
+    /// Estimates the work of the read, as the bytes that could be read in the same time.
+    pub(crate) fn work(&self) -> usize {
+        let scans = usize::try_from(self.scanned / SCANS_PER_INDEXING).unwrap_or(usize::MAX);
+        let records = scans.saturating_add(self.messages.len());
+        records.saturating_mul(RECORD_WORK).saturating_add(self.bytes)
+    }
 }
 
 impl Session {
@@ -238,6 +261,11 @@ impl Sessions {
             session.cursors.iter_from(LogId(first.into())).find(|(_, cursor)| cursor.is_behind())
         };
         let (log, cursor) = next_lagging(session.round_robin).or_else(|| next_lagging(0))?;
+        if let Some(budget) = self.read_budgets.get_mut(&owner.worker).filter(|it| it.is_spent()) {
+            budget.waiting.push_back(id);
+            self.loading.insert(id);
+            return None;
+        }
         let (log, from) = (*log, cursor.next);
         // Do not skip a pending redelivery, even if it matches no current subscription.
         let begun = cursor.returned.range(from..).next().copied();

@@ -328,3 +328,32 @@ fn catch_up_finds_messages_of_a_subscription_that_is_newer_than_the_index() {
         broker.disconnect(conn(3));
     }
 }
+
+#[test]
+fn sessions_of_one_worker_catch_up_over_several_iterations() {
+    let mut broker = TestBroker::new();
+    let devices: Vec<_> = (1..=40).map(|number| conn(2 * number)).collect();
+    for device in &devices {
+        broker.attach(*device, &device.slot.to_string(), true, 1);
+        broker.subscribe(*device, 1, "a/#", true);
+        broker.disconnect(*device);
+    }
+    for body in ["x".repeat(2_000), "y".repeat(300_000)] {
+        broker.publish(conn(1), "a/b", &body, AtLeastOnce);
+    }
+    for device in &devices {
+        broker.attach(*device, &device.slot.to_string(), false, 1);
+    }
+    for device in &devices {
+        let tags = broker.take_deliveries(*device).iter().filter_map(|it| it.tag).collect();
+        broker.start(*device, SessionRequest::Settle(Settle { tags, outcome: Settlement::Ack }));
+    }
+    let at_once: usize = devices.iter().map(|device| broker.take(*device).len()).sum();
+    assert!(at_once < 20, "{at_once} sessions have read in one iteration");
+    broker.begin_disconnect(devices[30]);
+    broker.run_until_idle();
+    let later: usize = devices.iter().map(|device| broker.take(*device).len()).sum();
+    assert_eq!(at_once + later, 39);
+    broker.attach(conn(3), &devices[30].slot.to_string(), false, 1);
+    assert_eq!(broker.take(conn(3)).len(), 1);
+}

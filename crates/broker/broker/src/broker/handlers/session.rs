@@ -499,6 +499,7 @@ impl SessionHandler<'_> {
         plan: CatchUpRead,
         mut batch: CatchUpBatch,
     ) -> bool {
+        self.sessions.charge_read(cx, batch.work());
         let (authorizer, router) = (&cx.shared.authorizer, &cx.shared.router);
         if batch.messages.iter().any(|(_, message)| is_copy(message))
             && denies_copies(self.catalog, &authorizer.permissions(plan.owner), plan.log)
@@ -520,10 +521,12 @@ impl SessionHandler<'_> {
 impl ReadHandler<'_> {
     /// Runs the catch-up reads that were deferred until the broker lock is released.
     pub(crate) fn catch_up(&self, cx: &mut RequestContext<'_>) {
-        for id in std::mem::take(&mut cx.deferred.lagging_sessions) {
+        while let Some(id) = cx.deferred.lagging_sessions.pop() {
             if self.catch_up_session(cx, id) {
                 cx.post(cx.worker, SessionEvent::Resume(id));
             }
+            let state = &mut *self.broker.lock();
+            state.sessions.resume_next_reader(cx, &state.connections);
         }
     }
 
