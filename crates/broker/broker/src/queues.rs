@@ -312,13 +312,15 @@ impl Queues {
         self.budget.share(TRANSIENT_SHARE, usize::MAX)
     }
 
-    /// Recomputes the estimates, and evicts idle queues if the others lack room in the cache.
+    /// Recomputes the estimates, and evicts some queues if the others lack room in the cache.
     pub(crate) fn measure_memory(&mut self) {
         self.saved_bytes = self.iter().map(|queue| queue.backlog.saved_bytes()).sum();
         self.assigned_memory = self.assigned_bytes();
         self.cache.update_limit(&self.budget);
         if !self.cache.admits(true) {
-            self.map.values_mut().for_each(|queue| queue.backlog.evict_if_idle());
+            let users = self.iter().filter(|queue| queue.backlog.cached.bytes() > 0).count();
+            let share = self.cache.limit() / users.max(1);
+            self.map.values_mut().for_each(|queue| queue.backlog.evict_if_idle_or_above(share));
         }
         self.account();
     }

@@ -778,6 +778,7 @@ impl QueueHandler<'_> {
                 if self.queues.on_loaded(cx, self.timers, id, &loaded) {
                     self.resume_pulls(cx, id);
                     self.queues.after_requeue(cx, self.timers, self.connections, id);
+                    self.queues.trim_cache(id);
                 }
             }
             QueueEvent::ResumePulls(id) => self.resume_pulls(cx, id),

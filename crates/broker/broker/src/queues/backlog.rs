@@ -14,11 +14,12 @@ use super::entry::QueueEntry;
 use super::ready::{ReadyList, WINDOW_ENTRIES};
 use crate::context::Context;
 use crate::routing::balance::BalanceKey;
-use crate::streams::single_records::{LoadedRecords, RecordId};
+use crate::streams::single_records::{LOAD_BYTES, LoadedRecords, RecordId};
 
-/// The number of entries that one load covers, and the same while the cache is full.
+/// The number of entries that one load covers.
 pub(super) const LOAD_ENTRIES_MAX: usize = 256;
-const LOAD_ENTRIES_MIN: usize = 16;
+/// One read takes one of this many parts of the free cache, which leaves room for other queues.
+const FREE_PARTS: usize = 8;
 /// Maximum bytes of new messages that one queue has in the cache.
 const RESIDENT_BYTES: usize = 1 << 20;
 /// Maximum number of entries that one batch read from a log fills.
@@ -77,7 +78,7 @@ pub(crate) struct Backlog {
     /// The payload bytes of those messages.
     bytes: u64,
     pub(super) cached: CacheShare,
-    /// A message was taken since the last [`Self::evict_if_idle`].
+    /// A message was taken since the last [`Self::evict_if_idle_or_above`].
     is_active: bool,
     /// The position in the cycle of [`Self::take_fairly`].
     turn: u8,
@@ -308,35 +309,68 @@ impl Backlog {
         heads.filter(|entry| !entry.is_expiry_known()).for_each(resolve);
     }
 
-    /// Returns a record, and then those of the next messages that are not in memory.
-    pub(super) fn wanted(&self, first: RecordId) -> Vec<RecordId> {
-        let limit = if self.cached.cache.is_full() { LOAD_ENTRIES_MIN } else { LOAD_ENTRIES_MAX };
+    /// Returns the bytes of the next messages that are worth having in the cache.
+    fn window_bytes(&self) -> usize {
+        let part = self.cached.cache.free_bytes() / FREE_PARTS;
+        if self.is_active { part.min(RESIDENT_BYTES) } else { 0 }
+    }
+
+    /// Returns a record and the unloaded ones in the window, and the limit of their read in bytes.
+    /// The read needs that limit because restored entries have no size.
+    pub(super) fn wanted(&self, first: RecordId) -> (Vec<RecordId>, usize) {
         let returned = self.levels().flat_map(|level| level.returned.values());
         let entries = returned.chain(self.levels().flat_map(|level| &level.ready.front));
-        std::iter::once(first).chain(entries.take(limit).filter_map(QueueEntry::unloaded)).collect()
+        let (mut wanted, mut bytes, window) = (vec![first], 0, self.window_bytes());
+        for entry in entries.take(LOAD_ENTRIES_MAX).filter(|entry| entry.stored_at().is_some()) {
+            bytes += entry.bytes().max(entry.cost() as u64);
+            if bytes > window as u64 {
+                break;
+            }
+            wanted.extend(entry.unloaded());
+        }
+        (wanted, window.min(LOAD_BYTES))
     }
 
     /// Reads a record and those of the next messages, as far as they are resident, and caches them.
     /// Each message can have a batch of its own, so single reads would read a block many times.
     pub(super) fn read_ahead(&mut self, cx: &impl Context, first: RecordId) -> LoadedRecords {
-        let loaded = LoadedRecords::read_resident(cx, &self.wanted(first));
+        let (wanted, bytes_max) = self.wanted(first);
+        let loaded = LoadedRecords::read(cx.engine(), cx.batches(), &wanted, bytes_max);
         self.supply(&loaded);
         loaded
     }
 
-    /// Caches the messages of a load in the next entries that reference them.
+    /// Caches the messages of a load as far as they fit. A head always gets its message, so that
+    /// the queue makes progress. [`Self::evict_if_full`] must follow when the head has been used.
     pub(super) fn supply(&mut self, loaded: &LoadedRecords) {
         for level in self.raised.values_mut().chain(std::iter::once(&mut self.base)) {
-            for entry in level.upcoming().take(FILL_MAX).filter(|entry| entry.message().is_none()) {
+            let next = level.upcoming().take(FILL_MAX).enumerate();
+            for (position, entry) in next.filter(|(_, entry)| entry.message().is_none()) {
                 entry.supply_from(loaded);
+                if position > 0 && entry.cached_bytes() >= self.cached.cache.free_bytes() {
+                    entry.evict();
+                }
                 self.cached.set(self.cached.bytes() + entry.cached_bytes());
             }
         }
     }
 
-    /// Drops the cached messages, unless a message was taken since the last call.
-    pub(super) fn evict_if_idle(&mut self) {
-        if !std::mem::take(&mut self.is_active) && self.cached.bytes() > 0 {
+    /// Drops the cached messages if the cache has reached its limit.
+    pub(super) fn evict_if_full(&mut self) {
+        if self.cached.cache.is_full() {
+            self.evict();
+        }
+    }
+
+    /// Drops the cached messages if none was taken since the last call, or if they exceed `bytes`.
+    pub(super) fn evict_if_idle_or_above(&mut self, bytes: usize) {
+        if !std::mem::take(&mut self.is_active) || self.cached.bytes() > bytes {
+            self.evict();
+        }
+    }
+
+    fn evict(&mut self) {
+        if self.cached.bytes() > 0 {
             let levels = self.raised.values_mut().chain(std::iter::once(&mut self.base));
             levels.flat_map(PriorityLevel::upcoming).for_each(QueueEntry::evict);
             self.cached.set(0);
@@ -353,6 +387,66 @@ mod tests {
     use storage::LogId;
 
     use super::*;
+    use crate::queues::cache::MessageCache;
+
+    const HEAD: RecordId = (LogId(1), 0);
+
+    /// Returns queues that share a cache, with 300 unloaded entries each, and their message.
+    fn unloaded(queues: usize, bytes: usize) -> (Vec<Backlog>, Arc<Message>) {
+        let cache = Arc::new(MessageCache::default());
+        cache.update_limit(&model::budget::MemoryAccount::default());
+        let record = Record { value: Some(vec![0; bytes].into()), ..Record::default() };
+        let message = Arc::new(Message::new(Address::Queue("q".into()), record, None));
+        let backlogs = (0..queues).map(|_| {
+            let mut backlog = Backlog { cached: CacheShare::of(&cache), ..Backlog::default() };
+            for at in 0..300 {
+                let mut entry = QueueEntry::stored(&message, Some((HEAD.0, at)), Some(at), 0);
+                entry.evict();
+                backlog.push(entry);
+            }
+            backlog
+        });
+        (backlogs.collect(), message)
+    }
+
+    #[test]
+    fn queue_reads_ahead_only_after_a_message_was_taken() {
+        let backlog = &mut unloaded(1, 100).0[0];
+        assert_eq!(backlog.wanted(HEAD), (vec![HEAD], 0));
+        backlog.take();
+        let (wanted, bytes_max) = backlog.wanted(HEAD);
+        assert_eq!((wanted.len(), bytes_max), (1 + LOAD_ENTRIES_MAX, LOAD_BYTES));
+    }
+
+    #[test]
+    fn concurrent_loads_supply_every_head_and_keep_the_limit() {
+        let (mut backlogs, message) = unloaded(200, 16_000);
+        let records: Vec<_> = (0..16).map(|at| (HEAD.0, at)).collect();
+        for backlog in &mut backlogs {
+            backlog.supply(&LoadedRecords::of(&records, &message));
+            let head = backlog.base.head().unwrap();
+            assert!(head.message().is_some());
+            assert!(backlog.cached.cache.bytes() < backlog.cached.cache.limit() + head.cost());
+            backlog.evict_if_full();
+            assert!(!backlog.cached.cache.is_full());
+        }
+        backlogs[199].take();
+        assert_eq!(backlogs[199].wanted(HEAD).0, [HEAD]);
+    }
+
+    #[test]
+    fn redeliveries_neither_grow_the_cache_nor_prevent_eviction() {
+        let (mut backlogs, message) = unloaded(1, 1_000_000);
+        let backlog = &mut backlogs[0];
+        for _ in 0..5 {
+            let head = backlog.take().unwrap();
+            backlog.supply(&LoadedRecords::of(&backlog.wanted(HEAD).0, &message));
+            backlog.put_back(head);
+            assert_eq!(backlog.cached.bytes() / 1_000_000, 1);
+        }
+        backlog.evict_if_idle_or_above(500_000);
+        assert_eq!(backlog.cached.bytes(), 0);
+    }
 
     #[test]
     fn cache_gets_back_the_memory_of_idle_purged_and_deleted_queues() {
@@ -366,8 +460,8 @@ mod tests {
         });
         assert_eq!(cache.bytes(), 9 * entry.cost());
         drop((deleted, busy.take()));
-        idle.evict_if_idle();
-        busy.evict_if_idle();
+        idle.evict_if_idle_or_above(usize::MAX);
+        busy.evict_if_idle_or_above(usize::MAX);
         assert_eq!(cache.bytes(), 2 * entry.cost());
         assert!(idle.take().is_some_and(|entry| entry.unloaded().is_some()));
         drop(busy.take_all());

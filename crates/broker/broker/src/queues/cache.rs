@@ -4,8 +4,8 @@
 //! |---|---|
 //! | Below an eighth | Every new message |
 //! | Below half | The new messages of queues with consumers |
-//! | Below the limit | The messages that a queue reads ahead. Idle queues are evicted periodically |
-//! | Beyond | Only the next few messages of a queue that is being read |
+//! | Below the limit | The messages that a queue reads ahead. Idle and large parts are evicted periodically |
+//! | Beyond | Only a loaded message, until its requester has run |
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -35,11 +35,19 @@ impl MessageCache {
 
     /// Returns `true` if a queue can keep a new message.
     pub(super) fn admits(&self, has_consumers: bool) -> bool {
-        self.bytes() < self.limit.load(Relaxed) / if has_consumers { 2 } else { 8 }
+        self.bytes() < self.limit() / if has_consumers { 2 } else { 8 }
+    }
+
+    pub(super) fn limit(&self) -> usize {
+        self.limit.load(Relaxed)
+    }
+
+    pub(super) fn free_bytes(&self) -> usize {
+        self.limit().saturating_sub(self.bytes())
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes() >= self.limit.load(Relaxed)
+        self.bytes() >= self.limit()
     }
 }
 

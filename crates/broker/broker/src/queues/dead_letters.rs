@@ -197,7 +197,7 @@ impl DeadLetterBuffer {
     fn load(&mut self, cx: &impl EventContext<QueueEvent>, wanted: Vec<RecordId>) {
         self.loads += 1;
         cx.load(LOAD_BYTES, move |engine, batches| {
-            QueueEvent::DeadLettersLoaded(LoadedRecords::read(engine, batches, &wanted, true))
+            QueueEvent::DeadLettersLoaded(LoadedRecords::read(engine, batches, &wanted, LOAD_BYTES))
         });
     }
 

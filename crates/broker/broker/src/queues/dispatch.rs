@@ -393,11 +393,10 @@ impl Queues {
             };
             if let Some(record) = entry.unloaded().filter(|_| !self.loads.contains(id)) {
                 entry.supply_from(&queue.backlog.read_ahead(cx, record));
+                queue.backlog.evict_if_full();
             }
             if let Some(record) = entry.unloaded() {
-                if !self.loads.contains(id) {
-                    self.loads.start(cx, id, queue.backlog.wanted(record));
-                }
+                self.loads.start(cx, id, &queue.backlog, record, entry.bytes());
                 queue.backlog.put_back(entry);
                 return None;
             }

@@ -113,11 +113,13 @@ impl Queues {
                         queue.restore_expiry(entry, &message);
                     }
                 });
-                let wanted = backlog.unknown_heads();
-                queue.backlog = backlog;
-                if !wanted.is_empty() {
-                    self.loads.start(cx, id, wanted);
+                if let Some(record) = backlog.unknown_heads().first() {
+                    self.loads.start(cx, id, &backlog, *record, 0);
                 }
+                if !self.loads.has_pulls(id) {
+                    backlog.evict_if_full();
+                }
+                queue.backlog = backlog;
             }
             match queue.backlog.take_expired(clock) {
                 Some(entry) => self.dead_letter(cx, timers, id, entry, DeadLetterReason::Expired),

@@ -1,13 +1,14 @@
 //! Loads the messages of queue entries whose records are not in memory (ADR 46).
 //!
 //! A queue has at most one load. Its entries stay in place meanwhile, so their order is kept. The
-//! loaded messages are stored in the entries, even beyond the queue's limit for cached messages.
+//! loaded messages are stored in the entries, as far as the cache has room.
 
 use std::time::Duration;
 
 use broker_api::{ConnId, Pull, RequestError};
 use hashbrown::HashSet;
 
+use super::backlog::Backlog;
 use super::entry::load_entry;
 use super::{QueueEvent, QueueTimer, Queues};
 use crate::context::ids::{QueueId, SessionId};
@@ -33,16 +34,25 @@ impl QueueLoads {
         !self.loading.is_empty() && self.loading.contains(&id)
     }
 
-    /// Starts to load records for a queue, unless it is already loading.
+    pub(super) fn has_pulls(&self, id: QueueId) -> bool {
+        self.pulls.iter().any(|(queue_id, ..)| *queue_id == id)
+    }
+
+    /// Starts to load a record and the next ones, unless the queue is already loading.
+    /// `first_bytes` is 0 if the size of the record is unknown.
     pub(super) fn start(
         &mut self,
         cx: &impl EventContext<QueueEvent>,
         id: QueueId,
-        wanted: Vec<RecordId>,
+        backlog: &Backlog,
+        first: RecordId,
+        first_bytes: u64,
     ) {
         if self.loading.insert(id) {
-            cx.load(LOAD_BYTES, move |engine, batches| {
-                QueueEvent::Loaded(id, LoadedRecords::read(engine, batches, &wanted, true))
+            let (wanted, bytes_max) = backlog.wanted(first);
+            let bytes = LOAD_BYTES.max(usize::try_from(first_bytes).unwrap_or(0));
+            cx.load(bytes, move |engine, batches| {
+                QueueEvent::Loaded(id, LoadedRecords::read(engine, batches, &wanted, bytes_max))
             });
         }
     }
@@ -93,6 +103,13 @@ impl Queues {
         // Only a connection's own worker delivers to it.
         self.wake_pulls(cx, id);
         true
+    }
+
+    /// Drops the loaded messages that no client has taken or waits for, if the cache is full.
+    pub(crate) fn trim_cache(&mut self, id: QueueId) {
+        if let Some(queue) = self.map.get_mut(&id).filter(|_| !self.loads.has_pulls(id)) {
+            queue.backlog.evict_if_full();
+        }
     }
 
     /// Makes the workers repeat their pull requests that wait for a queue.

@@ -37,32 +37,32 @@ pub(crate) enum LoadResult {
 pub(crate) struct LoadedRecords(HashMap<RecordId, Option<Arc<Message>>>);
 
 impl LoadedRecords {
-    /// Reads the first of the wanted records, and as many more as fit into about [`LOAD_BYTES`].
+    /// Reads the first of the wanted records, and as many more as fit into about `bytes_max`.
     /// The result is empty if the first one is unreadable.
     pub(crate) fn read(
         engine: &dyn Engine,
         batches: &BatchCache,
         wanted: &[RecordId],
-        include_pinned: bool,
+        bytes_max: usize,
     ) -> Self {
         let (mut loaded, mut rest, mut bytes) = (Self::default(), wanted, 0);
         for _ in 0..READS_MAX {
             let Some(at) = rest.iter().position(|id| !loaded.0.contains_key(id)) else { break };
             rest = &rest[at..];
-            let Some(read) = loaded.read_first(engine, batches, rest, include_pinned) else {
+            let Some(read) = loaded.read_first(engine, batches, rest) else {
                 break;
             };
             bytes += read;
-            if bytes >= LOAD_BYTES {
+            if bytes >= bytes_max {
                 break;
             }
         }
         loaded
     }
 
-    /// Like [`Self::read`] with pinned records, on a worker. It stops where it would have to wait.
+    /// Like [`Self::read`], on a worker. It stops where it would have to wait.
     pub(crate) fn read_resident(cx: &impl Context, wanted: &[RecordId]) -> Self {
-        Self::read(cx.engine(), cx.batches(), wanted, true)
+        Self::read(cx.engine(), cx.batches(), wanted, LOAD_BYTES)
     }
 
     /// Reads all wanted records that are readable, including pinned ones.
@@ -70,7 +70,7 @@ impl LoadedRecords {
         let mut loaded = Self::default();
         for (at, id) in wanted.iter().enumerate() {
             if !loaded.0.contains_key(id) {
-                loaded.read_first(engine, batches, &wanted[at..], true);
+                loaded.read_first(engine, batches, &wanted[at..]);
             }
         }
         loaded
@@ -83,7 +83,6 @@ impl LoadedRecords {
         engine: &dyn Engine,
         batches: &BatchCache,
         wanted: &[RecordId],
-        include_pinned: bool,
     ) -> Option<usize> {
         let (log, from) = *wanted.first()?;
         let near =
@@ -92,7 +91,7 @@ impl LoadedRecords {
             offset.checked_sub(from).is_some_and(|ahead| ahead < DECODE_LIMITS.records as u64)
         });
         let records = usize::try_from(near.clone().max()? - from + 1).ok()?;
-        let limits = ReadLimits { max_bytes: records * RECORD_BYTES, include_pinned };
+        let limits = ReadLimits { max_bytes: records * RECORD_BYTES, include_pinned: true };
         let stored = match engine.read_part(log, from..from + records as u64, limits) {
             Ok(stored) => stored,
             Err(ReadError::NoLog | ReadError::OutOfRange { .. }) => Vec::new(),
@@ -108,6 +107,11 @@ impl LoadedRecords {
             self.0.insert((log, offset), message);
         }
         Some(step.bytes)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of(records: &[RecordId], message: &Arc<Message>) -> Self {
+        Self(records.iter().map(|id| (*id, Some(message.clone()))).collect())
     }
 
     /// Returns `true` if nothing could be read.
