@@ -66,9 +66,16 @@ pub fn message_head(
     }
     out.extend_from_slice(b"MSG ");
     subject(out);
-    out.extend_from_slice(b" ");
-    out.extend_from_slice(sid);
-    out.extend_from_slice(b" ");
+    // Clients number their subscriptions, so most sids need no call of `memcpy`.
+    match *sid {
+        [digit] => out.extend_from_slice(&[b' ', digit, b' ']),
+        [tens, ones] => out.extend_from_slice(&[b' ', tens, ones, b' ']),
+        _ => {
+            out.extend_from_slice(b" ");
+            out.extend_from_slice(sid);
+            out.extend_from_slice(b" ");
+        }
+    }
     reply(out);
     put_sizes(out, headers, body);
 }

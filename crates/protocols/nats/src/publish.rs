@@ -1,6 +1,6 @@
 //! Converts the arguments of PUB and HPUB to addresses and records.
 
-use broker_api::Now;
+use broker_api::{Now, Publish};
 use bytes::Bytes;
 use model::limits::Limits;
 use model::record::{Address, Exchange, Record};
@@ -62,6 +62,13 @@ pub(crate) fn exchange_of(subject: &Subject, private: &Exchange) -> Exchange {
 pub(crate) fn reply_address(name: &[u8], private: &Exchange) -> Option<Address> {
     let subject = render::nats::parse(name).ok()?;
     Some(Address::Subject(exchange_of(&subject, private), subject))
+}
+
+#[inline(always)]
+pub(crate) fn request(to: Address, record: Record, is_response: bool) -> Publish {
+    let mut publish = Publish::new(to, record);
+    publish.is_response = is_response;
+    publish
 }
 
 /// Builds the record of a published message.

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use ::jetstream::{HeldAcks, JetStream};
 use broker_api::{
     AccessRequest, Authenticate, Close, ConnectionType, Credentials, Input, Notice, Now, Outbox,
-    Peer, Publish, Reply, Request, RequestError, RequestId, SendRetained, Session, SessionRequest,
+    Peer, Reply, Request, RequestError, RequestId, SendRetained, Session, SessionRequest,
     SessionStats, Subscribe, SubscriptionGroup,
 };
 use bytes::{Bytes, BytesMut};
@@ -414,19 +414,26 @@ impl NatsSession {
         let exchange = publish::exchange_of(&subject, &self.private);
         let limits = self.user_limits.as_mut();
         let is_response = limits.is_some_and(|limits| limits.take_response(now, &op.subject));
-        let mut publish = Publish::new(Address::Subject(exchange, subject), record);
-        publish.is_response = is_response;
+        let to = Address::Subject(exchange, subject);
+        // Each branch builds the request, so that it is not copied.
         #[cfg(feature = "jetstream")]
         if op.reply.is_some() || op.headers.is_some() {
+            let publish = publish::request(to, record, is_response);
             self.publish_capturable(now, publish, op.subject, op.reply, op.headers.as_ref(), out);
             return Ok(());
         }
         match op.reply {
             Some(reply) if self.options.no_responders => {
                 let pending = PendingReply::Request { subject: op.subject, reply };
-                self.submit(pending, Request::Publish(publish), out);
+                self.submit(
+                    pending,
+                    Request::Publish(publish::request(to, record, is_response)),
+                    out,
+                );
             }
-            Some(_) | None => out.requests.push((None, Request::Publish(publish))),
+            Some(_) | None => {
+                out.send_oneway(Request::Publish(publish::request(to, record, is_response)));
+            }
         }
         Ok(())
     }
