@@ -37,6 +37,7 @@ impl BrokerHandle {
     }
 
     /// Delivers a message to non-durable subscriptions and groups.
+    #[inline(always)]
     pub(super) fn deliver_live(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -81,14 +82,14 @@ impl BrokerHandle {
                 all.clone()
             };
             let settled = persistent && mode.manual_ack;
-            let delivery = Delivery { settled, ..live_delivery(message, numbers) };
             if mode.follows_session {
+                let delivery = Delivery { settled, ..live_delivery(message, numbers) };
                 self.broker
                     .lock()
                     .delivery_handler()
                     .deliver_behind_session(cx, *conn, delivery, position);
             } else {
-                cx.sink.deliver(*conn, delivery);
+                cx.sink.deliver(*conn, Delivery { settled, ..live_delivery(message, numbers) });
             }
             matched += 1;
         }
