@@ -43,6 +43,8 @@ PAGES = [
     "queues?page=3",
     "queues?page=3&sort=messages&sort_reverse=true",
     "queues/%2F?page=1&name=7%24&use_regex=true",
+    "queues?page=3&sort=vhost",
+    "queues?page=3&sort=type",
     "bindings?page=3",
     "exchanges?page=1",
     "v1/lag",

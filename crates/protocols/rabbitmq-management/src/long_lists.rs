@@ -13,6 +13,7 @@ use crate::admin::{Admin, GLOBAL, check_count, encode, parse};
 use crate::backend::{ApiError, ApiResult, Response};
 use crate::listing::{Query, select_columns};
 use crate::monitoring::{channel_views, connection_view, consumer_views, node_name};
+use crate::stats::DELIVERIES;
 use crate::topology::{self, exchange_view, implicit_view, queue_view, stored_view};
 
 /// The number of items in one call to the admin API.
@@ -71,16 +72,24 @@ impl Part {
     }
 }
 
-/// Returns the admin API's name for a field of a queue.
+/// Returns the admin API's name for a field of a queue. It is empty if the queues of a virtual host
+/// do not differ in that field.
 fn queue_field(path: &str) -> Option<String> {
     let field = match path {
-        "messages" | "consumers" => path,
+        "messages" | "consumers" | "type" | "durable" | "exclusive" | "auto_delete" => path,
         "messages_ready" => "ready",
         "messages_unacknowledged" => "unacked",
         "message_bytes_ready" => "ready_bytes",
         "memory" => "memory_bytes",
-        _ if !path.starts_with("message_stats.") || path.contains("deliver_get") => return None,
-        _ => return path.strip_suffix("_details.rate").map(|event| format!("{event}.recent")),
+        _ if path.starts_with("message_stats.") => {
+            let path = path.replace("deliver_get", &DELIVERIES.join(","));
+            return Some(match path.strip_suffix("_details.rate") {
+                Some(events) => format!("{events}.recent"),
+                None => format!("{path}.total"),
+            });
+        }
+        _ if path.contains("policy") || path.starts_with("arguments.") => return None,
+        _ => "",
     };
     Some(field.to_owned())
 }
@@ -125,7 +134,11 @@ pub(crate) async fn get(
     for vhost in vhosts {
         sources.extend(parts.iter().map(|part| (vhost.clone(), *part)));
     }
-    let sort = if is_reversed { format!("-{field}") } else { field };
+    let sort = match field.as_str() {
+        "" => "key".to_owned(),
+        _ if is_reversed => format!("-{field}"),
+        _ => field,
+    };
     Ok(Some(match window {
         Some(window) => page(admin, &sources, query, &sort, window).await?.into(),
         None => whole(admin, &sources, query).await?,

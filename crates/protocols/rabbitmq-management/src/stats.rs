@@ -8,7 +8,7 @@ use crate::admin::Admin;
 use crate::backend::ApiResult;
 
 /// The events whose sum is `deliver_get`.
-const DELIVERIES: [&str; 4] = ["deliver", "deliver_no_ack", "get", "get_no_ack"];
+pub(crate) const DELIVERIES: [&str; 4] = ["deliver", "deliver_no_ack", "get", "get_no_ack"];
 
 /// The kinds of resources, which differ in their events.
 #[derive(Clone, Copy, PartialEq, Eq)]

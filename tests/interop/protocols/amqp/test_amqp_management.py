@@ -475,9 +475,10 @@ def test_pages_agree_with_the_whole_lists_of_several_vhosts(guest):
     guest.put("vhosts", "other")
     for number in range(9):
         vhost, name = ("/", "other")[number % 2], f"{'ab'[number // 5]}.{number}"
-        guest.put("queues", vhost, name)
+        guest.put("queues", vhost, name, arguments={"x-queue-type": "quorum"} if number < 3 else {})
         guest.post("bindings", vhost, "e", "amq.direct", "q", name, routing_key=name)
         publish(guest, name, *"x" * (number % 3), vhost=vhost)
+    guest.post("queues", "other", "a.1", "get", count=1, ackmode="ack_requeue_false", encoding="auto")
 
     def get(path):
         status, body = guest.request("GET", f"{path}&columns=vhost,name,source,destination")[:2]
@@ -485,6 +486,7 @@ def test_pages_agree_with_the_whole_lists_of_several_vhosts(guest):
         return body
 
     orders = ["", "sort=name", "sort=name&sort_reverse=true", "sort=messages", "sort=messages&sort_reverse=true"]
+    orders += ["sort=vhost&sort_reverse=true", "sort=type", "sort=message_stats.deliver_get"]
     for resource, count in (("queues", 9), ("queues/other", 4), ("bindings", 18), ("exchanges", None)):
         for path in (f"{resource}?{order}" for order in orders):
             whole = get(path)

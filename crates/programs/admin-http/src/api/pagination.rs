@@ -13,6 +13,8 @@ use super::{ApiResult, HttpError};
 
 /// Maximum length of a `match` pattern in bytes.
 const PATTERN_MAX: usize = 1024;
+/// Maximum length of `sort` in bytes, which is parsed for each item.
+const SORT_MAX: usize = 128;
 /// The encoded size of AMQP arguments at which a page ends. Their JSON form can take a hundred times
 /// as much memory.
 const PAGE_ARGUMENT_BYTES: usize = 256 << 10;
@@ -30,13 +32,14 @@ impl From<UnknownField> for HttpError {
     }
 }
 
-/// Returns a field such as `message_stats.publish.recent`.
+/// Returns a field such as `message_stats.publish.recent`. Events with commas between them are added.
 pub(super) fn meter_figure(meter: &MessageMeter, field: &str) -> Option<u64> {
-    let (event, part) = field.strip_prefix("message_stats.")?.split_once('.')?;
-    let count = meter.read(driver::read_clocks().unix_ms).find(|(name, _)| *name == event);
+    let (events, part) = field.strip_prefix("message_stats.")?.split_once('.')?;
+    let counts = meter.read(driver::read_clocks().unix_ms);
+    let counts = counts.filter(|(name, _)| events.split(',').any(|event| event == *name));
     match part {
-        "total" => Some(count.map_or(0, |(_, count)| count.total)),
-        "recent" => Some(count.map_or(0, |(_, count)| count.recent)),
+        "total" => Some(counts.map(|(_, count)| count.total).sum()),
+        "recent" => Some(counts.map(|(_, count)| count.recent).sum()),
         _ => None,
     }
 }
@@ -109,6 +112,11 @@ impl Paginator {
                 None => Ok(paginator),
             };
         };
+        if sort.len() > SORT_MAX {
+            return Err(HttpError::invalid(format!(
+                "sort must not be longer than {SORT_MAX} bytes"
+            )));
+        }
         let field = sort.strip_prefix('-').unwrap_or(&sort);
         let field = (field != "key").then(|| field.to_owned());
         paginator.spec.order = Some(SortOrder { field, is_descending: sort.starts_with('-') });

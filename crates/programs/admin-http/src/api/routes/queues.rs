@@ -59,6 +59,15 @@ const FIELDS: Fields<QueueSummary> = Fields {
         "ready_bytes" => Some(queue.ready_bytes),
         "consumers" => Some(queue.status.consumers.into()),
         "memory_bytes" => Some(queue.memory_bytes as u64),
+        "durable" => Some(queue.status.declaration.durable.into()),
+        "exclusive" => Some(queue.status.declaration.exclusive.into()),
+        "auto_delete" => Some(queue.status.declaration.auto_delete.into()),
+        "type" => {
+            let arguments = protocols::arguments_json(&queue.status.declaration.arguments);
+            let kind = arguments.get("x-queue-type").and_then(|kind| kind.as_str());
+            // The types differ in their first letters.
+            Some(kind.and_then(|kind| kind.bytes().next()).unwrap_or(b'c').into())
+        }
         _ => meter_figure(&queue.meter, field),
     },
     bytes: |queue| queue.status.declaration.arguments.len(),
