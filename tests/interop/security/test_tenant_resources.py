@@ -83,6 +83,8 @@ def test_tenant_leaves_disk_space_to_the_others(tmp_path):
         assert next(count for count in range(2_000) if is_blocked()) > 600
         assert beta.request("POST", "messages", MESSAGE)[0] < 300
         wait_until(lambda: is_blocked() and "its share of the disk" in server.log(), "the log has the reason")
+        large = {"grants": [f"deny all queue ${{regex:a{number}}}" for number in range(150)]}
+        assert "storage is full" in str(acme.request("PUT", "users/large@acme", large))
         assert acme.request("DELETE", "streams/a")[0] < 300
         wait_until(lambda: not is_blocked(), "the tenant can publish again")
 

@@ -13,6 +13,8 @@ use crate::{
 
 /// The estimated memory up to which the administrators of a tenant can add users, roles and grants.
 const TENANT_BYTES_MAX: usize = 64 << 20;
+/// The same limit while the tenant has used up its storage.
+const FULL_TENANT_BYTES_MAX: usize = 1 << 20;
 
 /// The estimated memory of a user or role, of a grant, and of a regular expression.
 const GRANTEE_BYTES: usize = 1 << 10;
@@ -197,18 +199,21 @@ impl<'a> TenantAdministrator<'a> {
         }
     }
 
-    /// Checks the size of the tenant's users and roles after some changes.
+    /// Checks the size of the tenant's users and roles after some changes. `is_full` means that the
+    /// tenant has used up its quota or its share of the disk.
     ///
     /// # Errors
     ///
     /// Returns [`ChangeError::Denied`] if they have grown beyond their limit.
-    pub fn check_size(&self, after: &AccessPolicy) -> Result<(), ChangeError> {
+    pub fn check_size(&self, after: &AccessPolicy, is_full: bool) -> Result<(), ChangeError> {
         let bytes = after.tenant_bytes(self.tenant);
-        if bytes > TENANT_BYTES_MAX && bytes > self.before.tenant_bytes(self.tenant) {
-            let limit = TENANT_BYTES_MAX >> 20;
-            return deny(format!(
-                "the users and roles of the tenant exceed {limit} MiB; delete some"
-            ));
+        let (bytes_max, remedy) = match is_full {
+            true => (FULL_TENANT_BYTES_MAX, "its storage is full, so delete messages first"),
+            false => (TENANT_BYTES_MAX, "delete some"),
+        };
+        if bytes > bytes_max && bytes > self.before.tenant_bytes(self.tenant) {
+            let limit = bytes_max >> 20;
+            return deny(format!("the users and roles of the tenant exceed {limit} MiB; {remedy}"));
         }
         Ok(())
     }
@@ -403,7 +408,7 @@ mod tests {
     fn is_denied(policy: &mut AccessPolicy, change: Change) -> bool {
         let (before, identity) = (policy.clone(), Identity::builtin("boss"));
         let boss = TenantAdministrator::of(&before, &identity).expect("a user of a tenant");
-        let result = boss.change(policy, change).and_then(|_| boss.check_size(policy));
+        let result = boss.change(policy, change).and_then(|_| boss.check_size(policy, false));
         assert!(matches!(result, Ok(()) | Err(ChangeError::Denied(_))), "{result:?}");
         result.is_err()
     }

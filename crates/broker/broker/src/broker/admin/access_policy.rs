@@ -85,7 +85,9 @@ impl Broker {
         let allowed =
             policy.check_self_lockout(&actor.identity, &before).map_err(ChangeError::from);
         let stored = allowed.and_then(|()| {
-            confined.iter().try_for_each(|administrator| administrator.check_size(&policy))?;
+            if let Some(administrator) = &confined {
+                administrator.check_size(&policy, self.is_full(before.tenant(&actor.identity)))?;
+            }
             let mut described = BTreeSet::new();
             let events = done.into_iter().map(|(action, grantee)| {
                 let mut event = AuditEvent::done(actor, unix_ms, action);
@@ -116,6 +118,13 @@ impl Broker {
             let tenant = tenant.upgrade();
             tenant.inspect(|broker| act(broker)).is_some()
         });
+    }
+
+    /// Returns `true` if a named tenant has used up its storage in this kernel.
+    fn is_full(&self, tenant: &str) -> bool {
+        let brokers = self.tenant_brokers.lock().expect("lock is not poisoned");
+        let mut open = brokers.iter().filter_map(std::sync::Weak::upgrade);
+        open.any(|it| *it.shared.tenant == *tenant && it.shared.resources.is_over_quota())
     }
 
     /// Sets the server-wide default quota, which roles and users can override.
