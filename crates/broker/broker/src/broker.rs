@@ -378,11 +378,12 @@ impl Broker {
         announce: &mut dyn FnMut(String),
     ) {
         let max_bytes = max_bytes.filter(|_| self.shared.node.get().limits.drops_offline_backlogs);
-        let mut announce = |name: &[u8]| announce(self.describe("session", name));
+        let mut announce = |kind: &str, name: &[u8]| announce(self.describe(kind, name));
         let state = &mut *self.lock();
         state.pins.limit_offline_sessions(
             &state.commits,
             &state.sessions,
+            &state.queues,
             max_bytes,
             &mut announce,
         );

@@ -23,13 +23,14 @@ use catalog::Catalog;
 use storage::{Bounds, LogId, Op, Reference, WriteMode};
 
 use self::scan::UnpinScanner;
-use self::session_limits::SessionLimits;
+use self::session_limits::{DISK_NEARLY_FULL, SessionLimits};
 use crate::context::Context;
 use crate::context::ids::{QueueId, SessionId};
 use crate::context::metrics::{add, set};
 use crate::context::tables::SPOOL;
 use crate::context::timers::Timers;
 use crate::queues::{Queue, Queues};
+use crate::routing::groups::queue_label;
 use crate::sessions::Sessions;
 use crate::streams::commits::CommitOffsets;
 use crate::streams::retention::max_age;
@@ -121,7 +122,7 @@ impl PinLimiter {
         let total: u64 = self.pinned_bytes.values().sum();
         set(&cx.counters().pinned_bytes, usize::try_from(total).unwrap_or(usize::MAX));
         self.unpin_aged_for_sessions(cx, commits, sessions, &limits);
-        if limits.values().any(|limit| limit.is_exceeded()) {
+        if limits.values().any(|limit| limit.is_exceeded() || limit.is_urgent) {
             self.unpin_for_queues(cx, catalog, queues, &limits);
         }
         self.unscanned = limits;
@@ -252,6 +253,11 @@ impl PinLimiter {
                     upto.insert(log, to);
                 }
             }
+            let mut reason = STREAM_LIMIT_EXCEEDED;
+            if let Some(queue) = queues.get(id).filter(|_| upto.is_empty()) {
+                (upto, reason) =
+                    (self.session_limits.group_floors(queue, &refs, limits), DISK_NEARLY_FULL);
+            }
             let is_lost =
                 |log: LogId, offset: u64| upto.get(&log).is_some_and(|upto| offset < *upto);
             let queue_offsets: Vec<u64> = refs
@@ -265,9 +271,9 @@ impl PinLimiter {
             let lost = queues.drop_unpinned(id, &is_lost).max(queue_offsets.len());
             self.count_dropped(
                 cx,
-                format!("queue {}", name.escape_ascii()),
+                format!("queue {}", queue_label(&name).escape_ascii()),
                 lost as u64,
-                STREAM_LIMIT_EXCEEDED,
+                reason,
             );
             let ops = vec![Op::Settle { queue: id.log(), queue_offsets }];
             cx.submit_detached(ops, WriteMode::Async);

@@ -92,7 +92,7 @@ pub(crate) struct Queue {
     /// The queue can contain messages that expire.
     timed: bool,
     /// The sizes of restored messages were not read, because the queue had no limit in bytes.
-    lacks_sizes: bool,
+    pub(crate) lacks_sizes: bool,
     past_ttls: TtlHistory,
     /// The engine time at which the queue was created or restored.
     opened_ms: i64,

@@ -3,25 +3,33 @@
 //! `limits.max_session_backlog` applies to every session. On a nearly full disk, the node sets another
 //! limit for offline sessions, which applies to a session after an alarm has named it. The unpin scans
 //! measure the backlogs in parts, and a session over a limit loses its oldest parts.
+//!
+//! The limit for offline sessions also applies to a shared subscription whose members are all offline.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use storage::LogId;
+use bytes::Bytes;
+use storage::{LogId, Reference};
 
-use super::PinLimiter;
 use super::scan::{RecordTotals, session_floor};
+use super::{PinLimit, PinLimiter};
 use crate::context::Context;
 use crate::context::ids::SessionId;
 use crate::context::timers::Timers;
+use crate::queues::{Queue, Queues};
+use crate::routing::groups::{queue_label, split_share};
 use crate::sessions::Sessions;
 use crate::streams::commits::CommitOffsets;
 
 /// The cause and the remedy of the drops at each limit.
 const SETTING_EXCEEDED: &str =
     "its backlog was too large; consume faster, or raise limits.max_session_backlog";
-const DISK_NEARLY_FULL: &str = "it is offline and the disk is nearly full; delete the session, \
+pub(super) const DISK_NEARLY_FULL: &str = "it is offline and the disk is nearly full; delete the session, \
                                 enlarge the disk, or turn off limits.drop_offline_backlogs";
+
+/// The assumed size of a stored record without its payload.
+const RECORD_OVERHEAD: u64 = 128;
 
 /// The current limits in bytes.
 #[derive(Debug, Default)]
@@ -31,6 +39,51 @@ pub(super) struct SessionLimits {
     pub(super) offline_max_bytes: Option<u64>,
     /// The sessions that the alarm has named.
     announced: BTreeSet<SessionId>,
+    /// The queues of the oversized shared subscriptions, with `true` once the alarm has named them.
+    groups: BTreeMap<Bytes, bool>,
+}
+
+impl SessionLimits {
+    /// Returns the offsets below which an offline shared subscription loses its messages. `refs` are
+    /// the oldest references of its queue, from which its size is estimated.
+    pub(super) fn group_floors(
+        &mut self,
+        queue: &Queue,
+        refs: &[Reference],
+        limits: &BTreeMap<LogId, PinLimit>,
+    ) -> BTreeMap<LogId, u64> {
+        let mut floors = BTreeMap::new();
+        let Some(max) = self.offline_max_bytes.filter(|_| is_offline_group(queue)) else {
+            return floors;
+        };
+        let pinned_size = |it: &Reference| {
+            limits
+                .get(&it.log)
+                .filter(|limit| it.offset < limit.first)
+                .map(|limit| limit.record_bytes)
+        };
+        let unseen = queue.len().saturating_sub(refs.len()) as u64;
+        let mut bytes: u64 = refs.iter().filter_map(pinned_size).sum();
+        bytes += unseen * refs.last().and_then(pinned_size).unwrap_or(0);
+        bytes = bytes.min(limits.values().map(|limit| limit.pinned_bytes).sum());
+        if !queue.lacks_sizes {
+            bytes = bytes.min(queue.ready_bytes() + queue.len() as u64 * RECORD_OVERHEAD);
+        }
+        if bytes <= max || !*self.groups.entry(queue.declaration.name.clone()).or_default() {
+            return floors;
+        }
+        for reference in refs {
+            if let Some(size) = pinned_size(reference).filter(|_| bytes > max / 2) {
+                bytes = bytes.saturating_sub(size);
+                floors.insert(reference.log, reference.offset + 1);
+            }
+        }
+        floors
+    }
+}
+
+fn is_offline_group(queue: &Queue) -> bool {
+    queue.consumers() == 0 && split_share(&queue.declaration.name).is_some()
 }
 
 /// The pinned records of one session in one log, as a scan has found them.
@@ -77,22 +130,35 @@ impl PinLimiter {
         self.session_limits.offline_max_bytes.is_some()
     }
 
-    /// Sets the limit for offline sessions, and passes the names of those that it affects to `announce`.
+    /// Sets the limit for offline sessions, and passes the kind and name of each affected one to `announce`.
     pub(crate) fn limit_offline_sessions(
         &mut self,
         commits: &CommitOffsets,
         sessions: &Sessions,
+        queues: &Queues,
         max_bytes: Option<u64>,
-        announce: &mut dyn FnMut(&[u8]),
+        announce: &mut dyn FnMut(&str, &[u8]),
     ) {
         let oversized = self.oversized(commits, sessions, max_bytes);
-        let SessionLimits { offline_max_bytes, announced, .. } = &mut self.session_limits;
+        let SessionLimits { offline_max_bytes, announced, groups, .. } = &mut self.session_limits;
         *offline_max_bytes = max_bytes;
         announced.extend(oversized.into_keys());
         announced.retain(|id| {
             let is_affected = max_bytes.is_some() && sessions.owner(*id).is_none();
-            sessions.name_of(*id).filter(|_| is_affected).map(&mut *announce).is_some()
+            sessions
+                .name_of(*id)
+                .filter(|_| is_affected)
+                .inspect(|name| announce("session", name))
+                .is_some()
         });
+        groups.retain(|name, _| {
+            max_bytes.is_some()
+                && queues.id(name).and_then(|id| queues.get(id)).is_some_and(is_offline_group)
+        });
+        for (name, is_announced) in groups {
+            announce("the members of", &queue_label(name));
+            *is_announced = true;
+        }
     }
 
     /// Returns the sessions that pin more than `max_bytes`.

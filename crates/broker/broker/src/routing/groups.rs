@@ -151,7 +151,7 @@ pub(crate) fn shared_queue_filter(queue: &Bytes) -> Option<Filter> {
 }
 
 /// Splits the name of a shared subscription's queue into `$share/NAME/` and the rest.
-fn split_share(queue: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split_share(queue: &[u8]) -> Option<(&[u8], &[u8])> {
     let slash = queue.strip_prefix(SHARE)?.iter().position(|byte| *byte == b'/')?;
     Some(queue.split_at(SHARE.len() + slash + 1))
 }

@@ -360,6 +360,32 @@ fn offline_session_loses_messages_only_after_it_is_named() {
 }
 
 #[test]
+fn shared_subscription_loses_messages_only_when_it_is_offline_and_named() {
+    let mut broker = setup();
+    declare(&mut broker, "t", "t/#", two_records());
+    broker.attach(conn(2), "s", false, 1);
+    let group = Some(broker_api::SubscriptionGroup::Share(Bytes::from_static(b"g")));
+    broker.request(
+        conn(2),
+        SessionRequest::Subscribe(Subscribe { group, ..subscription(1, "t/#", true) }),
+    );
+    publish(&mut broker, 0, 162);
+    announce(&broker, 8_000);
+    tick(&mut broker, 25);
+    assert!(announce(&broker, 8_000).is_empty(), "a member is online");
+    broker.disconnect(conn(2));
+    broker.take(conn(2));
+    tick(&mut broker, 25);
+    assert_eq!(broker.stats().pinned_records_dropped, 0);
+    assert_eq!(announce(&broker, 8_000), ["the members of $share/g/t/#"]);
+    tick(&mut broker, 25);
+    assert!((2_000..5_000).contains(&pinned_bytes(&broker)), "{}", pinned_bytes(&broker));
+    let kept: Vec<_> =
+        (broker.stats().pinned_records_dropped..162).map(|n| format!("m{n}")).collect();
+    assert!(reconnect(&mut broker).ends_with(&kept));
+}
+
+#[test]
 fn nearly_full_disk_drops_nothing_when_session_returns_or_setting_is_off() {
     for is_on in [true, false] {
         let mut config = TestConfig::default();
