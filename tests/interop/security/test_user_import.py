@@ -18,6 +18,7 @@ HASHES = {
     "sha --salt-position prefix": hashlib.sha1(b"9f2csecret").hexdigest().upper(),
     "md5 --salt-position disable": hashlib.md5(b"secret").hexdigest(),
     "pbkdf2-sha512 --iterations 99": hashlib.pbkdf2_hmac("sha512", b"secret", b"9f2c", 99, 20).hex(),
+    "plain --salt-position suffix": "secret9f2c",
     "bcrypt": "$2b$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a",
 }
 

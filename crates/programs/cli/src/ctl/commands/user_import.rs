@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde::Deserialize;
+use sha2::{Digest, Sha256};
 use ureq::http::Method;
 
 use crate::ctl::command_context::CommandContext;
@@ -19,6 +20,9 @@ use crate::ctl::http::Resource;
 /// The number of users in one request, and that number if the server must compute slow hashes.
 const BATCH_USERS: usize = 1000;
 const SLOW_BATCH_USERS: usize = 20;
+/// The server's minimum length of a new password. A device cannot change a shorter one, so it is
+/// imported as a hash.
+const PASSWORD_MIN: usize = 8;
 
 const ALGORITHMS: [&str; 10] = [
     "plain",
@@ -48,10 +52,10 @@ pub(crate) struct ImportArgs {
     /// The tenant of all users.
     #[arg(long, value_name = "TENANT")]
     tenant: Option<String>,
-    /// The algorithm of the column `password_hash`.
+    /// The algorithm of the column `password_hash`. With `plain`, short passwords are accepted too.
     #[arg(long, value_name = "ALGORITHM", value_parser = ALGORITHMS)]
     hash: Option<String>,
-    /// The place of the salt, for md5 and the sha algorithms.
+    /// The place of the salt, for plain, md5 and the sha algorithms.
     #[arg(long, value_name = "POSITION", value_parser = ["prefix", "suffix", "disable"])]
     salt_position: Option<String>,
     /// The number of iterations of PBKDF2.
@@ -108,17 +112,36 @@ impl ImportArgs {
             let Row { user_id: name, mut password, mut password_hash, salt } =
                 row.map_err(unreadable)?;
             let invalid = |reason: &str| CliError::usage(format!("cannot import {name}: {reason}"));
-            if self.hash.as_deref() == Some("plain") {
-                password = password.or(password_hash.take());
+            let salt = salt.unwrap_or_default();
+            if let Some(salted) = password_hash.take_if(|_| self.hash.as_deref() == Some("plain")) {
+                password
+                    .get_or_insert(self.without_salt(&salted, &salt).map_err(invalid)?.to_owned());
             }
-            let converted = password_hash.map(|hash| self.convert(hash, &salt.unwrap_or_default()));
-            let password_hash = converted.transpose().map_err(invalid)?;
+            let converted = password_hash.map(|hash| self.convert(hash, &salt));
+            let short = password.take_if(|it| {
+                self.hash.as_deref() == Some("plain")
+                    && (1..PASSWORD_MIN).contains(&it.chars().count())
+            });
+            let password_hash = converted
+                .transpose()
+                .map_err(invalid)?
+                .or_else(|| Some(salted_hash(&name, &short?)));
             if password.is_none() && password_hash.is_none() && self.generate_secrets.is_none() {
                 return Err(invalid("the user has no password; pass --generate-secrets FILE"));
             }
             users.push(NewUser { name, password, password_hash });
         }
         Ok(users)
+    }
+
+    /// Returns the password in a value of the algorithm `plain`.
+    fn without_salt<'a>(&self, salted: &'a str, salt: &str) -> Result<&'a str, &'static str> {
+        let password = match self.salt_position.as_deref() {
+            Some("prefix") => salted.strip_prefix(salt),
+            Some("suffix") => salted.strip_suffix(salt),
+            Some(_) | None => Some(salted),
+        };
+        password.ok_or("the salt is not at that position; pass --salt-position disable")
     }
 
     /// Converts a hash of EMQX to the form of the admin API.
@@ -141,6 +164,13 @@ impl ImportArgs {
         let hash = hex::decode(hash).map_err(|_| "the hash is not hexadecimal")?;
         Ok(format!("${scheme}${}${}", STANDARD.encode(salt), STANDARD.encode(hash)))
     }
+}
+
+/// Returns the hash of a password in the form of the admin API, with a salt from the user name.
+fn salted_hash(name: &str, password: &str) -> String {
+    let salt = &Sha256::digest(name)[..16];
+    let hash = Sha256::digest([salt, password.as_bytes()].concat());
+    format!("$salted-sha256${}${}", STANDARD.encode(salt), STANDARD.encode(&hash[..]))
 }
 
 /// Opens a file that only its owner can read. It keeps the secrets of an earlier import.
