@@ -128,7 +128,8 @@ def test_tenant_sees_nothing_of_an_earlier_one_with_its_name(tmp_path):
         assert [event["action"] for event in later.all("audit")] == ["put user later", "set the password of user later"]
         assert admin.all("audit?match=*earlier")
         assert later.request("POST", "messages", MESSAGE)[0] < 300
-        assert [sum(day["messages_in"] for day in api.all("usage/daily", limit=1)) for api in (later, admin)] == [1, 2]
+        for api, messages in ((later, 1), (admin, 2)):
+            assert sum(day["messages_in"] for day in api.all("usage/daily?match=acme", limit=1)) == messages
 
 
 def test_wrong_password_is_an_event_of_the_tenant_of_the_user(tmp_path):
