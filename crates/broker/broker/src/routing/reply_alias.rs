@@ -105,6 +105,7 @@ impl ReplyAliases {
     }
 
     /// Returns the destination of an alias, or `None` if the address is not a known alias.
+    #[inline]
     pub(crate) fn resolve(&self, address: &Address) -> Option<Box<ReplyTarget>> {
         let Address::Subject(exchange, subject) = address else { return None };
         if !exchange.is_shared() || !subject.as_bytes().starts_with(ALIAS_PREFIX) {

@@ -150,6 +150,7 @@ impl BrokerHandle {
 
     /// Checks a publish. A reply alias is resolved first, so that it cannot bypass the permissions
     /// of the address behind it.
+    #[inline(always)]
     fn check_publish(
         &mut self,
         cx: &mut RequestContext<'_>,

@@ -24,6 +24,7 @@ use crate::streams::registry::stream_name;
 impl BrokerHandle {
     /// Checks the route and the reply address of a message that is published to `to`. `publisher`
     /// is `None` for a will or a delayed message.
+    #[inline(always)]
     pub(crate) fn check_publish_denies(
         &mut self,
         cx: &RequestContext<'_>,

@@ -83,9 +83,12 @@ impl RoutedPublish {
 
 impl BrokerHandle {
     /// Returns the route of a publish.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn route_of(&mut self, cx: &RequestContext<'_>, publish: &Publish) -> Arc<Route> {
-        let route = self.route_with(cx, &publish.to, &publish.extras.extra_addresses);
+        let route = match (&publish.to, &publish.extras.extra_addresses[..]) {
+            (Address::Subject(exchange, subject), []) => self.subject_route(cx, exchange, subject),
+            (to, extra) => self.route_with(cx, to, extra),
+        };
         if publish.retain_only { Arc::new(route.for_retaining()) } else { route }
     }
 
