@@ -1,7 +1,7 @@
 //! One pipelined connection to another replica.
 //!
-//! A task owns the connection, because openraft drops calls that take longer than a heartbeat. A
-//! dropped call therefore does not cost a new handshake.
+//! A task owns the connection, because openraft drops the calls that follow a conflict. A dropped
+//! call therefore does not cost a new handshake.
 
 use std::io;
 use std::sync::Arc;

@@ -16,6 +16,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
+use openraft::raft::WriteOption;
 use openraft::type_config::TypeConfigExt;
 use openraft::{Instant, RaftMetrics, ReadPolicy};
 use storage::Engine;
@@ -338,7 +339,8 @@ async fn propose<C: Runtime>(
         };
         for group in next {
             let proposal = Proposal::Group(group.clone());
-            let Ok(mut result) = raft.client_write_many([proposal]).await else { return };
+            let writing = raft.client_write_many([proposal], WriteOption::expect_leader(leader));
+            let Ok(mut result) = writing.await else { return };
             results.push(async move {
                 let outcome = match result.next().await {
                     Some(Ok(Ok(written))) if written.log_id.leader_id == leader => Outcome::Applied,

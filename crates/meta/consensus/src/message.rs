@@ -87,7 +87,8 @@ pub(crate) enum Request {
         vote: WireVote,
         last: Option<WireLogId>,
         is_pre_vote: bool,
-        is_transfer: bool,
+        /// The leader that has asked for this election.
+        transfer_from: Option<WireVote>,
         history: History,
     },
     Transfer {

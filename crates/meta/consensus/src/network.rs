@@ -12,8 +12,8 @@ use futures_util::{Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
@@ -73,7 +73,7 @@ impl Peer {
     fn append<C: Runtime>(
         &self,
         request: AppendEntriesRequest<C>,
-    ) -> impl Future<Output = Result<AppendEntriesResponse<C>, RPCError<C>>> + Send + use<C> {
+    ) -> impl Future<Output = Result<AppendResult<C>, RPCError<C>>> + Send + use<C> {
         witness::observe_leader(&self.local, request.vote, request.leader_commit);
         let (previous, leader) = (request.prev_log_id, request.vote.leader_id);
         let last = request.entries.last().map(|entry| entry.log_id);
@@ -101,23 +101,24 @@ impl Peer {
                     lock(&local.acknowledged).extend(own_last.map(|last| (id, last)));
                     let mut full = lock(&local.full_followers);
                     let _ = if is_full { full.insert(id) } else { full.remove(&id) };
-                    Ok(AppendEntriesResponse::Success)
+                    Ok(Ok(last.or(previous)))
                 }
-                Response::Conflict if previous.is_some() => {
+                Response::Conflict => {
+                    let log_id =
+                        previous.ok_or_else(|| unreachable(Response::Conflict.unexpected()))?;
                     if node.is_some() && lock(&local.acknowledged).remove(&id).is_some() {
                         tracing::error!(
                             node,
-                            index = previous.map(|previous| previous.index),
+                            index = log_id.index,
                             "a replica has lost entries that it had acknowledged, and gets them \
                              again; check its disk, and that it does not run on an older copy of \
                              its data directory"
                         );
                     }
-                    Ok(AppendEntriesResponse::Conflict)
+                    Ok(Err(AppendError::Conflict { log_id, hint: None }))
                 }
-                Response::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
-                other @ (Response::Conflict
-                | Response::Voted { .. }
+                Response::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote.into()))),
+                other @ (Response::Voted { .. }
                 | Response::Transferred { .. }
                 | Response::History { .. }
                 | Response::Records { .. }
@@ -146,7 +147,7 @@ impl Peer {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
             is_pre_vote,
-            is_transfer: request.leadership_transfer,
+            transfer_from: request.leadership_transfer_from.map(Into::into),
             history,
         };
         let response = self.call_once(request).await?;
@@ -201,7 +202,7 @@ impl<C: Runtime> RaftNetworkV2<C> for Peer {
         &mut self,
         request: AppendEntriesRequest<C>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    ) -> Result<AppendResult<C>, RPCError<C>> {
         self.append(request).await
     }
 
@@ -209,16 +210,11 @@ impl<C: Runtime> RaftNetworkV2<C> for Peer {
         &'s mut self,
         requests: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<C>, RPCError<C>>>, RPCError<C>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<C>, RPCError<C>>>, RPCError<C>>>
     where
         S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
     {
-        let responses = requests.map(move |request| {
-            let previous = request.prev_log_id;
-            let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-            let response = self.append(request);
-            async move { Ok(response.await?.into_stream_result(previous, last)) }
-        });
+        let responses = requests.map(move |request| self.append(request));
         Box::pin(std::future::ready(Ok(responses.buffered(PIPELINE_DEPTH).boxed())))
     }
 

@@ -89,11 +89,11 @@ impl RaftTerm for Term {
 pub(crate) type LeaderId = openraft::impls::leader_id_adv::LeaderId<Term, NodeId>;
 pub(crate) type LogId = openraft::LogId<LeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
-pub(crate) type Payload = openraft::EntryPayload<Proposal, NodeId, Member>;
+pub(crate) type Payload = openraft::EntryPayload<Proposal, Membership>;
 pub(crate) type RaftEntry = openraft::Entry<LeaderId, Payload>;
 pub(crate) type Membership = openraft::Membership<NodeId, Member>;
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, Member>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, Member>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 
 /// A configuration of openraft in which only the runtime varies.
 pub(crate) trait Runtime:
@@ -105,6 +105,8 @@ pub(crate) trait Runtime:
         Term = Term,
         LeaderId = LeaderId,
         Vote = Vote,
+        Membership = Membership,
+        MembershipEdit = openraft::ChangeMembers<NodeId, Member>,
         Payload = Payload,
         Entry = RaftEntry,
     >

@@ -7,9 +7,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use openraft::type_config::TypeConfigExt;
 use storage::replica::ReplicaHealth;
 
@@ -83,12 +81,12 @@ fn answer<'a, C: Runtime>(
                 let vote = raft.metrics().borrow_watched().vote;
                 Ok(Response::Voted { vote: vote.into(), last: None, is_granted: false })
             }
-            Request::Vote { vote, last, is_pre_vote, is_transfer, history } => {
+            Request::Vote { vote, last, is_pre_vote, transfer_from, history } => {
                 rollback::check_candidate(local, last.map(Into::into), &history).await?;
                 let request = VoteRequest {
                     vote: vote.into(),
                     last_log_id: last.map(Into::into),
-                    leadership_transfer: is_transfer,
+                    leadership_transfer_from: transfer_from.map(Into::into),
                 };
                 let response = match is_pre_vote {
                     true => raft.pre_vote(request).await,
@@ -141,14 +139,13 @@ async fn append<C: Runtime>(
     rollback::check_entries(local, request.vote, request.prev_log_id.into_iter().chain(entries))?;
     let (leader, committed) = (request.vote, request.leader_commit);
     match raft.append_entries(request).await.map_err(io::Error::other)? {
-        AppendEntriesResponse::Success => {
+        Ok(_) => {
             witness::observe_leader(local, leader, committed);
             local.needed_from.store(needed_from, Ordering::Relaxed);
             Ok(Response::Appended { is_full: local.replica.health() == ReplicaHealth::Full })
         }
-        AppendEntriesResponse::Conflict => Ok(Response::Conflict),
-        AppendEntriesResponse::HigherVote(vote) => Ok(Response::HigherVote(vote.into())),
-        AppendEntriesResponse::PartialSuccess(_) => Err(io::Error::other("incomplete append")),
+        Err(AppendError::Conflict { .. }) => Ok(Response::Conflict),
+        Err(AppendError::HigherVote(vote)) => Ok(Response::HigherVote(vote.into())),
     }
 }
 

@@ -13,8 +13,7 @@ use storage::replica::SnapshotSink;
 
 use crate::local::{Local, call};
 use crate::message::snapshot_meta;
-use crate::raft_types::{LeaderId, LogId, Runtime, SnapshotMeta, StoredMembership};
-use crate::transport::{Member, NodeId};
+use crate::raft_types::{LeaderId, LogId, Membership, Runtime, SnapshotMeta, StoredMembership};
 
 /// The content of a snapshot.
 pub(crate) enum SnapshotData {
@@ -24,7 +23,7 @@ pub(crate) enum SnapshotData {
     Received(Box<dyn SnapshotSink>),
 }
 
-pub(crate) type Snapshot = openraft::Snapshot<LeaderId, NodeId, Member, SnapshotData>;
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotData>;
 
 /// The Raft node of a shard.
 pub(crate) type Raft<C> = openraft::Raft<C, StateMachine>;
