@@ -12,6 +12,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use crate::message::{ControlRequest, ReportAnswer, Service};
+use crate::removal::REMOVED;
 use crate::shard_view::ShardView;
 use crate::state::{NodeState, lock};
 use crate::stream::{PeerStream, within};
@@ -154,8 +155,7 @@ async fn accept(state: &NodeState, answer: ReportAnswer) -> Option<u64> {
         Some(shard) if shard.status().committed.is_some_and(|index| index <= view.commit_index) => {
             let is_member =
                 view.node(&state.own.name).is_some_and(|own| own.replica != ReplicaRole::None);
-            let removed = "its replica has been removed; empty the data directory to join again";
-            is_member.then_some(()).ok_or_else(|| removed.to_owned())
+            is_member.then_some(()).ok_or_else(|| REMOVED.to_owned())
         }
         Some(_) | None => Ok(()),
     };

@@ -13,6 +13,7 @@
 //! balancer      the leader plans the data shards (ADR 89); balance makes the decisions
 //! replicas      opens, founds, moves and deletes this node's replicas of data shards
 //! other_leader  whether a shard works without a damaged replica
+//! removal       the replicas that must not join again
 //! state         what the tasks of a node share
 //! dialer        opens connections
 //! registry      the last report of each node
@@ -45,6 +46,7 @@ mod other_leader;
 mod raft_threads;
 mod reachability;
 mod registry;
+mod removal;
 mod replicas;
 mod shard_storage;
 mod shard_view;

@@ -16,6 +16,7 @@ use crate::message::{
     Acceptance, ControlRequest, Hello, OperationResult, Purpose, Report, ReportAnswer, Service,
     Welcome,
 };
+use crate::removal::{REMOVED, is_removed};
 use crate::socket::Socket;
 use crate::state::{NodeState, lock};
 use crate::stream::{PeerStream, within};
@@ -176,7 +177,11 @@ async fn answer(state: &NodeState, mut stream: PeerStream) -> io::Result<()> {
     }
 }
 
-fn answer_report(state: &NodeState, report: Report) -> ReportAnswer {
+fn answer_report(state: &NodeState, mut report: Report) -> ReportAnswer {
+    // A replica without entries cannot tell that it has been a member.
+    if report.wants_to_join && report.node.id.is_some_and(|id| is_removed(state, id)) {
+        report.node.fault = Some(REMOVED.to_owned());
+    }
     let recorded = lock(&state.registry).record(report, Instant::now());
     let leads = state.epoch().is_some();
     let view = if leads { state.publish_own_view() } else { state.current_view() };

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use consensus::{Member, MemberStatus, NodeId, ShardStatus};
 
 use crate::message::Report;
+use crate::removal::is_removed;
 use crate::state::{NodeState, lock, member_of};
 use crate::view::{ClusterView, NodeView};
 use crate::zones::{SAFE_VOTERS, choose_voters};
@@ -87,6 +88,7 @@ fn meta_steps(state: &NodeState, status: &ShardStatus, own: NodeId) -> Vec<(Stri
         let name = &report.node.name;
         let step = next_step(status, report)?;
         let action = match step {
+            Step::AddOrUpdate(id, _) if is_removed(state, id) => return None,
             Step::AddOrUpdate(..) => "registered",
             Step::SetVoters(_) if has_vote(status, name) => "changed the vote of",
             // A further vote depends on the zones of all nodes.

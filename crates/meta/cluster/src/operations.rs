@@ -9,6 +9,7 @@ use crate::health::{QuorumRisk, check_stoppable};
 use crate::membership::successors;
 use crate::message::{ControlRequest, OperationResult, ReportAnswer, Service};
 use crate::operation::{Operation, OperationError};
+use crate::removal;
 use crate::state::{NodeState, lock, member_of};
 use crate::stream::within;
 use crate::view::{ClusterView, ReplicaRole};
@@ -314,6 +315,9 @@ impl Leader<'_> {
             return refused(format!("node \"{name}\" has no replica; it leaves when you stop it"));
         }
         for replica in self.replicas(name) {
+            let recorded = removal::record(self.state, replica.id).await;
+            recorded
+                .map_err(|error| failed(format!("node \"{name}\" was not removed: {error}")))?;
             self.shard.remove(replica.id).await?;
         }
         lock(&self.state.registry).forget(name, Instant::now());

@@ -32,6 +32,15 @@ pub fn used_data_shards(engine: &dyn Engine) -> io::Result<Vec<u16>> {
     Ok(table.plans().filter(is_used).map(|plan| plan.id).collect())
 }
 
+/// Commits a row of [`TABLE`].
+pub(crate) async fn put_row(engine: &dyn Engine, key: Bytes, value: Bytes) -> io::Result<()> {
+    let put = Op::Put { table: TABLE, key, value };
+    let (sender, result) = oneshot::channel();
+    let write = WriteBatch { ops: vec![put], mode: WriteMode::Durable };
+    engine.submit(write, Box::new(move |result| drop(sender.send(result))));
+    result.await.map_err(io::Error::other)?.map(drop).map_err(io::Error::other)
+}
+
 /// The stage in the life of a data shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
 pub(crate) enum Phase {
@@ -110,11 +119,7 @@ impl ShardTable {
         for plan in self.shards.iter_mut().filter(|plan| before.plan(plan.id) != Some(&**plan)) {
             plan.version = self.version;
         }
-        let put = Op::Put { table: TABLE, key: Bytes::from_static(KEY), value: self.encode() };
-        let (sender, result) = oneshot::channel();
-        let write = WriteBatch { ops: vec![put], mode: WriteMode::Durable };
-        engine.submit(write, Box::new(move |result| drop(sender.send(result))));
-        result.await.map_err(io::Error::other)?.map(drop).map_err(io::Error::other)
+        put_row(engine, Bytes::from_static(KEY), self.encode()).await
     }
 
     /// Adapts the table of a detached directory to the cluster that was founded with it.

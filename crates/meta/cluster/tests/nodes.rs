@@ -197,6 +197,19 @@ async fn removed_leader_hands_over_and_does_not_rejoin() {
 }
 
 #[tokio::test]
+async fn node_that_is_removed_just_after_it_has_joined_does_not_return() {
+    let [a, b, _c] = three_nodes(SimFs::new(1)).await;
+    let _d = start("d", ALL, &[&a]);
+    a.wait("joined", |view| view.node("d").is_some_and(|d| d.replica != ReplicaRole::None)).await;
+    assert_eq!(a.node.execute(Operation::Remove { node: "d".to_owned() }).await, Ok(()));
+    a.wait("removed", |view| view.node("d").is_some_and(|d| d.fault.is_some())).await;
+    assert_eq!(a.node.execute(transfer("b")).await, Ok(()));
+    // The next leader adds other nodes, but not the removed one.
+    let _e = start("e", ALL, &[&b]);
+    b.wait_for_voters(&["a", "b", "c", "e"]).await;
+}
+
+#[tokio::test]
 async fn roles_decide_who_votes_and_leads() {
     let none = Roles::default();
     let meta = start("meta", Roles { meta: true, ..none }, &[]);
