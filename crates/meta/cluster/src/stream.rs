@@ -2,14 +2,14 @@
 //!
 //! A frame is a length of 4 bytes, in network order, and that many bytes.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use consensus::{BoxFuture, Connection, FRAME_BYTES_MAX, FrameReceiver, FrameSender};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, ReadHalf, WriteHalf};
 use tokio_rustls::TlsStream;
@@ -20,6 +20,8 @@ use crate::socket::{Socket, write_to_field};
 
 /// The size of the largest control message. It is also the most that is allocated ahead of the data.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// The most bytes that a Raft connection encrypts for one system call.
+const WRITE_BYTES: usize = 512 << 10;
 
 /// A connection to a node that has proved that it knows the cluster secret.
 #[derive(Debug)]
@@ -64,7 +66,7 @@ impl PeerStream {
     }
 
     pub(crate) async fn send(&mut self, message: &(impl Wire + Sync)) -> io::Result<()> {
-        write_frame(&mut self.tls, wire::encode(message)).await
+        write_frames(&mut self.tls, vec![wire::encode(message)]).await
     }
 
     pub(crate) async fn receive<T: Wire>(&mut self) -> io::Result<T> {
@@ -80,6 +82,10 @@ impl PeerStream {
 
     pub(crate) fn into_raft_connection(mut self, counters: &Arc<Counters>) -> Connection {
         self.tls.get_mut().0.buffer_reads();
+        // Only the end that has connected sends entries.
+        if let TlsStream::Client(stream) = &mut self.tls {
+            stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));
+        }
         let (reader, writer) = tokio::io::split(self.tls);
         Connection {
             sender: Box::new(Counted(writer, counters.clone())),
@@ -104,9 +110,10 @@ write_to_field!(PeerStream, tls);
 struct Counted<T>(T, Arc<Counters>);
 
 impl FrameSender for Counted<WriteHalf<TlsStream<Socket>>> {
-    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        self.1.bytes_sent.fetch_add(frame.len() as u64, Ordering::Relaxed);
-        Box::pin(write_frame(&mut self.0, frame))
+    fn send_all(&mut self, frames: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
+        let bytes: usize = frames.iter().map(Bytes::len).sum();
+        self.1.bytes_sent.fetch_add(bytes as u64, Ordering::Relaxed);
+        Box::pin(write_frames(&mut self.0, frames))
     }
 }
 
@@ -120,9 +127,26 @@ impl FrameReceiver for Counted<ReadHalf<TlsStream<Socket>>> {
     }
 }
 
-async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), frame: Bytes) -> io::Result<()> {
-    let length = u32::try_from(frame.len()).map_err(io::Error::other)?.to_be_bytes();
-    writer.write_all_buf(&mut Buf::chain(&length[..], frame)).await?;
+async fn write_frames(
+    writer: &mut (impl AsyncWrite + Unpin),
+    frames: Vec<Bytes>,
+) -> io::Result<()> {
+    let mut lengths = Vec::with_capacity(frames.len());
+    for frame in &frames {
+        lengths.push(u32::try_from(frame.len()).map_err(io::Error::other)?.to_be_bytes());
+    }
+    let mut slices = Vec::with_capacity(2 * frames.len());
+    for (length, frame) in lengths.iter().zip(&frames) {
+        slices.extend([IoSlice::new(length), IoSlice::new(frame)]);
+    }
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        let written = writer.write_vectored(rest).await?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(&mut rest, written);
+    }
     writer.flush().await
 }
 

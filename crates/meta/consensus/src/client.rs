@@ -54,7 +54,7 @@ pub(crate) async fn within<C: Runtime, T>(
 }
 
 /// A request, and the receiver of its response. Dropping it fails the call.
-type Call = (Bytes, oneshot::Sender<Bytes>);
+type Call = (Vec<Bytes>, oneshot::Sender<Bytes>);
 
 /// A connection that is opened at the first call, and again after a failure.
 #[derive(Clone, Debug)]
@@ -70,10 +70,10 @@ impl Client {
     /// Queues a request at once, so that requests are sent in the order of the calls.
     pub(crate) fn call(
         &self,
-        request: &Request,
+        request: Request,
     ) -> impl Future<Output = io::Result<Response>> + Send + use<> {
         let (sender, response) = oneshot::channel();
-        let _ = self.0.send((wire::encode(request), sender));
+        let _ = self.0.send((request.into_frames(), sender));
         async move { decode(&response.await.map_err(|_| io::ErrorKind::NotConnected)?) }
     }
 }
@@ -105,11 +105,12 @@ async fn exchange<C: Runtime>(
     let (sent, mut unanswered) = mpsc::unbounded_channel();
     let send = async {
         let mut next = Some(first);
-        while let Some((frame, caller)) = next {
+        while let Some((frames, caller)) = next {
             if !caller.is_closed() {
-                let transfer = Duration::from_millis(frame.len() as u64 / BYTES_PER_MS_MIN);
+                let bytes: usize = frames.iter().map(Bytes::len).sum();
+                let transfer = Duration::from_millis(bytes as u64 / BYTES_PER_MS_MIN);
                 let _ = sent.send((timing.stall() + transfer, caller));
-                sender.send(frame).await?;
+                sender.send_all(frames).await?;
             }
             next = calls.recv().await;
         }

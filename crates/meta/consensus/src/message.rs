@@ -14,7 +14,7 @@ use crate::raft_types::{
     LeaderId, LogId, Membership, Payload, Proposal, RaftEntry, SnapshotMeta, StoredMembership,
     Vote, entry_id, log_id,
 };
-use crate::transport::{Member, NodeId};
+use crate::transport::{FRAME_BYTES_MAX, FrameReceiver, Member, NodeId};
 
 /// A log id, as term, leader and index.
 #[derive(Clone, Copy, Debug, Wire)]
@@ -55,17 +55,17 @@ struct WireMembership {
     members: Vec<(NodeId, Member)>,
 }
 
-#[derive(Debug, Wire)]
+#[derive(Clone, Debug, Wire)]
 pub(crate) enum WirePayload {
     Blank,
     Membership(Bytes),
     Epoch,
-    /// The epoch, the sequence number and the content.
+    /// The epoch, the sequence number and the content, which is sent in a frame of its own.
     Group(u64, u64, Bytes),
 }
 
 /// The offsets `start..end` of a log.
-#[derive(Debug, Wire)]
+#[derive(Clone, Debug, Wire)]
 pub(crate) struct RecordsRequest {
     pub(crate) log: u64,
     pub(crate) start: u64,
@@ -73,7 +73,7 @@ pub(crate) struct RecordsRequest {
 }
 
 /// A frame from the node that has connected.
-#[derive(Debug, Wire)]
+#[derive(Clone, Debug, Wire)]
 pub(crate) enum Request {
     Append {
         vote: WireVote,
@@ -114,6 +114,38 @@ pub(crate) enum Request {
         start: u64,
         last: WireLogId,
     },
+}
+
+impl Request {
+    fn contents(&mut self) -> impl Iterator<Item = &mut Bytes> {
+        let entries =
+            if let Self::Append { entries, .. } = self { &mut entries[..] } else { &mut [] };
+        entries.iter_mut().filter_map(|(_, payload)| match payload {
+            WirePayload::Group(_, _, content) => Some(content),
+            WirePayload::Blank | WirePayload::Membership(_) | WirePayload::Epoch => None,
+        })
+    }
+
+    /// Returns the frame of the request, and then the content of each group, which is not copied.
+    pub(crate) fn into_frames(mut self) -> Vec<Bytes> {
+        let mut frames: Vec<_> = self.contents().map(std::mem::take).collect();
+        frames.insert(0, wire::encode(&self));
+        frames
+    }
+
+    /// Receives the frames of [`Self::into_frames`].
+    pub(crate) async fn receive(receiver: &mut dyn FrameReceiver) -> io::Result<Self> {
+        let mut request: Self = decode(&receiver.receive().await?)?;
+        let mut bytes = 0;
+        for content in request.contents() {
+            *content = receiver.receive().await?;
+            bytes += content.len();
+            if bytes > FRAME_BYTES_MAX {
+                return Err(io::Error::other("the entries of a request exceed the size limit"));
+            }
+        }
+        Ok(request)
+    }
 }
 
 /// The answer to a [`Request`]. Answers have the order of the requests.

@@ -8,13 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use openraft::type_config::TypeConfigExt;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
 use crate::client::{Client, Target, within};
@@ -28,6 +29,8 @@ use crate::{rollback, witness};
 
 /// The number of append requests that can be unanswered on one connection.
 pub(crate) const PIPELINE_DEPTH: usize = 16;
+/// The longest time for which a new commit index waits for entries that it can be sent with.
+const COMMIT_DELAY: Duration = Duration::from_millis(20);
 /// The longest time for the transfer of one chunk of a snapshot.
 pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest time for the installation of a snapshot, which includes its recovery.
@@ -69,6 +72,25 @@ fn unreachable<C: Runtime>(error: io::Error) -> RPCError<C> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
+/// Leaves out the requests that only advance the commit index, if the next request follows soon.
+/// That one continues at the same entry, and its commit index is no lower.
+///
+/// The first request is never delayed, because it can be a heartbeat or a probe.
+fn merge_commits<C: Runtime>(
+    requests: impl Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
+) -> BoxStream<'static, AppendEntriesRequest<C>> {
+    let merged = stream::unfold((requests.fuse(), true), |(mut requests, is_first)| async move {
+        let mut request = requests.next().await?;
+        let deadline = C::now() + COMMIT_DELAY;
+        while !is_first && request.entries.is_empty() {
+            let Ok(Some(next)) = C::timeout_at(deadline, requests.next()).await else { break };
+            request = next;
+        }
+        Some((request, (requests, false)))
+    });
+    merged.boxed()
+}
+
 impl Peer {
     fn append<C: Runtime>(
         &self,
@@ -84,7 +106,7 @@ impl Peer {
         let node = expected.map(|_| self.target.member.name.clone());
         let is_unreadable = (self.channel, last) == (Channel::Entries, None)
             && lock(&self.local.unreadable).remove(&previous.map_or(0, |it| it.index + 1));
-        let response = self.appends.call(&Request::Append {
+        let response = self.appends.call(Request::Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(Into::into),
             commit: request.leader_commit.map(Into::into),
@@ -132,7 +154,7 @@ impl Peer {
     /// Makes a call on a new connection, because an idle one can have failed unnoticed.
     async fn call_once<C: Runtime>(&self, request: Request) -> Result<Response, RPCError<C>> {
         let client = Client::new::<C>(self.target.clone(), Channel::Control);
-        client.call(&request).await.map_err(unreachable)
+        client.call(request).await.map_err(unreachable)
     }
 
     async fn request_vote<C: Runtime>(
@@ -214,7 +236,7 @@ impl<C: Runtime> RaftNetworkV2<C> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
     {
-        let responses = requests.map(move |request| self.append(request));
+        let responses = merge_commits(requests).map(move |request| self.append(request));
         Box::pin(std::future::ready(Ok(responses.buffered(PIPELINE_DEPTH).boxed())))
     }
 
@@ -266,5 +288,30 @@ impl<C: Runtime> RaftNetworkV2<C> for Peer {
             return Err(unreachable(response.unexpected()));
         };
         Ok(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use storage::replica::EntryId;
+
+    use super::*;
+    use crate::raft_types::{Payload, RaftEntry, Tokio};
+
+    #[tokio::test]
+    async fn commit_index_is_sent_alone_only_at_the_start_and_before_a_pause() {
+        let request = |(index, count)| {
+            let log_id = log_id(EntryId { term: 1, leader: 1, index });
+            AppendEntriesRequest::<Tokio> {
+                vote: Vote { leader_id: log_id.leader_id, committed: true },
+                prev_log_id: None,
+                entries: vec![RaftEntry { log_id, payload: Payload::Blank }; count],
+                leader_commit: Some(log_id),
+            }
+        };
+        let requests = [(1, 0), (2, 1), (3, 0), (4, 0), (5, 1), (6, 1), (7, 0)].map(request);
+        let merged = merge_commits(stream::iter(requests).chain(stream::pending()));
+        let commits = merged.map(|request| request.leader_commit.map_or(0, |id| id.index));
+        assert_eq!(commits.take(5).collect::<Vec<_>>().await, [1, 2, 5, 6, 7]);
     }
 }

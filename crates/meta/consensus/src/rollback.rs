@@ -61,7 +61,7 @@ pub(crate) async fn ask_history<C: Runtime>(
     target: &Target,
 ) -> io::Result<(History, Option<LogId>)> {
     let client = Client::new::<C>(target.clone(), Channel::Control);
-    let response = client.call(&Request::History { asker: local.id });
+    let response = client.call(Request::History { asker: local.id });
     let response = within::<C, _>(local.timing.lease(), response).await?;
     let Response::History { history, acknowledged } = response else {
         return Err(response.unexpected());

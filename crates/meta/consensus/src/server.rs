@@ -13,7 +13,7 @@ use storage::replica::ReplicaHealth;
 
 use crate::client::within;
 use crate::local::{Local, call, lock};
-use crate::message::{Request, Response, decode, from_wire, snapshot_meta};
+use crate::message::{Request, Response, from_wire, snapshot_meta};
 use crate::network::{CHUNK_TIMEOUT, PIPELINE_DEPTH};
 use crate::raft_types::{Runtime, SnapshotMeta, Vote, entry_id};
 use crate::state_machine::{Raft, Snapshot, SnapshotData};
@@ -28,7 +28,7 @@ pub(crate) async fn serve<C: Runtime>(
     transport: &Arc<dyn Transport>,
     mut connection: Connection,
 ) -> io::Result<()> {
-    let first = decode(&connection.receiver.receive().await?)?;
+    let first = Request::receive(&mut *connection.receiver).await?;
     if let Request::Snapshot { vote, applied, membership, history } = first {
         rollback::check_snapshot(local, vote.into(), &history)?;
         let membership = membership.map(|(id, bytes)| (entry_id(id.into()), bytes));
@@ -46,7 +46,7 @@ pub(crate) async fn serve<C: Runtime>(
     }
     let Connection { mut sender, receiver } = connection;
     let rest = stream::unfold(receiver, |mut receiver| async move {
-        let request = receiver.receive().await.and_then(|frame| decode(&frame));
+        let request = Request::receive(&mut *receiver).await;
         Some((request, receiver))
     });
     let requests = stream::iter([Ok(first)]).chain(rest).boxed();

@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-/// The size of the largest frame: a commit group of 576 MiB, and the entries that precede it.
+/// The size of the largest frame or request: a commit group of 576 MiB, and the entries before it.
 pub const FRAME_BYTES_MAX: usize = 640 << 20;
 
 /// The id of a replica. It is random and belongs to the data directory, so a node that has lost its
@@ -38,8 +38,13 @@ pub enum Channel {
 
 /// The sending half of a [`Connection`].
 pub trait FrameSender: Send {
-    /// Sends a frame. The future is not dropped unless the connection is.
-    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>>;
+    /// Sends frames together. The future is not dropped unless the connection is.
+    fn send_all(&mut self, frames: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>>;
+
+    /// Sends one frame.
+    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        self.send_all(vec![frame])
+    }
 }
 
 /// The receiving half of a [`Connection`].

@@ -130,7 +130,7 @@ pub(crate) fn check_discard<C: Runtime>(
 async fn ask<C: Runtime>(target: &Target, request: &Request) -> (NodeId, bool) {
     for _ in 0..ATTEMPTS {
         let client = Client::new::<C>(target.clone(), Channel::Control);
-        let response = within::<C, _>(target.timing.lease(), client.call(request)).await;
+        let response = within::<C, _>(target.timing.lease(), client.call(request.clone())).await;
         if let Ok(Response::Witness { is_witness }) = response {
             return (target.id, is_witness);
         }

@@ -91,8 +91,8 @@ pub(crate) fn inbox() -> (impl FnMut(Option<Bytes>) + Send + 'static, UnboundedR
 }
 
 impl FrameSender for Sender {
-    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        Self::send(self, frame);
+    fn send_all(&mut self, frames: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
+        frames.into_iter().for_each(|frame| Self::send(self, frame));
         Box::pin(std::future::ready(Ok(())))
     }
 }
