@@ -34,6 +34,10 @@ const IN_FLIGHT_MAX: usize = 2;
 const CONTENT_BYTES_MAX: usize = GROUP_BYTES_MAX - (1 << 20);
 /// The idle time after which an empty group is proposed, so that the log has a recent clock.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
+/// The size of a group's writes from which the shard counts as busy.
+const BUSY_BYTES: usize = 32 << 10;
+/// The longest time for which a busy shard delays a group for expected writes.
+const BUSY_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// The start of an epoch.
 #[derive(Debug)]
@@ -132,6 +136,18 @@ struct ProposedGroup {
     totals: FinishedWrites,
     removals: storage::RemovalCounts,
     since: Option<Instant>,
+    planned_at: Instant,
+}
+
+impl ProposedGroup {
+    /// Returns how long the next group may wait for the writers of this one, if the shard is busy.
+    ///
+    /// A write that misses a group waits for two commits, and each costs CPU time on all replicas.
+    /// The delay is therefore half of a whole commit, instead of half of the local fsync.
+    fn busy_delay(&self) -> Option<Duration> {
+        let is_busy = self.totals.data_bytes >= BUSY_BYTES;
+        is_busy.then(|| (self.planned_at.elapsed() / 2).min(BUSY_DELAY_MAX))
+    }
 }
 
 impl std::fmt::Debug for ProposedGroup {
@@ -318,7 +334,9 @@ impl Leader {
         let (plan, pending) = planner.finish_with_pending();
         let totals = FinishedWrites { data_bytes, control_bytes, completed: requests, waiting: 0 };
         let (sequence, removals) = (previous.sequence, plan.removals);
-        let group = ProposedGroup { sequence, steps: None, results, totals, removals, since };
+        let planned_at = Instant::now();
+        let group =
+            ProposedGroup { sequence, steps: None, results, totals, removals, since, planned_at };
         (group, plan.steps, pending)
     }
 
@@ -337,9 +355,9 @@ impl Leader {
     /// Reports the results of an applied group.
     pub(crate) fn complete(&self, sequence: u64, commit_delay: Option<Duration>) {
         let mut flight = self.flight();
-        flight.commit_delay = commit_delay;
         let is_next = flight.groups.front().is_some_and(|group| group.sequence == sequence);
         let group = if is_next { flight.groups.pop_front() } else { None };
+        flight.commit_delay = commit_delay.max(group.as_ref().and_then(ProposedGroup::busy_delay));
         drop(flight);
         if let Some(group) = group {
             self.finish(group, None);

@@ -11,6 +11,9 @@ use crate::raft_log::{Position, RaftLog};
 /// The size of an entry without its payload. It is generous, because a small payload can keep a
 /// larger receive buffer alive.
 const ENTRY_BYTES: usize = 2048;
+/// A follower needs applied entries only if it is elected, so it uses a part of the cache. It then
+/// receives into memory that it has used recently, which saves page faults and cache misses.
+const FOLLOWER_CACHE_DIVISOR: usize = 16;
 
 /// The state of the log, and its readable entries.
 #[derive(Debug)]
@@ -147,12 +150,13 @@ impl LogView {
     }
 
     /// Takes over the applied position of the log.
-    pub(super) fn set_applied(&mut self, log: &RaftLog) {
+    pub(super) fn set_applied(&mut self, log: &RaftLog, is_leader: bool) {
         self.position = log.position;
         self.state.applied = log.position.applied;
         self.state.membership.clone_from(&log.membership);
         self.state.leaders.clone_from(&log.leaders);
-        while self.cache_bytes > self.cache_limit
+        let limit = self.cache_limit / if is_leader { 1 } else { FOLLOWER_CACHE_DIVISOR };
+        while self.cache_bytes > limit
             && self.cache.front().is_some_and(|entry| log.is_applied(entry.id.index))
         {
             self.uncache(0..1);

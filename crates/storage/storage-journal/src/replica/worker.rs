@@ -449,7 +449,8 @@ impl Worker {
         let mut front = self.shared.lock();
         front.view.spans.push(index, placement);
         front.view.state.has_data |= decoded.is_effective && !decoded.steps.is_empty();
-        front.view.set_applied(log);
+        let is_leader = front.leader.is_some();
+        front.view.set_applied(log, is_leader);
         drop(front);
         if let Some((group, leader)) = own {
             leader.complete(group.sequence, writer.leader_commit_delay());
@@ -594,7 +595,7 @@ impl Worker {
             std::mem::replace(&mut front.segments, self.store.writer.segments()),
         );
         (front.view.spans, front.view.state.has_data) = (spans, has_data);
-        front.view.set_applied(&self.store.log);
+        front.view.set_applied(&self.store.log, false);
         drop(front);
         drop(replaced);
         // The snapshot contains what these operations were waiting for.
