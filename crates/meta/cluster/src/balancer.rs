@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
-
 use crate::balance::{Planner, is_healthy_engine};
 use crate::membership::REPLICAS_MAX;
 use crate::message::{ControlRequest, OperationResult, Service};
@@ -72,7 +70,7 @@ pub(crate) async fn run(state: Arc<NodeState>) {
     let (mut seen, mut seen_since) = ((Vec::new(), Vec::new()), Instant::now());
     let (mut transferred, mut last_error) = (BTreeMap::<(u16, String), Instant>::new(), None);
     loop {
-        sleep(state.timing.heartbeat.min(Duration::from_millis(100)) * 2).await;
+        state.pause(state.timing.retry() * 2).await;
         let engine = state.leadership.borrow().as_ref().map(consensus::Leadership::engine);
         if !engine.is_some_and(|engine| state.data_shards > 0 || has_data_shards(&*engine)) {
             seen_since = Instant::now();

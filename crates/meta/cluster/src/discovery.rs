@@ -41,9 +41,8 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             probes.entry(address).or_insert_with(|| tasks.spawn(probe));
         }
         while tasks.try_join_next().is_some() {}
-        let timing = state.timing;
         let interval =
-            if view.leader.is_some() { timing.election_timeout } else { timing.heartbeat };
+            if view.leader.is_some() { state.until_tick() } else { state.timing.retry() };
         if let Ok(Err(_)) = timeout(interval, leadership.changed()).await {
             sleep(interval).await;
         }
@@ -81,7 +80,7 @@ async fn probe(state: Arc<NodeState>, address: String) {
             stream = None;
             let _ = view.wait_for(|view| view.leader.is_none()).await;
         }
-        let mut interval = state.timing.heartbeat;
+        let mut interval = state.timing.retry();
         match report(&state, &address, &mut stream).await {
             Ok(answer) => {
                 last_error.clear();
@@ -101,7 +100,7 @@ async fn probe(state: Arc<NodeState>, address: String) {
         }
         let is_changing = |shard: &ShardView| shard.leader.is_none() || !shard.is_active;
         if following.is_some() && !state.current_view().shards.iter().any(is_changing) {
-            interval = state.timing.election_timeout;
+            interval = state.until_tick();
         }
         match following {
             Some(_) => drop(timeout(interval, state.refresh.notified()).await),

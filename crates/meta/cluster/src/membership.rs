@@ -139,7 +139,7 @@ pub(crate) fn successors<'a>(
 pub(crate) async fn run(state: Arc<NodeState>) {
     let (lease, mut reachable_at) = (state.timing.lease(), Instant::now());
     loop {
-        tokio::time::sleep(state.timing.heartbeat * 2).await;
+        state.pause(state.timing.retry() * 2).await;
         let Some(shard) = state.leading_shard() else {
             reachable_at = Instant::now();
             continue;

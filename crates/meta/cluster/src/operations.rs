@@ -55,7 +55,7 @@ pub(crate) async fn execute(state: &NodeState, operation: Operation) -> Operatio
             state.refresh.notify_waiters();
             return result;
         }
-        tokio::time::sleep(state.timing.heartbeat).await;
+        tokio::time::sleep(state.timing.retry()).await;
     }
 }
 
@@ -102,7 +102,7 @@ async fn check_peers(state: &NodeState) -> OperationResult {
                 Vec::from_iter(silent).join(", ")
             ));
         }
-        tokio::time::sleep(state.timing.heartbeat).await;
+        tokio::time::sleep(state.timing.retry()).await;
     }
 }
 
@@ -266,7 +266,7 @@ impl Leader<'_> {
 
     async fn check_stoppable(&self, name: &str) -> OperationResult {
         // A node that has just failed still counts as in sync, so the others must answer anew.
-        let interval = self.state.timing.heartbeat * 3;
+        let interval = self.state.timing.heartbeat_round();
         tokio::time::sleep(interval).await;
         self.check_known(name)?;
         let (status, mut view) =

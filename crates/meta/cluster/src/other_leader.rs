@@ -65,7 +65,7 @@ pub fn await_other_leader(
         if other_leader.is_lasting(leader.as_ref()) {
             return Ok(true);
         }
-        std::thread::sleep(timing.heartbeat);
+        std::thread::sleep(timing.retry());
     }
     Ok(false)
 }

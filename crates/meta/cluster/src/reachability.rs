@@ -17,7 +17,7 @@ use crate::view::{NodeView, ReplicaRole};
 pub(crate) async fn run(state: Arc<NodeState>) {
     let mut streams = BTreeMap::<String, PeerStream>::new();
     loop {
-        tokio::time::sleep(state.timing.election_timeout).await;
+        tokio::time::sleep(state.until_tick()).await;
         let view = state.current_view();
         let is_tested = |node: &&NodeView| {
             let can_lead = node.roles.engine && node.replica != ReplicaRole::None;

@@ -37,7 +37,7 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
     let cluster_id = loop {
         match state.dialer.cluster_id.get() {
             Some(id) => break u128::from_be_bytes(*id),
-            None => sleep(state.timing.heartbeat).await,
+            None => sleep(state.timing.retry()).await,
         }
     };
     let (mut tables, mut tasks) = (state.table.subscribe(), BTreeMap::<u16, JoinHandle<()>>::new());
@@ -183,7 +183,7 @@ impl ReplicaTask {
         let mut pending = None;
         let mut connected_at = Instant::now();
         loop {
-            sleep(state.timing.heartbeat.min(Duration::from_millis(100))).await;
+            state.pause(state.timing.retry()).await;
             let (table, view) = (state.table.borrow().clone(), state.current_view());
             let epoch = state.shard_epoch(self.id);
             if epoch.is_none() {

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use consensus::{Leadership, Member, MemberStatus, Shard, ShardStatus, Timing};
 use storage::replica::{Replica, ReplicaHealth};
@@ -179,6 +179,26 @@ impl NodeState {
         }
     }
 
+    /// Returns the time until the next multiple of the election timeout. The periodic tasks of a node
+    /// run together, because waking a thread costs more than their work.
+    pub(crate) fn until_tick(&self) -> Duration {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        let period = self.timing.election_timeout;
+        period.mul_f64(1.0 - ORIGIN.elapsed().div_duration_f64(period).fract())
+    }
+
+    /// Waits for `interval` while the cluster is changing. Otherwise it waits until the next tick, or
+    /// until a change begins.
+    pub(crate) async fn pause(&self, interval: Duration) {
+        let mut view = self.view.subscribe();
+        if self.current_view().is_steady() {
+            let changing = view.wait_for(|view| !view.is_steady());
+            drop(tokio::time::timeout(self.until_tick(), changing).await);
+        } else {
+            tokio::time::sleep(interval).await;
+        }
+    }
+
     pub(crate) fn current_view(&self) -> Arc<ClusterView> {
         self.view.borrow().clone()
     }
@@ -261,7 +281,12 @@ impl NodeState {
 
     pub(crate) fn publish(&self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
-        let before = self.view.send_replace(view.clone());
+        let mut before = view.clone();
+        self.view.send_if_modified(|current| {
+            std::mem::swap(current, &mut before);
+            // The leader has a new view after each report, and most need not wake other threads.
+            view.leader.as_ref() != Some(&self.own.name) || view.differs_from(&before)
+        });
         if view.epoch > before.epoch {
             self.dialer.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
         }

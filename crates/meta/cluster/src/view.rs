@@ -76,6 +76,25 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
+    /// Returns `true` if the views differ in more than the ages of the reports.
+    pub(crate) fn differs_from(&self, other: &Self) -> bool {
+        let mut other = other.clone();
+        for (theirs, own) in other.nodes.iter_mut().zip(&self.nodes) {
+            theirs.silent_ms = own.silent_ms;
+        }
+        *self != other
+    }
+
+    /// Returns `true` if every shard follows its plan, and no node is joining or leaving.
+    pub(crate) fn is_steady(&self) -> bool {
+        let is_in_place =
+            |node: &NodeView| (node.id.is_none() || node.is_in_sync) && !node.is_draining;
+        self.state == ClusterState::Available
+            && !self.is_forming
+            && self.nodes.iter().all(is_in_place)
+            && self.shards.iter().all(|shard| shard.is_active && shard.is_settled)
+    }
+
     /// Returns the node with a name.
     pub fn node(&self, name: &str) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.name == name)

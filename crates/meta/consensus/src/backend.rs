@@ -191,7 +191,7 @@ impl<C: Runtime> RaftBackend<C> {
 
     async fn set_voters(&self, voters: BTreeSet<NodeId>, retain: bool) -> Result<(), ShardError> {
         // A voter that has just failed still counts as in sync, and the change would need it forever.
-        let interval = self.local.timing.heartbeat * 3;
+        let interval = self.local.timing.heartbeat_round();
         C::sleep(interval).await;
         let status = self.leader_status()?;
         let answers = |member: &MemberStatus| member.is_in_sync && member.silence <= Some(interval);

@@ -169,7 +169,7 @@ pub(crate) async fn run<C: Runtime>(
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to start an epoch");
-                if let Ok(Err(_)) = C::timeout(local.timing.heartbeat, roles.changed()).await {
+                if let Ok(Err(_)) = C::timeout(local.timing.retry(), roles.changed()).await {
                     return;
                 }
             }
@@ -265,7 +265,11 @@ async fn watch_quorum<C: Runtime>(
         if stalled_since.is_some_and(|since| since.elapsed() >= local.timing.grace()) {
             return "no quorum of the voters answers";
         }
-        if let Ok(Err(_)) = C::timeout(local.timing.heartbeat, roles.changed()).await {
+        // No stall can begin before the lease ends.
+        let answered = metrics.borrow_watched().last_quorum_acked.filter(|_| has_quorum);
+        let rest = answered.and_then(|at| local.timing.lease().checked_sub(at.elapsed()));
+        let pause = rest.unwrap_or(local.timing.retry()).max(QUORUM_POLL);
+        if let Ok(Err(_)) = C::timeout(pause, roles.changed()).await {
             return "the replica has stopped";
         }
     }

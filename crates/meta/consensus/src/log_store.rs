@@ -68,7 +68,7 @@ impl<C: Runtime> RaftLogReader<C> for LogStore {
             // lets the replica purge the damaged entries. The follower then gets a snapshot.
             Err(error) if !matches!(self.0.replica.health(), ReplicaHealth::Failed(_)) => {
                 tracing::debug!(%error, start, "failed to read entries for a follower");
-                C::sleep(self.0.timing.heartbeat).await;
+                C::sleep(self.0.timing.retry()).await;
                 lock(&self.0.unreadable).insert(start);
                 Ok(Vec::new())
             }

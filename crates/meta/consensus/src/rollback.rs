@@ -51,7 +51,7 @@ pub(crate) async fn ask_peers<C: Runtime>(local: &Local, transport: &Arc<dyn Tra
         if silent.is_empty() || local.replica.state().applied != state.applied {
             return;
         }
-        C::sleep(local.timing.heartbeat * 2).await;
+        C::sleep(local.timing.retry() * 2).await;
     }
 }
 

@@ -70,7 +70,7 @@ fn config(timing: Timing) -> Result<Config, ShardError> {
         // The replica decides what to purge, by size.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        backoff: Some(format!("{}ms", millis(timing.heartbeat))),
+        backoff: Some(format!("{}ms", millis(timing.retry()))),
         ..Config::default()
     };
     config.validate().map_err(|error| ShardError::Refused(format!("invalid timing: {error}")))

@@ -13,11 +13,21 @@ pub struct Timing {
 
 impl Default for Timing {
     fn default() -> Self {
-        Self { heartbeat: Duration::from_millis(100), election_timeout: Duration::from_millis(500) }
+        Self { heartbeat: Duration::from_millis(250), election_timeout: Duration::from_millis(500) }
     }
 }
 
 impl Timing {
+    /// Returns the pause before a failed call is repeated, or an awaited condition is checked again.
+    pub fn retry(&self) -> Duration {
+        self.heartbeat.min(Duration::from_millis(100))
+    }
+
+    /// Returns the time within which every running follower answers a new heartbeat.
+    pub fn heartbeat_round(&self) -> Duration {
+        self.heartbeat + self.retry() * 2
+    }
+
     /// Returns the time without a quorum after which a leader is stalled. Followers refuse to
     /// vote for the same time after they have heard from a leader.
     pub fn lease(&self) -> Duration {

@@ -49,9 +49,9 @@ section! {
         /// `advertise`.
         pub client_host: String = String::new(),
         /// Interval between the heartbeats of the leader.
-        pub heartbeat_interval: ConfigDuration = ConfigDuration(100),
+        pub heartbeat_interval: ConfigDuration = ConfigDuration(250),
         /// Time without a heartbeat after which a node starts an election. Each node waits a random
-        /// time of up to twice this value. It is at least three heartbeat intervals.
+        /// time of up to twice this value. It is at least two heartbeat intervals.
         pub election_timeout: ConfigDuration = ConfigDuration(500),
         /// Size of the log that is kept for replicas that are behind. One that needs more gets a
         /// full copy. It applies to each shard. `none` selects a tenth of the disk for shard 0, and
@@ -199,7 +199,7 @@ impl LoadedConfig {
             (
                 "cluster.election_timeout",
                 cluster.election_timeout.0,
-                heartbeat.saturating_mul(3)..=60_000,
+                heartbeat.saturating_mul(2)..=60_000,
             ),
         ])
     }
