@@ -53,24 +53,27 @@ SPREAD_LOAD = "MQTT QoS 1 into a spread stream", "mqtt", "publish --publishers 5
 
 
 class Cluster(Group):
-    """Nodes with the given roles. The first one founds the cluster."""
+    """Nodes with the given roles. The first one founds the cluster, unless it is the only one."""
 
     def start(self, binary, layout, data_shards, settings=()):
         self.layout, self.ports = layout, {}
         addresses = [f"127.0.0.1:{port}" for port in servers.free_ports(len(layout))]
+        status = "cluster" if len(layout) > 1 else "streams"
         for (name, roles), address in zip(layout.items(), addresses):
             ports = self.ports[name] = dict(zip(PROTOCOLS, servers.free_ports(len(PROTOCOLS))))
             lines = [f'data_dir = "{self.scratch / name}"', "[node]", f'name = "{name}"', 'log_level = "warn"']
-            lines += ["[cluster]", f'listen = "{address}"', f"peers = {json.dumps(addresses[:3])}"]
-            lines += [f'secret = "{SECRET}"', f"roles = {json.dumps(roles)}", f"data_shards = {data_shards}", *settings]
+            if len(layout) > 1:
+                lines += ["[cluster]", f'listen = "{address}"', f"peers = {json.dumps(addresses[:3])}", *settings]
+                lines += [f'secret = "{SECRET}"', f"roles = {json.dumps(roles)}", f"data_shards = {data_shards}"]
             lines += [f'[{section}]\nlisten = ["127.0.0.1:{port}"]' for section, port in ports.items()]
             config = self.scratch / f"{name}.toml"
             config.write_text("\n".join(lines) + "\n")
             self.nodes[name] = Launched(name, [binary, "start", "--config", config], ports["kafka"], self.scratch)
-            retry(functools.partial(self.call, "GET", "cluster", node=name), f"{name} has started")
+            retry(functools.partial(self.call, "GET", status, node=name), f"{name} has started")
         self.port = self.ports[next(reversed(layout))]["kafka"]
-        self.call("POST", "cluster/init", {})
-        retry(functools.partial(self.is_balanced, data_shards), "all shards are replicated and balanced")
+        if len(layout) > 1:
+            self.call("POST", "cluster/init", {})
+            retry(functools.partial(self.is_balanced, data_shards), "all shards are replicated and balanced")
         self.measure_idle_load()
 
     def call(self, method, path, body=None, node=None):
@@ -93,20 +96,22 @@ class Cluster(Group):
         view = self.call("GET", "cluster")
         shards = [shard for shard in view["shards"] if shard["id"] and shard["leader"]]
         led = collections.Counter(shard["leader"] for shard in shards)
+        engines = sum("engine" in roles for roles in self.layout.values())
         return (
             len(shards) == data_shards
+            and not any(shard["moving"] or len(shard["replicas"]) > 3 for shard in shards)
             and all(sum(replica["voter"] for replica in shard["replicas"]) == 3 for shard in view["shards"])
-            and all(count <= -(-data_shards // 3) for count in led.values())
+            and all(count <= -(-data_shards // engines) for count in led.values())
         )
 
     def sample(self, measure):
         return {name: measure(node) for name, node in self.nodes.items()}
 
-    def measure_idle_load(self):
+    def measure_idle_load(self, seconds=2):
         """Records the share of a core that each node needs for its heartbeats."""
         self.wait_until_idle()
         before, began = self.sample(Launched.cpu_seconds), time.monotonic()
-        time.sleep(2)
+        time.sleep(seconds)
         elapsed = time.monotonic() - began
         self.idle_load = {name: (node.cpu_seconds() - before[name]) / elapsed for name, node in self.nodes.items()}
 
