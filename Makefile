@@ -160,7 +160,7 @@ interop-databases: test-build clients ## the sinks for ClickHouse, InfluxDB and 
 	@scripts/install-peers.sh databases seaweedfs
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m databases $(PYTEST_ARGS)
 
-interop-cluster: test-build clients ## the protocol tests on three nodes, with clients on different nodes and DATA_SHARDS (0) data shards
+interop-cluster: test-build clients ## the protocol tests on three nodes, with clients on different nodes and DATA_SHARDS (1) data shards
 	INTEROP_CLUSTER=1 INTEROP_DATA_SHARDS=$(DATA_SHARDS) $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(CLUSTER_TESTS)) \
 		$(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
 

@@ -64,7 +64,7 @@ class Robust(Group):
             self.admin[name] = ports["http"]
             retry(functools.partial(self.call, name), f"{name} has started")
         self.call("n1", "/init", b"{}")
-        retry(lambda: sum(node["replica"] == "voter" for node in self.call("n1")["nodes"]) == 3, "three nodes vote")
+        retry(self.leader, "three replicas are in sync")
 
     def call(self, name, path="", body=None):
         headers = {"Cluster-Secret": SECRET, "Content-Type": "application/json"}
@@ -73,8 +73,11 @@ class Robust(Group):
             return json.loads(response.read() or "null")
 
     def leader(self):
+        """Returns the leader of the only data shard, once it has all its replicas."""
         view = self.call("n1")
-        return all(node["in_sync"] for node in view["nodes"]) and self.nodes[view["leader"]]
+        replicas = [replica for shard in view["shards"] if shard["active"] for replica in shard["replicas"]]
+        is_whole = sum(replica["voter"] and replica["in_sync"] for replica in replicas) == 3
+        return is_whole and self.nodes.get(view["shards"][0]["leader"])
 
 
 def measure_rounds(group, load, counts, options):

@@ -120,10 +120,10 @@ class Cluster(Group):
         return node.cpu_seconds() - self.idle_load[node.name] * time.monotonic()
 
     def growth(self, measure, before, count):
-        """Returns the growth per object on the Meta leader, on all meta and all engine nodes, and on the broker."""
+        """Returns the growth per object on the home's leader, on all meta and all engine nodes, and on the broker."""
         grown = {name: (value - before[name]) / count for name, value in self.sample(measure).items()}
         of_role = [sum(grown[name] for name in grown if name.startswith(role)) for role in ("meta", "engine", "broker")]
-        return [grown[self.leaders()[0]], *of_role]
+        return [grown[self.leaders()[1]], *of_role]
 
 
 @contextlib.contextmanager
@@ -152,13 +152,13 @@ def produce(data_shards, options):
         time.sleep(1)
         leaders, records = cluster.leaders(), collections.Counter()
         for partition in cluster.call("GET", f"streams/{loads.KAFKA_TOPIC}")["partition_details"]:
-            records[leaders[partition.get("shard") or 0]] += partition["end_offset"]
+            records[leaders[partition["shard"]]] += partition["end_offset"]
         return cost, max(records.values()) / records.total()
 
 
 def spread(options):
     run(ROOT / "scripts" / "install-peers.sh", "kafka", stdout=sys.stderr)
-    (single, _), (cost, share) = (produce(data_shards, options) for data_shards in (0, 3))
+    (single, _), (cost, share) = (produce(data_shards, options) for data_shards in (1, 3))
     return [
         verdict(share <= 0.4, f"the busiest of three leaders has {share:.1%} of the records"),
         verdict(
@@ -216,9 +216,9 @@ def device_costs(cluster, options):
 
 
 def failover_cost(cluster, count):
-    """Kills the leader of shard 0, and measures until the broker has restored its devices on the next one."""
+    """Kills the leader of the home, and measures until the broker has restored its devices on the next one."""
     cluster.wait_until_idle()
-    leader = cluster.nodes.pop(cluster.leaders()[0])
+    leader = cluster.nodes.pop(cluster.leaders()[1])
     before, began = cluster.sample(cluster.work_seconds), time.monotonic()
     leader.process.kill()
     leader.process.wait()
@@ -266,7 +266,7 @@ def roles(options):
         for title, values in costs:
             cells = " | ".join(f"{value:,.0f}" if abs(value) >= 100 else f"{value:.2f}" for value in values)
             rows[title].append(f"| {title} | {data_shards} | {cells} |")
-    header = "| Cost | Data shards | Meta leader | All meta nodes | All engine nodes | Broker |"
+    header = "| Cost | Data shards | Leader of the home | All meta nodes | All engine nodes | Broker |"
     return [header, "|---" * 6 + "|", *(line for lines in rows.values() for line in lines)]
 
 

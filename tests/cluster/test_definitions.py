@@ -30,7 +30,7 @@ def write_definitions(directory, prefix, more=(), users=()):
 
 
 @contextlib.contextmanager
-def new_cluster(directory, roles, data_shards=0):
+def new_cluster(directory, roles, data_shards=1):
     sections = {"amqp": [f'load_definitions = "{directory}/definitions.json"']}
     with contextlib.closing(Cluster(directory, data_shards=data_shards, sections=sections)) as cluster:
         try:

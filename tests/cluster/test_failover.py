@@ -233,12 +233,11 @@ def test_clients_survive_a_killed_leader_and_a_transfer(any_cluster):
         core.send("SUB live 1\r\n").ping()
         channel = amqp.connect(first.address("amqp")).channel()
         with traffic(first, second) as await_progress:
-            _, leader = cluster.fail_over()
+            cluster.fail_over()
             await_resumed(survivors)
             await_progress()
             # This node has taken the leadership over, and now gives it up.
-            leader.operate("/transfer-leader", {"node": cluster.others(leader)[0].name})
-            assert cluster.settle() is not leader
+            cluster.hand_over()
             await_resumed(survivors)
             await_progress()
         transient.publish("live", "hello", 1)
@@ -404,7 +403,7 @@ class Logins:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("data_shards", [0, 3])
+@pytest.mark.parametrize("data_shards", [1, 3])
 def test_every_kind_of_login_survives_unless_its_user_is_removed(tmp_path, data_shards):
     authority = CertificateAuthority(tmp_path / "certificates")
     certificate, key = authority.sign("server", "localhost", *(f"IP:127.0.0.{number}" for number in range(1, 5)))
@@ -423,7 +422,7 @@ def test_every_kind_of_login_survives_unless_its_user_is_removed(tmp_path, data_
             node.start()
         broker = add_broker(cluster)
         logins, kept, removed = Logins(stack, broker, Api(broker, "admin", PASSWORD), authority), {}, {}
-        assert logins.admin.request("PUT", "tenants/acme")[0] == 200
+        assert logins.admin.request("PUT", "tenants/acme?shard=1")[0] == 200
         for login, tenant in itertools.product(
             (logins.password, logins.scram, logins.token, logins.certificate), ("", "acme")
         ):

@@ -10,7 +10,7 @@ import pytest
 
 from harness import amqp, mqtt, nats, rocketmq
 from harness.api import Api
-from harness.cluster import SETTLE_TIMEOUT, Cluster
+from harness.cluster import HOME, SETTLE_TIMEOUT, Cluster
 from harness.waiting import let_time_pass, wait_until
 from operations import PERSISTENT
 from test_failover import PACE, await_resumed, traffic
@@ -20,7 +20,7 @@ HEARTBEAT, CONSUMER_LIST, LOCK, UNLOCK = 34, 38, 41, 42
 DROPPED = "robust_cluster_failover_dropped_messages_total"
 
 
-@pytest.fixture(params=[0, 3], ids=["plain", "sharded"])
+@pytest.fixture(params=[1, 3], ids=["plain", "sharded"])
 def steady(request, tmp_path):
     """Three voters that start no election of their own on a busy machine."""
     settings = {"heartbeat_interval": "200ms", "election_timeout": "1500ms"}
@@ -31,14 +31,11 @@ def steady(request, tmp_path):
             print(cluster.log())
 
 
-without_shards = pytest.mark.parametrize("steady", [0], indirect=True)
+one_shard = pytest.mark.parametrize("steady", [1], indirect=True)
 
 
 def hand_over(cluster, to=None):
-    leader = cluster.settle()
-    to = to or cluster.others(leader)[0]
-    leader.operate("/transfer-leader", {"node": to.name})
-    assert cluster.settle() is to
+    cluster.hand_over(to)
     await_resumed(cluster.running())
 
 
@@ -135,7 +132,7 @@ def test_clients_of_all_protocols_continue_after_transfers(steady):
     assert [node.metric("robust_cluster_failover_closed_connections_total") for node in steady.nodes] == [0, 0, 0]
 
 
-@without_shards
+@one_shard
 def test_amqp_connection_closes_only_if_it_relies_on_the_memory_of_the_leader(steady):
     leader = steady.settle()
     node = steady.others(leader)[1]
@@ -183,7 +180,7 @@ def test_amqp_connection_closes_when_it_requeues_a_message_that_the_handover_has
             step()
 
 
-@without_shards
+@one_shard
 def test_amqp_consumer_closes_when_its_queue_loses_a_binding_of_another_connection(steady):
     node = steady.others(steady.settle())[1]
     setup, direct, chained = (amqp.connect(node.address("amqp")).channel() for _ in range(3))
@@ -210,7 +207,7 @@ def limited_queue(node, queue, limit):
     return channel
 
 
-@without_shards
+@one_shard
 def test_handovers_dead_letter_no_message_that_a_consumer_holds(steady):
     limits = {"ttl": {"x-message-ttl": 1000}, "tries": QUORUM | {"x-delivery-limit": 0}, "full": {"x-max-length": 2}}
     channels = {}
@@ -232,7 +229,7 @@ def test_handovers_dead_letter_no_message_that_a_consumer_holds(steady):
 
 
 @pytest.mark.slow
-@without_shards
+@one_shard
 def test_held_message_expires_after_a_handover_unless_it_is_acknowledged_in_time(steady):
     channel = limited_queue(steady.nodes[2], "jobs", {"x-message-ttl": 1000})
     tags = [channel.basic_get("jobs")[0].delivery_tag for _ in range(2)]
@@ -259,10 +256,10 @@ def test_amqp_clients_stay_connected_when_a_handover_begins_while_the_kernel_ope
         successor, last = steady.others(leader)
         with ThreadPoolExecutor(1) as pool:
             seen = successor.log().count("this node is the leader")
-            pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
+            pool.submit(leader.operate, "/transfer-leader", {"node": successor.name, "shard": HOME})
             wait_until(lambda: successor.log().count("this node is the leader") > seen, "it leads", interval=0.001)
             # The new leader refuses until its last follower has answered it.
-            request = ("POST", "/transfer-leader", {"node": last.name})
+            request = ("POST", "/transfer-leader", {"node": last.name, "shard": HOME})
             status = wait_until(lambda: (code := successor.request(*request)[0]) != 409 and code, "it is in sync")
             assert status == 204
 
@@ -282,7 +279,7 @@ def test_counters_of_the_overview_survive_a_handover(steady):
         assert 0 < before[name] <= after[name] < 2 * before[name], name
 
 
-@without_shards
+@one_shard
 @pytest.mark.parametrize("is_on_leader", [False, True])
 def test_last_requests_of_a_connection_that_closes_during_a_handover_take_effect(steady, is_on_leader):
     leader = steady.settle()
@@ -294,7 +291,7 @@ def test_last_requests_of_a_connection_that_closes_during_a_handover_take_effect
     tag = channel.basic_get("jobs")[0].delivery_tag
     slow.pause()
     with ThreadPoolExecutor(1) as pool:
-        transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
+        transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name, "shard": HOME})
         let_time_pass(0.7, "the handover waits for the paused node")
         channel.basic_ack(tag)
         channel.basic_publish("", "jobs", b"last")
@@ -318,7 +315,7 @@ def test_unconfirmed_messages_of_a_connection_that_a_handover_closes_arrive_or_a
     channel.queue_bind("jobs", "transient")
     slow.pause()
     with ThreadPoolExecutor(1) as pool:
-        transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
+        transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name, "shard": HOME})
         let_time_pass(0.7, "the handover waits for the paused node")
         for exchange in ("transient", ""):
             for properties in (None, PERSISTENT):
@@ -336,7 +333,7 @@ def test_unconfirmed_messages_of_a_connection_that_a_handover_closes_arrive_or_a
     wait_until(is_accounted_for, "each message has arrived or is counted", SETTLE_TIMEOUT, interval=0.1)
 
 
-@without_shards
+@one_shard
 def test_connect_that_a_handover_delays_does_not_erase_a_later_session(steady):
     leader = steady.settle()
     successor, other = steady.others(leader)
@@ -349,7 +346,7 @@ def test_connect_that_a_handover_delays_does_not_erase_a_later_session(steady):
 
     first = dial()
     first.packet()
-    leader.operate("/transfer-leader", {"node": successor.name})
+    leader.operate("/transfer-leader", {"node": successor.name, "shard": HOME})
     await_resumed(steady.running())
     abandoned = dial()
     let_time_pass(0.2, "the new leader delays the attach")
@@ -365,7 +362,7 @@ def test_connect_that_a_handover_delays_does_not_erase_a_later_session(steady):
         assert device.next().payload == b"stop"
 
 
-@without_shards
+@one_shard
 def test_client_that_reconnects_during_a_handover_has_its_will_published_only_without_a_disconnect(steady):
     leader = steady.settle()
     successor, slow = steady.others(leader)
@@ -391,7 +388,7 @@ def test_client_that_reconnects_during_a_handover_has_its_will_published_only_wi
         polite, dead = connect("polite"), connect("dead")
         slow.pause()
         with ThreadPoolExecutor(3) as pool:
-            transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name})
+            transfer = pool.submit(leader.operate, "/transfer-leader", {"node": successor.name, "shard": HOME})
             let_time_pass(0.7, "the handover waits for the paused node")
             polite.send(b"\xe0\0")
             polite.close(), dead.close()
@@ -404,7 +401,7 @@ def test_client_that_reconnects_during_a_handover_has_its_will_published_only_wi
         [client.close() for client in clients]
 
 
-@without_shards
+@one_shard
 def test_held_message_can_be_rejected_after_a_handover(steady):
     channel = limited_queue(steady.nodes[2], "jobs", QUORUM)
     tag = channel.basic_get("jobs")[0].delivery_tag
@@ -414,7 +411,7 @@ def test_held_message_can_be_rejected_after_a_handover(steady):
     assert channel.queue_declare("jobs", passive=True).method.message_count == 1
 
 
-@without_shards
+@one_shard
 def test_held_messages_do_not_fill_a_queue_that_rejects_publishes(steady):
     limits = {"x-max-length": 2, "x-max-length-bytes": 8, "x-overflow": "reject-publish"}
     channel = limited_queue(steady.nodes[2], "jobs", limits)
@@ -425,7 +422,7 @@ def test_held_messages_do_not_fill_a_queue_that_rejects_publishes(steady):
         channel.basic_publish("", "jobs", b"over", PERSISTENT)
 
 
-@without_shards
+@one_shard
 def test_transaction_commits_unless_its_message_has_returned_to_the_queue(steady):
     connection = amqp.connect(steady.nodes[2].address("amqp"))
     consuming, getting, other = (connection.channel() for _ in range(3))
@@ -457,13 +454,12 @@ def test_connection_stays_in_its_virtual_host(steady):
     channel.queue_declare("jobs", durable=True)
     consumer = amqp.Consumer(channel, "jobs", auto_ack=True)
     hand_over(steady)
-    if shard := tenant.get("home_shard"):
-        node.operate("/transfer-leader", {"shard": shard})
+    node.operate("/transfer-leader", {"shard": tenant["home_shard"]})
     channel.basic_publish("", "jobs", b"job", PERSISTENT)
     assert consumer.next(SETTLE_TIMEOUT)[2] == b"job"
 
 
-@without_shards
+@one_shard
 def test_offline_session_gets_its_unacknowledged_message_with_dup(steady):
     options = {"client_id": "device", "clean": False, "expiry": 600}
     node = steady.nodes[2]

@@ -13,7 +13,7 @@ from harness.waiting import wait_until
 def test_home_retains_the_messages_that_a_site_uploads_to_a_data_shard(tmp_path):
     with Network(tmp_path) as network:
         listener = f'[leafnode]\nlisten = ["{HOST}:{network.port}"]\n'
-        with contextlib.closing(Cluster(tmp_path, data_shards=1, more=listener)) as cluster:
+        with contextlib.closing(Cluster(tmp_path, data_shards=2, more=listener)) as cluster:
             api = Api(cluster.found(1).nodes[0])
             with mqtt.Client(network.site().address("mqtt")) as device:
                 for topic, payload in [("store/door", b"open"), ("store/light", b"on"), ("store/door", b"")]:

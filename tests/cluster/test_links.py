@@ -72,7 +72,8 @@ def test_remote_client_is_traced(nodes):
     ):
         client.publish("traced/topic", b"x", 1)
         event = json.loads(next(line for line in trace if b"publish" in line))
-        assert "traced" in event["description"] and event["connection"] == connection_of(leader, "traced")["id"]
+        traced = admin(leader).get(f"connections/{event['connection']}")
+        assert "traced" in event["description"] and traced["address"] == connection_of(leader, "traced")["address"]
 
 
 def test_ban_applies_to_the_real_address_of_a_remote_client(nodes):

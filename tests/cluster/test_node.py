@@ -115,8 +115,7 @@ def test_settings_and_cluster_id_reach_every_node_and_the_next_leader(shared):
     admin = Api(follower(shared), *ADMIN)
     assert admin.request("PATCH", "config", {"nats.max_message_bytes": "2MiB"})[0] == 200
     wait_until(lambda: all(greeting(node)["max_payload"] == 2 << 20 for node in shared.nodes), "all apply it")
-    shared.settle().operate("/transfer-leader")
-    shared.settle()
+    shared.hand_over()
     assert len(admin.all("config/history")) == 1
     greetings = [greeting(node) for node in shared.nodes]
     assert {(info["max_payload"], info["cluster"]) for info in greetings} == {(2 << 20, shared.nodes[0].status()["id"])}
@@ -140,8 +139,7 @@ def test_kernel_with_services_and_open_streams_is_freed_and_opened_again(shared)
         lines = send(second, "GET", "/api/v1/messages?filter=live/x")
         with events(first, "metrics=true"):
             for node in (second, first):
-                first.operate("/transfer-leader", {"node": node.name})
-                wait_until(lambda node=node: shared.settle() is node, f"{node} leads")
+                shared.hand_over(node)
     # Either the closing kernel ends the response or the forwarding node cuts it off. Until then, it has heartbeats.
     with contextlib.suppress(http.client.IncompleteRead, ConnectionError):
         assert b"" in (lines.readline() for _ in range(6)), "the response ends with its kernel"
@@ -197,7 +195,7 @@ def test_kafka_clients_continue_after_the_leader_epoch_changes(shared):
             assert message.value() == value
             if value == b"before":
                 consumer.commit(message, asynchronous=False)
-                shared.settle().operate("/transfer-leader")
+                shared.hand_over()
 
 
 @pytest.mark.slow
@@ -250,8 +248,8 @@ def test_last_replica_founds_a_new_cluster(cluster):
     survivor = follower(cluster)
     with mqtt.Client(survivor.address("mqtt")) as client:
         client.publish("state", "on", 1, retain=True)
-    committed = cluster.settle().status()["commit_index"]
-    wait_until(lambda: survivor.status()["commit_index"] >= committed, "the survivor has the message")
+    # A leader has every committed write.
+    cluster.hand_over(survivor)
     for node in cluster.nodes:
         node.kill()
     done = run_cli("storage", "detach", "--data-dir", str(survivor.data))

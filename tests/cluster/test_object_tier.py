@@ -66,8 +66,7 @@ def test_tier_and_backup_survive_failovers_and_restore_as_a_new_cluster(s3, tmp_
         old.start()
         cluster.settle()
         assert old.metric("robust_cluster_replication_received_bytes_total") < COUNT * tier.RECORD_BYTES / 2
-        leader.operate("/transfer-leader", {"node": old.name})
-        wait_until(lambda: cluster.settle() is old, "the new replica leads", 40)
+        cluster.hand_over(old)
         follower = cluster.others(old)[0]
         tier.check_kafka(follower, "events", writer.sent)
         tier.check_jetstream(follower, "events", writer.sent)

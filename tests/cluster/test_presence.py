@@ -15,7 +15,7 @@ SENDERS = stream("out") + table("pipeline", name="p", from_="in/#", select={"cli
 TIMEOUT_S = 60
 
 
-@pytest.fixture(params=[0, 3], ids=["one shard", "data shards"])
+@pytest.fixture(params=[1, 3], ids=["one shard", "three shards"])
 def empty(tmp_path, request):
     yield from closing(Cluster(tmp_path, data_shards=request.param, more=events.COPY + SENDERS))
 

@@ -32,7 +32,7 @@ def found(tmp_path):
     """Returns a function that founds a cluster with the topic `orders`."""
     with contextlib.ExitStack() as stack:
 
-        def found(more="", data_shards=0, count=3, **settings):
+        def found(more="", data_shards=1, count=3, **settings):
             cluster = Cluster(tmp_path, more=SMALL_FILES + more, data_shards=data_shards, settings=PATIENT | settings)
             stack.enter_context(contextlib.closing(cluster))
             stack.callback(lambda: print(cluster.log()))
@@ -109,11 +109,10 @@ def test_scan_repairs_a_flipped_bit_on_every_node(found):
     for node, path in zip(cluster.nodes, paths):
         await_repair(node, path)
     for node in cluster.nodes:
-        cluster.settle().operate("/transfer-leader", {"node": node.name})
-        assert cluster.settle() is node
+        cluster.hand_over(node)
         assert_readable(node, COUNT)
         assert node.metric("robust_storage_repaired_files_total") >= 1
-        assert node.metric("robust_cluster_snapshots_received_total") <= 1, "only a new replica copies everything"
+        assert node.metric("robust_cluster_snapshots_received_total") <= 2, "only a new replica copies everything"
 
 
 def test_stopped_cluster_with_a_flipped_bit_in_every_wal_starts(found):
@@ -178,7 +177,7 @@ def test_damaged_leader_is_repaired_by_a_follower_that_needs_a_snapshot(found):
 
 
 @pytest.mark.parametrize(
-    ("count", "data_shards", "pattern", "number"), [(1, 0, "*.seg", COUNT - 1), (3, 1, "*.log", 10)]
+    ("count", "data_shards", "pattern", "number"), [(1, 1, "*.seg", COUNT - 1), (3, 2, "*.log", 10)]
 )
 def test_command_in_the_fault_gives_up_what_no_replica_can_read(found, tmp_path, count, data_shards, pattern, number):
     cluster = found(data_shards=data_shards, count=count)
@@ -194,15 +193,25 @@ def test_command_in_the_fault_gives_up_what_no_replica_can_read(found, tmp_path,
     ctl.run("setup", "--password-stdin", text=ADMIN_PASSWORD + "\n")
     ctl.run(*shlex.split(named[3]), "-y")
     produce(cluster.settle(), range(COUNT, 2 * COUNT))
-    # Only a flush creates this file, and a new node votes in shard 0 only after a snapshot.
+    # Only a flush creates this file, and a new replica votes only after a snapshot.
     wait_until(lambda: has_record(leader, COUNT + 10, "*.log"), "flushes continue", SETTLE_TIMEOUT, interval=0.2)
     cluster.add().start()
     assert_readable(cluster.settle(), 2 * COUNT, lost)
 
 
-@pytest.mark.parametrize("data_shards", [0, 1])
-def test_replica_that_cannot_open_is_copied_again(found, data_shards):
-    cluster = found(NO_SCAN, data_shards)
+def test_replica_of_shard_0_that_cannot_open_is_copied_again(found):
+    cluster = found(NO_SCAN)
+    follower = cluster.others(cluster.settle())[0]
+    follower.stop()
+    for path in follower.data.glob("*.manifest"):
+        path.write_bytes(bytes(path.stat().st_size))
+    follower.start()
+    cluster.settle()
+    assert "replacing the damaged replica" in follower.log() and not list(follower.data.glob("*.damaged"))
+
+
+def test_replica_that_cannot_open_is_copied_again(found):
+    cluster = found(NO_SCAN)
     leader = cluster.settle()
     produce(leader, range(5))
     follower = cluster.others(leader)[0]
@@ -278,6 +287,7 @@ def test_dropped_data_raises_an_alarm_and_its_last_copy_is_kept(found):
 
 def test_quorum_on_older_copies_does_not_repeat_a_term(found):
     cluster, terms = found(), set()
+    cluster.joins_leaders = False
     quorum = cluster.others(cluster.settle())
     for node in cluster.nodes:
         node.kill()
@@ -352,7 +362,7 @@ def test_discarded_write_raises_an_alarm_only_if_other_voters_have_restarted(bri
 
 
 def test_replaced_replica_with_dropped_data_raises_an_alarm_and_is_kept(found):
-    cluster = found(data_shards=1, replace_after="5s")
+    cluster = found(replace_after="5s")
     old, followers = cluster.nodes[0], cluster.nodes[1:]
     produce(cluster.settle(), range(5))
     # Only the data shard is rolled back, so shard 0 has no reason for an alarm.
@@ -387,7 +397,7 @@ def test_replaced_replica_with_dropped_data_raises_an_alarm_and_is_kept(found):
 
 
 def test_damaged_copies_of_the_shard_list_and_the_settings_are_replaced(found):
-    cluster = found(data_shards=1)
+    cluster = found()
     node = cluster.others(cluster.settle())[0]
     # Each flip changes the number after the word, and leaves a file that can be decoded.
     words = {node.data / "shards/table": (b"version", 0x10), node.data / "shards/settings": (b'epoch":', 0x04)}
@@ -404,13 +414,12 @@ def test_damaged_copies_of_the_shard_list_and_the_settings_are_replaced(found):
     wait_until(lambda: all(path.read_bytes() != content for path, content in damaged.items()), "both are replaced")
 
 
-@pytest.mark.parametrize("data_shards", [0, 1])
-def test_backup_of_a_damaged_file_fails_and_starts_its_repair(found, tmp_path, data_shards):
-    cluster = found(f'{NO_SCAN}[backup]\nurl = "file://{tmp_path}/backups"\n', data_shards)
+def test_backup_of_a_damaged_file_fails_and_starts_its_repair(found, tmp_path):
+    cluster = found(f'{NO_SCAN}[backup]\nurl = "file://{tmp_path}/backups"\n')
     ctl = Ctl(tmp_path, cluster.settle())
     ctl.run("setup", "--password-stdin", text=f"{ADMIN_PASSWORD}\n")
     produce(cluster.settle(), range(COUNT))
-    leader = cluster.shard_leader(1) if data_shards else cluster.settle()
+    leader = cluster.settle()
     path = flip(leader, "*.log", 10)
     assert f"has a damaged file: {path.name}" in ctl.run("backup", "create", code=1)
     await_repair(leader, path)

@@ -101,7 +101,7 @@ def test_hung_disk_of_one_follower_shows_in_every_status(sharded, tmp_path):
             return in_sync, kafka.produce(wire, "s", kafka.batch([(None, b"x", [])])).error_code
 
         def is_stalled():
-            # The writes to shard 0 must not hide the stall of the data shard.
+            # The writes to the home must not hide the stall of the other shard.
             write_retained(home)
             return follower.metric("robust_storage_stalled_seconds") > 3
 

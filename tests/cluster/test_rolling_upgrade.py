@@ -9,7 +9,6 @@ import os
 import pytest
 
 from harness.cluster import Cluster
-from harness.waiting import wait_until
 from workload import Workload
 
 pytestmark = pytest.mark.slow
@@ -46,9 +45,7 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(tmp_path):
             workload.await_progress()
         # Both builds lead the mixed cluster.
         for leader in (third, first):
-            if cluster.settle() is not leader:
-                leader.operate("/transfer-leader", {"node": leader.name})
-                wait_until(lambda node=leader: cluster.settle() is node, f"{leader} leads", 40)
+            cluster.hand_over(leader)
             workload.await_progress()
         restart(cluster, third)
         workload.await_progress()

@@ -115,8 +115,9 @@ def test_new_records_and_streams_are_intact_after_a_loss(sharded, tmp_path, loss
 
     shard = survivor.data / "shards" / "2"
     if loss == "home is behind":
-        shutil.rmtree(old / "shards")
-        shutil.move(survivor.data / "shards", old / "shards")
+        for name in ("shards/2", "shards/3"):
+            shutil.rmtree(old / name)
+            shutil.move(survivor.data / name, old / name)
         shutil.rmtree(survivor.data)
         shutil.move(old, survivor.data)
     elif loss == "partition is behind":
@@ -129,7 +130,7 @@ def test_new_records_and_streams_are_intact_after_a_loss(sharded, tmp_path, loss
         shard.mkdir()
     done = detach()
     assert done.returncode == 0, done.stderr
-    assert f"shard {0 if loss == 'home is behind' else 2} has lost records of orders" in done.stdout
+    assert f"shard {1 if loss == 'home is behind' else 2} has lost records of orders" in done.stdout
     for node in lost:
         node.wipe()
     for node in sharded.nodes:

@@ -9,6 +9,7 @@ import time
 import confluent_kafka
 import pytest
 
+from conftest import closing
 from harness import kafka, mqtt, nats, tier
 from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
@@ -164,20 +165,29 @@ def stored_shards(node):
     return sorted(int(path.name) for path in (node.data / "shards").iterdir() if path.name.isdigit())
 
 
-def test_new_node_gets_partitions_and_its_share_of_the_replicas(sharded, tmp_path):
-    assert sorted(shard["leader"] for shard in sharded.shards()) == ["n1", "n2", "n3"]
+@pytest.fixture
+def growing(tmp_path):
+    """A cluster that chooses its number of data shards."""
+    yield from closing(Cluster(tmp_path, data_shards=0))
+
+
+def test_new_node_gets_partitions_and_its_share_of_the_replicas(growing, tmp_path):
+    sharded = growing.found()
+    assert [shard["id"] for shard in sharded.shards()] == [1]
     create_topic(sharded.nodes[0], "old")
     with Load(sharded, "old") as load:
         new, began = sharded.add(), time.monotonic()
         new.start()
-        await_shards(sharded, lambda shards: shards[-1]["id"] == 4 and shards[-1]["active"], "a fourth shard exists")
-        wait_until(new.is_ready, "the new node serves clients", SETTLE_TIMEOUT)
-        for topic in ("one", "two"):
+        await_shards(sharded, lambda shards: [shard["active"] for shard in shards] == [True] * 4, "four shards exist")
+        sharded.settle()
+        for topic in ("one", "two", "three"):
             create_topic(sharded.nodes[0], topic, 1)
         tier.Writer(new, "one").write(1)
         print(f"the new node has stored a record {time.monotonic() - began:.1f} s after its start")
-        shards = await_shards(sharded, lambda shards: shards[3]["partitions"] == 2, "it has the new partitions")
-        assert shards[3]["leader"] == new.name
+        shards = await_shards(
+            sharded, lambda shards: all(shard["partitions"] for shard in shards), "all have partitions"
+        )
+        assert new.name in [shard["leader"] for shard in shards]
         await_shards(sharded, lambda shards: set(replica_counts(shards).values()) == {3}, "the replicas are even")
         print(f"the replicas were even after {time.monotonic() - began:.1f} s")
         wait_until(

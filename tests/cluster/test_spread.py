@@ -26,7 +26,7 @@ from workload import (
     all_clients,
 )
 
-HOME, DATA_SHARDS = 0, (1, 2, 3)
+META, DATA_SHARDS = 0, (1, 2, 3)
 NAMES = ("a", "b", "c")
 # Each becomes a topic with one partition, on the shard that has the fewest.
 SUBJECTS = tuple(f"inbox/{name}" for name in NAMES)
@@ -59,7 +59,7 @@ def transaction_clients(workload):
 
 
 def leader_of(cluster, shard):
-    return cluster.settle() if shard == HOME else cluster.shard_leader(shard)
+    return cluster.settle() if shard == META else cluster.shard_leader(shard)
 
 
 def appended(cluster, shard):
@@ -122,7 +122,7 @@ def exchange_records(producer, consumer, topic, partitions, numbers):
 
 
 @pytest.mark.slow
-def test_twelve_partitions_share_the_appends_and_bypass_the_home(sharded):
+def test_twelve_partitions_share_the_appends_and_bypass_shard_0(sharded):
     count = 200
     with kafka.RawClient(sharded.nodes[0].address("kafka")) as wire:
         kafka.create_topic(wire, "wide", 12)
@@ -132,12 +132,12 @@ def test_twelve_partitions_share_the_appends_and_bypass_the_home(sharded):
 
     wait_until(lambda: len(leaders()) == 3, "each node leads one data shard", 40, interval=0.2)
     sharded.settle()
-    before = [appended(sharded, shard) for shard in (HOME, *DATA_SHARDS)]
+    before = [appended(sharded, shard) for shard in (META, *DATA_SHARDS)]
     with consumer_of("wide", 12, *sharded.nodes) as consumer:
         exchange_records(producer_of(*sharded.nodes), consumer, "wide", 12, range(count))
 
     def shares():
-        return [appended(sharded, shard) - before[shard] for shard in (HOME, *DATA_SHARDS)]
+        return [appended(sharded, shard) - before[shard] for shard in (META, *DATA_SHARDS)]
 
     wait_until(lambda: sum(shares()) >= 12 * count, "the metrics include all records", interval=0.2)
     assert shares() == [0, 4 * count, 4 * count, 4 * count]
@@ -147,14 +147,14 @@ def test_twelve_partitions_share_the_appends_and_bypass_the_home(sharded):
 def test_relay_is_exactly_once_while_leaders_are_killed(sharded):
     with Workload(sharded, relay_clients) as workload:
         assert_every_data_shard_appends(sharded)
-        interrupt_leaders(workload, [("kill", 1), ("kill", HOME), ("pause", 2), ("kill", 3), ("pause", HOME)])
+        interrupt_leaders(workload, [("kill", 2), ("kill", 1), ("pause", 2), ("kill", 3), ("pause", 1)])
 
 
 @pytest.mark.slow
 def test_transactions_over_three_shards_are_atomic_while_leaders_are_killed(sharded):
     with Workload(sharded, transaction_clients) as workload:
         assert_every_data_shard_appends(sharded)
-        interrupt_leaders(workload, [("kill", 1), ("kill", HOME), ("pause", 2), ("kill", 3), ("pause", HOME)])
+        interrupt_leaders(workload, [("kill", 2), ("kill", 1), ("pause", 2), ("kill", 3), ("pause", 1)])
 
 
 @pytest.fixture
@@ -223,7 +223,7 @@ def test_tenant_on_a_data_shard_survives_the_loss_of_leaders(unfounded):
     admin = Api(nodes[0], **ADMIN)
     assert admin.request("PUT", "tenants/acme?shard=2") == (200, {"name": "acme", "home_shard": 2})
     with Workload(unfounded, all_clients) as workload:
-        before = appended(unfounded, HOME)
+        before = appended(unfounded, META)
         assert_every_data_shard_appends(unfounded)
-        assert appended(unfounded, HOME) == before, "the tenant stores nothing on shard 0"
-        interrupt_leaders(workload, [("kill", 2), ("kill", HOME), ("pause", 2), ("kill", 1)])
+        assert appended(unfounded, META) == before, "the tenant stores nothing on shard 0"
+        interrupt_leaders(workload, [("kill", 2), ("kill", META), ("pause", 2), ("kill", 3)])

@@ -28,7 +28,7 @@ def results(futures):
 
 
 def shards_of(node, stream):
-    return [partition.get("shard") or 0 for partition in Api(node).get(f"streams/{stream}")["partition_details"]]
+    return [partition["shard"] for partition in Api(node).get(f"streams/{stream}")["partition_details"]]
 
 
 def produce(producer, topic, partitions, value, key=None):
@@ -120,7 +120,7 @@ def test_stream_that_rejects_messages_per_subject_stays_at_home(sharded):
     limits = {"max_msgs_per_subject": 1, "discard": "new", "discard_new_per_subject": True}
     config = {"name": "once", "subjects": ["once.>"]} | limits
     operations.nats_request(node, "$JS.API.STREAM.CREATE.once", json.dumps(config))
-    assert shards_of(node, "once") == [0]
+    assert shards_of(node, "once") == [1]
     with operations.amqp_channel(node) as channel:
         channel.basic_publish("amq.topic", "once.a", b"first", operations.PERSISTENT)
         with pytest.raises(pika.exceptions.NackError):
@@ -128,15 +128,17 @@ def test_stream_that_rejects_messages_per_subject_stays_at_home(sharded):
 
 
 def test_relay_keeps_an_amqp_transaction_and_raises_an_alarm_while_the_shard_is_down(tmp_path):
-    with contextlib.closing(Cluster(tmp_path, data_shards=1)) as cluster:
-        home, engine = cluster.add(("broker", "meta")), cluster.add(("engine",))
-        for node in cluster.nodes:
-            node.start()
-        cluster.initialize(home)
-        cluster.settle()
+    with contextlib.closing(Cluster(tmp_path, data_shards=2)) as cluster:
+        home, other = cluster.found(2).nodes
         with kafka.RawClient(home.address("kafka")) as wire:
             kafka.create_topic(wire, "orders")
-        engine.kill()
+        # Shard 2 has no majority while a file is in the place of this replica.
+        other.stop()
+        replica = other.data / "shards" / "2"
+        saved = replica.rename(tmp_path / "saved")
+        replica.touch()
+        other.start()
+        wait_until(lambda: Api(home).request("GET", "queues")[0] == 200, "the home answers", SETTLE_TIMEOUT)
         values = [b"%d" % number for number in range(5)]
         with contextlib.closing(amqp.connect(home.address("amqp"))) as connection:
             channel = connection.channel()
@@ -146,11 +148,15 @@ def test_relay_keeps_an_amqp_transaction_and_raises_an_alarm_while_the_shard_is_
             channel.tx_commit()
 
         def is_reported(backlog, alarm):
-            waiting = home.metric("robust_shard_broker_relay_backlog_to_partitions")
-            return (waiting, home.metric('robust_alarm{alarm="relay_backlog"}')) == (backlog, alarm)
+            leader = cluster.shard_leader(1)
+            waiting = leader.metric("robust_shard_broker_relay_backlog_to_partitions")
+            return (waiting, leader.metric('robust_alarm{alarm="relay_backlog"}')) == (backlog, alarm)
 
         wait_until(lambda: is_reported(5, 1), "the backlog is reported", 60, interval=0.2)
-        home.kill()
+        for node in cluster.nodes:
+            node.kill()
+        replica.unlink()
+        saved.rename(replica)
         for node in cluster.nodes:
             node.start()
         cluster.settle()
@@ -161,7 +167,7 @@ def test_relay_keeps_an_amqp_transaction_and_raises_an_alarm_while_the_shard_is_
 def test_new_limit_per_subject_applies_on_a_data_shard(sharded):
     node, config = sharded.nodes[0], {"name": "history", "subjects": ["history.>"], "max_msgs": 6}
     operations.nats_request(node, "$JS.API.STREAM.CREATE.history", json.dumps(config))
-    assert shards_of(node, "history") != [0]
+    assert shards_of(node, "history") != [1]
     for subject in ["history.quiet"] + ["history.busy"] * 5:
         operations.nats_request(node, subject, "x")
     operations.nats_request(node, "$JS.API.STREAM.UPDATE.history", json.dumps(config | {"max_msgs_per_subject": 2}))

@@ -54,9 +54,9 @@ def names(api, path, headers=None):
 
 @pytest.mark.slow
 def test_new_tenants_go_to_the_shard_with_the_fewest(admin):
-    assert [admin.request("PUT", f"tenants/{name}")[1]["home_shard"] for name in ("b", "c", "acme")] == [1, 3, 2]
+    assert [admin.request("PUT", f"tenants/{name}")[1]["home_shard"] for name in ("b", "c", "acme")] == [3, 1, 2]
     assert admin.request("PUT", "tenants/acme?shard=1")[0] == 409
-    assert admin.request("PUT", "tenants/d?shard=9")[0] == 404
+    assert [admin.request("PUT", f"tenants/d?shard={shard}")[0] for shard in (0, 9)] == [404, 404]
     assert admin.request("DELETE", "tenants/b")[0] == 204
     assert names(admin, "tenants") == ["acme", "c"]
 

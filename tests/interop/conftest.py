@@ -7,7 +7,7 @@ With INTEROP_LOGIN=1 the server requires authentication, and a proxy adds creden
 
 With INTEROP_CLUSTER=1 each server is a cluster of three nodes, and consecutive connections go to different nodes.
 Tests with the marker `single_node` are then skipped. INTEROP_DATA_SHARDS=N gives each cluster N data shards,
-and skips the tests with the marker `without_shards`.
+and with several it skips the tests with the marker `one_shard`.
 """
 
 import os
@@ -33,7 +33,7 @@ def external_addresses():
 
 EXTERNAL = external_addresses()
 IS_CLUSTER = bool(os.environ.get("INTEROP_CLUSTER"))
-HAS_SHARDS = int(os.environ.get("INTEROP_DATA_SHARDS") or 0) > 0
+HAS_SHARDS = int(os.environ.get("INTEROP_DATA_SHARDS") or 1) > 1
 PLAIN_CLASS = BalancedCluster if IS_CLUSTER else Server
 SERVER_CLASS = AuthenticatedServer if os.environ.get("INTEROP_LOGIN") else PLAIN_CLASS
 
@@ -42,7 +42,7 @@ def pytest_collection_modifyitems(items):
     for item in items if IS_CLUSTER else ():
         if marker := item.get_closest_marker("single_node"):
             item.add_marker(pytest.mark.skip(reason=marker.args[0]))
-        elif HAS_SHARDS and (marker := item.get_closest_marker("without_shards")):
+        elif HAS_SHARDS and (marker := item.get_closest_marker("one_shard")):
             item.add_marker(pytest.mark.skip(reason=marker.args[0]))
 
 

@@ -11,8 +11,8 @@ cluster:
   enabled: false
   # The nodes that store the data and vote. Before you lower this, remove the last ones with `robust-ctl cluster remove`.
   replicas: 3
-  # The smallest number of data shards, which spread the partitions of streams over the storage nodes. They cannot be
-  # removed, and each needs about 700 MiB of disk and 32 to 96 MiB of memory on three nodes.
+  # The number of data shards, which store the messages. With 0, up to three storage nodes have one, and a larger cluster
+  # has one for each node. Each needs about 700 MiB of disk and 32 to 96 MiB of memory on three nodes.
   dataShards: 0
   # Spreads the pods evenly over the zones, and passes their label topology.kubernetes.io/zone to the servers. Kubernetes
   # copies that label from the node to the pod since version 1.35.

@@ -19,6 +19,8 @@ SECRET = "a secret for tests, with more than 32 characters"
 ALL_ROLES = ("broker", "meta", "engine")
 # In seconds. Tests of the failover time have their own limit.
 SETTLE_TIMEOUT = 40
+# The shard of the default tenant.
+HOME = 1
 
 
 class Node(Server):
@@ -48,7 +50,7 @@ class Node(Server):
             return
         settings = {"listen": self.cluster_address, "peers": self.peers, "roles": self.roles, "secret": self.secret}
         section = "".join(f"{key} = {json.dumps(value)}\n" for key, value in (settings | self.settings).items())
-        if self.settings.get("data_shards") and "[storage]" not in self.more:
+        if self.settings.get("data_shards", 1) != 1 and "[storage]" not in self.more:
             # Each replica would otherwise prepare several segments of 64 MiB.
             section += '\n[storage]\nsegment_bytes = "4MiB"\n'
         more = f"\n[cluster]\n{section}\n{self.more}" if self.is_clustered else self.more
@@ -101,13 +103,17 @@ class Node(Server):
 
 
 class Cluster:
-    """Nodes named n1, n2 and so on. Node N listens on 127.0.0.N, or in its own namespace of `network`."""
+    """Nodes named n1, n2 and so on. Node N listens on 127.0.0.N, or in its own namespace of `network`.
 
-    def __init__(self, directory, network=None, host=None, data_shards=0, **options):
-        if data_shards:
-            options["settings"] = options.get("settings", {}) | {"data_shards": data_shards}
+    `data_shards=0` leaves the number of shards to the cluster.
+    """
+
+    def __init__(self, directory, network=None, host=None, data_shards=1, **options):
+        options["settings"] = options.get("settings", {}) | {"data_shards": data_shards}
         self.directory, self.network, self.shared_host, self.options = Path(directory), network, host, options
-        self.nodes, self.data_shards = [], data_shards
+        self.nodes, self.data_shards = [], max(data_shards, 1)
+        # Whether `settle` moves the leader of shard 0 to that of the home, so that one fault hits both.
+        self.joins_leaders = True
 
     def add(self, roles=ALL_ROLES):
         """Creates a node without starting it. It becomes a peer of all nodes from their next start."""
@@ -155,7 +161,15 @@ class Cluster:
             if not all(has_shards(view, self.data_shards, nodes) for view in views):
                 return None
             is_settled = all(is_complete(node, members.get(node.name)) and node.is_ready() for node in nodes)
-            return found if is_settled else None
+            if not is_settled:
+                return None
+            homes = {view["shards"][0]["leader"] for view in views}
+            can_lead = all(members[name]["replica"] == "voter" and not members[name]["draining"] for name in homes)
+            if not self.joins_leaders or not can_lead or homes == {found.name}:
+                return found
+            if len(homes) == 1:
+                found.request("POST", "/transfer-leader", {"node": homes.pop()})
+            return None
 
         try:
             return wait_until(leader, f"{nodes} have a leader and are in sync", SETTLE_TIMEOUT, interval=0.1)
@@ -170,7 +184,7 @@ class Cluster:
             counts = [leaders.count(node.name) for node in self.running() if "engine" in node.roles]
             return sum(counts) >= self.data_shards and max(counts) - min(counts) <= 1
 
-        if self.data_shards:
+        if self.data_shards > 1:
             self.settle()
             wait_until(is_balanced, "the nodes lead the data shards evenly", SETTLE_TIMEOUT, interval=0.1)
         return self.settle()
@@ -188,6 +202,14 @@ class Cluster:
             return next((node for node in self.running() if node.name == name), None)
 
         return wait_until(leader, f"shard {shard} has a leader", SETTLE_TIMEOUT, interval=0.1)
+
+    def hand_over(self, to=None):
+        """Moves the leaders of the home and of shard 0 to a node, or to any follower."""
+        leader = self.settle()
+        to = to or self.others(leader)[0]
+        leader.operate("/transfer-leader", {"node": to.name, "shard": HOME})
+        wait_until(lambda: self.shard_leader(HOME) is to, f"{to} leads", SETTLE_TIMEOUT, interval=0.05)
+        self.settle()
 
     def fail_over(self):
         """Kills the leader, and returns it and its successor."""
@@ -238,7 +260,7 @@ class BalancedCluster:
     def __init__(self, directory, workers=WORKERS, **options):
         # These tests run in parallel and expect no failover of their own, so a busy machine must not cause one.
         settings = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
-        options.setdefault("data_shards", int(os.environ.get("INTEROP_DATA_SHARDS") or 0))
+        options.setdefault("data_shards", int(os.environ.get("INTEROP_DATA_SHARDS") or 1))
         self.cluster = Cluster(directory, host=HOST, workers=workers, settings=settings, **options)
         self.proxies = {}
         try:

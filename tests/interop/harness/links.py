@@ -92,10 +92,6 @@ class Network:
         more = f'[jetstream]\ndomain = "{name}"\n[leafnode]\nlisten = ["{HOST}:0"]\n'
         more += f'urls = ["nats-leaf://{HOST}:{hub}"]\n' if hub else ""
         self.servers[name] = server = BalancedCluster(self._directory(name), 2, more=more)
-        if hub:
-            # The link is older than the data shards, so it would close once when it first uses one.
-            server.kill()
-            server.start()
         follower = server.cluster.others(server.leader)[0]
         server.domain, server.leaf_port = name, int(re.search(r"listening leafnode \S+:(\d+)", follower.log())[1])
         return server

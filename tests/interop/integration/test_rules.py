@@ -252,11 +252,11 @@ def test_paused_rule_of_the_file_does_not_block_the_name_of_its_deleted_tenant(t
     more = table("pipeline", name="p", tenant="acme", from_="in/#", to="out/a")
     with contextlib.closing(start_with_admin(tmp_path, PASSWORD, more=more)) as server:
         admin, acme = Rules(server), Rules(server, tenant="acme")
-        admin.ok("PUT", "tenants/acme?shard=0")
+        admin.ok("PUT", "tenants/acme")
         acme.wait("pipelines/p", state="running")
         acme.ok("POST", "pipelines/p/pause")
         admin.ok("DELETE", "tenants/acme")
-        wait_until(lambda: admin.request("PUT", "tenants/acme?shard=0")[0] == 200, "the name is free", 10, interval=0.1)
+        wait_until(lambda: admin.request("PUT", "tenants/acme")[0] == 200, "the name is free", 10, interval=0.1)
 
 
 def test_output_is_retained_and_qos_0_needs_no_stream(admin):

@@ -260,8 +260,8 @@ def test_messages_with_many_consumers_are_stored_once(own_server, token):
             assert info.is_published()
     grown = own_server.data_bytes() - before
     assert grown > 10_000_000, "the messages are stored"
-    # With data shards, each node has a replica of both the relay log and the partition (ADR 92).
-    copies = 2 if hasattr(own_server, "cluster") and own_server.cluster.data_shards else 1
+    # With several data shards, each node has a replica of both the relay log and the partition (ADR 92).
+    copies = 2 if hasattr(own_server, "cluster") and own_server.cluster.data_shards > 1 else 1
     assert grown < copies * 12_000_000, f"{grown} bytes for 10,000,000"
     for queue in queues:
         consumer = Consumer(channel, queue, auto_ack=True)

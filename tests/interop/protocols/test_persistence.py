@@ -188,7 +188,7 @@ def test_rejected_message_is_stored_until_its_dead_letter_is(own_server):
     assert length(own_server, "dead") + length(own_server, "full") == 5_000
 
 
-@pytest.mark.without_shards("a partition in memory on another shard reaches queues through the relay")
+@pytest.mark.one_shard("a partition in memory on another shard reaches queues through the relay")
 def test_durable_queue_keeps_each_message_of_a_memory_stream_once(own_server):
     async def publish_twice(nats):
         once = {"Nats-Msg-Id": "1"}

@@ -562,6 +562,7 @@ def test_alarm_names_the_lost_records_of_a_shard_that_another_node_leads(tmp_pat
     with contextlib.closing(Cluster(tmp_path, data_shards=1, workers=1, more=more, settings=timing)) as cluster:
         ctl = Ctl(tmp_path, cluster.found().settle())
         ctl.run("setup", "--password-stdin", text=PASSWORD + "\n")
+        cluster.joins_leaders = False
         leader = cluster.others(cluster.shard_leader(1))[0]
         ctl.run("cluster", "transfer-leader", leader.name)
         wait_until(lambda: cluster.settle() is leader, "the shards have different leaders")

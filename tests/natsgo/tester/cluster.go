@@ -96,7 +96,7 @@ func (c *cluster) addSettings(m *member, settings block) {
 	delete(settings, "storage.engine")
 	maps.Copy(settings, block{
 		"cluster.name": c.name, "cluster.listen": m.address, "cluster.peers": peers, "cluster.roles": m.roles,
-		"cluster.secret": c.secret, "cluster.client_host": "localhost",
+		"cluster.secret": c.secret, "cluster.client_host": "localhost", "cluster.data_shards": 1,
 	})
 }
 
@@ -235,7 +235,11 @@ func eventually(condition func() bool) bool {
 	return true
 }
 
-// count returns the numbers of online nodes and of voters in sync, as a member knows them.
+// replicationFactor is the number of replicas of the data shard.
+const replicationFactor = 3
+
+// count returns the numbers of online nodes and of voters in sync, as a member knows them. A voter is left out for
+// each replica that the data shard still lacks.
 func (c *cluster) count(m *member) (online, voters int) {
 	var view struct {
 		Nodes []struct {
@@ -243,6 +247,7 @@ func (c *cluster) count(m *member) (online, voters int) {
 			Replica string
 			InSync  bool `json:"in_sync"`
 		}
+		Shards []struct{ Replicas []struct{ Voter bool } }
 	}
 	c.call(m, "GET", "", &view)
 	for _, node := range view.Nodes {
@@ -253,7 +258,15 @@ func (c *cluster) count(m *member) (online, voters int) {
 			voters++
 		}
 	}
-	return online, voters
+	missing := min(voters, replicationFactor)
+	for _, shard := range view.Shards {
+		for _, replica := range shard.Replicas {
+			if replica.Voter {
+				missing--
+			}
+		}
+	}
+	return online, voters - missing
 }
 
 // call sends a request to the cluster API of a member. It reports whether the request has succeeded.

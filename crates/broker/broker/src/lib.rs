@@ -93,7 +93,9 @@ pub use id_archive::forget_archived_ids;
 pub use lag::{Lag, LagCounter};
 pub use limits::shares::SHARE_OF_FREE;
 pub use log_owners::{CATALOG_TABLE, LogOwner, log_owners};
-pub use node::{cluster_id, node_secret, put_server_value, rewrite_rows, server_value};
+pub use node::{
+    cluster_id, has_metadata, node_secret, put_server_value, rewrite_rows, server_value,
+};
 pub use pager::{Fields, PageSpec, Pager, SortOrder, UnknownField, matches_glob};
 pub use pins::{ConsumerBacklog, DroppedRecords};
 pub use ranking::Ranking;
@@ -118,5 +120,5 @@ pub use tenants::daily_usage::DailyUsage;
 pub use tenants::dispatcher::TenantDispatcher;
 pub use tenants::host::{BrokerHost, HostedDispatcher};
 pub use tenants::overview::{PerTenant, TenantMemory, TenantStats, TenantUsage};
-pub use tenants::reconcile::{ShardEngines, reconcile_shards};
+pub use tenants::reconcile::{ShardEngines, copy_metadata, reconcile_shards};
 pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};

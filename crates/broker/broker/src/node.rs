@@ -79,6 +79,16 @@ pub fn rewrite_rows(
     ops.chunks(SCAN_PAGE_ROWS).try_for_each(|page| write_blocking(engine, page.to_vec()))
 }
 
+/// Returns `true` if a server has run on this storage, or if it has a user.
+pub fn has_metadata(engine: &dyn Engine) -> bool {
+    [table::NODE, table::SECURITY].into_iter().any(|table| !engine.scan(table, b"", 1).is_empty())
+}
+
+/// Returns `true` for the keys of this module. The other rows of their table belong to a tenant.
+pub(crate) fn is_of_server(key: &[u8]) -> bool {
+    matches!(key, b"cluster-id" | b"secret") || key.starts_with(b"server/")
+}
+
 fn server_key(name: &str) -> Bytes {
     format!("server/{name}").into()
 }

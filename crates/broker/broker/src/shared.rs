@@ -232,12 +232,9 @@ impl SharedState {
         }
     }
 
-    /// Tells the router of a connection that its login has changed, if there are data shards.
+    /// In a cluster, tells the router of a connection that its login has changed.
     pub(crate) fn announce_login(&self, conn: ConnId, sink: &mut dyn ConnectionSink) {
-        if HAS_SHARDS
-            && !self.is_in_process(conn)
-            && !self.shards.shard_channels.data_shards().is_empty()
-        {
+        if HAS_SHARDS && !self.is_in_process(conn) && self.shards.shard_channels.is_cluster() {
             sink.notice(conn, ShardNotice::Login(self.login(conn)).into());
         }
     }

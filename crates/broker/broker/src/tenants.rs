@@ -85,7 +85,7 @@ pub enum TenantError {
     #[error("tenant {0:?} still has users, such as {1:?}; remove them first")]
     HasUsers(String, String),
     /// The shard that should be the home does not exist.
-    #[error("shard {0} not found; name shard 0 or a data shard of the cluster")]
+    #[error("shard {0} not found; name a data shard of the cluster")]
     NoShard(ShardId),
     /// The limit on the number of tenants is reached.
     #[error("too many tenants; delete one or raise limits.max_tenants")]
@@ -154,7 +154,8 @@ impl Tenants {
         let node = first_options.node.clone();
         let shard_channels = ShardChannels::new(shard, node.clone(), Box::new(post));
         let peers = Arc::new(Peers::new(workers));
-        let shards = Shards::new(shard_channels, 0, ShardId::META);
+        let home = shard_channels.default_home();
+        let shards = Shards::new(shard_channels, 0, home);
         let first = Broker::open_with_peers(engine.clone(), sender, first_options, peers, shards)?;
         first.set_workers(workers);
         let mut known = Vec::new();
@@ -198,6 +199,11 @@ impl Tenants {
     /// Returns the shard whose kernel this is.
     pub fn shard(&self) -> ShardId {
         self.shard_channels().own()
+    }
+
+    /// Returns `false` on a new data shard until it has the users and the tenants of shard 0.
+    pub fn has_metadata(&self) -> bool {
+        self.meta.is_usable()
     }
 
     /// See [`Engine::rows_lost_at_ms`].
@@ -262,7 +268,7 @@ impl Tenants {
         }
     }
 
-    /// Creates a tenant whose home is shard 0. Blocks for its writes.
+    /// Creates a tenant at the home of the default tenant. Blocks for its writes.
     ///
     /// # Errors
     ///
@@ -273,7 +279,7 @@ impl Tenants {
     ///
     /// Panics if an earlier tenant change panicked.
     pub fn create(&self, name: &str) -> Result<(), TenantError> {
-        self.create_on(name, ShardId::META)
+        self.create_on(name, self.first.home())
     }
 
     /// Creates a tenant with the given home, which never changes. Call it on shard 0.
@@ -283,7 +289,7 @@ impl Tenants {
     /// Fails like [`Self::create`], or if the shard does not exist.
     pub fn create_on(&self, name: &str, home: ShardId) -> Result<(), TenantError> {
         check_name(name)?;
-        if home != ShardId::META && !self.shard_channels().data_shards().contains(&home) {
+        if home != self.first.home() && !self.shard_channels().data_shards().contains(&home) {
             return Err(TenantError::NoShard(home));
         }
         let _change_lock = self.lock_for_change()?;
@@ -322,6 +328,8 @@ impl Tenants {
         // Streams from the configuration belong to the default tenant only.
         let options =
             BrokerOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
+        // The tenants of a single node stay with its directory when that becomes a data shard.
+        let home = home.max(self.first.home());
         let shards = Shards::new(self.shard_channels().clone(), number, home);
         let peers = self.first.shared.peers.clone();
         let broker = Broker::open_with_peers(engine, events, options, peers, shards)?;

@@ -233,6 +233,7 @@ fn nodes_swap_roles_while_a_new_client_waits() {
     waiting.expect(b"\x20\x02\0\0");
     drop(waiting);
     subscriber.expect(WILL);
-    wait_for(|| second.shard_conns.stats().remote_connections == 0);
+    // Each worker keeps a connection that watches the placements.
+    wait_for(|| second.shard_conns.stats().remote_connections == u64::from(WORKERS));
     [first, second].into_iter().for_each(|node| node.driver.drain());
 }

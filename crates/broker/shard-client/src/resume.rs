@@ -113,8 +113,6 @@ pub(crate) struct Resumption {
     bytes: usize,
     queued_bytes: usize,
     stats: FailoverStats,
-    /// Whether [`Self::close_other`] ends a client's connection. With data shards, the router decides that.
-    pub(crate) counts_others: bool,
     log: LogThrottle,
     /// The time of the last poll, for the log.
     unix_ms: i64,
@@ -135,7 +133,6 @@ impl Resumption {
             bytes: 0,
             queued_bytes: 0,
             stats: FailoverStats::default(),
-            counts_others: true,
             log: LogThrottle::new(4),
             unix_ms: 0,
         }
@@ -257,12 +254,6 @@ impl Resumption {
             Some(Err(failure)) => self.fail(conn, failure, host),
             None => {}
         }
-    }
-
-    /// Closes a connection that cannot survive a failover, because its brokers are gone.
-    pub(crate) fn close_other(&mut self, conn: ConnId, host: &mut dyn Host) {
-        self.stats.closed += u64::from(self.counts_others);
-        host.notice(conn, Notice::BrokerClosed);
     }
 
     /// Closes a connection whose client would wait in vain for a message that it has requeued. Its

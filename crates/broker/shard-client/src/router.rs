@@ -70,14 +70,12 @@ pub struct ShardRouterStats {
     pub direct_messages: u64,
 }
 
-/// One worker's way to all shards. Without data shards, it passes each call on to one gateway.
+/// One worker's way to all shards.
 #[derive(Debug)]
 pub struct ShardRouter {
     worker: u16,
     paths: ShardPaths,
     connections: Connections,
-    /// The number of connections that began before the first data shard. They only use shard 0.
-    unrouted: usize,
     /// The connection that stands for each local client, by the client's shard and id.
     proxies: HashMap<(ShardId, ConnId), ConnId>,
     placements: Placements,
@@ -114,13 +112,12 @@ pub struct ShardRouter {
 }
 
 impl ShardRouter {
-    /// Creates a router for shard 0 alone.
+    /// Creates a router that knows only shard 0 so far.
     pub fn new(worker: u16, dispatcher: HostedDispatcher, budget: Arc<MemoryBudget>) -> Self {
         Self {
             worker,
             paths: ShardPaths::new(worker, Gateway::new(worker, dispatcher, budget.clone())),
             connections: Connections::default(),
-            unrouted: 0,
             proxies: HashMap::new(),
             placements: Placements::default(),
             subscriptions: SubscriptionIndex::default(),
@@ -148,7 +145,6 @@ impl ShardRouter {
     pub fn add_shard(&mut self, shard: ShardId, dispatcher: HostedDispatcher) {
         let gateway = Gateway::new(self.worker, dispatcher, self.budget.clone());
         self.paths.add(shard, gateway.for_shard(shard));
-        self.paths.iter_mut().for_each(|path| path.gateway.stop_counting_closed());
     }
 
     /// Returns the shards in ascending order.
@@ -271,7 +267,6 @@ impl ShardRouter {
     #[inline]
     pub fn is_congested(&self) -> bool {
         self.waiting_bytes > CONGESTED_BYTES
-            || ((self.unrouted > 0 || !self.paths.is_sharded()) && self.paths.meta().is_congested())
     }
 
     /// See [`Gateway::dial`]. For an unknown shard, the shard connection ends at once.
@@ -362,15 +357,11 @@ impl ShardRouter {
 
     fn register(&mut self, now: Now, conn: ConnId, client: Client, is_resumable: bool) -> bool {
         let Some(shard) = self.login_shard(client.routing.works_without_home) else { return false };
-        let connection =
-            self.paths.is_sharded().then(|| Connection::new(&client, shard, is_resumable));
+        let connection = Connection::new(&client, shard, is_resumable);
         if !self.paths.connect(now, shard, conn, client, is_resumable && shard == ShardId::META) {
             return false;
         }
-        match connection {
-            Some(connection) => self.connections.insert(conn, connection),
-            None => self.unrouted += 1,
-        }
+        self.connections.insert(conn, connection);
         true
     }
 
@@ -385,12 +376,6 @@ impl ShardRouter {
         host: &mut dyn Host,
     ) {
         let cx = &mut Context { now, host };
-        if self.connections.get(conn).is_none() {
-            let call = |gateway: &mut Gateway, host: &mut dyn Host| {
-                gateway.request(now, conn, id, request, host);
-            };
-            return self.call(cx, ShardId::META, call);
-        }
         self.submit(cx, conn, OutgoingRequest::new(id, request));
         self.handle_events(cx);
     }
@@ -401,9 +386,7 @@ impl ShardRouter {
         let call = |gateway: &mut Gateway, host: &mut dyn Host| {
             gateway.set_paused(now, conn, paused, host);
         };
-        let Some(connection) = self.connections.get_mut(conn) else {
-            return self.call(cx, ShardId::META, call);
-        };
+        let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.is_paused = paused;
         for attachment in &connection.attachments {
             self.paths.call(cx, attachment.shard, call);
@@ -418,11 +401,6 @@ impl ShardRouter {
     /// Removes a connection after its last request, also after [`broker_api::Notice::BrokerClosed`].
     pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
         let cx = &mut Context { now, host };
-        if self.connections.get(conn).is_none() {
-            self.unrouted = self.unrouted.saturating_sub(1);
-            return self
-                .call(cx, ShardId::META, |gateway, host| gateway.disconnect(now, conn, host));
-        }
         self.remove(cx, conn);
         self.handle_events(cx);
     }
@@ -594,15 +572,13 @@ impl ShardRouter {
     pub fn poll(&mut self, now: Now, host: &mut dyn Host) {
         let cx = &mut Context { now, host };
         self.poll_direct(cx);
-        if self.paths.is_sharded() {
-            self.poll_at = None;
-            self.poll_paths(cx);
-            self.poll_shard_channels(cx);
-            self.run_retries(cx);
-            self.run_timers(cx);
-            self.handle_events(cx);
-            self.charge();
-        }
+        self.poll_at = None;
+        self.poll_paths(cx);
+        self.poll_shard_channels(cx);
+        self.run_retries(cx);
+        self.run_timers(cx);
+        self.handle_events(cx);
+        self.charge();
         self.call_all(cx, |gateway, host| gateway.poll(now, host));
     }
 
@@ -647,8 +623,7 @@ impl ShardRouter {
 
     /// Returns `true` if another iteration must follow without waiting.
     pub fn has_work(&self) -> bool {
-        let is_sharded = self.paths.is_sharded();
-        self.paths.iter().any(|path| path.gateway.has_work() || (is_sharded && path.has_work()))
+        self.paths.iter().any(|path| path.gateway.has_work() || path.has_work())
             || !self.failed_peers.is_empty()
             || self.can_unblock()
     }
@@ -661,7 +636,8 @@ impl ShardRouter {
     /// Returns the counters of all gateways. The connections are those of shard 0.
     pub fn stats(&self) -> GatewayStats {
         let mut sum = self.paths.meta().stats();
-        sum.failover.closed += self.closed;
+        // A connection is also restored on shard 0, but only the result at its home counts.
+        (sum.failover.resumed, sum.failover.closed) = (0, self.closed);
         sum.failover.dropped_messages += self.dropped_messages;
         for other in self.gateways().skip(1).map(Gateway::stats) {
             sum.messages_sent += other.messages_sent;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use crate::health::Isolation;
 use crate::shard_view::{ShardMember, ShardView};
-use crate::table::{Phase, ShardPlan, ShardTable};
+use crate::table::{FIRST_SHARD, Phase, ShardPlan, ShardTable};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 use crate::zones::is_same_zone;
 
@@ -117,10 +117,11 @@ impl<'a> Planner<'a> {
             let is_usable = self.eligible.contains(&&*first);
             plan.founder = replica_of(&first).filter(|_| is_usable).and_then(|own| own.id);
         } else if shard.leader.is_some() {
-            if plan.nodes.iter().all(|node| shard.has_voter(node)) {
+            // The clients of existing data do not wait until it has been copied.
+            if plan.phase == Phase::Recovering || plan.nodes.iter().all(|it| shard.has_voter(it)) {
                 plan.phase = Phase::Active;
             }
-        } else if plan.phase == Phase::Forming {
+        } else if plan.phase == Phase::Forming && id != FIRST_SHARD {
             let reported = replica_of(&first).and_then(|own| own.id);
             let is_wiped = reported.is_some() && reported != plan.founder;
             if is_wiped || self.table.leaving.contains(&first) {
@@ -180,9 +181,11 @@ impl<'a> Planner<'a> {
         let Some(id) = last.checked_add(1).filter(|_| has_room) else {
             return Err(format!("the cluster has reached its limit of {DATA_SHARDS_MAX} shards"));
         };
-        let leads_meta = |node: &str| self.view.leader.as_deref() == Some(node);
+        // The first shard is never abandoned, so it depends on no other founder than the cluster does.
+        let is_avoided =
+            |node: &str| (self.view.leader.as_deref() == Some(node)) != (id == FIRST_SHARD);
         let load =
-            |node: &&str| (self.leader_count(node), leads_meta(node), self.replica_count(node));
+            |node: &&str| (self.leader_count(node), is_avoided(node), self.replica_count(node));
         let mut nodes = Vec::from_iter(self.spares(&[]).min_by_key(load).map(str::to_owned));
         while nodes.len() < self.eligible.len().clamp(1, REPLICAS) {
             let Some(node) = self.best_spare(&nodes, &nodes) else {
@@ -198,15 +201,17 @@ impl<'a> Planner<'a> {
         Ok(id)
     }
 
-    /// Adds shards up to `minimum`. From three shards on, it also adds one for each storage node,
-    /// so that a new node leads an empty shard, which gets the next partitions.
-    pub(crate) fn grow(&mut self, minimum: u16) {
-        let count = self.table.plans().count().max(minimum.into());
-        let wanted = if count >= REPLICAS { count.max(self.eligible.len()) } else { count };
+    /// Adds shards up to `configured`. If that is 0, a cluster in which every node has a replica of the
+    /// first shard gets no other, and a larger one gets a shard for each node.
+    pub(crate) fn grow(&mut self, configured: u16) {
+        let wanted = match configured {
+            0 if self.eligible.len() > REPLICAS => self.eligible.len(),
+            count => count.max(1).into(),
+        };
         while self.table.plans().count() < wanted && self.add_shard().is_ok() {}
         let is_pending = |plan: &ShardPlan| {
             let can_found = plan.nodes.first().is_some_and(|node| self.eligible.contains(&&**node));
-            plan.phase != Phase::Active && can_found
+            plan.phase != Phase::Active && (can_found || plan.id == FIRST_SHARD)
         };
         let is_formed = !self.table.shards.is_empty() && !self.table.plans().any(is_pending);
         self.table.is_formed |= is_formed;
@@ -329,15 +334,15 @@ mod tests {
     }
 
     #[test]
-    fn new_node_founds_a_shard_unless_there_are_fewer_than_three() {
-        let (table, view) = cluster("abcd", &["abc", "bac", "cab"]);
-        let mut planner = Planner::new(table, &view);
-        planner.grow(0);
-        assert_eq!(plans(&planner)[3], "dab");
-        let (table, view) = cluster("abcd", &["abc"]);
-        let mut planner = Planner::new(table, &view);
-        planner.grow(1);
-        assert_eq!(plans(&planner), ["abc"]);
+    fn more_than_three_nodes_have_a_shard_each_unless_a_number_is_configured() {
+        for (nodes, configured, count) in
+            [("a", 0, 1), ("abc", 0, 1), ("abcd", 0, 4), ("abcd", 3, 3)]
+        {
+            let (table, view) = cluster(nodes, &[]);
+            let mut planner = Planner::new(table, &view);
+            planner.grow(configured);
+            assert_eq!(plans(&planner).len(), count, "{nodes}");
+        }
     }
 
     #[test]
@@ -431,14 +436,20 @@ mod tests {
 
     #[test]
     fn wiped_founder_never_founds_again() {
-        for (phase, after) in [(Phase::Forming, Phase::Abandoned), (Phase::Active, Phase::Active)] {
-            let (mut table, mut view) = cluster("abc", &["abc"]);
-            (table.shards[0].phase, view.shards[0].leader) = (phase, None);
-            let wiped = ReplicaReport { shard: 1, id: Some(2), ..ReplicaReport::default() };
+        let cases = [
+            (FIRST_SHARD, Phase::Forming, Phase::Forming),
+            (2, Phase::Forming, Phase::Abandoned),
+            (2, Phase::Active, Phase::Active),
+        ];
+        for (shard, phase, after) in cases {
+            let (mut table, mut view) = cluster("abc", &["abc", "abc"]);
+            let at = usize::from(shard) - 1;
+            (table.shards[at].phase, view.shards[at].leader) = (phase, None);
+            let wiped = ReplicaReport { shard, id: Some(2), ..ReplicaReport::default() };
             view.nodes[0].replicas.push(wiped);
             let mut planner = Planner::new(table, &view);
             planner.repair();
-            let plan = &planner.table.shards[0];
+            let plan = &planner.table.shards[at];
             assert_eq!((plan.phase, plan.founder), (after, Some(1)));
         }
     }

@@ -11,7 +11,7 @@ use crate::operation::OperationError;
 use crate::replicas;
 use crate::state::NodeState;
 use crate::stream::within;
-use crate::table::{Phase, ShardTable, has_data_shards};
+use crate::table::{Phase, ShardTable};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 
 /// The time for which the leaders and the eligible nodes must be unchanged before they are balanced.
@@ -71,8 +71,7 @@ pub(crate) async fn run(state: Arc<NodeState>) {
     let (mut transferred, mut last_error) = (BTreeMap::<(u16, String), Instant>::new(), None);
     loop {
         state.pause(state.timing.retry() * 2).await;
-        let engine = state.leadership.borrow().as_ref().map(consensus::Leadership::engine);
-        if !engine.is_some_and(|engine| state.data_shards > 0 || has_data_shards(&*engine)) {
+        if state.leadership.borrow().is_none() {
             seen_since = Instant::now();
             continue;
         }

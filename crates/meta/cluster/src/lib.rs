@@ -70,6 +70,6 @@ pub use other_leader::await_other_leader;
 pub use shard_storage::ShardStorage;
 pub use shard_view::{ReplicaReport, ShardLoad, ShardMember, ShardView};
 pub use stream::PeerStream;
-pub use table::{TABLE as SHARD_TABLE, has_data_shards, used_data_shards};
+pub use table::{TABLE as SHARD_TABLE, has_data_shards, list_with_first_shard, used_data_shards};
 pub use tls::SECRET_CHARS_MIN;
 pub use view::{ClusterState, ClusterView, NodeView, ReplicaRole, Roles, ServingState};

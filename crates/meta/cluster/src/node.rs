@@ -55,7 +55,7 @@ pub struct NodeOptions {
     pub replica: Option<Arc<dyn Replica>>,
     /// The directories of that node's data shards.
     pub shard_storage: Option<Arc<dyn ShardStorage>>,
-    /// The smallest number of data shards, which this node creates while it leads shard 0.
+    /// The number of data shards that this node creates while it leads shard 0, or 0 for the default.
     pub data_shards: u16,
     /// The time after which this node, while it leads shard 0, replaces the replicas of a silent node,
     /// and a replica that is stuck.
@@ -352,6 +352,7 @@ async fn start_tasks(
         }
         let stored = storage.list()?;
         tokio::spawn(replicas::run(state.clone(), storage, stored));
+        tokio::spawn(balancer::run(state.clone()));
     }
     state.publish_own_view();
     tokio::spawn(listener::run(state.clone(), listener, tls.server.into()));
@@ -359,7 +360,6 @@ async fn start_tasks(
     tokio::spawn(reachability::run(state.clone()));
     if state.shard.is_some() {
         tokio::spawn(membership::run(state.clone()));
-        tokio::spawn(balancer::run(state.clone()));
     }
     Ok(state)
 }

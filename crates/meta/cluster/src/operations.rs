@@ -121,12 +121,7 @@ async fn initialize(state: &NodeState) -> OperationResult {
     shard.initialize(u128::from_be_bytes(cluster_id), member_of(&state.own)).await?;
     tracing::info!("founded a cluster");
     drop(changing);
-    await_leader(state).await?;
-    // A stream that is created before the first data shards exist stays on shard 0.
-    let mut view = state.view.subscribe();
-    let formed = tokio::time::timeout(SETTLE_TIMEOUT, view.wait_for(|view| !view.is_forming));
-    drop(formed.await);
-    Ok(())
+    await_leader(state).await
 }
 
 async fn join(state: &NodeState, address: String) -> OperationResult {

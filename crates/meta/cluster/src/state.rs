@@ -10,7 +10,6 @@ use consensus::{Leadership, Member, MemberStatus, Shard, ShardStatus, Timing};
 use storage::replica::{Replica, ReplicaHealth};
 use tokio::sync::{Notify, watch};
 
-use crate::balance::is_healthy_engine;
 use crate::dialer::Dialer;
 use crate::message::{Purpose, Report, Service};
 use crate::raft_threads::RaftThreads;
@@ -262,10 +261,9 @@ impl NodeState {
             if self.shard.is_some() { committed.unwrap_or(0) } else { before.commit_index };
         let table = self.table.borrow().clone();
         let shards = table.plans().map(|plan| shard_view(plan, &nodes, before.shard(plan.id)));
-        let expects_shards = self.data_shards > 0 || !table.shards.is_empty();
         let mut view = ClusterView {
             shards: shards.collect(),
-            is_forming: expects_shards && !table.is_formed && nodes.iter().any(is_healthy_engine),
+            is_forming: !table.is_formed,
             id: id.map(|id| format!("{:032x}", u128::from_be_bytes(*id))),
             state,
             leader: epoch.map(|_| self.own.name.clone()),

@@ -15,6 +15,8 @@ pub const TABLE: Table = "cluster";
 const KEY: &[u8] = b"shards";
 /// The first byte of a stored table.
 const FORMAT: u8 = 1;
+/// The data shard that every cluster needs, because it is the home of the default tenant.
+pub(crate) const FIRST_SHARD: u16 = 1;
 
 /// Returns `true` if this storage of shard 0 refers to data shards, and is incomplete without them.
 pub fn has_data_shards(engine: &dyn Engine) -> bool {
@@ -41,12 +43,20 @@ pub(crate) async fn put_row(engine: &dyn Engine, key: Bytes, value: Bytes) -> io
     result.await.map_err(io::Error::other)?.map(drop).map_err(io::Error::other)
 }
 
+/// Returns the write that makes a new shard 0 found its first data shard from a detached replica.
+pub fn list_with_first_shard() -> Op {
+    let (phase, nodes) = (Phase::Recovering, Vec::new());
+    let plan = ShardPlan { id: FIRST_SHARD, phase, founder: None, nodes, version: 0 };
+    let value = ShardTable { shards: vec![plan], ..ShardTable::default() }.encode();
+    Op::Put { table: TABLE, key: Bytes::from_static(KEY), value }
+}
+
 /// The stage in the life of a data shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
 pub(crate) enum Phase {
     /// The shard is new. No kernel knows of it, so it has no data.
     Forming,
-    /// The shard belonged to an earlier cluster, and is founded again from a detached replica.
+    /// The shard belonged to an earlier cluster or a single node, and is founded from a detached replica.
     Recovering,
     /// The shard is in use. It is never founded again.
     Active,
@@ -107,7 +117,7 @@ impl ShardTable {
         wire::decode(&bytes.slice(1..)).map_err(io::Error::other)
     }
 
-    /// Reads the row from the engine of shard 0. A cluster without data shards has none.
+    /// Reads the row from the engine of shard 0. A new cluster has none.
     pub(crate) fn load(engine: &dyn Engine, cluster_id: ClusterId) -> io::Result<Self> {
         let empty = || Ok(Self { cluster_id, ..Self::default() });
         engine.get(TABLE, KEY).map_or_else(empty, |row| Self::decode(&row))
@@ -130,6 +140,7 @@ impl ShardTable {
             (plan.founder, plan.nodes) = (None, Vec::new());
             plan.phase = match plan.phase {
                 Phase::Active | Phase::Recovering => Phase::Recovering,
+                Phase::Forming if plan.id == FIRST_SHARD => Phase::Forming,
                 Phase::Forming | Phase::Abandoned => Phase::Abandoned,
             };
         }

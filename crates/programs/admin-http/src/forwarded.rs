@@ -138,6 +138,15 @@ async fn serve_stream(
             let services = status.services().ok_or(io::ErrorKind::NotConnected)?;
             send(&mut stream, &find_connections_by_id(services, &ids).await).await
         }
+        AdminRequest::AcceptClock => {
+            status.services().ok_or(io::ErrorKind::NotConnected)?.engine.accept_clock();
+            send(&mut stream, &true).await
+        }
+        AdminRequest::RenewCaptures => {
+            let rules = &status.services().ok_or(io::ErrorKind::NotConnected)?.running.rules;
+            rules.monitors().iter().for_each(|monitor| monitor.renew_capture());
+            send(&mut stream, &true).await
+        }
         AdminRequest::TierFault => {
             let tenants = status.services().ok_or(io::ErrorKind::NotConnected)?.tenants.clone();
             let fault =

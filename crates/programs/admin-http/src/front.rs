@@ -147,9 +147,16 @@ impl ClusterFront {
         self.kernels().get(&shard).cloned()
     }
 
-    /// Returns `true` if the cluster has a data shard.
-    pub(super) fn has_data_shards(&self) -> bool {
-        !self.node.view().borrow().shards.is_empty()
+    /// Waits until the first data shards of a new cluster exist, and have started their services.
+    pub async fn await_first_kernels(&self) {
+        let mut view = self.node.view();
+        let Ok(formed) = view.wait_for(|view| !view.is_forming).await.map(|it| it.clone()) else {
+            return;
+        };
+        for shard in &formed.shards {
+            // A shard that takes longer must not keep the clients from the others.
+            let _ = self.connect_patiently(shard.id, &AdminRequest::Totals).await;
+        }
     }
 
     /// Sets the status and the admin connections of a kernel, or `None` when it closes.
@@ -206,9 +213,9 @@ impl ClusterFront {
         }
     }
 
-    /// Returns the status of the kernel of shard 0, if this node is its leader.
-    pub(super) fn kernel_status(&self) -> Option<Arc<ServerStatus>> {
-        self.kernel(0).map(|kernel| kernel.status)
+    /// Returns the status of the kernel of a shard, if this node is its leader.
+    pub(super) fn kernel_status(&self, shard: u16) -> Option<Arc<ServerStatus>> {
+        self.kernel(shard).map(|kernel| kernel.status)
     }
 
     /// Returns the status of each open kernel, ordered by shard.
@@ -240,14 +247,18 @@ impl ClusterFront {
         let has_shard_conns = !self.serves_clients || self.shard_conns.is_available();
         if has_settings && has_shard_conns && self.announcement.borrow().is_some() {
             if !self.has_definitions.load(Ordering::Relaxed) {
-                return Err("the leader is importing the definitions".to_owned());
+                return Err(
+                    "the leader is opening the shards or importing the definitions".to_owned()
+                );
             }
             let unreached = self.shards.unreached(&view);
             return unreached
                 .map_or(Ok(()), |id| Err(format!("the leader of shard {id} is not reachable")));
         }
         let reason = match view.state {
-            ClusterState::Available if view.is_forming => "the cluster is founding its data shards",
+            ClusterState::Available if view.is_forming => {
+                "the cluster is founding its data shards on the nodes with the role engine"
+            }
             ClusterState::Uninitialized => "the node belongs to no cluster yet",
             ClusterState::Joining => "the node is joining the cluster",
             ClusterState::NoLeader => "the cluster has no leader that this node can reach",
@@ -282,7 +293,9 @@ impl ClusterFront {
     /// data that the cluster counts on.
     pub(super) fn readiness(&self) -> Result<(), NotReady> {
         self.check_not_draining().and_then(|()| self.check_leaders()).map_err(NotReady::Other)?;
-        if self.announcement.borrow().as_ref().is_some_and(|last| last.is_blocked) {
+        let is_blocked = self.announcement.borrow().as_ref().is_some_and(|last| last.is_blocked);
+        let kernels = self.shards.kernels();
+        if is_blocked || kernels.iter().any(|(_, it)| it.first().blocked_reason().is_some()) {
             let reason = "the disks of the cluster or the memory of the leader are full";
             return Err(NotReady::PublishingBlocked(reason));
         }

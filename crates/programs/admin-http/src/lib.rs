@@ -53,6 +53,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use broker::{Broker, Tenants};
+use broker_api::ShardId;
 use driver::otel::Tracer;
 use driver::{Counters, LocalClients};
 use model::budget::MemoryBudget;
@@ -448,7 +449,9 @@ async fn serve_metrics(
             return api::invalid("scope: expected the value cluster, without compat".to_owned());
         }
     }
-    let measured = metrics::prepare(&status).await;
+    // The metrics of other systems describe the topics and groups of the default tenant.
+    let shard = if system.is_some() { ShardId::DEFAULT_HOME } else { ShardId::META };
+    let measured = metrics::prepare(&status, shard).await;
     let is_own = Arc::ptr_eq(&measured, &status);
     let registries = if is_own { registries } else { Arc::new(Registries::new(&measured)) };
     match registries.encode(system) {

@@ -43,6 +43,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::{BrokerStats, ConsumerLag, ConsumerLoads, PerTenant, StatEntry, TenantStats};
+use broker_api::ShardId;
 use driver::{Direction, LABELED_COUNTERS, PROTOCOL_COUNTERS, ProtocolTotals};
 use model::budget::MemoryClass;
 use prometheus_client::collector::Collector;
@@ -114,22 +115,21 @@ impl Registries {
 }
 
 /// Updates the figures that the metrics of this node need from elsewhere. Returns the status that has
-/// these metrics, which on the leader of a cluster is that of its kernel.
-pub(super) async fn prepare(status: &Arc<ServerStatus>) -> Arc<ServerStatus> {
+/// these metrics, which on the leader of `shard` is that of its kernel.
+#[cfg_attr(not(feature = "standard"), expect(unused_variables, reason = "the build has no shards"))]
+pub(super) async fn prepare(status: &Arc<ServerStatus>, shard: ShardId) -> Arc<ServerStatus> {
     #[cfg(feature = "standard")]
-    let kernel = status.cluster.get().and_then(|front| front.kernel_status());
+    let kernel = status.cluster.get().and_then(|front| front.kernel_status(shard.0));
     #[cfg(feature = "standard")]
     let status = kernel.as_ref().unwrap_or(status);
     for kernel in status.kernels() {
-        for monitor in kernel.services().map(|all| all.running.rules.monitors()).unwrap_or_default()
-        {
+        let Some(services) = kernel.services() else { continue };
+        for monitor in services.running.rules.monitors() {
             monitor.measure().await;
         }
-    }
-    if let Some(services) = status.services() {
         crate::shards::refresh(&services.broker).await;
-        totals::refresh(status).await;
     }
+    totals::refresh(status).await;
     status.clone()
 }
 

@@ -4,6 +4,8 @@
 mod agents;
 #[cfg(feature = "standard")]
 mod checksum;
+#[cfg(feature = "standard")]
+pub mod conversion;
 pub mod engines;
 pub mod leaf_links;
 #[cfg(feature = "standard")]

@@ -377,7 +377,8 @@ fn run_single_node(
     let node = process.node_services(&settings, driver.counters(), local_clients, storage);
     #[cfg(feature = "standard")]
     let mq9 = running.mq9.clone();
-    kernel.serve(process, &node, &process.status, running, &driver.injector())?;
+    let clients = node.local_clients.clone();
+    kernel.serve(process, &node, &process.status, clients, running, &driver.injector())?;
     #[cfg(feature = "standard")]
     if let Some(definitions) = process.definitions.clone() {
         let import = process.runtime.spawn(definitions.import(process.status.clone()));
@@ -495,7 +496,7 @@ fn open_engine(config: &Config) -> Result<Arc<dyn storage::Engine>, StartError> 
     #[cfg(feature = "standard")]
     if cluster::has_data_shards(&*engine) {
         return Err(StartError::Cluster(format!(
-            "data directory {}: it belongs to a cluster with data shards, which a single node \
+            "data directory {}: it has the shards of a cluster, which a single node \
              cannot serve; add [cluster] to the configuration and run `robust-ctl cluster init`",
             config.data_dir.display()
         )));

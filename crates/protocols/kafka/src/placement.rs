@@ -73,13 +73,13 @@ impl Placement {
         Self { topology, brokers }
     }
 
-    /// Returns the broker that clients should use for a partition, or for a group with `index` 0.
+    /// Returns the broker that clients should use for a partition at the default tenant's home, or for
+    /// a group with `index` 0.
     pub(crate) fn broker_for(&self, key: &[u8], index: u32) -> &Broker {
         // FNV-1a, because all nodes must make the same choice.
         let step = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
         let slot = key.iter().fold(0x811c_9dc5, step).wrapping_add(index) as usize;
-        let preferred = self.topology.as_ref().map_or(&[][..], |topology| &topology.preferred);
-        let id = slot.checked_rem(preferred.len()).map(|at| preferred[at]);
+        let id = self.topology.as_ref().and_then(|it| it.shard(ShardId::DEFAULT_HOME).leader);
         let found = self.brokers.iter().find(|broker| Some(broker.id) == id);
         found.unwrap_or(&self.brokers[slot % self.brokers.len()])
     }
@@ -99,8 +99,9 @@ impl Placement {
     ) -> Assignment {
         let mut leader = self.broker_for(topic, partition).id;
         let Some(topology) = &self.topology else { return Assignment::of(leader, 0) };
-        let shard = topology.shard(shards.get(partition as usize).copied().unwrap_or_default());
-        if shard.id != ShardId::META {
+        let id = shards.get(partition as usize).copied();
+        let shard = topology.shard(id.unwrap_or(ShardId::DEFAULT_HOME));
+        if topology.shards.len() > 1 {
             leader = self.leader_of(&shard).id;
         }
         let epoch = topology.leader_epoch;
@@ -166,9 +167,15 @@ mod tests {
         ClusterNode { id, is_serving, replica, endpoints, ..online }
     }
 
-    fn placement(preferred: Vec<i32>, nodes: Vec<ClusterNode>) -> Placement {
-        let topology =
-            Topology { leader: Some(2), leader_epoch: 7, preferred, nodes, ..Topology::default() };
+    fn placement(nodes: Vec<ClusterNode>) -> Placement {
+        let replica = |node: &ClusterNode| ShardReplica {
+            node: node.id,
+            is_in_sync: node.is_online,
+            ..ShardReplica::default()
+        };
+        let replicas = nodes[..3].iter().map(replica).collect();
+        let shards = vec![ShardNodes { id: ShardId::DEFAULT_HOME, leader: Some(2), replicas }];
+        let topology = Topology { leader_epoch: 7, nodes, shards, ..Topology::default() };
         let own = Broker { id: 1, host: "own".to_owned(), port: 1, rack: None };
         Placement::new(Some(Arc::new(topology)), own, false)
     }
@@ -177,7 +184,7 @@ mod tests {
     fn offline_replica_is_not_in_sync() {
         let voter = |id| node(id, true, ReplicaKind::Voter);
         let dead = ClusterNode { is_online: false, is_serving: false, ..voter(3) };
-        let placement = placement(vec![2], vec![voter(1), voter(2), dead]);
+        let placement = placement(vec![voter(1), voter(2), dead]);
         assert_eq!(placement.brokers.len(), 2);
         let (replicas, in_sync, offline) = (vec![2, 1, 3], vec![2, 1], vec![3]);
         let expected = Assignment { leader: 2, epoch: 7, replicas, in_sync, offline };
@@ -187,11 +194,11 @@ mod tests {
     #[test]
     fn partition_is_led_by_the_leader_of_its_shard() {
         let nodes = (1..=3).map(|id| node(id, true, ReplicaKind::Voter)).collect();
-        let mut placement = placement(vec![2], nodes);
+        let mut placement = placement(nodes);
         let replicas = [1, 3].map(|node| ShardReplica { node, ..ShardReplica::default() }).into();
         let shard = ShardNodes { id: ShardId(4), leader: Some(3), replicas };
         Arc::make_mut(placement.topology.as_mut().unwrap()).shards.push(shard);
-        let shards = [ShardId::META, ShardId(4)];
+        let shards = [ShardId::DEFAULT_HOME, ShardId(4)];
         let replicas = [0, 1].map(|index| placement.assignment(b"orders", &shards, index).replicas);
         assert_eq!(replicas, [vec![2, 1, 3], vec![3, 1]]);
     }
@@ -200,7 +207,7 @@ mod tests {
     fn partition_of_a_shard_without_a_leader_has_none() {
         let voter = |id| node(id, true, ReplicaKind::Voter);
         let dead = ClusterNode { is_online: false, is_serving: false, ..voter(3) };
-        let mut placement = placement(vec![2], vec![voter(1), voter(2), dead]);
+        let mut placement = placement(vec![voter(1), voter(2), dead]);
         let replicas = [1, 3].map(|node| ShardReplica { node, ..ShardReplica::default() }).into();
         let shard = ShardNodes { id: ShardId(4), leader: None, replicas };
         Arc::make_mut(placement.topology.as_mut().unwrap()).shards.push(shard);
@@ -214,7 +221,7 @@ mod tests {
     fn broker_without_replica_stands_in_for_the_leader() {
         let voters = (1..=3).map(|id| node(id, false, ReplicaKind::Voter));
         let brokers = (4..=5).map(|id| node(id, true, ReplicaKind::None));
-        let placement = placement(vec![4, 5], voters.chain(brokers).collect());
+        let placement = placement(voters.chain(brokers).collect());
         let mut replicas = [0, 1].map(|index| placement.assignment(b"orders", &[], index).replicas);
         replicas.sort();
         assert_eq!(replicas, [[4, 1, 3], [5, 1, 3]]);

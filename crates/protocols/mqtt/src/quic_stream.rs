@@ -143,6 +143,10 @@ impl broker_api::Session for DataStreamSession {
         self.session.client().filter(|_| self.is_client)
     }
 
+    fn stats(&self) -> Option<broker_api::SessionStats> {
+        self.session.stats().filter(|_| self.is_client)
+    }
+
     fn on_read_delayed(&mut self, now: Now) {
         self.session.on_read_delayed(now);
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use broker_api::{
     AccessRequest, AttachSession, Authenticate, ClientDescription, Close, Credentials, Expiry,
     Input, Node, Notice, Now, Outbox, Peer, Published, Reply, RequestError, RequestId, Secret,
-    Seed, SessionRequest, Will,
+    Seed, SessionRequest, SessionStats, Will,
 };
 use bytes::{Bytes, BytesMut};
 use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
@@ -57,6 +57,8 @@ pub struct Session {
     node: Arc<Node>,
     /// Present if topic rewriting is configured.
     rewriter: Option<Box<ClientRewriter>>,
+    /// The client identifier, only in a cluster: shard 0 lists connections but has no sessions.
+    name: Option<Box<Bytes>>,
     state: State,
 }
 
@@ -138,6 +140,7 @@ impl Session {
         Self {
             node: Arc::clone(&peer.node),
             rewriter: ClientRewriter::new(rules),
+            name: None,
             state: State::AwaitingConnect(Box::new(awaiting)),
         }
     }
@@ -449,6 +452,7 @@ impl Session {
         }
         let automatic = subscribe::auto_subscriptions(&self.node.auto_subscribe, &name, &user);
         connected.auto_subscribe(&automatic, &self.node.limits, cx);
+        self.name = self.node.topology.get().map(|_| Box::new(Bytes::copy_from_slice(&name)));
         self.state = State::Connected(connected);
         Ok(())
     }
@@ -733,6 +737,11 @@ impl broker_api::Session for Session {
     fn client(&self) -> Option<ClientDescription> {
         let State::Connected(connected) = &self.state else { return None };
         Some(ClientDescription { name: String::new(), session: Some(connected.options()) })
+    }
+
+    fn stats(&self) -> Option<SessionStats> {
+        let name = String::from_utf8_lossy(self.name.as_deref()?).into_owned();
+        Some(SessionStats { name, ..SessionStats::default() })
     }
 
     fn on_read_delayed(&mut self, now: Now) {

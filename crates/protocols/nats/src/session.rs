@@ -508,16 +508,6 @@ impl NatsSession {
     /// Handles PING. The PONG is sent after all earlier requests have completed.
     fn ping(&mut self, out: &mut Outbox) {
         // JetStream and mq9 calls can wait for long, so a PONG does not wait for them.
-        let topology = self.peer.node.topology.get().filter(|_| !self.awaits_login());
-        let has_shards = topology.as_ref().is_some_and(|topology| !topology.shards.is_empty());
-        if topology.is_some()
-            && !has_shards
-            && out.requests.iter().all(|(id, _)| id.is_some_and(is_api_call))
-        {
-            // In a cluster, the requests of earlier inputs can still be on their way to the leader.
-            // No subscription has this number, so the request only serves as a barrier.
-            out.send_oneway(SessionRequest::LimitSubscription { number: u32::MAX, remaining: 0 });
-        }
         let last = out.requests.iter_mut().rev().find(|(id, _)| !id.is_some_and(is_api_call));
         if let Some((token @ None, request)) = last {
             let barrier = RequestId(self.next_token);
@@ -532,7 +522,7 @@ impl NatsSession {
             };
             self.pending.push_back((barrier, PendingReply::Barrier(subject)));
         }
-        if has_shards {
+        if self.peer.node.topology.get().is_some() && !self.awaits_login() {
             // The earlier requests can be on their way to several shards.
             self.submit(PendingReply::Barrier(None), broker_api::ShardRequest::Barrier, out);
         }

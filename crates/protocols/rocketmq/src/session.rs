@@ -112,9 +112,9 @@ impl<F: FrontEnd> TaskSession<F> {
     fn on_interrupted(&self) {
         self.client.was_interrupted.get_or_init(|| ());
         registrations::restore(&self.client);
-        // With data shards, a pull can still wait on another leader. If it was given up, the records
-        // that it takes would each lose an attempt.
-        if self.client.peer.node.topology.get().is_some_and(|it| it.shards.is_empty()) {
+        // With several data shards, a pull can still wait on another leader. If it was given up, the
+        // records that it takes would each lose an attempt.
+        if self.client.peer.node.topology.get().is_some_and(|it| it.shards.len() == 1) {
             self.client.inbox.end_accepted_pulls();
         }
     }

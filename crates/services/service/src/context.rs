@@ -120,11 +120,10 @@ impl ServiceContext {
         all.filter(|tenant| self.is_home(tenant)).collect()
     }
 
-    /// Returns `true` if this kernel runs the services of a tenant. Shard 0 waits for the tenants
-    /// that do not exist yet.
+    /// Returns `true` if this kernel runs the services of a tenant. The home of the default tenant
+    /// waits for the tenants that do not exist yet.
     pub fn is_home(&self, tenant: &str) -> bool {
-        let is_meta = || self.tenants.shard() == broker_api::ShardId::META;
-        self.tenants.broker(tenant).map_or_else(is_meta, |broker| broker.is_home())
+        self.tenants.broker(tenant).as_ref().unwrap_or(self.tenants.first()).is_home()
     }
 
     /// Returns the broker of a tenant, or `None` if the tenant does not exist.

@@ -271,8 +271,8 @@ pub struct UserFilter {
 pub struct Tenant {
     /// The tenant name: 1 to 255 bytes without control characters, other than `/`.
     pub name: String,
-    /// The data shard that has the tenant's catalog, sessions and queues. It is absent for shard 0
-    /// and on a single node.
+    /// The data shard that has the tenant's catalog, sessions and queues. It is absent
+    /// on a single node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home_shard: Option<u16>,
 }

@@ -42,7 +42,7 @@ pub struct Stream {
 pub struct Partition {
     /// The partition index.
     pub partition: u32,
-    /// The data shard that stores the partition. It is absent for shard 0 and on a single node.
+    /// The data shard that stores the partition. It is absent on a single node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u16>,
     /// The log start offset: the first visible offset.

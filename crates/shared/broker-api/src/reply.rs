@@ -344,7 +344,7 @@ pub struct StreamStatus {
     pub id: [u8; 16],
     /// The number of partitions.
     pub partitions: u32,
-    /// The shard of each partition. It is empty if all of them are on [`crate::ShardId::META`].
+    /// The shard of each partition. It is empty on a single node.
     pub shards: Vec<crate::ShardId>,
     /// `true` for a stream that the broker manages itself.
     pub internal: bool,

@@ -333,11 +333,12 @@ impl Node {
         }
     }
 
-    /// Returns the number of nodes that have a copy of the data, which is 1 on a single node.
+    /// Returns the number of replicas that every data shard has, which is 1 on a single node.
     pub fn replica_count(&self) -> usize {
-        self.topology
-            .get()
-            .map_or(1, |topology| topology.shard(crate::ShardId::META).replicas.len().max(1))
+        let topology = self.topology.get().unwrap_or_default();
+        let counts = topology.shards.iter().map(|shard| shard.replicas.len());
+        // A shard that has not reported yet lists no replicas.
+        counts.filter(|count| *count > 0).min().unwrap_or(1)
     }
 }
 

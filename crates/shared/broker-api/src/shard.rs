@@ -18,6 +18,8 @@ pub struct ShardId(pub u16);
 impl ShardId {
     /// The shard of the Meta Service, and the only one of a single node. The others are data shards.
     pub const META: Self = Self(0);
+    /// The data shard that every cluster has. It is the home of the default tenant.
+    pub const DEFAULT_HOME: Self = Self(1);
 }
 
 impl fmt::Display for ShardId {
@@ -33,7 +35,7 @@ pub struct ShardNodes {
     pub id: ShardId,
     /// The node that runs the shard's kernel, if there is one.
     pub leader: Option<i32>,
-    /// The copies of the shard's data. A data shard lists only its voters.
+    /// The voting copies of the shard's data.
     pub replicas: Vec<ShardReplica>,
 }
 
@@ -177,7 +179,7 @@ pub enum ShardNotice {
         /// `true` if the watcher now has the placements of all tenants.
         is_complete: bool,
     },
-    /// The connection's login. If data shards exist, it precedes each successful reply to
+    /// The connection's login. In a cluster, it precedes each successful reply to
     /// `Authenticate` and `SelectTenant` that changes the login.
     Login(Login),
     /// A notice about a direct route (ADR 95).

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 
-use crate::{ShardId, ShardNodes, ShardReplica};
+use crate::{ShardId, ShardNodes};
 
 /// The part that a node takes in replication.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,16 +81,13 @@ impl ClusterNode {
 /// The nodes of a cluster at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
-    /// The node that runs the broker, if there is one.
+    /// The leader of shard 0, if there is one.
     pub leader: Option<i32>,
     /// The Raft term.
     pub term: u64,
     /// The index of the last committed log entry.
     pub commit_index: u64,
-    /// The nodes that clients are sent to for a partition or a group: the leader if it serves
-    /// clients, and otherwise all nodes that do. Any broker would serve them, by forwarding.
-    pub preferred: Vec<i32>,
-    /// A number that increases whenever `leader` or `preferred` changes.
+    /// A number that increases whenever a leader or the set of brokers changes.
     pub leader_epoch: i32,
     /// All nodes.
     pub nodes: Vec<ClusterNode>,
@@ -109,20 +106,10 @@ impl Topology {
         self.nodes.iter().filter(|node| node.is_serving)
     }
 
-    /// Returns the leader and the replicas of a shard, including shard 0. An unknown shard has none.
+    /// Returns the leader and the replicas of a data shard. An unknown shard has none.
     pub fn shard(&self, id: ShardId) -> ShardNodes {
-        if id != ShardId::META {
-            let known = self.shards.iter().find(|shard| shard.id == id).cloned();
-            return known.unwrap_or(ShardNodes { id, ..ShardNodes::default() });
-        }
-        let replica = |node: &ClusterNode| ShardReplica {
-            node: node.id,
-            is_voter: node.replica == ReplicaKind::Voter,
-            is_in_sync: node.is_online && node.is_in_sync,
-            lag_entries: node.lag_entries,
-        };
-        let nodes = self.nodes.iter().filter(|node| node.replica != ReplicaKind::None);
-        ShardNodes { id, leader: self.leader, replicas: nodes.map(replica).collect() }
+        let known = self.shards.iter().find(|shard| shard.id == id).cloned();
+        known.unwrap_or(ShardNodes { id, ..ShardNodes::default() })
     }
 
     /// Returns the nodes that count towards the quorum.

@@ -78,5 +78,5 @@ pub use open::{LoadError, OpenError};
 pub use options::{OnDamage, Options};
 pub use raft_log::fuzz_entry;
 pub use repair::{RepairError, restore_catalog};
-pub use replica::{JournalReplica, detach, set_aside};
+pub use replica::{JournalReplica, detach, is_journal_file, is_standalone, set_aside};
 pub use uploader::{CatalogSnapshot, CatalogStore, Uploader, UploaderHandle, copy_objects};

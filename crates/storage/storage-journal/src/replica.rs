@@ -38,7 +38,7 @@ use storage::replica::{
 use storage::{Damage, Engine, EngineStats, Health, Metric, Offset};
 
 pub use self::detach::detach;
-pub use self::install::set_aside;
+pub use self::install::{is_journal_file, is_standalone, set_aside};
 use self::shared::{Operation, Shared};
 use self::worker::{Executor, Worker};
 use crate::engine::{JournalEngine, lock_mutex};

@@ -82,7 +82,7 @@ pub(crate) async fn run<T: Send + 'static>(
 pub(crate) struct TurnTakingEngine {
     inner: Arc<dyn Engine>,
     /// The queue of the reader thread. A data shard also opens tenants there, which blocks.
-    loads: Option<UnboundedSender<LoadTask>>,
+    loads: UnboundedSender<LoadTask>,
     /// For [`PlantedFault::LostRelayPosition`].
     hides_relay: bool,
     world: World,
@@ -103,9 +103,9 @@ impl TurnTakingEngine {
         let world = process.world.clone();
         Self {
             inner,
-            loads: Some(loads).filter(|_| world.data_shards > 0),
+            loads,
             hides_relay: world.planted == Some(PlantedFault::LostRelayPosition),
-            is_home: shard == world.tenant_home.unwrap_or(ShardId::META),
+            is_home: shard == world.tenant_home.unwrap_or(ShardId::DEFAULT_HOME),
             world,
         }
     }
@@ -151,10 +151,7 @@ impl Engine for TurnTakingEngine {
     }
 
     fn load(&self, task: LoadTask) {
-        match &self.loads {
-            Some(loads) => drop(loads.send(task)),
-            None => self.inner.load(task),
-        }
+        drop(self.loads.send(task));
     }
 
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {

@@ -24,11 +24,11 @@ use crate::world::{NODES, Port, Sender, World};
 /// another failover.
 const MISSED_MAX: u32 = 6;
 
-/// Starts the clients. With data shards, a run has a random part of them, which keeps it cheap and
-/// varies the subscriptions that the relay has to serve.
+/// Starts the clients. With several data shards, a run has a random part of them, which keeps it cheap
+/// and varies the subscriptions that the relay has to serve.
 pub(crate) fn start(world: &World) {
     let client = |name: &str| Client { world: world.clone(), name: name.to_owned() };
-    let is_sharded = world.data_shards > 0;
+    let is_sharded = world.data_shards > 1;
     let one_in = |count: usize| world.below(count) == 0;
     let has_classic = |count: usize| !is_sharded || one_in(count);
     if has_classic(6) {

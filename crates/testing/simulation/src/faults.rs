@@ -79,7 +79,7 @@ pub(crate) async fn inject_random(world: &World) {
         }
     };
     let rebalancing = async {
-        if world.data_shards > 0 && world.below(4) == 0 {
+        if world.planted.is_none() && world.below(4) == 0 {
             sleep(world.millis(0..1_000)).await;
             inject(world, world.choose(&[Fault::ReplicaMove, Fault::LeadershipTransfer])).await;
         }
@@ -90,8 +90,8 @@ pub(crate) async fn inject_random(world: &World) {
 async fn inject(world: &World, fault: Fault) {
     world.activity.notify_waiters();
     sleep(world.millis(0..12)).await;
-    // The replicas of shard 0 never move.
-    let skipped = usize::from(matches!(fault, Fault::ReplicaMove));
+    // The replicas of shard 0 never move, and a planted fault shows only in the messages.
+    let skipped = usize::from(matches!(fault, Fault::ReplicaMove) || world.planted.is_some());
     let shard = world.choose(&Vec::from_iter(world.shards().skip(skipped)));
     let leader = world.leader(shard).filter(|_| world.below(3) > 0);
     let storage = leader.unwrap_or_else(|| world.choose(&world.nodes_of(shard)));

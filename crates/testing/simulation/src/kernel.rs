@@ -32,7 +32,7 @@ pub(crate) fn protocols() -> Arc<[Box<dyn Protocol>]> {
 }
 
 pub(crate) fn settings(world: &World) -> Node {
-    let topology = if world.data_shards > 0 { world.topology.clone() } else { <_>::default() };
+    let topology = world.topology.clone();
     Node { cluster_id: "simulation".to_owned(), topology, ..Node::default() }
 }
 

@@ -97,7 +97,7 @@ pub(crate) fn start_replica(process: &Process, shard: ShardId) {
 /// Returns the timing of Raft. Heartbeats are most of the cost of a shard that has few writes.
 fn timing(world: &World) -> Timing {
     match world.data_shards {
-        0 => Timing::default(),
+        1 => Timing::default(),
         _ => Timing {
             heartbeat: Duration::from_millis(200),
             election_timeout: Duration::from_millis(600),

@@ -93,7 +93,7 @@ pub(crate) async fn run(world: World, shard: ShardId) {
 
 /// Returns the limit of a delay during the start. A long one lets a sole voter lead for a while.
 pub(crate) fn delay_limit_ms(world: &World) -> u64 {
-    if world.data_shards == 0 { world.choose(&[1, 1, 1, 3_000]) } else { 1 }
+    if world.data_shards == 1 { world.choose(&[1, 1, 1, 3_000]) } else { 1 }
 }
 
 fn check_health(world: &World, shard: ShardId, node: usize) {

@@ -66,8 +66,8 @@ pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     counts.insert("failovers", failovers[0]);
     counts.insert("failovers of data shards", failovers[1..].iter().sum());
     counts.insert("seeds with several workers", u64::from(world.workers > 1));
-    counts.insert("seeds with data shards", u64::from(world.data_shards > 0));
-    counts.insert("seeds with a home on a data shard", u64::from(world.tenant_home.is_some()));
+    counts.insert("seeds with several data shards", u64::from(world.data_shards > 1));
+    counts.insert("seeds with a named tenant", u64::from(world.tenant_home.is_some()));
     Report {
         violations: history::check(&events),
         history: state.times.iter().copied().zip(events).collect(),

@@ -28,7 +28,7 @@ pub(crate) const NODES: usize = 4;
 const SHARDS_MAX: usize = 4;
 
 /// The numbers of data shards that consecutive seeds have.
-const DATA_SHARDS: [u16; 8] = [0, 1, 2, 1, 0, 2, 1, 3];
+const DATA_SHARDS: [u16; 8] = [1, 2, 3, 2, 1, 2, 2, 3];
 
 /// The numbers of workers per node that consecutive seeds have. The length has no common factor
 /// with that of [`DATA_SHARDS`], so all combinations occur.
@@ -286,20 +286,20 @@ impl World {
         }
         let data_shards = match planted {
             None => DATA_SHARDS[(seed % DATA_SHARDS.len() as u64) as usize],
-            Some(PlantedFault::LostRelayPosition) => 1,
+            Some(PlantedFault::LostRelayPosition) => 2,
             Some(
                 PlantedFault::EarlyAcknowledgement
                 | PlantedFault::AppliedGap
                 | PlantedFault::IgnoredEpochEnd
                 | PlantedFault::UnconfirmedRead,
-            ) => 0,
+            ) => 1,
         };
         // The planted faults do not involve workers, and their tests run many seeds.
         let workers = match planted {
             None => WORKERS[(seed % WORKERS.len() as u64) as usize],
             Some(_) => 1,
         };
-        let tenant_home = (data_shards > 1 && state.random.below(3) == 0).then_some(ShardId(1));
+        let tenant_home = (data_shards > 1 && state.random.below(3) == 0).then_some(ShardId(2));
         let (state, topology) = (Arc::new(Mutex::new(state)), CurrentTopology::pending());
         Self {
             state,

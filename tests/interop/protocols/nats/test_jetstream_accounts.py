@@ -178,7 +178,7 @@ def test_mirror_of_a_work_queue_acknowledges_through_flow_control(robustmq, toke
     assert message[3] == b"1"
 
 
-@pytest.mark.without_shards("subscribers get the stored record of a spread stream, which has no reply subject")
+@pytest.mark.one_shard("subscribers get the stored record of a spread stream, which has no reply subject")
 def test_stored_message_has_no_acknowledgement_inbox(own_server):
     js, observer = JetStream(own_server), Wire(own_server)
     js.create("s")
@@ -192,7 +192,7 @@ def test_stored_message_has_no_acknowledgement_inbox(own_server):
     assert b"third-payload" in stored and js.inbox.split(".")[1].encode() not in stored
 
 
-@pytest.mark.without_shards("subscribers get only the messages that a spread stream has stored")
+@pytest.mark.one_shard("subscribers get only the messages that a spread stream has stored")
 def test_subscriber_gets_a_message_whose_expectation_fails(server, token):
     js, observer = JetStream(server), Wire(server)
     js.create(token)

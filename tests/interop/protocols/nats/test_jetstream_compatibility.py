@@ -118,7 +118,7 @@ def test_origin_of_a_mirror_keeps_limits_retention(robustmq, js, token):
     assert alternates == ([token, f"{token}-copy"] if IS_CLUSTER else [])
 
 
-@pytest.mark.without_shards("a stream on a data shard cannot get this setting")
+@pytest.mark.one_shard("a stream on a data shard cannot get this setting")
 def test_discard_new_per_subject_is_added_to_a_stream_with_messages(js, token):
     js.create(token)
     for body in (b"1", b"2", b"3"):

@@ -131,7 +131,7 @@ def test_transform_cannot_forge_a_message_for_a_session(secured):
         assert device.next().topic == "own/open"
 
 
-@pytest.mark.without_shards("a spread stream cannot get a subject transform later")
+@pytest.mark.one_shard("a spread stream cannot get a subject transform later")
 def test_new_transform_needs_permission_to_read_the_stream(secured):
     _, admin, _, add_user = secured
     admin.create("s")

@@ -108,7 +108,7 @@ def test_subject_at_high_limit_does_not_displace_other_subjects(server, token, i
     with_nats(server.address("nats"), scenario)
 
 
-@pytest.mark.without_shards("the two streams are on different nodes, each with its own memory")
+@pytest.mark.one_shard("the two streams are on different nodes, each with its own memory")
 def test_long_history_needs_memory_for_subjects(configured):
     async def scenario(client):
         js = client.jetstream(timeout=10)

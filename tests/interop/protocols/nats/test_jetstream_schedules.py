@@ -53,7 +53,7 @@ def test_replaced_purged_and_stopped_schedules_do_not_run(server, token):
     assert subjects(js, token) == {f"{token}.stop": 1, f"{token}.done": 1}
 
 
-@pytest.mark.without_shards("a spread stream cannot allow schedules later")
+@pytest.mark.one_shard("a spread stream cannot allow schedules later")
 def test_invalid_schedule_is_rejected(server, token):
     js = JetStream(server)
     js.create(token)

@@ -80,7 +80,7 @@ pub(crate) struct AuditBatch {
 #[derive(Debug)]
 pub(crate) struct AuditLog {
     pub(crate) options: AuditOptions,
-    /// This lock is taken last and is never held across a blocking call.
+    /// Only the lock of the shard channels is taken under this one, and no call blocks under it.
     state: Mutex<AuditState>,
 }
 
@@ -91,6 +91,8 @@ struct AuditState {
     sections: [Section; AuditKind::ALL.len()],
     /// The ids of the named tenants.
     tenant_ids: BTreeMap<String, u32>,
+    /// The stored events that wait for the home of the default tenant.
+    unsent: Vec<AuditEvent>,
 }
 
 impl AuditState {
@@ -142,6 +144,28 @@ impl AuditLog {
         for (partition, section) in self.lock().sections.iter_mut().enumerate() {
             section.log = stream.and_then(|stream| stream.logs.get(partition).copied().map(LogId));
         }
+    }
+
+    /// Returns the partition of the audit stream for a kind of events, if the stream exists.
+    pub(crate) fn log_of(&self, kind: AuditKind) -> Option<LogId> {
+        self.lock().sections[kind as usize].log
+    }
+
+    /// Passes the unsent events and these to `try_send`, and keeps them if it returns `false`.
+    pub(crate) fn send(&self, events: &[AuditEvent], try_send: impl FnOnce(&[AuditEvent]) -> bool) {
+        let AuditState { unsent, sections, .. } = &mut *self.lock();
+        unsent.extend_from_slice(events);
+        if unsent.is_empty() || try_send(unsent) {
+            return unsent.clear();
+        }
+        for event in unsent.drain(UNWRITTEN_MAX.min(unsent.len())..) {
+            sections[event.kind as usize].dropped += 1;
+        }
+    }
+
+    /// Counts the events of a batch that the audit stream lacks.
+    pub(crate) fn count_dropped(&self, batch: &AuditBatch) {
+        self.lock().sections[batch.kind as usize].dropped += batch.events.len();
     }
 
     /// Numbers an event and returns its row, which the caller writes together with the change. It
@@ -223,7 +247,13 @@ impl AuditLog {
             let events = section.in_memory().map(AuditEvent::memory).sum::<usize>();
             events + section.rows.values().map(|it| it.capacity() * size_of::<Row>()).sum::<usize>()
         };
-        self.lock().sections.iter().map(of_section).sum()
+        let state = self.lock();
+        state
+            .sections
+            .iter()
+            .map(of_section)
+            .chain(state.unsent.iter().map(AuditEvent::memory))
+            .sum()
     }
 
     /// Returns `true` if a denial for the actor's user and address has occurred since `unix_ms`.

@@ -621,7 +621,7 @@ impl BrokerHandle {
             AuthEvent::ReauthorizeReaders => self.reauthorize_readers(cx),
             AuthEvent::Banned(target) => self.kick_banned(cx, &target),
             AuthEvent::AuditStored(batch, last) => self.on_audit_stored(cx, &batch, last),
-            AuthEvent::AuditNotStored(batch) => cx.shared.audit.put_back(*batch),
+            AuthEvent::AuditNotStored(batch) => cx.shared.on_audit_not_stored(*batch),
             AuthEvent::Kick(conn) => cx.sink.notice(conn, Notice::Kicked),
             AuthEvent::Reconnect(conn) => cx.sink.notice(conn, Notice::Draining),
         }

@@ -171,12 +171,10 @@ impl Shards {
 
     /// Returns the value of [`broker_api::StreamStatus::shards`] for these logs.
     pub(crate) fn of_logs(&self, logs: &[u64]) -> Vec<ShardId> {
-        let all = logs.iter().map(|log| self.shard_of(LogId(*log)));
-        let is_plain = !self.is_distributed() && self.home == ShardId::META;
-        match is_plain || all.clone().all(|shard| shard == ShardId::META) {
-            true => Vec::new(),
-            false => all.collect(),
+        if self.home == ShardId::META {
+            return Vec::new();
         }
+        logs.iter().map(|log| self.shard_of(LogId(*log))).collect()
     }
 
     /// Records the shards of a stream's partitions.

@@ -1,8 +1,12 @@
-//! Writes the audit events to their table and to the audit stream. A data shard sends them to shard 0.
+//! Writes the audit events to their table and to the audit stream.
+//!
+//! In a cluster, shard 0 has the table. The data shards send it their events, and it sends the stored
+//! events to the home of the default tenant, which has the stream and the subscribers.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use broker_api::ShardId;
 use storage::{Append, Body, LogId, Op, WriteMode, batch};
 
 use super::SharedState;
@@ -13,7 +17,7 @@ use crate::context::tables::SCAN_PAGE_ROWS;
 use crate::coordinators::key_value_tail;
 use crate::event::EventKind;
 use crate::routing::audit::audit_subject;
-use crate::sharding::shards::message::TenantMessage;
+use crate::sharding::shards::message::Frame;
 
 /// Maximum number of events in one record batch.
 const BATCH_RECORDS_MAX: usize = 128;
@@ -55,6 +59,7 @@ impl SharedState {
     /// Does the work that is due once per second.
     pub(crate) fn sweep_audit(&self, unix_ms: i64) {
         self.flush_audit(unix_ms);
+        self.send_stored_audit(&[]);
         for ops in self.audit.trim(unix_ms).chunks(SCAN_PAGE_ROWS) {
             self.submit(ops.to_vec(), WriteMode::Async, 0, |_| EventKind::Noop);
         }
@@ -62,9 +67,43 @@ impl SharedState {
             add(&self.counters.audit_events_dropped, dropped);
             tracing::warn!(
                 dropped,
-                "failed to store audit events, so only this log has them; check the disk and, in a \
-                 cluster, the leader of shard 0"
+                "failed to add audit events to the audit log or its stream; check the disk and, in a \
+                 cluster, the leaders of shards 0 and 1"
             );
+        }
+    }
+
+    /// Returns `true` if this kernel has the table of the audit log.
+    pub(crate) fn stores_audit(&self) -> bool {
+        self.shards.own() == ShardId::META
+    }
+
+    /// Handles the events that another shard has sent.
+    pub(crate) fn receive_audit(self: &Arc<Self>, events: Vec<AuditEvent>) {
+        if self.stores_audit() {
+            return events.into_iter().for_each(|event| self.record_audit(event));
+        }
+        for of_kind in events.chunk_by(|one, next| one.kind == next.kind) {
+            let kind = of_kind[0].kind;
+            let batch = AuditBatch { kind, events: of_kind.to_vec(), log: self.audit.log_of(kind) };
+            match batch.log {
+                Some(_) => self.submit_audit(Vec::new(), batch),
+                None => self.post(0, AuthEvent::AuditStored(batch.into(), None)),
+            }
+        }
+    }
+
+    /// Sends stored events to the home of the default tenant, after those that have waited for it.
+    pub(crate) fn send_stored_audit(&self, events: &[AuditEvent]) {
+        let (channels, to_home) = (&self.shards.shard_channels, (self.shards.home(), true));
+        self.audit.send(events, |all| channels.try_send(to_home, &Frame::Audit(all.to_vec())));
+    }
+
+    /// Handles a failed write. A write to the table is repeated.
+    pub(crate) fn on_audit_not_stored(&self, batch: AuditBatch) {
+        match self.stores_audit() {
+            true => self.audit.put_back(batch),
+            false => self.audit.count_dropped(&batch),
         }
     }
 
@@ -72,10 +111,14 @@ impl SharedState {
         if self.closed.load(Ordering::Relaxed) {
             return;
         }
-        if !self.shards.is_home() {
+        if !self.stores_audit() {
             return self.forward_audit(batch);
         }
-        let mut ops: Vec<_> = batch.events.iter().map(AuditEvent::row).collect();
+        self.submit_audit(batch.events.iter().map(AuditEvent::row).collect(), batch);
+    }
+
+    /// Writes `ops` together with the batch's records for the audit stream.
+    fn submit_audit(&self, mut ops: Vec<Op>, batch: AuditBatch) {
         if let Some(log) = batch.log {
             ops.extend(batch.events.chunks(BATCH_RECORDS_MAX).map(|events| append(log, events)));
         }
@@ -98,10 +141,8 @@ impl SharedState {
             count: event.count.saturating_sub(1).max(1),
             ..event.clone()
         };
-        let message = TenantMessage::Audit(batch.events.iter().map(unnumbered).collect());
-        let shards = &self.shards;
-        let channel = shards.channel(shards.home()).filter(|it| !shards.is_congested(*it));
-        if !channel.is_some_and(|channel| shards.send_message(channel, message)) {
+        let frame = Frame::Audit(batch.events.iter().map(unnumbered).collect());
+        if !self.shards.shard_channels.try_send((ShardId::META, false), &frame) {
             self.audit.put_back(batch);
         }
     }

@@ -13,7 +13,7 @@ use storage::{Engine, LogId, Op, TenantEngine};
 
 use super::{DELETING, NEXT, TenantId, epoch_key, read_tenant_row, tenant_row};
 use crate::context::tables::{
-    OpenError, SCAN_PAGE_ROWS, catalog_ops, each_row, table, write_blocking,
+    OpenError, SCAN_PAGE_ROWS, TableScanner, catalog_ops, each_row, table, write_blocking,
 };
 use crate::log_owners::{load_catalog, next_log};
 use crate::sharding::relay::rows::{self, RelayRow};
@@ -22,9 +22,32 @@ use crate::streams::producer_ids::PRODUCER_KEY;
 
 /// The number of producer ids that a home skips. Clients can still use those that it has forgotten.
 const SKIPPED_PRODUCER_IDS: i64 = 1 << 32;
+/// The number of users or audit events per write. Their rows can have several kilobytes.
+const COPIED_PAGE_ROWS: usize = 256;
 
 /// The storage of each shard.
 pub type ShardEngines = BTreeMap<ShardId, Arc<dyn Engine>>;
+
+/// Copies what shard 0 stores from the storage of a single node to that of a new shard 0, and then
+/// writes `shard_list` there. It blocks for its writes, and can be repeated after an interruption.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if a write fails.
+pub fn copy_metadata(from: &dyn Engine, to: &dyn Engine, shard_list: Op) -> Result<(), OpenError> {
+    for table in [table::TENANTS, table::SECURITY, table::BANS, table::AUDIT, table::NODE] {
+        for mut rows in TableScanner::new(from, table) {
+            rows.retain(|(key, _)| table != table::NODE || crate::node::is_of_server(key));
+            for page in rows.chunks(COPIED_PAGE_ROWS) {
+                write_blocking(
+                    to,
+                    page.iter().map(|(key, value)| row_op(table, key, Some(value))).collect(),
+                )?;
+            }
+        }
+    }
+    write_blocking(to, vec![shard_list])
+}
 
 /// Removes the contradictions between shards whose newest writes can be lost. No kernel may be open
 /// on the engines. It blocks for its writes, and can be repeated after an interruption.
@@ -42,8 +65,9 @@ pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError
     let epochs: Vec<_> = engines.keys().map(reset).collect();
     engines.values().try_for_each(|engine| write_pages(&**engine, &epochs))?;
     let mut tenants = reconcile_tenants(&**meta, engines, &mut losses)?;
-    tenants.insert(security::DEFAULT_TENANT.into(), (0, ShardId::META));
+    tenants.insert(security::DEFAULT_TENANT.into(), (0, ShardId::DEFAULT_HOME));
     for (name, (number, home)) in tenants {
+        let home = home.max(ShardId::DEFAULT_HOME);
         let namespace = |engine: &Arc<dyn Engine>| match number {
             0 => engine.clone(),
             _ => Arc::new(TenantEngine::new(engine.clone(), number)) as Arc<dyn Engine>,

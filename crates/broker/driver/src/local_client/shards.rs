@@ -21,8 +21,6 @@ use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage};
 /// The state of all local clients of one shard's brokers.
 #[derive(Debug, Default)]
 pub(super) struct LocalRouting {
-    /// The cluster has data shards.
-    is_sharded: bool,
     /// The requests that the brokers have returned during the current call.
     moved: VecDeque<(ConnId, RequestId, Box<Request>)>,
 }
@@ -42,8 +40,6 @@ impl LocalClients {
     pub(crate) fn add_shard(&self, shard: ShardId, host: &Arc<BrokerHost>) -> Arc<Self> {
         let clients = Self::for_shard(shard, host, self.worker_queues.clone(), self.totals.clone());
         clients.set_quorum(None);
-        clients.lock().sink.routing.is_sharded = true;
-        self.lock().sink.routing.is_sharded = true;
         self.shards.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, clients.clone());
         clients
     }
@@ -68,11 +64,11 @@ impl LocalState {
         id: RequestId,
         request: Request,
     ) -> Option<Request> {
-        if self.sink.routing.is_sharded && can_span_shards(&request) {
+        let is_clustered = self.sink.gate.is_some();
+        if is_clustered && can_span_shards(&request) {
             self.forward(conn, id, request);
             return None;
         }
-        let is_clustered = self.sink.gate.is_some();
         let Some(client) = self.sink.find(conn).filter(|_| is_clustered) else {
             return Some(request);
         };

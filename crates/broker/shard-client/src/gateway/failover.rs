@@ -24,11 +24,6 @@ impl Gateway {
         is_accepted
     }
 
-    /// Leaves it to the router to count the connections that close because they cannot be restored.
-    pub(crate) fn stop_counting_closed(&mut self) {
-        self.resumption.counts_others = false;
-    }
-
     /// Records that these connections have lost their brokers.
     pub(super) fn lose(&mut self, conns: Vec<ConnId>) {
         self.resumption.lose_brokers();
@@ -61,7 +56,7 @@ impl Gateway {
             if self.departed.remove(&conn) {
                 self.unregister(now, conn, host);
             } else if !self.interrupt_if_lost(now, conn, host) {
-                self.resumption.close_other(conn, host);
+                host.notice(conn, broker_api::Notice::BrokerClosed);
             }
         }
         self.resumption.on_timeout(now, self.is_available(), host);

@@ -161,6 +161,8 @@ pub(super) struct Connection {
     /// The shard on which the connection logs in.
     pub(super) entry: ShardId,
     pub(super) login: Option<Login>,
+    /// The client as it has connected, until its login is known.
+    pub(super) unidentified: Option<Box<Client>>,
     pub(super) attachments: Vec<Attachment>,
     /// The requests in flight, by ascending id.
     pub(super) pending: VecDeque<PendingRequest>,
@@ -201,6 +203,7 @@ impl Connection {
             kind: if is_resumable { ConnectionKind::Resumable } else { ConnectionKind::Plain },
             entry,
             login: None,
+            unidentified: Some(Box::new(client.clone())),
             attachments: vec![Attachment::new(entry, is_resumable && entry == ShardId::META)],
             pending: VecDeque::new(),
             gathers: BTreeMap::new(),
@@ -234,6 +237,7 @@ impl Connection {
         Self {
             kind: ConnectionKind::Proxy,
             login: Some(login),
+            unidentified: None,
             attachments: Vec::new(),
             ..Self::new(&client, ShardId::META, false)
         }

@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use broker_api::{
-    ConnId, DirectNotice, DirectRequest, Login, Notice, Reply, RequestError, RequestId, ShardId,
-    ShardNotice,
-};
+use broker_api::{ConnId, Login, Notice, Reply, RequestError, RequestId, ShardId, ShardNotice};
 
 use super::ShardRouter;
 use super::connection::{ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Waiter};
-use super::path::{Context, Event, needs_router};
+use super::path::{Context, Event};
 use super::send::HOPS_MAX;
 use crate::destination::can_be_split;
 use crate::host::Output;
@@ -35,16 +32,8 @@ impl ShardRouter {
                 if let Some(event) = self.delay_output(shard, conn, event) {
                     self.on_connection_event(cx, shard, conn, event);
                 }
-            } else if let Some(event) = self.on_internal_event(cx, shard, conn, event) {
-                if let Event::Output(Output::Notice(Notice::Shard(notice))) = &event
-                    && let ShardNotice::Direct(DirectNotice::Invited(invitation)) = &**notice
-                {
-                    let request =
-                        DirectRequest::Decline(invitation.publisher, invitation.route.number)
-                            .into();
-                    self.paths.request(cx, shard, conn, None, request);
-                }
-                on_unrouted_event(cx, shard, conn, event);
+            } else {
+                self.on_internal_event(cx, shard, conn, event);
             }
         }
     }
@@ -100,10 +89,6 @@ impl ShardRouter {
             None if id == RequestId::NONE => (Waiter::None, 0, false),
             None => return,
         };
-        if matches!(reply, Reply::Authenticated(_)) {
-            // A kernel that does not know of data shards yet reports no change of the login.
-            connection.login.take_if(|login| login.must_authenticate);
-        }
         match reply {
             // A part for several partitions fails instead, because they can be on several shards.
             Reply::Moved(to, request)
@@ -234,7 +219,7 @@ impl ShardRouter {
             return;
         }
         let has_moved = connection.login.as_ref().is_some_and(|old| old.tenant != login.tenant);
-        connection.login = Some(login);
+        (connection.login, connection.unidentified) = (Some(login), None);
         connection.hold.take_if(|hold| *hold == HoldReason::Login);
         connection.attachments.iter_mut().for_each(|attachment| attachment.is_marked = false);
         let entry = connection.entry;
@@ -305,8 +290,8 @@ impl ShardRouter {
             ConnectionKind::Plain | ConnectionKind::Resumable => true,
         };
         if !can_continue {
-            let is_counted =
-                connection.attachment(shard).is_some_and(|attachment| attachment.is_resumable);
+            let is_counted = shard != ShardId::META
+                && connection.attachment(shard).is_some_and(|attachment| attachment.is_resumable);
             self.closed += u64::from(
                 was_executing && !is_counted && connection.kind != ConnectionKind::Closing,
             );
@@ -425,23 +410,5 @@ fn mark_unknown_streams(reply: &mut Reply) {
         {
             stream.error = Some(RequestError::ShardUnavailable);
         }
-    }
-}
-
-/// Passes on an event of a connection that began before the first data shard. Such a connection is
-/// closed when it needs another shard, because the router does not know its requests in flight.
-#[inline]
-fn on_unrouted_event(cx: &mut Context<'_>, shard: ShardId, conn: ConnId, event: Event) {
-    match event {
-        _ if shard != ShardId::META => {}
-        Event::Output(Output::Reply(_, reply)) if needs_router(&reply) => {
-            tracing::info!("closing a connection that is older than the first data shard");
-            cx.host.notice(conn, Notice::BrokerClosed);
-        }
-        Event::Output(Output::Notice(Notice::Shard(_))) => {}
-        Event::Output(output) => output.send(conn, cx.host),
-        Event::Suspended(is_suspended) => cx.host.suspend_requests(conn, is_suspended),
-        Event::RateLimit(limits) => cx.host.set_rate_limit(conn, &limits),
-        Event::Refused => cx.host.on_refused(conn),
     }
 }

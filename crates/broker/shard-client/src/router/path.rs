@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use broker::ConnectionSink;
-use broker_api::{ConnId, Delivery, Notice, Now, Reply, Request, RequestError, RequestId, ShardId};
+use broker_api::{ConnId, Delivery, Notice, Now, Reply, Request, RequestId, ShardId};
 use hashbrown::HashMap;
 use security::RateLimit;
 
@@ -125,11 +125,6 @@ impl ShardPaths {
         self.paths.len()
     }
 
-    #[inline]
-    pub(super) fn is_sharded(&self) -> bool {
-        self.paths.len() > 1
-    }
-
     pub(super) fn iter(&self) -> impl Iterator<Item = &ShardPath> {
         self.paths.iter()
     }
@@ -193,11 +188,10 @@ impl ShardPaths {
         at: usize,
         call: impl FnOnce(&mut Gateway, &mut dyn Host) -> R,
     ) -> R {
-        let is_sharded = self.is_sharded();
         let Self { worker, paths, events, owners, delayed } = self;
         let ShardPath { shard, gateway, .. } = &mut paths[at];
         let (worker, shard, host) = (*worker, *shard, &mut *cx.host);
-        call(gateway, &mut ShardHost { worker, shard, is_sharded, events, owners, delayed, host })
+        call(gateway, &mut ShardHost { worker, shard, events, owners, delayed, host })
     }
 
     pub(super) fn connect(
@@ -242,21 +236,10 @@ impl ShardPaths {
     }
 }
 
-/// Returns `true` if a connection that only uses shard 0 has asked for a partition of another shard.
-pub(super) fn needs_router(reply: &Reply) -> bool {
-    if let Reply::Read(outcomes) = reply {
-        return outcomes
-            .iter()
-            .any(|outcome| matches!(outcome.error, Some(RequestError::ShardUnavailable)));
-    }
-    matches!(reply, Reply::Moved(..))
-}
-
 /// The worker as the gateway of one shard sees it.
 struct ShardHost<'a> {
     worker: u16,
     shard: ShardId,
-    is_sharded: bool,
     events: &'a mut VecDeque<(ShardId, ConnId, Event)>,
     owners: &'a HashMap<ConnId, (ShardId, ConnId)>,
     delayed: &'a HashMap<ConnId, Delayed>,
@@ -286,13 +269,11 @@ impl ConnectionSink for ShardHost<'_> {
     }
 
     fn reply(&mut self, conn: ConnId, id: RequestId, reply: Reply) {
-        let can_pass = !self.is_sharded && !needs_router(&reply);
-        self.output(conn, Output::Reply(id, reply), can_pass);
+        self.output(conn, Output::Reply(id, reply), false);
     }
 
     fn notice(&mut self, conn: ConnId, notice: Notice) {
-        let can_pass = !self.is_sharded && !matches!(notice, Notice::Shard(_));
-        self.output(conn, Output::Notice(notice), can_pass);
+        self.output(conn, Output::Notice(notice), false);
     }
 
     fn flush(&mut self) {

@@ -225,7 +225,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get(conn) else { return };
         let home = connection.home();
         let attached = connection.attachments.iter().map(|attachment| attachment.shard);
-        // Shard 0 has no copy of the streams of a tenant whose home is a data shard.
+        // Shard 0 has no copy of the streams.
         let others = attached.chain(self.shards()).filter(|shard| *shard != ShardId::META);
         let is_available = |shard: &ShardId| self.paths.is_available(*shard);
         let shard = [home].into_iter().chain(others).find(is_available).unwrap_or(home);

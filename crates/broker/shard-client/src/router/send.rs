@@ -473,6 +473,14 @@ impl ShardRouter {
             let Some(connection) = self.connections.get_mut(conn) else { return };
             let Some(mut outgoing) = connection.held.pop_front() else { return };
             connection.pass_barrier();
+            // Shard 0 would return the requests, so a client without a login enters at the usual home.
+            if let Some(client) = connection.unidentified.take()
+                && connection.entry == ShardId::META
+                && self.paths.connect(cx.now, ShardId::DEFAULT_HOME, conn, *client, false)
+            {
+                connection.entry = ShardId::DEFAULT_HOME;
+                connection.attachments.push(Attachment::new(connection.entry, false));
+            }
             let (entry, has_login) = (connection.entry, connection.login.is_some());
             self.end_wait(cx, conn, &mut outgoing);
             match has_login {

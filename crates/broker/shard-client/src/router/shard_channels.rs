@@ -140,7 +140,7 @@ impl ShardRouter {
         }
     }
 
-    /// Handles an event of one of the router's own connections, or returns any other.
+    /// Handles an event of one of the router's own connections. Any other has closed.
     #[inline]
     pub(super) fn on_internal_event(
         &mut self,
@@ -148,17 +148,16 @@ impl ShardRouter {
         shard: ShardId,
         conn: ConnId,
         event: Event,
-    ) -> Option<Event> {
+    ) {
         if self.paths.get(shard).is_some_and(|path| path.watcher == Some(conn)) {
-            self.on_watcher_event(cx, shard, conn, event);
-            return None;
+            return self.on_watcher_event(cx, shard, conn, event);
         }
         let Some(at) = self
             .shard_channels
             .iter()
             .position(|shard_channel| shard_channel.state == ShardChannelState::Open(conn))
         else {
-            return Some(event);
+            return;
         };
         if is_end(&event) {
             self.close_shard_channel(cx, at);
@@ -171,7 +170,6 @@ impl ShardRouter {
             let other = if shard == from { to } else { from };
             self.paths.request(cx, other, conn, None, ShardRequest::Pipe(message).into());
         }
-        None
     }
 
     fn on_watcher_event(

@@ -28,6 +28,7 @@ const IDENTITY: HeaderName = HeaderName::from_static("robust-identity");
 /// The first path segments of the resources that can be at a tenant's home.
 const RESOURCES: &[&str] = &[
     "a2a",
+    "access-checks",
     "agent-runs",
     "agent-search",
     "agent-tasks",
@@ -38,6 +39,7 @@ const RESOURCES: &[&str] = &[
     "buckets",
     "connections",
     "connectors",
+    "connz",
     "consumers",
     "events",
     "exchanges",
@@ -45,6 +47,8 @@ const RESOURCES: &[&str] = &[
     "jsz",
     "kv",
     "lag",
+    "leafz",
+    "links",
     "mailboxes",
     "mcp",
     "members",
@@ -58,6 +62,7 @@ const RESOURCES: &[&str] = &[
     "schemas",
     "sessions",
     "sites",
+    "storage",
     "streams",
     "subject",
     "subject-tree",
@@ -89,7 +94,7 @@ pub(super) async fn route(
             return HttpError::unexpected_reply().into_response();
         };
         parts.extensions.insert(Delegated(identity));
-    } else if RESOURCES.contains(&resource(parts.uri.path())) && front.has_data_shards() {
+    } else if RESOURCES.contains(&resource(parts.uri.path())) {
         let cx = ApiContext::from_request_parts(&mut parts, &status).await;
         let home = cx.as_ref().map_or(ShardId::META, |cx| home_of(cx, services, &parts));
         match cx {
@@ -128,6 +133,10 @@ fn home_of(cx: &ApiContext, services: &Services, parts: &Parts) -> ShardId {
             let named = named.and_then(|name| services.tenants.broker(&name));
             named.as_ref().unwrap_or(cx.broker()).home()
         }
+        // Shard 0 lists all connections, but only the home knows their subscriptions.
+        "connz" if !parts.uri.query().is_some_and(|query| query.contains("subs=")) => ShardId::META,
+        "storage" if !path.ends_with("/damage") => ShardId::META,
+        "leafz" | "links" => ShardId::DEFAULT_HOME,
         _ => cx.broker().home(),
     }
 }

@@ -69,7 +69,8 @@ fn own_load(status: &ServerStatus) -> io::Result<NodeMetrics> {
 }
 
 async fn own_metrics(status: &Arc<ServerStatus>) -> NodeMetrics {
-    let (collector, mut metrics) = (ServerCollector(prepare(status).await), Recording::default());
+    let measured = prepare(status, broker_api::ShardId::META).await;
+    let (collector, mut metrics) = (ServerCollector(measured), Recording::default());
     let result = collector.emit(&mut MetricsEncoder::Recording(&mut metrics));
     debug_assert!(result.is_ok(), "a recording accepts all metrics");
     NodeMetrics { started_ms: status.started_ms, metrics }

@@ -1,4 +1,4 @@
-//! The metrics of each shard. A cluster without data shards has none of them.
+//! The metrics of each shard.
 
 use std::fmt;
 
@@ -39,9 +39,6 @@ pub(super) fn encode(
     front: &ClusterFront,
     view: &ClusterView,
 ) -> fmt::Result {
-    if view.shards.is_empty() {
-        return Ok(());
-    }
     for (name, help, read) in OF_VIEW {
         let mut family = out.gauges(name, help)?;
         for shard in &view.shards {

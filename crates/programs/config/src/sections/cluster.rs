@@ -32,9 +32,8 @@ section! {
         /// The `host:port` of nodes through which this one finds the leader. List the `meta` nodes.
         /// The list can include this node.
         pub peers: Vec<String> = Vec::new(),
-        /// Any of `broker` (serves clients), `meta` (votes, and stores a replica) and `engine`
-        /// (stores a replica and data shards, and is preferred as the leader). A node with only
-        /// `broker` needs no disk.
+        /// Any of `broker` (serves clients), `meta` (votes, and stores the metadata) and `engine`
+        /// (stores the messages and the metadata). A node with only `broker` needs no disk.
         pub roles: Vec<String> = ROLES.map(str::to_owned).into(),
         /// The zone of this node, such as an availability zone or a rack. With three or more zones,
         /// every shard survives the loss of one. Kafka clients get it as the rack of the broker.
@@ -54,20 +53,19 @@ section! {
         /// time of up to twice this value. It is at least two heartbeat intervals.
         pub election_timeout: ConfigDuration = ConfigDuration(500),
         /// Size of the log that is kept for replicas that are behind. One that needs more gets a
-        /// full copy. It applies to each shard. `none` selects a tenth of the disk for shard 0, and
-        /// a fiftieth for a data shard.
+        /// full copy. It applies to each shard. `none` selects a tenth of the disk for shard 1, and
+        /// a fiftieth for every other shard.
         pub retained_log_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
-        /// Smallest number of data shards, over which the partitions of new streams are spread.
-        /// From three on, the cluster also adds one for each node with the role `engine`. Shards
-        /// cannot be removed.
+        /// Number of data shards that the cluster creates. With 0, up to three nodes with the role
+        /// `engine` have one, and a larger cluster has one for each such node.
         pub data_shards: u32 = 0,
         /// Time after which spare nodes take over the replicas and the vote of a node that is
         /// offline, or a replica that is stuck. `none` waits for the node or for an operator.
         pub replace_after: OptionalLimit<ConfigDuration> =
             OptionalLimit(Some(ConfigDuration(600_000))),
         /// Whether the live MQTT and NATS messages of busy publishers go straight from broker to
-        /// broker, instead of through the leader of their tenant's home. It needs data shards, and
-        /// applies to the publishers and subscribers on this node.
+        /// broker, instead of through the leader of their tenant's home. It applies to the
+        /// publishers and subscribers on this node.
         pub direct_routes: bool = true,
     }
 }

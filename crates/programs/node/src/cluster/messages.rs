@@ -13,6 +13,8 @@
 //!  TierFault        true, then null or the fault of that shard's object tier
 //!  Connections      true, then the connections that the shard has found
 //!  ConnectionsById  the same
+//!  AcceptClock      true, then true
+//!  RenewCaptures    the same
 //!  Watch            true, then an Announcement after each change and every second
 //! ```
 //!
@@ -127,6 +129,10 @@ pub enum AdminRequest {
     Connections(Vec<ConnectionKey>),
     /// Describes the connections that have these ids on one shard.
     ConnectionsById(Vec<String>),
+    /// Makes one data shard accept the system clock.
+    AcceptClock,
+    /// Lets the rules of the configuration capture the messages of a tenant that was just created.
+    RenewCaptures,
     /// Sends announcements.
     Watch,
 }
@@ -139,8 +145,6 @@ pub struct Announcement {
     pub cluster_id: String,
     /// The configuration values that were set through the admin API.
     pub settings: BTreeMap<String, String>,
-    /// See [`broker_api::Topology::preferred`].
-    pub preferred: Vec<i32>,
     /// See [`broker_api::Topology::leader_epoch`].
     pub leader_epoch: i32,
     /// Whether the kernel rejects publishes, because its disk or its memory is full.

@@ -70,16 +70,6 @@ pub async fn serve_direct_routes(node: Node, shard_conns: ShardConnections) {
     }
 }
 
-/// Like [`dial`] for shard 0. A node without clients needs shard connections only if there are data
-/// shards.
-pub async fn dial_meta(node: Node, shard_conns: ShardConnections, serves_clients: bool) {
-    let mut view = node.view();
-    let is_needed = view.wait_for(|view| serves_clients || !view.shards.is_empty()).await.is_ok();
-    if is_needed {
-        dial(node, 0, shard_conns).await;
-    }
-}
-
 /// Gives every worker a shard connection to the leader of a shard while another node leads it.
 /// Never returns.
 pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {

@@ -31,13 +31,10 @@ fn is_stoppable(view: &ClusterView, node: &NodeView) -> bool {
     node.replica == ReplicaRole::None || cluster::check_stoppable(view, &node.name).is_ok()
 }
 
-/// Returns the numbers of the nodes that clients are sent to while `leader` leads.
-pub fn preferred(view: &ClusterView, leader: &str) -> Vec<i32> {
-    let serving = || view.nodes.iter().filter(|node| is_serving(node));
-    let mut numbers: Vec<i32> = match serving().find(|node| node.name == leader) {
-        Some(own) => vec![own.number],
-        None => serving().map(|node| node.number).collect(),
-    };
+/// Returns the numbers of the nodes that clients are sent to.
+pub fn serving(view: &ClusterView) -> Vec<i32> {
+    let serving = view.nodes.iter().filter(|node| is_serving(node));
+    let mut numbers: Vec<i32> = serving.map(|node| node.number).collect();
     numbers.sort_unstable();
     numbers
 }
@@ -102,7 +99,6 @@ pub fn topology(
         leader: leader.map(|node| node.number),
         term: view.term,
         commit_index: view.commit_index,
-        preferred: announcement.preferred.clone(),
         leader_epoch: leader_epoch.max(before.map_or(0, |before| before.leader_epoch)),
         shards: shard_nodes(view, before),
         nodes: view.nodes.iter().map(node).collect(),

@@ -31,6 +31,8 @@ const ROCKSDB_DIR: &str = "rocksdb";
 /// Returns [`EngineOpenError`] if the data directory cannot be created, locked or recovered.
 pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, EngineOpenError> {
     let open_error = |reason| open_error(&config.data_dir, reason);
+    #[cfg(feature = "standard")]
+    super::conversion::check_complete(config).map_err(open_error)?;
     check_same_engine(&config.data_dir, config.storage.engine).map_err(open_error)?;
     match config.storage.engine {
         EngineKind::RocksDb => rocksdb(&config.data_dir, &config.storage).map_err(open_error),
@@ -172,8 +174,8 @@ pub fn open_replica(
         let tier = super::object_storage::shard_tier(shard, &config.tier);
         options.tier = tier.map_err(|error| open_error(directory, error.to_string()))?;
     }
-    // Up to twelve data shards share the disk.
-    let divisor = if shard == 0 { 10 } else { 50 };
+    // Up to twelve data shards share the disk, but a small cluster has only the first.
+    let divisor = if shard == 1 { 10 } else { 50 };
     let of_disk = || crate::os::process::disk(directory).map(|(_, size)| size / divisor);
     let retained = config.cluster.retained_log_bytes.0.map(|size| size.0).or_else(of_disk);
     options.retained_wal_bytes = retained.unwrap_or(options.retained_wal_bytes);

@@ -70,6 +70,12 @@ pub(crate) fn opened_shard_tier(shard: u16) -> Option<&'static ObjectTier> {
     SHARD_TIERS.lock().unwrap_or_else(PoisonError::into_inner).get(&shard).copied()
 }
 
+/// Returns the tiers of all shards that this process has opened.
+pub fn all_tiers() -> Vec<&'static ObjectTier> {
+    let of_shards = SHARD_TIERS.lock().unwrap_or_else(PoisonError::into_inner);
+    of_shards.values().copied().chain(tier()).collect()
+}
+
 /// Replaces the faults that the leaders of the data shards have reported.
 pub fn set_reported_faults(faults: BTreeMap<u16, String>) {
     *REPORTED_FAULTS.lock().unwrap_or_else(PoisonError::into_inner) = faults;

@@ -301,7 +301,7 @@ impl Rules {
         } else {
             context.spawn(rules.clone().load(stored));
         }
-        if !context.is_home("") {
+        if context.broker("").is_some_and(|first| first.home() != broker_api::ShardId::META) {
             context.spawn(Self::watch_orphans(Arc::downgrade(&rules)));
         }
         Ok(rules)

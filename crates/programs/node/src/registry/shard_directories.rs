@@ -6,6 +6,7 @@
 //!  <data_dir>/shards/table        this node's copy of the list of shards
 //!  <data_dir>/shards/settings     its copy of the settings that were changed at run time
 //!  <data_dir>/shards/init         present from `restore --init` until the next start
+//!  <data_dir>/shards/converting   present while the data of a single node moves to shard 1
 //! ```
 
 use std::fs::{self, File};
@@ -48,7 +49,7 @@ impl ShardDirectories {
     }
 
     /// Creates the root or a directory in it durably.
-    fn create(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn create(&self, path: &Path) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         File::open(&self.root)?.sync_all()?;
         File::open(&self.config.data_dir)?.sync_all()

@@ -38,7 +38,7 @@ use node::monitor::LocalStorage;
 use node::net::bind;
 use node::os::{VERSION, systemd};
 use node::registry::shard_directories::{INIT_FILE, SETTINGS_FILE, ShardDirectories};
-use node::registry::{engines, protocols};
+use node::registry::{conversion, engines, protocols};
 use node::reload;
 
 /// The longest time between two looks at the cluster.
@@ -102,11 +102,7 @@ pub(super) fn run(
     let services = process.node_services(&settings, driver.counters(), local_clients, storage);
     process.start_monitor(&services)?;
     let is_broker = config.cluster.has_role("broker");
-    process.runtime.spawn(shard_connections::dial_meta(
-        node.clone(),
-        meta_shard_conns.clone(),
-        is_broker,
-    ));
+    process.runtime.spawn(shard_connections::dial(node.clone(), 0, meta_shard_conns.clone()));
     if is_broker && config.cluster.direct_routes {
         process
             .runtime
@@ -167,6 +163,12 @@ fn open_or_replace_replica(
     secrets: &[String],
     signals: &mut Signals,
 ) -> Result<Arc<dyn Replica>, StartError> {
+    conversion::convert_single_node(config).map_err(|error| {
+        let name = config.data_dir.display();
+        StartError::Cluster(format!(
+            "failed to prepare data directory {name} for a cluster: {error}"
+        ))
+    })?;
     let open = || engines::open_replica(config, 0, &config.data_dir);
     let damage = match open() {
         Err(error) if error.is_damaged_replica => error,
@@ -355,10 +357,8 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             let mut samples = self.alarms.sample(Instant::now(), &current);
             let discarded = self.front.node.metrics().possibly_dropped_entries;
             samples.push(view::discarded_writes_sample(discarded));
-            if !current.shards.is_empty() {
-                self.save_announcement();
-                samples.push(self.front.shards.relay_sample());
-            }
+            samples.push(self.front.shards.relay_sample());
+            self.save_announcement();
             self.front.services.monitor.alarms.update(read_clocks().unix_ms, samples);
             let is_draining = self.continue_drain();
             self.report_health(&current);
@@ -444,7 +444,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         else {
             return;
         };
-        // A stream that is created before the first data shards exist would stay on shard 0.
+        // A stream that is created before the first data shards exist would not be spread.
         if view.is_forming && node.topology.is_pending() {
             return;
         }

@@ -27,10 +27,6 @@ use node::reload::KernelTargets;
 /// A recovered kernel.
 pub(super) struct Kernel {
     engine: Arc<dyn Engine>,
-    #[cfg_attr(
-        not(feature = "standard"),
-        expect(dead_code, reason = "only the uploader needs it")
-    )]
     shard: ShardId,
     pub(super) auth: Arc<AuthService>,
     pub(super) tenants: Arc<Tenants>,
@@ -55,16 +51,13 @@ impl Kernel {
         let auth = AuthService::start(cores, secret, &config.security, &config.auth, accounts)?;
         let registry = Arc::<ServiceRegistry>::default();
         let seed = Seed(random_bytes()?);
-        // The configured streams belong to the default tenant, whose home is shard 0.
-        let streams =
-            if shard == ShardId::META { process.validated.streams.clone() } else { Vec::new() };
         let factory = options(
             seed,
             auth.clone(),
             registry.clone(),
             settings.clone(),
             process.loaded,
-            streams,
+            process.validated.streams.clone(),
         );
         let tenants = host.open(engine.clone(), config.security.port_tenants.0.clone(), factory)?;
         process.trusted_accounts.add_kernel(&tenants);
@@ -94,38 +87,11 @@ impl Kernel {
         process: &Process<'_>,
         node: &Arc<NodeServices>,
         status: &Arc<ServerStatus>,
+        local_clients: Arc<LocalClients>,
         running: RunningServices,
         workers: &Arc<dyn InjectConnection>,
     ) -> Result<(), StartError> {
         let (config, context) = (&process.loaded.config, running.context.clone());
-        self.serve_data(node, status, node.local_clients.clone(), running)?;
-        imports::start(&context, node.config.node());
-        process.trusted_accounts.create_tenants(&self.tenants);
-        context.spawn(self.auth.clone().follow_password_file(self.tenants.clone()));
-        node::leaf_links::connect(config, &context, &process.protocols, workers)?;
-        let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
-        node.monitor
-            .set_kernel(Some(KernelSources { engine: engine.clone(), tenants: tenants.clone() }));
-        node.config.set_kernel(Some(KernelTargets { engine, tenants }));
-        self.tenants.first().set_quota(node.config.current().config.quota.quota());
-        if let Some(interval) = config.clients.sys_interval() {
-            context.spawn(sys_topics::publish(status.clone(), interval));
-        }
-        Ok(())
-    }
-
-    /// The part of [`Self::serve`] that every shard needs.
-    #[cfg_attr(
-        not(feature = "standard"),
-        expect(clippy::unnecessary_wraps, reason = "the uploader can fail")
-    )]
-    pub(super) fn serve_data(
-        &self,
-        node: &Arc<NodeServices>,
-        status: &Arc<ServerStatus>,
-        local_clients: Arc<LocalClients>,
-        running: RunningServices,
-    ) -> Result<(), StartError> {
         #[cfg(feature = "standard")]
         node::registry::object_storage::start_uploader(
             &self.engine,
@@ -151,6 +117,22 @@ impl Kernel {
         admin_http::start_history(status, &node.config.current().config.history);
         #[cfg(feature = "standard")]
         self.registry.add(admin_http::system_service(status));
+        self.tenants.first().set_quota(node.config.current().config.quota.quota());
+        if self.shard == ShardId::META {
+            imports::start(&context, node.config.node());
+            process.trusted_accounts.create_tenants(&self.tenants);
+            context.spawn(self.auth.clone().follow_password_file(self.tenants.clone()));
+            let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
+            node.config.set_kernel(Some(KernelTargets { engine, tenants }));
+        }
+        if self.tenants.first().is_home() {
+            node::leaf_links::connect(config, &context, &process.protocols, workers)?;
+            let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
+            node.monitor.set_kernel(Some(KernelSources { engine, tenants }));
+            if let Some(interval) = config.clients.sys_interval() {
+                context.spawn(sys_topics::publish(status.clone(), interval));
+            }
+        }
         Ok(())
     }
 }

@@ -15,13 +15,13 @@ use tokio::time::{sleep, timeout};
 
 use super::kernel::Kernel;
 use super::{Process, StartError, random_bytes, system};
-use admin_http::{ClusterFront, Definitions, KernelRuntime};
+use admin_http::{ClusterFront, Definitions, KernelRuntime, ServerStatus};
 use node::cluster::messages::Announcement;
 use node::cluster::{shards, view};
 
 /// The time within which a closed kernel must be freed, and a new one must reach the local clients.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for which the configured streams of a new cluster wait for its first data shards.
+/// The time for which a kernel waits for the other shards of a new cluster.
 const FORMING_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which a kernel is measured, and is checked for lost records.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -167,10 +167,7 @@ impl<'a> Leader<'a> {
     fn open_kernel(&self, leadership: &Leadership) -> Result<(), StartError> {
         let (shard, began) = (self.shard, Instant::now());
         self.front.shards.set_engine(shard, Some(leadership.engine()));
-        let open = match shard {
-            0 => self.open_meta(leadership)?,
-            _ => self.open_data_shard(leadership)?,
-        };
+        let open = self.open_services(leadership)?;
         let (front, tenants) = (self.front.clone(), open.kernel.tenants.clone());
         self.front.shards.set_kernel(shard, Some(tenants.clone()));
         open.runtime.handle().spawn(report_lost_records(
@@ -204,76 +201,90 @@ impl<'a> Leader<'a> {
         Ok(kernel)
     }
 
-    fn open_data_shard(&self, leadership: &Leadership) -> Result<OpenKernel, StartError> {
-        let kernel = self.recover(leadership)?;
-        let runtime = KernelRuntime::start().map_err(system("failed to start the services"))?;
-        let (process, clients) = (self.process, &self.place.local_clients);
-        let running = kernel.start_services(&process.loaded.config, clients, runtime.handle())?;
-        let status = process.status.for_kernel(&process.budget);
-        kernel.serve_data(&self.front.services, &status, clients.clone(), running)?;
-        runtime.handle().spawn(report_load(self.front.clone(), self.shard, kernel.tenants.clone()));
-        // Only shard 0 makes announcements.
-        let streams = runtime.serve(status.clone(), watch::channel(None).1);
-        self.front.set_kernel(self.shard, Some((status, streams)));
-        Ok(OpenKernel { runtime, kernel })
+    /// Waits for something that only another shard can provide, unless the epoch ends or the node stops.
+    fn await_other_shards(&self, leadership: &Leadership, is_met: impl Fn() -> bool) -> bool {
+        let current = self.front.node.shard_leadership(self.shard);
+        let is_leading =
+            || current.borrow().as_ref().map(Leadership::epoch) == Some(leadership.epoch());
+        wait_until(FORMING_TIMEOUT, || {
+            is_met() || !is_leading() || !self.process.status.is_serving()
+        });
+        is_met()
     }
 
-    /// Gives the kernel the list of data shards before it creates the configured streams and tenants.
-    fn await_data_shards(&self) {
-        if self.process.validated.streams.is_empty() && self.process.definitions.is_none() {
-            return;
-        }
-        let (view, node) = (self.front.node.view(), self.front.services.config.node());
-        if !wait_until(FORMING_TIMEOUT, || !view.borrow().is_forming) {
-            tracing::warn!("the data shards are not ready, so configured streams stay on shard 0");
-        }
-        let (view, before) = (view.borrow().clone(), node.topology.get());
-        if !view.shards.is_empty() {
-            let preferred = view::preferred(&view, self.front.node.name());
-            let first = Announcement { preferred, ..Announcement::default() };
-            node.topology.set(view::topology(&view, &first, before.as_deref()));
-        }
-    }
-
-    fn open_meta(&self, leadership: &Leadership) -> Result<OpenKernel, StartError> {
+    fn open_services(&self, leadership: &Leadership) -> Result<OpenKernel, StartError> {
         let (process, node, engine) = (self.process, &self.front.services, leadership.engine());
-        let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
-        node.config
-            .restore(&*engine, cluster_id)
-            .map_err(system("failed to restore the settings"))?;
-        self.await_data_shards();
-        let kernel = self.recover(leadership)?;
+        if self.shard == 0 {
+            let cluster_id = broker::cluster_id(&*engine, random_bytes()?)?;
+            node.config
+                .restore(&*engine, cluster_id)
+                .map_err(system("failed to restore the settings"))?;
+        } else if !self.await_other_shards(leadership, || !node.config.node().topology.is_pending())
+        {
+            tracing::warn!(
+                "the list of shards is incomplete, so configured streams are not spread"
+            );
+        }
+        let (kernel, clients) = (self.recover(leadership)?, &self.place.local_clients);
+        if !self.await_other_shards(leadership, || kernel.tenants.has_metadata()) {
+            return Err(StartError::Cluster("shard 0 has not sent the users".to_owned()));
+        }
         let identity = service::privileged_identity("cluster");
         if !wait_until(KERNEL_TIMEOUT, || {
-            node.local_clients.connect(PeerInfo::default(), identity.clone()).is_some()
+            clients.connect(PeerInfo::default(), identity.clone()).is_some()
         }) {
             return Err(StartError::Cluster("the kernel admits no local client".to_owned()));
         }
         let runtime = KernelRuntime::start().map_err(system("failed to start the services"))?;
-        let running =
-            kernel.start_services(&process.loaded.config, &node.local_clients, runtime.handle())?;
+        let running = kernel.start_services(&process.loaded.config, clients, runtime.handle())?;
         let status = process.status.for_kernel(&process.budget);
-        kernel.serve(process, node, &status, running, &self.workers)?;
+        kernel.serve(process, node, &status, clients.clone(), running, &self.workers)?;
         let (sender, announcements) = watch::channel(None);
+        let streams = runtime.serve(status.clone(), announcements);
+        self.front.set_kernel(self.shard, Some((status.clone(), streams)));
+        let open = OpenKernel { runtime, kernel };
+        if self.shard == 0 {
+            self.start_meta_tasks(&open, engine, status, sender);
+        } else {
+            let tenants = open.kernel.tenants.clone();
+            open.runtime.handle().spawn(report_load(self.front.clone(), self.shard, tenants));
+        }
+        Ok(open)
+    }
+
+    /// Starts the announcements and the import of the definitions.
+    fn start_meta_tasks(
+        &self,
+        OpenKernel { runtime, kernel }: &OpenKernel,
+        engine: Arc<dyn Engine>,
+        status: Arc<ServerStatus>,
+        sender: watch::Sender<Option<Announcement>>,
+    ) {
+        let (process, front) = (self.process, self.front.clone());
         let broker = kernel.tenants.first().clone();
         let definitions = process.definitions.clone().filter(|it| !it.is_imported(&*engine));
-        let is_importing = Arc::new(AtomicBool::new(definitions.is_some()));
+        let is_new = front.node.view().borrow().is_forming;
+        let is_importing = Arc::new(AtomicBool::new(is_new || definitions.is_some()));
         let digest = process.definitions.as_ref().map(Definitions::digest).unwrap_or_default();
         let import = ImportState { digest, is_importing: is_importing.clone() };
         runtime.handle().spawn(announce(self.front.clone(), broker, engine, import, sender));
         runtime.handle().spawn(self.front.clone().collect_tier_faults());
-        let streams = runtime.serve(status.clone(), announcements);
-        self.front.set_kernel(0, Some((status.clone(), streams)));
-        if let Some(definitions) = definitions {
-            let front = self.front.clone();
-            runtime.handle().spawn(definitions.import_on_leader(status, front, is_importing));
-        }
+        runtime.handle().spawn(async move {
+            if is_new {
+                front.await_first_kernels().await;
+            }
+            match definitions {
+                Some(definitions) => {
+                    definitions.import_on_leader(status, front, is_importing).await
+                }
+                None => is_importing.store(false, Ordering::Relaxed),
+            }
+        });
         if !broker::Authenticator::has_users(&*kernel.auth, &kernel.tenants.first().policy()) {
             tracing::info!(
                 "no user exists, so clients that need a login are refused; `robust-ctl setup` creates one"
             );
         }
-        Ok(OpenKernel { runtime, kernel })
     }
 
     /// Closes the kernel, or the parts of it that are open, and waits until it is freed.
@@ -292,17 +303,19 @@ impl<'a> Leader<'a> {
         self.place.host.close();
         self.place.shard_conns.clear_epoch();
         self.front.shards.set_kernel(shard, None);
-        if shard == 0 {
-            node.monitor.set_kernel(None);
-            node.config.set_kernel(None);
-        }
         let open = self.lock().take();
-        drop(open);
-        if shard == 0 {
-            node::registry::object_storage::set_reported_faults([].into());
-        }
-        if shard == 0 {
-            node::registry::leaf_links::links().reset();
+        match ShardId(shard) {
+            ShardId::META => {
+                node.config.set_kernel(None);
+                drop(open);
+                node::registry::object_storage::set_reported_faults([].into());
+            }
+            ShardId::DEFAULT_HOME => {
+                node.monitor.set_kernel(None);
+                drop(open);
+                node::registry::leaf_links::links().reset();
+            }
+            _ => drop(open),
         }
         self.front.shards.set_engine(shard, None);
         if !wait_until(KERNEL_TIMEOUT, || self.place.host.release()) {
@@ -430,13 +443,13 @@ async fn announce(
     let cluster_id = front.services.config.node().cluster_id.clone();
     let mut next = Announcement { cluster_id, definitions: import.digest, ..<_>::default() };
     next.key_check = node::registry::secrets::key_check();
-    let mut is_first = true;
+    let mut brokers = None;
     loop {
-        let preferred = view::preferred(&front.node.view().borrow(), front.node.name());
-        if std::mem::take(&mut is_first) || preferred != next.preferred {
+        let serving = Some(view::serving(&front.node.view().borrow()));
+        if serving != brokers {
             let engine = engine.clone();
             let stored = tokio::task::spawn_blocking(move || next_leader_epoch(&*engine)).await;
-            (next.preferred, next.leader_epoch) = (preferred, stored.unwrap_or(next.leader_epoch));
+            (brokers, next.leader_epoch) = (serving, stored.unwrap_or(next.leader_epoch));
         }
         next.is_importing = import.is_importing.load(Ordering::Relaxed);
         next.is_blocked = broker.blocked_reason().is_some();

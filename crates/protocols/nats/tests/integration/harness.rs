@@ -284,7 +284,9 @@ impl TestBroker {
                 self.subscriptions.retain(|(owner, old)| (*owner, old.number) != (conn, number));
                 Reply::Done
             }
-            Request::Session(SessionRequest::LimitSubscription { .. }) => Reply::Done,
+            Request::Session(SessionRequest::LimitSubscription { .. }) | Request::Shard(_) => {
+                Reply::Done
+            }
             Request::Publish(publish) => {
                 self.published.push((publish.to.clone(), publish.record.clone()));
                 let message = Arc::new(Message::new(publish.to, publish.record, Some(conn)));

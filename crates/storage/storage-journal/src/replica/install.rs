@@ -189,6 +189,29 @@ fn is_content(name: &str) -> bool {
         || [".seg", ".state", ".state.copy", ".manifest"].iter().any(is_numbered)
 }
 
+/// Returns `true` if a file belongs to one copy of the data, and not to the directory.
+fn is_of_copy(name: &str) -> bool {
+    is_content(name.strip_suffix(".new").unwrap_or(name))
+        || durable_mark::parse_name(name).is_some()
+        || [quarantine::REPORT, quarantine::REPAIR_REPORT].contains(&name)
+}
+
+/// Returns `true` if a file must follow the journal of a single node to another directory.
+pub fn is_journal_file(name: &str) -> bool {
+    is_of_copy(name.strip_suffix(quarantine::SUFFIX).unwrap_or(name))
+        || name.strip_suffix(".free").and_then(FileId::parse).is_some()
+        || name == crate::wal::reserve::NAME
+}
+
+/// Returns `true` if a directory has a journal that belongs to no cluster.
+///
+/// # Errors
+///
+/// Returns the error of the file system.
+pub fn is_standalone(vfs: &dyn Vfs) -> io::Result<bool> {
+    Ok(vfs.list("")?.iter().any(|name| is_content(name)) && !segment::is_replicated(vfs)?)
+}
+
 /// Renames all files of a stopped replica to `<name>.damaged`, so that it opens as a new replica.
 /// They are removed when that replica installs a snapshot.
 ///
@@ -213,10 +236,7 @@ pub(super) fn complete(vfs: &dyn Vfs) -> io::Result<()> {
         vfs.fsync_dir("")?;
         if marked(MOVE).is_none() {
             let is_old = |name: &&String| {
-                is_content(name.strip_suffix(".new").unwrap_or(name))
-                    || durable_mark::parse_name(name).is_some()
-                    || [quarantine::REPORT, quarantine::REPAIR_REPORT].contains(&name.as_str())
-                    || (id != SET_ASIDE && name.ends_with(quarantine::SUFFIX))
+                is_of_copy(name) || (id != SET_ASIDE && name.ends_with(quarantine::SUFFIX))
             };
             names.iter().filter(is_old).try_for_each(|name| match id {
                 SET_ASIDE => vfs.rename(name, &format!("{name}{}", quarantine::SUFFIX)),

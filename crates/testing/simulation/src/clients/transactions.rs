@@ -81,7 +81,7 @@ impl<'a> Instance<'a> {
         world.record(Event::Begin { producer: producer() });
         let kernels = world.kernels();
         let count = |[single, sharded, interrupted]: [&'static str; 3]| match world.data_shards {
-            0 => world.count(single),
+            1 => world.count(single),
             _ if world.kernels() == kernels => world.count(sharded),
             _ => world.count(interrupted),
         };

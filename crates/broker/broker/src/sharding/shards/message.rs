@@ -44,6 +44,8 @@ pub(crate) enum Frame {
     Applied(Scope, u64),
     /// A message between the brokers of a tenant.
     Tenant(u32, TenantMessage),
+    /// To shard 0: new audit events. From shard 0: stored ones, for the default tenant's readers.
+    Audit(Vec<AuditEvent>),
 }
 
 impl Frame {
@@ -131,8 +133,6 @@ pub(crate) enum TenantMessage {
     Report(Box<Report>),
     /// To the home: a message that the server has made on a host, such as an advisory.
     Publish(Box<Publish>),
-    /// To the home of the default tenant: the audit events of all tenants on a data shard.
-    Audit(Vec<AuditEvent>),
     /// To a host: the storage quotas that are exhausted.
     Quotas(ExhaustedQuotas),
     /// To a host: a query and its id.

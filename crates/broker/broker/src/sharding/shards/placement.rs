@@ -50,7 +50,7 @@ pub(crate) fn home_setting(stream: &Stream) -> Option<&'static str> {
 impl Shards {
     /// Returns the shards for the partitions of a new stream, or none if it stays at the home.
     pub(crate) fn place(&self, stream: &Stream) -> Vec<ShardId> {
-        let stays = !super::HAS_SHARDS
+        let stays = self.shard_channels.data_shards().iter().all(|shard| *shard == self.home)
             || stream.internal
             || stream.predecessor.is_some()
             || stream.options.first_offset > 0
@@ -64,16 +64,16 @@ impl Shards {
         if stays { Vec::new() } else { self.extend(&[], stream.logs.len()) }
     }
 
-    /// Returns the shards of `total` partitions, of which the first are already placed. Returns
-    /// none if the cluster has no data shard.
+    /// Returns the shards of `total` partitions, of which the first are already placed.
     pub(crate) fn extend(&self, placed: &[ShardId], total: usize) -> Vec<ShardId> {
         let mut candidates = self.shard_channels.candidates();
         if candidates.is_empty() {
             candidates.extend(placed.iter().map(|shard| (*shard, 0)));
         }
-        // Homes do not know each other's partitions, so each breaks ties in its own order.
-        let first = (self.tenant as usize).checked_rem(candidates.len());
-        candidates.rotate_left(first.unwrap_or(0));
+        // Homes do not know each other's partitions, so each breaks ties in its own order. The home
+        // itself is last, because it also has the sessions and queues.
+        let first = candidates.partition_point(|(shard, _)| *shard <= self.home);
+        candidates.rotate_left(first);
         distribute(placed, total, &candidates)
     }
 

@@ -82,10 +82,15 @@ impl ShardChannels {
         (self.post)(worker, event);
     }
 
-    /// Returns `true` on a node of a cluster, which can get data shards at any time.
+    /// Returns `true` on a node of a cluster.
     pub(crate) fn is_cluster(&self) -> bool {
         let node = self.node.get();
         HAS_SHARDS && (node.topology.is_pending() || node.topology.get().is_some())
+    }
+
+    /// Returns the home of the default tenant, and of the tenants whose rows name none.
+    pub(crate) fn default_home(&self) -> ShardId {
+        if self.is_cluster() { ShardId::DEFAULT_HOME } else { ShardId::META }
     }
 
     pub(crate) fn data_shards(&self) -> Vec<ShardId> {
@@ -213,6 +218,12 @@ impl ShardChannels {
     pub(crate) fn send(&self, id: ShardChannelId, frame: &Frame) -> bool {
         let bytes = frame.encode();
         self.with_shard_channel(id, |shard_channel| shard_channel.push(bytes)).unwrap_or(false)
+    }
+
+    /// Queues a message on the current shard channel with this key. Returns `false` if there is none,
+    /// or if it is congested.
+    pub(crate) fn try_send(&self, key: ShardChannelKey, frame: &Frame) -> bool {
+        self.current(key).is_some_and(|id| !self.is_congested(id, 0) && self.send(id, frame))
     }
 
     pub(super) fn is_congested(&self, id: ShardChannelId, tenant: u32) -> bool {

@@ -276,6 +276,7 @@ impl TenantDispatcher {
                     });
                 }
             }
+            Frame::Audit(events) => self.tenants.first.shared.receive_audit(events),
             Frame::Hello(number) => self.on_hello(id, epoch, number),
             Frame::Credit(bytes) => shard_channels.on_credit(id, bytes),
             Frame::Offer(tenant) => self.join(id.peer, tenant),

@@ -17,7 +17,8 @@ use crate::harness::{TestBroker, TestConfig, conn, memory};
 /// The first connection slot that shard channels use.
 const SHARD_CHANNEL_SLOTS: u32 = 1_000;
 
-/// The index of a shard's kernel in [`TestCluster::kernels`] is the shard's id.
+/// The first of the [`TestCluster::kernels`] is the home of the default tenant, and the last is that
+/// of shard 0. The topology lists only the hosts between them, so every spread partition is remote.
 pub struct TestCluster {
     pub kernels: Vec<TestBroker>,
     /// The connections at the initiator and at the data shard, by these two shards.
@@ -29,22 +30,23 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts shard 0 and the data shards on memory engines, and connects them.
-    pub fn new(data_shards: usize) -> Self {
-        let engines = (0..=data_shards).map(|_| Arc::new(memory()) as Arc<dyn Engine>);
+    /// Starts the home and the hosts on memory engines, and connects them.
+    pub fn new(hosts: usize) -> Self {
+        let engines = (0..=hosts).map(|_| Arc::new(memory()) as Arc<dyn Engine>);
         let mut cluster = Self::disconnected(engines.collect(), TestConfig::default);
         cluster.heal();
         cluster
     }
 
-    /// Starts a kernel on each engine, without shard channels. Its authenticator is that of the
-    /// policy.
-    pub fn disconnected(engines: Vec<Arc<dyn Engine>>, config: fn() -> TestConfig) -> Self {
+    /// Starts a kernel on each engine and one for shard 0, without shard channels. Their
+    /// authenticator is that of the policy.
+    pub fn disconnected(mut engines: Vec<Arc<dyn Engine>>, config: fn() -> TestConfig) -> Self {
         let topology = CurrentTopology::pending();
         let nodes =
             |index| ShardNodes { id: shard(index), leader: Some(1), ..ShardNodes::default() };
         let shards = (1..engines.len()).map(nodes).collect();
         topology.set(Topology { shards, ..Topology::default() });
+        engines.push(Arc::new(memory()));
         let (kernels, shard_channels, epochs) =
             (Vec::new(), BTreeMap::new(), vec![1; engines.len()]);
         let mut cluster = Self {
@@ -63,9 +65,22 @@ impl TestCluster {
         cluster
     }
 
+    /// Returns the index of the kernel of shard 0.
+    pub fn meta_index(&self) -> usize {
+        self.epochs.len() - 1
+    }
+
+    pub fn meta(&mut self) -> &mut TestBroker {
+        self.kernels.last_mut().unwrap()
+    }
+
+    fn id_of(&self, index: usize) -> ShardId {
+        if index == self.meta_index() { ShardId::META } else { shard(index) }
+    }
+
     fn open(&self, index: usize, engine: Arc<dyn Engine>, now: Now) -> TestBroker {
         let config = TestConfig {
-            shard: shard(index),
+            shard: self.id_of(index),
             topology: self.topology.clone(),
             authenticator: Some(Arc::new(PlainAuthenticator)),
             ..(self.config)()
@@ -85,14 +100,14 @@ impl TestCluster {
         self.last_slot += 2;
         let end = conn(self.last_slot + u32::from(!is_initiator));
         assert!(self.kernels[on].on_connect(end, 0, true));
-        let open = ShardRequest::OpenPipe { peer: shard(peer), is_initiator, epoch };
+        let open = ShardRequest::OpenPipe { peer: self.id_of(peer), is_initiator, epoch };
         (end, self.kernels[on].request(end, open).unwrap())
     }
 
     /// Opens all missing shard channels, and runs until idle.
     pub fn heal(&mut self) {
         let count = self.kernels.len();
-        for (from, to) in (0..count).flat_map(|from| (1..count).map(move |to| (from, to))) {
+        for (from, to) in (0..count).flat_map(|from| (0..count - 1).map(move |to| (from, to))) {
             if from != to && !self.shard_channels.contains_key(&(from, to)) {
                 let (far, accepted) = self.open_end(to, from, false, self.epochs[from]);
                 let (near, opened) = self.open_end(from, to, true, self.epochs[from]);
@@ -194,6 +209,7 @@ impl TestCluster {
     }
 }
 
+/// Returns the data shard of the kernel with this index.
 pub fn shard(index: usize) -> ShardId {
-    ShardId(index.try_into().unwrap())
+    ShardId((index + 1).try_into().unwrap())
 }

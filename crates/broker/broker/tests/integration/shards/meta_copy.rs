@@ -30,17 +30,14 @@ fn append_error(cluster: &mut TestCluster, on: usize, conn: ConnId) -> Option<Re
     }
 }
 
-/// Returns a cluster in which ada has logged in on shard 0 and is adopted on shard 1.
+/// Returns a cluster in which ada has logged in on shard 0 and is adopted on the host.
 fn with_ada() -> (TestCluster, Login) {
     let mut cluster = TestCluster::new(1);
     cluster.declare(stream("orders"));
-    put_user(&cluster.kernels[0], "ada", &["allow publish stream orders"]);
+    put_user(cluster.meta(), "ada", &["allow publish stream orders"]);
     cluster.settle();
-    assert!(matches!(
-        log_in(&mut cluster.kernels[0], ADA, "ada", "secret"),
-        Reply::Authenticated(_)
-    ));
-    let Some((_, Notice::Shard(notice))) = cluster.kernels[0].sink.notices.pop() else { panic!() };
+    assert!(matches!(log_in(cluster.meta(), ADA, "ada", "secret"), Reply::Authenticated(_)));
+    let Some((_, Notice::Shard(notice))) = cluster.meta().sink.notices.pop() else { panic!() };
     let ShardNotice::Login(login) = *notice else { panic!("{notice:?}") };
     assert!(matches!(adopt(&mut cluster, 1, ADA, login.clone()), Some(Reply::Done)));
     assert_eq!(append_error(&mut cluster, 1, ADA), None);
@@ -66,16 +63,16 @@ fn data_shard_serves_nobody_before_it_has_the_permissions() {
 }
 
 #[test]
-fn revoked_grant_applies_on_a_data_shard_and_the_denial_is_audited_at_home() {
+fn revoked_grant_applies_on_a_data_shard_and_the_denial_is_audited_on_shard_0() {
     let (mut cluster, _) = with_ada();
-    put_user(&cluster.kernels[0], "ada", &[]);
+    put_user(cluster.meta(), "ada", &[]);
     let (sender, applied) = std::sync::mpsc::channel();
-    cluster.kernels[0].inner.after_shards_applied(move |all| sender.send(all).unwrap());
+    cluster.meta().inner.after_shards_applied(move |all| sender.send(all).unwrap());
     assert!(applied.try_recv().is_err());
     cluster.settle();
     assert_eq!(applied.try_recv(), Ok(true));
     assert_eq!(append_error(&mut cluster, 1, ADA), Some(RequestError::PermissionDenied));
-    let audit = cluster.kernels[0].inner.audit(0, 100);
+    let audit = cluster.meta().inner.audit(0, 100);
     assert!(
         audit.iter().any(|entry| entry.user == "ada" && entry.action.contains("orders")),
         "{audit:?}"
@@ -86,7 +83,7 @@ fn revoked_grant_applies_on_a_data_shard_and_the_denial_is_audited_at_home() {
 fn user_that_was_removed_during_an_outage_is_kicked_afterwards() {
     let (mut cluster, login) = with_ada();
     cluster.isolate(1);
-    cluster.kernels[0].inner.change_policy(Change::RemoveUser("ada".into()), "root", 1).unwrap();
+    cluster.meta().inner.change_policy(Change::RemoveUser("ada".into()), "root", 1).unwrap();
     cluster.heal();
     assert!(is_kicked(&cluster, 1, ADA));
     cluster.restart(1);
@@ -99,11 +96,11 @@ fn ban_applies_on_a_data_shard_until_it_ends() {
     let (mut cluster, login) = with_ada();
     let who = BanTarget::User("ada".into());
     let ban = Ban { who: who.clone(), until_ms: None, reason: String::new() };
-    cluster.kernels[0].inner.ban(ban, "root", 1).unwrap();
+    cluster.meta().inner.ban(ban, "root", 1).unwrap();
     cluster.settle();
     assert!(is_kicked(&cluster, 1, ADA));
     assert!(matches!(adopt(&mut cluster, 1, conn(3), login.clone()), Some(Reply::Error(_))));
-    cluster.kernels[0].inner.unban(&who, "root", 1).unwrap();
+    cluster.meta().inner.unban(&who, "root", 1).unwrap();
     cluster.settle();
     assert!(matches!(adopt(&mut cluster, 1, conn(5), login), Some(Reply::Done)));
 }
@@ -121,12 +118,12 @@ fn shard_channel_of_an_older_epoch_is_refused_even_after_a_restart() {
 /// Creates the tenant acme with a stream of two partitions. Ada is connected to every shard.
 fn with_tenant(home: usize) -> TestCluster {
     let mut cluster = TestCluster::new(2);
-    cluster.kernels[0].tenants.create_on("acme", shard(home)).unwrap();
+    cluster.meta().tenants.create_on("acme", shard(home)).unwrap();
     let grants = vec!["allow all stream **".parse().unwrap()];
     let user = User { tenant: "acme".to_owned(), grants, ..User::new("ada") };
-    cluster.kernels[0].inner.change_policy(Change::PutUser(user), "root", 1).unwrap();
+    cluster.meta().inner.change_policy(Change::PutUser(user), "root", 1).unwrap();
     cluster.settle();
-    for index in 0..=2 {
+    for index in 0..=3 {
         let login =
             Login { tenant: 1, identity: Some(Identity::builtin("ada")), ..Login::default() };
         assert!(matches!(adopt(&mut cluster, index, ADA, login), Some(Reply::Done)));
@@ -141,12 +138,12 @@ fn with_tenant(home: usize) -> TestCluster {
 fn tenant_with_its_home_on_a_data_shard_spreads_its_streams() {
     let mut cluster = with_tenant(1);
     assert_eq!(cluster.kernels[2].tenants.home_of("acme"), Some(shard(1)));
-    let reply = cluster.request(0, ADA, append(name("orders"), &["x"]));
+    let reply = cluster.request(cluster.meta_index(), ADA, append(name("orders"), &["x"]));
     assert!(matches!(reply, Some(Reply::Moved(None, _))), "{reply:?}");
     assert_eq!(append_error(&mut cluster, 2, ADA), None);
     let partitions: Vec<_> =
         cluster.kernels.iter().map(|kernel| kernel.tenants.stored_partitions()).collect();
-    assert_eq!(partitions, [0, 1, 1]);
+    assert_eq!(partitions, [0, 1, 1, 0]);
 }
 
 #[test]
@@ -154,10 +151,10 @@ fn storage_quota_of_a_tenant_counts_and_blocks_remote_partitions() {
     let mut cluster = with_tenant(0);
     let quota = Quota { stored_bytes: Some(10), ..Quota::default() };
     let change = Change::PutQuota(Grantee::Tenant("acme".to_owned()), quota);
-    cluster.kernels[0].inner.change_policy(change, "root", 1).unwrap();
-    assert_eq!(append_error(&mut cluster, 2, ADA), None);
+    cluster.meta().inner.change_policy(change, "root", 1).unwrap();
+    assert_eq!(append_error(&mut cluster, 1, ADA), None);
     cluster.advance_seconds(3);
-    assert_eq!(append_error(&mut cluster, 2, ADA), Some(RequestError::ResourceExhausted));
+    assert_eq!(append_error(&mut cluster, 1, ADA), Some(RequestError::ResourceExhausted));
 }
 
 #[test]
@@ -169,12 +166,12 @@ fn tenant_that_was_replaced_during_an_outage_loses_its_data() {
     };
     assert_eq!(logs(&cluster), 6);
     cluster.isolate(2);
-    cluster.kernels[0].inner.change_policy(Change::RemoveUser("ada".into()), "root", 1).unwrap();
-    cluster.kernels[0].tenants.remove("acme").unwrap();
+    cluster.meta().inner.change_policy(Change::RemoveUser("ada".into()), "root", 1).unwrap();
+    cluster.meta().tenants.remove("acme").unwrap();
     cluster.settle();
-    (0..=1).for_each(|index| cluster.kernels[index].disconnect(ADA));
-    assert!(cluster.kernels[0].tenants.clear_removed().unwrap());
-    cluster.kernels[0].tenants.create_on("acme", shard(2)).unwrap();
+    [0, 1, 3].into_iter().for_each(|index| cluster.kernels[index].disconnect(ADA));
+    assert!(cluster.meta().tenants.clear_removed().unwrap());
+    cluster.meta().tenants.create_on("acme", shard(2)).unwrap();
     cluster.heal();
     assert!(is_kicked(&cluster, 2, ADA));
     cluster.kernels[2].disconnect(ADA);

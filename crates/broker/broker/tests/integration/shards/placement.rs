@@ -42,10 +42,10 @@ fn captured(subject: &str, body: &str) -> Request {
     })
 }
 
-/// Returns the shard that a reply names, with 0 for the home.
+/// Returns the index of the kernel that a reply names.
 fn moved_to(reply: Option<Reply>) -> u16 {
     let Some(Reply::Moved(to, _)) = reply else { panic!("{reply:?}") };
-    to.map_or(0, |shard| shard.0)
+    to.map_or(0, |shard| shard.0 - 1)
 }
 
 fn summary(cluster: &mut TestCluster, name: &'static str) -> StreamSummary {
@@ -89,7 +89,7 @@ fn twelve_partitions_are_spread_evenly_and_served_by_their_shards() {
             let reply = cluster.request(index, CLIENT, append_to("orders", partition, &["x"]));
             match shard(index) == *owner {
                 true => assert!(matches!(reply, Some(Reply::Appended(at)) if at.base_offset == 0)),
-                false => assert_eq!(moved_to(reply), owner.0),
+                false => assert_eq!(moved_to(reply), owner.0 - 1),
             }
         }
     }
@@ -114,7 +114,7 @@ fn stream_with_a_home_setting_stays_at_home_and_a_spread_one_cannot_get_it() {
     let mut cluster = TestCluster::new(2);
     let options = StreamOptions { no_ack: true, ..StreamOptions::default() };
     let status = cluster.declare(StreamDeclaration { options: options.clone(), ..stream("home") });
-    assert!(status.shards.is_empty());
+    assert_eq!(status.shards, [shard(0)]);
     assert_eq!(moved_to(cluster.request(1, CLIENT, append_to("home", 0, &["x"]))), 0);
     cluster.declare(stream("spread"));
     let (stream, retention) = (name("spread"), Retention::default());
@@ -248,13 +248,13 @@ fn watcher_gets_all_placements_and_then_the_changes() {
     cluster.heal();
     let watcher = conn(20);
     cluster.request(0, watcher, ShardRequest::WatchPlacement);
-    assert_eq!(take_placements(&mut cluster, watcher), ["sensors [1]", "complete"]);
+    assert_eq!(take_placements(&mut cluster, watcher), ["sensors [2]", "complete"]);
     cluster.declare(stream("orders"));
     let view =
         ViewDeclaration { name: "all".into(), filter: Filter::mqtt(&"sensors/+".into()).unwrap() };
     cluster.request(0, CLIENT, StreamRequest::DeclareView(view));
     cluster.request(0, CLIENT, StreamRequest::Delete(name("orders")));
-    let expected = ["orders [2]", "all [0, 0, 0, 0, 0, 0, 0, 0, 1]", "removed"];
+    let expected = ["orders [3]", "all [1, 1, 1, 1, 1, 1, 1, 1, 2]", "removed"];
     assert_eq!(take_placements(&mut cluster, watcher), expected);
 }
 

@@ -87,8 +87,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 async fn create(cx: ApiContext, Body(options): Body<NewBackup>) -> Started {
     let engine = &cx.require_alter(AREA)?.engine;
     let journal = object_storage::journal(engine).ok_or_else(not_configured)?;
-    let front = cx.status().cluster.get().filter(|_| cluster::has_data_shards(&**engine));
-    let source: Box<dyn BackupSource> = match front {
+    let source: Box<dyn BackupSource> = match cx.status().cluster.get() {
         Some(front) => {
             Box::new(ClusterSource { node: front.node.clone(), shards: front.shards.clone() })
         }

@@ -66,7 +66,7 @@ async fn events(
         cx.require_describe("metrics")?;
     }
     if request.connections && cx.require_describe("connections")?.tenants.shard() != ShardId::META {
-        let text = "the tenant's home is a data shard, which has no events of connections";
+        let text = "in a cluster, the shard that has the messages has no events of connections";
         return Err(HttpError::invalid(text).hint("ask for them on a WebSocket without tail"));
     }
     if request.tail.is_some() || request.connections {

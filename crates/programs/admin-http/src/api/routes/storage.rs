@@ -22,7 +22,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/storage", tag = "node", responses((status = 200, body = Storage)))]
 async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
     let services = cx.require_describe("storage")?;
-    let stats = services.engine.stats();
+    let stats = services.storage.stats();
     let used = MemoryClass::ALL
         .iter()
         .map(|(class, name)| ((*name).to_owned(), services.budget.used_by(*class)));
@@ -43,11 +43,12 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
 #[cfg(feature = "standard")]
 pub(super) fn tier() -> Option<admin_api::ObjectTier> {
     let (tier, store) = node::registry::object_storage::configured()?.tier.as_ref()?;
+    let all = node::registry::object_storage::all_tiers();
     Some(admin_api::ObjectTier {
         url: store.url().to_owned(),
         key_id: store.keys().current_id().map(|id| format!("{id:08x}")),
-        backlog_bytes: tier.backlog_bytes(),
-        cache_bytes: tier.cached_bytes(),
+        backlog_bytes: all.iter().map(|tier| tier.backlog_bytes()).sum(),
+        cache_bytes: all.iter().map(|tier| tier.cached_bytes()).sum(),
         fault: node::registry::object_storage::with_shard_faults(tier.fault()),
     })
 }
@@ -134,5 +135,20 @@ async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
 async fn accept_clock(cx: ApiContext) -> ApiResult<StatusCode> {
     cx.require_alter("storage")?.engine.accept_clock();
     cx.audit_server("accept the system clock".to_owned())?;
+    #[cfg(feature = "standard")]
+    if let Some(front) = cx.cluster() {
+        let (view, request) = (
+            front.node.view().borrow().clone(),
+            node::cluster::messages::AdminRequest::AcceptClock,
+        );
+        for shard in &view.shards {
+            front.ask::<bool>(shard.id, &request).await.map_err(|error| {
+                HttpError::new(
+                    Code::Unavailable,
+                    format!("failed to reach shard {}: {error}", shard.id),
+                )
+            })?;
+        }
+    }
     Ok(StatusCode::NO_CONTENT)
 }

@@ -63,22 +63,23 @@ fn choose_home(services: &Services, name: &str, asked: Option<ShardId>) -> ApiRe
         let is_same = asked.is_none_or(|asked| asked == home);
         return is_same.then_some(home).ok_or_else(|| conflict("it exists on another shard"));
     }
-    if let Some(asked) = asked.filter(|asked| *asked != ShardId::META && !shards.contains(asked)) {
-        return Err(HttpError::not_found("shard", &asked.0.to_string()));
+    if let Some(asked) = asked.filter(|asked| !shards.contains(asked)) {
+        return Err(HttpError::not_found("data shard", &asked.0.to_string()));
     }
-    if shards.is_empty() || is_configured_for(&services.config.current().config, name) {
-        let is_meta = asked.is_none_or(|asked| asked == ShardId::META);
-        let reason = "a configured pipeline or connector waits for it on shard 0";
-        return is_meta.then_some(ShardId::META).ok_or_else(|| conflict(reason));
+    let default_home = services.broker.home();
+    if is_configured_for(&services.config.current().config, name) {
+        let is_default = asked.is_none_or(|asked| asked == default_home);
+        let reason = "a configured pipeline or connector waits for it on shard 1";
+        return is_default.then_some(default_home).ok_or_else(|| conflict(reason));
     }
     let names = tenants.names("", usize::MAX);
     let homes: Vec<_> =
-        names.iter().filter_map(|name| Some(tenants.broker(name)?.home())).collect();
+        names.iter().filter_map(|name| tenants.home_of(name)).chain([default_home]).collect();
     let load = |shard: ShardId| homes.iter().filter(|home| **home == shard).count();
     // The home never changes, so a shard without a leader is the last choice.
     let candidates = topology.iter().flat_map(|it| &it.shards);
     let best = candidates.min_by_key(|it| (it.leader.is_none(), load(it.id)));
-    Ok(asked.or_else(|| Some(best?.id)).unwrap_or(ShardId::META))
+    Ok(asked.or_else(|| Some(best?.id)).unwrap_or(default_home))
 }
 
 /// Changes the tenants on behalf of the caller and audits the change.
@@ -143,6 +144,12 @@ async fn put(
     imports::on_tenant_created();
     // A rule of the configuration can be waiting for this tenant, and must get its first messages.
     running.rules.monitors().iter().for_each(|monitor| monitor.renew_capture());
+    #[cfg(feature = "standard")]
+    if let Some(front) = cx.cluster().filter(|_| home == broker.home()) {
+        // The next leader of that shard applies the captures when it opens.
+        let _ =
+            front.ask::<bool>(home.0, &node::cluster::messages::AdminRequest::RenewCaptures).await;
+    }
     Ok(Json(view(tenants, &name)))
 }
 

@@ -26,6 +26,8 @@ pub(super) fn run(
         config.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
     let (path, name) = (&loaded.config.data_dir, loaded.config.data_dir.display());
     let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
+    #[cfg(feature = "standard")]
+    node::registry::conversion::check_complete(&loaded.config).map_err(failed)?;
     // Check the path first, because opening it for writing would create it.
     let files = RealFs::read_only(path).map_err(|error| failed(one_line(error)))?;
     DataDir::open(Arc::new(files)).map_err(|error| failed(one_line(error)))?;
@@ -77,6 +79,8 @@ pub(super) fn detach(
         config.load(sections).map_err(|error| CommandError::Failed(one_line(error)))?;
     let (path, name) = (&loaded.config.data_dir, loaded.config.data_dir.display());
     let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
+    #[cfg(feature = "standard")]
+    node::registry::conversion::check_complete(&loaded.config).map_err(failed)?;
     // Check the path first, because opening it for writing would create it.
     RealFs::read_only(path).map_err(|error| failed(one_line(error)))?;
     let files = RealFs::open(path).map_err(|error| failed(one_line(error)))?;
@@ -89,7 +93,7 @@ pub(super) fn detach(
     writeln!(
         out,
         "{name}: belongs to no cluster; found one with [cluster] in the configuration and \
-         `robust-ctl cluster init`, or, if it has no data shards, open it as a single node"
+         `robust-ctl cluster init`"
     )?;
     Ok(true)
 }

@@ -22,7 +22,12 @@ impl BrokerHandle {
         batch: &AuditBatch,
         last: Option<u64>,
     ) {
-        cx.shared.audit.on_stored(batch);
+        if cx.shared.stores_audit() {
+            cx.shared.audit.on_stored(batch);
+        }
+        if !cx.shared.shards.is_home() {
+            return cx.shared.send_stored_audit(&batch.events);
+        }
         if let Some((log, last)) = batch.log.zip(last) {
             self.broker.lock().delivery_handler().on_committed(cx, log, last);
             self.read_handler().wake_readers(cx, log, batch.events.len() * EVENT_BYTES);

@@ -213,24 +213,23 @@ fn has_valid_timestamps(rules: &RecordRules, oldest: i64, newest: i64, now_ms: i
 
 #[cfg(test)]
 mod tests {
-    use broker_api::{ClusterNode, ReplicaKind, Topology};
+    use broker_api::{ShardNodes, ShardReplica, Topology};
 
     use super::*;
 
     #[test]
     fn min_in_sync_replicas_is_capped_at_the_number_of_replicas() {
-        let voter = |is_in_sync| ClusterNode {
-            replica: ReplicaKind::Voter,
-            is_online: true,
-            is_in_sync,
-            ..ClusterNode::default()
+        let id = ShardId::DEFAULT_HOME;
+        let topology = |in_sync: [bool; 3]| {
+            let voter = |is_in_sync| ShardReplica { is_voter: true, is_in_sync, ..<_>::default() };
+            let shard = ShardNodes { id, leader: None, replicas: in_sync.map(voter).into() };
+            Topology { shards: vec![shard], ..Topology::default() }
         };
         assert!(has_replicas(&Node::default(), ShardId::META, 3), "a single node");
         let node = Node { topology: broker_api::CurrentTopology::pending(), ..Node::default() };
-        node.topology
-            .set(Topology { nodes: [true, true, false].map(voter).into(), ..Topology::default() });
-        assert!(has_replicas(&node, ShardId::META, 2) && !has_replicas(&node, ShardId::META, 3));
-        node.topology.set(Topology { nodes: [true; 3].map(voter).into(), ..Topology::default() });
-        assert!(has_replicas(&node, ShardId::META, 5));
+        node.topology.set(topology([true, true, false]));
+        assert!(has_replicas(&node, id, 2) && !has_replicas(&node, id, 3));
+        node.topology.set(topology([true; 3]));
+        assert!(has_replicas(&node, id, 5));
     }
 }

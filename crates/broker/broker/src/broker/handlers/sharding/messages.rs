@@ -1,5 +1,5 @@
 //! The messages between the home of a tenant and its hosts, other than those of the relay and the
-//! copy of the catalog: reports, quotas, queries, and what a host publishes or audits (ADR 91).
+//! copy of the catalog: reports, quotas, queries, and what a host publishes (ADR 91).
 
 use std::sync::{Arc, PoisonError};
 
@@ -68,9 +68,6 @@ impl BrokerHandle {
                 }
             }
             TenantMessage::Publish(publish) => self.publish(cx, None, *publish),
-            TenantMessage::Audit(events) => {
-                events.into_iter().for_each(|it| shared.record_audit(it))
-            }
             TenantMessage::Quotas(quotas) => {
                 let before = std::mem::replace(&mut shared.shards.reports().quotas, quotas.clone());
                 if before != quotas {

@@ -4,8 +4,8 @@
 //! bindings, so it also authorizes the writes that it returns (ADR 94). Only routers see the result.
 
 use broker_api::{
-    AccessRequest, AckLevel, ConnId, Destination, Publish, Reply, Request, RequestId, ShardId,
-    Spread, StartPosition, StreamRef, Tail, WRITE_RECORDS_MAX, WriteRequest,
+    AckLevel, ConnId, Destination, Publish, Reply, Request, RequestId, ShardId, Spread,
+    StartPosition, StreamRef, Tail, WRITE_RECORDS_MAX, WriteRequest,
 };
 use catalog::Catalog;
 use model::record::{Address, Record};
@@ -97,13 +97,11 @@ impl BrokerHandle {
     /// Returns the shard that must execute a request.
     fn shard_of(&mut self, cx: &RequestContext<'_>, conn: ConnId, request: &Request) -> ShardId {
         let (own, home) = (cx.shared.shards.own(), cx.shared.shards.home());
-        // Shard 0 stores no partitions for other homes, and has no copy of their catalogs.
-        if own == ShardId::META && home != own {
-            return if matches!(request, Request::Access(AccessRequest::Authenticate(_))) {
-                own
-            } else {
-                home
-            };
+        // Shard 0 stores no partitions, and has no copy of the catalogs.
+        if own == ShardId::META {
+            let is_own =
+                matches!(request.destination(true), Destination::Login | Destination::Meta);
+            return if is_own { own } else { home };
         }
         if let Request::Publish(publish) = request {
             return self.shard_of_publish(cx, conn, publish);
@@ -135,8 +133,8 @@ impl BrokerHandle {
             | Destination::Any { creates: false }
             | Destination::Monitoring { needs_home: false }
             | Destination::Several(Spread::EachShard) => own,
-            Destination::Meta
-            | Destination::Home
+            Destination::Meta => ShardId::META,
+            Destination::Home
             | Destination::Any { creates: true }
             | Destination::Monitoring { needs_home: true }
             | Destination::Several(Spread::FromHome) => home,
