@@ -164,7 +164,7 @@ def test_drained_node_loses_its_clients_and_is_no_longer_announced(shared, tmp_p
     assert "draining" in Ctl(tmp_path, shared.nodes[0]).run("cluster", "status").lower()
 
 
-def test_jetstream_reports_replicas_and_accepts_as_many_as_there_are_voters(shared):
+def test_jetstream_reports_replicas_and_accepts_as_many_as_its_shard_has(shared):
     leader = shared.settle()
 
     async def scenario(connection):
@@ -225,6 +225,24 @@ def test_status_and_metrics_work_without_a_quorum(tmp_path):
         assert 503 in map(status_after, range(50)), "wrong guesses throttle the right password too"
         wait_until(lambda: send(last, "GET", "/metrics").status == 200, "the address is admitted again")
         assert Api(last, *ADMIN).request("GET", "streams")[0] == 503
+
+
+def test_replica_counts_are_those_of_the_data_shard_in_a_larger_cluster(empty):
+    node = empty.found(4).settle()
+    admin = AdminClient({"bootstrap.servers": "{}:{}".format(*node.address("kafka"))})
+    created = admin.create_topics([NewTopic("fewer", 1, 1), NewTopic("more", 1, 4)])
+    created["fewer"].result(10)
+    assert len(admin.list_topics(timeout=10).topics["fewer"].partitions[0].replicas) == 3
+    with pytest.raises(KafkaException, match="INVALID_REPLICATION_FACTOR"):
+        created["more"].result(10)
+
+    async def scenario(connection):
+        streams = connection.jetstream()
+        assert len((await streams.add_stream(name="one", subjects=["one"], num_replicas=1)).cluster.replicas) == 2
+        with pytest.raises(nats.js.errors.APIError, match="has 3 replicas"):
+            await streams.add_stream(name="four", subjects=["four"], num_replicas=4)
+
+    with_nats(node.address("nats"), scenario)
 
 
 def test_broker_touches_no_disk_and_storage_node_has_no_client_port(empty):

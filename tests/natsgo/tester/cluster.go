@@ -97,6 +97,7 @@ func (c *cluster) addSettings(m *member, settings block) {
 	maps.Copy(settings, block{
 		"cluster.name": c.name, "cluster.listen": m.address, "cluster.peers": peers, "cluster.roles": m.roles,
 		"cluster.secret": c.secret, "cluster.client_host": "localhost", "cluster.data_shards": 1,
+		"cluster.replication_factor": replicationFactor,
 	})
 }
 
@@ -236,7 +237,7 @@ func eventually(condition func() bool) bool {
 }
 
 // replicationFactor is the number of replicas of the data shard.
-const replicationFactor = 3
+const replicationFactor = 5
 
 // count returns the numbers of online nodes and of voters in sync, as a member knows them. A voter is left out for
 // each replica that the data shard still lacks.

@@ -8,7 +8,7 @@ use crate::table::{FIRST_SHARD, Phase, ShardPlan, ShardTable};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 use crate::zones::is_same_zone;
 
-/// The number of replicas of a data shard.
+/// The usual number of replicas of a data shard.
 const REPLICAS: usize = 3;
 /// The largest number of data shards on one node. Each has its own threads, caches and WAL.
 pub(crate) const NODE_REPLICAS_MAX: usize = 12;
@@ -18,6 +18,7 @@ pub const DATA_SHARDS_MAX: u16 = 64;
 /// Changes a copy of the table.
 pub(crate) struct Planner<'a> {
     pub(crate) table: ShardTable,
+    pub(crate) replication_factor: usize,
     view: &'a ClusterView,
     /// The nodes that can be given a replica or a leadership.
     eligible: Vec<&'a str>,
@@ -42,7 +43,7 @@ impl<'a> Planner<'a> {
                 && !table.leaving.contains(&node.name)
         };
         let eligible = view.nodes.iter().filter(is_eligible).map(|node| &*node.name).collect();
-        Self { table, view, eligible }
+        Self { table, replication_factor: REPLICAS, view, eligible }
     }
 
     pub(crate) fn eligible(&self) -> &[&'a str] {
@@ -146,7 +147,7 @@ impl<'a> Planner<'a> {
                     || !are_members_known)
         };
         let mut nodes: Vec<String> = plan.nodes.iter().filter(stays).cloned().collect();
-        while nodes.len() < REPLICAS {
+        while nodes.len() < self.replication_factor {
             // A voter that was about to be replaced has the data already.
             let mut voters = shard.members.iter().filter(|member| member.is_voter);
             let former = voters.find(|it| !is_leaving(&it.node) && !nodes.contains(&it.node));
@@ -187,7 +188,7 @@ impl<'a> Planner<'a> {
         let load =
             |node: &&str| (self.leader_count(node), is_avoided(node), self.replica_count(node));
         let mut nodes = Vec::from_iter(self.spares(&[]).min_by_key(load).map(str::to_owned));
-        while nodes.len() < self.eligible.len().clamp(1, REPLICAS) {
+        while nodes.len() < self.eligible.len().clamp(1, self.replication_factor) {
             let Some(node) = self.best_spare(&nodes, &nodes) else {
                 return Err(format!(
                     "too few healthy nodes with the engine role have room for another shard; a \
@@ -201,8 +202,8 @@ impl<'a> Planner<'a> {
         Ok(id)
     }
 
-    /// Adds shards up to `configured`. If that is 0, a cluster in which every node has a replica of the
-    /// first shard gets no other, and a larger one gets a shard for each node.
+    /// Adds shards up to `configured`. If that is 0, up to three nodes get one shard, which needs no
+    /// relay, and a larger cluster gets one for each node.
     pub(crate) fn grow(&mut self, configured: u16) {
         let wanted = match configured {
             0 if self.eligible.len() > REPLICAS => self.eligible.len(),
@@ -343,6 +344,15 @@ mod tests {
             planner.grow(configured);
             assert_eq!(plans(&planner).len(), count, "{nodes}");
         }
+    }
+
+    #[test]
+    fn old_and_new_shards_get_five_replicas_if_that_is_configured() {
+        let (table, view) = cluster("abcdef", &["abc"]);
+        let mut planner = Planner { replication_factor: 5, ..Planner::new(table, &view) };
+        planner.repair();
+        planner.grow(2);
+        assert_eq!(plans(&planner).iter().map(String::len).collect::<Vec<_>>(), [5, 5]);
     }
 
     #[test]

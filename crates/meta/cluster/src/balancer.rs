@@ -44,6 +44,7 @@ async fn update<T>(
     before.version = before.version.max(state.table.borrow().version);
     let view = state.publish_own_view();
     let mut planner = Planner::new(table, &view);
+    planner.replication_factor = state.replication_factor;
     let output = change(&mut planner, &view).map_err(OperationError::Refused)?;
     let mut table = planner.table;
     if table != before {

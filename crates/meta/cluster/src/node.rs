@@ -57,6 +57,8 @@ pub struct NodeOptions {
     pub shard_storage: Option<Arc<dyn ShardStorage>>,
     /// The number of data shards that this node creates while it leads shard 0, or 0 for the default.
     pub data_shards: u16,
+    /// The number of replicas that it gives each of them.
+    pub replication_factor: usize,
     /// The time after which this node, while it leads shard 0, replaces the replicas of a silent node,
     /// and a replica that is stuck.
     pub replace_after: Option<Duration>,
@@ -337,6 +339,7 @@ async fn start_tasks(
         refresh: Notify::new(),
         changing: tokio::sync::Mutex::default(),
         data_shards: options.data_shards,
+        replication_factor: options.replication_factor,
         table: watch::Sender::default(),
         planning: tokio::sync::Mutex::default(),
         replicas: Mutex::default(),

@@ -100,6 +100,7 @@ pub(crate) struct NodeState {
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// The number of data shards that this node creates while it leads shard 0.
     pub(crate) data_shards: u16,
+    pub(crate) replication_factor: usize,
     /// The newest committed list of data shards that this node has seen.
     pub(crate) table: watch::Sender<Arc<ShardTable>>,
     /// Held while the leader changes that list.

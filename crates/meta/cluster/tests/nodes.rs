@@ -62,6 +62,7 @@ fn start_on(
         replica: replica.clone().map(|replica| replica as _),
         shard_storage: None,
         data_shards: 0,
+        replication_factor: 3,
         zone: String::new(),
         replace_after: None,
     };

@@ -103,6 +103,7 @@ impl TestNode {
             replica: replica.clone(),
             shard_storage: replica.is_some().then(|| self.disks.clone() as _),
             data_shards: 1,
+            replication_factor: 3,
             zone: String::new(),
             replace_after: self.replace_after,
         };

@@ -70,12 +70,12 @@ pub(crate) fn alternates(node: &Node, details: &StreamDetails) -> Option<Value> 
 /// Checks that the server keeps at least `requested` copies of a stream.
 pub(crate) fn check_replicas(node: &Node, requested: i64) -> Result<(), ApiError> {
     let requested = usize::try_from(requested).unwrap_or_default();
-    match node.topology.get().map(|topology| topology.voters().count()) {
+    match node.topology.get().map(|_| node.replica_count()) {
         _ if requested <= 1 => Ok(()),
         None => Err(ErrorCode::REPLICAS_NOT_SUPPORTED.into()),
-        Some(voters) if requested <= voters => Ok(()),
-        Some(voters) => Err(ErrorCode::NO_PEERS.with(format_args!(
-            "no suitable peers for placement: the cluster has {voters} voting nodes"
+        Some(count) if requested <= count => Ok(()),
+        Some(count) => Err(ErrorCode::NO_PEERS.with(format_args!(
+            "no suitable peers for placement: a stream has {count} replicas in this cluster"
         ))),
     }
 }

@@ -90,7 +90,7 @@ fn declaration(
     let replicas = replication_factor(cx.node());
     if topic.replication_factor != -1 && !(1..=replicas).contains(&topic.replication_factor) {
         let text = match replicas {
-            1 => "the server is a single node, so the replication factor must be 1".to_owned(),
+            1 => "the server keeps one copy, so the replication factor must be 1".to_owned(),
             _ => format!("the replication factor must be from 1 to the {replicas} replicas"),
         };
         return Err((ErrorCode::InvalidReplicationFactor, text + ", or -1 for the default"));

@@ -59,6 +59,8 @@ section! {
         /// Number of data shards that the cluster creates. With 0, up to three nodes with the role
         /// `engine` have one, and a larger cluster has one for each such node.
         pub data_shards: u32 = 0,
+        /// Number of replicas of each data shard: 3 or 5. Lowering it removes no replica.
+        pub replication_factor: u32 = 3,
         /// Time after which spare nodes take over the replicas and the vote of a node that is
         /// offline, or a replica that is stuck. `none` waits for the node or for an operator.
         pub replace_after: OptionalLimit<ConfigDuration> =
@@ -138,6 +140,10 @@ impl LoadedConfig {
                 cluster.retained_log_bytes != default.retained_log_bytes,
             ),
             ("cluster.data_shards", cluster.data_shards != default.data_shards),
+            (
+                "cluster.replication_factor",
+                cluster.replication_factor != default.replication_factor,
+            ),
             ("cluster.direct_routes", cluster.direct_routes != default.direct_routes),
         ];
         let message = "has no effect on a single node; set cluster.listen, or remove it";
@@ -189,6 +195,9 @@ impl LoadedConfig {
         }
         if cluster.has_storage() && self.config.storage.engine != EngineKind::Journal {
             return Err(self.invalid("storage.engine", "a cluster needs the engine \"journal\""));
+        }
+        if ![3, 5].contains(&cluster.replication_factor) {
+            return Err(self.invalid("cluster.replication_factor", "expected 3 or 5"));
         }
         let heartbeat = cluster.heartbeat_interval.0;
         self.within(&[

@@ -248,6 +248,7 @@ fn start_node(
         replica,
         shard_storage: directories.map(|directories| directories as _),
         data_shards: u16::try_from(keys.data_shards).unwrap_or(cluster::DATA_SHARDS_MAX),
+        replication_factor: keys.replication_factor as usize,
     };
     cluster::Node::start(options).map_err(|error| StartError::Cluster(error.to_string()))
 }
