@@ -149,12 +149,14 @@ impl Driver<TenantEvent> {
         brokers: Vec<HostedDispatcher>,
         listeners: Vec<Listener>,
         local_clients: &Arc<LocalClients>,
+        election_timeout: std::time::Duration,
     ) -> io::Result<(Self, ShardConnections)> {
         let reports = Arc::new(shard_connection_state::ShardConnectionReports::new(brokers.len()));
         let shard_conns =
             ShardConnections::new(worker_queues.1.clone(), reports.clone(), local_clients.clone());
         let router = |(worker, broker)| {
             shard_client::ShardRouter::new(worker, broker, settings.budget.clone())
+                .with_election_timeout(election_timeout)
         };
         let routers = (0..).zip(brokers).map(router).collect();
         let prepare = |worker: &mut Worker<shard_client::ShardRouter>| {

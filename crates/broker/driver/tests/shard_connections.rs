@@ -62,6 +62,7 @@ impl Node {
             brokers,
             listeners,
             &local_clients,
+            Duration::from_millis(500),
         )
         .unwrap();
         driver.start_accepting();

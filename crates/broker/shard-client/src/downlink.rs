@@ -17,9 +17,9 @@ use crate::host::Output;
 use crate::messages::SentMessages;
 use crate::transport::{FrameTransport, ShardConnectionId};
 
-/// The silence after which the leader ends a shard connection. The broker node gives up earlier, so
-/// that its clients are disconnected before their wills are published.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// The number of election timeouts of silence after which the leader ends a shard connection. The
+/// broker node gives up earlier, so that its clients are disconnected before their wills are published.
+const SILENT_TIMEOUTS: u32 = 10;
 
 /// The size of a chunk, and the size above which a reply is sent in chunks.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -92,9 +92,14 @@ struct BulkStream {
 }
 
 impl Downlink {
-    pub(crate) fn new(id: ShardConnectionId, node: &str, now: Instant) -> Self {
+    pub(crate) fn new(
+        id: ShardConnectionId,
+        node: &str,
+        now: Instant,
+        election_timeout: Duration,
+    ) -> Self {
         Self {
-            transport: FrameTransport::new(id, node, now, SILENCE_MAX),
+            transport: FrameTransport::new(id, node, now, election_timeout * SILENT_TIMEOUTS),
             connections: HashMap::new(),
             owed: 0,
             credit: 0,

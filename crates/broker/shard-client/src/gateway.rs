@@ -11,7 +11,7 @@ mod handover;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use broker::{BrokerEvent, HostedDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, ShardId};
@@ -27,7 +27,7 @@ use crate::host::{Host, Output};
 use crate::leader::Leader;
 use crate::messages::publisher_on_leader;
 use crate::resume::{Departure, FailoverStats, Resumption, is_unacknowledged};
-use crate::transport::{ClosedShardConnection, ShardConnectionId};
+use crate::transport::{ClosedShardConnection, KEEP_ALIVE, ShardConnectionId};
 use crate::uplink::Uplink;
 
 /// The number of turns that one [`Gateway::step`] runs.
@@ -68,6 +68,8 @@ pub struct Gateway {
     polled_at: Option<Instant>,
     closed: Vec<ClosedShardConnection>,
     next_shard_conn: u64,
+    /// The unit of the limits on silence. It is at least the interval of the keep-alives.
+    election_timeout: Duration,
     budget: Arc<MemoryBudget>,
     account: MemoryAccount,
     charged_bytes: usize,
@@ -88,6 +90,7 @@ impl Gateway {
             polled_at: None,
             closed: Vec::new(),
             next_shard_conn: 0,
+            election_timeout: KEEP_ALIVE,
             account: MemoryAccount::new(budget.clone()),
             budget,
             charged_bytes: 0,
@@ -95,9 +98,14 @@ impl Gateway {
         }
     }
 
-    /// Makes a new gateway that of a data shard.
-    pub(crate) fn for_shard(self, shard: ShardId) -> Self {
-        Self { next_shard_conn: shard.0.into(), ..self }
+    /// Makes a new gateway that of a data shard, with the timing of the gateway of shard 0.
+    pub(crate) fn for_shard(self, shard: ShardId, meta: &Self) -> Self {
+        Self { next_shard_conn: shard.0.into(), election_timeout: meta.election_timeout, ..self }
+    }
+
+    /// Derives the limits on the silence of new shard connections from Raft's election timeout.
+    pub(crate) fn set_election_timeout(&mut self, timeout: Duration) {
+        self.election_timeout = timeout.max(KEEP_ALIVE);
     }
 
     /// Returns the epoch of the local brokers while this node leads.
@@ -166,7 +174,14 @@ impl Gateway {
     /// worker needs it.
     pub fn dial(&mut self, now: Now, leader: &str) -> ShardConnectionId {
         let id = self.new_shard_conn_id();
-        let uplink = Uplink::new(id, leader, now.instant, self.worker, self.budget.clone());
+        let uplink = Uplink::new(
+            id,
+            leader,
+            now.instant,
+            self.election_timeout,
+            self.worker,
+            self.budget.clone(),
+        );
         if self.needs_shard_conn() {
             self.uplink = Some(uplink);
         } else {
@@ -179,7 +194,8 @@ impl Gateway {
     /// this node leads.
     pub fn accept(&mut self, now: Now, node: &str) -> ShardConnectionId {
         let id = self.new_shard_conn_id();
-        self.leader.shard_conns_mut().insert(id, Downlink::new(id, node, now.instant));
+        let downlink = Downlink::new(id, node, now.instant, self.election_timeout);
+        self.leader.shard_conns_mut().insert(id, downlink);
         if self.leader.epoch().is_none() {
             self.close_shard_conn(id, ShardConnectionError::NotLeader);
         }

@@ -23,7 +23,7 @@ mod tests;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use broker::{BrokerEvent, HostedDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Login, Now, Request, RequestId, ShardId};
@@ -144,7 +144,7 @@ impl ShardRouter {
     /// Adds a data shard, before its host opens. A known shard is ignored.
     pub fn add_shard(&mut self, shard: ShardId, dispatcher: HostedDispatcher) {
         let gateway = Gateway::new(self.worker, dispatcher, self.budget.clone());
-        self.paths.add(shard, gateway.for_shard(shard));
+        self.paths.add(shard, gateway.for_shard(shard, self.paths.meta()));
     }
 
     /// Returns the shards in ascending order.
@@ -189,6 +189,13 @@ impl ShardRouter {
         if let Some(gateway) = self.gateway_mut(shard) {
             gateway.set_epoch(epoch);
         }
+    }
+
+    /// Derives the limits on the silence of new shard connections from Raft's election timeout.
+    #[must_use]
+    pub fn with_election_timeout(mut self, timeout: Duration) -> Self {
+        self.paths.iter_mut().for_each(|path| path.gateway.set_election_timeout(timeout));
+        self
     }
 
     /// See [`Gateway::set_stalled`].

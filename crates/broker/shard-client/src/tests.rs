@@ -391,16 +391,32 @@ fn silent_shard_conn_ends_on_the_broker_before_the_will_is_published() {
     cluster.advance(10_000);
     assert!(cluster.broker.gateway.is_available(), "keep-alives hold an idle shard connection");
     cluster.is_connected = false;
-    cluster.advance(2_900);
+    cluster.advance(3_900);
     assert!(cluster.broker.worker.take().is_empty());
     cluster.advance(100);
     assert_eq!(cluster.broker.worker.take(), ["BrokerClosed"]);
-    assert_eq!(cluster.broker.closed(), [ShardConnectionError::Silent(Duration::from_secs(3))]);
-    cluster.advance(1_900);
+    assert_eq!(cluster.broker.closed(), [ShardConnectionError::Silent(Duration::from_secs(4))]);
+    cluster.advance(900);
     assert!(cluster.leader.worker.take().is_empty());
     cluster.advance(100);
     assert_eq!(cluster.leader.worker.take(), ["delivery"]);
     assert!(cluster.leader.worker.reserved.is_empty());
+}
+
+#[test]
+fn limits_on_silence_grow_with_the_election_timeout() {
+    let mut cluster = Cluster::new();
+    for node in [&mut cluster.leader, &mut cluster.broker] {
+        node.gateway.set_election_timeout(Duration::from_secs(2));
+        node.gateway.close_shard_conn(node.shard_conn, ShardConnectionError::Ended);
+        node.closed();
+    }
+    cluster.leader.gateway.accept(cluster.now, "broker");
+    cluster.broker.gateway.dial(cluster.now, "leader");
+    cluster.is_connected = false;
+    cluster.advance(20_000);
+    let expected = [16, 20].map(|secs| [ShardConnectionError::Silent(Duration::from_secs(secs))]);
+    assert_eq!([cluster.broker.closed(), cluster.leader.closed()], expected);
 }
 
 #[test]

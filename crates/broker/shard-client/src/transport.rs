@@ -13,7 +13,7 @@ use crate::error::ShardConnectionError;
 use crate::framing::{FRAME_BYTES_MAX, FrameReader, RawFrame, Target, decode, write_frame};
 
 /// The longest time for which a node sends nothing.
-const KEEP_ALIVE: Duration = Duration::from_millis(500);
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// The shortest time between two requests to confirm live messages.
 const RECEIPT_INTERVAL: Duration = Duration::from_millis(10);

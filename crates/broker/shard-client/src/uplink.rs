@@ -27,8 +27,9 @@ use crate::messages::{ReceivedMessages, mark_publisher};
 use crate::resume::is_unacknowledged;
 use crate::transport::{ClosedShardConnection, FrameTransport, ShardConnectionId};
 
-/// The silence after which a broker node ends its shard connection.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// The number of election timeouts of silence after which a broker node ends its shard connection.
+/// A stalled leader keeps its epoch for as long (ADR 118).
+const SILENT_TIMEOUTS: u32 = 8;
 
 /// The broker node's end of a shard connection.
 #[derive(Debug)]
@@ -63,10 +64,12 @@ impl Uplink {
         id: ShardConnectionId,
         leader: &str,
         now: Instant,
+        election_timeout: Duration,
         worker: u16,
         budget: Arc<MemoryBudget>,
     ) -> Self {
-        let mut transport = FrameTransport::new(id, leader, now, SILENCE_MAX);
+        let mut transport =
+            FrameTransport::new(id, leader, now, election_timeout * SILENT_TIMEOUTS);
         transport.send(Target::SHARD_CONNECTION, &ToLeader::Hello { version: VERSION });
         Self {
             transport,

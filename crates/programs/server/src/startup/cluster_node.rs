@@ -89,6 +89,7 @@ pub(super) fn run(
         dispatchers,
         listeners,
         &local_clients,
+        timing(config).election_timeout,
     )
     .map_err(system("failed to start the I/O threads"))?;
     let storage = replica
