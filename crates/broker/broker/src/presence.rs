@@ -29,7 +29,7 @@ use crate::context::tables::{TableScanner, table};
 use crate::context::{Context, EventContext};
 use crate::routing::captures::Captures;
 
-/// The time for which a new leader waits for the connections of the previous one. A connection that
+/// The shortest time for which a new leader waits for the connections of the previous one. One that
 /// returns later gets a new `connected` event.
 const RETURN_GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of lost clients that one sweep reports.
@@ -375,9 +375,9 @@ impl Presence {
 
     /// Reports the clients that have not come back, and repeats a failed write. Returns `true` if
     /// all connections must report their clients again.
-    pub(crate) fn sweep(&self, cx: &impl EventContext<PresenceEvent>) -> bool {
+    pub(crate) fn sweep(&self, cx: &impl EventContext<PresenceEvent>, is_restoring: bool) -> bool {
         let mut state = self.lock();
-        if state.restored_until.is_none_or(|until| until <= cx.now().instant) {
+        if state.restored_until.is_none_or(|until| until <= cx.now().instant && !is_restoring) {
             let rest = state.restored.len().saturating_sub(LOST_PER_SWEEP);
             for id in state.restored.split_off(rest) {
                 if state.entries.get(&id).is_some_and(|entry| entry.conn.is_none()) {

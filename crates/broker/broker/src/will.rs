@@ -81,6 +81,11 @@ impl SessionWill {
         matches!(self.state, WillState::Scheduled { .. }).then_some(self.will.at_ms)
     }
 
+    /// Returns `true` if the connection has ended, and the will can still be cancelled.
+    pub(crate) fn is_delayed(&self, clock_ms: i64) -> bool {
+        matches!(self.state, WillState::Scheduled { due_ms } if clock_ms < due_ms)
+    }
+
     /// Returns the will delay in milliseconds while the client is connected.
     pub(crate) fn delay_ms(&self) -> Option<u64> {
         match self.state {

@@ -39,6 +39,8 @@ pub(crate) enum ShardConnectionCommand {
     Attach(String, ShardConnectionStream),
     /// The name of the current leader.
     Leader(String),
+    /// The leader is still opening its kernel.
+    ExtendWait,
     /// This node has begun or ceased to lead.
     Epoch(Option<(u64, Quorum)>),
     /// This node is about to hand the leadership over.

@@ -185,6 +185,12 @@ impl ShardConnections {
         self.send_to_all(|| ShardConnectionCommand::Leader(leader.to_owned()));
     }
 
+    /// Keeps the interrupted clients for longer, because the leader is still opening its kernel.
+    /// [`Self::attach`] has the same effect.
+    pub fn extend_wait(&self) {
+        self.send_to_all(|| ShardConnectionCommand::ExtendWait);
+    }
+
     /// Returns the workers that have neither the brokers of this process nor a shard connection.
     pub fn workers_without_shard_conn(&self) -> Vec<u16> {
         let needs = self

@@ -183,6 +183,8 @@ impl Gateway {
             self.budget.clone(),
         );
         if self.needs_shard_conn() {
+            // A leader refuses shard connections until its kernel is open.
+            self.extend_wait(now);
             self.uplink = Some(uplink);
         } else {
             self.closed.push(uplink.close(ShardConnectionError::LeaderChanged).0);

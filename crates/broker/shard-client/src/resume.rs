@@ -20,8 +20,8 @@ use model::budget::slot_bytes;
 use model::log_throttle::LogThrottle;
 
 use self::connection::{Failure, NumberedRequest, Phase, ResumableConnection};
-use self::requests::is_unconfirmed;
 pub(crate) use self::requests::{is_unacknowledged, repeatable_copy};
+use self::requests::{is_unconfirmed, is_urgent};
 use crate::client::Client;
 use crate::destination::is_report;
 use crate::frame::HandoverStep;
@@ -29,6 +29,13 @@ use crate::host::{Host, Output};
 
 /// The time for which a connection waits for a leader. The leader keeps its session for longer.
 const WAIT_MAX: Duration = Duration::from_secs(15);
+
+/// The time by which a leader that is still opening its kernel can extend that wait.
+const EXTENSION_MAX: Duration = Duration::from_secs(105);
+
+/// Maximum number of connections that are being restored at a time. The leader takes them in turns,
+/// so an urgent one would wait behind all of them.
+const RESTORING_MAX: usize = 2_048;
 
 /// The time between the restoration of a connection and its held requests. The subscribers on other
 /// workers and nodes come back meanwhile, so that they get its transient messages.
@@ -104,6 +111,12 @@ pub(crate) struct Resumption {
     handed_over: Option<u64>,
     /// The connections that no brokers know, by the end of their wait.
     waiting: BTreeSet<(Instant, ConnId)>,
+    /// Those of them whose clients wait for the leader. They are restored first.
+    urgent: BTreeSet<ConnId>,
+    /// The number of connections that wait for the leader to accept their login or their session.
+    restoring: usize,
+    /// The last time at which a leader was available, or was opening its kernel.
+    leader_seen_at: Option<Instant>,
     /// The connections that may have a step.
     ready: VecDeque<ConnId>,
     /// The connections in [`Phase::Delayed`], each with the end of its delay.
@@ -127,6 +140,9 @@ impl Resumption {
             unanswered: Vec::new(),
             handed_over: None,
             waiting: BTreeSet::new(),
+            urgent: BTreeSet::new(),
+            restoring: 0,
+            leader_seen_at: None,
             ready: VecDeque::new(),
             delayed: VecDeque::new(),
             acknowledgements: VecDeque::new(),
@@ -154,8 +170,10 @@ impl Resumption {
         let connection = self.connections.remove(&conn)?;
         self.bytes -= connection.memory();
         self.queued_bytes -= connection.queued_bytes;
+        self.restoring -= usize::from(connection.phase.is_restoring());
         if let Some(deadline) = connection.deadline {
             self.stats.interrupted -= 1;
+            self.urgent.remove(&conn);
             self.waiting.remove(&(deadline, conn));
         }
         Some(connection)
@@ -171,7 +189,9 @@ impl Resumption {
         let connection = self.connections.get_mut(&conn)?;
         let (bytes, queued_bytes) = (connection.memory(), connection.queued_bytes);
         let was_interrupted = connection.deadline.is_some();
+        self.restoring -= usize::from(connection.phase.is_restoring());
         let result = change(connection);
+        self.restoring += usize::from(connection.phase.is_restoring());
         self.bytes = self.bytes - bytes + connection.memory();
         self.queued_bytes = self.queued_bytes - queued_bytes + connection.queued_bytes;
         self.stats.interrupted += u64::from(connection.deadline.is_some());
@@ -245,6 +265,9 @@ impl Resumption {
             Some(Ok(Some(deadline))) => {
                 self.count_dropped(conn, in_flight, "the leader was lost before it replied");
                 self.waiting.insert((deadline, conn));
+                if self.connections.get(&conn).is_some_and(|connection| connection.is_urgent()) {
+                    self.urgent.insert(conn);
+                }
                 self.update_suspension(conn, host);
                 if requeues_lost {
                     self.close_after_requeue(conn, host);
@@ -338,7 +361,7 @@ impl Resumption {
         host: &mut dyn Host,
     ) -> Option<NumberedRequest> {
         let (mut is_dropped, is_handover) = (false, self.handover.is_some());
-        let mut requeues_lost = false;
+        let (mut requeues_lost, mut is_waiting) = (false, false);
         let sent = self.update(conn, |connection| {
             requeues_lost = connection.requeues_lost(&request) && connection.phase != Phase::Failed;
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
@@ -359,6 +382,7 @@ impl Resumption {
             } else if let Some(id) = id.filter(|_| connection.is_idle_barrier(&request)) {
                 host.reply(conn, id, Reply::Done);
             } else {
+                is_waiting = connection.phase == Phase::Waiting && is_urgent(id, &request);
                 connection.hold(id, request);
             }
             None
@@ -367,6 +391,7 @@ impl Resumption {
             self.close_after_requeue(conn, host);
         }
         if sent.is_none() {
+            self.urgent.extend(is_waiting.then_some(conn));
             self.count_dropped(conn, is_dropped.into(), "their connection is being closed");
             self.update_suspension(conn, host);
         }
@@ -438,7 +463,20 @@ impl Resumption {
         let other = host.reserve();
         self.insert(other, connection);
         self.waiting.insert((deadline, other));
+        self.urgent.insert(other);
         if is_active { Departure::WithBrokers } else { Departure::After(settlements) }
+    }
+
+    /// Starts the waits again, because there is a leader.
+    pub(crate) fn extend_wait(&mut self, now: Instant) {
+        self.leader_seen_at = Some(now);
+    }
+
+    /// Returns the connection that has waited longest, with the end of its wait.
+    fn next_expiry(&self) -> Option<(Instant, ConnId)> {
+        let &(at, conn) = self.waiting.first()?;
+        let extended = self.leader_seen_at.map_or(at, |seen| seen + WAIT_MAX);
+        Some((extended.clamp(at, at + EXTENSION_MAX), conn))
     }
 
     /// Ends the delays that are over and, unless brokers are available, the waits.
@@ -454,22 +492,27 @@ impl Resumption {
                 self.ready.push_back(conn);
             }
         }
+        if is_available {
+            return self.extend_wait(now.instant);
+        }
         for _ in 0..EXPIRED_PER_POLL {
-            let first = self.waiting.first().filter(|(at, _)| !is_available && *at <= now.instant);
-            let Some(&(_, conn)) = first else { break };
+            let first = self.next_expiry().filter(|(at, _)| *at <= now.instant);
+            let Some((_, conn)) = first else { break };
             self.fail(conn, ("no leader was available in time", Notice::BrokerClosed), host);
         }
     }
 
     /// Returns the time at which [`Resumption::on_timeout`] must be called.
     pub(crate) fn deadline(&self, is_available: bool) -> Option<Instant> {
-        let waiting = self.waiting.first().filter(|_| !is_available);
-        [waiting, self.delayed.front()].into_iter().flatten().map(|(at, _)| *at).min()
+        let waiting = self.next_expiry().filter(|_| !is_available);
+        [waiting, self.delayed.front().copied()].into_iter().flatten().map(|(at, _)| at).min()
     }
 
     /// Returns `true` if there are steps for available brokers.
     pub(crate) fn has_steps(&self) -> bool {
-        !self.waiting.is_empty() || !self.ready.is_empty() || !self.acknowledgements.is_empty()
+        (!self.waiting.is_empty() && self.restoring < RESTORING_MAX)
+            || !self.ready.is_empty()
+            || !self.acknowledgements.is_empty()
     }
 
     /// Does a small amount of work, and returns the step that results from it, if any. The brokers
@@ -487,8 +530,10 @@ impl Resumption {
             return Some((conn, ResumeStep::Request((None, settle))));
         }
         let Some(&conn) = self.ready.front() else {
-            let (_, conn) = self.waiting.pop_first()?;
+            let conn = self.urgent.pop_first().or_else(|| Some(self.waiting.first()?.1))?;
             let connection = self.connections.get_mut(&conn)?;
+            self.waiting.take(&(connection.deadline?, conn))?;
+            self.restoring += 1;
             connection.generation = Some(self.generation);
             connection.phase = Phase::LoggingIn { is_sent: false };
             self.ready.push_back(conn);

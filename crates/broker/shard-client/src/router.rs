@@ -212,6 +212,13 @@ impl ShardRouter {
         }
     }
 
+    /// See [`Gateway::extend_wait`].
+    pub fn extend_wait(&mut self, now: Now, shard: ShardId) {
+        if let Some(gateway) = self.gateway_mut(shard) {
+            gateway.extend_wait(now);
+        }
+    }
+
     /// See [`Gateway::set_leader`].
     pub fn set_leader(&mut self, shard: ShardId, leader: &str) {
         if let Some(gateway) = self.gateway_mut(shard) {

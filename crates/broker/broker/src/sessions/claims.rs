@@ -6,6 +6,9 @@
 //!
 //! The row exists while its connection is attached. The next broker therefore knows which connection
 //! had each session last, and lets only that one continue. A single node has no claims.
+//!
+//! A claimed session keeps the rows of a connected one, and its timers are stored only when the claim
+//! expires. A connection that comes back therefore costs no write.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,11 +18,13 @@ use bytes::Bytes;
 use storage::{Op, WriteMode};
 
 use super::Sessions;
-use crate::context::Context;
+use crate::auth::authorizer::Authorizer;
+use crate::context::durable_timers::{DeadlineEvent, store_deadlines};
 use crate::context::ids::SessionId;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, each_row, table};
+use crate::context::{Context, EventContext};
 
-/// The time after a failover for which a claimed session and its will wait for their connection.
+/// The shortest time after a failover for which a claimed session and its will wait for their connection.
 pub(super) const CLAIM_GRACE_MS: u64 = 30_000;
 
 /// The time in which the earlier connections of sessions can send their last requests before new ones
@@ -68,8 +73,13 @@ impl Sessions {
         })
     }
 
-    /// Removes some of the claims whose connections have not come back in time.
-    pub(crate) fn expire_claims(&mut self, cx: &impl Context) {
+    /// Removes some of the claims whose connections have not come back in time, and stores the timers
+    /// of their sessions.
+    pub(crate) fn expire_claims(
+        &mut self,
+        cx: &impl EventContext<DeadlineEvent>,
+        authorizer: &Authorizer,
+    ) {
         let (claims, grace) = (&mut self.claims, Duration::from_millis(CLAIM_GRACE_MS));
         if claims.takeovers_from.is_some_and(|from| from + grace <= cx.now().instant) {
             claims.delayed.clear();
@@ -77,8 +87,27 @@ impl Sessions {
         if claims.by_name.is_empty() || claims.expires_at.is_none_or(|at| cx.now().instant < at) {
             return;
         }
-        let expired = std::iter::from_fn(|| claims.by_name.pop_first()).take(SCAN_PAGE_ROWS);
-        cx.submit_detached(expired.map(|(name, _)| remove_op(&name)).collect(), WriteMode::Async);
+        let (mut ops, mut deadlines, clock_ms) = (Vec::new(), Vec::new(), cx.engine().clock_ms());
+        for _ in 0..SCAN_PAGE_ROWS {
+            let Some((name, _)) = self.claims.by_name.pop_first() else { break };
+            ops.push(remove_op(&name));
+            let found = self.id_of(&name).and_then(|id| Some((id, self.get(id)?)));
+            let Some((id, session)) = found else { continue };
+            deadlines.extend(session.deadlines(id));
+            ops.extend(session.persisted.then(|| session.row(id)));
+            // A further failover must not start a long delay again.
+            if session.will.as_ref().is_some_and(|will| will.is_delayed(clock_ms)) {
+                ops.extend(session.will_row(id, authorizer));
+            }
+        }
+        store_deadlines(cx, ops, deadlines);
+    }
+
+    /// Cancels the expiry and the will of a session whose connection has survived a failover. Returns
+    /// the row of the will.
+    pub(crate) fn cancel_timers(&mut self, id: SessionId) -> Option<SessionId> {
+        self.get_mut(id)?.expires_ms = None;
+        self.replace_will(id, None)?.row
     }
 
     /// Returns the time until which an attach must wait, because it would displace a connection of an

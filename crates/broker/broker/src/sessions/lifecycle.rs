@@ -6,7 +6,6 @@ use broker_api::{
 use bytes::Bytes;
 use storage::{Op, WriteMode};
 
-use super::claims::CLAIM_GRACE_MS;
 use super::{Session, SessionEvent, Sessions};
 use crate::auth::authorizer::Authorizer;
 use crate::context::durable_timers::{DeadlineEvent, store_deadlines};
@@ -182,12 +181,15 @@ impl Sessions {
             let is_offline = |it: &&mut Session| it.owner.is_none() && it.expiry.is_durable();
             let Some(session) = self.map.get_mut(&id).filter(is_offline) else { continue };
             if session.expires_ms().unwrap_or(i64::MAX) > latest_ms {
-                session.take_deadlines(id, &mut rows);
                 // After a failover, the client of a claimed session can still be connected.
-                let grace_ms = if self.claims.contains(&session.name) { CLAIM_GRACE_MS } else { 0 };
-                session.start_expiry(add_ms(clock_ms, grace_ms), max_ms);
-                rows.push(session.row(id));
-                deadlines.extend(session.deadlines(id));
+                if self.claims.contains(&session.name) {
+                    session.start_expiry(clock_ms, max_ms);
+                } else {
+                    session.take_deadlines(id, &mut rows);
+                    session.start_expiry(clock_ms, max_ms);
+                    rows.push(session.row(id));
+                    deadlines.extend(session.deadlines(id));
+                }
             }
             self.map.pack(id);
         }

@@ -1,6 +1,5 @@
 //! Restores sessions at startup, and removes the leftover rows of ended generations.
 
-use std::num::NonZero;
 use std::sync::Arc;
 
 use broker_api::{DeliveryTag, Expiry, Protocol};
@@ -9,14 +8,12 @@ use hashbrown::HashMap;
 use storage::{Engine, LogId, Op};
 
 use super::Sessions;
-use super::claims::CLAIM_GRACE_MS;
 use super::cursor::SessionCursor;
 use super::subscription::read_subscription;
 use super::table::SessionSlot;
 use crate::context::durable_timers::{Deadline, DeadlineKind};
 use crate::context::ids::SessionId;
 use crate::context::tables::{OpenError, SCAN_PAGE_ROWS, each_row, session_cursor_name, table};
-use crate::context::timers::add_ms;
 use crate::routing::exclusive::{ExclusiveFilters, SubscriptionOwner};
 use crate::routing::groups::SubscriptionGroups;
 use crate::routing::router::{RouteTarget, SubjectRouter};
@@ -183,12 +180,10 @@ impl Sessions {
         let needs_expiry = |slot: &SessionSlot| slot.summary().needs_expiry;
         self.map.update(needs_expiry, |id, session| {
             session.start_expiry(clock_ms, None);
-            if self.claims.contains(&session.name) {
-                let grace_end = NonZero::new(add_ms(clock_ms, CLAIM_GRACE_MS));
-                session.expires_ms = session.expires_ms.max(grace_end);
+            if !self.claims.contains(&session.name) {
+                rows.push(session.row(id));
+                deadlines.extend(session.deadlines(id));
             }
-            rows.push(session.row(id));
-            deadlines.extend(session.deadlines(id));
         });
         rows
     }

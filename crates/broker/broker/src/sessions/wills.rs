@@ -105,11 +105,6 @@ impl Sessions {
         ops.extend(self.replace_will(id, None).and_then(|will| will.row).map(remove_will_op));
     }
 
-    /// Discards the restored will of a connection that has survived a failover.
-    pub(crate) fn discard_will(&mut self, id: SessionId, ops: &mut Vec<Op>) {
-        self.cancel_will(id, i64::MIN, ops);
-    }
-
     /// Makes the will of a session due, unless the deadline is stale.
     pub(crate) fn on_will_due(&mut self, due: Deadline) {
         let id = SessionId(due.object);
@@ -190,15 +185,16 @@ impl Sessions {
             let (clock_ms, unix_ms) = (engine.clock_ms(), cx.now().unix_ms);
             will.schedule(clock_ms, unix_ms, delay_ms, delay_ms.max(grace_ms));
             // A further crash starts the grace period again, but not a longer delay.
-            if delay_ms > grace_ms {
+            if delay_ms > grace_ms && !is_claimed {
                 row = will.put_op(id, &session.name, authorizer);
             }
             if !session.expiry.is_durable() {
                 session.expires_ms = NonZero::new(will.will.at_ms);
-                deadlines.expect(engine, DeadlineKind::SessionEnd, id.0, session.expires_ms());
+                let end = session.expires_ms().filter(|_| !is_claimed);
+                deadlines.expect(engine, DeadlineKind::SessionEnd, id.0, end);
             }
         }
-        deadlines.expect(engine, DeadlineKind::Will, id.0, will.timer_ms());
+        deadlines.expect(engine, DeadlineKind::Will, id.0, will.timer_ms().filter(|_| !is_claimed));
         self.replace_will(id, Some(Box::new(will)));
         row
     }

@@ -15,6 +15,7 @@ pub(crate) mod message;
 pub(crate) mod placement;
 pub(crate) mod relay_message;
 pub(crate) mod reports;
+mod restore;
 pub(crate) mod shard_channel;
 pub(crate) mod shard_channels;
 mod waiters;

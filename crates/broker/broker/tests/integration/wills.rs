@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::{
-    AttachSession, DetachSession, Expiry, Publish, Reply, Request, SessionRequest, Will,
+    AttachSession, DetachSession, Expiry, Publish, Reply, Request, SessionClaim, SessionRequest,
+    Will,
 };
 use model::record::DeliveryGuarantee::{self, AtLeastOnce, AtMostOnce};
 use security::Identity;
@@ -78,6 +79,50 @@ fn will_of_connected_client_is_published_once_after_crash() {
             assert_eq!(broker.stats().sessions, u64::from(expiry.is_durable()));
             assert!(broker.engine.scan("deadlines", &[], 9).is_empty());
         }
+    }
+}
+
+/// Attaches a client as a gateway does, and returns the claim for the next leader.
+fn claim(
+    broker: &mut TestBroker,
+    client: u32,
+    expiry: Expiry,
+    claim: SessionClaim,
+) -> SessionClaim {
+    let will = Some(Box::new(Will { delay_ms: 0, publish: will(AtLeastOnce) }));
+    let (name, claim) = (client.to_string().into(), Some(claim));
+    let attach = AttachSession { name, clean: false, expiry, window: 1, will, claim };
+    match broker.request(conn(client), SessionRequest::Attach(attach)) {
+        Some(Reply::SessionAttached(attached)) => SessionClaim::Replay(attached.claim.unwrap()),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn wills_and_sessions_wait_without_writes_while_connections_come_back() {
+    let stored = |broker: &TestBroker| {
+        ["wills", "sessions", "deadlines"].map(|table| broker.engine.scan(table, &[], 100))
+    };
+    for expiry in [CLEAN, Expiry::After(1_000), Expiry::Never] {
+        let mut broker = TestBroker::new();
+        let claims: Vec<_> =
+            (10..30).map(|client| claim(&mut broker, client, expiry, SessionClaim::New)).collect();
+        let before = stored(&broker);
+        for _ in 0..2 {
+            broker = watched(broker.restarted());
+            // The last client never comes back.
+            for (client, replay) in (10..29).zip(&claims) {
+                broker.advance(GRACE);
+                claim(&mut broker, client, expiry, *replay);
+            }
+            assert!(broker.take(conn(8)).is_empty());
+            assert_eq!(stored(&broker), before);
+        }
+        (0..3).for_each(|_| broker.advance(GRACE));
+        assert_eq!(broker.take(conn(8)), ["offline"], "{expiry:?}");
+        assert_eq!(broker.stats().sessions, 19 + u64::from(expiry == Expiry::Never));
+        broker.disconnect(conn(10));
+        assert_eq!((broker.take(conn(8)).len(), rows(&broker)), (1, 18));
     }
 }
 

@@ -312,6 +312,7 @@ impl<R: BrokerApi> Worker<R> {
                 return router.enable_direct_routes(&node);
             }
             ShardConnectionCommand::Leader(leader) => return router.set_leader(shard, &leader),
+            ShardConnectionCommand::ExtendWait => return router.extend_wait(self.now, shard),
             ShardConnectionCommand::Epoch(epoch) => {
                 let (epoch, quorum) = epoch.unzip();
                 shard_conns.shards.entry(shard).and_modify(|shard_conn| shard_conn.quorum = quorum);

@@ -24,6 +24,11 @@ impl Gateway {
         is_accepted
     }
 
+    /// Records that a leader is opening its kernel, which takes long with many sessions.
+    pub fn extend_wait(&mut self, now: Now) {
+        self.resumption.extend_wait(now.instant);
+    }
+
     /// Records that these connections have lost their brokers.
     pub(super) fn lose(&mut self, conns: Vec<ConnId>) {
         self.resumption.lose_brokers();

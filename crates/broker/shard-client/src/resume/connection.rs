@@ -20,7 +20,7 @@ use broker_api::{
 use bytes::Bytes;
 
 use super::requests::{
-    EncodedRequest, Recovery, is_answered_promptly, is_unconfirmed, needs_reply,
+    EncodedRequest, Recovery, is_answered_promptly, is_unconfirmed, is_urgent, needs_reply,
     outlives_connection, request_memory,
 };
 use super::tags::Tags;
@@ -63,6 +63,17 @@ pub(super) enum Phase {
     Releasing,
     /// The connection is about to close, and its requests are dropped.
     Failed,
+}
+
+impl Phase {
+    /// Returns `true` until the leader has accepted the login and the session.
+    #[inline]
+    pub(super) fn is_restoring(self) -> bool {
+        matches!(
+            self,
+            Self::LoggingIn { .. } | Self::SelectingTenant { .. } | Self::Attaching { .. }
+        )
+    }
 }
 
 /// The reason why a connection cannot continue, and the notice that closes it.
@@ -246,6 +257,11 @@ impl ResumableConnection {
     /// Returns `true` if a handover must wait for the reply to a request of this connection.
     pub(super) fn awaits_prompt_reply(&self) -> bool {
         self.sent.iter().any(|sent| sent.is_prompt)
+    }
+
+    /// Returns `true` if a client waits for a held request.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.held.iter().any(|held| is_urgent(held.id, &held.request))
     }
 
     /// Returns `true` while the restored login has yet to be followed by the choice of its tenant.

@@ -2,8 +2,8 @@
 
 use broker_api::{
     AccessRequest, AckLevel, ApiCall, AttachSession, ConsumerOperation, DetachSession, Publish,
-    QueueRequest, ReadRequest, Request, ServiceRequest, SessionRequest, ShardRequest, ShardRouting,
-    StreamRequest, WriteRequest,
+    QueueRequest, ReadRequest, Request, RequestId, ServiceRequest, SessionRequest, ShardRequest,
+    ShardRouting, StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::record::DeliveryGuarantee;
@@ -145,6 +145,11 @@ pub(super) fn is_answered_promptly(request: &Request) -> bool {
         ),
         Request::Read(_) | Request::Service(_) | Request::Shard(_) => false,
     }
+}
+
+/// Returns `true` if a client waits for the reply to a request, or for its message.
+pub(super) fn is_urgent(id: Option<RequestId>, request: &Request) -> bool {
+    id.is_some() || is_unacknowledged(request)
 }
 
 /// Returns `true` if the node needs the reply to a request, even if the session does not.

@@ -165,6 +165,35 @@ fn waiting_connection_is_suspended_when_full_and_closed_in_the_end() {
 }
 
 #[test]
+fn connection_waits_two_minutes_for_a_leader_that_opens_its_kernel() {
+    let mut cluster = Cluster::new();
+    cluster.resumable();
+    cluster.lose_leader();
+    for _ in 0..119 {
+        cluster.broker.shard_conn = cluster.broker.gateway.dial(cluster.now, "leader");
+        cluster.lose_leader();
+        cluster.advance(1_000);
+    }
+    assert_eq!(cluster.broker.worker.take(), ["Interrupted"]);
+    cluster.advance(1_000);
+    assert_eq!(cluster.broker.worker.take(), ["BrokerClosed"]);
+}
+
+#[test]
+fn connection_with_a_waiting_request_is_restored_first() {
+    let mut cluster = Cluster::new();
+    let [idle, urgent] = [(); 2].map(|()| cluster.resumable());
+    cluster.lose_leader();
+    cluster.broker.request(cluster.now, urgent, Some(1), publish("a", 1));
+    cluster.broker.worker.take();
+    cluster.elect();
+    cluster.run();
+    cluster.broker.request(cluster.now, idle, Some(2), publish("a", 1));
+    cluster.advance(1_000);
+    assert_eq!(cluster.broker.worker.take(), ["1", "2"]);
+}
+
+#[test]
 fn closed_connection_sends_its_messages_to_the_next_leader() {
     let mut cluster = Cluster::new();
     let [publisher, subscriber] = [(); 2].map(|()| cluster.resumable());

@@ -15,6 +15,9 @@ use super::shards::Shards;
 /// brokers.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// The interval at which a leader checks whether it is still opening its kernel.
+const OPENING_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The time for which a peer connection for direct routes waits until its node is known.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -81,7 +84,8 @@ pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {
             shard_conns.set_leader(leader);
         }
         let keep_connected = async {
-            match leader.as_deref().filter(|leader| *leader != node.name()) {
+            match leader.as_deref() {
+                Some(leader) if leader == node.name() => await_own_kernel(&shard_conns).await,
                 Some(leader) => keep_connected(&node, shard, &shard_conns, leader).await,
                 None => std::future::pending().await,
             }
@@ -95,6 +99,16 @@ pub async fn dial(node: Node, shard: u16, shard_conns: ShardConnections) {
                 }
             }
         }
+    }
+}
+
+/// Keeps this node's clients while it opens its own kernel. Never returns.
+async fn await_own_kernel(shard_conns: &ShardConnections) {
+    loop {
+        if !shard_conns.is_available() {
+            shard_conns.extend_wait();
+        }
+        tokio::time::sleep(OPENING_INTERVAL).await;
     }
 }
 

@@ -222,10 +222,13 @@ impl BrokerState {
         }
         self.queues.retry_unrouted(cx);
         self.sessions.retry_catch_up(cx);
-        self.sessions.expire_claims(cx);
+        let is_restoring = cx.shared.shards.shard_channels.restore.is_advancing(cx.now.instant);
+        if !is_restoring {
+            self.sessions.expire_claims(cx, &cx.shared.authorizer);
+        }
         self.sessions.limit_expiry(cx, node.limits.max_session_expiry_ms);
         client_events::refresh(cx.shared);
-        if cx.shared.presence.sweep(cx) {
+        if cx.shared.presence.sweep(cx, is_restoring) {
             client_events::request_reports(cx.shared);
         }
         self.consumers.sweep(cx);

@@ -42,6 +42,7 @@ use crate::sessions::memory::session_memory;
 use crate::sessions::subscription::{StoredSubscription, remove_subscription_op};
 use crate::streams::gate::{denies_copies, is_copy};
 use crate::streams::single_records::LoadedRecords;
+use crate::will::remove_will_op;
 
 /// Approximate maximum bytes that one session reads per event-loop iteration.
 const ITERATION_BYTES: usize = 1 << 20;
@@ -172,8 +173,10 @@ impl SessionHandler<'_> {
         let is_durable =
             |id: &SessionId| self.sessions.get(*id).is_some_and(|s| s.expiry.is_durable());
         let resumed = known.filter(|id| !attach.clean && is_durable(id));
-        if let Some(id) = known.filter(|_| is_replay(&attach)) {
-            self.sessions.discard_will(id, &mut ops);
+        let (is_restored, mut will_row) = (is_replay(&attach), None);
+        if is_restored {
+            cx.shared.shards.shard_channels.restore.advance(cx.now.instant);
+            will_row = known.and_then(|id| self.sessions.cancel_timers(id));
         }
         let ended = match (known, resumed) {
             (Some(id), None) => self.end_generation(cx, id, &mut ops),
@@ -191,7 +194,7 @@ impl SessionHandler<'_> {
             self.sessions.cancel_will(id, cx.shared.engine.clock_ms(), &mut ops);
         }
         let Some((persisted, subscriptions)) =
-            self.sessions.attach(id, conn, &attach, keeps_row, &mut ops)
+            self.sessions.attach(id, conn, &attach, keeps_row || is_restored, &mut ops)
         else {
             return;
         };
@@ -201,9 +204,10 @@ impl SessionHandler<'_> {
             && (resumed.is_none() || attach.expiry.is_durable());
         let number = can_claim.then(|| next_random(self.random) | 1);
         let claim = self.sessions.claim(cx, id, attach.claim, number, &mut ops);
-        if let Some(will) = attach.will {
-            self.store_will(cx, id, conn, &attach.name, *will, &mut ops);
-        }
+        ops.extend(match attach.will {
+            Some(will) => self.store_will(cx, id, conn, &attach.name, *will, will_row),
+            None => will_row.map(remove_will_op),
+        });
         let present = resumed.is_some();
         let attached = Box::new(SessionAttached {
             present,
@@ -217,7 +221,7 @@ impl SessionHandler<'_> {
         self.connections.entry(conn).attach(id, false);
         // The connection's own worker sends the reply. Messages go through that worker and would
         // overtake a reply from another one.
-        if persisted || !ops.is_empty() {
+        if (persisted && !is_restored) || !ops.is_empty() {
             // Submit even an empty write, so that the previous connection's writes complete first.
             cx.submit(ops, WriteMode::Durable, conn.worker, move |result| match result {
                 Ok(_) => SessionEvent::Stored { reply_to, attached, session: id }.into(),

@@ -16,6 +16,7 @@ use storage::Op;
 use super::feed::{Feed, FeedSource};
 use super::message::{Answer, CopiedTable, Frame, Scope};
 use super::placement::{CatalogChange, PlacedRow};
+use super::restore::RestoreProgress;
 use super::shard_channel::{ShardChannel, ShardChannelId, ShardChannelKey};
 use super::waiters::{OnAnswer, OnApplied, Waiters, WaitingChange};
 use super::watchers::{WatchedRow, Watchers, push_subject_row};
@@ -62,11 +63,18 @@ pub(crate) struct ShardChannels {
     node: CurrentNode,
     post: PostEvent,
     state: Mutex<State>,
+    pub(crate) restore: RestoreProgress,
 }
 
 impl ShardChannels {
     pub(crate) fn new(own: ShardId, node: CurrentNode, post: PostEvent) -> Arc<Self> {
-        Arc::new(Self { own, node, post, state: Mutex::default() })
+        Arc::new(Self {
+            own,
+            node,
+            post,
+            state: Mutex::default(),
+            restore: RestoreProgress::default(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -44,7 +44,8 @@ impl SessionHandler<'_> {
         Ok(())
     }
 
-    /// Gives a session the will of its new connection, and adds the will's row to `ops`.
+    /// Gives a session the will of its new connection, and returns the operation that stores it.
+    /// After a failover, the will is already in `stored_row`.
     ///
     /// While storage rejects writes, the will is kept only in memory, so that the client can connect
     /// and free space by consuming.
@@ -55,12 +56,12 @@ impl SessionHandler<'_> {
         conn: ConnId,
         name: &[u8],
         will: broker_api::Will,
-        ops: &mut Vec<Op>,
-    ) {
+        stored_row: Option<SessionId>,
+    ) -> Option<Op> {
         let broker_api::Will { delay_ms, publish } = will;
         let can_store = cx.shared.resources.storage_error().is_none()
             && self.admission().can_keep(cx, will_bytes(&publish) + name.len());
-        if !can_store {
+        if !can_store && stored_row.is_none() {
             log_unstored(cx, name);
         }
         let will = SessionWill {
@@ -71,12 +72,13 @@ impl SessionHandler<'_> {
                 due_unix_ms: 0,
                 is_will: true,
             },
-            row: can_store.then(|| self.sessions.allocate_id()),
+            row: stored_row.or_else(|| can_store.then(|| self.sessions.allocate_id())),
             state: WillState::Connected { delay_ms },
         };
-        ops.extend(will.put_op(id, name, &cx.shared.authorizer));
+        let put = stored_row.is_none().then(|| will.put_op(id, name, &cx.shared.authorizer));
         self.sessions.replace_will(id, Some(Box::new(will)));
         self.admission().account_memory(cx);
+        put.flatten()
     }
 
     /// Schedules or discards the will of a connection that has detached. Returns the removal of its
