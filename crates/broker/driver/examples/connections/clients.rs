@@ -50,13 +50,24 @@ pub(crate) struct Clients<'a> {
     /// The time of each client's next PINGREQ, earliest first.
     pings: VecDeque<(Instant, u32)>,
     pub(crate) counts: Counts,
+    /// The topic of the wills of new clients, if they have one.
+    pub(crate) will_topic: Option<String>,
 }
 
 impl<'a> Clients<'a> {
     pub(crate) fn new(network: &'a Network, name: &'static str) -> Self {
         let (sender, output) = channel();
         let (connections, pings, counts) = Default::default();
-        Self { network, name, peer: Arc::new(Peer(sender)), output, connections, pings, counts }
+        Self {
+            network,
+            name,
+            peer: Arc::new(Peer(sender)),
+            output,
+            connections,
+            pings,
+            counts,
+            will_topic: None,
+        }
     }
 
     /// Returns the topic to which only this client subscribes.
@@ -75,9 +86,12 @@ impl<'a> Clients<'a> {
                 None => self.poll(Duration::from_millis(1)).map(drop)?,
             }
         };
-        let flags = [4, if durable { 0 } else { 2 }, 0, KEEP_ALIVE_SECONDS];
+        let will = self.will_topic.as_ref().map(|topic| [text(topic), text("offline")].concat());
+        let flags =
+            [4, u8::from(!durable) << 1 | u8::from(will.is_some()) << 2, 0, KEEP_ALIVE_SECONDS];
         let own = self.topic(client);
-        let connect = packet(0x10, &[&text("MQTT"), &flags, &text(&own)]);
+        let connect =
+            packet(0x10, &[&text("MQTT"), &flags, &text(&own), &will.unwrap_or_default()]);
         let shared = shared.map(|topic| [text(topic), vec![1]].concat()).unwrap_or_default();
         let subscribe = packet(0x82, &[&[0, 1], &text(&own), &[1], &shared]);
         self.network.send(&connection, &[connect, subscribe].concat());

@@ -11,6 +11,7 @@
 #[allow(dead_code, unreachable_pub, reason = "the module belongs to the server")]
 mod allocator;
 mod clients;
+mod failover;
 mod server;
 
 use std::io::Write;
@@ -38,6 +39,9 @@ struct Options {
     /// Uses persistent sessions, and also broadcasts to them when they are offline.
     #[arg(long)]
     durable: bool,
+    /// Measures a failover of the home of persistent sessions with wills instead.
+    #[arg(long)]
+    failover: bool,
     /// The number of I/O workers.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..))]
     workers: u16,
@@ -56,9 +60,14 @@ fn main() -> Result<()> {
 fn run(options: &Options, out: &mut dyn Write) -> Result<()> {
     let name = format!("robust-connections-{}-{}", std::process::id(), options.durable);
     let data_dir = std::env::temp_dir().join(name);
-    let server = Server::start(&data_dir, options.workers)?;
-    let result = Benchmark::new(options, &server, out).and_then(Benchmark::run);
-    server.stop();
+    let result = if options.failover {
+        failover::run(options, &data_dir, out)
+    } else {
+        let server = Server::start(&data_dir, options.workers)?;
+        let result = Benchmark::new(options, &server, out).and_then(Benchmark::run);
+        server.stop();
+        result
+    };
     std::fs::remove_dir_all(data_dir)?;
     result
 }
@@ -82,7 +91,8 @@ impl<'a> Benchmark<'a> {
     }
 
     fn run(mut self) -> Result<()> {
-        let Options { connections: count, durable, workers, samples, idle_seconds } = *self.options;
+        let Options { connections: count, durable, workers, samples, idle_seconds, .. } =
+            *self.options;
         let kind = if durable { "persistent" } else { "clean" };
         writeln!(self.out, "{count} connections, {kind} sessions, {workers} workers\n")?;
         writeln!(self.out, "| Phase | Result | Longest step, CPU ms | Bystander, ms |")?;
@@ -245,9 +255,15 @@ mod tests {
     /// A run fails unless every device receives each of its messages once.
     #[test]
     fn all_phases_complete_with_enough_connections_for_slices() -> Result<()> {
-        for durable in [false, true] {
-            let options =
-                Options { connections: 2_500, durable, workers: 2, samples: 10, idle_seconds: 0 };
+        for (durable, failover) in [(false, false), (true, false), (true, true)] {
+            let options = Options {
+                connections: 2_500,
+                durable,
+                failover,
+                workers: 2,
+                samples: 10,
+                idle_seconds: 0,
+            };
             run(&options, &mut std::io::sink())?;
         }
         Ok(())

@@ -32,10 +32,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(data_dir: &Path, workers: u16) -> Result<Self> {
-        let options = Options { wall_clock: || read_clocks().unix_ms, ..Options::default() };
-        let files = Arc::new(RealFs::open(data_dir)?);
-        let engine: Arc<dyn Engine> = Arc::new(JournalEngine::open(files, options)?);
-        let settings = settings();
+        let (engine, settings) = (open_engine(data_dir)?, settings(Node::default()));
         let (polls, worker_queues) = driver::worker_queues(workers)?;
         let copy = settings.clone();
         let options = Box::new(move || broker_options(&copy));
@@ -71,8 +68,12 @@ fn step_cpu_us() -> u64 {
     now - LAST.replace(now)
 }
 
-fn settings() -> Settings {
-    let node = Node::default();
+pub(crate) fn open_engine(data_dir: &Path) -> Result<Arc<dyn Engine>> {
+    let options = Options { wall_clock: || read_clocks().unix_ms, ..Options::default() };
+    Ok(Arc::new(JournalEngine::open(Arc::new(RealFs::open(data_dir)?), options)?))
+}
+
+pub(crate) fn settings(node: Node) -> Settings {
     let limits = ConnectionLimits {
         max_connections: usize::MAX.into(),
         max_pending_bytes: node.limits.max_pending_bytes.into(),
@@ -96,7 +97,7 @@ fn settings() -> Settings {
     }
 }
 
-fn broker_options(settings: &Settings) -> BrokerOptions {
+pub(crate) fn broker_options(settings: &Settings) -> BrokerOptions {
     BrokerOptions {
         node: settings.node.clone(),
         seed: Seed([1; 32]),
