@@ -46,7 +46,8 @@ def write(node, stream, tag, count):
     client.paho.username_pw_set(USER, PASSWORD)
     client.connect()
     for number, value in enumerate(values[count:]):
-        assert not client.publish(f"{stream}/{number}", value, 1).is_failure
+        # The home relays a retained message. The others go straight to their partitions.
+        assert not client.publish(f"{stream}/{number}", value, 1, retain=number % 2 == 0).is_failure
     client.disconnect()
     return set(values)
 

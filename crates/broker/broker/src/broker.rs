@@ -264,6 +264,7 @@ impl Broker {
             authenticating: HashSet::new(),
             direct_publishers: HashSet::new(),
             restricted_writers: HashSet::new(),
+            session_hashes: hashbrown::HashMap::new(),
             senders: hashbrown::HashMap::new(),
             has_searched_archive: false,
             unmeasured_bytes: 0,

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, OnceLock, Weak};
 
 use broker_api::{ConnId, CurrentNode, Login, Protocol, ShardNotice};
+use bytes::Bytes;
 use model::record::Exchange;
 use model::subject::Subject;
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteBatch, WriteMode};
@@ -226,6 +227,7 @@ impl SharedState {
                 .as_ref()
                 .map(|principal| security::Identity::clone(&principal.identity)),
             client: principal.map(|principal| principal.client.clone()).unwrap_or_default(),
+            unverified_user: Bytes::new(),
             address: self.peers.address(conn),
             must_authenticate: !self.authorizer.is_authenticated(conn),
             is_counted: self.authorizer.is_counted(conn),
@@ -234,8 +236,25 @@ impl SharedState {
 
     /// In a cluster, tells the router of a connection that its login has changed.
     pub(crate) fn announce_login(&self, conn: ConnId, sink: &mut dyn ConnectionSink) {
+        self.announce_unverified(conn, None, sink);
+    }
+
+    /// Like [`Self::announce_login`], with a client id and a user name that nobody has checked.
+    pub(crate) fn announce_unverified(
+        &self,
+        conn: ConnId,
+        names: Option<[&Bytes; 2]>,
+        sink: &mut dyn ConnectionSink,
+    ) {
+        /// The sender in a record has no longer names.
+        const NAME_BYTES_MAX: usize = 1_024;
         if HAS_SHARDS && !self.is_in_process(conn) && self.shards.shard_channels.is_cluster() {
-            sink.notice(conn, ShardNotice::Login(self.login(conn)).into());
+            let mut login = self.login(conn);
+            if let Some(names) = names.filter(|_| login.identity.is_none()) {
+                [login.client, login.unverified_user] = names
+                    .map(|name| Bytes::copy_from_slice(&name[..name.len().min(NAME_BYTES_MAX)]));
+            }
+            sink.notice(conn, ShardNotice::Login(login).into());
         }
     }
 

@@ -13,7 +13,10 @@ pub trait Host: ConnectionSink {
     /// Returns an unused connection id of this worker, for a remote connection.
     fn reserve(&mut self) -> ConnId;
 
-    /// Frees an id that [`Host::reserve`] has returned.
+    /// Keeps the id of a connection that has just closed from being used again before its release.
+    fn retain(&mut self, _conn: ConnId) {}
+
+    /// Frees an id that [`Host::reserve`] has returned, or that [`Host::retain`] has kept.
     fn release(&mut self, conn: ConnId);
 
     /// Passes the output of a shard to a connection on another worker, whose router must get it

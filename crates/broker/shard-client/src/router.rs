@@ -16,6 +16,7 @@ mod output;
 mod path;
 mod route;
 mod send;
+mod session;
 mod shard_channels;
 mod subscriptions;
 #[cfg(test)]
@@ -89,6 +90,8 @@ pub struct ShardRouter {
     retries: VecDeque<DelayedRetry>,
     /// The times at which split requests stop waiting, each with its connection and its number.
     timers: BTreeSet<(Instant, ConnId, u64)>,
+    /// The times at which closed connections stop waiting for their earlier messages.
+    closing: BTreeSet<(Instant, ConnId)>,
     /// The last number of a request or of a split request.
     last_id: u64,
     /// The memory of the requests that have not been sent.
@@ -126,6 +129,7 @@ impl ShardRouter {
             failed_peers: Vec::new(),
             retries: VecDeque::new(),
             timers: BTreeSet::new(),
+            closing: BTreeSet::new(),
             last_id: 0,
             waiting_bytes: 0,
             state_bytes: 0,
@@ -415,7 +419,9 @@ impl ShardRouter {
     /// Removes a connection after its last request, also after [`broker_api::Notice::BrokerClosed`].
     pub fn disconnect(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
         let cx = &mut Context { now, host };
-        self.remove(cx, conn);
+        if !self.keep_closed(cx, conn) {
+            self.remove(cx, conn);
+        }
         self.handle_events(cx);
     }
 
@@ -585,6 +591,7 @@ impl ShardRouter {
     /// polls the gateways. Pass the bytes that have arrived to [`ShardRouter::receive`] first.
     pub fn poll(&mut self, now: Now, host: &mut dyn Host) {
         let cx = &mut Context { now, host };
+        self.poll_closing(cx);
         self.poll_direct(cx);
         self.poll_at = None;
         self.poll_paths(cx);
@@ -617,7 +624,8 @@ impl ShardRouter {
     pub fn shard_conn_deadline(&self) -> Option<Instant> {
         let retry = self.retries.front().map(|retry| retry.at);
         let timer = self.timers.first().map(|(at, ..)| *at);
-        let own = [self.poll_at, retry, timer, self.direct.deadline()];
+        let closing = self.closing.first().map(|(at, _)| *at);
+        let own = [self.poll_at, retry, timer, closing, self.direct.deadline()];
         self.gateways().map(Gateway::shard_conn_deadline).chain(own).flatten().min()
     }
 

@@ -304,6 +304,9 @@ pub struct SessionAttached {
     pub handover: Option<Handover>,
     /// The number for [`crate::SessionClaim::Replay`], if a claim was requested and is stored.
     pub claim: Option<u64>,
+    /// `true` if receivers can depend on the publisher of a message, which only the home knows. In a
+    /// cluster, the session's messages then do not go straight to their partitions.
+    pub publishes_at_home: bool,
 }
 
 /// A subscription restored from a durable session.

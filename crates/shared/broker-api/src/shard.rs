@@ -78,13 +78,22 @@ impl StreamPlacement {
         key: Option<&Bytes>,
         publisher: u64,
     ) -> Option<ShardId> {
+        self.shards.get(self.partition_of(subject, key, publisher)? as usize).copied()
+    }
+
+    /// Like [`Self::shard_of`], but returns the partition.
+    pub fn partition_of(
+        &self,
+        subject: &Subject,
+        key: Option<&Bytes>,
+        publisher: u64,
+    ) -> Option<u32> {
         let hash = match (matches!(&self.filters[..], [one] if one.is_literal()), key) {
             (false, _) => partition_hash(subject.as_bytes()),
             (true, Some(key)) => partition_hash(key),
             (true, None) => publisher,
         };
-        let partition = hash.checked_rem(self.shards.len() as u64)?;
-        self.shards.get(usize::try_from(partition).ok()?).copied()
+        hash.checked_rem(self.shards.len() as u64)?.try_into().ok()
     }
 }
 
@@ -120,6 +129,8 @@ pub struct Login {
     pub identity: Option<Identity>,
     /// The client id that was presented at the authentication.
     pub client: Bytes,
+    /// The name that the client has presented to a server without users. It grants nothing.
+    pub unverified_user: Bytes,
     /// The client's address, or `None` for a client inside the server.
     pub address: Option<IpAddr>,
     /// `true` if the client has no permissions, because it has yet to authenticate.
@@ -162,6 +173,28 @@ pub enum ShardRequest {
     Barrier,
     /// A request about a direct route (ADR 95).
     Direct(crate::DirectRequest),
+    /// Names the session whose publishes follow, to a shard other than its home. Once that shard has
+    /// returned one of them, it returns all until this request is repeated. It has no reply.
+    IdentifyPublisher {
+        /// The name of the session.
+        client: Bytes,
+        /// The user name that the client has presented. It can be empty.
+        user: Bytes,
+    },
+    /// Reply: `Done` when the connection's earlier publishes have reached a stage, or `Error`.
+    AwaitPublishes(PublishStage),
+}
+
+/// A point on the way of a session's messages between its home and their partitions (ADR 94).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub enum PublishStage {
+    /// The shard that has got the messages has committed or returned them.
+    Stored,
+    /// The home has forwarded them to this partition.
+    Forwarded(crate::PartitionRef),
+    /// The home has got the committed records of these partitions, and has delivered them.
+    Delivered(Vec<crate::PartitionRef>),
 }
 
 /// A notice for a router.

@@ -33,7 +33,8 @@ pub enum Outcome {
 pub enum Event {
     /// Declares a producer before its first message.
     Producer {
-        /// The name in its message ids.
+        /// The name in its message ids. `p#1` and `p#2` are connections of one client: each has its
+        /// own order, and only one must make progress.
         producer: String,
         /// `true` if it never repeats a message, or if the server must absorb its repeats.
         exactly_once: bool,

@@ -5,6 +5,11 @@ use std::collections::BTreeSet;
 use crate::event::{Event, Outcome};
 use crate::violation::{Guarantee, Violations};
 
+/// Removes the number of a connection from a name.
+fn writer(name: &str) -> &str {
+    name.split_once('#').map_or(name, |(writer, _)| writer)
+}
+
 pub(crate) fn check(events: &[Event], found: &mut Violations) {
     let last = events.len();
     if events.last() != Some(&Event::Finished) {
@@ -18,15 +23,15 @@ pub(crate) fn check(events: &[Event], found: &mut Violations) {
         } else if let Event::Producer { producer: name, .. } | Event::Write { key: name, .. } =
             event
         {
-            writers.insert(name);
+            writers.insert(writer(name));
         } else if line <= healed {
             // Only later acknowledgements show that the cluster has recovered.
         } else if let Event::Sent { id, outcome: Outcome::Ok, .. } = event {
-            resumed.insert(&id.0);
+            resumed.insert(writer(&id.0));
         } else if let Event::Written { key: name, outcome: Outcome::Ok, .. }
         | Event::Committed { producer: name, outcome: Outcome::Ok } = event
         {
-            resumed.insert(name);
+            resumed.insert(writer(name));
         }
     }
     if writers.is_empty() {

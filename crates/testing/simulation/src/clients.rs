@@ -73,6 +73,14 @@ pub(crate) fn start(world: &World) {
         });
     }
     if is_sharded && one_in(2) {
+        let (monitor, reader) = (client("monitor"), client("telemetry-reader"));
+        spawn(async move {
+            kafka::create_topic(&monitor, mqtt::TELEMETRY, 1).await;
+            spawn(kafka::consume(reader, kafka::Partition(mqtt::TELEMETRY, 0)));
+            mqtt::monitor_sensor(monitor).await;
+        });
+    }
+    if is_sharded && one_in(2) {
         spawn(mqtt::read_late(client("log-session"), kafka::TOPIC, &[kafka::TOPIC]));
     }
     if world.planted.is_none() && one_in(if is_sharded { 2 } else { 4 }) {

@@ -1,6 +1,6 @@
 //! Routes the output of the brokers to the sessions of a worker, and to the other workers.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use broker::{ConnectionSink, RateLimit};
 use broker_api::{ConnId, Delivery, Notice, Reply, RequestId, ShardId};
@@ -20,13 +20,24 @@ pub(crate) struct Sink {
     own: VecDeque<(ConnId, Output)>,
     outgoing: Vec<(ShardId, ConnId, Output)>,
     released: Vec<ConnId>,
+    /// The ids that both the worker and the router have yet to release.
+    retained: BTreeSet<ConnId>,
     slots: u32,
 }
 
 impl Sink {
     pub(crate) fn new(worker: u16, shard: ShardId, workers: WorkerSenders) -> Self {
         let (own, outgoing, released) = (VecDeque::new(), Vec::new(), Vec::new());
-        Self { worker, shard, workers, own, outgoing, released, slots: 0 }
+        Self {
+            worker,
+            shard,
+            workers,
+            own,
+            outgoing,
+            released,
+            retained: BTreeSet::new(),
+            slots: 0,
+        }
     }
 
     /// Returns `true` if there is output for a session of this worker.
@@ -79,8 +90,14 @@ impl Host for Sink {
         ConnId { worker: self.worker, slot: self.slots - 1, generation: 1 }
     }
 
+    fn retain(&mut self, conn: ConnId) {
+        self.retained.insert(conn);
+    }
+
     fn release(&mut self, conn: ConnId) {
-        self.released.push(conn);
+        if !self.retained.remove(&conn) {
+            self.released.push(conn);
+        }
     }
 
     fn post(&mut self, shard: ShardId, conn: ConnId, output: Output) {

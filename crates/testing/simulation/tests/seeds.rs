@@ -4,9 +4,10 @@ use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, Stabl
 use simulation::{PlantedFault, run};
 
 /// The situations that the seeds must reach.
-const COVERAGE: [&str; 17] = [
+const COVERAGE: [&str; 18] = [
     "complete handovers",
     "AMQP deliveries",
+    "telemetry messages",
     "failovers",
     "resumed connections",
     "outputs between workers",

@@ -52,6 +52,8 @@ pub struct BrokerHandle {
     /// Outside the home, the connections whose writes the home must authorize. They stay here, because
     /// a later write must not overtake one that is on its way through the home.
     pub(crate) restricted_writers: HashSet<ConnId>,
+    /// Outside the home, the hash of the session name of each publisher that has a session.
+    pub(crate) session_hashes: HashMap<ConnId, u64>,
     /// The names of this worker's clients, as far as events or the senders of messages need them.
     pub(crate) senders: HashMap<ConnId, Arc<model::record::Sender>>,
     /// `true` while the worker repeats the requests that have waited for the archive of ids.

@@ -162,6 +162,8 @@ counters! {
     relay_records_to_partitions,
     /// Records that the relay has moved from partitions to receivers in the home shards of tenants.
     relay_records_to_home,
+    /// Records that partitions stored while their home was unreachable, which live subscribers may miss.
+    relay_records_missed,
     /// Number of offsets in relay logs that are not yet forwarded to their partitions, gauge.
     relay_backlog_to_partitions,
     /// Number of offsets in partitions that the home shards of their tenants still need, gauge.

@@ -1,6 +1,6 @@
 //! The events of the relay between shards, and its writes while they wait for their commits (ADR 92).
 
-use broker_api::{Reply, RequestError};
+use broker_api::{PublishStage, Reply, RequestError};
 use storage::{Committed, LogId, SubmitError};
 
 use crate::context::sink::ReplyTo;
@@ -21,6 +21,8 @@ pub(crate) enum RelayEvent {
     FloorWritten { log: LogId, starts: Option<TenantChannel>, is_stored: bool },
     /// A binding is stored, so it can be confirmed when its relays have started.
     Bound(ReplyTo),
+    /// The publishes that precede a `ShardRequest::AwaitPublishes` are stored.
+    PublishesStored(ReplyTo, Box<PublishStage>),
     /// At home, the write of the row of a producer's transaction has completed.
     TransactionStored(LogId, i64, Option<RequestError>),
     /// At home, a transactional batch or a marker was not sent.

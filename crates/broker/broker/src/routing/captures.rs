@@ -70,7 +70,7 @@ impl Captures {
     pub(crate) fn restore(engine: &dyn Engine) -> Self {
         let mut captures = Self::default();
         for (rule, value) in TableScanner::new(engine, table::CAPTURES).flatten() {
-            captures.set(&String::from_utf8_lossy(&rule), decode(value));
+            captures.set_row(&rule, Some(&value));
         }
         captures
     }
@@ -85,6 +85,14 @@ impl Captures {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Capture> {
         self.by_rule.values()
+    }
+
+    /// Like [`Self::set`], for the row of a capture.
+    pub(crate) fn set_row(&mut self, rule: &[u8], value: Option<&[u8]>) {
+        self.set(
+            &String::from_utf8_lossy(rule),
+            value.map(Bytes::copy_from_slice).and_then(decode),
+        );
     }
 
     /// Replaces or removes the capture of a rule.

@@ -142,6 +142,15 @@ pub(crate) fn rejects_at_limit(stream: &Stream) -> bool {
         && retention.max_records.or(retention.max_bytes).is_some()
 }
 
+/// The hash of a publisher, which selects the partition of its messages without a key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PublisherHash {
+    /// The hash is the same on every shard, like that of a session name.
+    Stable(u64),
+    /// The [`connection_hash`], which differs between shards.
+    Connection(u64),
+}
+
 /// Returns a hash of a connection id.
 pub(crate) fn connection_hash(conn: ConnId) -> u64 {
     u64::from(conn.slot) ^ (u64::from(conn.worker) << 20) ^ (u64::from(conn.generation) << 32)

@@ -1,5 +1,7 @@
 //! The connections of one worker, indexed by slot.
 
+use std::collections::BTreeSet;
+
 use broker_api::ConnId;
 
 use crate::connection::Connection;
@@ -14,6 +16,8 @@ pub(crate) struct Slab {
     pages: Vec<Vec<SlabEntry>>,
     len: u32,
     free: Vec<u32>,
+    /// The slots that both a socket and the shard router still use.
+    retained: BTreeSet<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -50,10 +54,17 @@ impl Slab {
         vacant
     }
 
-    /// Frees a slot that [`Self::reserve`] has returned.
+    /// Keeps an occupied slot until it is both removed and released.
     #[cfg(feature = "cluster")]
+    pub(crate) fn retain(&mut self, slot: u32) {
+        self.retained.insert(slot);
+    }
+
+    /// Ends one use of a slot, and frees the slot if that was the last one.
     pub(crate) fn release(&mut self, slot: u32) {
-        if let Some(entry) = self.entry_mut(slot) {
+        if !self.retained.remove(&slot)
+            && let Some(entry) = self.entry_mut(slot)
+        {
             entry.generation = entry.generation.wrapping_add(1);
             self.free.push(slot);
         }
@@ -78,10 +89,8 @@ impl Slab {
 
     /// Frees a slot and returns its connection.
     pub(crate) fn remove(&mut self, slot: u32) -> Option<Connection> {
-        let entry = self.entry_mut(slot)?;
-        let connection = entry.connection.take()?;
-        entry.generation = entry.generation.wrapping_add(1);
-        self.free.push(slot);
+        let connection = self.entry_mut(slot)?.connection.take()?;
+        self.release(slot);
         Some(connection)
     }
 
@@ -138,7 +147,7 @@ mod tests {
     #[test]
     fn slab_grows_without_moving_a_full_page() {
         let full = std::iter::repeat_with(SlabEntry::default).take(PAGE_SLOTS).collect();
-        let mut slab = Slab { pages: vec![full], len: 4_096, free: Vec::new() };
+        let mut slab = Slab { pages: vec![full], len: 4_096, ..Slab::default() };
         let (address, (slot, _)) = (slab.pages[0].as_ptr(), slab.vacant());
         let (socket, _) = UnixStream::pair().expect("file descriptors are available");
         let socket = Socket::System(mio::net::TcpStream::from_std(OwnedFd::from(socket).into()));

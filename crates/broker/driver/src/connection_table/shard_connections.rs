@@ -123,6 +123,10 @@ impl<C> Host for ConnectionTable<C> {
         ConnId { worker: self.worker, slot, generation }
     }
 
+    fn retain(&mut self, conn: ConnId) {
+        self.slab.retain(conn.slot);
+    }
+
     fn release(&mut self, conn: ConnId) {
         self.slab.release(conn.slot);
     }

@@ -559,6 +559,7 @@ impl<R: BrokerApi> Worker<R> {
         else {
             return;
         };
+        router.remove_closed(self.now, &mut self.table);
         let started_at = Instant::now();
         loop {
             shard_conns.sockets.values_mut().for_each(|socket| socket.is_blocked = false);

@@ -69,7 +69,12 @@ impl Recovery {
             Request::Consumer(command) if can_repeat_operation(&command.operation) => {
                 repeat(Request::Consumer(command.clone()))
             }
-            Request::Shard(shard_request) if matches!(**shard_request, ShardRequest::Adopt(_)) => {
+            Request::Shard(shard_request)
+                if matches!(
+                    **shard_request,
+                    ShardRequest::Adopt(_) | ShardRequest::AwaitPublishes(_)
+                ) =>
+            {
                 copy(request).map_or(Self::Close, repeat)
             }
             Request::Session(SessionRequest::Subscribe(_) | SessionRequest::Unsubscribe(_))
@@ -94,9 +99,12 @@ impl Recovery {
     }
 }
 
-/// Returns a copy of a request that can be executed twice without a session, and its memory.
-pub(crate) fn repeatable_copy(request: &Request) -> Option<(Box<Request>, usize)> {
-    let Recovery::Repeat(copy) = Recovery::of(request, false) else { return None };
+/// Returns a copy of a request that can be executed twice, and its memory.
+pub(crate) fn repeatable_copy(
+    request: &Request,
+    has_session: bool,
+) -> Option<(Box<Request>, usize)> {
+    let Recovery::Repeat(copy) = Recovery::of(request, has_session) else { return None };
     let bytes = request_memory(&copy);
     Some((copy, bytes))
 }

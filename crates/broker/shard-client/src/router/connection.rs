@@ -10,6 +10,7 @@ use broker_api::{
 use model::record::Address;
 
 use super::direct::LiveMessageRun;
+use super::session::SessionPublisher;
 use crate::client::Client;
 use crate::split::Merge;
 
@@ -117,7 +118,7 @@ pub(super) struct Attachment {
     /// The gateway keeps the requests during a failover, and restores the connection afterwards.
     pub(super) is_resumable: bool,
     pub(super) is_suspended: bool,
-    /// The kernel has been told that the connection publishes directly.
+    /// The kernel has got the [`Connection::introduction`].
     pub(super) is_marked: bool,
 }
 
@@ -136,6 +137,8 @@ pub(super) enum HoldReason {
     Barrier,
     /// The receivers of a new direct route have yet to join it.
     Route,
+    /// Earlier messages of the session are on their way between the home and a partition.
+    Relay,
 }
 
 /// The kind of a connection.
@@ -188,6 +191,7 @@ pub(super) struct Connection {
     /// The memory of the requests that have not been sent.
     pub(super) waiting_bytes: usize,
     pub(super) live_run: LiveMessageRun,
+    pub(super) session: Option<Box<SessionPublisher>>,
     pub(super) is_paused: bool,
     /// The worker has been told to suspend the requests.
     pub(super) is_suspended: bool,
@@ -219,6 +223,7 @@ impl Connection {
             mirrors: Vec::new(),
             waiting_bytes: 0,
             live_run: LiveMessageRun::default(),
+            session: None,
             is_paused: false,
             is_suspended: false,
         }

@@ -79,9 +79,10 @@ impl ShardRouter {
         shard: ShardId,
         conn: ConnId,
         id: RequestId,
-        reply: Reply,
+        mut reply: Reply,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
+        connection.observe_reply(shard, &mut reply);
         let pending = connection.take_pending(id);
         self.state_bytes -= pending.as_ref().map_or(0, PendingRequest::copy_bytes);
         let (waiter, hops, is_essential) = match pending {
@@ -165,6 +166,7 @@ impl ShardRouter {
                 let is_unknown = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
                 self.on_lost(cx, shard, conn, is_unknown);
             }
+            Waiter::Hold(HoldReason::Relay) => self.on_stage(cx, shard, conn, &reply),
             Waiter::Hold(hold) => self.end_hold(cx, conn, hold),
         }
     }
@@ -213,8 +215,16 @@ impl ShardRouter {
     }
 
     /// Records the login of a connection, and passes it on to the connection's other shards.
-    fn on_login(&mut self, cx: &mut Context<'_>, conn: ConnId, login: Login) {
+    fn on_login(&mut self, cx: &mut Context<'_>, conn: ConnId, mut login: Login) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
+        // Shard 0 does not keep these names.
+        if let Some(old) = &connection.login
+            && login.identity.is_none()
+            && login.unverified_user.is_empty()
+        {
+            login.client.clone_from(&old.client);
+            login.unverified_user.clone_from(&old.unverified_user);
+        }
         if connection.login.as_ref() == Some(&login) {
             return;
         }
@@ -356,17 +366,18 @@ impl ShardRouter {
         let mut repeated = Vec::new();
         for mut pending in lost {
             self.state_bytes -= pending.copy_bytes();
-            match (pending.copy.take(), &pending.waiter) {
-                (Some((request, _)), &(Waiter::Session(id) | Waiter::Repeated(id)))
-                    if can_repeat && pending.hops < HOPS_MAX =>
-                {
-                    let waiter =
-                        if pending.is_query { Waiter::Session(id) } else { Waiter::Repeated(id) };
-                    let outgoing = OutgoingRequest::for_waiter(waiter, *request);
-                    repeated.push(OutgoingRequest { hops: pending.hops + 1, ..outgoing });
-                }
-                _ => self.fail(cx, conn, pending, end != DetachReason::Refused),
+            let copy = pending.copy.take().filter(|_| can_repeat && pending.hops < HOPS_MAX);
+            let Some((request, _)) = copy else {
+                self.fail(cx, conn, pending, end != DetachReason::Refused);
+                continue;
+            };
+            let PendingRequest { mut waiter, hops, is_query, is_essential, .. } = pending;
+            // The message of a session may be stored twice, so its repetition is like a first attempt.
+            if let (&Waiter::Session(id), false) = (&waiter, is_query || is_essential) {
+                waiter = Waiter::Repeated(id);
             }
+            let outgoing = OutgoingRequest::for_waiter(waiter, *request);
+            repeated.push(OutgoingRequest { hops: hops + 1, is_essential, ..outgoing });
         }
         if !repeated.is_empty() {
             self.repeat(cx, shard, conn, repeated);

@@ -112,6 +112,7 @@ impl ShardRouter {
     /// Sends a request to its shard. No earlier request of the connection may be held.
     #[inline]
     pub(super) fn route(&mut self, cx: &mut Context<'_>, conn: ConnId, outgoing: OutgoingRequest) {
+        let Some(outgoing) = self.route_session(cx, conn, outgoing) else { return };
         let Some(route) = self.find_route(conn, &outgoing.request) else { return };
         // The records of a partition have no order with live messages.
         let outgoing = match route {
@@ -190,7 +191,9 @@ impl ShardRouter {
         let Some(connection) = self.connections.get(conn) else { return };
         let (shard, request) = match hold {
             HoldReason::Login => (connection.entry, ShardRequest::DescribeLogin),
-            HoldReason::Barrier | HoldReason::Route => (connection.home(), ShardRequest::Barrier),
+            HoldReason::Barrier | HoldReason::Route | HoldReason::Relay => {
+                (connection.home(), ShardRequest::Barrier)
+            }
         };
         let outgoing = OutgoingRequest::for_waiter(Waiter::Hold(hold), request.into());
         self.send(
@@ -206,7 +209,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         match connection.hold.take_if(|current| *current == hold) {
             Some(HoldReason::Barrier) => connection.pass_barrier(),
-            Some(HoldReason::Route) => {}
+            Some(HoldReason::Route | HoldReason::Relay) => {}
             // The kernel has not described the login.
             Some(HoldReason::Login) => return self.close(cx, conn),
             None => return,

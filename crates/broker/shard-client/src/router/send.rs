@@ -8,7 +8,9 @@ use broker_api::{
 };
 
 use super::ShardRouter;
-use super::connection::{Attachment, ConnectionKind, OutgoingRequest, PendingRequest, Waiter};
+use super::connection::{
+    Attachment, ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Waiter,
+};
 use super::path::{Context, Event, WaitingRequest};
 use crate::destination::{can_be_split, is_query, request_bytes};
 use crate::host::Output;
@@ -109,11 +111,15 @@ impl ShardRouter {
             let (id, is_query) = (self.last_id, is_query(&request));
             // The gateway of the home repeats requests itself. A client that does not publish
             // directly follows the leaders of its partitions, so it must hear of the failure.
+            let has_session = is_essential && connection.session.is_some();
             let is_repeatable = shard != connection.home()
                 && connection.kind == ConnectionKind::Resumable
-                && connection.routing.publishes_directly
-                && matches!(waiter, Waiter::Session(_) | Waiter::Repeated(_));
-            let copy = is_repeatable.then(|| repeatable_copy(&request)).flatten();
+                && (connection.routing.publishes_directly || has_session)
+                && matches!(
+                    waiter,
+                    Waiter::Session(_) | Waiter::Repeated(_) | Waiter::Hold(HoldReason::Relay)
+                );
+            let copy = is_repeatable.then(|| repeatable_copy(&request, has_session)).flatten();
             let pending = PendingRequest { id, shard, waiter, hops, is_query, is_essential, copy };
             self.state_bytes += pending.copy_bytes();
             connection.pending.push_back(pending);
@@ -136,12 +142,11 @@ impl ShardRouter {
         if outgoing.is_authorized && !is_home && broker::is_routed_write(&outgoing.request) {
             self.paths.request(cx, shard, conn, None, ShardRequest::PublishDirectly.into());
         } else if matches!(outgoing.request, Request::Publish(_)) {
-            if is_home
-                && connection.routing.publishes_directly
-                && let Some(attachment) = connection.attachment(shard)
+            if let Some(attachment) = connection.attachment(shard)
                 && !std::mem::replace(&mut attachment.is_marked, true)
+                && let Some(request) = connection.introduction(shard)
             {
-                self.paths.request(cx, shard, conn, None, ShardRequest::PublishDirectly.into());
+                self.paths.request(cx, shard, conn, None, request.into());
             }
         } else if matches!(outgoing.request, Request::Consumer(_)) {
             if !is_home {
@@ -272,6 +277,9 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get(conn) else { return };
         self.stats.moved += 1;
+        if self.is_returned_message(from, conn, &outgoing.request) {
+            return self.hold_returned(cx, conn, outgoing);
+        }
         let shard = to.unwrap_or(connection.home());
         outgoing.is_authorized = from == connection.home();
         if can_be_split(&outgoing.request) {
@@ -445,6 +453,7 @@ impl ShardRouter {
     /// Removes a closed connection. Its last requests are sent now if their shards are available,
     /// because the worker can use its id again.
     pub(super) fn remove(&mut self, cx: &mut Context<'_>, conn: ConnId) {
+        self.stop_awaiting(conn);
         self.flush_last_requests(cx, conn);
         self.remove_direct_state(cx, conn);
         // The request that closes a direct route can have to wait too.
@@ -453,6 +462,7 @@ impl ShardRouter {
         self.waiting_bytes -= connection.held.iter().map(|held| held.bytes).sum::<usize>();
         self.state_bytes -=
             connection.pending.iter().map(PendingRequest::copy_bytes).sum::<usize>();
+        self.state_bytes -= connection.session.as_ref().map_or(0, |session| session.memory());
         for (number, gather) in std::mem::take(&mut connection.gathers) {
             self.forget_gather(conn, number, &gather);
         }

@@ -1,5 +1,7 @@
 //! A router whose shards are scripted at the other end of their shard connections.
 
+mod session;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

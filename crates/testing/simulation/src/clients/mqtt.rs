@@ -5,11 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use consensus::simulation::{elapsed, sleep};
+use consensus::simulation::{elapsed, sleep, spawn};
 use history::{Event, MessageId, Outcome};
 
 use super::{Client, MISSED_MAX, Socket, id_of, subject_of};
 use crate::clock::timeout;
+use crate::world::World;
+
+pub(super) const TELEMETRY: &str = "telemetry";
 
 const CONNECT: u8 = 0x10;
 const CONNACK: u8 = 0x20;
@@ -242,6 +245,52 @@ async fn subscribe(client: &Client, filter: &str) -> Option<()> {
         // An earlier attempt can have subscribed. Its messages stay unacknowledged.
         if let (SUBACK, answer) = receive(&mut socket).await? {
             return (answer[2] == 1).then_some(());
+        }
+    }
+}
+
+/// Starts a sensor, and receives its messages in a durable session.
+pub(super) async fn monitor_sensor(client: Client) {
+    while subscribe(&client, TELEMETRY).await.is_none() {}
+    client.declare_reader(TELEMETRY, true);
+    let (world, mut received) = (client.world.clone(), BTreeSet::new());
+    spawn(async move {
+        loop {
+            send_telemetry(&world).await;
+        }
+    });
+    loop {
+        let Some((mut socket, _)) = connect(&client, Some(&client.name)).await else { continue };
+        while let Some((_, mut body)) = receive(&mut socket).await {
+            skip_topic(&mut body);
+            send(&socket, PUBACK, &[&body.split_to(2)]);
+            if received.insert(id_of(&body)) {
+                client.receive(TELEMETRY, &body, None);
+            }
+        }
+    }
+}
+
+/// Publishes bursts with QoS 1. The plain messages go around the home, and the retained ones through it.
+/// The order holds for one connection, so each is a producer of its own.
+async fn send_telemetry(world: &World) -> Option<()> {
+    let client = Client { world: world.clone(), name: format!("sensor#{}", world.next_id()) };
+    client.declare_producer(false);
+    let (mut socket, _) = connect(&client, None).await?;
+    loop {
+        client.think(1_500).await;
+        let ids = (1..=world.choose(&[1, 2, 4])).map(u16::to_be_bytes);
+        let burst: Vec<_> = ids.map(|id| (id, client.send(TELEMETRY, None))).collect();
+        for (id, number) in &burst {
+            let first = PUBLISH | QOS_1 | world.choose(&[0, 0, 0, 0, 0, RETAIN]);
+            send(&socket, first, &[&string(TELEMETRY), id, client.payload(*number).as_bytes()]);
+        }
+        for (id, number) in burst {
+            if expect(&mut socket, PUBACK).await?[..] != id {
+                client.fatal(format!("the PUBACK of {number} is out of order"));
+            }
+            client.sent(number, Outcome::Ok, None);
+            world.count("telemetry messages");
         }
     }
 }

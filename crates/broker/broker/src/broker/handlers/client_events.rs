@@ -16,13 +16,14 @@ use crate::auth::inboxes::is_inbox_filter;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::context::sink::ConnectionSink;
+use crate::context::write_scope::CrossScopeWrite;
 use crate::event::EventKind;
 use crate::presence::PresenceEvent;
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
 use crate::routing::captures::{Capture, capture_op};
 use crate::routing::groups::{group_key, group_name, is_shared_queue, queue_label};
-use crate::routing::target::is_private;
+use crate::routing::target::{hash, is_private};
 use crate::shared::SharedState;
 
 /// Maximum length of a client id or a user name in a client event or a record, in bytes.
@@ -48,7 +49,9 @@ impl Broker {
         }
         // After a failed write, the rule sets its capture again when it starts on the next broker.
         let ops = vec![capture_op(rule, capture.as_ref())];
-        shared.submit(ops, WriteMode::Durable, 0, |_| EventKind::Noop);
+        shared.submit_as(Some(CrossScopeWrite::Catalog), ops, WriteMode::Durable, 0, |_| {
+            EventKind::Noop
+        });
         shared.router.update(|router| {
             if let Some(capture) = &capture {
                 router.direct.on_change(&Exchange::SHARED, &capture.filter);
@@ -163,6 +166,14 @@ impl BrokerHandle {
         if shared.presence.wants_reports() && !shared.is_in_process(conn) {
             sink.notice(conn, Notice::ReportClient);
         }
+    }
+
+    /// Handles `ShardRequest::IdentifyPublisher`.
+    pub(crate) fn identify_publisher(&mut self, conn: ConnId, client: &[u8], user: &[u8]) {
+        let verified = self.broker.shared.authorizer.user(conn);
+        self.senders.insert(conn, sender(client, verified.as_deref().map_or(user, str::as_bytes)));
+        self.session_hashes.insert(conn, hash(client));
+        self.restricted_writers.remove(&conn);
     }
 
     /// Records the sender in a message of one of this worker's connections.

@@ -34,6 +34,7 @@ use crate::event::EventKind;
 use crate::publish::pending::PendingCreate;
 use crate::queues::settle_op;
 use crate::request_context::RequestContext;
+use crate::routing::balance::BalanceStrategy;
 use crate::routing::router::RouteTarget;
 use crate::sessions::SessionEvent;
 use crate::sessions::catch_up::{CatchUpBatch, CatchUpRead};
@@ -209,10 +210,16 @@ impl SessionHandler<'_> {
             None => will_row.map(remove_will_op),
         });
         let present = resumed.is_some();
+        let has_no_local = self
+            .sessions
+            .get(id)
+            .is_some_and(|session| session.subscriptions.values().any(|stored| stored.no_local));
+        let hashes_clients = cx.shared.shared_subscriptions.strategy == BalanceStrategy::HashClient;
         let attached = Box::new(SessionAttached {
             present,
             subscriptions,
             claim,
+            publishes_at_home: has_no_local || hashes_clients,
             ..SessionAttached::default()
         });
         if cx.shared.authorizer.set_session_owner(id, conn) {

@@ -21,6 +21,8 @@ pub(crate) struct AwaitedRelay {
     pub(crate) log: LogId,
     /// The number of a drain, or `None` if only the start of the relay must be durable.
     pub(crate) drain: Option<u64>,
+    /// The offset of the relay log below which the partition must have the records.
+    pub(crate) forwarded: u64,
 }
 
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! One end of a relay: a relay log at home, or a partition on another shard.
 
 use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 use broker_api::ShardId;
 use model::subject::Subject;
@@ -20,6 +21,8 @@ const REMOVED_MARKS_MAX: usize = 8_192;
 const LINGER_SWEEPS: u8 = 5;
 /// The number of sweeps without progress from which a relay counts as stalled. It covers a failover.
 const STALLED_SWEEPS: u8 = 15;
+/// The time in which the subscribers of a home come back after its new leader has stopped a relay.
+const RETURN_MAX: Duration = Duration::from_secs(120);
 
 /// The state of the step that an end sends. It ends with its channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +72,8 @@ pub(crate) struct RelayEnd {
     pub(crate) stored_floor: Option<KeptRecords>,
     /// The channel whose start has failed to be stored, so that the next sweep must confirm it.
     pub(crate) unconfirmed_start: Option<TenantChannel>,
+    /// On a partition, the position and the time at which a running relay has lost its home.
+    pub(crate) interruption: Option<(u64, Instant)>,
     /// The position at the last sweep.
     swept_position: u64,
     /// The number of consecutive sweeps that have found unsent records at that position.
@@ -106,7 +111,8 @@ pub(crate) struct RelayEnd {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Drain {
     pub(crate) number: u64,
-    /// Queues are about to be unbound, so the wait outlasts an outage of the partition's shard.
+    /// Queues are about to be unbound, or a publisher needs its order, so the wait
+    /// outlasts an outage of the partition's shard.
     pub(crate) is_for_queues: bool,
 }
 
@@ -134,6 +140,7 @@ impl RelayEnd {
             marks: VecDeque::new(),
             stored_floor: None,
             unconfirmed_start: None,
+            interruption: None,
             swept_position: 0,
             waiting_sweeps: 0,
             received: 0,
@@ -156,6 +163,24 @@ impl RelayEnd {
     pub(crate) fn idle_channel(&self) -> Option<TenantChannel> {
         let is_idle = |channel: &TenantChannel| self.sending.is_none_or(|(on, _)| on != *channel);
         self.sends_on.filter(is_idle).filter(|_| !self.is_writing && !self.is_in_doubt)
+    }
+
+    /// Returns `true` if the other end is reachable and takes records.
+    pub(crate) fn is_flowing(&self) -> bool {
+        self.sends_on.is_some()
+            && !self.is_peer_full
+            && !matches!(self.sending, Some((_, Sending::Failed)))
+    }
+
+    /// Records that the receivers get no records from the current position on.
+    pub(crate) fn interrupt(&mut self, now: Instant) {
+        self.interruption = Some((self.position, now));
+    }
+
+    /// Returns the position of an interruption, unless its receivers have left for good.
+    pub(crate) fn take_interruption(&mut self, now: Instant) -> Option<u64> {
+        let (position, since) = self.interruption.take()?;
+        (self.is_kept || now < since + RETURN_MAX).then_some(position)
     }
 
     /// Returns `true` if the other end needs the record at an offset and does not have it yet.

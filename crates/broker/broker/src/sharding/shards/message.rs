@@ -90,6 +90,7 @@ pub(crate) enum CopiedTable {
     Bans,
     RemovedStreams,
     Schemas,
+    Captures,
     Catalog,
 }
 

@@ -140,6 +140,8 @@ impl Shards {
             };
             if name == table::REMOVED_STREAMS {
                 change.keys.push((CopiedTable::RemovedStreams, key.clone()));
+            } else if name == table::CAPTURES {
+                change.keys.push((CopiedTable::Captures, key.clone()));
             } else if name == table::CATALOG && StreamRow::name_in(key).is_some() {
                 let row = value.and_then(|value| StreamRow::decode(key, value.clone()).ok());
                 if row.as_ref().is_none_or(|row| self.is_copied(row)) {

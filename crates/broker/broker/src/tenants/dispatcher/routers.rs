@@ -103,6 +103,15 @@ impl TenantDispatcher {
             ShardRequest::PublishDirectly => {
                 self.with_connection(conn, |handle| handle.direct_publishers.insert(conn));
             }
+            ShardRequest::IdentifyPublisher { client, user } => {
+                self.with_connection(conn, |it| it.identify_publisher(conn, &client, &user));
+            }
+            ShardRequest::AwaitPublishes(stage) => {
+                let (tenant, reply_to) = (self.tenant_of(conn), ReplyTo { conn, request_id });
+                return self.in_tenant(now, tenant, sink, |it, cx| {
+                    it.await_publishes(cx, reply_to, stage)
+                });
+            }
             ShardRequest::EndRead(read) => {
                 let tenant = self.tenant_of(conn);
                 self.in_tenant(now, tenant, sink, |handle, cx| {
@@ -140,7 +149,13 @@ impl TenantDispatcher {
         }
         self.tenants.first.shared.peers.insert(conn, login.address);
         self.with_connection(conn, |handle| {
-            handle.adopt(now, conn, login).map(|()| handle.on_login(conn, sink))
+            let (client, user) = (login.client.clone(), login.unverified_user.clone());
+            handle.adopt(now, conn, login).map(|()| {
+                handle.on_login(conn, sink);
+                if !user.is_empty() {
+                    handle.on_unverified_login(conn, &client, &user);
+                }
+            })
         })?;
         let limits = self.rate_limits(conn);
         if limits != anonymous_limits {

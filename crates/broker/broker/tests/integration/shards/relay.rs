@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use broker_api::{
-    AckLevel, AddPartitions, Alter, Publish, PurgeSelector, PurgeStream, QueueRequest, Reply,
-    Request, RequestError, Retention, SessionRequest, Settlement, StreamRequest, Subscribe,
-    WriteRequest,
+    AckLevel, AddPartitions, Alter, PartitionRef, Publish, PublishStage, PurgeSelector,
+    PurgeStream, QueueRequest, Reply, Request, RequestError, Retention, SessionRequest, Settlement,
+    ShardRequest, StreamRequest, Subscribe, WriteRequest,
 };
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Header, Properties};
@@ -124,6 +124,54 @@ pub fn live() -> Subscribe {
 
 fn is_published(reply: Option<&Reply>) -> bool {
     matches!(reply, Some(Reply::Published(_)))
+}
+
+#[test]
+fn delivery_of_publishes_is_confirmed_after_an_outage_of_their_partition() {
+    let mut relay = Relay::new();
+    relay.subscribe(1, live());
+    relay.cluster.isolate(PARTITION);
+    relay.produce(&["direct"]);
+    let stage = PublishStage::Delivered(vec![PartitionRef { stream: name("t"), partition: 0 }]);
+    let id = relay.cluster.kernels[HOME].start(conn(2), ShardRequest::AwaitPublishes(stage));
+    relay.cluster.settle();
+    assert!(!relay.cluster.kernels[HOME].sink.replies.contains_key(&id));
+    relay.cluster.heal();
+    let home = &mut relay.cluster.kernels[HOME];
+    assert!(matches!(home.sink.replies.get(&id), Some(Reply::Done)));
+    assert_eq!(home.take(conn(1)), ["direct"]);
+}
+
+#[test]
+fn forwarding_is_confirmed_only_when_the_partition_has_the_publishes() {
+    let mut relay = Relay::new();
+    let partition = PartitionRef { stream: name("t"), partition: 0 };
+    let request = ShardRequest::AwaitPublishes(PublishStage::Forwarded(partition));
+    let home = &mut relay.cluster.kernels[HOME];
+    home.start(conn(2), Request::Publish(message("t", "first", AtLeastOnce)));
+    let id = home.start(conn(2), request.clone());
+    home.run_until_idle();
+    assert!(!home.sink.replies.contains_key(&id));
+    relay.cluster.settle();
+    assert!(matches!(relay.cluster.kernels[HOME].sink.replies.get(&id), Some(Reply::Done)));
+    relay.cluster.isolate(PARTITION);
+    relay.publish("second");
+    let reply = relay.cluster.request(HOME, conn(2), request);
+    assert!(matches!(reply, Some(Reply::Error(RequestError::ShardUnavailable))), "{reply:?}");
+}
+
+#[test]
+fn records_that_live_subscribers_miss_in_a_failover_are_counted() {
+    let mut relay = Relay::new();
+    relay.produce(&["before the subscription"]);
+    relay.subscribe(1, live());
+    relay.produce(&["delivered"]);
+    relay.cluster.restart(HOME);
+    relay.produce(&["without a leader"]);
+    relay.cluster.heal();
+    relay.produce(&["before the restore"]);
+    relay.subscribe(1, live());
+    assert_eq!(relay.cluster.kernels[PARTITION].stats().relay_records_missed, 2);
 }
 
 #[test]

@@ -133,6 +133,9 @@ impl BrokerHandle {
                 return cx.reject(reply_to, error);
             }
             self.on_unverified_login(conn, &request.client, &user);
+            if !user.is_empty() {
+                cx.shared.announce_unverified(conn, Some([&request.client, &user]), cx.sink);
+            }
             let authenticated = Authenticated { user, ..Authenticated::default() };
             return cx.reply(reply_to, Reply::Authenticated(authenticated));
         }
@@ -236,6 +239,7 @@ impl BrokerHandle {
         self.authenticating.remove(&conn);
         self.direct_publishers.remove(&conn);
         self.restricted_writers.remove(&conn);
+        self.session_hashes.remove(&conn);
         self.senders.remove(&conn);
         let shared = &self.broker.shared;
         shared.authorizer.on_disconnect(conn);

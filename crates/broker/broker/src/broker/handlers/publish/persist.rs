@@ -33,7 +33,7 @@ use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::retained::row::retained_op;
 use crate::routing::router::{Route, shared_route};
-use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, connection_hash};
+use crate::routing::target::{LOG_DEFAULT_MODE, PublisherHash, TargetStream, connection_hash};
 use crate::scheduler::DueSource;
 use crate::streams::gate::can_access_stream;
 use crate::streams::write_rules::WriteRules;
@@ -71,7 +71,8 @@ impl BrokerHandle {
         let shared = shared_route(&routed.route, &routed.chained_routes);
         let scheduled = options.scheduled();
         let hash = will_client.map(|client| client.hash).or_else(|| scheduled?.publisher);
-        let publisher = || hash.or_else(|| Some(self.publisher_hash(conn?)));
+        let publisher =
+            || hash.map(PublisherHash::Stable).or_else(|| Some(self.publisher_hash(conn?)));
         let (log, mode) = target_log(cx, &routed.message, shared, publisher);
         let log = log.map(|log| chosen_log(shared, &options).unwrap_or(log));
         // The scheduler waits for the write, so it must not be a lazy one.
@@ -191,10 +192,11 @@ impl BrokerHandle {
 
     /// Returns a hash that identifies a publisher. For a client with a session it is stable across
     /// reconnects.
-    pub(crate) fn publisher_hash(&self, conn: ConnId) -> u64 {
+    pub(crate) fn publisher_hash(&self, conn: ConnId) -> PublisherHash {
         self.broker
             .inspect(|state| client_hash(&state.connections, &state.sessions, conn))
-            .unwrap_or_else(|| connection_hash(conn))
+            .or_else(|| self.session_hashes.get(&conn).copied())
+            .map_or_else(|| PublisherHash::Connection(connection_hash(conn)), PublisherHash::Stable)
     }
 
     /// Returns the error for a message that cannot be stored or buffered now. A publish that can
@@ -402,15 +404,19 @@ pub(crate) fn can_be_stored(address: &Address, route: &Route) -> bool {
 }
 
 /// Returns the log of a captured message. A kernel that has partitions of the stream divides its
-/// publishers among those, because a publisher's hash is not the same on every shard.
+/// publishers without a session among those, because their hashes are not the same on every shard.
 pub(crate) fn partition_of(
     cx: &RequestContext<'_>,
     target: &TargetStream,
     subject: &Subject,
     key: Option<&Bytes>,
-    publisher: impl FnOnce() -> Option<u64>,
+    publisher: impl FnOnce() -> Option<PublisherHash>,
 ) -> LogId {
-    let publisher = target.partitions_by_publisher(key).then(publisher).flatten();
+    let publisher = match target.partitions_by_publisher(key).then(publisher).flatten() {
+        Some(PublisherHash::Stable(hash)) => return target.log(subject, key, Some(hash)),
+        Some(PublisherHash::Connection(hash)) => Some(hash),
+        None => None,
+    };
     let log = target.log(subject, key, publisher);
     let shards = &cx.shared.shards;
     let Some(hash) = publisher.filter(|_| !shards.is_local(log)) else { return log };
@@ -424,7 +430,7 @@ pub(crate) fn target_log(
     cx: &RequestContext<'_>,
     message: &Message,
     route: &Route,
-    publisher: impl FnOnce() -> Option<u64>,
+    publisher: impl FnOnce() -> Option<PublisherHash>,
 ) -> (Option<LogId>, WriteMode) {
     let Address::Subject(_, subject) = &message.address else { return (None, WriteMode::Durable) };
     if !can_be_stored(&message.address, route) {

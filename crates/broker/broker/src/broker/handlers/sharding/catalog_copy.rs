@@ -55,6 +55,7 @@ impl BrokerHandle {
         let schemas = self.broker.lock().coordinators.schema_table();
         let mut tables = vec![(CopiedTable::RemovedStreams, table::REMOVED_STREAMS)];
         tables.extend(schemas.map(|name| (CopiedTable::Schemas, name)));
+        tables.push((CopiedTable::Captures, table::CAPTURES));
         tables.push((CopiedTable::Catalog, table::CATALOG));
         FeedSource { engine: self.broker.shared.engine.clone(), tables }
     }
@@ -174,6 +175,14 @@ impl StreamHandler<'_> {
                 for (key, value) in differences(cx.engine(), name, rows) {
                     self.coordinators.set_schema_row(cx.now, &key, value.as_deref());
                     ops.push(row_op(name, &key, value.as_deref()));
+                }
+            }
+            CopiedTable::Captures => {
+                for (key, value) in differences(cx.engine(), table::CAPTURES, rows) {
+                    cx.shared
+                        .router
+                        .update(|router| router.captures.set_row(&key, value.as_deref()));
+                    ops.push(row_op(table::CAPTURES, &key, value.as_deref()));
                 }
             }
             CopiedTable::Catalog => {

@@ -54,6 +54,10 @@ impl BrokerHandle {
             }
             self.remember_origins(cx, conn, &request);
         }
+        if is_routed_write(&request) && self.session_hashes.contains_key(&conn) {
+            // The later messages of the session must follow this one through the home.
+            self.restricted_writers.insert(conn);
+        }
         let reply = Reply::Moved(Some(shard).filter(|to| *to != shards.home()), Box::new(request));
         cx.sink.reply(conn, request_id.unwrap_or(RequestId::NONE), reply);
         None

@@ -5,6 +5,7 @@
 
 pub(crate) mod demand;
 mod lifecycle;
+mod publishes;
 mod receive;
 mod send;
 mod transactions;
@@ -47,6 +48,9 @@ impl BrokerHandle {
         for log in state.relays.logs_of(channel.peer) {
             state.relays.congested.remove(&log);
             let Some(end) = state.relays.ends.get_mut(&log) else { continue };
+            if end.sends_on.is_some() {
+                end.interrupt(cx.now.instant);
+            }
             (end.sends_on, end.sending, end.parked) = (None, None, None);
             end.abandon_drains();
             send::report_progress(cx, log, end, false);
@@ -83,7 +87,10 @@ impl BrokerHandle {
             RelayMessage::Step(step) => {
                 self.broker.lock().relay_handler().on_step(cx, channel, step)
             }
-            RelayMessage::Ack(ack) => self.read_handler().on_step_acknowledged(cx, channel, ack),
+            RelayMessage::Ack(ack) => {
+                self.read_handler().on_step_acknowledged(cx, channel, ack);
+                self.broker.lock().relay_handler().confirm_started(cx);
+            }
             RelayMessage::Ready { logs } => {
                 let logs: Vec<_> = logs.into_iter().map(LogId).collect();
                 self.broker.lock().relay_handler().resume_relays(cx, channel, &logs);
@@ -136,6 +143,7 @@ impl BrokerHandle {
             RelayEvent::FloorWritten { log, starts, is_stored } => {
                 self.broker.lock().relay_handler().on_floor_written(cx, log, starts, is_stored)
             }
+            RelayEvent::PublishesStored(to, stage) => self.on_publishes_stored(cx, to, &stage),
             RelayEvent::Bound(reply_to) => self
                 .broker
                 .lock()

@@ -3,6 +3,7 @@
 
 use broker_api::{ConnId, Reply, RequestError};
 use model::filter::Filter;
+use model::log_throttle::LogThrottle;
 use model::record::Exchange;
 use storage::{LogId, Op, WriteMode};
 
@@ -10,6 +11,7 @@ use super::schedule_send;
 use super::send::report_progress;
 use crate::broker::borrow::{ConfirmationHandler, RelayHandler};
 use crate::broker::handlers::sharding::direct_route::newest_revocation;
+use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
@@ -40,7 +42,7 @@ impl RelayHandler<'_> {
         let mut starting = Vec::new();
         for stream in streams {
             let logs = self.raise_demand(cx, stream).into_iter();
-            starting.extend(logs.map(|log| AwaitedRelay { log, drain: None }));
+            starting.extend(logs.map(|log| AwaitedRelay { log, drain: None, forwarded: 0 }));
         }
         if !starting.is_empty() {
             self.confirmations.wait_for(cx.now.instant, conn, starting);
@@ -67,9 +69,10 @@ impl RelayHandler<'_> {
 
     /// Continues the requests whose relays have started, and fails those that have waited too long.
     pub(super) fn confirm_started(&mut self, cx: &mut RequestContext<'_>) {
-        let is_awaited = |AwaitedRelay { log, drain }| {
+        let is_awaited = |AwaitedRelay { log, drain, forwarded }| {
             self.relays.ends.get(&log).is_some_and(|end| {
                 matches!(end.start, StartState::Starting { .. })
+                    || end.position < forwarded
                     || drain.is_some_and(|number| end.is_draining(number))
             })
         };
@@ -155,7 +158,7 @@ impl RelayHandler<'_> {
         self.drain(cx, conn, logs.into_iter(), true);
     }
 
-    fn drain(
+    pub(super) fn drain(
         &mut self,
         cx: &RequestContext<'_>,
         conn: ConnId,
@@ -168,7 +171,11 @@ impl RelayHandler<'_> {
                 end.demand > Demand::None && (is_for_queues || end.sends_on.is_some())
             };
             let Some(end) = self.relays.ends.get_mut(&log).filter(is_needed) else { continue };
-            awaited.push(AwaitedRelay { log, drain: Some(end.begin_drain(is_for_queues)) });
+            awaited.push(AwaitedRelay {
+                log,
+                drain: Some(end.begin_drain(is_for_queues)),
+                forwarded: 0,
+            });
             if end.next_drain.is_none() {
                 request_drain(cx, log, end);
             }
@@ -221,6 +228,9 @@ impl RelayHandler<'_> {
         let Some(end) = self.relays.ends.get_mut(&log) else { return };
         let stable_end = cx.engine().bounds(log).map_or(0, |bounds| bounds.end);
         let skipped = if skips_backlog || !end.is_kept { stable_end } else { 0 };
+        if let Some(from) = end.take_interruption(cx.now.instant) {
+            count_missed(cx, log, stable_end.saturating_sub(from.max(position)));
+        }
         end.position = end.position.max(position).max(skipped);
         // A deposed leader must not confirm the start, so there is a write in any case.
         (end.is_kept, end.sends_on, end.stored_floor) = (true, None, None);
@@ -231,6 +241,13 @@ impl RelayHandler<'_> {
     pub(super) fn stop_sending(&mut self, cx: &RequestContext<'_>, logs: &[u64]) {
         for log in logs.iter().map(|log| LogId(*log)) {
             let Some(end) = self.relays.ends.get_mut(&log) else { continue };
+            // A new leader of the home has no live subscribers until their connections are restored.
+            if end.is_kept
+                && end.sends_on.is_none()
+                && (end.position > 0 || end.interruption.is_some())
+            {
+                end.interrupt(cx.now.instant);
+            }
             (end.is_kept, end.sends_on) = (false, None);
             store_floor(cx, log, end, None);
         }
@@ -304,6 +321,24 @@ pub(crate) fn wait_for_relays(
         Confirmation::Failed => cx.reject(reply_to, RequestError::UnknownOutcome),
     }
     None
+}
+
+/// Counts the records that a partition has stored while its relay to the home was interrupted.
+fn count_missed(cx: &RequestContext<'_>, log: LogId, records: u64) {
+    static THROTTLE: LogThrottle = LogThrottle::new(4);
+    add(&cx.counters().relay_records_missed, usize::try_from(records).unwrap_or(usize::MAX));
+    if records > 0
+        && let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms)
+    {
+        tracing::warn!(
+            tenant = &*cx.shared.tenant,
+            log = log.0,
+            records,
+            suppressed,
+            "subscribers without acknowledgements may have missed records of a partition while the \
+             home of its tenant was unreachable; durable sessions and queues miss none"
+        );
+    }
 }
 
 /// Asks the partition of a relay log for its records, if it is reachable and was not asked yet.

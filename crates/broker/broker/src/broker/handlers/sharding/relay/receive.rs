@@ -138,6 +138,7 @@ impl BrokerHandle {
         }
         // Records of this end can have been committed during the write.
         self.read_handler().send_step(cx, log);
+        self.broker.lock().relay_handler().confirm_started(cx);
         (channel, ack)
     }
 }

@@ -1,0 +1,75 @@
+//! Tells a router when the earlier messages of a session can no longer be overtaken, so that the next
+//! ones can change between the way through the home and the way around it (ADR 94).
+
+use broker_api::{PartitionRef, PublishStage, Reply, RequestError};
+use catalog::Catalog;
+use storage::{LogId, WriteMode};
+
+use crate::broker::handle::BrokerHandle;
+use crate::context::sink::ReplyTo;
+use crate::context::tables::write_error;
+use crate::context::{Context, EventContext};
+use crate::event::EventKind;
+use crate::publish::pending_relay::RelayEvent;
+use crate::request_context::RequestContext;
+use crate::sharding::relay::confirmations::AwaitedRelay;
+use crate::streams::registry::stream_name;
+
+impl BrokerHandle {
+    /// Handles `ShardRequest::AwaitPublishes`.
+    pub(crate) fn await_publishes(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        stage: PublishStage,
+    ) {
+        if matches!(stage, PublishStage::Delivered(_)) {
+            return self.on_publishes_stored(cx, reply_to, &stage);
+        }
+        self.submit_batch(cx.sink);
+        // The empty write completes after all earlier ones.
+        cx.submit(Vec::new(), WriteMode::Durable, cx.worker, move |result| match result {
+            Ok(_) => RelayEvent::PublishesStored(reply_to, Box::new(stage)).into(),
+            Err(error) => EventKind::Reply { reply_to, reply: Reply::Error(write_error(&error)) },
+        });
+    }
+
+    pub(super) fn on_publishes_stored(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        stage: &PublishStage,
+    ) {
+        let (state, conn) = (&mut *self.broker.lock(), reply_to.conn);
+        match stage {
+            PublishStage::Stored | PublishStage::Forwarded(_) if state.blocked.contains(conn) => {
+                return cx.reject(reply_to, RequestError::ResourceExhausted);
+            }
+            PublishStage::Stored => {}
+            PublishStage::Forwarded(partition) => {
+                if let Some(log) = log_of(&state.catalog, partition)
+                    && let Some((end, bounds)) =
+                        state.relays.ends.get(&log).zip(cx.engine().bounds(log))
+                    && end.position < bounds.end
+                {
+                    if !end.is_flowing() {
+                        return cx.reject(reply_to, RequestError::ShardUnavailable);
+                    }
+                    let awaited = AwaitedRelay { log, drain: None, forwarded: bounds.end };
+                    state.confirmations.wait_for(cx.now.instant, conn, vec![awaited]);
+                }
+            }
+            PublishStage::Delivered(partitions) => {
+                let logs: Vec<_> =
+                    partitions.iter().filter_map(|one| log_of(&state.catalog, one)).collect();
+                state.relay_handler().drain(cx, conn, logs.into_iter(), true);
+            }
+        }
+        state.confirmation_handler().reply_after_relays(cx, reply_to, Reply::Done);
+    }
+}
+
+fn log_of(catalog: &Catalog, partition: &PartitionRef) -> Option<LogId> {
+    let stream = catalog.stream(stream_name(catalog, &partition.stream)?)?;
+    stream.logs.get(partition.partition as usize).copied().map(LogId)
+}
