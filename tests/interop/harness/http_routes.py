@@ -114,7 +114,7 @@ class Target:
     def fill(self, route, name="target", subject="target/x"):
         """Returns the path and the body of a valid request."""
         values = {"name": name, "stream": name, "subject": subject, "parent": subject.rpartition("/")[0]}
-        values |= {"offset": 0}
+        values |= {"offset": 0, "shard": 2}
         values |= {"kind": "user", "id": self.ids.get(route.path.removeprefix("/api/v1/").split("/")[0], "target")}
         path = PARAMETER.sub(lambda it: urllib.parse.quote(str(values.get(it[1], "target")), ""), route.target)
         return path, PARAMETER.sub(lambda it: values[it[1]], route.body)

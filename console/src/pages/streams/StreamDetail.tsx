@@ -12,7 +12,7 @@ import { type Column, Table } from "@/ui/Table";
 import { columns, MessageTable } from "../messages/MessageTable";
 import { PAGE_SIZE, PositionControls, RecordPager, usePosition } from "../messages/position";
 import { StreamSearch } from "../messages/StreamSearch";
-import { streamActions } from "./dialogs";
+import { hasShards, streamActions } from "./dialogs";
 import { CapturedSubjects } from "./Streams";
 
 type Props = { stream: Schema<"Stream"> };
@@ -102,6 +102,13 @@ function Records({ stream }: Props) {
 }
 
 function Partitions({ stream }: Props) {
+  const moves = useGet("/moves", {}, { enabled: hasShards(stream) }).data?.items;
+  const shardOf = ({ partition, shard }: Schema<"Partition">) => {
+    const move = moves?.find((each) => each.stream === stream.name && each.partition === partition);
+    if (!move) return String(shard ?? 0);
+    const progress = text.moving(move.from, move.to, format.number(move.remaining));
+    return move.problem ? `${progress}: ${move.problem}` : progress;
+  };
   const partitionColumns: Column<Schema<"Partition">>[] = [
     {
       header: text.partition,
@@ -117,8 +124,8 @@ function Partitions({ stream }: Props) {
     { header: t.common.size, cell: (row) => format.bytes(row.bytes), layout: "number" },
     { header: text.pinned, cell: (row) => format.bytes(row.pinned_bytes), layout: "number" },
   ];
-  if (stream.partition_details?.some(({ shard }) => shard != null)) {
-    partitionColumns.push({ header: text.shard, cell: ({ shard }) => String(shard ?? 0), layout: "number" });
+  if (hasShards(stream)) {
+    partitionColumns.push({ header: text.shard, cell: shardOf, layout: "number" });
   }
   return (
     <Table columns={partitionColumns} rows={stream.partition_details ?? []} rowKey={({ partition }) => partition} />

@@ -1,4 +1,4 @@
-import { Eraser } from "lucide-react";
+import { ArrowRightLeft, Eraser } from "lucide-react";
 import { api, type Schema } from "@/api/client";
 import { t } from "@/i18n";
 import { BYTE_UNITS, TIME_UNITS } from "@/lib/format";
@@ -78,11 +78,33 @@ function EditStreamDialog({ stream: { name, retention } }: { stream: Schema<"Str
   );
 }
 
+function MovePartitionDialog({ name }: { name: string }) {
+  const move = (form: FormValues) =>
+    api.post("/streams/{name}/move", {
+      path: { name },
+      body: { partition: form.number("partition") ?? 0, shard: form.number("shard") ?? 0 },
+    });
+  return (
+    <FormDialog title={text.move} submit={move}>
+      <p className="muted">{text.moveHint}</p>
+      <FieldRow>
+        <NumberField name="partition" label={text.partition} placeholder="0" />
+        <NumberField name="shard" label={text.shard} placeholder="" />
+      </FieldRow>
+    </FormDialog>
+  );
+}
+
+export function hasShards(stream: Schema<"Stream">): boolean {
+  return stream.partition_details?.some(({ shard }) => shard != null) ?? false;
+}
+
 export function streamActions(stream: Schema<"Stream">): Action[] {
   const { name } = stream;
   if (stream.view || stream.internal) return [];
   return [
     opens(<EditStreamDialog stream={stream} />),
+    ...(hasShards(stream) ? [opens(<MovePartitionDialog name={name} />, text.move, ArrowRightLeft)] : []),
     confirmed({
       name,
       label: t.common.purge,

@@ -111,18 +111,28 @@ impl Broker {
         Self::open_with_peers(engine, events, options, Arc::default(), shards)
     }
 
+    /// Adapts the options and the engine to a shard that is not the tenant's home.
+    fn prepare_host(
+        engine: Arc<dyn Engine>,
+        options: &mut BrokerOptions,
+        shards: &Shards,
+    ) -> Arc<dyn Engine> {
+        // The unused internal streams of a host must take no log id that the home allocates.
+        options.default_stream.partitions = 1;
+        options.streams.clear();
+        Arc::new(storage::RenamingEngine { inner: engine, aliases: shards.aliases.clone() })
+    }
+
     /// Opens the broker of a tenant, which shares the table of connections with the other tenants.
     pub(crate) fn open_with_peers(
-        engine: Arc<dyn Engine>,
+        mut engine: Arc<dyn Engine>,
         events: Arc<dyn EventSender>,
         mut options: BrokerOptions,
         peers: Arc<Peers>,
         shards: Arc<Shards>,
     ) -> Result<Arc<Self>, OpenError> {
         if !shards.is_home() {
-            // The unused internal streams of a host must take no log id that the home allocates.
-            options.default_stream.partitions = 1;
-            options.streams.clear();
+            engine = Self::prepare_host(engine, &mut options, &shards);
         }
         let mut catalog = Catalog::new();
         each_row(&*engine, table::CATALOG, |key, value| catalog.restore(&key, value).is_ok())?;
@@ -266,6 +276,7 @@ impl Broker {
             restricted_writers: HashSet::new(),
             session_hashes: hashbrown::HashMap::new(),
             senders: hashbrown::HashMap::new(),
+            parked: std::collections::BTreeMap::new(),
             has_searched_archive: false,
             unmeasured_bytes: 0,
             decoded_for_views: None,

@@ -18,6 +18,7 @@ pub(crate) mod consumer;
 mod key_order;
 pub(crate) mod lifecycle;
 mod members;
+mod moves;
 mod partition;
 mod pending;
 mod persist;
@@ -34,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-use broker_api::{ConnId, ConsumerAdvisory, ConsumerConfig, ConsumerName, Member};
+use broker_api::{ConnId, ConsumerAdvisory, ConsumerConfig, ConsumerName, Member, PullEnd};
 use hashbrown::{HashMap, HashSet};
 use model::intern::Interner;
 use model::subject::Subject;
@@ -254,9 +255,9 @@ pub(crate) enum ConsumerEvent {
     Deleted(DeletedConsumer),
 }
 
-/// A deleted consumer that still has pull requests.
+/// A deleted or moved consumer that still has pull requests, and the reason that ends them.
 #[derive(Debug)]
-pub(crate) struct DeletedConsumer(Box<Consumer>);
+pub(crate) struct DeletedConsumer(Box<Consumer>, PullEnd);
 
 /// The timers of shared consumers.
 #[derive(Debug)]

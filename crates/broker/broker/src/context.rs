@@ -54,6 +54,9 @@ pub(crate) trait Context {
     /// Returns `true` if this kernel stores the records of a partition, and not another shard.
     fn is_local(&self, log: LogId) -> bool;
 
+    /// Like [`Self::is_local`], but `false` while a move has frozen the partition.
+    fn serves(&self, log: LogId) -> bool;
+
     /// Returns the shard of this kernel.
     fn shard(&self) -> ShardId;
 

@@ -31,6 +31,7 @@ use crate::retained::RetainedEvent;
 use crate::retained::delivery::RetainedDelivery;
 use crate::scheduler::{SchedulerEvent, SchedulerTimer};
 use crate::sessions::SessionEvent;
+use crate::sharding::moves::MoveEvent;
 use crate::sharding::shards::ShardEvent;
 use crate::streams::{StreamEvent, StreamTimer};
 use crate::will::DueWill;
@@ -91,6 +92,7 @@ pub(crate) enum EventKind {
     Pin(PinEvent),
     Presence(PresenceEvent),
     Relay(RelayEvent),
+    Move(MoveEvent),
     Order(OrderEvent),
     Broadcast(BroadcastEvent),
     Cleanup(CleanupEvent),
@@ -252,6 +254,7 @@ wrap! {
     Pin(PinEvent),
     Presence(PresenceEvent),
     Relay(RelayEvent),
+    Move(MoveEvent),
     Order(OrderEvent),
     Broadcast(BroadcastEvent),
     Cleanup(CleanupEvent),

@@ -52,8 +52,10 @@ pub fn log_owners(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> BTreeMap<Lo
         let _ = catalog.restore(&key, value);
     }
     let streams = catalog.streams().flat_map(|stream| {
-        let logs = stream.logs.iter().enumerate();
-        logs.map(|(index, log)| (LogId(*log), LogOwner::Stream(stream.name.clone(), index)))
+        stream.logs.iter().enumerate().flat_map(move |(index, log)| {
+            let ids = [*log, stream.moves.stored_log(*log)];
+            ids.map(|id| (LogId(id), LogOwner::Stream(stream.name.clone(), index)))
+        })
     });
     let queues = catalog.queues().map(|queue| {
         let name = queue.declaration.name.clone();

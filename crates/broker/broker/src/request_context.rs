@@ -26,6 +26,7 @@ use crate::context::{Context, DeferredWork, EventContext};
 use crate::event::{BrokerEvent, EventKind};
 use crate::publish::pending::PendingCreate;
 use crate::routing::reply_alias::ReplyTarget;
+use crate::sharding::shards::seals::Availability;
 use crate::shared::SharedState;
 use crate::streams::gate::{self, Access, Denied, Permit, can_access_stream};
 use crate::streams::measurement::{Measurement, MeasurementWaiter};
@@ -58,6 +59,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) work: WorkBudget,
     /// The steps that checking payloads against schemas has taken.
     pub(crate) schema_steps: Cell<usize>,
+    /// The state of the partitions for which [`Self::shard_of`] was called.
+    pub(crate) availability: Cell<Option<Availability>>,
     _scope: NonBlocking,
 }
 
@@ -81,6 +84,7 @@ impl<'a> RequestContext<'a> {
             deferred: DeferredWork::default(),
             work: WorkBudget::default(),
             schema_steps: Cell::new(0),
+            availability: Cell::new(None),
             _scope: NonBlocking::enter(),
         }
     }
@@ -94,6 +98,15 @@ impl RequestContext<'_> {
             let limits = &self.shared.node.get().limits;
             MessageLimits { payload: limits.message_limit(), max_headers: limits.max_headers }
         })
+    }
+
+    /// Returns the shard of a partition that the request needs.
+    #[inline]
+    pub(crate) fn shard_of(&self, log: LogId) -> ShardId {
+        // A seal ends after the shard has changed, so it is read first.
+        let availability = self.shared.shards.seals.availability(log);
+        self.availability.set(self.availability.get().max(Some(availability)));
+        self.shared.shards.shard_of(log)
     }
 
     /// Fails if the earlier messages of a batch or transaction have used up the work for schemas.
@@ -327,6 +340,10 @@ impl Context for RequestContext<'_> {
 
     fn is_local(&self, log: LogId) -> bool {
         self.shared.shards.is_local(log)
+    }
+
+    fn serves(&self, log: LogId) -> bool {
+        self.shared.shards.serves(log)
     }
 
     fn shard(&self) -> ShardId {

@@ -2,5 +2,6 @@
 //!
 //! The handlers that use this state are in `broker/handlers/sharding.rs`.
 
+pub(crate) mod moves;
 pub(crate) mod relay;
 pub(crate) mod shards;

@@ -160,6 +160,10 @@ impl SharedState {
         {
             return self.submit_copied(change, WriteBatch { ops, mode }, worker, Box::new(then));
         }
+        let seals = self.shards.seals.read().filter(|_| kind != Some(CrossScopeWrite::Catalog));
+        if seals.as_ref().is_some_and(|seals| seals.refuses(&ops, self.shards.is_home())) {
+            return self.post(worker, then(Err(SubmitError::NotLeader)));
+        }
         let (events, resources) = (self.events.clone(), self.resources.clone());
         self.engine.submit(
             WriteBatch { ops, mode },

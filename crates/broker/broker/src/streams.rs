@@ -50,8 +50,6 @@ pub(crate) struct NewPartitions {
     /// The number of partitions that the stream had at the time of the request.
     pub(crate) before: usize,
     pub(crate) logs: Vec<u64>,
-    /// The shards of the old and the new partitions, if the stream is spread.
-    pub(crate) shards: Vec<broker_api::ShardId>,
     /// The error, if the logs could not be created.
     pub(crate) error: Option<broker_api::RequestError>,
 }

@@ -20,6 +20,8 @@ pub(crate) struct KnownPlacement {
     pub(crate) stream: StreamPlacement,
     /// The value of [`Placements::version`] since which the router has known it.
     pub(crate) version: u64,
+    /// The shards that partitions have left, each with the version in which the last one did.
+    pub(crate) former: Vec<(ShardId, u64)>,
     /// The home has not listed it since the current watch began.
     is_stale: bool,
 }
@@ -32,7 +34,11 @@ impl KnownPlacement {
     fn memory(&self) -> usize {
         let StreamPlacement { name, filters, shards, .. } = &self.stream;
         let of_filters: usize = filters.iter().map(FilterIndex::<StreamId>::memory_bound).sum();
-        ENTRY_BYTES + name.len() + of_filters + size_of_val(&shards[..])
+        ENTRY_BYTES
+            + name.len()
+            + of_filters
+            + size_of_val(&shards[..])
+            + size_of_val(&self.former[..])
     }
 }
 
@@ -175,6 +181,16 @@ impl Placements {
             known.is_stale = false;
             return;
         }
+        let mut former = Vec::new();
+        if let Some(known) = of_tenant.by_id.get(&stream.id) {
+            former.clone_from(&known.former);
+            for (old, _) in
+                known.stream.shards.iter().zip(stream.shards.iter()).filter(|(old, new)| old != new)
+            {
+                former.retain(|(shard, _)| shard != old);
+                former.push((*old, self.version + 1));
+            }
+        }
         self.bytes -= of_tenant.remove(&stream.id);
         if let Some(id) = of_tenant.by_name.get(&stream.name).copied() {
             self.bytes -= of_tenant.remove(&id);
@@ -183,7 +199,7 @@ impl Placements {
         stream.name = Bytes::copy_from_slice(&stream.name);
         stream.filters.iter_mut().for_each(|filter| *filter = filter.detached());
         self.version += 1;
-        let placed = KnownPlacement { stream, version: self.version, is_stale: false };
+        let placed = KnownPlacement { stream, version: self.version, former, is_stale: false };
         self.bytes += placed.memory();
         of_tenant.insert(placed);
     }

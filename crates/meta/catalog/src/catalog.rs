@@ -23,6 +23,7 @@ use model::tree::SubjectTree;
 pub use self::stream_row::StreamRow;
 use crate::exchange::{read_binding, read_exchange, target_parts, write_binding, write_exchange};
 use crate::memory::{binding_memory, exchange_memory, options_memory, stream_memory, view_memory};
+use crate::moves::PartitionMoves;
 use crate::queue::{Queue, is_queue_stream, read_queue, write_queue};
 use crate::record_rules::{read_rules, write_rules};
 use crate::row::{DecodeError, Reader, Writer};
@@ -53,6 +54,8 @@ pub struct Stream {
     /// The shard of each partition. It is empty if the stream stays at its tenant's home, and for a
     /// filter view.
     pub shards: Vec<ShardId>,
+    /// The moves of partitions between shards.
+    pub moves: PartitionMoves,
     /// The stream is managed by the server and cannot be changed by clients.
     pub internal: bool,
     /// The retention settings.
@@ -78,6 +81,7 @@ impl Stream {
         stream_memory(&self.filters, self.logs.len())
             + former
             + rules
+            + size_of_val(self.moves.all())
             + options_memory(&self.options)
     }
 
@@ -781,10 +785,11 @@ fn read_view(row: &mut Reader) -> Result<View, DecodeError> {
 fn write_stream(stream: &Stream) -> Bytes {
     let asynchronous = stream.durability == Durability::Async;
     let volatile = stream.durability == Durability::Memory;
+    let has_moves = !stream.moves.all().is_empty();
     let mut row = Writer::default()
         .bytes(&stream.name)
         .bytes(&stream.id)
-        .flags(&[stream.internal, asynchronous, volatile, !stream.shards.is_empty()])
+        .flags(&[stream.internal, asynchronous, volatile, !stream.shards.is_empty(), has_moves])
         .bytes(&write_extension(&stream.options, stream.created_ms, &stream.former_filters))
         .optional_number(stream.retention.max_age_ms)
         .optional_number(stream.retention.max_bytes)
@@ -798,6 +803,9 @@ fn write_stream(stream: &Stream) -> Bytes {
     for shard in &stream.shards {
         row = row.number(shard.0.into());
     }
+    if has_moves {
+        row = row.bytes(&stream.moves.encode());
+    }
     for filter in &stream.filters {
         row = row.bytes(&filter.to_bytes());
     }
@@ -807,7 +815,7 @@ fn write_stream(stream: &Stream) -> Bytes {
 fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
     let name = row.bytes()?;
     let id = row.bytes()?[..].try_into().map_err(|_| DecodeError)?;
-    let [internal, asynchronous, volatile, is_spread] = row.flags()?;
+    let [internal, asynchronous, volatile, is_spread, has_moves] = row.flags()?;
     let Extension { options, created_ms, former_filters } = read_extension(row.bytes()?)?;
     let durability = match (asynchronous, volatile) {
         (false, false) => Durability::Durable,
@@ -823,6 +831,8 @@ fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
     let logs: Vec<u64> = (0..row.number()?).map(|_| row.number()).collect::<Result<_, _>>()?;
     let shard = |_| u16::try_from(row.number()?).map(ShardId).map_err(|_| DecodeError);
     let shards = logs.iter().filter(|_| is_spread).map(shard).collect::<Result<_, _>>()?;
+    let moves =
+        if has_moves { PartitionMoves::decode(row.bytes()?)? } else { PartitionMoves::default() };
     let mut filters = Vec::new();
     while !row.is_done() {
         filters.push(Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError)?);
@@ -833,6 +843,7 @@ fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
         filters,
         logs,
         shards,
+        moves,
         internal,
         retention,
         durability,

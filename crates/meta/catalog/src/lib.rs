@@ -13,6 +13,7 @@
 mod catalog;
 mod exchange;
 pub mod memory;
+mod moves;
 mod queue;
 mod record_rules;
 pub mod row;
@@ -24,6 +25,7 @@ pub use catalog::{
     Catalog, NAME_BYTES_MAX, PredecessorLog, RowChange, Stream, StreamRow, VIEW_PARTITIONS_MAX,
     View, check_options, is_stream_name, view_key,
 };
+pub use moves::{MovePhase, PartitionMove, PartitionMoves};
 pub use queue::{
     Queue, is_queue_stream, queue_of_subject, queue_subject, read_destination, write_destination,
 };

@@ -202,14 +202,69 @@ impl<'a> Planner<'a> {
         Ok(id)
     }
 
-    /// Adds shards up to `configured`. If that is 0, up to three nodes get one shard, which needs no
-    /// relay, and a larger cluster gets one for each node.
-    pub(crate) fn grow(&mut self, configured: u16) {
-        let wanted = match configured {
+    /// Returns the least number of shards. If `configured` is 0, up to three nodes get one shard, which
+    /// needs no relay, and a larger cluster gets one for each node.
+    fn wanted_shards(&self, configured: u16) -> usize {
+        match configured {
             0 if self.eligible.len() > REPLICAS => self.eligible.len(),
             count => count.max(1).into(),
+        }
+    }
+
+    /// Starts the removal of a shard, which makes the homes move their partitions away from it.
+    pub(crate) fn retire(&mut self, id: u16, configured: u16) -> Result<(), String> {
+        if self.table.removed.iter().any(|(removed, _)| *removed == id) {
+            return Ok(());
+        }
+        let count = self.table.plans().count();
+        let reason = match self.view.shard(id).filter(|shard| shard.is_active) {
+            None => "it is not an active data shard; `robust-ctl cluster status` lists them",
+            Some(shard) if id == FIRST_SHARD || shard.load.is_home => {
+                "it is the home of a tenant, which cannot move"
+            }
+            Some(_) if self.table.retiring.is_some_and(|other| other != id) => {
+                "another shard is being removed; wait for that"
+            }
+            Some(_) if count <= self.wanted_shards(configured) => {
+                "the cluster would add another; remove nodes, or set cluster.data_shards lower"
+            }
+            Some(shard) if count <= 2 && shard.load.partitions > 0 => {
+                "its partitions cannot move to their home, which is the only other shard"
+            }
+            Some(_) => {
+                self.table.retiring = Some(id);
+                return Ok(());
+            }
         };
-        while self.table.plans().count() < wanted && self.add_shard().is_ok() {}
+        Err(format!("cannot remove shard {id}: {reason}"))
+    }
+
+    /// Returns the retiring shard if no kernel needs it. All replicas must be reporting, because one
+    /// that has not heard of the removal could become a leader and place a partition there.
+    pub(crate) fn released_shard(&self) -> Option<u16> {
+        let is_online = |name: &String| self.view.node(name).is_some_and(|node| node.is_online);
+        let agrees = |shard: &ShardView| {
+            shard.is_settled
+                && shard.load.released == self.table.retiring
+                && shard.planned.iter().all(is_online)
+        };
+        self.table.retiring.filter(|_| self.view.shards.iter().all(agrees))
+    }
+
+    /// Makes the nodes delete the shard that [`Self::released_shard`] has returned.
+    pub(crate) fn remove_shard(&mut self, id: u16) {
+        self.table.retiring = None;
+        self.table.removed.push((id, self.view.shard(id).map_or(0, |shard| shard.term)));
+        for plan in self.table.shards.iter_mut().filter(|plan| plan.id == id) {
+            (plan.phase, plan.nodes) = (Phase::Abandoned, Vec::new());
+        }
+    }
+
+    /// Adds the shards that are missing.
+    pub(crate) fn grow(&mut self, configured: u16) {
+        while self.table.plans().count() < self.wanted_shards(configured)
+            && self.add_shard().is_ok()
+        {}
         let is_pending = |plan: &ShardPlan| {
             let can_found = plan.nodes.first().is_some_and(|node| self.eligible.contains(&&**node));
             plan.phase != Phase::Active && (can_found || plan.id == FIRST_SHARD)
@@ -470,5 +525,32 @@ mod tests {
         assert_eq!(Planner::new(table, &view).transfers(), [(1, "c"), (2, "c")]);
         let (table, view) = cluster("abc", &["abc", "bac"]);
         assert!(Planner::new(table, &view).transfers().is_empty());
+    }
+
+    #[test]
+    fn shard_is_released_only_when_all_kernels_and_nodes_agree() {
+        for (confirmed, is_online, expected) in
+            [(2, true, None), (3, false, None), (3, true, Some(3))]
+        {
+            let (table, mut view) = cluster("abc", &["abc", "bac", "cab"]);
+            view.shards[..confirmed].iter_mut().for_each(|shard| shard.load.released = Some(3));
+            view.nodes[0].is_online = is_online;
+            let mut planner = Planner::new(table, &view);
+            planner.retire(3, 0).unwrap();
+            assert_eq!(planner.released_shard(), expected);
+        }
+    }
+
+    #[test]
+    fn needed_shard_is_not_retired() {
+        let (table, mut view) = cluster("abc", &["abc", "bac", "cab"]);
+        view.shards[1].load.is_home = true;
+        let mut planner = Planner::new(table, &view);
+        for (id, configured, reason) in
+            [(1, 0, "home"), (2, 0, "home"), (3, 3, "add another"), (4, 0, "not an active")]
+        {
+            assert!(planner.retire(id, configured).unwrap_err().contains(reason));
+        }
+        assert_eq!(planner.table.retiring, None);
     }
 }

@@ -68,7 +68,7 @@ fn is_node_joining(view: &ClusterView) -> bool {
 
 /// Balances the shards whenever this node leads shard 0.
 pub(crate) async fn run(state: Arc<NodeState>) {
-    let (mut seen, mut seen_since) = ((Vec::new(), Vec::new()), Instant::now());
+    let (mut seen, mut seen_since) = ((Vec::new(), Vec::new(), None), Instant::now());
     let (mut transferred, mut last_error) = (BTreeMap::<(u16, String), Instant>::new(), None);
     loop {
         state.pause(state.timing.retry() * 2).await;
@@ -80,8 +80,9 @@ pub(crate) async fn run(state: Arc<NodeState>) {
         let decide = |planner: &mut Planner<'_>, view: &ClusterView| {
             let eligible: Vec<String> = planner.eligible().iter().map(|&it| it.into()).collect();
             let leaders: Vec<_> = view.shards.iter().map(|shard| shard.leader.clone()).collect();
-            if seen.0 != eligible || seen.1 != leaders {
-                (seen, seen_since) = ((eligible, leaders), Instant::now());
+            let current = (eligible, leaders, planner.released_shard());
+            if seen != current {
+                (seen, seen_since) = (current, Instant::now());
             }
             let is_quiet = seen_since.elapsed() >= QUIET_PERIOD;
             planner.repair();
@@ -90,6 +91,9 @@ pub(crate) async fn run(state: Arc<NodeState>) {
             }
             if !is_quiet {
                 return Ok(None);
+            }
+            if let Some(id) = seen.2 {
+                planner.remove_shard(id);
             }
             planner.move_replica();
             let mut transfers = planner.transfers().into_iter().map(|(id, to)| (id, to.to_owned()));
@@ -139,14 +143,29 @@ async fn settles(state: &NodeState, is_met: impl Fn(&ClusterView) -> bool) -> bo
     waiting.await.is_ok()
 }
 
-/// Adds a data shard, and waits until it is active.
+/// Adds a data shard or keeps the retiring one, and waits until it is active.
 pub(crate) async fn add_shard(state: &NodeState) -> OperationResult {
-    let id = update(state, |planner, _| planner.add_shard()).await?;
+    let id = update(state, |planner, _| {
+        planner.table.retiring.take().map_or_else(|| planner.add_shard(), Ok)
+    })
+    .await?;
     if settles(state, |view| view.shard(id).is_some_and(|shard| shard.is_active)).await {
         return Ok(());
     }
     Err(OperationError::Failed(format!(
         "shard {id} was added, but is not active yet; watch it with `robust-ctl cluster status`"
+    )))
+}
+
+/// Retires a data shard, and waits until it is gone.
+pub(crate) async fn remove_shard(state: &NodeState, id: u16) -> OperationResult {
+    update(state, |planner, _| planner.retire(id, state.data_shards)).await?;
+    if settles(state, |view| view.shard(id).is_none()).await {
+        return Ok(());
+    }
+    Err(OperationError::Pending(format!(
+        "shard {id} still has partitions, or a node is offline; `robust-ctl stream moves` shows the \
+         progress, and `robust-ctl cluster add-shard` keeps the shard"
     )))
 }
 

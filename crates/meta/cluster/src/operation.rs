@@ -43,7 +43,7 @@ pub enum Operation {
         /// The new leader, or `None` for any voter that is in sync.
         node: Option<String>,
     },
-    /// Adds a data shard.
+    /// Adds a data shard, or ends an incomplete [`Operation::RemoveShard`].
     AddShard,
     /// Makes another voter the leader of a data shard.
     TransferShard {
@@ -51,6 +51,11 @@ pub enum Operation {
         shard: u16,
         /// The new leader, or `None` for any voter that is in sync.
         node: Option<String>,
+    },
+    /// Moves the partitions away from a data shard, and then deletes it.
+    RemoveShard {
+        /// The id of the shard.
+        shard: u16,
     },
 }
 

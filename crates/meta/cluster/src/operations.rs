@@ -153,6 +153,7 @@ async fn await_leader(state: &NodeState) -> OperationResult {
 pub(crate) async fn execute_as_leader(state: &NodeState, operation: &Operation) -> OperationResult {
     match operation {
         Operation::AddShard => balancer::add_shard(state).await,
+        Operation::RemoveShard { shard } => balancer::remove_shard(state, *shard).await,
         Operation::Replace { old, new } if old == new => {
             refused("a node with an empty data directory replaces its replica by itself")
         }
@@ -211,7 +212,7 @@ async fn change_meta(state: &NodeState, operation: &Operation) -> OperationResul
     let shard = state.leading_shard().ok_or(OperationError::NoLeader)?;
     let leader = Leader { state, shard, status: shard.status() };
     match operation {
-        Operation::AddShard | Operation::TransferShard { .. } => {
+        Operation::AddShard | Operation::RemoveShard { .. } | Operation::TransferShard { .. } => {
             refused("the operation does not concern shard 0")
         }
         Operation::Initialize | Operation::Join { .. } => refused("the cluster exists already"),

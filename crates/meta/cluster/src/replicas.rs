@@ -310,7 +310,7 @@ impl ReplicaTask {
     }
 }
 
-/// Returns `true` if the shard has never been used, or has committed members without this node.
+/// Returns `true` if the shard is abandoned, or has committed members without this node.
 fn is_obsolete(plan: &ShardPlan, view: &ClusterView, own: &str) -> bool {
     let has_moved = view.shard(plan.id).is_some_and(|shard| {
         shard.is_settled

@@ -11,6 +11,10 @@ pub struct ShardLoad {
     pub bytes: u64,
     /// The records that were appended since the leader has opened its kernel.
     pub appended_records: u64,
+    /// `true` if the shard is the home of a tenant.
+    pub is_home: bool,
+    /// The shard that is being removed, once this kernel knows that and has nothing left there.
+    pub released: Option<u16>,
 }
 
 /// One member of a data shard's Raft group.

@@ -265,6 +265,8 @@ impl NodeState {
         let mut view = ClusterView {
             shards: shards.collect(),
             is_forming: !table.is_formed,
+            retiring: table.retiring,
+            removed: table.removed.clone(),
             id: id.map(|id| format!("{:032x}", u128::from_be_bytes(*id))),
             state,
             leader: epoch.map(|_| self.own.name.clone()),

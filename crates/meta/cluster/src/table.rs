@@ -60,7 +60,7 @@ pub(crate) enum Phase {
     Recovering,
     /// The shard is in use. It is never founded again.
     Active,
-    /// The founder was lost while the shard was forming. The id is not used again.
+    /// The shard was removed, or lost its founder while it was forming. The id is not used again.
     Abandoned,
 }
 
@@ -94,6 +94,10 @@ pub(crate) struct ShardTable {
     pub(crate) leaving: Vec<String>,
     /// The shards, ordered by id.
     pub(crate) shards: Vec<ShardPlan>,
+    /// The shard that an operator is removing.
+    pub(crate) retiring: Option<u16>,
+    /// The shards that have been removed, each with its last term.
+    pub(crate) removed: Vec<(u16, u64)>,
 }
 
 impl ShardTable {
@@ -136,6 +140,7 @@ impl ShardTable {
     pub(crate) fn recover(&mut self, cluster_id: ClusterId) {
         (self.cluster_id, self.is_formed) = (cluster_id, false);
         self.leaving.clear();
+        self.retiring = None;
         for plan in &mut self.shards {
             (plan.founder, plan.nodes) = (None, Vec::new());
             plan.phase = match plan.phase {

@@ -73,6 +73,10 @@ pub struct ClusterView {
     pub shards: Vec<ShardView>,
     /// `true` while a new cluster founds its first data shards.
     pub is_forming: bool,
+    /// The data shard that an operator is removing.
+    pub retiring: Option<u16>,
+    /// The data shards that have been removed, each with its last term.
+    pub removed: Vec<(u16, u64)>,
 }
 
 impl ClusterView {

@@ -16,6 +16,8 @@ pub mod alter_client_quotas_request;
 pub mod alter_client_quotas_response;
 pub mod alter_configs_request;
 pub mod alter_configs_response;
+pub mod alter_partition_reassignments_request;
+pub mod alter_partition_reassignments_response;
 pub mod alter_share_group_offsets_request;
 pub mod alter_share_group_offsets_response;
 pub mod alter_user_scram_credentials_request;
@@ -140,6 +142,8 @@ pub use alter_client_quotas_request::AlterClientQuotasRequest;
 pub use alter_client_quotas_response::AlterClientQuotasResponse;
 pub use alter_configs_request::AlterConfigsRequest;
 pub use alter_configs_response::AlterConfigsResponse;
+pub use alter_partition_reassignments_request::AlterPartitionReassignmentsRequest;
+pub use alter_partition_reassignments_response::AlterPartitionReassignmentsResponse;
 pub use alter_share_group_offsets_request::AlterShareGroupOffsetsRequest;
 pub use alter_share_group_offsets_response::AlterShareGroupOffsetsResponse;
 pub use alter_user_scram_credentials_request::AlterUserScramCredentialsRequest;
@@ -325,6 +329,8 @@ pub enum ApiKey {
     ElectLeaders = 43,
     /// IncrementalAlterConfigs, versions 0 to 1.
     IncrementalAlterConfigs = 44,
+    /// AlterPartitionReassignments, versions 0 to 1.
+    AlterPartitionReassignments = 45,
     /// ListPartitionReassignments, versions 0.
     ListPartitionReassignments = 46,
     /// OffsetDelete, versions 0.
@@ -410,6 +416,7 @@ impl ApiKey {
         Self::DeleteGroups,
         Self::ElectLeaders,
         Self::IncrementalAlterConfigs,
+        Self::AlterPartitionReassignments,
         Self::ListPartitionReassignments,
         Self::OffsetDelete,
         Self::DescribeClientQuotas,
@@ -473,6 +480,7 @@ impl ApiKey {
             42 => Some(Self::DeleteGroups),
             43 => Some(Self::ElectLeaders),
             44 => Some(Self::IncrementalAlterConfigs),
+            45 => Some(Self::AlterPartitionReassignments),
             46 => Some(Self::ListPartitionReassignments),
             47 => Some(Self::OffsetDelete),
             48 => Some(Self::DescribeClientQuotas),
@@ -538,6 +546,7 @@ impl ApiKey {
             Self::DeleteGroups => (0, 2),
             Self::ElectLeaders => (0, 2),
             Self::IncrementalAlterConfigs => (0, 1),
+            Self::AlterPartitionReassignments => (0, 1),
             Self::ListPartitionReassignments => (0, 0),
             Self::OffsetDelete => (0, 0),
             Self::DescribeClientQuotas => (0, 1),
@@ -602,6 +611,7 @@ impl ApiKey {
             Self::DeleteGroups => 2,
             Self::ElectLeaders => 2,
             Self::IncrementalAlterConfigs => 1,
+            Self::AlterPartitionReassignments => 0,
             Self::ListPartitionReassignments => 0,
             Self::OffsetDelete => 32767,
             Self::DescribeClientQuotas => 1,
@@ -772,6 +782,10 @@ impl Request for IncrementalAlterConfigsRequest {
     type Response = IncrementalAlterConfigsResponse;
 }
 
+impl Request for AlterPartitionReassignmentsRequest {
+    type Response = AlterPartitionReassignmentsResponse;
+}
+
 impl Request for ListPartitionReassignmentsRequest {
     type Response = ListPartitionReassignmentsResponse;
 }
@@ -935,6 +949,8 @@ pub enum AnyRequest {
     ElectLeaders(ElectLeadersRequest),
     /// IncrementalAlterConfigs.
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest),
+    /// AlterPartitionReassignments.
+    AlterPartitionReassignments(AlterPartitionReassignmentsRequest),
     /// ListPartitionReassignments.
     ListPartitionReassignments(ListPartitionReassignmentsRequest),
     /// OffsetDelete.
@@ -1094,6 +1110,10 @@ impl AnyRequest {
                 IncrementalAlterConfigsRequest::decode(body, version, limits)
                     .map(Self::IncrementalAlterConfigs)
             }
+            ApiKey::AlterPartitionReassignments => {
+                AlterPartitionReassignmentsRequest::decode(body, version, limits)
+                    .map(Self::AlterPartitionReassignments)
+            }
             ApiKey::ListPartitionReassignments => {
                 ListPartitionReassignmentsRequest::decode(body, version, limits)
                     .map(Self::ListPartitionReassignments)
@@ -1217,6 +1237,9 @@ impl AnyRequest {
             ApiKey::DeleteGroups => reader.read().map(Self::DeleteGroups),
             ApiKey::ElectLeaders => reader.read().map(Self::ElectLeaders),
             ApiKey::IncrementalAlterConfigs => reader.read().map(Self::IncrementalAlterConfigs),
+            ApiKey::AlterPartitionReassignments => {
+                reader.read().map(Self::AlterPartitionReassignments)
+            }
             ApiKey::ListPartitionReassignments => {
                 reader.read().map(Self::ListPartitionReassignments)
             }
@@ -1285,6 +1308,7 @@ impl AnyRequest {
             Self::DeleteGroups(body) => writer.put(body),
             Self::ElectLeaders(body) => writer.put(body),
             Self::IncrementalAlterConfigs(body) => writer.put(body),
+            Self::AlterPartitionReassignments(body) => writer.put(body),
             Self::ListPartitionReassignments(body) => writer.put(body),
             Self::OffsetDelete(body) => writer.put(body),
             Self::DescribeClientQuotas(body) => writer.put(body),
@@ -1349,6 +1373,7 @@ impl AnyRequest {
             Self::DeleteGroups(_) => ApiKey::DeleteGroups,
             Self::ElectLeaders(_) => ApiKey::ElectLeaders,
             Self::IncrementalAlterConfigs(_) => ApiKey::IncrementalAlterConfigs,
+            Self::AlterPartitionReassignments(_) => ApiKey::AlterPartitionReassignments,
             Self::ListPartitionReassignments(_) => ApiKey::ListPartitionReassignments,
             Self::OffsetDelete(_) => ApiKey::OffsetDelete,
             Self::DescribeClientQuotas(_) => ApiKey::DescribeClientQuotas,
@@ -1436,6 +1461,9 @@ impl AnyRequest {
             ApiKey::IncrementalAlterConfigs => {
                 Self::IncrementalAlterConfigs(IncrementalAlterConfigsRequest::sample(sampler))
             }
+            ApiKey::AlterPartitionReassignments => Self::AlterPartitionReassignments(
+                AlterPartitionReassignmentsRequest::sample(sampler),
+            ),
             ApiKey::ListPartitionReassignments => {
                 Self::ListPartitionReassignments(ListPartitionReassignmentsRequest::sample(sampler))
             }
@@ -1716,6 +1744,12 @@ impl From<IncrementalAlterConfigsRequest> for AnyRequest {
     }
 }
 
+impl From<AlterPartitionReassignmentsRequest> for AnyRequest {
+    fn from(body: AlterPartitionReassignmentsRequest) -> Self {
+        Self::AlterPartitionReassignments(body)
+    }
+}
+
 impl From<ListPartitionReassignmentsRequest> for AnyRequest {
     fn from(body: ListPartitionReassignmentsRequest) -> Self {
         Self::ListPartitionReassignments(body)
@@ -1923,6 +1957,8 @@ pub enum AnyResponse {
     ElectLeaders(ElectLeadersResponse),
     /// IncrementalAlterConfigs.
     IncrementalAlterConfigs(IncrementalAlterConfigsResponse),
+    /// AlterPartitionReassignments.
+    AlterPartitionReassignments(AlterPartitionReassignmentsResponse),
     /// ListPartitionReassignments.
     ListPartitionReassignments(ListPartitionReassignmentsResponse),
     /// OffsetDelete.
@@ -2082,6 +2118,10 @@ impl AnyResponse {
                 IncrementalAlterConfigsResponse::decode(body, version, limits)
                     .map(Self::IncrementalAlterConfigs)
             }
+            ApiKey::AlterPartitionReassignments => {
+                AlterPartitionReassignmentsResponse::decode(body, version, limits)
+                    .map(Self::AlterPartitionReassignments)
+            }
             ApiKey::ListPartitionReassignments => {
                 ListPartitionReassignmentsResponse::decode(body, version, limits)
                     .map(Self::ListPartitionReassignments)
@@ -2203,6 +2243,9 @@ impl AnyResponse {
             ApiKey::DeleteGroups => reader.read().map(Self::DeleteGroups),
             ApiKey::ElectLeaders => reader.read().map(Self::ElectLeaders),
             ApiKey::IncrementalAlterConfigs => reader.read().map(Self::IncrementalAlterConfigs),
+            ApiKey::AlterPartitionReassignments => {
+                reader.read().map(Self::AlterPartitionReassignments)
+            }
             ApiKey::ListPartitionReassignments => {
                 reader.read().map(Self::ListPartitionReassignments)
             }
@@ -2271,6 +2314,7 @@ impl AnyResponse {
             Self::DeleteGroups(body) => writer.put(body),
             Self::ElectLeaders(body) => writer.put(body),
             Self::IncrementalAlterConfigs(body) => writer.put(body),
+            Self::AlterPartitionReassignments(body) => writer.put(body),
             Self::ListPartitionReassignments(body) => writer.put(body),
             Self::OffsetDelete(body) => writer.put(body),
             Self::DescribeClientQuotas(body) => writer.put(body),
@@ -2335,6 +2379,7 @@ impl AnyResponse {
             Self::DeleteGroups(_) => ApiKey::DeleteGroups,
             Self::ElectLeaders(_) => ApiKey::ElectLeaders,
             Self::IncrementalAlterConfigs(_) => ApiKey::IncrementalAlterConfigs,
+            Self::AlterPartitionReassignments(_) => ApiKey::AlterPartitionReassignments,
             Self::ListPartitionReassignments(_) => ApiKey::ListPartitionReassignments,
             Self::OffsetDelete(_) => ApiKey::OffsetDelete,
             Self::DescribeClientQuotas(_) => ApiKey::DescribeClientQuotas,
@@ -2422,6 +2467,9 @@ impl AnyResponse {
             ApiKey::IncrementalAlterConfigs => {
                 Self::IncrementalAlterConfigs(IncrementalAlterConfigsResponse::sample(sampler))
             }
+            ApiKey::AlterPartitionReassignments => Self::AlterPartitionReassignments(
+                AlterPartitionReassignmentsResponse::sample(sampler),
+            ),
             ApiKey::ListPartitionReassignments => Self::ListPartitionReassignments(
                 ListPartitionReassignmentsResponse::sample(sampler),
             ),
@@ -2699,6 +2747,12 @@ impl From<ElectLeadersResponse> for AnyResponse {
 impl From<IncrementalAlterConfigsResponse> for AnyResponse {
     fn from(body: IncrementalAlterConfigsResponse) -> Self {
         Self::IncrementalAlterConfigs(body)
+    }
+}
+
+impl From<AlterPartitionReassignmentsResponse> for AnyResponse {
+    fn from(body: AlterPartitionReassignmentsResponse) -> Self {
+        Self::AlterPartitionReassignments(body)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Decodes a request body and passes it to the handler of its API.
 
 use bytes::Bytes;
-use kafka_codec::messages::ListPartitionReassignmentsResponse;
 use kafka_codec::{AnyRequest, ApiKey, DecodeError, Limits};
 
 use crate::handler::{HandlerResult, RequestContext};
@@ -9,7 +8,7 @@ use crate::task::spawn;
 use crate::{
     acls, alter_configs, client_quotas, cluster, delete_records, describe_configs, describe_topics,
     fetch_session, find_coordinator, group_requests, init_producer_id, list_offsets, metadata,
-    offset_delete, partitions, produce, quorum, sasl, scram_users, topics, versions,
+    offset_delete, partitions, produce, quorum, reassignments, sasl, scram_users, topics, versions,
 };
 use crate::{consumer_heartbeat, share_admin, share_fetch, transaction, transaction_admin};
 
@@ -70,10 +69,10 @@ pub(crate) fn begin(
         }
         AnyRequest::DescribeQuorum(request) => quorum::describe(&request, cx),
         AnyRequest::ElectLeaders(request) => spawn(quorum::elect, request, cx),
-        // A partition never leaves its shard, so there is never a reassignment.
-        AnyRequest::ListPartitionReassignments(_) => {
-            HandlerResult::respond(ListPartitionReassignmentsResponse::default())
+        AnyRequest::AlterPartitionReassignments(request) => {
+            spawn(reassignments::alter, request, cx)
         }
+        AnyRequest::ListPartitionReassignments(request) => spawn(reassignments::list, request, cx),
         AnyRequest::ListConfigResources(request) => spawn(describe_configs::list, request, cx),
         AnyRequest::AddPartitionsToTxn(request) => spawn(transaction::add_partitions, request, cx),
         AnyRequest::AddOffsetsToTxn(request) => spawn(transaction::add_offsets, request, cx),
@@ -144,6 +143,9 @@ fn resource_count(request: &AnyRequest) -> usize {
             let topics = request.groups.iter().flat_map(|group| group.topics.iter().flatten());
             let partitions = topics.map(|topic| topic.partition_indexes.len()).chain(old);
             request.groups.len().max(partition_resources(partitions))
+        }
+        AnyRequest::AlterPartitionReassignments(request) => {
+            request.topics.iter().map(|topic| topic.partitions.len().max(1)).sum()
         }
         AnyRequest::ElectLeaders(request) => partition_resources(
             request.topic_partitions.iter().flatten().map(|topic| topic.partitions.len()),

@@ -58,6 +58,7 @@ mod placement;
 mod produce;
 mod producer_order;
 mod quorum;
+mod reassignments;
 mod sasl;
 mod scram_users;
 mod session;

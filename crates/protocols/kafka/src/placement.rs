@@ -97,10 +97,15 @@ impl Placement {
         shards: &[ShardId],
         partition: u32,
     ) -> Assignment {
+        let id = shards.get(partition as usize).copied();
+        self.assignment_on(topic, partition, id.unwrap_or(ShardId::DEFAULT_HOME))
+    }
+
+    /// Returns the nodes that a partition has, or would have, on a shard.
+    pub(crate) fn assignment_on(&self, topic: &[u8], partition: u32, id: ShardId) -> Assignment {
         let mut leader = self.broker_for(topic, partition).id;
         let Some(topology) = &self.topology else { return Assignment::of(leader, 0) };
-        let id = shards.get(partition as usize).copied();
-        let shard = topology.shard(id.unwrap_or(ShardId::DEFAULT_HOME));
+        let shard = topology.shard(id);
         if topology.shards.len() > 1 {
             leader = self.leader_of(&shard).id;
         }

@@ -83,6 +83,9 @@ pub struct ClusterShard {
     pub planned: Vec<String>,
     /// Whether its leader is adding or removing replicas.
     pub moving: bool,
+    /// Whether its partitions are moving away, so that it can be removed.
+    #[serde(default)]
+    pub removing: bool,
     /// The number of stream partitions, or 0 without a leader.
     pub partitions: u64,
     /// The size of its records on the disk and in the object tier, or 0 without a leader.

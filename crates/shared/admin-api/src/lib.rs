@@ -171,8 +171,8 @@ pub use search::{
 pub use site::{DroppedRange, Site, SiteState};
 pub use storage::{DailyUsage, Damage, DayRange, ObjectTier, Storage, TenantUsage};
 pub use stream::{
-    Cleanup, Discard, Durability, Header, Partition, Purged, Record, RecordQuery, Records,
-    Retention, RetentionPolicy, Stream, StreamPurge, StreamSpec, ViewSpec,
+    Cleanup, Discard, Durability, Header, Partition, PartitionMove, Purged, Record, RecordQuery,
+    Records, Retention, RetentionPolicy, Stream, StreamMove, StreamPurge, StreamSpec, ViewSpec,
 };
 pub use subject::{
     LatestValue, SubjectDetail, SubjectName, SubjectNode, SubjectQuery, SubjectRecordQuery,

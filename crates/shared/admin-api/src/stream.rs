@@ -172,6 +172,33 @@ pub struct ViewSpec {
     pub filter: String,
 }
 
+/// Chooses the shard of a partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct StreamMove {
+    /// The partition.
+    pub partition: u32,
+    /// The data shard. The shard that has the partition now cancels its move.
+    pub shard: u16,
+}
+
+/// A partition that is moving to another shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PartitionMove {
+    /// The name of the stream.
+    pub stream: String,
+    /// The partition.
+    pub partition: u32,
+    /// The shard that serves the partition.
+    pub from: u16,
+    /// The shard that receives it.
+    pub to: u16,
+    /// The number of offsets that have yet to be copied.
+    pub remaining: u64,
+    /// The reason why the last step has failed. It is repeated.
+    pub problem: Option<String>,
+}
+
 /// Selects the records to delete permanently.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]

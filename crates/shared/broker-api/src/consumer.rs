@@ -538,6 +538,8 @@ pub enum PullEnd {
     PinMismatch,
     /// The consumer was deleted.
     ConsumerDeleted,
+    /// The partition moves to another shard, to which the client must send the request again.
+    Moved,
     /// See [`ConsumerConfig::needs_single_partition`]. The subscriber of a push consumer gets this
     /// once, and no heartbeats afterward.
     PartitionsAdded,

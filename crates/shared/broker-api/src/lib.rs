@@ -133,8 +133,8 @@ pub use session::{
     Session, SessionStats, ShardRouting, SlowReceiver,
 };
 pub use shard::{
-    Login, PlacementChange, PublishStage, ShardId, ShardNodes, ShardNotice, ShardReplica,
-    ShardRequest, StreamPlacement, partition_hash,
+PublishStage,    Login, MovePartition, MoveStatus, PlacementChange, ShardId, ShardNodes, ShardNotice,
+    ShardReplica, ShardRequest, StreamPlacement, partition_hash,
 };
 pub use source::{
     FIND_MIRROR, OriginKind, REFRESH_SOURCES, SOURCE_HEADER, SOURCES_MAX, SOURCES_SERVICE,

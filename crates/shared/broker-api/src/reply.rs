@@ -55,6 +55,8 @@ pub enum Reply {
     Deleted(u64),
     /// Reply to `StreamRequest::Describe`, in request order.
     Streams(Vec<StreamStatus>),
+    /// Reply to `StreamRequest::ListMoves`.
+    Moves(Vec<crate::MoveStatus>),
     /// Reply to `InspectStreams`.
     StreamDetails(StreamPage),
     /// Reply to `GetRecords`.

@@ -114,6 +114,10 @@ pub enum StreamRequest {
         /// `true` to create streams for unknown names or, with `None`, to list stored subjects too.
         create: bool,
     },
+    /// Starts or cancels the move of a partition. Reply: `Done` once that is stored, or `Error`.
+    Move(crate::MovePartition),
+    /// Lists the moves of the streams that the client may describe. Reply: `Moves`.
+    ListMoves,
 }
 
 /// A request for the session, the subscriptions or the deliveries of the connection.

@@ -97,6 +97,36 @@ impl StreamPlacement {
     }
 }
 
+/// Starts or cancels the move of a partition to another data shard (ADR 148).
+#[derive(Clone, Debug)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct MovePartition {
+    /// The name of the stream.
+    pub stream: Bytes,
+    /// The partition.
+    pub partition: u32,
+    /// The new shard. The partition's present shard, or `None`, cancels its move.
+    pub to: Option<ShardId>,
+}
+
+/// A move that has not ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "wire", derive(wire::Wire))]
+pub struct MoveStatus {
+    /// The name of the stream.
+    pub stream: Bytes,
+    /// The partition.
+    pub partition: u32,
+    /// The shard that has the partition.
+    pub from: ShardId,
+    /// The shard that gets it.
+    pub to: ShardId,
+    /// The number of offsets that the copy lacks.
+    pub remaining: u64,
+    /// The reason why the move does not advance.
+    pub problem: Option<String>,
+}
+
 /// Computes FNV-1a. The hash determines the partitions of stored messages, so it must never change.
 pub fn partition_hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {

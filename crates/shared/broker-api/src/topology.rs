@@ -1,5 +1,6 @@
 //! The nodes of a cluster, as sessions describe them to clients (ADR 67).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
@@ -93,6 +94,12 @@ pub struct Topology {
     pub nodes: Vec<ClusterNode>,
     /// The data shards, in the order of their ids.
     pub shards: Vec<ShardNodes>,
+    /// The data shard that is being removed. It gets no new partitions and tenants.
+    pub retiring: Option<ShardId>,
+    /// The bytes that each data shard can still be given, if all its nodes have reported their disks.
+    pub room_bytes: BTreeMap<ShardId, u64>,
+    /// `true` if homes may move partitions by themselves, because the replicas are balanced.
+    pub balances_partitions: bool,
 }
 
 impl Topology {

@@ -364,6 +364,14 @@ impl Engine for JournalEngine {
         self.read_state.reader(log).query().read_isolated(log, from, max_bytes, isolation)
     }
 
+    fn export(
+        &self,
+        log: LogId,
+        request: &storage::PartRequest,
+    ) -> Result<storage::LogPart, ReadError> {
+        self.read_state.reader(log).query().export(log, request, self.clock_ms())
+    }
+
     fn producers(&self, log: LogId) -> Vec<storage::ProducerStatus> {
         self.read_state.state().producers(log)
     }

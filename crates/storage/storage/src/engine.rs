@@ -12,6 +12,8 @@
 //! the caller repeats it in a task of [`Engine::load`]. All other methods answer from memory.
 //! See `docs/internals/storage.md`.
 
+mod damage;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -20,8 +22,10 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 
+pub use self::damage::{Damage, LostOffsets};
 use crate::conditions::{AppendRules, FailedCondition};
 use crate::epochs;
+use crate::log_part::{LogPart, PartRequest};
 use crate::ranges;
 use crate::removals::RemovalReason;
 use crate::sizes::SizeRun;
@@ -118,6 +122,14 @@ pub enum Op {
     DropLog(LogId),
     /// Appends records.
     Append(Append),
+    /// Continues the copy of another engine's log. The log must have no limits, and no other write
+    /// in flight. The write fails with [`FailedCondition::End`] if the log ends above the part's start.
+    Import {
+        /// The copy.
+        log: LogId,
+        /// The result of [`Engine::export`].
+        part: Box<LogPart>,
+    },
     /// Raises the end of a log. The skipped offsets never get a record and count as deleted.
     Advance {
         /// The log.
@@ -648,44 +660,6 @@ pub type CommitCallback = Box<dyn FnOnce(Result<Committed, SubmitError>) + Send>
 /// Work that reads from the engine and can wait for the disk.
 pub type LoadTask = Box<dyn FnOnce() + Send>;
 
-/// Damage that the engine has found in one of its files and has quarantined (ADR 40).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
-    /// The name of the file in the data directory.
-    pub file: String,
-    /// The problem and, if no offsets are given, its consequence.
-    pub reason: String,
-    /// The records that readers skip because of the damage, if there are any.
-    pub lost: Option<LostOffsets>,
-    /// The Unix time of the detection in milliseconds.
-    pub detected_ms: i64,
-}
-
-/// The offsets of lost records. They are never assigned again.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LostOffsets {
-    /// The log.
-    pub log: LogId,
-    /// The offsets. The range is not empty.
-    pub offsets: Range<Offset>,
-    /// `false` if the lost data could have contained any number of these offsets, or none.
-    pub is_certain: bool,
-}
-
-impl Damage {
-    /// Describes the damage on one line. `owner` names the stream or queue of the lost records.
-    pub fn describe(&self, owner: Option<&str>) -> String {
-        let Self { file, reason, .. } = self;
-        let Some(LostOffsets { log, offsets, is_certain }) = &self.lost else {
-            return format!("{file}: {reason}");
-        };
-        let owner = owner.map_or_else(|| format!("log {}", log.0), str::to_owned);
-        let (first, last) = (offsets.start, offsets.end.saturating_sub(1));
-        let verb = if *is_certain { "are" } else { "may be" };
-        format!("offsets {first} to {last} of {owner} {verb} lost ({file}: {reason})")
-    }
-}
-
 /// A system clock that the engine does not trust yet (ADR 41).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockFault {
@@ -750,6 +724,15 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
         max_bytes: usize,
         isolation: Isolation,
     ) -> Result<Vec<StoredBatch>, ReadError>;
+
+    /// Reads a part of `log` for [`Op::Import`], including pinned and uncommitted records (ADR 148).
+    ///
+    /// # Errors
+    ///
+    /// See [`Engine::read`]. An engine that cannot be a shard always fails.
+    fn export(&self, _log: LogId, _request: &PartRequest) -> Result<LogPart, ReadError> {
+        Err(ReadError::Unreadable("the storage engine cannot copy logs".to_owned()))
+    }
 
     /// Returns the producers that `log` knows, ordered by id.
     fn producers(&self, log: LogId) -> Vec<ProducerStatus>;

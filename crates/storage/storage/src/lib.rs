@@ -25,12 +25,14 @@ mod downloads;
 pub mod engine;
 mod epochs;
 mod format;
+mod log_part;
 mod measure;
 pub mod memory;
 mod namespace;
 pub mod ranges;
 mod record_memory;
 mod removals;
+mod renamed;
 mod repair_losses;
 pub mod replica;
 pub mod sizes;
@@ -50,10 +52,12 @@ pub use conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Super
 pub use downloads::{DownloadGuard, Downloads};
 pub use engine::*;
 pub use format::{batch, compression, record};
+pub use log_part::{LogPart, PartRequest};
 pub use measure::measure;
 pub use namespace::{
     CHECKPOINTS_TABLE, ROWS as TENANT_ROWS_TABLE, checkpoints_of_log, row_in_tenant, tenant_of_log,
 };
 pub use removals::{RemovalCounters, RemovalCounts, RemovalReason};
+pub use renamed::{LogAliases, RenamingEngine};
 pub use tenant::TenantEngine;
 pub use transaction::{BatchKind, Isolation, ProducerStatus};

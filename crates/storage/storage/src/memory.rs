@@ -16,6 +16,7 @@ use crate::engine::{
     ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError,
     Table, WriteBatch,
 };
+use crate::log_part::{LogPart, PartRequest};
 
 use crate::record_memory::RecordMemory;
 use crate::removals::RemovalCounts;
@@ -151,6 +152,10 @@ impl Engine for MemoryEngine {
         isolation: Isolation,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         self.query().read_isolated(log, from, max_bytes, isolation)
+    }
+
+    fn export(&self, log: LogId, request: &PartRequest) -> Result<LogPart, ReadError> {
+        self.query().export(log, request, self.clock_ms())
     }
 
     fn producers(&self, log: LogId) -> Vec<ProducerStatus> {

@@ -8,6 +8,7 @@
 //! mutation         idempotent state changes, as stored in the WAL
 //! producers        sequence checks for idempotent producers
 //! transactions     open transactions and excluded offsets; planned_transactions for the planner
+//! writers          the producers, open transactions and message ids of a copied log
 //! log, log_table   the state of one log, and the table of all logs
 //! batch_index      a log's extents and WAL batches (wal_batches)
 //! subjects         a log's subject table; subject_removal updates it when records are removed
@@ -57,7 +58,7 @@ use crate::engine::{
     Bounds, CursorState, DiscardPolicy, LogId, Offset, RefState, Reference, RetentionPolicy,
     WriteMode,
 };
-use crate::{epochs, ranges};
+use crate::{epochs, ranges, repair_losses, unknown_gaps};
 
 mod batch_index;
 mod capacity;
@@ -88,11 +89,14 @@ mod tier;
 mod time_limits;
 mod transactions;
 mod wal_batches;
+mod writers;
 
 /// The budget of producer states over all logs. Beyond it, each log keeps only a few.
 const PRODUCERS_MAX: u64 = 250_000;
 /// The budget of deduplication ids over all logs. Beyond it, the windows shrink.
 const DEDUP_IDS_MAX: u64 = 4 << 20;
+/// The tables in which the engine has a row for a log, with its id as the key.
+const LOG_TABLES: [&str; 3] = [epochs::TABLE, repair_losses::TABLE, unknown_gaps::TABLE];
 
 /// The engine-specific location of a batch's bytes.
 pub trait Location: Clone + Debug + Send + Sync {
@@ -219,6 +223,10 @@ impl<P: Location> State<P> {
             Mutation::UpdateRefs { queue, states } => self.apply_update_refs(*queue, states),
             Mutation::Row { table, key, value } => self.apply_row(table, key, value.as_ref()),
             Mutation::RemoveProducers { log, ids } => self.remove_producers(*log, ids),
+            Mutation::Exclude { log, ranges } => self.exclude(*log, ranges),
+            Mutation::SetWriters { log, clock_ms, encoded } => {
+                self.set_writers(*log, *clock_ms, encoded)
+            }
         }
     }
 

@@ -21,6 +21,7 @@ use crate::engine::{
     LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
     SubjectSpan, SubmitError, Table, UnknownGaps, WriteBatch,
 };
+use crate::log_part::{LogPart, PartRequest};
 use crate::namespace::{LOG_BITS, ROWS, shared_key, tenant_of_log};
 use crate::transaction::{Isolation, ProducerStatus};
 
@@ -110,6 +111,7 @@ impl TenantEngine {
             | Op::CountSubjects { log, .. }
             | Op::ExpireProducers { log, .. }
             | Op::NoteSkipped { log, .. }
+            | Op::Import { log, .. }
             | Op::Unpin { log, .. } => *log = self.log(*log),
             Op::Append(append) => {
                 append.log = self.log(append.log);
@@ -192,6 +194,10 @@ impl Engine for TenantEngine {
         isolation: Isolation,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         self.engine.read_isolated(self.log(log), from, max_bytes, isolation)
+    }
+
+    fn export(&self, log: LogId, request: &PartRequest) -> Result<LogPart, ReadError> {
+        self.engine.export(self.log(log), request)
     }
 
     fn producers(&self, log: LogId) -> Vec<ProducerStatus> {

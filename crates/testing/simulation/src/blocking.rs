@@ -139,6 +139,9 @@ macro_rules! delegate {
 impl Engine for TurnTakingEngine {
     fn submit(&self, write: WriteBatch, done: CommitCallback) {
         let done = self.count_relay_step(&write, done);
+        if write.ops.iter().any(|op| matches!(op, Op::Import { part, .. } if part.is_last())) {
+            self.world.count("complete copies of partitions");
+        }
         CHANNELS.with_borrow(|channels| {
             let Some(channels) = channels else { return self.inner.submit(write, done) };
             let _ = channels.writes.send(write);
@@ -165,6 +168,7 @@ impl Engine for TurnTakingEngine {
             -> Result<Vec<StoredBatch>, ReadError>;
         fn read_isolated(log: LogId, from: Offset, max_bytes: usize, isolation: storage::Isolation)
             -> Result<Vec<StoredBatch>, ReadError>;
+        fn export(log: LogId, request: &storage::PartRequest) -> Result<storage::LogPart, ReadError>;
         fn producers(log: LogId) -> Vec<storage::ProducerStatus>;
         fn note_purged(log: LogId, subject: &Subject, range: Range<Offset>);
         fn bounds(log: LogId) -> Option<Bounds>;

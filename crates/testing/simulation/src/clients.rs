@@ -49,6 +49,9 @@ pub(crate) fn start(world: &World) {
     }
     spawn(kafka::produce_idempotently(client("idempotent")));
     spawn(kafka::consume(client("log-reader"), kafka::LOG));
+    if is_sharded && world.planted.is_none() && (world.data_shards > 2 || one_in(2)) {
+        spawn(kafka::move_partitions(client("mover")));
+    }
     if has_classic(3) {
         spawn(kafka::commit_offsets(client("committer")));
         for node in 0..NODES {

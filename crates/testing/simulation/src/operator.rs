@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use broker_api::{ShardId, ShardNodes, ShardReplica, Topology};
+use broker_api::{ClusterNode, NodeEndpoint, ShardId, ShardNodes, ShardReplica, Topology};
 use consensus::simulation::sleep;
 use consensus::{Member, Shard, ShardError};
 
@@ -26,7 +26,21 @@ pub(crate) fn publish_topology(world: &World) {
     };
     let shards = world.shards().skip(1).map(describe).collect();
     let leader = world.leader(ShardId::META).map(number);
-    world.topology.set(Topology { leader, shards, ..Topology::default() });
+    // Kafka's reassignments name a shard by its brokers.
+    let broker = |node| ClusterNode {
+        id: number(node),
+        is_online: true,
+        is_serving: true,
+        endpoints: vec![NodeEndpoint {
+            protocol: "kafka".to_owned(),
+            is_encrypted: false,
+            host: node_name(node),
+            port: 1,
+        }],
+        ..ClusterNode::default()
+    };
+    let nodes = (0..NODES).map(broker).collect();
+    world.topology.set(Topology { leader, shards, nodes, ..Topology::default() });
 }
 
 /// Returns the replica of a shard that has the latest epoch.

@@ -16,7 +16,7 @@ use super::handlers::access::audit::record_queue;
 use super::handlers::access::authorize::reject_denied;
 use super::state::BrokerState;
 use crate::auth::AuthEvent;
-use crate::broker::borrow::{QueueHandler, SessionHandler, StreamHandler, TopologyHandler};
+use crate::broker::borrow::{QueueHandler, SessionHandler, TopologyHandler};
 use crate::broker::handlers::client_events::{describe_consumer, report_subscription};
 use crate::broker::handlers::queue::stream_queue::is_stream_queue;
 use crate::broker::handlers::session::leaf_link::announce_interest;
@@ -174,7 +174,7 @@ impl BrokerHandle {
             Request::Read(request) => self.read_request(cx, reply_to, request),
             Request::Stream(request) => {
                 self.with_state(cx, reply_to, |state, cx| {
-                    state.stream_handler().stream_request(cx, reply_to, request)
+                    state.stream_request(cx, reply_to, request)
                 });
             }
             Request::Queue(request) => {
@@ -363,8 +363,7 @@ impl BrokerHandle {
         }
         self.submit_batch(sink);
         let broker = self.local.clone();
-        let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
-        let cx = &mut cx;
+        let cx = &mut RequestContext::new(now, sink, &broker.shared, self.worker);
         match event.0 {
             EventKind::Loaded(event, _permit) => self.on_event(now, *event, cx.sink),
             EventKind::Written(write) => self.on_written(cx, *write),
@@ -435,6 +434,7 @@ impl BrokerHandle {
                 broker.lock().transaction_handler().end_transaction(cx, end, is_ready);
             }
             EventKind::Archive(event) => self.on_archive_event(cx, event),
+            EventKind::Move(event) => self.on_move_event(cx, event),
             EventKind::Relay(event) => self.on_relay_event(cx, event),
             EventKind::Pin(event) => broker.lock().on_pin_event(cx, event),
             EventKind::Deadline(DeadlineEvent::Written { stored, failed }) => {
@@ -473,6 +473,7 @@ impl BrokerHandle {
         let mut cx = RequestContext::new(now, sink, &broker.shared, self.worker);
         self.finish_unsubscribe(&mut cx, conn);
         self.close_direct_route(&mut cx, conn);
+        self.drop_parked(&mut cx, conn);
         broker.shared.presence.disconnect(&cx, conn);
         let mut state = broker.lock();
         if has_will(&state.connections, &state.sessions, conn) {
@@ -685,22 +686,29 @@ impl BrokerHandle {
     }
 }
 
-impl StreamHandler<'_> {
+impl BrokerState {
     fn stream_request(
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         request: StreamRequest,
     ) {
+        let mut streams = self.stream_handler();
         match request {
-            StreamRequest::Declare(stream) => self.declare_stream(cx, reply_to, &stream),
-            StreamRequest::DeclareView(view) => self.declare_view(cx, reply_to, &view),
-            StreamRequest::AddPartitions(add) => self.add_partitions(cx, reply_to, &add),
-            StreamRequest::Delete(stream) => self.delete_stream(cx, reply_to, &stream),
-            StreamRequest::Alter(alter) => self.alter_stream(cx, reply_to, *alter),
-            StreamRequest::Describe { streams, create } => {
-                self.describe_streams(cx, reply_to, streams, create);
+            StreamRequest::Declare(stream) => streams.declare_stream(cx, reply_to, &stream),
+            StreamRequest::DeclareView(view) => streams.declare_view(cx, reply_to, &view),
+            StreamRequest::AddPartitions(add) => streams.add_partitions(cx, reply_to, &add),
+            StreamRequest::Delete(stream) => streams.delete_stream(cx, reply_to, &stream),
+            StreamRequest::Alter(alter) => streams.alter_stream(cx, reply_to, *alter),
+            StreamRequest::Describe { streams: named, create } => {
+                streams.describe_streams(cx, reply_to, named, create);
             }
+            StreamRequest::Move(request) => {
+                if let Err(error) = self.move_partition(cx, reply_to, &request) {
+                    cx.reject(reply_to, error);
+                }
+            }
+            StreamRequest::ListMoves => self.list_moves(cx, reply_to),
         }
     }
 }

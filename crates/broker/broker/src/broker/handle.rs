@@ -1,5 +1,6 @@
 //! The entry point of one worker into the broker, with its route and permission caches.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_api::ConnId;
@@ -14,6 +15,7 @@ use crate::publish::fan_out::FanOuts;
 use crate::publish::order::PublishOrder;
 use crate::publish::pending::PendingPublish;
 use crate::routing::cache::RouteCache;
+use crate::sharding::moves::ParkedRequest;
 
 /// A reference to the broker whose count only one worker changes.
 #[derive(Debug)]
@@ -54,6 +56,8 @@ pub struct BrokerHandle {
     pub(crate) restricted_writers: HashSet<ConnId>,
     /// Outside the home, the hash of the session name of each publisher that has a session.
     pub(crate) session_hashes: HashMap<ConnId, u64>,
+    /// The requests that wait until a sealed partition has moved.
+    pub(crate) parked: BTreeMap<ConnId, Vec<ParkedRequest>>,
     /// The names of this worker's clients, as far as events or the senders of messages need them.
     pub(crate) senders: HashMap<ConnId, Arc<model::record::Sender>>,
     /// `true` while the worker repeats the requests that have waited for the archive of ids.

@@ -131,6 +131,9 @@ impl BrokerState {
         self.delete_unused_shared_queues(shared, now);
         self.restore_authorization(cx)?;
         self.restore_deadlines(cx);
+        if shared.shards.is_home() {
+            self.moves.restore(&self.catalog);
+        }
         shared.retained.restore()?;
         self.coordinators.attach(&shared.node);
         self.coordinators.restore(&**engine);
@@ -464,6 +467,7 @@ pub(super) fn system_stream(
             options: Arc::default(),
             created_ms: 0,
             former_filters: Vec::new(),
+            moves: catalog::PartitionMoves::default(),
             shards: Vec::new(),
         }
     });

@@ -38,6 +38,7 @@ use crate::routing::exclusive::ExclusiveFilters;
 use crate::routing::groups::SubscriptionGroups;
 use crate::scheduler::Scheduler;
 use crate::sessions::Sessions;
+use crate::sharding::moves::Moves;
 use crate::sharding::relay::Relays;
 use crate::sharding::relay::confirmations::Confirmations;
 use crate::streams::checkpoints::Checkpoints;
@@ -72,6 +73,7 @@ pub(crate) struct BrokerState {
     pub(super) producers: ProducerIds,
     pub(super) transactions: OpenTransactions,
     pub(super) relays: Relays,
+    pub(super) moves: Moves,
     pub(super) confirmations: Confirmations<EventKind>,
     /// The events that complete requests once the direct routes up to a revocation are closed, each
     /// with its worker.
@@ -133,6 +135,7 @@ impl BrokerState {
             producers: ProducerIds::default(),
             transactions: OpenTransactions::default(),
             relays: Relays::default(),
+            moves: Moves::default(),
             confirmations: Confirmations::default(),
             after_revocations: VecDeque::new(),
             retention: AgeRetention::default(),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use broker_api::{
     AckPolicy, AdvisoryKind, CONSUMER_FILTERS_MAX, ConsumerConfig, ConsumerError, ConsumerName,
-    ConsumerPage, ConsumerStart, Consumption, DeliveryMode, PutMode, Reply, RequestError, ShardId,
-    WAITING_PULLS_MAX,
+    ConsumerPage, ConsumerStart, Consumption, DeliveryMode, PullEnd, PutMode, Reply, RequestError,
+    ShardId, WAITING_PULLS_MAX,
 };
 use bytes::Bytes;
 use catalog::Stream;
@@ -297,7 +297,7 @@ impl SharedConsumers {
 
     /// Removes a consumer from all indexes. With `releases`, interest retention examines the records
     /// that the consumer has kept.
-    fn take(
+    pub(super) fn take(
         &mut self,
         cx: &impl EventContext<ConsumerEvent>,
         id: ConsumerId,
@@ -335,13 +335,25 @@ impl SharedConsumers {
             rows::remove_ops(id, &consumer, ops);
             ops.extend(rules.needs_cursors.then(|| rows::cursor_op(id, &consumer, false)));
         }
+        self.dismiss(cx, timers, id, consumer, PullEnd::ConsumerDeleted);
+    }
+
+    /// Ends the timer and the requests of a consumer that is in no index any more.
+    pub(super) fn dismiss(
+        &mut self,
+        cx: &impl EventContext<ConsumerEvent>,
+        timers: &mut Timers<impl From<ConsumerTimer>>,
+        id: ConsumerId,
+        consumer: Box<Consumer>,
+        reason: PullEnd,
+    ) {
         consumer.timer.into_iter().for_each(|(timer, _)| timers.cancel(timer));
         self.saturated.remove(&id);
         self.denied.remove(&id);
         self.update_partition(consumer.log());
         if !consumer.pulls.is_empty() || !consumer.waiters.is_empty() {
             let worker = cx.worker_of(consumer.log());
-            cx.post(worker, ConsumerEvent::Deleted(DeletedConsumer(consumer)));
+            cx.post(worker, ConsumerEvent::Deleted(DeletedConsumer(consumer, reason)));
         }
     }
 
@@ -385,7 +397,7 @@ impl SharedConsumers {
     ) {
         let rules = StreamRules::of(stream);
         for (number, log) in (0..).zip(stream.logs.iter().map(|log| LogId(*log))) {
-            let needs_scan = rules.consumption == Consumption::Interest && cx.is_local(log);
+            let needs_scan = rules.consumption == Consumption::Interest && cx.serves(log);
             if !needs_scan && !self.by_log.contains_key(&log) {
                 continue;
             }

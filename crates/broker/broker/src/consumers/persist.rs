@@ -1,6 +1,9 @@
 //! Writes the state of shared consumers and restores it. Each write covers one partition.
 
+use std::collections::BTreeSet;
+
 use broker_api::{Reply, RequestError};
+use bytes::Bytes;
 use catalog::Catalog;
 use storage::{LogId, Op, SubmitError, WriteMode};
 
@@ -8,7 +11,7 @@ use super::partition::normalized;
 use super::{ConsumerEvent, ConsumerTimer, SharedConsumers, StreamRules, rows};
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
-use crate::context::tables::{OpenError, each_row, table, write_error};
+use crate::context::tables::{OpenError, TableScanner, table, write_error};
 use crate::context::timers::Timers;
 
 /// Maximum number of ranges in one delete operation.
@@ -136,7 +139,7 @@ impl SharedConsumers {
     }
 
     /// Marks the contents of a log's write in flight as changed again.
-    fn repeat_write(&mut self, log: LogId) {
+    pub(super) fn repeat_write(&mut self, log: LogId) {
         let Some(partition) = self.by_log.get_mut(&log) else { return };
         for (id, pages) in partition.writing.take().unwrap_or_default() {
             if let Some(consumer) = self.map.get_mut(&id) {
@@ -165,36 +168,64 @@ impl SharedConsumers {
         timers: &mut Timers<impl From<ConsumerTimer>>,
         catalog: &Catalog,
     ) -> Result<Vec<Op>, OpenError> {
-        let (engine, mut orphans) = (cx.engine(), Vec::new());
-        let clock_ms = engine.clock_ms();
-        each_row(engine, table::CONSUMERS, |key, row| {
-            let Ok((id, consumer)) = rows::read_consumer(&key, row, clock_ms) else {
-                return false;
-            };
+        let scan = |table| TableScanner::new(cx.engine(), table).flatten();
+        let orphans = self.load(
+            cx,
+            timers,
+            catalog,
+            &mut scan(table::CONSUMERS),
+            &mut scan(table::CONSUMER_STATE),
+        )?;
+        catalog.streams().for_each(|stream| self.configure_stream(cx, timers, stream));
+        Ok(orphans)
+    }
+
+    /// Restores the consumers in these rows, and returns the removal of the rows that are not needed.
+    /// The rows of a partition that is moving are left alone.
+    pub(super) fn load(
+        &mut self,
+        cx: &impl EventContext<ConsumerEvent>,
+        timers: &mut Timers<impl From<ConsumerTimer>>,
+        catalog: &Catalog,
+        configs: &mut dyn Iterator<Item = (Bytes, Bytes)>,
+        states: &mut dyn Iterator<Item = (Bytes, Bytes)>,
+    ) -> Result<Vec<Op>, OpenError> {
+        let (mut owners, mut orphans, clock_ms) =
+            (BTreeSet::new(), Vec::new(), cx.engine().clock_ms());
+        for (key, row) in configs {
+            let (id, consumer) = rows::read_consumer(&key, row, clock_ms)
+                .map_err(|_| OpenError::Row(table::CONSUMERS))?;
             self.last_id = self.last_id.max(id.0);
             let stream = catalog.stream(&consumer.name.stream);
-            match stream.filter(|stream| stream.logs.contains(&consumer.log().0)) {
-                Some(stream) => {
-                    self.insert(id, Box::new(consumer), StreamRules::of(stream));
-                }
-                None => orphans.push(Op::Remove { table: table::CONSUMERS, key }),
-            }
-            true
-        })?;
-        each_row(engine, table::CONSUMER_STATE, |key, row| {
-            let Some((id, is_page)) = rows::parse_state_key(&key) else { return false };
-            self.last_id = self.last_id.max(id.0);
-            let Some(consumer) = self.map.get_mut(&id) else {
-                orphans.push(Op::Remove { table: table::CONSUMER_STATE, key });
-                return true;
+            let Some(stream) = stream.filter(|stream| stream.logs.contains(&consumer.log().0))
+            else {
+                orphans.push(Op::Remove { table: table::CONSUMERS, key });
+                continue;
             };
-            rows::read_state(consumer, row, is_page).is_ok()
-        })?;
-        for id in self.map.keys().copied().collect::<Vec<_>>() {
+            owners.insert(id);
+            if cx.serves(consumer.log()) {
+                self.insert(id, Box::new(consumer), StreamRules::of(stream));
+            }
+        }
+        for (key, row) in states {
+            let corrupt = || OpenError::Row(table::CONSUMER_STATE);
+            let (id, is_page) = rows::parse_state_key(&key).ok_or_else(corrupt)?;
+            self.last_id = self.last_id.max(id.0);
+            if !owners.contains(&id) {
+                orphans.push(Op::Remove { table: table::CONSUMER_STATE, key });
+            } else if let Some(consumer) = self.map.get_mut(&id) {
+                rows::read_state(consumer, row, is_page).map_err(|_| corrupt())?;
+            }
+        }
+        for id in owners {
+            let Some(consumer) = self.map.get(&id) else { continue };
+            // A consumer in memory has rows only while its partition moves.
+            if !consumer.config.is_stored {
+                rows::remove_ops(id, consumer, &mut orphans);
+            }
             self.account(id);
             self.arm_timer(cx, timers, id);
         }
-        catalog.streams().for_each(|stream| self.configure_stream(cx, timers, stream));
         Ok(orphans)
     }
 }

@@ -164,6 +164,7 @@ fn write_config(row: Writer, config: &ConsumerConfig) -> Writer {
             config.needs_single_partition,
             config.isolation.is_some(),
             config.isolation == Some(Isolation::Uncommitted),
+            !config.is_stored,
         ]);
     match &config.mode {
         DeliveryMode::Pull(pull) => {
@@ -217,6 +218,7 @@ fn read_config(row: &mut Reader) -> Result<ConsumerConfig, DecodeError> {
         needs_single_partition,
         has_isolation,
         is_uncommitted,
+        is_in_memory,
     ] = row.flags()?;
     let isolation = if is_uncommitted { Isolation::Uncommitted } else { Isolation::Committed };
     let mode = match is_push {
@@ -237,7 +239,7 @@ fn read_config(row: &mut Reader) -> Result<ConsumerConfig, DecodeError> {
         original_pace,
         sample_percent,
         headers_only,
-        is_stored: true,
+        is_stored: !is_in_memory,
         needs_single_partition,
         inactive_ms,
         paused_until_ms,

@@ -301,10 +301,10 @@ impl SharedConsumers {
         cx: &mut impl Context,
         lookup: &ReceiverLookup<'_>,
         secrets: &mut SecureRandom,
-        DeletedConsumer(mut consumer): DeletedConsumer,
+        DeletedConsumer(mut consumer, reason): DeletedConsumer,
     ) {
         consumer.waiters.drain(..).for_each(|(reply_to, _)| cx.reply(reply_to, Reply::Done));
-        consumer.announce_deletion(&mut new_round(cx, lookup, secrets));
+        consumer.announce_deletion(&mut new_round(cx, lookup, secrets), reason);
     }
 
     /// Registers a consumer to be woken by the next matching record, or removes the registration.

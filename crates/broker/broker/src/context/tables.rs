@@ -81,6 +81,8 @@ tables! {
     COMPACTION = "compaction", None;
     /// The positions and marks of the relay between shards: key = log id, kind, further numbers.
     RELAY = "relay", None;
+    /// The logs that a host must drop if a move makes them obsolete: key = log id of the partition.
+    MOVES = "moves", None;
     /// The pages of archived transactional ids: key = kind, the last id of the page.
     ID_ARCHIVE = "id_archive", None;
     /// Users, roles and quotas: key = kind, name.
@@ -196,6 +198,17 @@ pub(crate) fn each_row(
 ) -> Result<(), OpenError> {
     let mut rows = TableScanner::new(engine, table).flatten();
     if rows.all(|(key, value)| take(key, value)) { Ok(()) } else { Err(OpenError::Row(table)) }
+}
+
+/// Returns the rows of a table whose keys start with the id of a log.
+pub(crate) fn rows_of_log(
+    engine: &dyn Engine,
+    table: storage::Table,
+    log: storage::LogId,
+) -> impl Iterator<Item = (Bytes, Bytes)> {
+    let prefix = log.0.to_be_bytes();
+    let rows = TableScanner::starting_at(engine, table, &prefix).flatten();
+    rows.take_while(move |(key, _)| key.starts_with(&prefix))
 }
 
 /// Writes durably and blocks until the write completes.

@@ -48,7 +48,7 @@ pub(crate) enum CrossScopeWrite {
     Records,
     /// Appends to any partitions, with their references, delayed messages and settlements (ADR 80).
     AtomicPublish,
-    /// Creates, alters or deletes streams. It adds and expires no record.
+    /// Creates, alters, moves or deletes streams. It changes no record that a client can read.
     Catalog,
     /// The spool copies of committed transactional records, with a cursor of their partition (ADR 76).
     Release,
@@ -182,7 +182,7 @@ pub(crate) fn split_by_scope(ops: Vec<Op>) -> impl Iterator<Item = Vec<Op>> {
 
 /// Returns the log that determines the scope of an operation, or `None` if its scope is always the
 /// tenant.
-fn log_of(op: &Op) -> Option<LogId> {
+pub(crate) fn log_of(op: &Op) -> Option<LogId> {
     match op {
         Op::Append(append) => Some(append.log),
         Op::CreateLog { log, .. }
@@ -196,6 +196,7 @@ fn log_of(op: &Op) -> Option<LogId> {
         | Op::CountSubjects { log, .. }
         | Op::ExpireProducers { log, .. }
         | Op::NoteSkipped { log, .. }
+        | Op::Import { log, .. }
         | Op::PutEnd { log, .. } => Some(*log),
         // The name of a session's cursor is the session id.
         Op::Cursor { name, log, .. } => (name.len() != size_of::<u64>()).then_some(*log),

@@ -12,10 +12,12 @@
 
 pub(crate) mod feed;
 pub(crate) mod message;
+pub(crate) mod move_message;
 pub(crate) mod placement;
 pub(crate) mod relay_message;
 pub(crate) mod reports;
 mod restore;
+pub(crate) mod seals;
 pub(crate) mod shard_channel;
 pub(crate) mod shard_channels;
 mod waiters;
@@ -28,11 +30,12 @@ use broker_api::{ConnId, RequestError, ShardId};
 use bytes::Bytes;
 use catalog::Stream;
 use hashbrown::HashMap;
-use storage::{Bounds, Engine, LogId};
+use storage::{Bounds, Engine, LogAliases, LogId};
 
 use self::message::{Answer, CopiedTable, Query, Scope, TenantMessage};
 use self::relay_message::RelayMessage;
 use self::reports::Reports;
+use self::seals::{Seal, Seals};
 use self::shard_channel::ShardChannelId;
 use self::shard_channels::ShardChannels;
 
@@ -83,6 +86,9 @@ pub(crate) struct Shards {
     logs: RwLock<HashMap<LogId, ShardId>>,
     /// Whether `logs` has an entry, readable without the lock.
     has_spread_streams: AtomicBool,
+    pub(crate) seals: Seals,
+    /// The ids under which a host stores the partitions that have moved to it.
+    pub(crate) aliases: Arc<LogAliases>,
     reports: Mutex<Reports>,
     /// A host holds it while it collects and sends a report. It precedes the broker lock.
     pub(crate) report_lock: Mutex<()>,
@@ -97,6 +103,8 @@ impl Shards {
             shard_channels,
             logs,
             has_spread_streams,
+            seals: Seals::default(),
+            aliases: Arc::default(),
             reports,
             report_lock,
         })
@@ -158,6 +166,11 @@ impl Shards {
         !HAS_SHARDS || self.shard_of(log) == self.own()
     }
 
+    /// Returns `true` if this kernel stores a partition, and no move has frozen it.
+    pub(crate) fn serves(&self, log: LogId) -> bool {
+        self.seals.get(log) != Some(Seal::Frozen) && self.is_local(log)
+    }
+
     /// Returns `true` if this is the home, and its log with this id relays to another shard.
     #[inline]
     pub(crate) fn is_relay_log(&self, log: LogId) -> bool {
@@ -184,12 +197,17 @@ impl Shards {
             return;
         }
         let mut logs = self.logs.write().unwrap_or_else(PoisonError::into_inner);
-        let is_new = |(log, shard): &(&u64, &ShardId)| logs.insert(LogId(**log), **shard).is_none();
-        let added = stream.logs.iter().zip(&stream.shards).filter(is_new);
-        let added: Vec<ShardId> = added.map(|(_, shard)| *shard).collect();
+        let mut former = Vec::new();
+        for (&log, &shard) in stream.logs.iter().zip(&stream.shards) {
+            if let Some(done) = stream.moves.completed(log).filter(|_| shard == self.own()) {
+                self.aliases.set(LogId(log), LogId(done.copy));
+            }
+            former.extend(logs.insert(LogId(log), shard));
+        }
         self.has_spread_streams.store(true, Ordering::Release);
         drop(logs);
-        self.shard_channels.count_partitions(&added, true);
+        self.shard_channels.count_partitions(&stream.shards, true);
+        self.shard_channels.count_partitions(&former, false);
     }
 
     /// Reverses [`Self::add_stream`] for a deleted stream.
@@ -204,6 +222,11 @@ impl Shards {
         drop(logs);
         self.shard_channels.count_partitions(&removed, false);
         self.reports().forget_logs(&stream.logs);
+        for moved in
+            stream.moves.all().iter().filter(|moved| self.seals.is_paused(LogId(moved.log)))
+        {
+            self.seals.set(LogId(moved.log), Some(Seal::Left));
+        }
     }
 
     /// Removes all traces of a deleted tenant from the shard channels.

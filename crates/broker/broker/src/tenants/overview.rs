@@ -219,6 +219,14 @@ impl Tenants {
         self.all().iter().map(|broker| broker.stored_partitions()).sum()
     }
 
+    /// Returns the shard that is being removed, if no tenant of this kernel needs it any more.
+    pub fn released_shard(&self) -> Option<broker_api::ShardId> {
+        let shard = self.node.get().topology.get()?.retiring?;
+        let needs =
+            |broker: &Arc<Broker>| broker.home() == shard || broker.lock().uses_shard(shard);
+        (!self.all().iter().any(needs)).then_some(shard)
+    }
+
     /// Returns the brokers of the tenants whose home is this kernel.
     pub fn homes(&self) -> Vec<Arc<Broker>> {
         self.all().into_iter().filter(|broker| broker.is_home()).collect()

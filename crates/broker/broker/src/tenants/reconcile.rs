@@ -3,13 +3,15 @@
 //! After a quorum is lost, the surviving replica of each shard ends at a different time. A shard that
 //! is behind would use offsets and ids again that another shard already knows.
 
+mod moves;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker_api::ShardId;
 use bytes::Bytes;
 use catalog::Catalog;
-use storage::{Engine, LogId, Op, TenantEngine};
+use storage::{Engine, LogId, Op, RenamingEngine, TenantEngine};
 
 use super::{DELETING, NEXT, TenantId, epoch_key, read_tenant_row, tenant_row};
 use crate::context::tables::{
@@ -78,8 +80,10 @@ pub fn reconcile_shards(engines: &ShardEngines) -> Result<Vec<String>, OpenError
         let mut catalog = load_catalog(&**at_home)?;
         skip_used_ids(&**at_home, &mut catalog, &engines)?;
         let mut report = |loss| losses.push(format!("tenant {name:?}: {loss}"));
+        let aliases = moves::settle(&mut catalog, home, &engines, &mut report)?;
         for (&shard, engine) in engines.iter().filter(|(shard, _)| **shard != home) {
-            reconcile_partitions(&catalog, home, &**at_home, shard, &**engine, &mut report)?;
+            let engine = RenamingEngine { inner: engine.clone(), aliases: aliases.clone() };
+            reconcile_partitions(&catalog, home, &**at_home, shard, &engine, &mut report)?;
         }
     }
     Ok(losses)

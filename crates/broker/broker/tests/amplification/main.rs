@@ -98,13 +98,14 @@ cases! {
     ) | Request::Queue(QueueRequest::Declare(_)) => declare_is_accounted: [
         streams, stream_metadata, exchanges, durable_queues, exclusive_queues
     ];
-    Request::Stream(StreamRequest::Alter(_)) => alter_is_accounted: [alter];
+    Request::Stream(StreamRequest::Alter(_) | StreamRequest::Move(_))
+        => alter_is_accounted: [alter];
     Request::Stream(StreamRequest::Delete(_))
     | Request::Queue(QueueRequest::Delete(_)) => delete_is_accounted: [delete];
     Request::Queue(QueueRequest::Bind(_))
         => bind_is_accounted: [bindings, pattern_bindings, header_bindings];
     Request::Queue(QueueRequest::Unbind(_)) => unbind_is_accounted: [unbind];
-    Request::Stream(StreamRequest::Describe { .. }) => describe_streams_is_accounted: [
+    Request::Stream(StreamRequest::Describe { .. } | StreamRequest::ListMoves) => describe_streams_is_accounted: [
         created_streams, capture_leases, views
     ];
     Request::Access(AccessRequest::CheckPublishDenies(_))

@@ -5,11 +5,12 @@ use broker::AuditKind;
 use broker_api::{
     AccessRequest, AckLevel, AddPartitions, Alter, ApiCall, Append, AtomicPublish, Consume,
     ConsumerConfig, ConsumerOperation, CopyOrigin, Declare, Delete, FindPartition, GetRecords,
-    InspectStreams, Isolation, PartitionRef, Position, Publish, Pull, PurgeSelector, PurgeStream,
-    PutMode, QueueDeclaration, QueueOptions, QueueRequest, Read, ReadCheckpoint, ReadItem,
-    ReadRequest, RecordSelector, Reply, Request, Retention, ServiceRequest, SessionRequest,
-    StartPosition, StreamDeclaration, StreamDetail, StreamOptions, StreamRequest, StreamSelector,
-    StreamSource, StreamSources, Tail, ViewDeclaration, WriteRecords, WriteRequest, WriteTarget,
+    InspectStreams, Isolation, MovePartition, PartitionRef, Position, Publish, Pull, PurgeSelector,
+    PurgeStream, PutMode, QueueDeclaration, QueueOptions, QueueRequest, Read, ReadCheckpoint,
+    ReadItem, ReadRequest, RecordSelector, Reply, Request, Retention, ServiceRequest,
+    SessionRequest, StartPosition, StreamDeclaration, StreamDetail, StreamOptions, StreamRequest,
+    StreamSelector, StreamSource, StreamSources, Tail, ViewDeclaration, WriteRecords, WriteRequest,
+    WriteTarget,
 };
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange};
@@ -68,6 +69,7 @@ matrix! {
         | Request::Shard(_)
 
         | Request::Access(AccessRequest::CheckPublishDenies(_))
+        | Request::Stream(StreamRequest::ListMoves)
         | Request::Read(ReadRequest::ApiCall(ApiCall::Admit(_) | ApiCall::Attempt(..)))
         | Request::Session(SessionRequest::Attach(_) | SessionRequest::Link(_))
         | Request::Service(ServiceRequest::Coordinator(_) | ServiceRequest::Call(_)),
@@ -97,6 +99,8 @@ matrix! {
         |it| StreamRequest::Declare(Box::new(stream(it)));
     Request::Stream(StreamRequest::DeclareView(_)) => create stream, view;
     Request::Stream(StreamRequest::AddPartitions(_)) => alter stream, add_partitions;
+    Request::Stream(StreamRequest::Move(_)) => alter stream,
+        |it| StreamRequest::Move(MovePartition { stream: bytes(it), partition: 0, to: None });
     Request::Stream(StreamRequest::Alter(_)) => alter stream, alter;
     Request::Stream(StreamRequest::Delete(_)) => delete stream, |it| StreamRequest::Delete(name(it));
     Request::Stream(StreamRequest::Describe { .. }) => describe stream, describe;

@@ -120,11 +120,13 @@ pub(super) struct Attachment {
     pub(super) is_suspended: bool,
     /// The kernel has got the [`Connection::introduction`].
     pub(super) is_marked: bool,
+    /// The version of the placements at the last barrier for [`HoldReason::Move`].
+    pub(super) barrier_version: u64,
 }
 
 impl Attachment {
     pub(super) fn new(shard: ShardId, is_resumable: bool) -> Self {
-        Self { shard, is_resumable, is_suspended: false, is_marked: false }
+        Self { shard, is_resumable, is_suspended: false, is_marked: false, barrier_version: 0 }
     }
 }
 
@@ -135,6 +137,8 @@ pub(super) enum HoldReason {
     Login,
     /// Earlier requests may still come back from the home, or are needed there first.
     Barrier,
+    /// Earlier requests may still come back from this shard, which a partition has left.
+    Move(ShardId),
     /// The receivers of a new direct route have yet to join it.
     Route,
     /// Earlier messages of the session are on their way between the home and a partition.

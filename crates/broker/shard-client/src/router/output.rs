@@ -265,8 +265,10 @@ impl ShardRouter {
         let ended: Vec<u64> = connection.gathers.keys().copied().filter(can_end).collect();
         let need_not_wait = |pending: &PendingRequest| {
             pending.shard == shard
-                && (matches!(pending.waiter, Waiter::Any(..) | Waiter::Hold(HoldReason::Barrier))
-                    || matches!(pending.waiter, Waiter::Part(gather_number, _) if ended.contains(&gather_number)))
+                && (matches!(
+                    pending.waiter,
+                    Waiter::Any(..) | Waiter::Hold(HoldReason::Barrier | HoldReason::Move(_))
+                ) || matches!(pending.waiter, Waiter::Part(gather_number, _) if ended.contains(&gather_number)))
         };
         for pending in connection.take_pending_if(need_not_wait) {
             self.fail(cx, conn, pending, false);

@@ -23,6 +23,8 @@ enum Route {
     Shard(ShardId, bool),
     /// The shard that a placement of this version names.
     Placed(ShardId, u64),
+    /// A barrier on the former shard of a partition is needed first.
+    AfterMove(ShardId),
     /// The home, for lack of a placement.
     Unplaced,
     Any,
@@ -81,7 +83,16 @@ impl ShardRouter {
             && broker::is_routed_write(request)
             && self.paths.is_available(connection.home());
         let route = |placed: &KnownPlacement, shard: Option<ShardId>| {
-            shard.filter(|_| !passes_home).map(|shard| Route::Placed(shard, placed.version))
+            let shard = shard.filter(|_| !passes_home)?;
+            let former = placed.former.iter().find(|&&(former, version)| {
+                let mut attachments = connection.attachments.iter();
+                former != shard
+                    && attachments.any(|it| it.shard == former && it.barrier_version < version)
+                    && self.paths.is_available(former)
+            });
+            Some(former.map_or(Route::Placed(shard, placed.version), |(former, _)| {
+                Route::AfterMove(*former)
+            }))
         };
         Some(match destination {
             Destination::Login => Route::Shard(connection.entry, true),
@@ -116,7 +127,7 @@ impl ShardRouter {
         let Some(route) = self.find_route(conn, &outgoing.request) else { return };
         // The records of a partition have no order with live messages.
         let outgoing = match route {
-            Route::Placed(..) => Some(outgoing),
+            Route::Placed(..) | Route::AfterMove(_) => Some(outgoing),
             Route::Shard(..)
             | Route::Unplaced
             | Route::Any
@@ -140,6 +151,12 @@ impl ShardRouter {
                     return self.hold(cx, conn, HoldReason::Barrier, outgoing);
                 }
                 self.send(cx, shard, conn, outgoing);
+            }
+            Route::AfterMove(former) => {
+                if let Some(attachment) = connection.attachment(former) {
+                    attachment.barrier_version = version;
+                }
+                self.hold(cx, conn, HoldReason::Move(former), outgoing);
             }
             Route::Unplaced => {
                 connection.unplaced_since.get_or_insert(version);
@@ -179,7 +196,7 @@ impl ShardRouter {
         }
     }
 
-    /// Makes a request, and the later ones, wait for the home or for the login.
+    /// Makes a request, and the later ones, wait for a barrier or for the login.
     fn hold(
         &mut self,
         cx: &mut Context<'_>,
@@ -191,6 +208,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get(conn) else { return };
         let (shard, request) = match hold {
             HoldReason::Login => (connection.entry, ShardRequest::DescribeLogin),
+            HoldReason::Move(former) => (former, ShardRequest::Barrier),
             HoldReason::Barrier | HoldReason::Route | HoldReason::Relay => {
                 (connection.home(), ShardRequest::Barrier)
             }
@@ -209,7 +227,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         match connection.hold.take_if(|current| *current == hold) {
             Some(HoldReason::Barrier) => connection.pass_barrier(),
-            Some(HoldReason::Route | HoldReason::Relay) => {}
+            Some(HoldReason::Route | HoldReason::Move(_) | HoldReason::Relay) => {}
             // The kernel has not described the login.
             Some(HoldReason::Login) => return self.close(cx, conn),
             None => return,

@@ -16,6 +16,7 @@ fn stream(retention: Retention) -> Stream {
         options: Arc::default(),
         created_ms: 0,
         former_filters: Vec::new(),
+        moves: Default::default(),
     }
 }
 

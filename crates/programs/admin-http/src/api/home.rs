@@ -53,6 +53,7 @@ const RESOURCES: &[&str] = &[
     "mcp",
     "members",
     "messages",
+    "moves",
     "pipelines",
     "policies",
     "queues",

@@ -34,6 +34,7 @@ mod login;
 pub(super) mod mailboxes;
 mod members;
 mod messages;
+mod moves;
 mod node;
 pub(super) mod offset_resets;
 pub(super) mod overview;
@@ -143,6 +144,7 @@ pub(super) fn resources() -> Routes {
         .merge(sessions::routes())
         .merge(subscriptions::routes())
         .merge(streams::routes())
+        .merge(moves::routes())
         .merge(events::routes())
         .merge(trace::routes())
         .merge(tenant::routes())

@@ -101,5 +101,7 @@ pub fn load_of(tenants: &Tenants) -> ShardLoad {
         partitions: tenants.stored_partitions() as u64,
         bytes: stored.map(|bytes| bytes.local + bytes.object).sum(),
         appended_records: tenants.overview(0).stats.stored,
+        is_home: !tenants.homes().is_empty(),
+        released: tenants.released_shard().map(|shard| shard.0),
     }
 }

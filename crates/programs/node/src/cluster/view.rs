@@ -62,6 +62,7 @@ fn shard_nodes(view: &ClusterView, before: Option<&Topology>) -> Vec<ShardNodes>
     };
     let mut all: Vec<_> = view.shards.iter().filter(|shard| shard.is_active).map(nodes).collect();
     all.extend(before.iter().flat_map(|before| before.shards.iter().cloned()));
+    all.retain(|shard| view.removed.iter().all(|(id, _)| *id != shard.id.0));
     all.sort_by_key(|shard| shard.id);
     all.dedup_by_key(|shard| shard.id);
     all
@@ -75,6 +76,7 @@ pub fn topology(
 ) -> Topology {
     // Every new leader of a data shard has a higher term, so the sum grows without shard 0 too.
     let terms = view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.term);
+    let terms = terms.chain(view.removed.iter().map(|(_, term)| *term));
     let terms = i32::try_from(terms.sum::<u64>()).unwrap_or(i32::MAX);
     let leader_epoch = announcement.leader_epoch.saturating_add(terms);
     let node = |node: &NodeView| ClusterNode {
@@ -102,6 +104,8 @@ pub fn topology(
         leader_epoch: leader_epoch.max(before.map_or(0, |before| before.leader_epoch)),
         shards: shard_nodes(view, before),
         nodes: view.nodes.iter().map(node).collect(),
+        retiring: view.retiring.map(ShardId),
+        ..Topology::default()
     }
 }
 
@@ -192,6 +196,7 @@ fn describe_shard(view: &ClusterView, shard: &ShardView) -> admin_api::ClusterSh
         replicas: shard.members.iter().map(replica).collect(),
         planned: shard.planned.clone(),
         moving: shard.leader.is_some() && !shard.is_settled,
+        removing: view.retiring == Some(shard.id),
         partitions: shard.load.partitions,
         bytes: shard.load.bytes,
         appended_records: shard.load.appended_records,

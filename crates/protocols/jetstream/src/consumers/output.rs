@@ -94,6 +94,7 @@ pub fn output_headers(envelope: &ConsumerEnvelope, own: Bytes) -> Bytes {
                 PullEnd::Completed => (409, "Batch Completed"),
                 PullEnd::PinMismatch => (423, "Nats-Wrong-Pin-Id"),
                 PullEnd::ConsumerDeleted => (409, "Consumer Deleted"),
+                PullEnd::Moved => (409, "Leadership Change"),
                 PullEnd::PartitionsAdded => (409, "Stream Has Several Partitions"),
             }
         }

@@ -163,6 +163,7 @@ impl Reader for LocalReader<'_> {
                 | PullEnd::Completed
                 | PullEnd::PinMismatch
                 | PullEnd::ConsumerDeleted
+                | PullEnd::Moved
                 | PullEnd::PartitionsAdded => Output::Failed(CopyError::Interrupted),
             },
         }

@@ -1,12 +1,13 @@
 //! Encodes and decodes frame bodies: a batch with its metadata columns, or a list of mutations.
 //!
 //! ```text
-//! DATA  [log: u64][base: u64][count: u32][codec: u8][max timestamp: i64][expiry class: u8]
+//! DATA  [log: u64][base: u64][count: u32][codec: u8][max timestamp: i64][is copy: u8]
 //!       [payload length: u32][payload: record batch v2]
 //!       subjects  [runs: u32]([records: u32][length: u32][subject])*
 //!       targets   [n: u32]([index: u32][queue: u64][queue offset: u64][priority: u8])*
 //!       producer  [0] or [kind: u8][id: i64][epoch: i16][first sequence: i32][count: i32]
 //!       dedup     [n: u32]([index: u32][id: u128])*
+//!       time      [engine clock at the append: i64], if the batch is a copy
 //!       sizes     the rest: runs as in `storage::sizes`, if the log has a byte limit
 //! META  ([tag: u8][mutation])*
 //! ```
@@ -42,7 +43,7 @@ pub(crate) fn put_batch(
     put_length(out, mutation.count());
     out.put_u8(0);
     out.put_i64_le(mutation.max_timestamp_ms);
-    out.put_u8(0);
+    out.put_u8(mutation.is_copy.into());
     out.put_u32_le(0);
     payload(out);
     let length = out.len() - start - DATA_HEADER_BYTES;
@@ -72,6 +73,9 @@ pub(crate) fn put_batch(
     for (index, id) in &mutation.dedup_ids {
         out.put_u32_le(*index);
         out.put_u128_le(*id);
+    }
+    if mutation.is_copy {
+        out.put_i64_le(mutation.appended_ms);
     }
     sizes::encode(out, &mutation.sizes);
 }
@@ -136,6 +140,7 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
     let count = head.u32()?;
     head.take(1)?;
     let max_timestamp_ms = head.u64()?.cast_signed();
+    let is_copy = head.u8()? != 0;
     let last = base.checked_add(u64::from(count)).and_then(|end| end.checked_sub(1));
     let last = last.filter(|last| *last >= base).ok_or(EntryError("count"))?;
     let mut fields = FieldReader { rest: frame.body.clone(), field: "subjects" };
@@ -164,7 +169,8 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
         base,
         last,
         max_timestamp_ms,
-        appended_ms,
+        appended_ms: if is_copy { fields.i64()? } else { appended_ms },
+        is_copy,
         subjects,
         targets,
         producer,
@@ -206,6 +212,8 @@ mod tag {
     pub(super) const SIZES: u8 = 10;
     pub(super) const SUBJECTS: u8 = 11;
     pub(super) const REMOVE_PRODUCERS: u8 = 12;
+    pub(super) const EXCLUDE: u8 = 13;
+    pub(super) const WRITERS: u8 = 14;
 }
 
 /// Appends one mutation to the body of a META frame. Batches use DATA frames instead.
@@ -248,6 +256,17 @@ pub(crate) fn put_mutation(out: &mut Vec<u8>, mutation: &Mutation) {
             out.put_u8(tag::WAIVE);
             out.put_u64_le(log.0);
             put_ranges(out, ranges);
+        }
+        Mutation::Exclude { log, ranges } => {
+            out.put_u8(tag::EXCLUDE);
+            out.put_u64_le(log.0);
+            put_ranges(out, ranges);
+        }
+        Mutation::SetWriters { log, clock_ms, encoded } => {
+            out.put_u8(tag::WRITERS);
+            out.put_u64_le(log.0);
+            out.put_i64_le(*clock_ms);
+            put_bytes(out, encoded);
         }
         Mutation::UpdateRefs { queue, states } => {
             out.put_u8(tag::RELEASE);
@@ -443,6 +462,12 @@ fn mutation(fields: &mut FieldReader) -> Result<Mutation, EntryError> {
         }
         tag::DELETE => Mutation::Delete { log: LogId(fields.u64()?), ranges: ranges(fields)? },
         tag::WAIVE => Mutation::Unpin { log: LogId(fields.u64()?), ranges: ranges(fields)? },
+        tag::EXCLUDE => Mutation::Exclude { log: LogId(fields.u64()?), ranges: ranges(fields)? },
+        tag::WRITERS => Mutation::SetWriters {
+            log: LogId(fields.u64()?),
+            clock_ms: fields.i64()?,
+            encoded: fields.bytes()?,
+        },
         tag::SIZES => Mutation::SetSizes {
             log: LogId(fields.u64()?),
             runs: sizes::decode(&fields.bytes()?).ok_or(EntryError("sizes"))?,
@@ -526,6 +551,7 @@ mod tests {
             subjects: Subjects::Each([a.clone(), a, b].into()),
             targets: vec![BatchRef { index: 2, queue: LogId(9), queue_offset: 77, priority: 3 }],
             appended_ms: 6,
+            is_copy: false,
             dedup_ids: vec![(1, u128::MAX - 5)],
             sizes: Vec::new(),
             producer: Some(Producer {
@@ -594,6 +620,8 @@ mod tests {
             Mutation::Row { table: "t".into(), key: key.clone(), value: Some(Bytes::new()) },
             Mutation::Row { table: "t".into(), key, value: None },
             Mutation::RemoveProducers { log: LogId(1), ids: vec![-7, 3] },
+            Mutation::Exclude { log: LogId(1), ranges: vec![4..6, 7..8] },
+            Mutation::SetWriters { log: LogId(1), clock_ms: 5, encoded: Bytes::from("state") },
         ];
         let frame = frame(FrameKind::Meta, 0, |out| {
             for mutation in &written {
@@ -618,5 +646,13 @@ mod tests {
             let _ = batch(&frame(FrameKind::Data, 0, |out| out.extend_from_slice(&bad)), 0);
             let _ = mutations(&frame(FrameKind::Meta, 0, |out| out.extend_from_slice(&bad)));
         }
+    }
+
+    #[test]
+    fn copied_batch_keeps_its_own_time() {
+        let mut body = Vec::new();
+        put_batch(&mut body, &BatchMeta { is_copy: true, sizes: runs(), ..mutation() }, |_| {});
+        let read = crate::parts::decode_batch_meta(body.into(), 99).unwrap();
+        assert_eq!((read.appended_ms, read.sizes), (6, runs()));
     }
 }

@@ -52,6 +52,7 @@ impl WriteClass {
                     (body + 24 * append.targets.len(), is_marker, false)
                 }
                 Op::CreateLog { .. } | Op::Advance { .. } => (0, false, false),
+                Op::Import { part, .. } => (part.bytes(), false, false),
                 Op::SetRetention { .. } => (0, uses_reserve, true),
                 // Measurements let the limits remove records.
                 Op::CountSubjects { older, .. } => (older.bytes(), true, false),
@@ -182,6 +183,7 @@ impl ConflictSet {
                 Op::CreateLog { .. }
                 | Op::Advance { .. }
                 | Op::SetRetention { .. }
+                | Op::Import { .. }
                 | Op::Append(_)
                 | Op::Put { .. }
                 | Op::PutEnd { .. } => true,
@@ -198,6 +200,7 @@ fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'
             }
             Op::CreateLog { log, .. }
             | Op::SetRetention { log, .. }
+            | Op::Import { log, .. }
             | Op::DropLog(log)
             | Op::Trim { log, .. }
             | Op::Delete { log, .. } => {

@@ -300,6 +300,14 @@ impl DedupWindow {
         removed
     }
 
+    /// Iterates over the ids in time order, each with its offset and its time.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u128, Offset, i64)> {
+        self.order.iter().filter_map(|(at_ms, id)| {
+            let (offset, newest_ms) = self.seen.get(id)?;
+            (newest_ms == at_ms).then_some((*id, *offset, *at_ms))
+        })
+    }
+
     /// Restores the time order after the ids were loaded in key order.
     pub(super) fn sort(&mut self) {
         self.order.make_contiguous().sort_unstable();

@@ -97,6 +97,22 @@ pub enum Mutation {
         /// The producer ids.
         ids: Vec<i64>,
     },
+    /// Marks records of a copied log as markers or as aborted.
+    Exclude {
+        /// The log.
+        log: LogId,
+        /// The offsets.
+        ranges: Vec<Range<Offset>>,
+    },
+    /// Replaces the producers, the open transactions and the message ids of a copied log.
+    SetWriters {
+        /// The log.
+        log: LogId,
+        /// The engine clock from which the ages in `encoded` count.
+        clock_ms: i64,
+        /// The state, as the original log has encoded it.
+        encoded: Bytes,
+    },
 }
 
 /// The metadata of a log.
@@ -138,6 +154,8 @@ pub struct BatchMeta {
     pub max_timestamp_ms: i64,
     /// The engine clock at the time of the append.
     pub appended_ms: i64,
+    /// `true` if the batch was first appended in another engine, so that it is older than its group.
+    pub is_copy: bool,
     /// The subjects of the records.
     pub subjects: Subjects,
     /// The queue references to its records.

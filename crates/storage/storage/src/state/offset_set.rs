@@ -3,6 +3,7 @@
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use roaring::RoaringTreemap;
 
 use crate::engine::Offset;
@@ -118,6 +119,26 @@ impl OffsetSet {
         let mut from = set.iter();
         from.advance_to(block << 16);
         ranges::of(from.take_while(|offset| block_of(*offset) == block))
+    }
+
+    /// Returns the offsets in a range, in the portable format of roaring bitmaps.
+    pub(super) fn encode(&self, range: Range<Offset>) -> Bytes {
+        let mut set = self.0.as_deref().cloned().unwrap_or_default();
+        set.remove_range(..range.start);
+        set.remove_range(range.end..);
+        let mut out = Vec::new();
+        set.serialize_into(&mut out).expect("a vector accepts every write");
+        out.into()
+    }
+
+    /// Reverses [`Self::encode`].
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        RoaringTreemap::deserialize_from(bytes).ok().map(|set| Self(Some(Arc::new(set))))
+    }
+
+    /// Returns all offsets as ranges.
+    pub(super) fn ranges(&self) -> Vec<Range<Offset>> {
+        ranges::of(self.0.iter().flat_map(|set| set.iter()))
     }
 
     /// Restores a block from a checkpoint.

@@ -34,6 +34,7 @@ use crate::removals::{RemovalCounts, RemovalReason};
 use crate::sizes::{self, SizeRun};
 
 mod epochs;
+mod import;
 mod op_limits;
 
 /// Maximum size of one write in bytes. It must fit a large message and a second copy as the
@@ -264,6 +265,7 @@ impl<'a, P: Location> Planner<'a, P> {
                     self.change(log, |row| row.dropped = true);
                     self.remove_epochs(log);
                 }
+                Op::Import { log, part } => self.import(log, *part),
                 Op::Advance { log, end, .. } => self.advance(log, end),
                 Op::NoteSkipped { log, ranges } => self.note_skipped(log, ranges),
                 Op::Trim { log, first } => self.trim(log, first, reason),
@@ -359,6 +361,10 @@ impl<'a, P: Location> Planner<'a, P> {
                 Op::Append(append) => {
                     mode = mode.max(self.mode_of(append.log, &overlay)?);
                     self.check_append(append, &mut overlay)?;
+                }
+                Op::Import { log, part } => {
+                    self.mode_of(*log, &overlay)?;
+                    self.check_import(*log, part)?;
                 }
                 Op::Advance { log, end, is_exact } => {
                     self.mode_of(*log, &overlay)?;
@@ -777,6 +783,7 @@ impl<'a, P: Location> Planner<'a, P> {
             last,
             max_timestamp_ms: header.max_timestamp_ms.max(header.base_timestamp_ms),
             appended_ms: self.clock_ms,
+            is_copy: false,
             subjects: Subjects::One(subject),
             targets,
             producer,
@@ -925,6 +932,7 @@ impl<'a, P: Location> Planner<'a, P> {
             last: last.0,
             max_timestamp_ms: times.max().unwrap_or_default(),
             appended_ms: self.clock_ms,
+            is_copy: false,
             subjects,
             targets: open_batch.targets,
             producer: None,

@@ -21,6 +21,7 @@ use crate::format::batch;
 use crate::transaction::Isolation;
 
 mod by_subject;
+mod export;
 
 /// The number of records that a search scans directly before it consults the subject table.
 const NEAR_RECORDS: usize = 64;

@@ -357,6 +357,7 @@ mod tests {
             last: 99,
             max_timestamp_ms: 0,
             appended_ms: 0,
+            is_copy: false,
             subjects: Subjects::One(Subject::from_canonical("a".into()).unwrap()),
             targets: Vec::new(),
             producer: None,

@@ -49,7 +49,7 @@ fn deleted_set_is_trimmed_with_the_log_start() {
 fn skipped_lease_is_noted_once_and_is_a_gap_only_in_memory() {
     for mode in [WriteMode::Durable, WriteMode::Async, WriteMode::Memory] {
         let row = LogRow { mode, next: 3, lease: 50, ..LogRow::none(LogId(1)) };
-        let (table, key) = (crate::unknown_gaps::TABLE, row.log.0.to_be_bytes());
+        let (table, key) = (unknown_gaps::TABLE, row.log.0.to_be_bytes());
         let mut stored = None;
         // A log without a later write skips the same lease at the next start.
         for _ in 0..2 {
@@ -59,7 +59,7 @@ fn skipped_lease_is_noted_once_and_is_a_gap_only_in_memory() {
             state.finish_replay();
             stored = state.get(table, &key);
         }
-        let noted = crate::unknown_gaps::GapRow::decode(stored);
+        let noted = unknown_gaps::GapRow::decode(stored);
         assert_eq!(noted.skipped, std::slice::from_ref(&(3..50)));
         assert_eq!(noted.gaps.count, u64::from(mode == WriteMode::Memory));
     }

@@ -84,7 +84,14 @@ impl<P: Location> State<P> {
             excluded.clear();
         }
         excluded.push(meta.base..meta.last + 1);
-        for range in &excluded {
+        self.exclude(id, &excluded);
+    }
+
+    /// Hides markers and aborted records from ordinary queries.
+    pub(super) fn exclude(&mut self, id: LogId, excluded: &[Range<Offset>]) {
+        let Some(extra) = self.logs.get_mut(id).map(Log::extra_mut) else { return };
+        let transactions = extra.transactions.get_or_insert_default();
+        for range in excluded.iter().filter(|range| !range.is_empty()) {
             let last = range.end - 1;
             transactions.excluded.add(range.start..=last);
             transactions.counted.add(range.start..=last);
@@ -96,7 +103,7 @@ impl<P: Location> State<P> {
             let blocks = block_of(range.start)..=block_of(last);
             self.dirty.extend(blocks.map(|block| RowKey::Excluded(id, block)));
         }
-        self.update_subjects(id, &excluded);
+        self.update_subjects(id, excluded);
     }
 
     /// Discards the excluded offsets below the first indexed batch, which no read can return.

@@ -315,6 +315,7 @@ impl Model {
             Op::ExpireProducers { .. } => {
                 return Err(SubmitError::Bound("the model has no times of producers"));
             }
+            Op::Import { .. } => return Err(SubmitError::Bound("the model copies no logs")),
             Op::NoteSkipped { log, .. } => _ = self.log(*log)?,
             Op::UseReserve | Op::CountRemovals(_) => {}
         }
@@ -516,6 +517,7 @@ impl Model {
             | Op::CountSubjects { .. }
             | Op::ExpireProducers { .. }
             | Op::NoteSkipped { .. }
+            | Op::Import { .. }
             | Op::CountRemovals(_)
             | Op::SetRetention { .. }
             | Op::UpdateRefs { .. }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use broker_api::ShardId;
 use bytes::{Buf, BufMut, Bytes};
 use consensus::simulation::sleep;
 use history::{Event, Outcome};
 use storage::batch::{self, BatchHeader};
 
-use super::{Client, Socket, transactions};
+use super::{Client, Socket, mqtt, nats, transactions};
 
 pub(super) const TOPIC: &str = "log";
 pub(super) const LOG: Partition = Partition(TOPIC, 0);
@@ -21,6 +22,7 @@ const METADATA: [i16; 2] = [3, 1];
 const OFFSET_COMMIT: [i16; 2] = [8, 2];
 const OFFSET_FETCH: [i16; 2] = [9, 1];
 const CREATE_TOPICS: [i16; 2] = [19, 2];
+const ALTER_PARTITION_REASSIGNMENTS: [i16; 2] = [45, 0];
 pub(super) const INIT_PRODUCER_ID: [i16; 2] = [22, 0];
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
@@ -95,6 +97,34 @@ pub(super) async fn create_topic(client: &Client, topic: &str, partitions: u32) 
         let code = answer.map(|answer| answer.slice(8 + name.len()..).get_i16());
         if matches!(code, Some(0 | TOPIC_ALREADY_EXISTS)) {
             return;
+        }
+    }
+}
+
+/// Assigns random partitions to random shards, which starts some moves and cancels others.
+pub(super) async fn move_partitions(client: Client) {
+    let world = &client.world;
+    let ledger = [0, 1].map(|index| Partition(transactions::TOPIC, index));
+    let all =
+        [LOG, LOG, Partition(nats::STREAM, 0), Partition(mqtt::TELEMETRY, 0), ledger[0], ledger[1]];
+    let mut socket = client.connect("kafka", None).await;
+    loop {
+        client.think(400).await;
+        let Partition(topic, index) = world.choose(&all);
+        let shard = ShardId(1 + world.below(world.data_shards.into()) as u16);
+        let (mut nodes, leader) = (world.nodes_of(shard), world.leader(shard));
+        nodes.sort_by_key(|node| Some(*node) != leader);
+        // The header's tags and the timeout. Each length is one more than the number of elements.
+        let mut request = vec![0, 0, 0, 0, 0, 2, topic.len() as u8 + 1];
+        request.extend(topic.bytes().chain([2]));
+        request.put_u32(index);
+        request.put_u8(nodes.len() as u8 + 1);
+        request.extend(nodes.iter().flat_map(|node| (*node as u32 + 1).to_be_bytes()));
+        if call(&mut socket, ALTER_PARTITION_REASSIGNMENTS, &[&request[..], &[0; 3]])
+            .await
+            .is_none()
+        {
+            socket = client.connect("kafka", None).await;
         }
     }
 }

@@ -394,6 +394,9 @@ impl ConsumerHandler<'_> {
         let stream = stream
             .filter(|stream| stream.logs.contains(&put.log.0))
             .ok_or(RequestError::NotFound)?;
+        if !cx.serves(put.log) {
+            return Err(RequestError::ShardUnavailable);
+        }
         let (conn, existing) = (put.reply_to.conn, self.consumers.find(&put.name));
         // A consumer that another client has created during the read was not authorized.
         let is_other = |(id, config): (ConsumerId, &ConsumerConfig)| {

@@ -378,6 +378,7 @@ fn estimated_size(op: &Op) -> usize {
         | Op::NoteSkipped { .. }
         | Op::CountRemovals(_)
         | Op::UseReserve => 128,
+        Op::Import { part, .. } => part.bytes(),
         Op::CountSubjects { older, .. } => 64 + older.bytes(),
     }
 }

@@ -4,4 +4,5 @@ pub(crate) mod catalog_copy;
 pub(crate) mod direct_route;
 pub(crate) mod messages;
 pub(crate) mod moved;
+mod moves;
 pub(crate) mod relay;

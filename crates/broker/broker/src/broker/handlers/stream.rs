@@ -399,6 +399,7 @@ impl StreamHandler<'_> {
             options: options.into(),
             created_ms: cx.now.unix_ms,
             former_filters: Vec::new(),
+            moves: catalog::PartitionMoves::default(),
             shards: Vec::new(),
         };
         if let Some(conn) = cx.requester {

@@ -623,8 +623,12 @@ impl Consumer {
     }
 
     /// Tells the receivers of a deleted consumer that it is gone.
-    pub(in crate::consumers) fn announce_deletion(&mut self, round: &mut Round<'_, impl Context>) {
+    pub(in crate::consumers) fn announce_deletion(
+        &mut self,
+        round: &mut Round<'_, impl Context>,
+        reason: PullEnd,
+    ) {
         self.round += 1;
-        self.end_all_pulls(round, PullEnd::ConsumerDeleted);
+        self.end_all_pulls(round, reason);
     }
 }

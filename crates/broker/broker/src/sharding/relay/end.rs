@@ -7,7 +7,7 @@ use broker_api::ShardId;
 use model::subject::Subject;
 use storage::{AppendRules, LogId, Op};
 
-use super::rows::{Mark, floor_ops};
+use super::rows::{Mark, RelayRow, floor_ops};
 use super::step::{STEP_RECORDS, StepRead};
 use crate::routing::spread_demand::Demand;
 use crate::sharding::shards::TenantChannel;
@@ -156,6 +156,18 @@ impl RelayEnd {
             withheld_end: 0,
             drain_end: None,
             start: if demand == Demand::None { StartState::Stopped } else { starting },
+        }
+    }
+
+    /// Applies a stored row of this end.
+    pub(crate) fn restore(&mut self, row: RelayRow) {
+        match row {
+            RelayRow::Position(position) => self.received = position,
+            RelayRow::Stopped => {
+                (self.is_kept, self.stored_floor) = (false, Some(KeptRecords::Nothing))
+            }
+            RelayRow::Mark(mark) => self.marks.push_back(mark),
+            RelayRow::Transaction(..) => {}
         }
     }
 

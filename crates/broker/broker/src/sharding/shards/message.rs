@@ -20,6 +20,7 @@ use model::filter::Filter;
 use model::subject::Subject;
 use storage::Table;
 
+use super::move_message::{MoveId, MoveStep, StepResult};
 use super::relay_message::RelayMessage;
 use super::reports::LogReport;
 use crate::auth::audit::AuditEvent;
@@ -198,6 +199,8 @@ pub(crate) enum Query {
     Search(StreamRef, u32, Box<SearchRequest>),
     /// Looks a record up in the shared consumers. Answer: `Statuses`.
     Statuses(Box<RecordLookup>),
+    /// Executes a step of a move. Answer: `Move`.
+    Move(MoveId, MoveStep),
 }
 
 /// A record whose state in the shared consumers of its partition is wanted.
@@ -288,6 +291,7 @@ pub(crate) enum Answer {
     Consumers(Vec<ConsumerFigures>, bool),
     Search(SearchPage),
     Statuses(ConsumerStatuses),
+    Move(StepResult),
 }
 
 /// Decodes arbitrary bytes as a message of a shard channel, for the fuzz target.

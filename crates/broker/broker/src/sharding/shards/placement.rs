@@ -3,11 +3,12 @@
 
 use broker_api::{Request, ShardId, StreamPlacement, WriteRequest, WriteTarget};
 use bytes::Bytes;
-use catalog::{Catalog, Stream, StreamRow};
+use catalog::{Catalog, MovePhase, Stream, StreamRow};
 use storage::{LogId, Op};
 
 use super::Shards;
 use super::message::CopiedTable;
+use super::seals::Seal;
 use crate::context::tables::table;
 use crate::routing::target::{is_queue_stream, rejects_at_limit};
 
@@ -47,10 +48,9 @@ pub(crate) fn home_setting(stream: &Stream) -> Option<&'static str> {
     settings.into_iter().find_map(|(is_set, text)| is_set.then_some(text))
 }
 
-impl Shards {
-    /// Returns the shards for the partitions of a new stream, or none if it stays at the home.
-    pub(crate) fn place(&self, stream: &Stream) -> Vec<ShardId> {
-        let stays = self.shard_channels.data_shards().iter().all(|shard| *shard == self.home)
+/// Returns `true` if a stream cannot be spread.
+pub(crate) fn stays_at_home(stream: &Stream) -> bool {
+    !super::HAS_SHARDS
             || stream.internal
             || stream.predecessor.is_some()
             || stream.options.first_offset > 0
@@ -60,8 +60,14 @@ impl Shards {
             || broker_api::is_site_stream(&stream.name)
             // A relay log would acknowledge records for which the partition has no room.
             || rejects_at_limit(stream)
-            || home_setting(stream).is_some();
-        if stays { Vec::new() } else { self.extend(&[], stream.logs.len()) }
+            || home_setting(stream).is_some()
+}
+
+impl Shards {
+    /// Returns the shards for the partitions of a new stream, or none if it stays at the home.
+    pub(crate) fn place(&self, stream: &Stream) -> Vec<ShardId> {
+        let is_alone = self.shard_channels.data_shards().iter().all(|shard| *shard == self.home);
+if is_alone || stays_at_home(stream) { Vec::new() } else { self.extend(&[], stream.logs.len()) }
     }
 
     /// Returns the shards of `total` partitions, of which the first are already placed.
@@ -112,9 +118,23 @@ impl Shards {
         }
     }
 
+    /// Returns `true` if the requests for a partition must wait in this kernel.
+    pub(crate) fn is_sealed(&self, stream: &Stream, log: LogId) -> bool {
+        let sealed = stream.moves.current(log.0).filter(|moving| moving.phase == MovePhase::Sealed);
+        sealed.is_some_and(|moving| self.is_home() || self.is_local(log) || moving.to == self.own())
+    }
+
     /// Records the spread streams of a recovered catalog.
     pub(crate) fn restore(&self, catalog: &Catalog) {
-        catalog.streams().for_each(|stream| self.add_stream(stream));
+        for stream in catalog.streams() {
+            self.add_stream(stream);
+            let logs = stream.moves.all().iter().map(|moved| LogId(moved.log));
+            for log in logs.filter(|log| self.is_sealed(stream, *log)) {
+                // The home can have the last part from a former leader of a host.
+                self.seals
+                    .set(log, Some(if self.is_hosted(log) { Seal::Frozen } else { Seal::Paused }));
+            }
+        }
         if self.is_home() && self.has_spread_streams() {
             let streams = catalog.streams().cloned().map(StreamRow::Stream);
             let named = catalog.filter_views().cloned().map(StreamRow::FilterView);

@@ -22,6 +22,9 @@ use super::waiters::{OnAnswer, OnApplied, Waiters, WaitingChange};
 use super::watchers::{WatchedRow, Watchers, push_subject_row};
 use super::{HAS_SHARDS, ShardEvent, TenantChannel};
 
+/// The number of parts of existing records that all moves of a kernel copy per second.
+const PARTS_PER_TICK: usize = 16;
+
 /// Posts an event to a worker.
 pub(crate) type PostEvent = Box<dyn Fn(u16, ShardEvent) + Send + Sync>;
 
@@ -43,6 +46,8 @@ struct State {
     changes: u64,
     /// The number of changes that have stopped waiting for a shard since the last tick.
     late_changes: usize,
+    /// The number of parts that moves have copied since the last tick.
+    copied_parts: usize,
     waiters: Waiters,
     watchers: Watchers,
     /// The partitions of spread streams that this kernel knows, by shard.
@@ -112,6 +117,8 @@ impl ShardChannels {
     /// that do not apply changes are left out, unless that is true of all.
     pub(crate) fn candidates(&self) -> Vec<(ShardId, u64)> {
         let (mut shards, state) = (self.data_shards(), self.lock());
+        let retiring = self.node.get().topology.get().and_then(|topology| topology.retiring);
+        shards.retain(|shard| Some(*shard) != retiring);
         let is_reachable = |shard: &ShardId| !state.waiters.lagging.contains(shard);
         if shards.iter().any(is_reachable) {
             shards.retain(is_reachable);
@@ -120,6 +127,13 @@ impl ShardChannels {
             .into_iter()
             .map(|shard| (shard, state.partitions.get(&shard).copied().unwrap_or(0)))
             .collect()
+    }
+
+    /// Counts a part that a move wants to copy. Returns `false` if it must wait for the next tick.
+    pub(crate) fn admit_part(&self) -> bool {
+        let mut state = self.lock();
+        state.copied_parts += 1;
+        state.copied_parts <= PARTS_PER_TICK
     }
 
     pub(super) fn count_partitions(&self, shards: &[ShardId], is_added: bool) {
@@ -412,6 +426,7 @@ impl ShardChannels {
     /// that a shard had not applied when they were answered.
     pub(crate) fn tick(&self) -> usize {
         let mut state = self.lock();
+        state.copied_parts = 0;
         let expired = state.waiters.tick();
         self.finish_changes(state);
         fail(expired);

@@ -114,6 +114,7 @@ impl FaultyEngine {
                 | Op::CountSubjects { .. }
                 | Op::ExpireProducers { .. }
                 | Op::NoteSkipped { .. }
+                | Op::Import { .. }
                 | Op::CountRemovals(_)
                 | Op::Cursor { .. }
                 | Op::Remove { .. }

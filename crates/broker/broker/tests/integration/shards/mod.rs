@@ -3,6 +3,7 @@
 
 pub mod cluster;
 mod meta_copy;
+mod moves;
 mod placement;
 mod relay;
 mod transactions;

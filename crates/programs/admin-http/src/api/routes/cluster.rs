@@ -29,6 +29,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(remove))
         .routes(routes!(replace))
         .routes(routes!(add_shard))
+        .routes(routes!(remove_shard))
         .routes(routes!(transfer_leader))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
@@ -182,10 +183,25 @@ async fn replace(
     execute(&status, parts, change, Operation::Replace { old, new }).await
 }
 
-/// Adds a data shard, and waits until it is active. A shard cannot be removed.
+/// Adds a data shard, and waits until it is active. During a removal, it keeps that shard instead.
 #[utoipa::path(post, path = "/cluster/shards", tag = "cluster", responses((status = 204)))]
 async fn add_shard(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<StatusCode> {
     execute(&status, parts, "add shard".to_owned(), Operation::AddShard).await
+}
+
+/// Moves the partitions away from a data shard, and deletes it.
+#[utoipa::path(
+    delete, path = "/cluster/shards/{shard}", tag = "cluster",
+    params(("shard" = u16, Path, description = "The shard's id.")),
+    responses((status = 204))
+)]
+async fn remove_shard(
+    State(status): State<Arc<ServerStatus>>,
+    parts: Parts,
+    Path(shard): Path<String>,
+) -> ApiResult<StatusCode> {
+    let shard: u16 = shard.parse().map_err(|_| HttpError::not_found("data shard", &shard))?;
+    execute(&status, parts, format!("remove shard {shard}"), Operation::RemoveShard { shard }).await
 }
 
 /// Makes another node the leader of a shard.

@@ -52,7 +52,9 @@ fn view(tenants: &Tenants, name: &str) -> Tenant {
 /// Returns the home of a tenant that may exist already.
 fn choose_home(services: &Services, name: &str, asked: Option<ShardId>) -> ApiResult<ShardId> {
     let (tenants, topology) = (&services.tenants, services.config.node().topology.get());
-    let shards: Vec<_> = topology.iter().flat_map(|it| &it.shards).map(|it| it.id).collect();
+    let retiring = topology.as_ref().and_then(|it| it.retiring);
+    let candidates = topology.iter().flat_map(|it| &it.shards).filter(|it| Some(it.id) != retiring);
+    let shards: Vec<_> = candidates.clone().map(|it| it.id).collect();
     let conflict = |reason: &str| {
         HttpError::new(
             Code::Conflict,
@@ -77,7 +79,6 @@ fn choose_home(services: &Services, name: &str, asked: Option<ShardId>) -> ApiRe
         names.iter().filter_map(|name| tenants.home_of(name)).chain([default_home]).collect();
     let load = |shard: ShardId| homes.iter().filter(|home| **home == shard).count();
     // The home never changes, so a shard without a leader is the last choice.
-    let candidates = topology.iter().flat_map(|it| &it.shards);
     let best = candidates.min_by_key(|it| (it.leader.is_none(), load(it.id)));
     Ok(asked.or_else(|| Some(best?.id)).unwrap_or(default_home))
 }

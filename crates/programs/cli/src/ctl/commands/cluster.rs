@@ -92,8 +92,13 @@ pub(crate) enum ClusterCommand {
         /// The name of its successor.
         new: String,
     },
-    /// Add a data shard. It gets the next partitions, and cannot be removed.
+    /// Add a data shard, or keep the one that is being removed.
     AddShard,
+    /// Move the partitions away from a data shard, and delete it.
+    RemoveShard {
+        /// The id of the shard.
+        shard: u16,
+    },
     /// Make another node the leader of a shard.
     TransferLeader {
         /// The name of a voter [default: one that is in sync].
@@ -120,6 +125,12 @@ impl ClusterCommand {
         match self {
             Self::Status => show_status(cx, &status),
             Self::AddShard => post(&["shards"], json!({}), "added a data shard"),
+            Self::RemoveShard { shard } => {
+                cx.confirm(&format!("remove shard {shard}"))?;
+                let (id, done) = (shard.to_string(), format!("removed shard {shard}"));
+                let resource = Resource::new(["cluster", "shards", &id]);
+                wait(cx, || cx.change(Method::DELETE, &resource, None::<&()>, &done))
+            }
             Self::Init { if_needed } => {
                 if *if_needed && cx.api.get(&status)?["state"] != "uninitialized" {
                     return cx.printer.done("the server already belongs to a cluster");
@@ -227,6 +238,8 @@ fn summarize_shard(shard: &mut Value) {
         "no leader".to_owned()
     } else if let Some(replica) = fault {
         format!("fault on {}", replica["node"].as_str().unwrap_or_default())
+    } else if shard["removing"] == true {
+        "removing".to_owned()
     } else if shard["moving"] == true {
         "moving".to_owned()
     } else if replicas.iter().all(|replica| replica["in_sync"] == true) {

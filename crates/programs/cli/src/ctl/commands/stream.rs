@@ -65,6 +65,19 @@ pub(crate) enum StreamCommand {
         #[command(flatten)]
         limits: RetentionArgs,
     },
+    /// Start to move a partition to another data shard, while its clients keep working.
+    Move {
+        /// The stream name.
+        name: String,
+        /// The partition.
+        #[arg(long, value_name = "N")]
+        partition: u32,
+        /// The new shard. The current one cancels a move.
+        #[arg(long, value_name = "SHARD")]
+        to: u16,
+    },
+    /// List the partitions that are moving.
+    Moves(ListArgs),
     /// Delete a stream and its records.
     #[command(visible_alias = "rm")]
     Delete {
@@ -185,6 +198,15 @@ const PARTITIONS: &[Column] = &[
     text("shard").wide(),
 ];
 
+const MOVES: &[Column] = &[
+    text("stream"),
+    text("partition"),
+    text("from"),
+    text("to"),
+    count("remaining"),
+    text("problem"),
+];
+
 impl StreamCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
@@ -221,6 +243,17 @@ impl StreamCommand {
                     &format!("updated stream {name}"),
                 )
             }
+            Self::Move { name, partition, to } => {
+                let body = json!({ "partition": partition, "shard": to });
+                let done = format!("assigned partition {partition} of stream {name} to shard {to}");
+                cx.change(
+                    Method::POST,
+                    &Resource::new(["streams", name, "move"]),
+                    Some(&body),
+                    &done,
+                )
+            }
+            Self::Moves(part) => cx.list(&Resource::new(["moves"]), part, MOVES),
             Self::Delete { name } => cx.delete(&at(name), &format!("stream {name}")),
             Self::Purge { name, partition, below, filter, keep, lost } => {
                 cx.confirm(&format!("permanently delete records of stream {name}"))?;

@@ -126,6 +126,8 @@ fn broker(request: &Request, seed: u64) -> Reply {
             Reply::StreamPurged(StreamPurged { records: 1, first: bits })
         }
         Request::Stream(StreamRequest::Delete(_)) => Reply::Deleted(0),
+        Request::Stream(StreamRequest::Move(_)) => Reply::Done,
+        Request::Stream(StreamRequest::ListMoves) => Reply::Moves(Vec::new()),
         Request::Service(ServiceRequest::InitProducerId) => Reply::ProducerId(7),
         Request::Service(ServiceRequest::Coordinator(command)) => {
             Reply::Coordinator(coordinator_response(&command.command, bits))

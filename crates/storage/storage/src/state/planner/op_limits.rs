@@ -17,6 +17,7 @@ pub(super) fn check_op(op: &Op) -> Result<usize, SubmitError> {
         | Op::UseReserve
         | Op::CountRemovals(_) => Ok(64),
         Op::CountSubjects { older, .. } => Ok(64 + older.bytes()),
+        Op::Import { part, .. } => Ok(128 + part.bytes()),
         Op::Advance { end, .. } => {
             bound(*end <= 1 << 62, "the offset exceeds 2^62")?;
             Ok(128)

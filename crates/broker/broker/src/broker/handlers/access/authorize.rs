@@ -78,7 +78,7 @@ impl BrokerHandle {
                 self.permission_handler().check_read_request(&permissions, request)
             }
             Request::Stream(request) => {
-                self.permission_handler().check_stream_request(&permissions, request)
+                self.permission_handler().check_stream_request(cx, conn, &permissions, request)
             }
             Request::Session(request) => check_session_request(cx, conn, &permissions, request),
             Request::Queue(request) => {
@@ -250,6 +250,8 @@ impl PermissionHandler<'_> {
 
     fn check_stream_request(
         &self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
         permissions: &Permissions,
         request: &StreamRequest,
     ) -> Result<(), String> {
@@ -261,8 +263,16 @@ impl PermissionHandler<'_> {
                 self.check_stream(permissions, Action::Alter, &add.stream)
             }
             StreamRequest::Delete(stream) => self.check_stream(permissions, Action::Delete, stream),
+            StreamRequest::Move(request) => {
+                self.check_stream(
+                    permissions,
+                    Action::Alter,
+                    &StreamRef::Name(request.stream.clone()),
+                )?;
+                check_administration(cx, conn, permissions, Action::Alter, b"cluster")
+            }
             // A listing is authorized per stream.
-            StreamRequest::Describe { .. } => Ok(()),
+            StreamRequest::Describe { .. } | StreamRequest::ListMoves => Ok(()),
         }
     }
 
@@ -642,15 +652,7 @@ fn check_command(
         |action| check_permission(permissions, (action, ResourceKind::Group, &command.key));
     let schema =
         |action| check_permission(permissions, (action, ResourceKind::Schema, &command.key));
-    // Until the first user exists, anonymous clients that can alter every stream administer them.
-    let settings = |action| {
-        let authorizer = &cx.shared.authorizer;
-        let is_open = !authorizer.has_users() && authorizer.user(conn).is_none();
-        match is_open && permissions.allows_all_streams(Action::Alter) {
-            true => Ok(()),
-            false => check_permission(permissions, (action, ResourceKind::Admin, b"config")),
-        }
-    };
+    let settings = |action| check_administration(cx, conn, permissions, action, b"config");
     match command.operation {
         Operation::Use => allowed(Action::Consume),
         Operation::Describe => check_describe(permissions, ResourceKind::Group, &command.key),
@@ -837,5 +839,21 @@ fn check_attach(
         Err(describe_permission(required))
     } else {
         Ok(())
+    }
+}
+
+/// Until the first user exists, anonymous clients that can alter every stream administer them.
+fn check_administration(
+    cx: &RequestContext<'_>,
+    conn: ConnId,
+    permissions: &Permissions,
+    action: Action,
+    area: &[u8],
+) -> Result<(), String> {
+    let authorizer = &cx.shared.authorizer;
+    let is_open = !authorizer.has_users() && authorizer.user(conn).is_none();
+    match is_open && permissions.allows_all_streams(Action::Alter) {
+        true => Ok(()),
+        false => check_permission(permissions, (action, ResourceKind::Admin, area)),
     }
 }

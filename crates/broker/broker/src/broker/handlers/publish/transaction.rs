@@ -23,6 +23,7 @@ use crate::publish::pending::{AppendRole, PendingAppend};
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, subject_of_stream};
 use crate::sessions::SessionEvent;
+use crate::sharding::moves::MoveEvent;
 use crate::sharding::relay::transactions::RemoteAppend;
 use crate::streams::StreamEvent;
 use crate::streams::registry::stream_name;
@@ -313,6 +314,9 @@ impl TransactionHandler<'_> {
             cx.submit_detached(vec![cursor_op(log, None)], WriteMode::Async);
             self.commits.release(log, first);
             self.commits.set_unordered(log, self.commits.end(log));
+            if cx.shared.shards.seals.is_paused(log) {
+                cx.post(cx.worker, MoveEvent::Advance(log));
+            }
             self.resume_parked(cx);
         }
     }

@@ -43,7 +43,8 @@ fn logs_with_new_limits(cx: &RequestContext<'_>, ops: &[Op]) -> Vec<LogId> {
     let limits = |policy: &RetentionPolicy| (policy.max_bytes.is_some(), policy.max_per_subject);
     let changed = |op: &Op| {
         let Op::SetRetention { log, policy } = op else { return None };
-        cx.engine().bounds(*log)?;
+        // The sweep measures a partition that arrives, so that its clients need not wait for that.
+        cx.engine().bounds(*log).filter(|_| !cx.shared.shards.seals.is_paused(*log))?;
         (limits(&cx.engine().retention(*log).unwrap_or_default()) != limits(policy)).then_some(*log)
     };
     ops.iter().filter_map(changed).collect()
@@ -101,7 +102,7 @@ impl BrokerHandle {
         }
         for name in stored {
             if let Some(stream) = state.catalog.stream(&name).cloned() {
-                state.stream_handler().activate_stream(cx, &stream);
+                state.follow_moves(cx, &stream);
                 state.stream_handler().announce_partitions(cx, &stream.logs);
             }
         }
@@ -260,7 +261,9 @@ impl StreamHandler<'_> {
         for log in stream.logs.iter().map(|log| LogId(*log)) {
             if cx.shared.shards.is_hosted(log) {
                 ops.extend(catalog_ops(self.catalog.reserve_log_id(log.0)));
-                ops.push(Op::CreateLog { log, mode, first: 0 });
+                // A full disk refuses a new log, but must not keep a partition from leaving.
+                let is_new = cx.engine().bounds(log).is_none();
+                ops.extend(is_new.then_some(Op::CreateLog { log, mode, first: 0 }));
                 ops.push(Op::SetRetention { log, policy: policy.clone() });
             }
         }
@@ -304,8 +307,9 @@ impl StreamHandler<'_> {
                 let logs =
                     stream.logs.iter().zip(&stream.shards).filter(|(_, shard)| **shard == own);
                 for log in logs.map(|(log, _)| LogId(*log)) {
-                    if cx.engine().bounds(log).is_some() {
-                        ops.extend([Op::DropLog(log), remove_checkpoint_op(log)]);
+                    let stored = LogId(stream.moves.stored_log(log.0));
+                    if cx.engine().bounds(stored).is_some() {
+                        ops.extend([Op::DropLog(stored), remove_checkpoint_op(log)]);
                         self.checkpoints.remove_log(cx.engine(), log, ops);
                     }
                 }

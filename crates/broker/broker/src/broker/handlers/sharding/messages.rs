@@ -16,6 +16,7 @@ use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
+use crate::sharding::moves::StepCaller;
 use crate::sharding::shards::TenantChannel;
 use crate::sharding::shards::message::{
     Answer, ConsumerReport, ConsumerStatuses, ExhaustedQuotas, Query, RecordLookup, Report,
@@ -74,6 +75,9 @@ impl BrokerHandle {
                     self.broker.lock().check_resources(cx);
                 }
             }
+            TenantMessage::Query(query, Query::Move(id, step)) => {
+                self.broker.lock().run_step(cx, StepCaller::Home(channel, query), id, step);
+            }
             TenantMessage::Query(id, query) => self.answer(cx, channel, id, query),
             TenantMessage::Answer(id, result) => shared.shards.shard_channels.on_answer(id, result),
         }
@@ -101,6 +105,7 @@ impl BrokerHandle {
 
     /// Does the work that is due once per second.
     pub(crate) fn sweep_shards(&self, cx: &RequestContext<'_>) {
+        self.broker.lock().sweep_moves(cx);
         let shards = &cx.shared.shards;
         if shards.tenant() == 0 {
             shards.shard_channels.post(cx.worker, crate::sharding::shards::ShardEvent::Tick);
@@ -221,6 +226,8 @@ impl Broker {
                 let reader = self.local_reader(Permit::already_authorized(&stream), partition);
                 reader.ok_or(RequestError::NotFound)?.search(*request).map(Answer::Search)
             }
+            // A worker executes these.
+            Query::Move(..) => Err(RequestError::NotFound),
             Query::Statuses(lookup) => Ok(Answer::Statuses(self.consumer_statuses(&lookup))),
             Query::Subject { log, subject, span: (first, last), max_bytes, read } => {
                 let (engine, span) = (shared.engine.clone(), SubjectSpan { first, last });

@@ -32,6 +32,10 @@ impl BrokerHandle {
     ) -> Option<Request> {
         let (ReplyTo { conn, request_id }, shards) = (reply_to, &cx.shared.shards);
         let mut shard = self.shard_of(cx, conn, &request);
+        if self.must_park(cx, conn, &request) {
+            self.park(cx, reply_to, request);
+            return None;
+        }
         if !shards.is_home() && is_routed_write(&request) {
             // Here the mark of a direct publisher covers one write, which the home has authorized.
             let is_authorized = self.direct_publishers.remove(&conn);
@@ -185,7 +189,7 @@ impl BrokerHandle {
             return shards.home();
         }
         let hash = || publisher.map(|conn| self.publisher_hash(conn));
-        shards.shard_of(partition_of(cx, target, subject, key, hash))
+        cx.shard_of(partition_of(cx, target, subject, key, hash))
     }
 }
 
@@ -200,7 +204,7 @@ fn shard_of_partition(
     let Some(name) = stream_name(catalog, stream) else { return shards.home() };
     if let Some(stream) = catalog.stream(name).or_else(|| catalog.filter_view(name)) {
         let log = stream.logs.get(partition as usize);
-        return log.map_or(shards.home(), |log| shards.shard_of(LogId(*log)));
+        return log.map_or(shards.home(), |log| cx.shard_of(LogId(*log)));
     }
     let Some(view) = catalog.view(name).filter(|_| partition == 0).cloned() else {
         return shards.home();
@@ -212,7 +216,7 @@ fn shard_of_partition(
         catalog.add_view(catalog::View { log: log.0, ..view }, &mut changes);
         cx.reply_after_catalog_change(catalog_ops(changes), ReplyTo::NOBODY, Reply::Done);
     }
-    shards.shard_of(log)
+    cx.shard_of(log)
 }
 
 /// Returns the shard of a tail request. A router asks each shard for the start offsets of its own

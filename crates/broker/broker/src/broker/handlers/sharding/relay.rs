@@ -20,6 +20,7 @@ use crate::context::sink::{ConnectionSink, ReplyTo};
 use crate::event::EventKind;
 use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
+use crate::sharding::moves::ParkedRequest;
 use crate::sharding::shards::relay_message::RelayMessage;
 use crate::sharding::shards::{HAS_SHARDS, TenantChannel};
 
@@ -72,6 +73,9 @@ impl BrokerHandle {
     /// Answers a barrier after the connection's publishes are submitted, and its subscriptions get
     /// the records of all partitions.
     pub(crate) fn pass_barrier(&mut self, now: Now, to: ReplyTo, sink: &mut dyn ConnectionSink) {
+        if let Some(parked) = self.parked.get_mut(&to.conn) {
+            return parked.push(ParkedRequest::Barrier(to));
+        }
         self.submit_batch(sink);
         let cx = &mut RequestContext::new(now, sink, &self.broker.shared, self.worker);
         self.broker.lock().confirmation_handler().reply_after_relays(cx, to, Reply::Done);

@@ -48,16 +48,13 @@ impl StreamHandler<'_> {
         }
         if stream.shards.is_empty() {
             ops.extend(catalog_ops([stream.row()]));
-        } else {
-            stream.shards = cx.shared.shards.extend(&stream.shards, stream.logs.len());
         }
         let logs = stream.logs.split_off(before);
         cx.shared.scopes.add_partitions(&logs);
         let kind = Some(CrossScopeWrite::Catalog);
         cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, move |result| {
             let error = result.err().map(|error| write_error(&error));
-            let new =
-                NewPartitions { stream: stream.id, before, logs, shards: stream.shards, error };
+            let new = NewPartitions { stream: stream.id, before, logs, error };
             StreamEvent::PartitionsCreated(reply_to, Box::new(new)).into()
         });
     }
@@ -103,7 +100,7 @@ impl StreamHandler<'_> {
         &mut self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        NewPartitions { stream, before, logs, shards, error }: NewPartitions,
+        NewPartitions { stream, before, logs, error }: NewPartitions,
     ) {
         if let Some(error) = error {
             return cx.reject(reply_to, error);
@@ -122,7 +119,9 @@ impl StreamHandler<'_> {
         let added = Stream { logs, ..stream.clone() };
         self.sessions.open_cursors(&added, &sessions, 0, CURSORS_MAX, &mut ops);
         stream.logs.extend(added.logs);
-        stream.shards = shards;
+        if !stream.shards.is_empty() {
+            stream.shards = cx.shared.shards.extend(&stream.shards, stream.logs.len());
+        }
         store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
         // The cursors must precede the first record of the new logs.
         cx.reply_after_catalog_change(ops, reply_to, declared(cx, stream.clone()));

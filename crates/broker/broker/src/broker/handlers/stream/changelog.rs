@@ -87,6 +87,7 @@ impl TransactionHandler<'_> {
             options: Arc::default(),
             created_ms: cx.now.unix_ms,
             former_filters: Vec::new(),
+            moves: catalog::PartitionMoves::default(),
             shards: Vec::new(),
         };
         store_stream(self.catalog, &cx.shared.shards, &stream, ops);

@@ -462,7 +462,12 @@ fn read_partitions(broker: &Broker, items: &FetchItems, max_bytes: usize) -> Fet
         } else {
             max_bytes.saturating_sub(result.bytes).min(item.max_bytes)
         };
-        let (outcome, is_resident) = read_item(broker, item, source, max_len, &mut result);
+        let (mut outcome, mut is_resident) = read_item(broker, item, source, max_len, &mut result);
+        // The log can have become a relay log, whose newest records get other offsets.
+        if source.as_ref().is_ok_and(|source| !broker.shared.shards.serves(source.log())) {
+            outcome.batches.clear();
+            (outcome.error, is_resident) = (Some(RequestError::ShardUnavailable), true);
+        }
         if is_resident {
             result.is_final |= outcome.error.is_some() || has_more(item, &outcome);
         } else {

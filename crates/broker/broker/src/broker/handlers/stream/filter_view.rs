@@ -113,6 +113,7 @@ impl StreamHandler<'_> {
             options: Arc::default(),
             created_ms: cx.now.unix_ms,
             former_filters: Vec::new(),
+            moves: catalog::PartitionMoves::default(),
             shards: Vec::new(),
         };
         self.admission().admit(cx, Lifetime::Shared, 2 * view.memory() + routes)?;

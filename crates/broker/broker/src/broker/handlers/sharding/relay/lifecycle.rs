@@ -14,7 +14,7 @@ use super::send::{PARTITION_FULL, post_replies, send};
 use crate::broker::borrow::RelayHandler;
 use crate::context::Context;
 use crate::context::metrics::set;
-use crate::context::tables::{OpenError, each_row, table};
+use crate::context::tables::{OpenError, each_row, rows_of_log, table};
 use crate::request_context::RequestContext;
 use crate::routing::spread_demand::{Demand, StreamSubjects};
 use crate::routing::target::{append_rules, subject_of_stream, target_stream_of};
@@ -61,6 +61,10 @@ impl RelayHandler<'_> {
         for (log, shard) in relayed {
             let new = || RelayEnd::new(if own == home { shard } else { home }, demand);
             let end = self.relays.ends.entry(log).or_insert_with(new);
+            if own == home && end.peer != shard {
+                // The partition has moved. Its new shard reports when it is ready.
+                (end.peer, end.sends_on, end.sending, end.parked) = (shard, None, None, None);
+            }
             (end.rules, end.subject) = (append_rules(stream), stream.single_subject());
         }
         logs
@@ -102,13 +106,11 @@ impl RelayHandler<'_> {
         each_row(cx.engine(), table::RELAY, |key, value| {
             let Some((log, row)) = rows::decode(&key, &value) else { return false };
             match (ends.get_mut(&log), row) {
+                // The rows of a partition arrive before the partition does.
+                (None, _) if cx.shared.shards.seals.is_paused(log) => {}
                 (None, _) => orphans.push(rows::remove(key)),
-                (Some(end), RelayRow::Position(position)) => end.received = position,
-                (Some(end), RelayRow::Stopped) => {
-                    (end.is_kept, end.stored_floor) = (false, Some(KeptRecords::Nothing));
-                }
-                (Some(end), RelayRow::Mark(mark)) => end.marks.push_back(mark),
                 (Some(_), RelayRow::Transaction(id, epoch)) => transactions.push((log, id, epoch)),
+                (Some(end), row) => end.restore(row),
             }
             true
         })?;
@@ -117,6 +119,16 @@ impl RelayHandler<'_> {
             (end.position, end.stored_floor) = (floor, Some(KeptRecords::From(floor)));
         }
         Ok(transactions)
+    }
+
+    /// Continues the relay of a partition that has moved to this shard.
+    pub(crate) fn restore_relay(&mut self, cx: &RequestContext<'_>, log: LogId) {
+        let Some(end) = self.relays.ends.get_mut(&log) else { return };
+        let stored = rows_of_log(cx.engine(), table::RELAY, log);
+        stored
+            .filter_map(|(key, value)| rows::decode(&key, &value))
+            .for_each(|(_, row)| end.restore(row));
+        end.position = rows::stored_floors(cx.engine()).get(&log).copied().unwrap_or(0);
     }
 
     /// Repeats failed steps, stores positions, trims relay logs and applies the limit of their

@@ -12,6 +12,7 @@ use crate::context::{Context, EventContext};
 use crate::event::EventKind;
 use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
+use crate::sharding::moves::ParkedRequest;
 use crate::sharding::relay::confirmations::AwaitedRelay;
 use crate::streams::registry::stream_name;
 
@@ -23,6 +24,9 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         stage: PublishStage,
     ) {
+        if let Some(parked) = self.parked.get_mut(&reply_to.conn) {
+            return parked.push(ParkedRequest::AwaitPublishes(reply_to, stage));
+        }
         if matches!(stage, PublishStage::Delivered(_)) {
             return self.on_publishes_stored(cx, reply_to, &stage);
         }

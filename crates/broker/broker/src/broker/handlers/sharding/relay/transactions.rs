@@ -75,8 +75,9 @@ impl TransactionHandler<'_> {
     fn send_append(&mut self, cx: &RequestContext<'_>, append: RemoteAppend) {
         let (log, shards) = (append.log, &cx.shared.shards);
         let peer = self.relays.ends.get(&log).map(|end| end.peer).ok_or(RequestError::NotFound);
-        let channel =
-            peer.and_then(|peer| shards.channel(peer).ok_or(RequestError::ShardUnavailable));
+        // The old shard of a partition must not be asked, because it would report a deleted stream.
+        let open = |peer| shards.channel(peer).filter(|_| !shards.seals.is_paused(log));
+        let channel = peer.and_then(|peer| open(peer).ok_or(RequestError::ShardUnavailable));
         let channel = match channel {
             Ok(channel) => channel,
             Err(error) => return cx.post(cx.worker, RelayEvent::NotSent(Box::new(append), error)),

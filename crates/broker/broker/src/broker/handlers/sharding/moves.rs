@@ -1,0 +1,174 @@
+//! Moves partitions between shards (ADR 148).
+//!
+//! [`home`] starts the moves and decides their steps, which [`steps`] executes on the old and the new
+//! shard. [`parked`] holds the requests of clients meanwhile. This module applies the result.
+
+mod balance;
+mod home;
+mod parked;
+mod steps;
+
+use std::sync::atomic::Ordering;
+
+use catalog::{Catalog, Stream};
+use storage::{LogId, Op, WriteMode};
+
+use crate::broker::handle::BrokerHandle;
+use crate::broker::state::BrokerState;
+use crate::context::tables::{TableScanner, rows_of_log, table};
+use crate::context::write_scope::CrossScopeWrite;
+use crate::context::{Context, EventContext};
+use crate::event::EventKind;
+use crate::request_context::RequestContext;
+use crate::sharding::moves::{MOVED_TABLES, MoveEvent, StepCaller, watched};
+use crate::sharding::shards::HAS_SHARDS;
+use crate::sharding::shards::message::{Answer, TenantMessage};
+use crate::sharding::shards::seals::Seal;
+
+fn stream_by_id<'a>(catalog: &'a Catalog, id: &[u8; 16]) -> Option<&'a Stream> {
+    catalog.stream(catalog.name_of(id)?)
+}
+
+/// Submits a write of a move, which no seal refuses.
+fn submit(
+    cx: &RequestContext<'_>,
+    ops: Vec<Op>,
+    then: impl FnOnce(Option<storage::SubmitError>) -> EventKind + Send + 'static,
+) {
+    let kind = Some(CrossScopeWrite::Catalog);
+    cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, |result| then(result.err()));
+}
+
+fn resume_requests(cx: &RequestContext<'_>) {
+    for worker in 0..cx.shared.handles.load(Ordering::Relaxed) {
+        cx.post(worker, MoveEvent::Resume);
+    }
+}
+
+impl BrokerHandle {
+    pub(crate) fn on_move_event(&mut self, cx: &mut RequestContext<'_>, event: MoveEvent) {
+        match event {
+            _ if !HAS_SHARDS => {}
+            MoveEvent::Advance(log) => self.broker.lock().advance_move(cx, log),
+            MoveEvent::Saved { ticket, reply_to, is_stored } => {
+                self.broker.lock().on_move_saved(cx, ticket, reply_to, is_stored);
+            }
+            MoveEvent::Finished(StepCaller::Own(ticket), result) => {
+                self.broker.lock().on_step_finished(cx, ticket, *result);
+            }
+            MoveEvent::Finished(StepCaller::Home(channel, query), result) => {
+                let answer = TenantMessage::Answer(query, (*result).map(Answer::Move));
+                cx.shared.shards.send_message(channel, answer);
+            }
+            MoveEvent::Freeze(step)
+                if cx.worker + 1 < cx.shared.workers.load(Ordering::Relaxed) =>
+            {
+                cx.post(cx.worker + 1, MoveEvent::Freeze(step));
+            }
+            MoveEvent::Freeze(step) => {
+                let (caller, id) = *step;
+                self.broker.lock().freeze(cx, caller, id);
+                // The delayed fetches end, so that their clients ask again.
+                self.read_handler().wake_readers(cx, LogId(id.log), 1 << 30);
+            }
+            MoveEvent::Written(write) => self.broker.lock().on_step_written(cx, *write),
+            MoveEvent::Resume => self.resume_parked(cx),
+        }
+    }
+}
+
+impl BrokerState {
+    /// Activates a changed stream on a host, whose partitions can have been sealed or moved.
+    pub(crate) fn follow_moves(&mut self, cx: &mut RequestContext<'_>, stream: &Stream) {
+        let (shards, mut arrived) = (&cx.shared.shards, Vec::new());
+        for log in stream.logs.iter().map(|log| LogId(*log)) {
+            // A host has a relay for each partition that it has served so far.
+            let was_hosted = self.relays.ends.contains_key(&log);
+            if shards.is_sealed(stream, log) {
+                if !shards.seals.is_paused(log) {
+                    shards.seals.set(log, Some(Seal::Paused));
+                }
+            } else if was_hosted && !shards.is_local(log) {
+                self.relays.ends.remove(&log);
+                shards.reports().forget_logs(&[log.0]);
+                self.leave_partition(cx, log);
+            } else if shards.seals.is_paused(log) {
+                self.unseal(cx, log);
+            }
+            if !was_hosted && shards.is_local(log) && stream.moves.completed(log.0).is_some() {
+                self.consumers.reload(cx, &mut self.timers, &self.catalog, log);
+                arrived.push(log);
+            }
+        }
+        self.stream_handler().activate_stream(cx, stream);
+        for log in arrived {
+            self.relay_handler().restore_relay(cx, log);
+        }
+        self.consumer_handler().announce_push_subjects(cx);
+    }
+
+    /// Lets the requests for a partition continue. The caller must activate its stream afterwards.
+    fn unseal(&mut self, cx: &RequestContext<'_>, log: LogId) {
+        let was_frozen = cx.shared.shards.seals.get(log) == Some(Seal::Frozen);
+        cx.shared.shards.seals.set(log, None);
+        if was_frozen {
+            self.consumers.reload(cx, &mut self.timers, &self.catalog, log);
+        }
+        resume_requests(cx);
+    }
+
+    /// Ends the work on a partition that another shard has taken over.
+    fn leave_partition(&mut self, cx: &RequestContext<'_>, log: LogId) {
+        cx.shared.shards.seals.set(log, Some(Seal::Left));
+        self.compactor.forget_log(log);
+        self.expiry.forget_log(&mut self.timers, log);
+        resume_requests(cx);
+    }
+
+    /// Adds the removal of the rows that move with a partition.
+    fn remove_partition_rows(&self, cx: &RequestContext<'_>, log: LogId, ops: &mut Vec<Op>) {
+        self.checkpoints.remove_log(cx.engine(), log, ops);
+        for table in MOVED_TABLES.into_iter().filter(|name| *name != table::CHECKPOINTS) {
+            ops.extend(
+                rows_of_log(cx.engine(), table, log).map(|(key, _)| Op::Remove { table, key }),
+            );
+        }
+    }
+
+    /// Does the work that is due once per second.
+    pub(crate) fn sweep_moves(&mut self, cx: &RequestContext<'_>) {
+        let shards = &cx.shared.shards;
+        if shards.seals.read().is_some() {
+            shards.seals.sweep();
+            resume_requests(cx);
+        }
+        if shards.is_home() {
+            self.sweep_runs(cx);
+            self.balance_partitions(cx);
+        } else if shards.channel(shards.home()).is_some() {
+            self.drop_obsolete_logs(cx);
+        }
+    }
+
+    /// Drops the originals of completed moves and the copies of cancelled ones. The copy of the
+    /// catalog must be current.
+    fn drop_obsolete_logs(&self, cx: &RequestContext<'_>) {
+        for (key, value) in TableScanner::new(cx.engine(), table::MOVES).flatten() {
+            let log = key.first_chunk().map(|id| LogId(u64::from_be_bytes(*id)));
+            let Some((log, (stream, stored))) = log.zip(watched(&value)) else { continue };
+            let moves = stream_by_id(&self.catalog, &stream).map(|stream| &stream.moves);
+            let is_partition = moves.is_some_and(|moves| moves.stored_log(log.0) == stored);
+            let current = moves.and_then(|moves| moves.current(log.0));
+            let is_moving = current.is_some_and(|moving| is_partition || moving.copy == stored);
+            if is_moving || self.moves.storing.contains(&log) {
+                continue;
+            }
+            let mut ops = vec![Op::Remove { table: table::MOVES, key }];
+            if !cx.is_local(log) {
+                ops.extend(cx.engine().bounds(LogId(stored)).map(|_| Op::DropLog(LogId(stored))));
+                self.remove_partition_rows(cx, log, &mut ops);
+            }
+            submit(cx, ops, |_| EventKind::Noop);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Starts the moves that balance a tenant's partitions, after the set of data shards has changed.
+
+use std::collections::BTreeMap;
+
+use broker_api::ShardId;
+use storage::LogId;
+
+use super::home::can_move;
+use crate::broker::state::BrokerState;
+use crate::context::Context;
+use crate::request_context::RequestContext;
+use crate::sharding::moves::RUNNING_MAX;
+use crate::sharding::moves::balance::{Balancer, Layout, PartitionLoad, weight};
+
+/// The number of sweeps for which the traffic is measured before the first move.
+const SAMPLE_SWEEPS: u64 = 3;
+
+impl BrokerState {
+    /// Returns `true` if a partition is on a shard, or can still end up there.
+    pub(crate) fn uses_shard(&self, shard: ShardId) -> bool {
+        !self.moves.runs.is_empty()
+            || self.catalog.streams().any(|stream| stream.shards.contains(&shard))
+    }
+
+    pub(super) fn balance_partitions(&mut self, cx: &RequestContext<'_>) {
+        let (shards, topology) =
+            (&cx.shared.shards, cx.shared.node.get().topology.get().unwrap_or_default());
+        let others =
+            || topology.shards.iter().map(|shard| shard.id).filter(|id| *id != shards.home());
+        let mut targets: BTreeMap<_, _> = others()
+            .map(|id| (id, topology.room_bytes.get(&id).copied().unwrap_or(u64::MAX)))
+            .collect();
+        targets.retain(|id, room| *room > 0 && Some(*id) != topology.retiring);
+        let is_due = match topology.retiring {
+            Some(shard) => self.uses_shard(shard),
+            None => {
+                topology.balances_partitions
+                    && !targets.keys().eq(&self.moves.balancer.balanced_for)
+            }
+        };
+        // The sizes of the partitions are known only while their shards report.
+        if !is_due || !self.moves.runs.is_empty() || others().any(|id| shards.channel(id).is_none())
+        {
+            return;
+        }
+        let bounds = |log: LogId| cx.partition_bounds(log).unwrap_or_default();
+        let (since, ends) = self.moves.balancer.sample.get_or_insert_with(|| {
+            let logs =
+                self.catalog.streams().flat_map(|stream| &stream.logs).map(|log| LogId(*log));
+            (
+                self.ticks,
+                logs.filter(|log| shards.knows(*log)).map(|log| (log, bounds(log).end)).collect(),
+            )
+        });
+        let seconds = self.ticks - *since;
+        if seconds < SAMPLE_SWEEPS {
+            return;
+        }
+        let mut partitions = Vec::new();
+        for stream in self.catalog.streams() {
+            let is_manual = stream.moves.all().iter().any(|moved| moved.is_manual);
+            let can_move = topology.retiring.is_none() && !is_manual && can_move(stream);
+            for log in stream.logs.iter().map(|log| LogId(*log)) {
+                let (shard, bounds) = (shards.shard_of(log), bounds(log));
+                let weight =
+                    weight(&bounds, ends.get(&log).copied().unwrap_or(bounds.end), seconds);
+                partitions.push(PartitionLoad {
+                    stream: stream.id,
+                    log,
+                    shard,
+                    bytes: bounds.bytes,
+                    weight,
+                    can_move,
+                });
+            }
+        }
+        let retiring = topology.retiring.filter(|shard| *shard != shards.home());
+        let mut layout = Layout { partitions, targets, retiring };
+        for moved in std::iter::from_fn(|| layout.next_move()).take(RUNNING_MAX) {
+            self.start_move(cx, moved.stream, moved.log, moved.shard, None);
+        }
+        if self.moves.runs.is_empty() {
+            self.moves.balancer =
+                Balancer { balanced_for: layout.targets.into_keys().collect(), sample: None };
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! Starts, advances and ends the moves of a tenant's partitions.
+
+use broker_api::{MovePartition, MoveStatus, Reply, RequestError, ShardId};
+use catalog::{MovePhase, PartitionMove, Stream, StreamRow};
+use security::Action;
+use storage::{LogId, Op, RetentionPolicy};
+
+use super::{stream_by_id, submit};
+use crate::broker::state::BrokerState;
+use crate::context::Context;
+use crate::context::sink::ReplyTo;
+use crate::context::tables::{allocate_log, catalog_ops};
+use crate::event::BrokerEvent;
+use crate::request_context::RequestContext;
+use crate::sharding::moves::{MoveEvent, MoveRun, RUNNING_MAX, StepCaller, Ticket};
+use crate::sharding::relay::rows::{floor_ops, position_op};
+use crate::sharding::shards::message::{Answer, Query, Report};
+use crate::sharding::shards::move_message::{MoveId, MoveStep, StepResult};
+use crate::sharding::shards::placement::stays_at_home;
+use crate::sharding::shards::reports::LogReport;
+use crate::sharding::shards::seals::Seal;
+
+/// The number of sweeps after which a seal is given up, and the number until the next attempt.
+const SEALED_SWEEPS: u8 = 3;
+const RETRY_SWEEPS: u8 = 10;
+
+const SEAL_EXPIRED: &str = "the last step took too long and will be repeated; check that both shards \
+     have a leader, and that no Kafka transaction stays open";
+
+pub(super) fn can_move(stream: &Stream) -> bool {
+    !stream.shards.is_empty() || !stays_at_home(stream)
+}
+
+/// Returns the reason why a partition cannot move to a shard.
+fn refusal(
+    cx: &RequestContext<'_>,
+    stream: &Stream,
+    log: LogId,
+    to: ShardId,
+) -> Option<&'static str> {
+    let topology = cx.shared.node.get().topology.get().unwrap_or_default();
+    let bytes = cx.partition_bounds(log).unwrap_or_default().bytes;
+    if topology.retiring == Some(to) || topology.shards.iter().all(|shard| shard.id != to) {
+        Some("the target is not an active data shard; `robust-ctl cluster status` lists them")
+    } else if !can_move(stream) {
+        Some("the kind or the settings of this stream need the home shard of its tenant")
+    } else if to == cx.shared.shards.home() {
+        Some("a partition cannot move to the home shard of its tenant; choose another shard")
+    } else if topology.room_bytes.get(&to).is_some_and(|room| *room <= bytes) {
+        Some("a node of the target shard has too little free disk space for the partition")
+    } else {
+        None
+    }
+}
+
+impl BrokerState {
+    pub(crate) fn move_partition(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        request: &MovePartition,
+    ) -> Result<(), RequestError> {
+        let stream = self.catalog.stream(&request.stream).ok_or(RequestError::NotFound)?;
+        let log =
+            LogId(*stream.logs.get(request.partition as usize).ok_or(RequestError::NotFound)?);
+        let from = cx.shared.shards.shard_of(log);
+        let to = request.to.filter(|to| *to != from);
+        if to == stream.moves.current(log.0).map(|moving| moving.to) {
+            cx.reply(reply_to, Reply::Done);
+            return Ok(());
+        }
+        if to.is_some() && self.moves.runs.contains_key(&log) {
+            return Err(RequestError::InvalidRecord(
+                "the partition is moving already; wait, or cancel that move",
+            ));
+        } else if let Some(reason) = to.and_then(|to| refusal(cx, stream, log, to)) {
+            return Err(RequestError::InvalidRecord(reason));
+        }
+        let details =
+            || format!("partition {}: shard {from} -> {}", request.partition, to.unwrap_or(from));
+        cx.record_change(reply_to.conn, "alter stream", &stream.name, details);
+        let id = stream.id;
+        match to {
+            Some(to) => self.start_move(cx, id, log, to, Some(reply_to)),
+            None => self.set_move(cx, log, None, Vec::new(), reply_to),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn list_moves(&self, cx: &mut RequestContext<'_>, reply_to: ReplyTo) {
+        let status = |(&log, run): (&LogId, &MoveRun)| {
+            let (stream, from) =
+                (stream_by_id(&self.catalog, &run.stream)?, cx.shared.shards.shard_of(log));
+            let bounds = cx.partition_bounds(log).unwrap_or_default();
+            Some(MoveStatus {
+                stream: stream.name.clone(),
+                partition: stream.logs.iter().position(|own| *own == log.0)? as u32,
+                from,
+                to: stream.moves.current(log.0).map_or(from, |moving| moving.to),
+                remaining: bounds.end.saturating_sub(run.copied.max(bounds.first)),
+                problem: run.problem.clone(),
+            })
+        };
+        let mut all: Vec<_> = self.moves.runs.iter().filter_map(status).collect();
+        all.retain(|status| cx.can_access_stream(&self.catalog, Action::Describe, &status.stream));
+        cx.reply(reply_to, Reply::Moves(all));
+    }
+
+    /// Starts a move for a client, or else for the balancer.
+    pub(super) fn start_move(
+        &mut self,
+        cx: &RequestContext<'_>,
+        stream: [u8; 16],
+        log: LogId,
+        to: ShardId,
+        client: Option<ReplyTo>,
+    ) {
+        let (copy, _) = self.catalog.allocate_log_id();
+        let moving = PartitionMove {
+            log: log.0,
+            copy,
+            to,
+            phase: MovePhase::Copying,
+            is_manual: client.is_some(),
+        };
+        self.moves.runs.insert(log, MoveRun::new(stream));
+        self.set_move(cx, log, Some(moving), Vec::new(), client.unwrap_or(ReplyTo::NOBODY));
+    }
+
+    fn stream_of_run(&self, log: LogId) -> Option<&Stream> {
+        stream_by_id(&self.catalog, &self.moves.runs.get(&log)?.stream)
+    }
+
+    fn current_move(&self, log: LogId) -> Option<PartitionMove> {
+        self.stream_of_run(log)?.moves.current(log.0)
+    }
+
+    /// Changes or cancels the move of a partition. The catalog in memory changes at once, because any
+    /// later write of the stream stores its whole row. A seal ends only after the commit.
+    fn set_move(
+        &mut self,
+        cx: &RequestContext<'_>,
+        log: LogId,
+        moving: Option<PartitionMove>,
+        ops: Vec<Op>,
+        reply_to: ReplyTo,
+    ) {
+        let Some(mut stream) = self.stream_of_run(log).cloned() else { return };
+        let Some(partition) = stream.logs.iter().position(|own| *own == log.0) else { return };
+        let shards = &cx.shared.shards;
+        stream.shards.resize(stream.logs.len(), shards.home());
+        let (tenant, name, from) =
+            (&*cx.shared.tenant, stream.name.escape_ascii(), stream.shards[partition]);
+        match moving {
+            Some(PartitionMove { to, phase, .. }) => {
+                tracing::info!(tenant, stream = %name, partition, %from, %to, ?phase, "moving a partition")
+            }
+            None => {
+                tracing::info!(tenant, stream = %name, partition, "cancelled the move of a partition")
+            }
+        }
+        let mut completed = stream.moves.completed(log.0);
+        match moving.map(|moving| (moving.phase, moving.to)) {
+            Some((MovePhase::Done, to)) => (stream.shards[partition], completed) = (to, None),
+            Some((MovePhase::Sealed, _)) => shards.seals.set(log, Some(Seal::Paused)),
+            Some((MovePhase::Copying, _)) | None => {}
+        }
+        stream.moves.set(log.0, completed.into_iter().chain(moving));
+        shards.add_stream(&stream);
+        self.relay_handler().on_spread_stream_stored(cx, &stream);
+        self.catalog.insert(StreamRow::Stream(stream));
+        self.moves
+            .runs
+            .entry(log)
+            .and_modify(|run| (run.unsaved, run.frozen_end) = (Some(ops), None));
+        self.save_move(cx, log, reply_to);
+    }
+
+    /// Stores the row of a stream. Its views are stored again, so that routers learn their shards.
+    fn save_move(&mut self, cx: &RequestContext<'_>, log: LogId, reply_to: ReplyTo) {
+        let Some(stream) = self.stream_of_run(log) else { return };
+        let views =
+            self.catalog.views().filter(|view| view.log == log.0).cloned().map(StreamRow::View);
+        let named = self.catalog.filter_views().filter(|view| view.logs.contains(&log.0));
+        let views = views.chain(named.cloned().map(StreamRow::FilterView));
+        let mut ops = vec![Op::UseReserve];
+        ops.extend(catalog_ops(
+            views.map(|view| (view.key(), Some(view.encode()))).chain([stream.row()]),
+        ));
+        ops.extend(
+            self.moves.runs.get(&log).and_then(|run| run.unsaved.clone()).unwrap_or_default(),
+        );
+        // This stores the counter from which the id of the copy was taken.
+        allocate_log(&mut self.catalog, &mut ops);
+        let ticket = self.moves.begin(log);
+        submit(cx, ops, move |error| {
+            MoveEvent::Saved { ticket, reply_to, is_stored: error.is_none() }.into()
+        });
+    }
+
+    pub(super) fn on_move_saved(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        ticket: Ticket,
+        reply_to: ReplyTo,
+        is_stored: bool,
+    ) {
+        // The next sweep repeats a write that has failed.
+        cx.reply(
+            reply_to,
+            if is_stored { Reply::Done } else { Reply::Error(RequestError::UnknownOutcome) },
+        );
+        let Some(run) = self.moves.end(ticket).filter(|_| is_stored) else { return };
+        run.unsaved = None;
+        let (log, shards) = (ticket.log, &cx.shared.shards);
+        if let Some(stream) = self.stream_of_run(log).cloned()
+            && shards.seals.is_paused(log)
+            && !shards.is_sealed(&stream, log)
+        {
+            match shards.is_local(log) {
+                true => self.unseal(cx, log),
+                false => self.leave_partition(cx, log),
+            }
+            self.stream_handler().activate_stream(cx, &stream);
+            self.transaction_handler().retry_transactions(cx);
+        }
+        self.advance_move(cx, log);
+    }
+
+    /// Begins the next step of a move, unless it must wait.
+    pub(super) fn advance_move(&mut self, cx: &RequestContext<'_>, log: LogId) {
+        let Some(run) = self.moves.runs.get(&log).filter(|run| run.is_idle()) else { return };
+        if run.unsaved.is_some() && self.stream_of_run(log).is_some() {
+            return self.save_move(cx, log, ReplyTo::NOBODY);
+        }
+        let shards = &cx.shared.shards;
+        let Some(moving) = self.current_move(log) else {
+            self.moves.runs.remove(&log);
+            return;
+        };
+        let is_sealed = moving.phase == MovePhase::Sealed;
+        let must_wait = if is_sealed {
+            self.transactions.logs.contains_key(&log)
+        } else {
+            let is_copying = |other: &&MoveRun| !other.is_idle() && other.unsaved.is_none();
+            let is_backlog = run.backlog_end.is_none_or(|end| run.copied < end);
+            self.moves.runs.values().filter(is_copying).nth(RUNNING_MAX - 1).is_some()
+                || (is_backlog && !shards.shard_channels.admit_part())
+        };
+        let step = match run.frozen_end {
+            _ if must_wait => return,
+            None if is_sealed => MoveStep::Freeze,
+            until => MoveStep::Read { from: run.copied, until },
+        };
+        self.send_move_step(cx, moving, shards.shard_of(log), step);
+    }
+
+    fn send_move_step(
+        &mut self,
+        cx: &RequestContext<'_>,
+        moving: PartitionMove,
+        shard: ShardId,
+        step: MoveStep,
+    ) {
+        let (log, shards) = (LogId(moving.log), &cx.shared.shards);
+        let Some(run) = self.moves.runs.get_mut(&log) else { return };
+        let is_down = |shard: &ShardId| *shard != shards.own() && shards.channel(*shard).is_none();
+        if let Some(down) = [shard, moving.to].into_iter().find(is_down) {
+            run.problem = Some(format!("shard {down} does not answer"));
+            return;
+        }
+        let id = MoveId { stream: run.stream, log: moving.log, copy: moving.copy };
+        let caller = StepCaller::Own(self.moves.begin(log));
+        if shard == shards.own() {
+            return self.run_step(cx, caller, id, step);
+        }
+        let (events, worker) = (cx.shared.events.clone(), cx.worker_of(log));
+        shards.query(shard, Query::Move(id, step), move |answer| {
+            let result = answer.and_then(|answer| {
+                let Answer::Move(result) = answer else { return Err(RequestError::Corrupt) };
+                Ok(result)
+            });
+            events.post(worker, BrokerEvent(MoveEvent::Finished(caller, Box::new(result)).into()));
+        });
+    }
+
+    pub(super) fn on_step_finished(
+        &mut self,
+        cx: &RequestContext<'_>,
+        ticket: Ticket,
+        result: Result<StepResult, RequestError>,
+    ) {
+        let (log, moving) = (ticket.log, self.current_move(ticket.log));
+        let Some((run, moving)) = self.moves.end(ticket).zip(moving) else { return };
+        match result {
+            // The next sweep tries again.
+            Err(error) => (run.problem, run.frozen_end) = (Some(error.to_string()), None),
+            Ok(StepResult::Frozen(end)) => {
+                run.frozen_end = Some(end);
+                self.advance_move(cx, log);
+            }
+            Ok(StepResult::Read(part)) => {
+                run.read_end = part.end;
+                run.backlog_end.get_or_insert(part.end);
+                let step = MoveStep::Store { from: run.copied, part };
+                self.send_move_step(cx, moving, moving.to, step);
+            }
+            Ok(StepResult::Stored { end, is_complete: true }) => {
+                self.complete_move(cx, moving, end)
+            }
+            Ok(StepResult::Stored { end, .. }) => {
+                run.copied = end;
+                if end < run.read_end || moving.phase == MovePhase::Sealed {
+                    run.problem = None;
+                    self.advance_move(cx, log);
+                } else if run.sweeps_left == 0 {
+                    run.sweeps_left = SEALED_SWEEPS;
+                    let sealed = PartitionMove { phase: MovePhase::Sealed, ..moving };
+                    self.set_move(cx, log, Some(sealed), Vec::new(), ReplyTo::NOBODY);
+                }
+            }
+        }
+    }
+
+    /// Makes the copy, which ends at `end`, the partition. An original at the home becomes its relay
+    /// log, which forwards the records from `end` on.
+    fn complete_move(&mut self, cx: &RequestContext<'_>, moving: PartitionMove, end: u64) {
+        let (log, mut ops) = (LogId(moving.log), Vec::new());
+        let was_local = cx.is_local(log);
+        if was_local {
+            self.remove_partition_rows(cx, log, &mut ops);
+            ops.extend(floor_ops(log, Some(end)));
+            ops.push(position_op(log, end));
+            ops.push(Op::SetRetention { log, policy: RetentionPolicy::default() });
+            ops.push(Op::ExpireProducers { log, idle_since_ms: i64::MAX });
+            // The partition must not look empty until its new shard reports it.
+            let logs =
+                vec![(log.0, LogReport::new(cx.engine().bounds(log).unwrap_or_default(), 0))];
+            cx.shared.shards.reports().apply(moving.to, &Report { logs, ..Report::default() });
+        }
+        let done = PartitionMove { phase: MovePhase::Done, ..moving };
+        self.set_move(cx, log, Some(done), ops, ReplyTo::NOBODY);
+        if let Some(relay) = self.relays.ends.get_mut(&log).filter(|_| was_local) {
+            (relay.position, relay.received) = (end, end);
+        }
+    }
+
+    /// Repeats failed steps, ends the seals that last too long, and cancels the moves that cannot end.
+    pub(super) fn sweep_runs(&mut self, cx: &RequestContext<'_>) {
+        let topology = cx.shared.node.get().topology.get().unwrap_or_default();
+        for log in self.moves.runs.keys().copied().collect::<Vec<_>>() {
+            if let Some((moving, run)) = self.current_move(log).zip(self.moves.runs.get_mut(&log)) {
+                run.sweeps_left = run.sweeps_left.saturating_sub(1);
+                if topology.retiring == Some(moving.to)
+                    || topology.room_bytes.get(&moving.to) == Some(&0)
+                {
+                    tracing::warn!(shard = %moving.to, "cancelling a move to a shard that is nearly full or being removed");
+                    self.set_move(cx, log, None, Vec::new(), ReplyTo::NOBODY);
+                } else if moving.phase == MovePhase::Sealed && run.sweeps_left == 0 {
+                    tracing::warn!(shard = %moving.to, "failed to complete a move: {SEAL_EXPIRED}");
+                    (run.sweeps_left, run.problem) = (RETRY_SWEEPS, Some(SEAL_EXPIRED.to_owned()));
+                    let copying = PartitionMove { phase: MovePhase::Copying, ..moving };
+                    self.set_move(cx, log, Some(copying), Vec::new(), ReplyTo::NOBODY);
+                }
+            }
+            self.advance_move(cx, log);
+        }
+    }
+}

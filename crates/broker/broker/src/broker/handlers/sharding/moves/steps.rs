@@ -1,0 +1,249 @@
+//! Executes the steps of a move on the shards of the original and of the copy.
+
+use broker_api::RequestError;
+use bytes::Bytes;
+use catalog::{MovePhase, PartitionMove, Stream, StreamRow};
+use storage::{Engine, LogId, Op, PartRequest, ReadError, RetentionPolicy};
+
+use super::{stream_by_id, submit};
+use crate::broker::state::BrokerState;
+use crate::context::tables::{catalog_ops, rows_of_log, table, write_error};
+use crate::context::{Context, EventContext};
+use crate::request_context::RequestContext;
+use crate::sharding::moves::{MOVED_TABLES, MoveEvent, StepCaller, StepWrite, watch_op, watched};
+use crate::sharding::relay::rows::{floor_ops, position_op, stored_floors};
+use crate::sharding::shards::feed::row_op;
+use crate::sharding::shards::move_message::{
+    MoveId, MoveStep, MovedRow, PartitionPart, StepResult,
+};
+use crate::sharding::shards::seals::Seal;
+use crate::streams::checkpoints;
+use crate::streams::registry::durability_of;
+use crate::streams::retention::log_policy;
+use crate::streams::source::read_error;
+
+/// The approximate size of the records in one part, in bytes.
+const PART_BYTES: usize = 2 << 20;
+
+/// The error of a step that does not suit the state of its shard. The home tries again.
+const NOT_READY: RequestError = RequestError::ShardUnavailable;
+
+fn finish(cx: &RequestContext<'_>, caller: StepCaller, result: Result<StepResult, RequestError>) {
+    cx.post(cx.worker, MoveEvent::Finished(caller, Box::new(result)));
+}
+
+fn write(
+    cx: &RequestContext<'_>,
+    caller: StepCaller,
+    id: MoveId,
+    ops: Vec<Op>,
+    stored: Option<StepResult>,
+) {
+    submit(cx, ops, move |error| {
+        let error = error.as_ref().map(write_error);
+        MoveEvent::Written(Box::new(StepWrite { caller, id, stored, error })).into()
+    });
+}
+
+fn end_of(engine: &dyn Engine, log: u64) -> Option<u64> {
+    engine.bounds(LogId(log)).map(|bounds| bounds.end + bounds.unstable)
+}
+
+impl BrokerState {
+    fn find_move(&self, id: MoveId) -> Result<(&Stream, PartitionMove), RequestError> {
+        let stream = stream_by_id(&self.catalog, &id.stream).ok_or(NOT_READY)?;
+        let moving = stream.moves.current(id.log).filter(|moving| moving.copy == id.copy);
+        Ok((stream, moving.ok_or(NOT_READY)?))
+    }
+
+    /// Checks that the next leader of this shard would also find the partition sealed.
+    fn check_stored_seal(&self, cx: &RequestContext<'_>, id: MoveId) -> Result<(), RequestError> {
+        let (stream, moving) = self.find_move(id)?;
+        let (key, _) = stream.row();
+        let stored = cx.engine().get(table::CATALOG, &key).map(|row| StreamRow::decode(&key, row));
+        let Some(Ok(StreamRow::Stream(stored))) = stored else { return Err(NOT_READY) };
+        let is_sealed =
+            moving.phase == MovePhase::Sealed && stored.moves.current(id.log) == Some(moving);
+        is_sealed.then_some(()).ok_or(NOT_READY)
+    }
+
+    pub(crate) fn run_step(
+        &mut self,
+        cx: &RequestContext<'_>,
+        caller: StepCaller,
+        id: MoveId,
+        step: MoveStep,
+    ) {
+        let started = match step {
+            MoveStep::Read { from, until } => self.read_original(cx, caller, id, from, until),
+            MoveStep::Store { from, part } => self.store_part(cx, caller, id, from, *part),
+            MoveStep::Freeze => return cx.post(0, MoveEvent::Freeze(Box::new((caller, id)))),
+        };
+        if let Err(error) = started {
+            finish(cx, caller, Err(error));
+        }
+    }
+
+    fn read_original(
+        &self,
+        cx: &RequestContext<'_>,
+        caller: StepCaller,
+        id: MoveId,
+        from: u64,
+        until: Option<u64>,
+    ) -> Result<(), RequestError> {
+        self.find_move(id)?;
+        let (log, shards) = (LogId(id.log), &cx.shared.shards);
+        // Only the log at the home grows while it is frozen.
+        let is_frozen = shards.seals.get(log) == Some(Seal::Frozen)
+            && (shards.is_home() || end_of(cx.engine(), id.log) == until);
+        if cx.loader().is_full() || (until.is_some() && !is_frozen) {
+            return Err(NOT_READY);
+        }
+        cx.load(PART_BYTES, move |engine, _| {
+            let part = read_part(engine, log, from, until).map_err(|error| read_error(&error));
+            MoveEvent::Finished(caller, Box::new(part.map(|part| StepResult::Read(Box::new(part)))))
+        });
+        Ok(())
+    }
+
+    /// Stops all changes of a sealed original. The step ends when the earlier ones have committed.
+    pub(super) fn freeze(&mut self, cx: &mut RequestContext<'_>, caller: StepCaller, id: MoveId) {
+        let (log, shards) = (LogId(id.log), &cx.shared.shards);
+        // A relay log never gets a marker, so a transaction that is open in it would block it.
+        let can_freeze = !self.transactions.logs.contains_key(&log);
+        let sealed = self
+            .find_move(id)
+            .ok()
+            .filter(|(_, moving)| can_freeze && moving.phase == MovePhase::Sealed);
+        let Some(stored) = sealed.map(|(stream, _)| stream.moves.stored_log(id.log)) else {
+            return finish(cx, caller, Err(NOT_READY));
+        };
+        self.consumers.unload(cx, &mut self.timers, log);
+        self.tail_readers.reply_with_positions(cx, log, |_| true);
+        shards.seals.set(log, Some(Seal::Frozen));
+        // Neither an empty write nor one that puts a row can overtake earlier ones.
+        let ops = match shards.is_home() {
+            true => Vec::new(),
+            false => vec![Op::UseReserve, watch_op(id.stream, id.log, stored)],
+        };
+        write(cx, caller, id, ops, None);
+    }
+
+    fn store_part(
+        &mut self,
+        cx: &RequestContext<'_>,
+        caller: StepCaller,
+        id: MoveId,
+        from: u64,
+        part: PartitionPart,
+    ) -> Result<(), RequestError> {
+        let ((stream, _), log, copy) = (self.find_move(id)?, LogId(id.log), LogId(id.copy));
+        // The remains of an earlier move must be dropped first, because their rows have the same keys.
+        let earlier =
+            cx.engine().get(table::MOVES, &id.log.to_be_bytes()).and_then(|row| watched(&row));
+        if earlier.is_some_and(|(_, stored)| stored != id.copy) || self.moves.storing.contains(&log)
+        {
+            return Err(NOT_READY);
+        }
+        let end = end_of(cx.engine(), id.copy).unwrap_or(0);
+        if end != from {
+            finish(cx, caller, Ok(StepResult::Stored { end, is_complete: false }));
+            return Ok(());
+        }
+        let PartitionPart { records, floor, rows, .. } = part;
+        let (end, is_complete) = (records.offsets.end, records.is_last());
+        // The home has the records of its own original, and relays only the later ones.
+        let is_from_home = cx.shared.shards.shard_of(log) == cx.shared.shards.home();
+        let [cursor, _] = floor_ops(copy, if is_from_home { Some(end) } else { floor });
+        // Only the original decides which records expire.
+        let policy = RetentionPolicy {
+            max_records: None,
+            max_bytes: None,
+            max_per_subject: None,
+            ..log_policy(stream)
+        };
+        let mut ops = vec![
+            watch_op(id.stream, id.log, id.copy),
+            Op::CreateLog {
+                log: copy,
+                mode: durability_of(stream.durability),
+                first: records.offsets.start,
+            },
+            Op::SetRetention { log: copy, policy },
+            cursor,
+            Op::Import { log: copy, part: Box::new(records) },
+        ];
+        ops.extend(catalog_ops(self.catalog.reserve_log_id(id.copy)));
+        if is_complete {
+            self.remove_partition_rows(cx, log, &mut ops);
+            for (table, key, value) in rows {
+                ops.push(row_op(
+                    MOVED_TABLES.get(table).copied().ok_or(RequestError::Corrupt)?,
+                    &key,
+                    Some(&value),
+                ));
+            }
+            self.consumers.renumber(&mut ops).ok_or(RequestError::Corrupt)?;
+            ops.extend(is_from_home.then(|| position_op(log, end)));
+        }
+        self.moves.storing.insert(log);
+        write(cx, caller, id, ops, Some(StepResult::Stored { end, is_complete }));
+        Ok(())
+    }
+
+    pub(super) fn on_step_written(
+        &mut self,
+        cx: &RequestContext<'_>,
+        StepWrite { caller, id, stored, error }: StepWrite,
+    ) {
+        self.moves.storing.remove(&LogId(id.log));
+        let result = match (error, stored) {
+            (Some(error), _) => Err(error),
+            (None, Some(stored @ StepResult::Stored { is_complete: false, .. })) => Ok(stored),
+            (None, stored) => {
+                let frozen = || end_of(cx.engine(), id.log).map(StepResult::Frozen);
+                self.check_stored_seal(cx, id).and(stored.or_else(frozen).ok_or(NOT_READY))
+            }
+        };
+        finish(cx, caller, result);
+    }
+}
+
+/// Reads the next records that clients or the relay still need. It can wait for the disk.
+fn read_part(
+    engine: &dyn Engine,
+    log: LogId,
+    from: u64,
+    until: Option<u64>,
+) -> Result<PartitionPart, ReadError> {
+    let bounds = engine.bounds(log).ok_or(ReadError::NoLog)?;
+    let end = until.unwrap_or(bounds.end + bounds.unstable);
+    let floor = || stored_floors(engine).get(&log).copied();
+    let first = bounds.first.min(floor().unwrap_or(end));
+    let request = PartRequest {
+        offsets: from.max(first)..end,
+        max_bytes: PART_BYTES,
+        completes: until.is_some(),
+    };
+    let records = engine.export(log, &request)?;
+    let rows = if records.is_last() { read_rows(engine, log)? } else { Vec::new() };
+    // A relay that has started meanwhile can need records that the part reports as expired.
+    Ok(PartitionPart { records, end, floor: floor(), rows })
+}
+
+fn read_rows(engine: &dyn Engine, log: LogId) -> Result<Vec<MovedRow>, ReadError> {
+    let mut rows = Vec::new();
+    for (index, name) in MOVED_TABLES.into_iter().enumerate() {
+        for (key, mut value) in rows_of_log(engine, name, log) {
+            // The value can be in a log that stays on this shard.
+            if name == table::CHECKPOINTS
+                && let Some(stored) = checkpoints::read(engine, log, &key[size_of::<u64>()..])?
+            {
+                value = Bytes::from([&stored.version.to_be_bytes()[..], &stored.value].concat());
+            }
+            rows.push((index, key, value));
+        }
+    }
+    Ok(rows)
+}

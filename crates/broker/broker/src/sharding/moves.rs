@@ -1,0 +1,164 @@
+//! The state with which a home moves partitions between shards (ADR 148).
+//!
+//! ```text
+//! Copying --- the copy has caught up ---> Sealed --- the copy is complete ---> Done
+//!    ^------- that takes too long ----------'
+//! ```
+//!
+//! The phase is in the catalog. Everything here can be lost, because each step can be repeated.
+
+pub(crate) mod balance;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use broker_api::{PublishStage, Request, RequestError};
+use catalog::{Catalog, MovePhase};
+use storage::{LogId, Op, Table};
+
+use self::balance::Balancer;
+use crate::context::sink::ReplyTo;
+use crate::context::tables::table;
+use crate::sharding::shards::TenantChannel;
+use crate::sharding::shards::feed::row_op;
+use crate::sharding::shards::move_message::{MoveId, StepResult};
+
+/// Maximum number of a tenant's partitions that are copied at the same time.
+pub(crate) const RUNNING_MAX: usize = 4;
+
+/// The tables whose rows move with their partition.
+pub(crate) const MOVED_TABLES: [Table; 5] =
+    [table::CONSUMERS, table::CONSUMER_STATE, table::CHECKPOINTS, table::COMPACTION, table::RELAY];
+
+/// The moves of one tenant in one kernel.
+#[derive(Debug, Default)]
+pub(crate) struct Moves {
+    /// At home, the moves by the logs of their partitions.
+    pub(crate) runs: BTreeMap<LogId, MoveRun>,
+    last_ticket: u64,
+    pub(crate) balancer: Balancer,
+    /// On a host, the partitions whose copies have a write in flight.
+    pub(crate) storing: BTreeSet<LogId>,
+}
+
+/// The progress of one move. It lasts until the write that ends the move has committed.
+#[derive(Debug, Default)]
+pub(crate) struct MoveRun {
+    pub(crate) stream: [u8; 16],
+    /// The number of the step or catalog write in flight. Earlier results are ignored.
+    awaited: Option<u64>,
+    /// The further operations of a catalog write that has not committed.
+    pub(crate) unsaved: Option<Vec<Op>>,
+    /// The end of the copy, as far as the home knows.
+    pub(crate) copied: u64,
+    /// The end of the original at the first read. Only the records below it are copied at a limited
+    /// rate, because the copy could otherwise never catch up.
+    pub(crate) backlog_end: Option<u64>,
+    /// The end of the original at the last read.
+    pub(crate) read_end: u64,
+    /// The end of the frozen original.
+    pub(crate) frozen_end: Option<u64>,
+    /// The number of sweeps until the seal is given up, or else until the next one may begin.
+    pub(crate) sweeps_left: u8,
+    pub(crate) problem: Option<String>,
+}
+
+impl MoveRun {
+    pub(crate) fn new(stream: [u8; 16]) -> Self {
+        Self { stream, ..Self::default() }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.awaited.is_none()
+    }
+}
+
+/// Identifies a step or a catalog write of a [`MoveRun`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ticket {
+    pub(crate) log: LogId,
+    number: u64,
+}
+
+impl Moves {
+    /// Continues the moves of a recovered catalog. The first sweep ends their seals.
+    pub(crate) fn restore(&mut self, catalog: &Catalog) {
+        for stream in catalog.streams() {
+            let moving = stream.moves.all().iter().filter(|one| one.phase != MovePhase::Done);
+            self.runs.extend(moving.map(|one| (LogId(one.log), MoveRun::new(stream.id))));
+        }
+    }
+
+    /// Makes a run wait for one result.
+    pub(crate) fn begin(&mut self, log: LogId) -> Ticket {
+        self.last_ticket += 1;
+        let number = self.last_ticket;
+        self.runs.entry(log).and_modify(|run| run.awaited = Some(number));
+        Ticket { log, number }
+    }
+
+    /// Returns the run that has waited for a result.
+    pub(crate) fn end(&mut self, ticket: Ticket) -> Option<&mut MoveRun> {
+        let run = self.runs.get_mut(&ticket.log)?;
+        run.awaited.take_if(|number| *number == ticket.number)?;
+        Some(run)
+    }
+}
+
+/// Returns the row with which a host remembers that a move can make a stored log obsolete.
+pub(crate) fn watch_op(stream: [u8; 16], log: u64, stored: u64) -> Op {
+    let value = [&stream[..], &stored.to_be_bytes()].concat();
+    row_op(table::MOVES, &log.to_be_bytes(), Some(&value))
+}
+
+/// Returns the stream and the stored log in the value of a [`watch_op`].
+pub(crate) fn watched(value: &[u8]) -> Option<([u8; 16], u64)> {
+    Some((*value.first_chunk()?, u64::from_be_bytes(*value.last_chunk()?)))
+}
+
+/// The receiver of a step's result.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum StepCaller {
+    /// This kernel is the home.
+    Own(Ticket),
+    /// The home has sent a query with this id.
+    Home(TenantChannel, u64),
+}
+
+/// A request that waits for a sealed partition, or behind one that does.
+#[derive(Debug)]
+pub(crate) enum ParkedRequest {
+    /// `is_authorized` is `true` on a host if the home has authorized the write (ADR 94).
+    Request {
+        reply_to: ReplyTo,
+        request: Request,
+        is_authorized: bool,
+    },
+    Barrier(ReplyTo),
+    AwaitPublishes(ReplyTo, PublishStage),
+}
+
+/// Events that continue moves.
+#[derive(Debug)]
+pub(crate) enum MoveEvent {
+    /// At home, a move may be able to take its next step.
+    Advance(LogId),
+    /// At home, a write of the catalog has completed.
+    Saved { ticket: Ticket, reply_to: ReplyTo, is_stored: bool },
+    /// A step has ended.
+    Finished(StepCaller, Box<Result<StepResult, RequestError>>),
+    /// The event visits all workers, which submit the writes that they have begun before the seal.
+    Freeze(Box<(StepCaller, MoveId)>),
+    /// The write of a step has completed.
+    Written(Box<StepWrite>),
+    /// The worker must examine its parked requests.
+    Resume,
+}
+
+#[derive(Debug)]
+pub(crate) struct StepWrite {
+    pub(crate) caller: StepCaller,
+    pub(crate) id: MoveId,
+    /// The result of a `Store`, or `None` for a `Freeze`.
+    pub(crate) stored: Option<StepResult>,
+    pub(crate) error: Option<RequestError>,
+}

@@ -1,0 +1,150 @@
+//! Moves of partitions between shards (ADR 148).
+
+use std::sync::Arc;
+
+use broker::ShardEngines;
+use broker_api::{MovePartition, Reply, Request, RequestError, Retention, ShardId, StreamRequest};
+use model::record::DeliveryGuarantee::ExactlyOnce;
+use storage::{Engine, LogId};
+
+use super::cluster::{TestCluster, shard};
+use super::relay::{HOME, live};
+use crate::harness::{TestBroker, TestConfig, conn, memory, message};
+use crate::publish::{append, name};
+use crate::retention::{declaration, visible};
+
+const OLD: usize = 1;
+const NEW: usize = 2;
+
+/// Returns a cluster whose stream `t` has one record, on the home or on [`OLD`].
+fn filled(on: usize) -> TestCluster {
+    let engines: Vec<_> = (0..3).map(|_| Arc::new(memory()) as Arc<dyn Engine>).collect();
+    let mut small = TestCluster::disconnected(engines[..=on].to_vec(), TestConfig::default);
+    small.heal();
+    small.declare(declaration("t", "t", Retention::default()));
+    produce(&mut small, on, "first");
+    let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
+    cluster.heal();
+    cluster
+}
+
+fn produce(cluster: &mut TestCluster, on: usize, value: &str) {
+    let reply = cluster.request(on, conn(3), append(name("t"), &[value]));
+    assert!(matches!(reply, Some(Reply::Appended(_))), "{reply:?}");
+}
+
+fn move_to(index: usize) -> StreamRequest {
+    StreamRequest::Move(MovePartition { stream: "t".into(), partition: 0, to: Some(shard(index)) })
+}
+
+/// Starts a move and passes on some rounds of messages. Returns `false` if it has ended by then.
+fn begin_move(cluster: &mut TestCluster, rounds: usize) -> bool {
+    cluster.kernels[HOME].start(conn(4), move_to(NEW));
+    (0..rounds).all(|_| {
+        cluster.kernels.iter_mut().for_each(TestBroker::run_until_idle);
+        cluster.pass_messages()
+    })
+}
+
+fn publish(cluster: &mut TestCluster, value: &str) {
+    let reply = cluster.request(HOME, conn(2), Request::Publish(message("t", value, ExactlyOnce)));
+    assert!(matches!(reply, Some(Reply::Published(_))), "{reply:?}");
+}
+
+fn stored_records(cluster: &TestCluster, on: usize) -> u64 {
+    (0..100).filter_map(|log| cluster.kernels[on].engine.bounds(LogId(log))).map(|it| it.end).sum()
+}
+
+#[test]
+fn partition_moves_and_returns_while_a_subscriber_gets_each_record_once() {
+    let mut cluster = filled(HOME);
+    cluster.request(HOME, conn(1), broker_api::SessionRequest::Subscribe(live()));
+    let mut expected = vec!["first"];
+    for (to, other) in [(OLD, NEW), (NEW, OLD), (OLD, NEW)] {
+        cluster.request(HOME, conn(4), move_to(to));
+        produce(&mut cluster, to, "direct");
+        publish(&mut cluster, "relayed");
+        expected.extend(["direct", "relayed"]);
+        assert_eq!(visible(&mut cluster.kernels[to], "t"), expected);
+        cluster.advance_seconds(2);
+        assert_eq!(stored_records(&cluster, other), 0);
+    }
+    assert_eq!(cluster.kernels[HOME].take(conn(1)), expected[1..]);
+}
+
+#[test]
+fn move_completes_after_a_failover_of_any_shard_at_any_step() {
+    for (from, failed) in [(HOME, HOME), (HOME, NEW), (OLD, HOME), (OLD, OLD), (OLD, NEW)] {
+        for rounds in 1.. {
+            let mut cluster = filled(from);
+            if !begin_move(&mut cluster, rounds) {
+                break;
+            }
+            cluster.restart(failed);
+            cluster.heal();
+            publish(&mut cluster, "second");
+            cluster.advance_seconds(16);
+            assert_eq!(
+                visible(&mut cluster.kernels[NEW], "t"),
+                ["first", "second"],
+                "{from} {failed} {rounds}"
+            );
+        }
+    }
+}
+
+#[test]
+fn write_at_any_step_is_stored_once_or_returned() {
+    for from in [HOME, OLD] {
+        for rounds in 1.. {
+            let mut cluster = filled(from);
+            if !begin_move(&mut cluster, rounds) {
+                break;
+            }
+            let reply = cluster.request(from, conn(3), append(name("t"), &["second"]));
+            if matches!(reply, Some(Reply::Moved(..))) {
+                produce(&mut cluster, NEW, "second");
+            }
+            assert_eq!(
+                visible(&mut cluster.kernels[NEW], "t"),
+                ["first", "second"],
+                "{from} {rounds} {reply:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn detached_shards_keep_a_partition_if_one_has_stopped_at_an_earlier_step() {
+    for (from, behind) in [(HOME, HOME), (OLD, HOME), (OLD, OLD), (OLD, NEW)] {
+        for rounds in 0.. {
+            let (mut early, mut late) = (filled(from), filled(from));
+            if !begin_move(&mut early, rounds) {
+                break;
+            }
+            begin_move(&mut late, usize::MAX);
+            // A new shard that is behind has the records only if the old one is no further.
+            let source =
+                |at| if at == behind || (behind, at) == (NEW, OLD) { &early } else { &late };
+            let engines: Vec<_> = (0..3).map(|at| source(at).kernels[at].engine.clone()).collect();
+            let mut all: ShardEngines = (0..3).map(shard).zip(engines.clone()).collect();
+            all.insert(ShardId::META, Arc::new(memory()));
+            broker::reconcile_shards(&all).unwrap();
+            let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
+            cluster.heal();
+            cluster.advance_seconds(3);
+            publish(&mut cluster, "second");
+            let counts = [OLD, NEW].map(|on| stored_records(&cluster, on));
+            assert!(matches!(counts, [2, 0] | [0, 2]), "{from} {behind} {rounds} {counts:?}");
+        }
+    }
+}
+
+#[test]
+fn move_to_the_home_or_to_an_unknown_shard_is_refused() {
+    let mut cluster = filled(OLD);
+    for to in [HOME, 9] {
+        let reply = cluster.request(HOME, conn(4), move_to(to));
+        assert!(matches!(reply, Some(Reply::Error(RequestError::InvalidRecord(_)))), "{reply:?}");
+    }
+}

@@ -1,0 +1,101 @@
+//! The moves of a stream's partitions between shards (ADR 148).
+
+use broker_api::ShardId;
+use bytes::Bytes;
+
+use crate::row::{DecodeError, Reader, Writer};
+
+/// The stage of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MovePhase {
+    /// The copy follows the original, which serves the clients.
+    Copying,
+    /// Clients wait while the copy gets the last records and the state of the original.
+    Sealed,
+    /// The copy is the partition.
+    Done,
+}
+
+/// The move of one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PartitionMove {
+    /// The log id of the partition, which never changes.
+    pub log: u64,
+    /// The id under which the new shard stores that log. A later move has a higher one.
+    pub copy: u64,
+    /// The new shard.
+    pub to: ShardId,
+    /// The stage.
+    pub phase: MovePhase,
+    /// `true` if an operator has chosen the shard, so that the balancer leaves the stream alone.
+    pub is_manual: bool,
+}
+
+/// The last completed move and the current move of each partition of a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartitionMoves(Box<[PartitionMove]>);
+
+impl PartitionMove {
+    /// Returns the position of the move among those of its stream.
+    fn key(&self) -> (u64, bool) {
+        (self.log, self.phase == MovePhase::Done)
+    }
+}
+
+impl PartitionMoves {
+    /// Returns all moves, ordered by log.
+    pub fn all(&self) -> &[PartitionMove] {
+        &self.0
+    }
+
+    fn find(&self, key: (u64, bool)) -> Option<PartitionMove> {
+        self.0.binary_search_by_key(&key, PartitionMove::key).ok().map(|at| self.0[at])
+    }
+
+    /// Returns the move of a log that is not done.
+    pub fn current(&self, log: u64) -> Option<PartitionMove> {
+        self.find((log, false))
+    }
+
+    /// Returns the move that has brought a log to its shard.
+    pub fn completed(&self, log: u64) -> Option<PartitionMove> {
+        self.find((log, true))
+    }
+
+    /// Returns the id under which the shard of a partition stores its log.
+    pub fn stored_log(&self, log: u64) -> u64 {
+        self.completed(log).map_or(log, |done| done.copy)
+    }
+
+    /// Replaces the moves of a log.
+    pub fn set(&mut self, log: u64, moves: impl IntoIterator<Item = PartitionMove>) {
+        let others = self.0.iter().filter(|other| other.log != log).copied();
+        self.0 = others.chain(moves).collect();
+        self.0.sort_by_key(PartitionMove::key);
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let write = |row: Writer, one: &PartitionMove| {
+            let flags =
+                [one.phase == MovePhase::Sealed, one.phase == MovePhase::Done, one.is_manual];
+            row.number(one.log).number(one.copy).number(one.to.0.into()).flags(&flags)
+        };
+        self.0.iter().fold(Writer::default(), write).finish()
+    }
+
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let (mut row, mut all) = (Reader::new(bytes)?, Vec::new());
+        while !row.is_done() {
+            let (log, copy) = (row.number()?, row.number()?);
+            let to = ShardId(row.number()?.try_into().map_err(|_| DecodeError)?);
+            let [is_sealed, is_done, is_manual] = row.flags()?;
+            let phase = match (is_sealed, is_done) {
+                (false, false) => MovePhase::Copying,
+                (true, false) => MovePhase::Sealed,
+                (_, true) => MovePhase::Done,
+            };
+            all.push(PartitionMove { log, copy, to, phase, is_manual });
+        }
+        Ok(Self(all.into()))
+    }
+}

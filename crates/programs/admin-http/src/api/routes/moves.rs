@@ -1,0 +1,67 @@
+//! Starts and lists the moves of partitions between shards.
+
+use admin_api::{Page, PageQuery, PartitionMove, StreamMove};
+use axum::Json;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use broker_api::{MovePartition, MoveStatus, Reply, Request, ShardId, StreamRequest};
+
+use super::streams::partition_error;
+use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use crate::api::encoding::text;
+use crate::api::extract::{Body, ListQuery, NoFilter};
+use crate::api::pagination::Paginator;
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(list_moves)).routes(routes!(move_partition))
+}
+
+/// Lists the moving partitions of the streams that the caller can see.
+#[utoipa::path(
+    get, path = "/moves", tag = "streams",
+    params(PageQuery),
+    responses((status = 200, body = Page<PartitionMove>))
+)]
+async fn list_moves(
+    cx: ApiContext,
+    request: ListQuery<NoFilter>,
+) -> ApiResult<Json<Page<PartitionMove>>> {
+    cx.require_describe("cluster")?;
+    let Reply::Moves(moves) = cx.request(Request::Stream(StreamRequest::ListMoves)).await? else {
+        return Err(HttpError::unexpected_reply());
+    };
+    let view = |MoveStatus { stream, partition, from, to, remaining, problem }| PartitionMove {
+        stream: text(&stream),
+        partition,
+        from: from.0,
+        to: to.0,
+        remaining,
+        problem,
+    };
+    let paginator = Paginator::of(request.page)?;
+    let cursor = |moving: &PartitionMove| format!("{}/{:010}", moving.stream, moving.partition);
+    let mut moves: Vec<_> = moves.into_iter().map(view).collect();
+    moves.retain(|moving| cursor(moving) > paginator.after && paginator.matches(&moving.stream));
+    moves.sort_by_key(cursor);
+    Ok(Json(paginator.first(moves.into_iter(), cursor)))
+}
+
+/// Starts to move a partition to another shard, while its clients keep working.
+#[utoipa::path(
+    post, path = "/streams/{name}/move", tag = "streams",
+    params(("name" = String, Path, description = "The stream's name.")),
+    request_body = StreamMove,
+    responses((status = 204))
+)]
+async fn move_partition(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(StreamMove { partition, shard }): Body<StreamMove>,
+) -> ApiResult<StatusCode> {
+    cx.require_alter("cluster")?;
+    let request =
+        MovePartition { stream: name.clone().into(), partition, to: Some(ShardId(shard)) };
+    let started = cx.request(Request::Stream(StreamRequest::Move(request))).await;
+    started.map_err(|error| partition_error(&cx, &name, partition, error))?;
+    Ok(StatusCode::NO_CONTENT)
+}

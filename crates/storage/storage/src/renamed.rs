@@ -1,0 +1,176 @@
+//! An engine in which some logs are stored under other ids than their users know (ADR 148).
+//!
+//! The id of a dropped log must never be used again, but a partition can return to a shard that it
+//! has left. Each copy of a partition therefore has an id of its own.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use model::filter::Filter;
+use model::subject::Subject;
+
+use crate::engine::{
+    Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, IndexMemory,
+    LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
+    StoredBytes, SubjectSpan, SubmitError, Table, UnknownGaps, WriteBatch,
+};
+use crate::log_part::{LogPart, PartRequest};
+use crate::transaction::{Isolation, ProducerStatus};
+
+/// The ids under which logs are stored.
+#[derive(Debug, Default)]
+pub struct LogAliases {
+    stored: RwLock<HashMap<LogId, LogId>>,
+    /// Whether `stored` has an entry, readable without the lock.
+    has_any: AtomicBool,
+}
+
+impl LogAliases {
+    /// Makes `log` refer to the log with the id `stored`, which no queue may reference.
+    pub fn set(&self, log: LogId, stored: LogId) {
+        self.stored.write().unwrap_or_else(PoisonError::into_inner).insert(log, stored);
+        self.has_any.store(true, Ordering::Release);
+    }
+
+    fn stored(&self, log: LogId) -> LogId {
+        if !self.has_any.load(Ordering::Acquire) {
+            return log;
+        }
+        self.stored.read().unwrap_or_else(PoisonError::into_inner).get(&log).copied().unwrap_or(log)
+    }
+
+    /// Replaces stored ids by those that the users know.
+    fn reverse<'a>(&self, logs: impl Iterator<Item = &'a mut LogId>) {
+        let stored = self.stored.read().unwrap_or_else(PoisonError::into_inner);
+        let known: HashMap<LogId, LogId> =
+            stored.iter().map(|(log, stored)| (*stored, *log)).collect();
+        logs.for_each(|log| *log = known.get(&*log).copied().unwrap_or(*log));
+    }
+}
+
+/// An [`Engine`] that applies [`LogAliases`]. The error of a write names the stored log.
+#[derive(Debug)]
+pub struct RenamingEngine {
+    /// The engine that stores the logs.
+    pub inner: Arc<dyn Engine>,
+    /// The aliases.
+    pub aliases: Arc<LogAliases>,
+}
+
+/// Implements methods by calling the inner engine. With `of_log`, their first argument is a log.
+macro_rules! delegate {
+    (of_log $(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
+        fn $name(&self, log: LogId, $($argument: $type),*) $(-> $result)? {
+            self.inner.$name(self.aliases.stored(log), $($argument),*)
+        }
+    )*};
+    ($(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
+        fn $name(&self, $($argument: $type),*) $(-> $result)? {
+            self.inner.$name($($argument),*)
+        }
+    )*};
+}
+
+impl Engine for RenamingEngine {
+    fn submit(&self, mut write: WriteBatch, done: CommitCallback) {
+        for op in &mut write.ops {
+            let log = match op {
+                Op::Append(append) => &mut append.log,
+                Op::CreateLog { log, .. }
+                | Op::SetRetention { log, .. }
+                | Op::SetSizes { log, .. }
+                | Op::CountSubjects { log, .. }
+                | Op::ExpireProducers { log, .. }
+                | Op::DropLog(log)
+                | Op::Import { log, .. }
+                | Op::Advance { log, .. }
+                | Op::NoteSkipped { log, .. }
+                | Op::Trim { log, .. }
+                | Op::Delete { log, .. }
+                | Op::Unpin { log, .. }
+                | Op::Cursor { log, .. }
+                | Op::PutEnd { log, .. } => log,
+                Op::Settle { .. }
+                | Op::UpdateRefs { .. }
+                | Op::Put { .. }
+                | Op::Remove { .. }
+                | Op::CountRemovals(_)
+                | Op::UseReserve => continue,
+            };
+            *log = self.aliases.stored(*log);
+        }
+        self.inner.submit(write, done);
+    }
+
+    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
+        let mut all = self.inner.cursors(from, limit);
+        self.aliases.reverse(all.iter_mut().map(|(_, log, _)| log));
+        all
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        let mut all = self.inner.damage();
+        self.aliases
+            .reverse(all.iter_mut().filter_map(|damage| Some(&mut damage.lost.as_mut()?.log)));
+        all
+    }
+
+    fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
+        let mut all = self.inner.lost_offsets();
+        self.aliases.reverse(all.iter_mut().map(|(log, _)| log));
+        all
+    }
+
+    delegate! {
+        of_log
+        fn read(from: Offset, limits: ReadLimits) -> Result<Vec<StoredBatch>, ReadError>;
+        fn read_part(offsets: Range<Offset>, limits: ReadLimits) -> Result<Vec<StoredBatch>, ReadError>;
+        fn read_isolated(from: Offset, max_bytes: usize, isolation: Isolation)
+            -> Result<Vec<StoredBatch>, ReadError>;
+        fn export(request: &PartRequest) -> Result<LogPart, ReadError>;
+        fn producers() -> Vec<ProducerStatus>;
+        fn bounds() -> Option<Bounds>;
+        fn seek_isolated(timestamp_ms: i64, isolation: Isolation)
+            -> Result<Option<(Offset, i64)>, ReadError>;
+        fn last(filter: &Filter) -> Result<Option<Offset>, ReadError>;
+        fn next(filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError>;
+        fn count(filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError>;
+        fn offsets(filter: &Filter, range: Range<Offset>, limit: usize) -> Result<Vec<Offset>, ReadError>;
+        fn subject(subject: &Subject) -> Result<Option<SubjectSpan>, ReadError>;
+        fn subjects(filter: &Filter, after: Option<&Subject>, limit: usize)
+            -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
+        fn subject_count() -> Result<u64, ReadError>;
+        fn note_purged(subject: &Subject, range: Range<Offset>);
+        fn appended_since(clock_ms: i64) -> Result<Offset, ReadError>;
+        fn shared_log() -> LogId;
+        fn purge_lost(below: Offset) -> Result<u64, SubmitError>;
+        fn epochs() -> Vec<(u64, Offset)>;
+        fn repair_losses() -> Vec<Range<Offset>>;
+        fn unknown_gaps() -> UnknownGaps;
+        fn skipped_offsets() -> Vec<Range<Offset>>;
+        fn deleted(range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
+        fn excluded(range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
+        fn retention() -> Option<RetentionPolicy>;
+    }
+
+    delegate! {
+        fn load(task: LoadTask);
+        fn clock_ms() -> i64;
+        fn wall_ms() -> Option<i64>;
+        fn clock_fault() -> Option<ClockFault>;
+        fn accept_clock();
+        fn clear_damage() -> Result<(), String>;
+        fn get(table: Table, key: &[u8]) -> Option<Bytes>;
+        fn scan(table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)>;
+        fn refs(queue: LogId, from: u64, limit: usize) -> Vec<Reference>;
+        fn stats() -> EngineStats;
+        fn pending_bytes() -> u64;
+        fn index_memory(tenant: u32) -> IndexMemory;
+        fn stored_bytes() -> BTreeMap<u32, StoredBytes>;
+        fn close();
+    }
+}
