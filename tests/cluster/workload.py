@@ -198,6 +198,7 @@ class KafkaTransactions(KafkaClient):
     """Writes to several topics in transactions. It commits most, aborts some, and leaves a few to its next instance."""
 
     SUBJECTS = ("ledger", "inbox/audit")
+    ending_weights = (14, 5, 1)
 
     def __init__(self, workload, name, subjects=SUBJECTS):
         super().__init__(workload, name)
@@ -244,7 +245,7 @@ class KafkaTransactions(KafkaClient):
         is_flushed = producer.flush(CLIENT_TIMEOUT) == 0
         # The readers get the time to see an open transaction.
         self.stopping.wait(self.pace)
-        ending = random.choices(("commit", "abort", "leave"), (14, 5, 1))[0]
+        ending = random.choices(("commit", "abort", "leave"), self.ending_weights)[0]
         if ending == "abort" and not is_flushed:
             # librdkafka would purge batches that may be stored, and reuse their sequence numbers.
             ending = "leave"

@@ -2,8 +2,9 @@
 
 use std::cmp::Reverse;
 
+use crate::disk::DiskSpace;
 use crate::health::Isolation;
-use crate::shard_view::{ShardMember, ShardView};
+use crate::shard_view::{ShardLoad, ShardMember, ShardView};
 use crate::table::{FIRST_SHARD, Phase, ShardPlan, ShardTable};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 use crate::zones::is_same_zone;
@@ -14,6 +15,15 @@ const REPLICAS: usize = 3;
 pub(crate) const NODE_REPLICAS_MAX: usize = 12;
 /// The largest number of data shards in a cluster.
 pub const DATA_SHARDS_MAX: u16 = 64;
+
+/// The units in which the sizes and the write rates of shards are compared. Less is not worth a move.
+const SIZE_UNIT: u64 = 1 << 30;
+const RATE_UNIT: u64 = 1 << 20;
+
+/// Returns `true` if moving `load` between two nodes clearly narrows the gap between them.
+fn narrows(gap: u64, load: u64) -> bool {
+    load > 0 && gap > load + load / 2
+}
 
 /// Changes a copy of the table.
 pub(crate) struct Planner<'a> {
@@ -77,10 +87,59 @@ impl<'a> Planner<'a> {
         others.iter().filter(|other| is_same_zone(zone(other), zone(node))).count()
     }
 
-    /// Returns the least loaded spare node in the zone that has the fewest of `others`.
-    fn best_spare(&self, taken: &[String], others: &[String]) -> Option<&'a str> {
-        let cost = |node: &&str| (self.zone_peers(node, others), self.replica_count(node));
-        self.spares(taken).min_by_key(cost)
+    fn load(&self, plan: &ShardPlan) -> ShardLoad {
+        self.view.shard(plan.id).map(|shard| shard.load).unwrap_or_default()
+    }
+
+    /// Returns the size of the replicas of a node, in [`SIZE_UNIT`].
+    fn size_on(&self, node: &str) -> u64 {
+        self.table
+            .plans()
+            .filter(|plan| plan.includes(node))
+            .map(|plan| self.load(plan).disk_bytes / SIZE_UNIT)
+            .sum()
+    }
+
+    /// Returns the write rate of the shards that a node leads, in [`RATE_UNIT`], if all have measured it.
+    fn rate_on(&self, node: &str) -> Option<u64> {
+        let led = self.view.shards.iter().filter(|shard| shard.leader.as_deref() == Some(node));
+        led.map(|shard| Some(shard.load.write_rate? / RATE_UNIT)).sum()
+    }
+
+    fn disk(&self, node: &str) -> Option<DiskSpace> {
+        self.view.node(node)?.serving.disk
+    }
+
+    /// Returns `true` if a node has space for a shard, and for those that it is still copying.
+    fn fits(&self, node: &str, shard: &ShardView) -> bool {
+        let is_copying = |plan: &&ShardPlan| {
+            plan.includes(node) && self.view.shard(plan.id).is_some_and(|it| !it.has_voter(node))
+        };
+        let arriving: u64 =
+            self.table.plans().filter(is_copying).map(|plan| self.load(plan).disk_bytes).sum();
+        self.disk(node).is_none_or(|disk| disk.free_bytes >= arriving + shard.load.disk_bytes)
+    }
+
+    /// Returns the least loaded suitable spare node in the zone that has the fewest of `others`.
+    fn best_spare(
+        &self,
+        taken: &[String],
+        others: &[String],
+        suits: impl Fn(&str) -> bool,
+    ) -> Option<&'a str> {
+        let cost = |node: &&str| {
+            (
+                self.zone_peers(node, others),
+                self.is_nearly_full(node),
+                self.replica_count(node),
+                self.size_on(node),
+            )
+        };
+        self.spares(taken).filter(|node| suits(node)).min_by_key(cost)
+    }
+
+    fn is_nearly_full(&self, node: &str) -> bool {
+        self.disk(node).is_some_and(|disk| disk.free_bytes < disk.reserve_bytes)
     }
 
     /// Makes the changes that must not wait: founding, and restoring the number of replicas.
@@ -151,7 +210,7 @@ impl<'a> Planner<'a> {
             // A voter that was about to be replaced has the data already.
             let mut voters = shard.members.iter().filter(|member| member.is_voter);
             let former = voters.find(|it| !is_leaving(&it.node) && !nodes.contains(&it.node));
-            let spare = || self.best_spare(&nodes, &nodes);
+            let spare = || self.best_spare(&nodes, &nodes, |node| self.fits(node, shard));
             let Some(node) = former.map(|member| &*member.node).or_else(spare) else { break };
             nodes.push(node.to_owned());
         }
@@ -168,7 +227,10 @@ impl<'a> Planner<'a> {
             let is_stuck = shard.members.iter().any(|it| it.is_lost && it.node == plan.nodes[slot]);
             if (is_lost || is_stuck)
                 && shard.leader.is_some()
-                && let Some(spare) = self.best_spare(&plan.nodes, &other_nodes(plan, slot))
+                && let Some(spare) =
+                    self.best_spare(&plan.nodes, &other_nodes(plan, slot), |node| {
+                        self.fits(node, shard)
+                    })
             {
                 spare.clone_into(&mut plan.nodes[slot]);
             }
@@ -189,7 +251,7 @@ impl<'a> Planner<'a> {
             |node: &&str| (self.leader_count(node), is_avoided(node), self.replica_count(node));
         let mut nodes = Vec::from_iter(self.spares(&[]).min_by_key(load).map(str::to_owned));
         while nodes.len() < self.eligible.len().clamp(1, self.replication_factor) {
-            let Some(node) = self.best_spare(&nodes, &nodes) else {
+            let Some(node) = self.best_spare(&nodes, &nodes, |_| true) else {
                 return Err(format!(
                     "too few healthy nodes with the engine role have room for another shard; a \
                      node holds at most {NODE_REPLICAS_MAX}, so add one"
@@ -279,8 +341,8 @@ impl<'a> Planner<'a> {
         plan.phase == Phase::Active && self.view.shard(plan.id).is_some_and(is_current)
     }
 
-    /// Moves one replica away from a drained node, from a zone that has too many of its shard, or
-    /// from a node that has two more than another. It waits while another replica is moving.
+    /// Moves one replica away from a drained or nearly full node, from a zone that has too many of its
+    /// shard, or from a node that has more than another. It waits while another replica is moving.
     pub(crate) fn move_replica(&mut self) {
         let has_leader = |plan: &&ShardPlan| {
             self.view.shard(plan.id).is_some_and(|shard| shard.leader.is_some())
@@ -299,14 +361,31 @@ impl<'a> Planner<'a> {
             for (slot, source) in plan.nodes.iter().enumerate() {
                 let others = other_nodes(plan, slot);
                 let Some(node) = self.view.node(source) else { continue };
-                let Some(target) = self.best_spare(&plan.nodes, &others) else { continue };
+                let has_room = |node: &str| {
+                    self.disk(node).is_none_or(|disk| disk.room_bytes() > shard.load.disk_bytes)
+                };
+                let Some(target) = self.best_spare(&plan.nodes, &others, has_room) else {
+                    continue;
+                };
                 let must_go = node.is_online && (node.is_draining || !node.roles.engine);
                 let spread =
                     self.zone_peers(target, &others).cmp(&self.zone_peers(source, &others));
                 let excess = self.replica_count(source).saturating_sub(self.replica_count(target));
-                if must_go || spread.is_lt() || (spread.is_eq() && excess >= 2) {
+                let (size, is_full) =
+                    (shard.load.disk_bytes / SIZE_UNIT, self.is_nearly_full(source));
+                let gap = self.size_on(source).saturating_sub(self.size_on(target));
+                let is_uneven = is_full || excess >= 2 || (excess == 1 && narrows(gap, size));
+                if must_go || spread.is_lt() || (spread.is_eq() && is_uneven) {
                     let leads = shard.leader.as_ref() == Some(source);
-                    let cost = (!must_go, spread, Reverse(excess), leads, shard.load.bytes);
+                    let cost = (
+                        !must_go,
+                        spread,
+                        !is_full,
+                        Reverse(excess),
+                        gap.abs_diff(2 * size),
+                        leads,
+                        shard.load.bytes,
+                    );
                     moves.push((cost, index, slot, target));
                 }
             }
@@ -316,8 +395,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the shards whose leader has at least two more than one of its voters, each with that
-    /// voter. The most useful transfer is first.
+    /// Returns the shards whose leader has two more than one of its voters, or one more and much more
+    /// traffic, each with that voter. The most useful transfer is first.
     pub(crate) fn transfers(&self) -> Vec<(u16, &'a str)> {
         let mut all = Vec::new();
         for plan in self.table.plans().filter(|plan| self.is_settled(plan)) {
@@ -330,8 +409,18 @@ impl<'a> Planner<'a> {
             };
             for member in shard.members.iter().filter(can_lead) {
                 let (from, to) = (self.leader_count(leader), self.leader_count(&member.node));
-                if from >= to + 2 && self.eligible.contains(&&*member.node) {
-                    all.push((Reverse(from - to), shard.load.bytes, plan.id, &*member.node));
+                let rates = self.rate_on(leader).zip(self.rate_on(&member.node));
+                let gap = rates.map_or(0, |(from, to)| from.saturating_sub(to));
+                let rate = shard.load.write_rate.unwrap_or(0) / RATE_UNIT;
+                let is_uneven = from >= to + 2 || (from > to && narrows(gap, rate));
+                if is_uneven && self.eligible.contains(&&*member.node) {
+                    all.push((
+                        Reverse(from - to),
+                        gap.abs_diff(2 * rate),
+                        shard.load.bytes,
+                        plan.id,
+                        &*member.node,
+                    ));
                 }
             }
         }
@@ -552,5 +641,37 @@ mod tests {
             assert!(planner.retire(id, configured).unwrap_err().contains(reason));
         }
         assert_eq!(planner.table.retiring, None);
+    }
+
+    #[test]
+    fn replica_moves_only_to_a_node_with_room() {
+        for (free, is_moved) in [(48, false), (90, true)] {
+            let (table, mut view) = cluster("abcd", &["abc", "bac"]);
+            view.shards.iter_mut().for_each(|shard| shard.load.disk_bytes = 45);
+            view.nodes[3].serving.disk = DiskSpace::new((free, 100));
+            let mut planner = Planner::new(table, &view);
+            planner.move_replica();
+            assert_eq!(plans(&planner).concat().contains('d'), is_moved);
+        }
+    }
+
+    #[test]
+    fn replica_leaves_a_nearly_full_node() {
+        let (table, mut view) = cluster("abcd", &["abc"]);
+        view.nodes[1].serving.disk = DiskSpace::new((5, 100));
+        let mut planner = Planner::new(table, &view);
+        planner.move_replica();
+        assert_eq!(plans(&planner), ["adc"]);
+    }
+
+    #[test]
+    fn two_busy_shards_get_different_leaders() {
+        for (rates, expected) in [([9, 9, 0], 2), ([9, 0, 0], 0), ([9, 9, 9], 0)] {
+            let (table, mut view) = cluster("ab", &["ab", "ab", "ba"]);
+            for (shard, rate) in view.shards.iter_mut().zip(rates) {
+                shard.load.write_rate = Some(rate * RATE_UNIT);
+            }
+            assert_eq!(Planner::new(table, &view).transfers().len(), expected, "{rates:?}");
+        }
     }
 }

@@ -33,6 +33,7 @@ mod balance;
 mod balancer;
 mod dialer;
 mod discovery;
+mod disk;
 mod health;
 mod level;
 mod listener;
@@ -60,6 +61,7 @@ mod zones;
 
 pub use balance::DATA_SHARDS_MAX;
 pub use consensus::{Leadership, Timing};
+pub use disk::DiskSpace;
 pub use health::{QuorumRisk, check_replicas, check_stoppable, critical_zones};
 pub use message::Purpose;
 pub use message::fuzz_frame;

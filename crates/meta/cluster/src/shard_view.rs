@@ -9,6 +9,10 @@ pub struct ShardLoad {
     pub partitions: u64,
     /// The size of the stored batches in bytes, on the disk and in the object tier.
     pub bytes: u64,
+    /// The size of the leader's files in bytes, which a new replica needs too.
+    pub disk_bytes: u64,
+    /// The bytes written per second, once the leader has measured that.
+    pub write_rate: Option<u64>,
     /// The records that were appended since the leader has opened its kernel.
     pub appended_records: u64,
     /// `true` if the shard is the home of a tenant.

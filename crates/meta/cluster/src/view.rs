@@ -2,6 +2,7 @@
 
 use wire::Wire;
 
+use crate::disk::DiskSpace;
 use crate::shard_view::{ReplicaReport, ShardMember, ShardView};
 
 /// The components that a node runs.
@@ -22,6 +23,8 @@ pub struct ServingState {
     pub is_cut_off: bool,
     /// The server is shutting down.
     pub is_stopping: bool,
+    /// The space on its disk, once that has been measured.
+    pub disk: Option<DiskSpace>,
 }
 
 /// The relation of a node to its cluster.
@@ -90,7 +93,7 @@ impl ClusterView {
     }
 
     /// Returns `true` if every shard follows its plan, and no node is joining or leaving.
-    pub(crate) fn is_steady(&self) -> bool {
+    pub fn is_steady(&self) -> bool {
         let is_in_place =
             |node: &NodeView| (node.id.is_none() || node.is_in_sync) && !node.is_draining;
         self.state == ClusterState::Available

@@ -103,5 +103,6 @@ pub fn load_of(tenants: &Tenants) -> ShardLoad {
         appended_records: tenants.overview(0).stats.stored,
         is_home: !tenants.homes().is_empty(),
         released: tenants.released_shard().map(|shard| shard.0),
+        ..ShardLoad::default()
     }
 }

@@ -105,8 +105,15 @@ pub fn topology(
         shards: shard_nodes(view, before),
         nodes: view.nodes.iter().map(node).collect(),
         retiring: view.retiring.map(ShardId),
-        ..Topology::default()
+        room_bytes: view.shards.iter().filter_map(|shard| room_of(view, shard)).collect(),
+        balances_partitions: view.is_steady(),
     }
+}
+
+/// Returns the bytes that all nodes of a shard have room for.
+fn room_of(view: &ClusterView, shard: &ShardView) -> Option<(ShardId, u64)> {
+    let rooms = shard.planned.iter().map(|name| Some(view.node(name)?.serving.disk?.room_bytes()));
+    Some((ShardId(shard.id), rooms.min()??))
 }
 
 fn endpoint((name, address): &(String, String)) -> Option<NodeEndpoint> {

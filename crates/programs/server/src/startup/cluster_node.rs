@@ -409,6 +409,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         self.front.node.set_serving(ServingState {
             is_cut_off: self.unreached_since.is_some_and(|since| since.elapsed() >= grace),
             is_stopping: !self.process.status.is_serving(),
+            disk: cluster::DiskSpace::new(self.front.services.monitor.disk()),
         });
     }
 
@@ -450,7 +451,9 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
         if view.is_forming && node.topology.is_pending() {
             return;
         }
-        let topology = view::topology(view, announcement, node.topology.get().as_deref());
+        let mut topology = view::topology(view, announcement, node.topology.get().as_deref());
+        topology.balances_partitions &=
+            self.front.services.config.current().config.cluster.balance_partitions;
         let endpoints = topology.brokers().flat_map(|broker| &broker.endpoints);
         let brokers = Some(endpoints.map(NodeEndpoint::to_string).collect());
         node.topology.set(topology);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use broker::{Broker, Tenants};
 use broker_api::{PeerInfo, ShardId};
-use cluster::{Leadership, Operation};
+use cluster::{Leadership, Operation, ShardLoad};
 use driver::{DataShard, HandoverAction, InjectConnection, Quorum, Settings, read_clocks};
 use storage::Engine;
 use tokio::sync::watch;
@@ -25,6 +25,8 @@ const KERNEL_TIMEOUT: Duration = Duration::from_secs(5);
 const FORMING_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which a kernel is measured, and is checked for lost records.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The time over which the write rate of a shard is averaged, so that a burst moves no leader.
+const RATE_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause after a failure to open a kernel, if no other node takes over.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -247,7 +249,12 @@ impl<'a> Leader<'a> {
             self.start_meta_tasks(&open, engine, status, sender);
         } else {
             let tenants = open.kernel.tenants.clone();
-            open.runtime.handle().spawn(report_load(self.front.clone(), self.shard, tenants));
+            open.runtime.handle().spawn(report_load(
+                self.front.clone(),
+                self.shard,
+                engine,
+                tenants,
+            ));
         }
         Ok(open)
     }
@@ -395,14 +402,29 @@ fn wait_until(limit: Duration, mut is_met: impl FnMut() -> bool) -> bool {
 }
 
 /// Passes the load of a data shard to the cluster, and the configured quota to its kernel.
-async fn report_load(front: Arc<ClusterFront>, shard: u16, tenants: Arc<Tenants>) {
+async fn report_load(
+    front: Arc<ClusterFront>,
+    shard: u16,
+    engine: Arc<dyn Engine>,
+    tenants: Arc<Tenants>,
+) {
     let mut applied = None;
+    let (mut since, mut written, mut write_rate) =
+        (Instant::now(), engine.stats().written_bytes, None);
     loop {
         let quota = front.services.config.current().config.quota.quota();
         if applied.replace(quota) != Some(quota) {
             tenants.first().set_quota(quota);
         }
-        front.node.set_load(shard, shards::load_of(&tenants));
+        let stats = engine.stats();
+        if since.elapsed() >= RATE_INTERVAL {
+            write_rate =
+                Some(stats.written_bytes.saturating_sub(written) / since.elapsed().as_secs());
+            (since, written) = (Instant::now(), stats.written_bytes);
+        }
+        let load =
+            ShardLoad { disk_bytes: stats.disk_bytes, write_rate, ..shards::load_of(&tenants) };
+        front.node.set_load(shard, load);
         sleep(LOAD_INTERVAL).await;
     }
 }
