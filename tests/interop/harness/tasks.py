@@ -75,10 +75,13 @@ def headers(record):
 
 
 class Proxy:
-    """A TCP proxy that can lose the data of its current connections in one direction."""
+    """A TCP proxy that can lose the data of its current connections in one direction.
+
+    `admit` gets the socket of each client, and returns whether the connection is forwarded.
+    """
 
     def __init__(self, target=None):
-        self.target = target
+        self.target, self.admit = target, lambda _: True
         self.listener = socket.create_server((HOST, 0))
         self.address = self.listener.getsockname()
         self.connections, self.muted = [], set()
@@ -88,6 +91,9 @@ class Proxy:
         with contextlib.suppress(OSError):
             while True:
                 client = self.listener.accept()[0]
+                if not self.admit(client):
+                    client.close()
+                    continue
                 try:
                     server = socket.create_connection(self.target)
                 except OSError:

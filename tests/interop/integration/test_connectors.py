@@ -6,6 +6,7 @@ import http.server
 import json
 import queue
 import shutil
+import socket
 import ssl
 import threading
 
@@ -80,6 +81,39 @@ def test_mqtt_bridge_forwards_both_ways_without_a_loop(configured, mosquitto):
         wait_for_status(server, "connectors/source", sent=1, filtered=1)
         wait_for_status(server, "connectors/sink", sent=1, filtered=1, backlog=0)
     assert payloads(server, "out") == ["1", "2"]
+
+
+def check_bridge(configured, address, broker):
+    remote = url("mqtt", address)
+    up = sink(remote, remove_prefix="out", to="up/{subject}")
+    down = source(remote, from_="v3/app/#", remove_prefix="v3/app/")
+    server = configured(stream("out") + stream("in") + up + down)
+    wait_for_status(server, "connectors/source", state="running")
+    with mqtt.Client(broker.address) as far:
+        far.subscribe("up/a", 0)
+        send(server, numbers(0, 50))
+        assert [int(message.payload) for message in far.take(50)] == list(range(50))
+        far.publish("v3/app/in/a", "uplink", 0)
+        wait_until(lambda: payloads(server, "in") == ["uplink"], "the message arrives without the prefix")
+    wait_for_status(server, "connectors/sink", sent=50, backlog=0)
+
+
+@pytest.mark.parametrize("refusal", [b"\x20\2\0\1", b"\x20\3\0\x84\0", b""])
+def test_mqtt_bridge_falls_back_to_3_1_1(configured, mosquitto, proxy, refusal):
+    def admit(client):
+        if b"MQTT\4" in client.recv(1000, socket.MSG_PEEK):
+            return True
+        client.recv(1000)
+        client.sendall(refusal)
+        return False
+
+    proxy.target, proxy.admit = mosquitto.address, admit
+    check_bridge(configured, proxy.address, mosquitto)
+
+
+def test_mqtt_bridge_accepts_qos_0(configured, tmp_path):
+    with contextlib.closing(Mosquitto(tmp_path, "max_qos 0\n")) as broker:
+        check_bridge(configured, broker.address, broker)
 
 
 def test_mqtt_sink_delivers_again_after_a_kill_before_its_commit(configured, mosquitto, proxy):

@@ -140,7 +140,7 @@ impl Connector {
         match kind {
             Kind::MqttSink { input, to } => {
                 let reader = open_reader(local, input).await?;
-                let sink = MqttSink::connect(remote, &local.client_id, to, *batch_size).await?;
+                let sink = MqttSink::connect(remote, &local.client_id, to).await?;
                 sink::run(local, reader, sink, memory).await
             }
             Kind::KafkaSink { input, topic } => {

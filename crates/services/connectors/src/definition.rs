@@ -74,14 +74,14 @@ impl Definition {
 /// The direction and the remote protocol of a connector.
 #[derive(Debug)]
 pub enum Kind {
-    /// Publishes to an MQTT 5 broker.
+    /// Publishes to an MQTT broker.
     MqttSink {
         /// The local records.
         input: Input,
         /// The remote topic.
         to: SubjectTemplate,
     },
-    /// Subscribes at an MQTT 5 broker.
+    /// Subscribes at an MQTT broker.
     MqttSource {
         /// The remote topic filter.
         from: Filter,

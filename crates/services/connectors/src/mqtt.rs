@@ -1,115 +1,46 @@
-//! The MQTT 5 sink and source. Both use QoS 1.
+//! The MQTT sink and source. Both use QoS 1, unless the broker supports only QoS 0.
 
-use std::pin::Pin;
-use std::sync::Arc;
-use std::{future, io};
+mod client;
+
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use model::filter::Filter;
 use model::record::{Header, Record};
-use rumqttc::{
-    AckMode, AsyncClient, Broker, ConnAckProperties, ConnectionError, Event, EventLoop, ManualAck,
-    MqttOptions, Packet, PersistedAckMode, PersistedSession, PubAckReason, Publish,
-    PublishNoticeError, PublishOptions, PublishProperties, QoS, RetainForwardRule, SessionStore,
-    SessionStoreError, SessionStoreKey, SubscribeFilter, SubscribeReasonCode,
+use mqtt_codec::publish::PublishQos;
+use mqtt_codec::text::FIELD_BYTES_MAX;
+use mqtt_codec::{
+    Ack, Binary, MessageProperties, MqttString, Packet, PacketId, Publish, Qos, ReasonCode,
+    RetainHandling, Subscribe, Subscription, SubscriptionOptions,
 };
-use rustls::pki_types::ServerName;
 use service::now_ms;
-use service::task::{InputRecord, SubjectTemplate, TaskError};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::task::JoinSet;
-use tokio_rustls::TlsConnector;
+use service::task::{BATCH_BYTES_MAX, InputRecord, SubjectTemplate, TaskError};
 
+use self::client::{Client, Session};
 use crate::Remote;
 use crate::sink::{Outgoing, Rejections, Sink};
 use crate::source::{Incoming, Source};
-use crate::transport::connect_tcp;
 
-const KEEP_ALIVE_SECONDS: u16 = 30;
-/// The time for which the remote broker keeps the session of a disconnected source: 7 days.
-const SESSION_EXPIRY_SECONDS: u32 = 7 * 86_400;
-/// The Maximum Packet Size of a source. The remote broker discards larger messages.
-const PACKET_BYTES_MAX: u32 = 17 << 20;
-/// The size of the received messages in bytes at which a source stops reading.
-const BUFFER_BYTES: usize = 2 << 20;
-/// Maximum length of a string or of binary data in a packet (MQTT 5.0 §1.5.4).
-const STRING_BYTES_MAX: usize = 65_535;
-
-/// A connection, and the task that drives it. Dropping it closes the connection.
-struct Connection {
-    client: AsyncClient,
-    task: JoinSet<TaskError>,
-}
-
-impl Connection {
-    /// Waits for the end of the connection and returns the reason.
-    async fn closed(&mut self) -> TaskError {
-        let ended = self.task.join_next().await.and_then(Result::ok);
-        ended.unwrap_or_else(|| TaskError("the MQTT client has stopped".to_owned()))
-    }
-}
-
-fn options(remote: &Remote, client_id: &str) -> MqttOptions {
-    let address = remote.addresses.first().cloned().unwrap_or_default();
-    let (host, port) = address.rsplit_once(':').unwrap_or_default();
-    let host = host.trim_matches(['[', ']']).to_owned();
-    let mut options = MqttOptions::new(client_id, Broker::tcp(&host, port.parse().unwrap_or(0)));
-    options.set_keep_alive(KEEP_ALIVE_SECONDS).set_connect_timeout(remote.timeout);
-    if let Some(login) = &remote.login {
-        options.set_credentials(&login.user, login.password.clone());
-    }
-    let allowed = remote.allowed_hosts.clone();
-    let open = move || connect_tcp(allowed.clone(), address.clone());
-    match remote.tls.as_ref().map(|tls| TlsConnector::from(tls.rustls.clone())) {
-        None => options.set_socket_connector(move |_, _| open()),
-        Some(connector) => options.set_socket_connector(move |_, _| {
-            let (connector, host, stream) = (connector.clone(), host.clone(), open());
-            async move {
-                let name = ServerName::try_from(host).map_err(io::Error::other)?;
-                connector.connect(name, stream.await?).await
-            }
-        }),
-    };
-    options
-}
+/// The number of unacknowledged messages of a sink with MQTT 3.1.1, in which a broker cannot announce
+/// its limit. It is the limit of Azure IoT Hub.
+const IN_FLIGHT_V311: u16 = 16;
+/// The codes of a PUBACK that refuse one message.
+const REFUSALS: [ReasonCode; 3] =
+    [ReasonCode::NotAuthorized, ReasonCode::TopicNameInvalid, ReasonCode::PayloadFormatInvalid];
 
 /// Logs in with a clean session.
 pub(crate) async fn probe(remote: &Remote, client_id: &str) -> Result<(), TaskError> {
-    connect(remote, options(remote, client_id), 1).await.map(drop)
-}
-
-/// Connects and returns the properties of the CONNACK. The client can queue `capacity` requests.
-async fn connect(
-    remote: &Remote,
-    options: MqttOptions,
-    capacity: usize,
-) -> Result<(AsyncClient, Box<EventLoop>, Option<ConnAckProperties>), TaskError> {
-    let (client, events) = AsyncClient::builder(options).capacity(capacity).build();
-    let mut events = Box::new(events);
-    loop {
-        let event = Box::pin(events.poll()).await;
-        let event =
-            event.map_err(|error| TaskError::failed(format!("connect to {remote}"), error))?;
-        if let Event::Incoming(Packet::ConnAck(connack)) = event {
-            if connack.properties.as_ref().is_some_and(|one| one.max_qos == Some(0)) {
-                return Err(TaskError(format!("{remote} does not support QoS 1")));
-            }
-            return Ok((client, events, connack.properties));
-        }
-    }
-}
-
-fn lost(remote: &str, error: &ConnectionError) -> TaskError {
-    TaskError(format!("lost the connection to {remote}: {error}"))
+    Client::connect(remote, client_id, Session::Clean).await.map(drop)
 }
 
 /// Publishes to a broker, in a clean session.
 pub(crate) struct MqttSink<'a> {
-    remote: &'a Remote,
+    client: Box<Client<'a>>,
     to: &'a SubjectTemplate,
-    connection: Connection,
-    packet_bytes_max: usize,
-    can_retain: bool,
+    next_id: PacketId,
+    /// The index in its batch of each unacknowledged message.
+    in_flight: BTreeMap<PacketId, usize>,
 }
 
 impl<'a> MqttSink<'a> {
@@ -117,64 +48,71 @@ impl<'a> MqttSink<'a> {
         remote: &'a Remote,
         client_id: &str,
         to: &'a SubjectTemplate,
-        batch_size: usize,
     ) -> Result<Self, TaskError> {
-        let (client, mut events, limits) =
-            connect(remote, options(remote, client_id), batch_size).await?;
-        let (mut task, name) = (JoinSet::new(), remote.to_string());
-        task.spawn(async move {
-            loop {
-                if let Err(error) = events.poll().await {
-                    return lost(&name, &error);
-                }
-            }
-        });
-        let packet_bytes_max = limits.as_ref().and_then(|limits| limits.max_packet_size);
-        Ok(Self {
-            remote,
-            to,
-            connection: Connection { client, task },
-            packet_bytes_max: packet_bytes_max.map_or(256 << 20, |bytes| bytes as usize),
-            can_retain: limits.is_none_or(|limits| limits.retain_available != Some(0)),
-        })
+        let client = Client::connect(remote, client_id, Session::Clean).await?;
+        Ok(Self { client, to, next_id: PacketId::MIN, in_flight: BTreeMap::new() })
     }
 
-    async fn publish_all(&self, batch: &[Outgoing]) -> Result<Rejections, String> {
-        let (mut notices, mut rejections) = (Vec::new(), Vec::new());
-        for (index, Outgoing { input, topic }) in batch.iter().enumerate() {
-            let (properties, payload) = (to_properties(&input.record), input.record.payload());
-            let packet = Publish {
+    async fn publish_all(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
+        let (remote, version, granted) =
+            (self.client.remote, self.client.version, &self.client.granted);
+        let has_acks = granted.maximum_qos != Some(Qos::AtMostOnce);
+        let can_retain = granted.retain_available != Some(false);
+        let bytes_max = granted.maximum_packet_size.map_or(256 << 20, |max| max.get() as usize);
+        let default = if version.is_v5() { u16::MAX } else { IN_FLIGHT_V311 };
+        let in_flight_max = usize::from(granted.receive_maximum.map_or(default, u16::from));
+        let mut rejections = Vec::new();
+        for (index, Outgoing { input, topic, .. }) in batch.iter().enumerate() {
+            let publish = Publish {
                 dup: false,
-                qos: QoS::AtLeastOnce,
-                retain: false,
-                topic: topic.clone().into(),
-                pkid: 1,
-                payload: payload.clone(),
-                properties: Some(properties.clone()),
+                qos: if has_acks {
+                    PublishQos::AtLeastOnce(self.next_id)
+                } else {
+                    PublishQos::AtMostOnce
+                },
+                retain: input.record.retain && can_retain,
+                topic: MqttString::new(topic.clone()).map_err(|error| self.client.lost(error))?,
+                topic_alias: None,
+                subscription_ids: Vec::new(),
+                properties: Some(Box::new(to_properties(&input.record))),
+                payload: input.record.payload(),
             };
-            if packet.size() > self.packet_bytes_max {
-                let (remote, max) = (self.remote, self.packet_bytes_max);
-                rejections.push((index, format!("{remote} accepts at most {max} bytes")));
+            if publish.parts().size(version) > bytes_max {
+                let reason = format!("{remote} accepts at most {bytes_max} bytes");
+                rejections.push((index, reason));
                 continue;
             }
-            let retain = input.record.retain && self.can_retain;
-            let options = PublishOptions::at_least_once().retain(retain).properties(properties);
-            let notice = self.connection.client.publish_tracked(topic, payload, options).await;
-            notices.push((index, notice.map_err(|_| "the connection is closed")?));
+            self.wait_for_acks(in_flight_max - 1, &mut rejections).await?;
+            self.in_flight.extend(publish.qos.packet_id().map(|id| (id, index)));
+            self.next_id = self.next_id.checked_add(1).unwrap_or(PacketId::MIN);
+            self.client.send(&Packet::Publish(publish))?;
         }
-        for (index, notice) in notices {
-            match notice.wait_completion_async().await {
-                Ok(()) => {}
-                Err(PublishNoticeError::V5PubAck(
-                    reason @ (PubAckReason::NotAuthorized
-                    | PubAckReason::TopicNameInvalid
-                    | PubAckReason::PayloadFormatInvalid),
-                )) => rejections.push((index, format!("{} rejected it: {reason:?}", self.remote))),
-                Err(PublishNoticeError::Recv) => return Err("the connection is closed".to_owned()),
-                Err(error) => return Err(error.to_string()),
-            }
+        self.wait_for_acks(0, &mut rejections).await?;
+        if !has_acks {
+            self.client.round_trip().await?;
         }
         Ok(rejections)
+    }
+
+    /// Waits until at most `remaining` messages are unacknowledged.
+    async fn wait_for_acks(
+        &mut self,
+        remaining: usize,
+        rejections: &mut Rejections,
+    ) -> Result<(), TaskError> {
+        while self.in_flight.len() > remaining {
+            let Packet::PubAck(Ack { packet_id, code, .. }) = self.client.next().await? else {
+                continue;
+            };
+            let index = self.in_flight.remove(&packet_id);
+            let Some(index) = index.filter(|_| code.is_failure()) else { continue };
+            let reason = format!("{} rejected a message: {code:?}", self.client.remote);
+            if !REFUSALS.contains(&code) {
+                return Err(TaskError(reason));
+            }
+            rejections.push((index, reason));
+        }
+        Ok(())
     }
 }
 
@@ -189,41 +127,40 @@ impl Sink for MqttSink<'_> {
     }
 
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let remote = self.remote;
-        let published = remote.within_timeout(async { Ok(self.publish_all(batch).await) }).await?;
-        published.map_err(|reason| {
-            let ended = self.connection.task.try_join_next().and_then(Result::ok);
-            ended.unwrap_or_else(|| TaskError::failed(format!("publish to {remote}"), reason))
-        })
+        self.client.remote.within_timeout(self.publish_all(batch)).await
     }
 
     async fn closed(&mut self) -> TaskError {
-        self.connection.closed().await
+        loop {
+            if let Err(error) = self.client.next().await {
+                return error;
+            }
+        }
     }
 }
 
 /// Returns `false` for a text that a broker may answer by closing the connection (MQTT 5.0 §1.5.4).
 fn is_mqtt_text(text: &str) -> bool {
     let is_noncharacter = |code: u32| (0xfdd0..=0xfdef).contains(&code) || code & 0xfffe == 0xfffe;
-    text.len() <= STRING_BYTES_MAX
+    text.len() <= FIELD_BYTES_MAX
         && !text.contains(|one: char| one.is_control() || is_noncharacter(one.into()))
 }
 
 /// Converts the headers and properties. Values that MQTT cannot express are dropped.
-fn to_properties(record: &Record) -> PublishProperties {
+fn to_properties(record: &Record) -> MessageProperties {
     let text = |bytes: &Bytes| {
-        std::str::from_utf8(bytes).ok().filter(|text| is_mqtt_text(text)).map(str::to_owned)
+        MqttString::new(bytes.clone()).ok().filter(|text| is_mqtt_text(text.as_str()))
     };
     let pair = |header: &Header| Some((text(&header.name)?, text(header.value.as_ref()?)?));
-    let mut properties = PublishProperties {
+    let mut properties = MessageProperties {
         user_properties: record.headers.iter().filter_map(pair).collect(),
-        ..PublishProperties::default()
+        ..MessageProperties::default()
     };
     if let Some(own) = &record.properties {
         properties.content_type = own.content_type.as_ref().and_then(text);
         properties.correlation_data =
-            own.correlation.clone().filter(|data| data.len() <= STRING_BYTES_MAX);
-        properties.message_expiry_interval = own.expires_at_ms.map(|at_ms| {
+            own.correlation.clone().and_then(|data| Binary::new(data).ok());
+        properties.message_expiry_secs = own.expires_at_ms.map(|at_ms| {
             let left_ms = at_ms.saturating_sub(now_ms()).max(1).unsigned_abs();
             u32::try_from(left_ms.div_ceil(1000)).unwrap_or(u32::MAX)
         });
@@ -231,141 +168,84 @@ fn to_properties(record: &Record) -> PublishProperties {
     properties
 }
 
-/// The library resumes a session only if it has local state for it. A source has none to keep,
-/// because it publishes nothing and receives with QoS 1.
-#[derive(Debug)]
-struct EmptySession;
-
-type StoreFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, SessionStoreError>> + Send + 'a>>;
-
-impl SessionStore for EmptySession {
-    fn load<'a>(&'a self, key: &'a SessionStoreKey) -> StoreFuture<'a, Option<PersistedSession>> {
-        Box::pin(future::ready(Ok(Some(PersistedSession {
-            format_version: 1,
-            client_id: key.client_id().to_owned(),
-            clean_start: false,
-            session_expiry_interval: Some(SESSION_EXPIRY_SECONDS),
-            outgoing_inflight_upper_limit: None,
-            ack_mode: PersistedAckMode::Manual,
-            last_pkid: 0,
-            last_puback: 0,
-            replay: Vec::new(),
-            incoming_qos2: Vec::new(),
-        }))))
-    }
-
-    fn save<'a>(&'a self, _: &'a SessionStoreKey, _: &'a PersistedSession) -> StoreFuture<'a, ()> {
-        Box::pin(future::ready(Ok(())))
-    }
-
-    fn clear<'a>(&'a self, _: &'a SessionStoreKey) -> StoreFuture<'a, ()> {
-        Box::pin(future::ready(Ok(())))
-    }
-}
-
-/// A message with its share of the buffer, or `None` for the acceptance of the subscription.
-type Received = Option<(Publish, OwnedSemaphorePermit)>;
-
-/// Subscribes at a broker, in a persistent session. The broker keeps each message until its PUBACK,
-/// which follows the local commit.
+/// Subscribes at a broker, in a persistent session. The broker keeps each message with QoS 1 until its
+/// PUBACK, which follows the local commit.
 pub(crate) struct MqttSource<'a> {
+    client: Box<Client<'a>>,
     from: &'a Filter,
     batch_size: usize,
-    connection: Connection,
-    received: mpsc::UnboundedReceiver<Received>,
-    unacknowledged: Vec<ManualAck>,
+    unacknowledged: VecDeque<PacketId>,
+    /// The error after the last batch. That batch is stored first, because it can have QoS 0.
+    failure: Option<TaskError>,
 }
 
 impl<'a> MqttSource<'a> {
     pub(crate) async fn connect(
-        remote: &Remote,
+        remote: &'a Remote,
         client_id: &str,
         from: &'a Filter,
         batch_size: usize,
     ) -> Result<Self, TaskError> {
-        let mut options = options(remote, client_id);
-        let receive_maximum = u16::try_from(batch_size).unwrap_or(u16::MAX);
-        options
-            .set_clean_start(false)
-            .set_session_expiry_interval(Some(SESSION_EXPIRY_SECONDS))
-            .set_session_store(EmptySession)
-            .set_ack_mode(AckMode::Manual)
-            .set_receive_maximum(Some(receive_maximum))
-            .set_max_packet_size(Some(PACKET_BYTES_MAX));
-        // The acknowledgements of a full buffer must fit, even if the broker ignores the Receive
-        // Maximum, because the connection's task does not take them while it waits for the buffer.
-        let (client, events, _) = connect(remote, options, usize::from(u16::MAX)).await?;
-        let filter = SubscribeFilter {
-            preserve_retain: true,
-            retain_forward_rule: RetainForwardRule::OnNewSubscribe,
-            ..SubscribeFilter::new(from.to_string(), QoS::AtLeastOnce)
+        let mut client = Client::connect(remote, client_id, Session::Persistent).await?;
+        let filter = MqttString::new(from.to_string()).map_err(|error| client.lost(error))?;
+        let options = SubscriptionOptions {
+            qos: Qos::AtLeastOnce,
+            no_local: false,
+            retain_as_published: true,
+            retain_handling: RetainHandling::SendIfNew,
         };
-        let subscribed = client.subscribe_many([filter]).await;
-        subscribed.map_err(|error| TaskError::failed(format!("subscribe at {remote}"), error))?;
-        let (mut task, (sender, received)) = (JoinSet::new(), mpsc::unbounded_channel());
-        task.spawn(forward(remote.to_string(), events, sender));
-        let connection = Connection { client, task };
-        Ok(Self { from, batch_size, connection, received, unacknowledged: Vec::new() })
-    }
-}
-
-/// Drives the connection of a source, and passes on its messages.
-async fn forward(
-    remote: String,
-    mut events: Box<EventLoop>,
-    sender: mpsc::UnboundedSender<Received>,
-) -> TaskError {
-    let buffer = Arc::new(Semaphore::new(BUFFER_BYTES));
-    loop {
-        let received = match events.poll().await {
-            Ok(Event::Incoming(Packet::Publish(publish))) => {
-                let bytes = BUFFER_BYTES.min(size_of::<Publish>() + publish.size());
-                let Ok(permit) = buffer.clone().acquire_many_owned(bytes as u32).await else {
-                    continue;
-                };
-                Some((publish, permit))
-            }
-            Ok(Event::Incoming(Packet::SubAck(suback))) => match suback.return_codes[..] {
-                [SubscribeReasonCode::Success(QoS::AtLeastOnce)] => None,
-                ref codes => {
-                    let cause = format!("expected QoS 1, but the answer is {codes:?}");
-                    return TaskError::failed(format!("subscribe at {remote}"), cause);
-                }
-            },
-            Ok(_) => continue,
-            Err(error) => return lost(&remote, &error),
-        };
-        // The receiver outlives this task.
-        let _ = sender.send(received);
+        let subscriptions = vec![Subscription { filter, options }];
+        let subscribe = Subscribe { packet_id: PacketId::MIN, subscriptions, properties: None };
+        client.send(&Packet::Subscribe(subscribe))?;
+        Ok(Self { client, from, batch_size, unacknowledged: VecDeque::new(), failure: None })
     }
 }
 
 impl Source for MqttSource<'_> {
     async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
-        let mut received = Vec::new();
-        if self.received.recv_many(&mut received, self.batch_size).await == 0 {
-            return Err(self.connection.closed().await);
+        let (mut batch, mut bytes, mut packet) = (Vec::new(), 0, self.client.next().await?);
+        loop {
+            if let Packet::SubAck(suback) = &packet
+                && let Some(code) = suback.codes.iter().find(|code| code.is_failure())
+            {
+                let operation = format!("subscribe at {}", self.client.remote);
+                return Err(TaskError::failed(operation, format!("it answered {code:?}")));
+            }
+            if let Packet::Publish(publish) = packet {
+                bytes += publish.parts().size(self.client.version);
+                self.unacknowledged.extend(publish.qos.packet_id());
+                let topic = publish.topic.as_str().to_owned();
+                // The session can still have the subscription of an earlier configuration.
+                let is_foreign = model::render::mqtt::parse(&Bytes::from(topic.clone()))
+                    .is_ok_and(|subject| !self.from.matches(&subject));
+                let subject = (!is_foreign).then(|| topic.clone());
+                batch.push(Incoming {
+                    topic,
+                    subject,
+                    position: None,
+                    record: from_publish(publish),
+                });
+            }
+            if batch.len() >= self.batch_size || bytes >= BATCH_BYTES_MAX {
+                return Ok(batch);
+            }
+            match self.client.next().now_or_never() {
+                Some(Ok(next)) => packet = next,
+                Some(Err(error)) => {
+                    self.failure = Some(error);
+                    return Ok(batch);
+                }
+                None => return Ok(batch),
+            }
         }
-        let mut batch = Vec::new();
-        for (publish, _permit) in received.into_iter().flatten() {
-            self.unacknowledged.extend(self.connection.client.prepare_ack(&publish));
-            let topic = String::from_utf8_lossy(&publish.topic).into_owned();
-            // The session can still have the subscription of an earlier configuration.
-            let is_foreign = model::render::mqtt::parse(&publish.topic)
-                .is_ok_and(|subject| !self.from.matches(&subject));
-            let subject = (!is_foreign).then(|| topic.clone());
-            batch.push(Incoming { topic, subject, position: None, record: from_publish(publish) });
-        }
-        Ok(batch)
     }
 
     async fn acknowledge(&mut self) -> Result<(), TaskError> {
-        for ack in std::mem::take(&mut self.unacknowledged) {
-            if self.connection.client.manual_ack(ack).await.is_err() {
-                return Err(self.connection.closed().await);
-            }
+        self.failure.take().map_or(Ok(()), Err)?;
+        for id in self.unacknowledged.drain(..) {
+            self.client.send(&Packet::PubAck(Ack::new(id, ReasonCode::Success)))?;
         }
-        Ok(())
+        self.client.remote.within_timeout(self.client.flush()).await
     }
 }
 
@@ -373,15 +253,15 @@ fn from_publish(Publish { payload, retain, properties, .. }: Publish) -> Record 
     let mut record = Record { value: Some(payload), retain, ..Record::default() };
     let Some(properties) = properties else { return record };
     for (name, value) in properties.user_properties {
-        record.headers.push(Header { name: name.into(), value: Some(value.into()) });
+        record.headers.push(Header { name: name.into_bytes(), value: Some(value.into_bytes()) });
     }
     if let Some(content_type) = properties.content_type {
-        record.properties_mut().content_type = Some(content_type.into());
+        record.properties_mut().content_type = Some(content_type.into_bytes());
     }
     if let Some(correlation) = properties.correlation_data {
-        record.properties_mut().correlation = Some(correlation);
+        record.properties_mut().correlation = Some(correlation.into_bytes());
     }
-    if let Some(seconds) = properties.message_expiry_interval {
+    if let Some(seconds) = properties.message_expiry_secs {
         record.properties_mut().expires_at_ms = Some(now_ms() + i64::from(seconds) * 1000);
     }
     record

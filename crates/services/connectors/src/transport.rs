@@ -4,7 +4,6 @@
 use std::io;
 
 use rustls::pki_types::ServerName;
-use service::AllowedHosts;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -35,15 +34,8 @@ pub(crate) async fn start_tls(
 
 /// Like [`open_stream`], without TLS.
 pub(crate) async fn open_tcp(remote: &Remote, address: &str) -> io::Result<TcpStream> {
-    connect_tcp(remote.allowed_hosts.clone(), address.to_owned()).await
-}
-
-/// Like [`open_tcp`], for a caller that cannot borrow the remote system.
-pub(crate) async fn connect_tcp(
-    allowed: Option<AllowedHosts>,
-    address: String,
-) -> io::Result<TcpStream> {
-    let stream = match allowed {
+    let address = address.to_owned();
+    let stream = match remote.allowed_hosts.clone() {
         Some(allowed) => {
             let found = tokio::task::spawn_blocking(move || allowed.resolve(&address)).await??;
             TcpStream::connect(&found[..]).await?

@@ -48,6 +48,9 @@ section! {
         /// Remote topic of an MQTT or Kafka sink, routing key of an AMQP sink, or local subject of
         /// a source. Except in a Kafka topic, a level can be `{subject}`.
         pub(crate) to: String = "{subject}".to_owned(),
+        /// Levels that are removed from the start of `{subject}` in `to`, such as `v3/app`. A subject
+        /// with another start is not changed.
+        pub(crate) remove_prefix: String = String::new(),
         /// Remote exchange of an AMQP sink. An empty value selects the default exchange.
         pub(crate) exchange: String = "amq.topic".to_owned(),
         /// Local queue into which an AMQP source moves the messages, in place of the subject `to`.

@@ -109,6 +109,10 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
     if system != System::Amqp || is_sink {
         table.forbid(&["queue"], "except in an AMQP source")?;
     }
+    let has_subjects = !is_sink || matches!(system, System::Mqtt | System::Amqp);
+    if !has_subjects || !keys.queue.is_empty() || !keys.to.contains("{subject}") {
+        table.forbid(&["remove_prefix"], "unless `to` has {subject}")?;
+    }
     let input = || input(table, &keys.from, &keys.stream, &keys.start);
     Ok(match (system, is_sink) {
         (System::Mqtt, true) => Kind::MqttSink { input: input()?, to: destination(table)? },
@@ -159,7 +163,12 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
 }
 
 fn destination(table: &Connector) -> Result<SubjectTemplate, ConfigError> {
-    let to = template(table, &table.values.to)?;
+    let mut to = template(table, &table.values.to)?;
+    let prefix = table.values.remove_prefix.trim_end_matches('/');
+    if !prefix.is_empty() {
+        let prefix = spelling::subject(prefix);
+        to = to.removing(&prefix.map_err(|message| table.invalid("remove_prefix", message))?);
+    }
     if to.uses_group() { Err(table.invalid("to", "a connector has no {group}")) } else { Ok(to) }
 }
 

@@ -13,6 +13,8 @@ const GROUP: &str = "{group}";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubjectTemplate {
     levels: Vec<String>,
+    /// The levels that are removed from the start of `{subject}`, with a final slash; or empty.
+    prefix: String,
 }
 
 impl SubjectTemplate {
@@ -30,9 +32,15 @@ impl SubjectTemplate {
                 "unknown placeholder {level:?}; use {SUBJECT} or {GROUP} as a whole level"
             ));
         }
-        let template = Self { levels };
+        let template = Self { levels, prefix: String::new() };
         template.render("_", "_")?;
         Ok(template)
+    }
+
+    /// Removes these levels from each value of `{subject}` that starts with them and has further ones.
+    #[must_use]
+    pub fn removing(self, prefix: &Subject) -> Self {
+        Self { prefix: format!("{prefix}/"), ..self }
     }
 
     /// Returns `true` if the template contains `{subject}`.
@@ -56,9 +64,11 @@ impl SubjectTemplate {
     /// `{subject}`.
     pub(crate) fn pattern(&self, input: Option<&Filter>) -> String {
         let mut levels = Vec::new();
+        let input = input.map(Filter::to_string);
+        let input = input.as_deref().and_then(|input| input.strip_prefix(&self.prefix));
         for level in &self.levels {
             levels.push(match (level.as_str(), input) {
-                (SUBJECT, Some(input)) => input.to_string(),
+                (SUBJECT, Some(input)) => input.to_owned(),
                 (SUBJECT | GROUP, _) => "+/#".to_owned(),
                 (literal, _) => literal.to_owned(),
             });
@@ -76,7 +86,7 @@ impl SubjectTemplate {
     /// Returns a message if the result is not a valid subject, or if it is reserved.
     pub fn render(&self, subject: &str, group: &str) -> Result<Subject, String> {
         let levels = self.levels.iter().map(|level| match level.as_str() {
-            SUBJECT => subject,
+            SUBJECT => subject.strip_prefix(&self.prefix).unwrap_or(subject),
             GROUP => group,
             literal => literal,
         });
@@ -109,6 +119,16 @@ mod tests {
     fn template_expands_placeholders() {
         let subject = template("out/{group}/{subject}").unwrap().render("a/b", "g").unwrap();
         assert_eq!(subject.to_string(), "out/g/a/b");
+    }
+
+    #[test]
+    fn prefix_is_removed_as_whole_levels() {
+        let prefix = Subject::from_canonical("v3/app".into()).unwrap();
+        let to = template("in/{subject}").unwrap().removing(&prefix);
+        let render = |subject| to.render(subject, "").unwrap().to_string();
+        assert_eq!(["v3/app/up", "v3/apple"].map(render), ["in/up", "in/v3/apple"]);
+        let pattern = |text: &'static str| to.pattern(Some(&Filter::mqtt(&text.into()).unwrap()));
+        assert_eq!(["v3/app/+/up", "v3/+/up"].map(pattern), ["in/+/up", "in/+/#"]);
     }
 
     #[test]
