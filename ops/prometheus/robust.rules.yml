@@ -131,6 +131,30 @@ groups:
         annotations:
           summary: "A mirror, pipeline or connector of {{ $labels.instance }} can have lost records"
           runbook_url: docs/guides/monitor/runbook.md#robustunknowngaps
+      - alert: RobustRuleFailing
+        expr: robust_alarm{alarm="rule_failing"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A pipeline or connector of {{ $labels.instance }} cannot deliver its records"
+          runbook_url: docs/guides/monitor/runbook.md#robustrulefailing
+      - alert: RobustRuleDeadLetters
+        expr: robust_alarm{alarm="rule_dead_letters"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A pipeline or connector of {{ $labels.instance }} turns many records into dead letters"
+          runbook_url: docs/guides/monitor/runbook.md#robustruledeadletters
+      - alert: RobustRuleBacklog
+        expr: robust_alarm{alarm="rule_backlog"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A pipeline or connector of {{ $labels.instance }} has a growing backlog"
+          runbook_url: docs/guides/monitor/runbook.md#robustrulebacklog
       - alert: RobustCertificate
         expr: robust_alarm{alarm="certificate"} == 1
         for: 1h

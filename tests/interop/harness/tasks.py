@@ -10,6 +10,8 @@ from .api import Api
 from .server import HOST
 from .waiting import wait_until
 
+ADMIN = {"user": "admin", "password": "correct horse battery"}
+
 
 def table(kind, **keys):
     """Returns one `[[kind]]` table as TOML."""
@@ -40,6 +42,29 @@ def wait_for_status(server, path, seconds=20, login=None, **expected):
     except AssertionError as error:
         raise AssertionError(f"{error}; its status is {seen}") from None
     return seen
+
+
+def wait_for_alarms(server, *kinds):
+    """Waits until exactly these alarms of rules are raised."""
+
+    def raised():
+        return {one["kind"] for one in Api(server).get("alarms?raised=true")["items"] if "rule" in one["kind"]}
+
+    wait_until(lambda: raised() == set(kinds), f"the alarms are {kinds}")
+
+
+def set_up(server):
+    """Creates the first administrator, and returns an `Api` with that login."""
+    assert Api(server).request("POST", "setup", ADMIN)[0] == 201
+    return Api(server, **ADMIN)
+
+
+def replay(api, path):
+    """Replays the dead letters of a rule, and returns its status afterwards."""
+    status, body = api.request("POST", f"{path}/replay")
+    assert status == 200, body
+    wait_until(lambda: not api.get(path)["replaying"], "the replay is complete")
+    return api.get(path)
 
 
 def send(server, messages):

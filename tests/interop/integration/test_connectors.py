@@ -277,12 +277,29 @@ def test_webhook_passes_failing_records_once_a_later_one_is_accepted(configured,
     assert payloads(server, "dead") == ["poison 1", "poison 2"]
 
 
+def test_rate_limited_webhook_keeps_its_progress(configured):
+    accepted = []
+
+    def answer(body):
+        if receiver.requests.qsize() % 10 == 0:
+            return 429
+        return 400 if b"poison" in body else accepted.extend(int(one["payload"]) for one in json.loads(body)) or 204
+
+    with Receiver() as receiver:
+        receiver.answer = answer
+        target = url("http", receiver.server_address)
+        server = configured(stream("out") + sink(target, batch_size=31, batch_timeout="5s"))
+        send(server, [*numbers(0, 25), ("out/a", "poison"), *numbers(25, 30)])
+        wait_for_status(server, "connectors/sink", state="running", sent=30, dead_lettered=1)
+    assert accepted == list(range(30))
+
+
 def test_webhook_that_fails_for_all_records_loses_none(configured):
     with Receiver() as receiver:
         receiver.answer = lambda _: 500
         server = configured(stream("out") + sink(url("http", receiver.server_address)))
         send(server, numbers(0, 3))
-        wait_until(lambda: wait_for_status(server, "connectors/sink")["failures"] > 3, "all records have failed")
+        assert "(3 so far)" in wait_for_status(server, "connectors/sink", state="retrying")["error"]
         server.kill()
         receiver.answer = lambda _: 204
         server.start()
@@ -366,7 +383,7 @@ def test_kafka_sink_and_source_lose_nothing_across_kills(configured, cluster, pr
     server = configured(stream("out") + stream("in") + sink(remote, to="up") + source(remote, from_="down", to="in/a"))
 
     subjects = ["out/" + "s" * length for length in range(1, 11)]
-    send(server, [*((subjects[number % 10], number) for number in range(100)), ("out/s", "x" * 60_000)])
+    send(server, [("out/s", "x" * 60_000), *((subjects[number % 10], number) for number in range(100))])
     wait_for_status(server, "connectors/sink", seconds=60, sent=100, dead_lettered=1)
     proxy.lose_responses()
     send(server, [("out/s", 100)])

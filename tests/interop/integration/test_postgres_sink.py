@@ -11,7 +11,7 @@ from harness.api import Api
 from harness.certificates import CertificateAuthority
 from harness.databases import LOGIN, PASSWORD, Postgres, sink
 from harness.server import HOST, reserve_port, run_cli
-from harness.tasks import Proxy, headers, records, send, stream, wait_for_status
+from harness.tasks import Proxy, headers, records, replay, send, set_up, stream, wait_for_alarms, wait_for_status
 from harness.waiting import wait_until
 
 STREAMS = stream("out") + stream("dead-letter")
@@ -82,6 +82,31 @@ def test_refused_records_become_dead_letters_and_do_not_block_the_others(configu
     reasons = [headers(record)["Robust-Error"] for record in records(server, "dead-letter")]
     expected = ["check constraint", "as JSON", "column n: expected an integer", "unique constraint", "out of range"]
     assert all(part in reason for part, reason in zip(expected, reasons, strict=True)), reasons
+
+
+@pytest.mark.parametrize("count", [20, 1500])
+def test_table_that_refuses_every_row_gets_each_once_after_its_repair(configured, database, schema, count):
+    database.execute(f"ALTER TABLE {schema}.numbers ADD CONSTRAINT small CHECK (n < 10)")
+    server = configured(STREAMS + number_sink(database.url, schema))
+    send_numbers(server, range(count))
+    status = wait_for_status(server, "connectors/sink", state="retrying", backlog=count - 10)
+    assert 'constraint "small"' in status["error"]
+    server.kill_and_restart()
+    wait_for_alarms(server, "rule_failing")
+    database.execute(f"ALTER TABLE {schema}.numbers DROP CONSTRAINT small")
+    wait_for_numbers(database, schema, range(count))
+    wait_for_alarms(server)
+    assert records(server, "dead-letter") == []
+
+
+def test_many_refused_rows_do_not_block_a_later_one_and_can_be_replayed(configured, database, schema):
+    database.execute(f"ALTER TABLE {schema}.numbers ADD CONSTRAINT zero CHECK (n = 0)")
+    server = configured(STREAMS + number_sink(database.url, schema, batch_size=300))
+    send_numbers(server, [*range(1, 1501), 0])
+    wait_for_status(server, "connectors/sink", state="running", sent=1, dead_lettered=1500)
+    database.execute(f"ALTER TABLE {schema}.numbers DROP CONSTRAINT zero")
+    assert replay(set_up(server), "connectors/sink")["replayed"] == 1500
+    wait_for_numbers(database, schema, range(1501))
 
 
 def test_refusals_of_extensions_and_triggers_do_not_block_the_others(configured, database, schema):

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use broker::Tenants;
 use model::budget::MemoryBudget;
+use service::task::TaskAlarm;
 use storage::{ClockFault, Engine, EngineStats, Health, JobDelay};
 
 use crate::net::tls::{CertificateStore, Expiry};
@@ -332,6 +333,26 @@ fn gaps_sample(copiers: &[String]) -> AlarmSample {
     AlarmSample { kind: AlarmKind::UnknownGaps, load, message }
 }
 
+fn rule_samples() -> [AlarmSample; 3] {
+    /// The number of rules that one alarm names.
+    const NAMES_MAX: usize = 16;
+    let raised = crate::registry::rules::alarms();
+    let sample = |kind, alarm, problem: &str| {
+        let rules = raised.iter().filter(|(own, _)| *own == alarm).take(NAMES_MAX);
+        let (load, message) = match Vec::from_iter(rules.map(|(_, name)| name.as_str())).join(", ")
+        {
+            names if names.is_empty() => (0.0, format!("no rule {problem}")),
+            names => (2.0, format!("a rule {problem} ({names}); see its status")),
+        };
+        AlarmSample { kind, load, message }
+    };
+    [
+        sample(AlarmKind::RuleFailing, TaskAlarm::Failing, "cannot deliver its records"),
+        sample(AlarmKind::RuleDeadLetters, TaskAlarm::DeadLetters, "has many dead letters"),
+        sample(AlarmKind::RuleBacklog, TaskAlarm::Backlog, "has a growing backlog"),
+    ]
+}
+
 fn poll(
     sources: &MonitorSources,
     progress: &mut BTreeMap<u16, WriterProgress>,
@@ -386,6 +407,7 @@ fn poll(
     }
     samples.push(monitor.sample_delays(stats.delays.clone(), delay));
     samples.extend(sync_samples());
+    samples.extend(rule_samples());
     samples.push(gaps_sample(&crate::registry::replication::copiers_with_gaps()));
     samples.push(open_files_sample(process::open_files(), process::open_files_max()));
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

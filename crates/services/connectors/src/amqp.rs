@@ -3,7 +3,7 @@
 
 mod client;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use amqp_codec::{Properties, PropertyView, ShortStr, TableWriter, Value, basic, confirm};
 use broker_api::Message;
@@ -11,7 +11,7 @@ use model::record::{Address, Record};
 use model::render;
 use model::subject::Subject;
 use service::now_ms;
-use service::task::{InputRecord, SubjectTemplate, TaskError};
+use service::task::{InputRecord, Rejection, SubjectTemplate, TaskError};
 
 use self::client::{Client, Received, short};
 use crate::sink::{Outgoing, Rejections, Sink};
@@ -75,7 +75,8 @@ impl<'a> AmqpSink<'a> {
         for (index, Outgoing { input, topic }) in batch.iter().enumerate() {
             let properties = self.properties(&input.record);
             if properties.as_bytes().len() + HEADER_OVERHEAD > self.client.frame_max as usize {
-                rejections.push((index, "the headers do not fit into one AMQP frame".to_owned()));
+                let reason = "the headers do not fit into one AMQP frame".to_owned();
+                rejections.push((index, Rejection::Invalid(reason)));
                 continue;
             }
             let (exchange, routing_key) = (self.exchange.clone(), short(topic)?);
@@ -128,8 +129,8 @@ pub(crate) struct AmqpSource<'a> {
     batch_size: usize,
     /// Whether a batch has been returned. The first one is empty.
     has_started: bool,
-    /// The tag of the last delivery that is not acknowledged.
-    unacked: Option<u64>,
+    /// The tags of the deliveries that are not acknowledged.
+    unacked: VecDeque<u64>,
 }
 
 impl<'a> AmqpSource<'a> {
@@ -149,8 +150,21 @@ impl<'a> AmqpSource<'a> {
             client.call(1, consume).await.map(|_| client)
         });
         let client = client.await?;
-        Ok(Self { remote, client, from, queue, batch_size, has_started: false, unacked: None })
+        Ok(Self {
+            remote,
+            client,
+            from,
+            queue,
+            batch_size,
+            has_started: false,
+            unacked: VecDeque::new(),
+        })
     }
+}
+
+/// An invalid key gives an invalid subject, which makes the record a dead letter.
+fn subject_of(routing_key: &[u8]) -> String {
+    render::amqp::parse(routing_key).as_ref().map_or("#".to_owned(), Subject::to_string)
 }
 
 impl Source for AmqpSource<'_> {
@@ -174,13 +188,12 @@ impl Source for AmqpSource<'_> {
                 )));
             }
             let Received::Delivery(deliver, properties, body) = received else { continue };
-            self.unacked = Some(deliver.delivery_tag);
+            self.unacked.push_back(deliver.delivery_tag);
             bytes += body.len();
-            // An invalid key gives an invalid subject, which makes the record a dead letter.
-            let subject = render::amqp::parse(deliver.routing_key.as_bytes());
             batch.push(Incoming {
                 topic: deliver.routing_key.to_string(),
-                subject: Some(subject.as_ref().map_or("#".to_owned(), Subject::to_string)),
+                subject: Some(subject_of(deliver.routing_key.as_bytes())),
+                can_repeat: true,
                 position: None,
                 record: ::amqp::to_record(&properties, body, now_ms()),
             });
@@ -192,8 +205,14 @@ impl Source for AmqpSource<'_> {
         self.queue
     }
 
-    async fn acknowledge(&mut self) -> Result<(), TaskError> {
-        if let Some(delivery_tag) = self.unacked.take() {
+    fn subject(&self, topic: &str) -> Option<String> {
+        Some(subject_of(topic.as_bytes()))
+    }
+
+    async fn acknowledge(&mut self, open: u64) -> Result<(), TaskError> {
+        let ignored = |_| TaskError(format!("{} ignores the prefetch count", self.remote));
+        let stored = self.unacked.len() - usize::from(u16::try_from(open).map_err(ignored)?);
+        if let Some(delivery_tag) = self.unacked.drain(..stored).next_back() {
             self.client.send(1, basic::Ack { delivery_tag, multiple: true });
         }
         self.remote.within_timeout(self.client.flush()).await

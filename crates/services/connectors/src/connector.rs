@@ -150,7 +150,8 @@ impl Connector {
             }
             Kind::WebhookSink { input, format } => {
                 let reader = open_reader(local, input).await?;
-                sink::run(local, reader, WebhookSink::new(remote, *format), memory).await
+                sink::run(local, reader, WebhookSink::new(remote, *format, &self.monitor), memory)
+                    .await
             }
             Kind::TableSink { input, table } => {
                 let reader = open_reader(local, input).await?;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use admin_api::StreamTaskState;
 use broker_api::RequestError;
 use bytes::Bytes;
 use serde::Serialize;
@@ -91,7 +90,6 @@ impl ConnectorClient {
 
     /// Counts a completed batch.
     pub(crate) fn count(&self, received: usize, sent: usize, filtered: usize) {
-        self.monitor.set_state(StreamTaskState::Running);
         self.monitor.update(|status| {
             status.received += received as u64;
             status.sent += sent as u64;

@@ -15,7 +15,7 @@ use mqtt_codec::{
     RetainHandling, Subscribe, Subscription, SubscriptionOptions,
 };
 use service::now_ms;
-use service::task::{BATCH_BYTES_MAX, InputRecord, SubjectTemplate, TaskError};
+use service::task::{BATCH_BYTES_MAX, InputRecord, Rejection, SubjectTemplate, TaskError};
 
 use self::client::{Client, Session};
 use crate::Remote;
@@ -79,7 +79,7 @@ impl<'a> MqttSink<'a> {
             };
             if publish.parts().size(version) > bytes_max {
                 let reason = format!("{remote} accepts at most {bytes_max} bytes");
-                rejections.push((index, reason));
+                rejections.push((index, Rejection::refused(reason)));
                 continue;
             }
             self.wait_for_acks(in_flight_max - 1, &mut rejections).await?;
@@ -110,7 +110,7 @@ impl<'a> MqttSink<'a> {
             if !REFUSALS.contains(&code) {
                 return Err(TaskError(reason));
             }
-            rejections.push((index, reason));
+            rejections.push((index, Rejection::refused(reason)));
         }
         Ok(())
     }
@@ -215,16 +215,10 @@ impl Source for MqttSource<'_> {
                 bytes += publish.parts().size(self.client.version);
                 self.unacknowledged.extend(publish.qos.packet_id());
                 let topic = publish.topic.as_str().to_owned();
-                // The session can still have the subscription of an earlier configuration.
-                let is_foreign = model::render::mqtt::parse(&Bytes::from(topic.clone()))
-                    .is_ok_and(|subject| !self.from.matches(&subject));
-                let subject = (!is_foreign).then(|| topic.clone());
-                batch.push(Incoming {
-                    topic,
-                    subject,
-                    position: None,
-                    record: from_publish(publish),
-                });
+                let (subject, can_repeat) =
+                    (self.subject(&topic), publish.qos.packet_id().is_some());
+                let record = from_publish(publish);
+                batch.push(Incoming { topic, subject, position: None, record, can_repeat });
             }
             if batch.len() >= self.batch_size || bytes >= BATCH_BYTES_MAX {
                 return Ok(batch);
@@ -240,9 +234,19 @@ impl Source for MqttSource<'_> {
         }
     }
 
-    async fn acknowledge(&mut self) -> Result<(), TaskError> {
+    fn subject(&self, topic: &str) -> Option<String> {
+        // The session can still have the subscription of an earlier configuration.
+        let is_foreign = model::render::mqtt::parse_owned(topic.to_owned().into())
+            .is_ok_and(|subject| !self.from.matches(&subject));
+        (!is_foreign).then(|| topic.to_owned())
+    }
+
+    async fn acknowledge(&mut self, open: u64) -> Result<(), TaskError> {
         self.failure.take().map_or(Ok(()), Err)?;
-        for id in self.unacknowledged.drain(..) {
+        let open =
+            u16::try_from(open).map_err(|_| self.client.lost("it reuses packet identifiers"))?;
+        let stored = self.unacknowledged.len() - usize::from(open);
+        for id in self.unacknowledged.drain(..stored) {
             self.client.send(&Packet::PubAck(Ack::new(id, ReasonCode::Success)))?;
         }
         self.client.remote.within_timeout(self.client.flush()).await

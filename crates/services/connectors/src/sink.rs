@@ -3,26 +3,21 @@
 //! A sink that is [`ExactlyOnce`] stores the position in the remote system too, atomically with the
 //! records. The local checkpoint then only follows that position (ADR 144).
 
-use std::time::Duration;
-
 use admin_api::StreamTaskState;
 use broker_api::RequestError;
+use model::record::Record;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    BATCH_BYTES_MAX, Commit, CopyTask, Input, InputRecord, ReadPosition, StreamReader, TaskError,
-    copy, encode_position,
+    BATCH_BYTES_MAX, Commit, CopyTask, Deliverable, Input, InputRecord, Place, ReadPosition,
+    Refusals, Rejection, ReplayBatch, StreamReader, Target, TaskError, copy, encode_position,
 };
-use service::{Backoff, MemoryCharge, now_ms};
+use service::{MemoryCharge, now_ms};
 use tokio::time::Instant;
 
 use crate::connector_client::{ConnectorClient, commit_failed};
 
-/// Maximum number of consecutive records that can fail without stopping the records after them.
-pub(crate) const UNDECIDED_RECORDS_MAX: usize = 100;
-/// Maximum size of consecutive failed records, without the first one, after which a sink reads on.
-const UNDECIDED_BYTES_MAX: usize = 4 << 20;
-/// The time for which a sink with undecided records waits for further ones.
-const LOOKAHEAD_WAIT: Duration = Duration::from_millis(50);
+pub(crate) use service::task::Rejections;
+
 /// The reason why a sink cannot store its position in the remote system.
 pub(crate) const FENCED: &str = "another server has changed it; if this recurs, two copies of one \
                                  server run this connector, and one must rename it";
@@ -33,17 +28,25 @@ pub(crate) struct Outgoing {
     pub(crate) input: InputRecord,
     /// The remote topic; empty if the system has no topics.
     pub(crate) topic: String,
+    /// `None` for a replayed dead letter.
+    place: Option<Place>,
+    /// `true` if the record is, or has been, a dead letter of this sink.
+    has_failed_before: bool,
 }
 
-/// The records of a batch that the remote system will never accept: their indexes and the reasons.
-pub(crate) type Rejections = Vec<(usize, String)>;
+impl Deliverable for Outgoing {
+    fn record(&self) -> &Record {
+        &self.input.record
+    }
 
-/// The last records of a batch, which have failed because of their content or of the remote system.
-#[derive(Debug)]
-pub(crate) struct Undecided {
-    /// The index of the first one.
-    pub(crate) first: usize,
-    pub(crate) error: TaskError,
+    fn can_wait(&self) -> bool {
+        !self.has_failed_before
+    }
+}
+
+/// Returns the rejections of the records that a sink cannot convert.
+pub(crate) fn invalid(reasons: Vec<(usize, String)>) -> Rejections {
+    reasons.into_iter().map(|(index, reason)| (index, Rejection::Invalid(reason))).collect()
 }
 
 /// A connection to a system that accepts records.
@@ -59,12 +62,6 @@ pub(crate) trait Sink: Send {
         &mut self,
         batch: &[Outgoing],
     ) -> impl Future<Output = Result<Rejections, TaskError>> + Send;
-
-    /// Returns the records that the last `send` has left open. They are sent again after a delay,
-    /// together with the records that follow them.
-    fn take_undecided(&mut self) -> Option<Undecided> {
-        None
-    }
 
     /// Returns the time until which the sink collects records before [`Self::commit`].
     fn due_at(&self) -> Option<Instant> {
@@ -84,6 +81,14 @@ pub(crate) trait Sink: Send {
     /// Completes when the connection is lost.
     fn closed(&mut self) -> impl Future<Output = TaskError> + Send {
         std::future::pending()
+    }
+}
+
+struct SinkTarget<'a, S>(&'a mut S);
+
+impl<S: Sink> Target<Outgoing> for SinkTarget<'_, S> {
+    async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
+        self.0.send(batch).await
     }
 }
 
@@ -155,8 +160,8 @@ pub(crate) async fn run(
     if reader.is_caught_up().await? {
         local.monitor.set_state(StreamTaskState::Running);
     }
-    let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
-    let mut task = SinkTask { local, reader, sink, undecided: Vec::new(), collected: 0, backoff };
+    let (refusals, position) = (Refusals::new(&local.monitor), reader.position());
+    let mut task = SinkTask { local, reader, sink, refusals, position, collected: 0 };
     let Err(error) = copy(&mut task, memory).await;
     Err(error)
 }
@@ -166,27 +171,26 @@ struct SinkTask<'a, S> {
     local: &'a mut ConnectorClient,
     reader: StreamReader,
     sink: S,
-    /// The records that the last delivery has left open, which begin the next one.
-    undecided: Vec<Outgoing>,
+    refusals: Refusals<Outgoing>,
+    /// The position before the first record that still needs a delivery.
+    position: ReadPosition,
     /// The number of records that wait for [`Sink::due_at`].
     collected: usize,
-    backoff: Backoff,
 }
 
 /// The new records of one delivery, and its result.
+#[derive(Default)]
 struct SinkBatch {
-    inputs: Vec<InputRecord>,
+    inputs: Vec<(Option<Place>, InputRecord)>,
     bytes: usize,
-    /// The position to store. Before the delivery, it is the one between the undecided and the new
-    /// records.
-    position: Option<ReadPosition>,
+    replay: Option<ReplayBatch>,
+    /// `true` if the position is not stored yet, because of [`Sink::due_at`].
+    is_collected: bool,
     /// The number of records that need no further delivery, of which some were sent, filtered or expired.
     finished: usize,
     sent: usize,
     filtered: usize,
     expired: usize,
-    /// The reason why records remain undecided.
-    error: Option<TaskError>,
 }
 
 impl<S: Sink> CopyTask for SinkTask<'_, S> {
@@ -194,67 +198,61 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
     type Error = TaskError;
 
     async fn read(&mut self) -> Result<SinkBatch, TaskError> {
-        let position = Some(self.reader.position());
-        let due_at = self.sink.due_at();
-        let (inputs, bytes) = tokio::select! {
-            next = next_batch(self.local, &mut self.reader, &self.undecided, due_at) => next?,
-            error = self.sink.closed() => return Err(error),
-        };
-        Ok(SinkBatch {
-            inputs,
-            bytes,
-            position,
-            finished: 0,
-            sent: 0,
-            filtered: 0,
-            expired: 0,
-            error: None,
-        })
+        if let Some(batch) = replayed_batch(self.local) {
+            return Ok(batch);
+        }
+        let due_at = self.sink.due_at().or(self.refusals.retry_at());
+        tokio::select! {
+            batch = next_batch(self.local, &mut self.reader, due_at) => batch,
+            error = self.sink.closed() => Err(error),
+        }
     }
 
     fn batch_bytes(&self, batch: &SinkBatch) -> usize {
-        batch.bytes + size_of_records(&self.undecided)
+        batch.bytes + self.refusals.bytes()
     }
 
     async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
-        let Self { local, reader, sink, undecided: outgoing, collected, backoff } = self;
-        let (carried, mut rejected) = (outgoing.len(), Vec::new());
-        let received = carried + batch.inputs.len();
-        for mut input in std::mem::take(&mut batch.inputs) {
+        let Self { local, reader, sink, refusals, position, collected } = self;
+        let mut places: Vec<Place> = refusals.open().filter_map(|one| one.place).collect();
+        let (mut outgoing, mut rejected) = (Vec::new(), Vec::new());
+        batch.expired = refusals.remove_expired(now_ms());
+        for (place, mut input) in std::mem::take(&mut batch.inputs) {
+            places.extend(place);
             if input.record.is_expired(now_ms()) {
                 batch.expired += 1;
                 continue;
             }
-            match route(local, sink, &mut input) {
-                Ok(Some(topic)) => outgoing.push(Outgoing { input, topic }),
-                Ok(None) => {}
+            let has_failed_before = place.is_none() || local.dead_letters.is_own(&input.record);
+            match route(local, sink, &mut input, place.is_none()) {
+                Ok(Some(topic)) => {
+                    outgoing.push(Outgoing { input, topic, place, has_failed_before })
+                }
+                Ok(None) => batch.filtered += 1,
                 Err(reason) => rejected.push(input.reject(reason)),
             }
         }
-        batch.filtered = received - outgoing.len() - rejected.len() - batch.expired;
-        let rejections = if outgoing.is_empty() { Vec::new() } else { sink.send(outgoing).await? };
-        let undecided = sink.take_undecided();
-        let decided = undecided.as_ref().map_or(outgoing.len(), |undecided| undecided.first);
-        (batch.sent, batch.error) = (decided - rejections.len(), undecided.map(|open| open.error));
-        for (index, reason) in rejections {
-            rejected.push(outgoing[index].input.clone().reject(reason));
-        }
+        let delivery = refusals.deliver(&mut SinkTarget(&mut *sink), outgoing).await?;
+        rejected
+            .extend(delivery.rejected.into_iter().map(|(one, reason)| one.input.reject(reason)));
+        batch.finished = delivery.sent + rejected.len() + batch.filtered + batch.expired;
         local.dead_letters.publish(&local.client, rejected).await?;
-        outgoing.drain(..decided);
-        batch.finished = received - outgoing.len();
-        if decided > 0 {
-            backoff.reset();
+        refusals.check_order(&local.monitor)?;
+        if let Some(open) = refusals.open().find_map(|one| one.place) {
+            places
+                .into_iter()
+                .take_while(|place| *place != open)
+                .for_each(|place| position.pass(place));
+        } else {
+            *position = reader.position();
         }
-        if outgoing.is_empty() {
-            batch.position = Some(reader.position());
-        } else if decided < carried {
-            batch.position = None;
+        *collected += delivery.sent;
+        batch.is_collected =
+            batch.replay.is_none() && sink.due_at().is_some_and(|at| at > Instant::now());
+        if batch.is_collected {
+            return Ok(None);
         }
-        batch.sent += std::mem::take(collected);
-        if sink.due_at().is_some_and(|due_at| due_at > Instant::now()) {
-            (*collected, batch.sent, batch.position) = (batch.sent, 0, None);
-        }
-        let Some(position) = &batch.position else { return Ok(None) };
+        batch.sent = std::mem::take(collected);
         sink.commit(position).await?;
         Ok(local.commit(encode_position(&Checkpoint { position, commits: sink.commits() })?))
     }
@@ -268,49 +266,49 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
     }
 
     async fn acknowledge(&mut self, batch: SinkBatch) -> Result<(), TaskError> {
-        if let Some(position) = batch.position {
-            self.reader.report(position);
+        if !batch.is_collected {
+            self.reader.report(self.position.clone());
+        }
+        if let Some(replay) = batch.replay {
+            replay.finish();
         }
         self.local.monitor.count_expired(batch.expired as u64);
         self.local.count(batch.finished, batch.sent, batch.filtered);
-        if let Some(error) = batch.error {
-            let delay = self.backoff.next_delay();
-            self.local.monitor.report_failure(error, delay);
-            tokio::time::sleep(delay).await;
-        }
-        Ok(())
+        self.refusals.report(&self.local.monitor, batch.sent)
     }
 }
 
-fn size_of_records(records: &[Outgoing]) -> usize {
-    records.iter().map(|outgoing| outgoing.input.record.size()).sum()
+/// Returns the next dead letters of a replay.
+fn replayed_batch(local: &ConnectorClient) -> Option<SinkBatch> {
+    let (input, mut replay) = (local.definition.input()?, local.monitor.replays().take()?);
+    let mut batch = SinkBatch::default();
+    for letter in std::iter::from_fn(|| replay.pop()).take(local.definition.batch_size) {
+        batch.bytes += letter.record.size();
+        match letter.into_input(input) {
+            Some(input) => batch.inputs.push((None, input)),
+            None => batch.filtered += 1,
+        }
+    }
+    Some(SinkBatch { replay: Some(replay), ..batch })
 }
 
-/// Returns the next records and their size in bytes. There can be none, at the latest at `due_at`.
+/// Returns the next records. There can be none, at the latest at `due_at`.
 async fn next_batch(
     local: &ConnectorClient,
     reader: &mut StreamReader,
-    undecided: &[Outgoing],
     due_at: Option<Instant>,
-) -> Result<(Vec<InputRecord>, usize), TaskError> {
-    let (mut batch, mut bytes, mut deadline) = (Vec::new(), 0, None);
-    let mut records_max = local.definition.batch_size;
-    if let [_, rest @ ..] = undecided {
-        records_max = UNDECIDED_RECORDS_MAX.saturating_sub(rest.len());
-        if records_max == 0 || size_of_records(rest) > UNDECIDED_BYTES_MAX {
-            return Ok((batch, bytes));
-        }
-        deadline = Some(Instant::now() + LOOKAHEAD_WAIT);
-    }
+) -> Result<SinkBatch, TaskError> {
+    let (mut batch, mut deadline) = (SinkBatch::default(), None);
     while reader.fill(deadline.or(due_at)).await? {
         while let Some(size) = reader.peek().map(|next| next.record.size()) {
-            if !batch.is_empty() && bytes + size > BATCH_BYTES_MAX {
-                return Ok((batch, bytes));
+            if !batch.inputs.is_empty() && batch.bytes + size > BATCH_BYTES_MAX {
+                return Ok(batch);
             }
-            batch.extend(reader.pop());
-            bytes += size;
-            if batch.len() >= records_max {
-                return Ok((batch, bytes));
+            let place = reader.place();
+            batch.inputs.extend(reader.pop().map(|input| (place, input)));
+            batch.bytes += size;
+            if batch.inputs.len() >= local.definition.batch_size {
+                return Ok(batch);
             }
         }
         let until = *deadline.get_or_insert(Instant::now() + local.definition.batch_timeout);
@@ -318,7 +316,7 @@ async fn next_batch(
             break;
         }
     }
-    Ok((batch, bytes))
+    Ok(batch)
 }
 
 /// Returns the remote topic of a record, or `None` if the record is skipped.
@@ -326,7 +324,9 @@ fn route(
     local: &ConnectorClient,
     sink: &impl Sink,
     input: &mut InputRecord,
+    is_replayed: bool,
 ) -> Result<Option<String>, String> {
     let Some(topic) = sink.topic(input)? else { return Ok(Some(String::new())) };
-    Ok(local.hops.pass(&topic, &mut input.record)?.then_some(topic))
+    // A dead letter can already list the passage that has failed.
+    Ok((local.hops.pass(&topic, &mut input.record)? || is_replayed).then_some(topic))
 }

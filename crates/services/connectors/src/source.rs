@@ -8,10 +8,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use model::record::{Address, DeliveryGuarantee, Record};
 use service::task::{
-    CheckpointSlot, Commit, CopyTask, Rejected, SubjectTemplate, TaskError, copy, is_record_error,
-    publish,
+    CheckpointSlot, Commit, CopyTask, Deliverable, Refusals, Rejected, Rejection, Rejections,
+    ReplayBatch, SubjectTemplate, Target, TaskError, copy, is_record_error,
 };
 use service::{LocalClient, MemoryCharge, PendingReply, calls};
+use tokio::time::{Instant, sleep_until};
 
 use crate::connector_client::{ConnectorClient, commit_failed};
 use crate::losses::marker_key;
@@ -29,10 +30,59 @@ pub(crate) struct Incoming {
     /// The remote partition and offset.
     pub(crate) position: Option<(u32, u64)>,
     pub(crate) record: Record,
+    /// `true` if the remote system sends the record again unless it is acknowledged.
+    pub(crate) can_repeat: bool,
+}
+
+/// A record with its local destination.
+struct Routed {
+    incoming: Incoming,
+    to: Address,
+    /// The value of [`SourceTask::repeatable`] before this record.
+    number: u64,
+}
+
+impl Deliverable for Routed {
+    fn record(&self) -> &Record {
+        &self.incoming.record
+    }
+
+    fn can_wait(&self) -> bool {
+        self.incoming.can_repeat
+    }
+}
+
+/// Stores records on this server.
+struct Publisher<'a>(&'a LocalClient);
+
+impl Target<Routed> for Publisher<'_> {
+    async fn send(&mut self, batch: &[Routed]) -> Result<Rejections, TaskError> {
+        let replies: Vec<_> = batch.iter().map(|routed| store(self.0, routed)).collect();
+        let mut rejections = Vec::new();
+        for (index, reply) in replies.into_iter().enumerate() {
+            match reply.await {
+                Ok(_) => {}
+                Err(error) if is_record_error(&error) => {
+                    rejections.push((index, Rejection::refused(error.to_string())));
+                }
+                Err(RequestError::Unmatched) => {
+                    return Err(TaskError("the local queue does not exist; create it".to_owned()));
+                }
+                Err(error) => return Err(TaskError::failed("store a record", error)),
+            }
+        }
+        Ok(rejections)
+    }
 }
 
 /// A connection to a system that delivers records.
 pub(crate) trait Source: Send {
+    /// `true` if [`Self::receive`] returns soon even without records. Otherwise it is cancel safe.
+    const POLLS: bool = false;
+
+    /// Returns [`Incoming::subject`] for a remote topic.
+    fn subject(&self, topic: &str) -> Option<String>;
+
     /// Waits for records. An empty batch shows that the connection works.
     fn receive(&mut self) -> impl Future<Output = Result<Vec<Incoming>, TaskError>> + Send;
 
@@ -46,10 +96,8 @@ pub(crate) trait Source: Send {
         Ok(None)
     }
 
-    /// Confirms all received records, which are now stored, if the remote system keeps the position.
-    fn acknowledge(&mut self) -> impl Future<Output = Result<(), TaskError>> + Send {
-        std::future::ready(Ok(()))
-    }
+    /// Confirms the received records with [`Incoming::can_repeat`], except for the last `open` ones.
+    fn acknowledge(&mut self, open: u64) -> impl Future<Output = Result<(), TaskError>> + Send;
 }
 
 /// Runs a source until it fails.
@@ -59,7 +107,9 @@ pub(crate) async fn run(
     source: impl Source,
     memory: Option<MemoryCharge>,
 ) -> Result<(), TaskError> {
-    let mut task = SourceTask { local, to, source, marked: HashSet::new() };
+    let refusals = Refusals::new(&local.monitor);
+    let mut task =
+        SourceTask { local, to, source, refusals, repeatable: 0, marked: HashSet::new() };
     let Err(error) = copy(&mut task, memory).await;
     Err(error)
 }
@@ -69,11 +119,49 @@ struct SourceTask<'a, S> {
     local: &'a mut ConnectorClient,
     to: &'a SubjectTemplate,
     source: S,
+    refusals: Refusals<Routed>,
+    /// The number of received records with [`Incoming::can_repeat`].
+    repeatable: u64,
     /// The id and the number of partitions of each stream that [`Self::mark_destinations`] has marked.
     marked: HashSet<([u8; 16], u32)>,
 }
 
 impl<S: Source> SourceTask<'_, S> {
+    /// Waits for records, but only until a retry or a replay is due.
+    async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
+        if S::POLLS {
+            return self.source.receive().await;
+        }
+        let retry_at = self.refusals.retry_at();
+        tokio::select! {
+            records = self.source.receive() => records,
+            () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => Ok(Vec::new()),
+            () = self.local.monitor.replays().arrival() => Ok(Vec::new()),
+        }
+    }
+
+    fn replayed(&self, Rejected { subject: topic, position, record, .. }: Rejected) -> Incoming {
+        Incoming {
+            subject: self.source.subject(&topic),
+            topic,
+            position,
+            record,
+            can_repeat: false,
+        }
+    }
+
+    /// Returns the destination of a record, or `None` if the record is skipped.
+    fn route(&self, incoming: &mut Incoming, is_replayed: bool) -> Result<Option<Address>, String> {
+        if let Some(queue) = self.source.queue() {
+            return Ok(Some(Address::Queue(queue.to_owned().into())));
+        }
+        let Some(subject) = &incoming.subject else { return Ok(None) };
+        let to = Address::shared(self.to.render(subject, "")?);
+        // A dead letter can already list the passage that has failed.
+        Ok((self.local.hops.pass(&incoming.topic, &mut incoming.record)? || is_replayed)
+            .then_some(to))
+    }
+
     /// Stores a checkpoint in each partition of the streams that get some records, because the position is
     /// elsewhere. The catalog of the object tier then has their newest records (ADR 113), and
     /// [`crate::losses`] finds those that they lose (ADR 122).
@@ -124,6 +212,7 @@ async fn mark_stream(
 /// The records of one receive, and the numbers of those that were stored or skipped.
 struct SourceBatch {
     records: Vec<Incoming>,
+    replay: Option<ReplayBatch>,
     received: usize,
     sent: usize,
     filtered: usize,
@@ -134,53 +223,48 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
     type Error = TaskError;
 
     async fn read(&mut self) -> Result<SourceBatch, TaskError> {
-        let records = self.source.receive().await?;
+        let mut replay = self.local.monitor.replays().take();
+        let records: Vec<Incoming> = match &mut replay {
+            Some(replay) => {
+                std::iter::from_fn(|| replay.pop()).map(|one| self.replayed(one)).collect()
+            }
+            None => self.receive().await?,
+        };
         if self.source.queue().is_none() {
             let marked = self.mark_destinations(&records).await;
             marked.map_err(|error| TaskError::failed("examine the local stream", error))?;
         }
-        Ok(SourceBatch { received: records.len(), records, sent: 0, filtered: 0 })
+        Ok(SourceBatch { records, replay, received: 0, sent: 0, filtered: 0 })
     }
 
     fn batch_bytes(&self, batch: &SourceBatch) -> usize {
-        batch.records.iter().map(|incoming| incoming.record.size()).sum()
+        batch.records.iter().map(|incoming| incoming.record.size()).sum::<usize>()
+            + self.refusals.bytes()
     }
 
     async fn write(&mut self, batch: &mut SourceBatch) -> Result<Option<Commit<'_>>, TaskError> {
-        let Self { local, to, source, .. } = self;
-        let (mut pending, mut rejected) = (Vec::new(), Vec::new());
+        let (mut routed, mut rejected) = (Vec::new(), Vec::new());
         for mut incoming in std::mem::take(&mut batch.records) {
-            if let Some(queue) = source.queue() {
-                pending.push((enqueue(local, queue, incoming.record.clone()), incoming));
-                continue;
-            }
-            let Some(subject) = &incoming.subject else { continue };
-            let routed = to.render(subject, "").and_then(|subject| {
-                Ok(local.hops.pass(&incoming.topic, &mut incoming.record)?.then_some(subject))
-            });
-            match routed {
-                Ok(Some(subject)) => {
-                    pending
-                        .push((publish(&local.client, subject, incoming.record.clone()), incoming));
-                }
-                Ok(None) => {}
+            let number = self.repeatable;
+            self.repeatable += u64::from(incoming.can_repeat);
+            match self.route(&mut incoming, batch.replay.is_some()) {
+                Ok(Some(to)) => routed.push(Routed { incoming, to, number }),
+                Ok(None) => batch.filtered += 1,
                 Err(reason) => rejected.push(reject(incoming, reason)),
             }
         }
-        batch.filtered = batch.received - pending.len() - rejected.len();
-        for (reply, incoming) in pending {
-            match reply.await {
-                Ok(_) => batch.sent += 1,
-                Err(error) if is_record_error(&error) => {
-                    rejected.push(reject(incoming, error.to_string()));
-                }
-                Err(RequestError::Unmatched) => {
-                    return Err(TaskError("the local queue does not exist; create it".to_owned()));
-                }
-                Err(error) => return Err(TaskError::failed("store a record", error)),
-            }
-        }
+        let Self { local, source, refusals, .. } = self;
+        let delivery = refusals.deliver(&mut Publisher(&local.client), routed).await?;
+        rejected.extend(
+            delivery.rejected.into_iter().map(|(one, reason)| reject(one.incoming, reason)),
+        );
+        batch.sent = delivery.sent;
+        batch.received = batch.sent + batch.filtered + rejected.len();
         local.dead_letters.publish(&local.client, rejected).await?;
+        refusals.check_order(&local.monitor)?;
+        if refusals.open().next().is_some() {
+            return Ok(None);
+        }
         let Some(position) = source.position()? else { return Ok(None) };
         Ok(local.commit(position))
     }
@@ -194,18 +278,21 @@ impl<S: Source> CopyTask for SourceTask<'_, S> {
     }
 
     async fn acknowledge(&mut self, batch: SourceBatch) -> Result<(), TaskError> {
-        self.source.acknowledge().await?;
+        if let Some(replay) = batch.replay {
+            replay.finish();
+        }
         self.local.count(batch.received, batch.sent, batch.filtered);
-        Ok(())
+        let open = self.refusals.open().next().map_or(0, |first| self.repeatable - first.number);
+        self.source.acknowledge(open).await?;
+        self.refusals.report(&self.local.monitor, batch.sent)
     }
 }
 
-/// Stores a record in a queue, which must exist.
-fn enqueue(local: &ConnectorClient, queue: &str, record: Record) -> PendingReply {
-    let record = Record { guarantee: DeliveryGuarantee::AtLeastOnce, ..record };
-    let publish = Publish::new(Address::Queue(queue.to_owned().into()), record);
-    let publish = Publish { ack_level: AckLevel::Stored, mandatory: true, ..publish };
-    local.client.send(Request::Publish(publish))
+/// Publishes a record as a persistent message. A queue must exist.
+fn store(client: &LocalClient, Routed { incoming, to, .. }: &Routed) -> PendingReply {
+    let record = Record { guarantee: DeliveryGuarantee::AtLeastOnce, ..incoming.record.clone() };
+    let (publish, mandatory) = (Publish::new(to.clone(), record), matches!(to, Address::Queue(_)));
+    client.send(Request::Publish(Publish { ack_level: AckLevel::Stored, mandatory, ..publish }))
 }
 
 fn reject(Incoming { topic, position, record, .. }: Incoming, reason: String) -> Rejected {

@@ -127,6 +127,7 @@ pub(crate) async fn run(
             sink::run(local, reader, sink, memory).await
         }
         Target::Parquet(files) => {
+            local.monitor.set_intended_delay(files.flush_interval);
             let charge = context.memory(&definition.tenant);
             let (sink, stored) = ParquetSink::open(remote, id, files, mapper, charge).await?;
             sink::resume(local, reader, input, stored, sink, memory).await

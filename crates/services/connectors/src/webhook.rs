@@ -1,14 +1,18 @@
 //! The HTTP webhook sink. Redirects are not followed.
 
+use std::time::Duration;
+
+use admin_api::StreamTaskState;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Value as Json, json};
-use service::task::{InputRecord, TaskError};
+use service::task::{InputRecord, Rejection, TaskError, TaskMonitor};
+use service::{Backoff, now_ms};
 use ureq::Agent;
-use ureq::http::{HeaderValue, StatusCode};
+use ureq::http::HeaderValue;
 
-use crate::sink::{Outgoing, Rejections, Sink, UNDECIDED_RECORDS_MAX, Undecided};
+use crate::sink::{Outgoing, Rejections, Sink};
 use crate::transport::http_agent;
 use crate::{Remote, WebhookFormat};
 
@@ -16,24 +20,12 @@ use crate::{Remote, WebhookFormat};
 const REJECTING_STATUSES: [u16; 4] = [400, 413, 415, 422];
 /// The statuses that never depend on the content, so that the request is retried without a limit.
 const UNAVAILABLE_STATUSES: [u16; 8] = [401, 407, 408, 425, 429, 502, 503, 504];
-/// The number of times that a record fails before the records after it are tried.
+/// The number of times that a failed record is repeated before the records after it are tried.
 const ORDERED_ATTEMPTS: u32 = 3;
-/// The number of times that a record must fail after a later one was accepted, to count as rejected.
-const CONFIRMING_ATTEMPTS: u32 = 8;
-/// The number of rejections that one accepted record justifies. For more, that record is sent again,
-/// because it can have been a single success during an outage.
-const TRUSTED_REJECTIONS_MAX: usize = 2;
+const FIRST_RETRY: Duration = Duration::from_millis(100);
+const LONGEST_RETRY: Duration = Duration::from_secs(30);
 /// The part of a response body that is read, so that the connection can be reused.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
-
-/// The answer of an available receiver.
-enum Answer {
-    Accepted,
-    /// The receiver will never accept the content.
-    Rejected(StatusCode),
-    /// The cause can be the content or the receiver. Only other records can show which (ADR 112).
-    Failed(StatusCode),
-}
 
 /// Posts records to a URL.
 #[derive(Debug)]
@@ -41,18 +33,59 @@ pub(crate) struct WebhookSink<'a> {
     remote: &'a Remote,
     format: WebhookFormat,
     agent: Agent,
-    /// The number of consecutive attempts that have left records undecided.
+    monitor: &'a TaskMonitor,
+    /// The number of failed requests for single records since the last success.
     failures: u32,
-    undecided: Option<Undecided>,
+    /// `true` once the receiver has been available, so that a new attempt could repeat records.
+    has_progress: bool,
 }
 
 impl<'a> WebhookSink<'a> {
-    pub(crate) fn new(remote: &'a Remote, format: WebhookFormat) -> Self {
-        Self { remote, format, agent: http_agent(remote), failures: 0, undecided: None }
+    pub(crate) fn new(remote: &'a Remote, format: WebhookFormat, monitor: &'a TaskMonitor) -> Self {
+        Self {
+            remote,
+            format,
+            agent: http_agent(remote),
+            monitor,
+            failures: 0,
+            has_progress: false,
+        }
     }
 
-    /// Sends one request. Fails if the receiver is not available.
-    async fn post(&self, batch: &[Outgoing]) -> Result<Answer, TaskError> {
+    /// Repeats a request until the receiver is available, and returns its rejection.
+    async fn deliver(&mut self, batch: &[Outgoing]) -> Result<Option<Rejection>, TaskError> {
+        let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+        loop {
+            let answer = self.post(batch).await;
+            self.has_progress |= answer.is_ok();
+            match answer {
+                Ok(None) => {
+                    self.failures = 0;
+                    self.monitor.set_state(StreamTaskState::Running);
+                    return Ok(None);
+                }
+                Ok(Some(Rejection::Failed(_)))
+                    if batch.len() == 1 && self.failures < ORDERED_ATTEMPTS =>
+                {
+                    self.failures += 1;
+                    backoff.wait().await;
+                }
+                Err(error) if self.has_progress => {
+                    let delay = backoff.next_delay();
+                    self.monitor.report_failure(error.clone(), delay);
+                    tokio::time::sleep(delay).await;
+                    // The next attempt skips the expired records.
+                    if batch.iter().any(|one| one.input.record.is_expired(now_ms())) {
+                        return Err(error);
+                    }
+                }
+                Ok(Some(_)) | Err(_) => return answer,
+            }
+        }
+    }
+
+    /// Sends one request, and returns its rejection. Fails if the receiver is not available.
+    async fn post(&self, batch: &[Outgoing]) -> Result<Option<Rejection>, TaskError> {
         let remote = self.remote;
         let mut request = self.agent.post(format!("{remote}{}", remote.path));
         if let Some(authorization) = remote.authorization_header() {
@@ -83,34 +116,16 @@ impl<'a> WebhookSink<'a> {
         });
         let status = exchange.await.map_err(|error| self.error(error))?;
         let status = status.map_err(|error| self.error(error))?;
+        let reason = || format!("{remote} rejected the record with HTTP status {status}");
         if status.is_success() {
-            Ok(Answer::Accepted)
+            Ok(None)
         } else if REJECTING_STATUSES.contains(&status.as_u16()) {
-            Ok(Answer::Rejected(status))
+            Ok(Some(Rejection::refused(reason())))
         } else if status.is_redirection() || UNAVAILABLE_STATUSES.contains(&status.as_u16()) {
             Err(self.error(format!("HTTP status {status}")))
         } else {
-            Ok(Answer::Failed(status))
+            Ok(Some(Rejection::Failed(reason())))
         }
-    }
-
-    /// Repeats a failed record after the receiver has accepted a later one. Returns the reason if it
-    /// still fails.
-    async fn confirm(&self, record: &Outgoing) -> Result<Option<String>, TaskError> {
-        let mut attempts = 1;
-        loop {
-            match self.post(std::slice::from_ref(record)).await? {
-                Answer::Accepted => return Ok(None),
-                Answer::Failed(_) if attempts < CONFIRMING_ATTEMPTS => attempts += 1,
-                Answer::Failed(status) | Answer::Rejected(status) => {
-                    return Ok(Some(self.rejection(status)));
-                }
-            }
-        }
-    }
-
-    fn rejection(&self, status: StatusCode) -> String {
-        format!("{} rejected the record with HTTP status {status}", self.remote)
     }
 
     fn error(&self, cause: impl std::fmt::Display) -> TaskError {
@@ -122,50 +137,16 @@ impl Sink for WebhookSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let mut rejections = Vec::new();
         if batch.len() > 1
-            && self.failures == 0
             && self.format == WebhookFormat::Json
-            && matches!(self.post(batch).await?, Answer::Accepted)
+            && self.deliver(batch).await?.is_none()
         {
             return Ok(rejections);
         }
-        // The batch is repeated record by record, to find the cause. The records from `first` on are
-        // neither accepted nor rejected.
-        let (mut first, mut error) = (0, None);
-        let lookahead = if self.failures < ORDERED_ATTEMPTS { 0 } else { UNDECIDED_RECORDS_MAX };
-        for index in 0..batch.len() {
-            if index > first + lookahead {
-                break;
-            }
-            match self.post(&batch[index..=index]).await? {
-                Answer::Accepted => {
-                    let before = rejections.len();
-                    for (failed, record) in (first..).zip(&batch[first..index]) {
-                        rejections
-                            .extend(self.confirm(record).await?.map(|reason| (failed, reason)));
-                    }
-                    if rejections.len() - before > TRUSTED_REJECTIONS_MAX
-                        && !matches!(self.post(&batch[index..=index]).await?, Answer::Accepted)
-                    {
-                        return Err(self.error("it fails for a record that it has accepted before"));
-                    }
-                    (first, error) = (index + 1, None);
-                }
-                Answer::Rejected(status) if index == first => {
-                    rejections.push((index, self.rejection(status)));
-                    first += 1;
-                }
-                Answer::Rejected(status) | Answer::Failed(status) => {
-                    error.get_or_insert_with(|| self.error(format!("HTTP status {status}")));
-                }
-            }
+        // The batch is repeated record by record, to find the cause.
+        for (index, record) in batch.chunks(1).enumerate() {
+            rejections.extend(self.deliver(record).await?.map(|rejection| (index, rejection)));
         }
-        self.failures = if error.is_some() { self.failures.saturating_add(1) } else { 0 };
-        self.undecided = error.map(|error| Undecided { first, error });
         Ok(rejections)
-    }
-
-    fn take_undecided(&mut self) -> Option<Undecided> {
-        self.undecided.take()
     }
 }
 

@@ -18,6 +18,7 @@ mod condition;
 mod cost;
 mod definition;
 mod expression;
+mod output_check;
 mod plan;
 mod processor;
 mod sample;

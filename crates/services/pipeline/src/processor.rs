@@ -49,7 +49,7 @@ impl Output {
             || self.bytes >= OUTPUT_BYTES_MAX
     }
 
-    fn push(&mut self, subject: Subject, record: Record, retain: bool) {
+    pub(crate) fn push(&mut self, subject: Subject, record: Record, retain: bool) {
         self.bytes += subject.as_bytes().len() + record.size();
         let record = Record { guarantee: DeliveryGuarantee::AtLeastOnce, retain, ..record };
         self.records.push((subject, record));

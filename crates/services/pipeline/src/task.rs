@@ -7,20 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::{StreamTaskState, StreamTaskStatus};
-use broker_api::{NewRecord, PartitionRef, RequestError, StreamViolation, TargetPartition};
+use broker_api::{NewRecord, PartitionRef, RequestError, TargetPartition};
 use bytes::Bytes;
 use model::record::{Address, Record};
 use model::subject::Subject;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    CheckpointSlot, Commit, CopyTask, Creator, DeadLetters, LossWatch, ReadPosition, Rejected,
-    StreamReader, TaskError, TaskMonitor, copy, default_partition, encode_position,
-    is_record_error, set_retained,
+    CheckpointSlot, Commit, CopyTask, Creator, DeadLetters, Destination, LossWatch, ReadPosition,
+    Refusals, Rejected, ReplayBatch, StreamReader, Target as _, TaskError, TaskMonitor, copy,
+    default_partition, encode_position, set_retained,
 };
 use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::time::Instant;
 
 use crate::Plan;
+use crate::output_check::{OutputCheck, refusal};
 use crate::processor::{Outcome, Output, Processor, State};
 
 /// Each commit writes the whole state. Results wait until the previous commit is within this rate.
@@ -29,6 +30,8 @@ const CHECKPOINT_BYTES_PER_SECOND: f64 = 256.0 * 1024.0;
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for which a pipeline runs before it lets other tasks run.
 const TIME_SLICE: Duration = Duration::from_millis(1);
+/// Interval at which new results are tried while the output stream refuses all.
+const LOOK_AHEAD_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running pipeline.
 #[derive(Clone, Debug)]
@@ -163,6 +166,11 @@ struct Attempt {
     advancing_to_ms: Option<i64>,
     /// `true` if the reader has records that were waiting for that.
     has_buffered: bool,
+    refusals: Refusals<(Subject, Record)>,
+    /// The time until which the input is processed while the previous batch is refused.
+    look_ahead_until: Option<Instant>,
+    /// The dead letters that the next commit replays.
+    replay: Option<ReplayBatch>,
 }
 
 /// The results of one commit, with the position and the state after them.
@@ -224,6 +232,9 @@ impl Attempt {
             clock: None,
             advancing_to_ms: None,
             has_buffered: false,
+            refusals: Refusals::new(&monitor),
+            look_ahead_until: None,
+            replay: None,
             plan,
             monitor,
             client,
@@ -250,6 +261,13 @@ impl Attempt {
             return Ok(());
         }
         loop {
+            if self.look_ahead_until.is_none()
+                && self.output.is_empty()
+                && let Some(replay) = self.monitor.replays().take()
+            {
+                self.process_replay(replay).await;
+                return Ok(());
+            }
             if self.has_buffered && !self.process_buffered().await {
                 return Ok(());
             }
@@ -277,6 +295,39 @@ impl Attempt {
                 }
             }
         }
+    }
+
+    /// Processes dead letters until the output is full.
+    async fn process_replay(&mut self, mut replay: ReplayBatch) {
+        let plan = self.plan.clone();
+        let destinations = plan.destinations();
+        let is_output = |to: &Subject| {
+            let covers =
+                |one: &Destination| matches!(one, Destination::Subjects(all) if all.matches(to));
+            destinations.iter().any(covers) && !plan.definition.input.filter.matches(to)
+        };
+        while !self.output.is_full()
+            && let Some(letter) = replay.pop()
+        {
+            let began = Instant::now();
+            // A dead letter without a position is a result that the output stream has refused.
+            let to = letter.local_subject().filter(|to| letter.position.is_none() && is_output(to));
+            let outcome = if let Some(to) = to {
+                self.output.push(to, letter.record, false);
+                Outcome::Used
+            } else if let Some(input) = letter.into_input(&plan.definition.input) {
+                self.processor.push(input, now_ms(), &mut self.output)
+            } else {
+                Outcome::Filtered
+            };
+            self.monitor.count_dropped(usize::from(outcome == Outcome::Dropped), "they were late");
+            self.monitor.update(|status| {
+                status.received += 1;
+                status.filtered += u64::from(outcome == Outcome::Filtered);
+            });
+            self.monitor.yield_after(began.elapsed()).await;
+        }
+        self.replay = Some(replay);
     }
 
     /// Returns the wall clock, and tells the processor about its steps.
@@ -316,7 +367,9 @@ impl Attempt {
                 began = Instant::now();
             }
         }
-        self.reader.report_position();
+        if self.look_ahead_until.is_none() {
+            self.reader.report_position();
+        }
         self.monitor.count_dropped(late, "they were late");
         self.monitor.update(|status| {
             status.received += received;
@@ -335,6 +388,9 @@ impl Attempt {
 
     /// Returns the time of the next commit, or `None` if there is nothing to commit.
     fn commit_deadline(&self) -> Option<Instant> {
+        if self.look_ahead_until.is_some() {
+            return self.look_ahead_until;
+        }
         if !self.output.is_empty() {
             return Some(self.committed_at + self.pause);
         }
@@ -342,29 +398,48 @@ impl Attempt {
         has_moved.then(|| self.committed_at + COMMIT_INTERVAL_MAX)
     }
 
-    /// Removes the results that are too large or that another stream captures.
-    async fn remove_unstorable(
-        &self,
-        records: &mut Vec<(Subject, Record)>,
-        error: &RequestError,
-    ) -> Result<Vec<Rejected>, TaskError> {
+    /// Fails if another stream has replaced the output stream.
+    async fn check_target(&mut self) -> Result<(), TaskError> {
         if find_partition(&self.system, &self.plan.example_output).await?.id != self.target {
             return Err(TaskError("another stream now captures the output".to_owned()));
         }
-        let mut rejected = Vec::new();
-        for (to, record) in std::mem::take(records) {
-            let reason = if matches!(error, RequestError::TooLarge(max) if record.size() > *max) {
-                format!("failed to store the result: {error}")
-            } else if find_partition(&self.system, &to).await?.id != self.target {
-                "another stream than the pipeline's output stream captures the result".to_owned()
-            } else {
-                records.push((to, record));
-                continue;
-            };
-            let subject = to.to_string();
-            rejected.push(Rejected { subject, is_remote: false, position: None, record, reason });
+        Ok(())
+    }
+
+    /// Waits until the output stream would accept one of these refused results, or a later one. The
+    /// later ones begin the next batch.
+    async fn wait_for_output(
+        &mut self,
+        mut results: Vec<(Subject, Record)>,
+    ) -> Result<(), TaskError> {
+        if let Some(committed) = self.committed.clone() {
+            self.reader.report(committed);
         }
-        Ok(rejected)
+        let mut tried = 0;
+        loop {
+            let mut check = OutputCheck { client: &self.client, slot: &self.slot };
+            let delivery = self.refusals.deliver(&mut check, results).await?;
+            self.refusals.check_order(&self.monitor)?;
+            self.refusals.report(&self.monitor, delivery.sent)?;
+            if delivery.sent > 0 || !delivery.rejected.is_empty() {
+                self.refusals.clear(delivery.sent > 0);
+                self.look_ahead_until = None;
+                return Ok(());
+            }
+            self.check_target().await?;
+            if self.output.is_full() && tried == self.output.records.len() {
+                (self.output, tried) = (Output::default(), 0);
+                self.refusals.skip();
+            }
+            self.look_ahead_until = Some(Instant::now() + LOOK_AHEAD_INTERVAL);
+            self.process().await?;
+            results = self.output.records[tried..].to_vec();
+            tried += results.len();
+        }
+    }
+
+    fn output_check(&self) -> OutputCheck<'_> {
+        OutputCheck { client: &self.client, slot: &self.slot }
     }
 }
 
@@ -417,17 +492,31 @@ impl CopyTask for Attempt {
         error: RequestError,
     ) -> Result<(), TaskError> {
         let Output { records, rejected, .. } = &mut batch.output;
-        if is_record_error(&error) || error == RequestError::Stream(StreamViolation::WrongStream) {
-            rejected.extend(self.remove_unstorable(records, &error).await?);
-            if !rejected.is_empty() {
-                batch.has_separate_letters = true;
-                return Ok(());
-            }
+        refusal(&error)?;
+        self.check_target().await?;
+        let mut refused = self.output_check().send(records).await?;
+        if refused.is_empty() && rejected.is_empty() {
+            return Err(TaskError::failed("store the output", &error));
         }
-        Err(TaskError::failed("store the output", &error))
+        if !refused.is_empty() && refused.len() == records.len() && self.replay.is_none() {
+            Box::pin(self.wait_for_output(records.clone())).await?;
+            refused = self.output_check().send(records).await?;
+        }
+        for (removed, (index, rejection)) in refused.into_iter().enumerate() {
+            let (to, record) = records.remove(index - removed);
+            let (subject, reason) = (to.to_string(), rejection.describe());
+            rejected.push(Rejected { subject, is_remote: false, position: None, record, reason });
+        }
+        batch.has_separate_letters = true;
+        Ok(())
     }
 
     async fn acknowledge(&mut self, batch: PipelineBatch) -> Result<(), TaskError> {
+        self.refusals.clear(!batch.output.records.is_empty());
+        self.reader.report_position();
+        if let Some(replay) = self.replay.take() {
+            replay.finish();
+        }
         self.dead_letters.count(batch.output.rejected.len());
         self.monitor.update(|status| status.sent += batch.output.records.len() as u64);
         let pause = batch.checkpoint.len() as f64 / CHECKPOINT_BYTES_PER_SECOND;

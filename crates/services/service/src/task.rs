@@ -13,6 +13,9 @@
 //! stream_input reads one of them
 //! checkpoint   stores a position, optionally together with records
 //! dead_letter  publishes the records that a task cannot process
+//! refusals     decides whether a refused record becomes a dead letter
+//! replay       gives its dead letters to a task again
+//! health       the alarms of a pipeline or connector
 //! retained     sets the retained messages of a batch
 //! recent       reads the last records of an input, for a test
 //! creator      the user with whose permissions a task runs
@@ -27,13 +30,16 @@ mod dead_letter;
 mod error;
 mod gap_alarm;
 mod gaps;
+mod health;
 mod input;
 mod losses;
 mod monitor;
 mod position;
 mod reader;
 mod recent;
+mod refusals;
 mod removals;
+mod replay;
 mod retained;
 mod stream_input;
 mod template;
@@ -41,16 +47,19 @@ mod template;
 pub use checkpoint::{CheckpointSlot, Commit, LostCopies, default_partition, encode_position};
 pub use copy_loop::{BATCH_BYTES_MAX, CopyTask, copy};
 pub use creator::{Creator, Destination, authorize_input};
-pub use dead_letter::{DeadLetters, Rejected, is_record_error, publish};
+pub use dead_letter::{DeadLetters, Rejected, is_record_error};
 pub use error::TaskError;
 pub use gap_alarm::{GapAlarm, is_recent, log_destination_gap, log_lost_position, log_origin_gap};
 pub use gaps::Gaps;
+pub use health::TaskAlarm;
 pub use input::{Input, InputRecord, Start, find_streams, origin_id};
 pub use losses::{LossWatch, count_losses};
 pub use monitor::TaskMonitor;
 pub use position::{CopyPosition, GapCount, History, Span};
-pub use reader::{ReadPosition, StreamReader};
+pub use reader::{Place, ReadPosition, StreamReader};
 pub use recent::recent_messages;
+pub use refusals::{Deliverable, Delivery, Refusals, Rejection, Rejections, Target};
 pub use removals::{Missed, RemovalRules, SeenOffsets, count_removals};
+pub use replay::{ReplayBatch, ReplayInbox, forget_replays, start_replay};
 pub use retained::set_retained;
 pub use template::SubjectTemplate;

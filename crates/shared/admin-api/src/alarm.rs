@@ -13,7 +13,8 @@ pub struct Alarm {
     /// `certificate` or `open_files`, and in a cluster
     /// `quorum_lost`, `node_offline`, `replica_lag`, `replica_fault`, `shard_leader`,
     /// `discarded_writes` or `relay_backlog`. Edge sync adds `sync_drops` and `duplicate_site`.
-    /// Mirrors, sources, pipelines and connectors add `unknown_gaps`.
+    /// Mirrors, sources, pipelines and connectors add `unknown_gaps`, and the last two also
+    /// `rule_failing`, `rule_dead_letters` and `rule_backlog`.
     pub kind: String,
     /// The condition at the time when the alarm was raised.
     pub message: String,

@@ -15,7 +15,7 @@ pub enum StreamTaskState {
     Starting,
     /// It processes records as they arrive.
     Running,
-    /// It has failed, and starts again from its checkpoint after a delay.
+    /// It has failed or its destination refuses every record, and it tries again after a delay.
     Retrying,
     /// An operator has paused it.
     Paused,
@@ -72,6 +72,10 @@ pub struct StreamTaskStatus {
     pub dead_lettered: u64,
     /// The subject of the dead letters.
     pub dead_letter_subject: String,
+    /// Whether dead letters are being replayed.
+    pub replaying: bool,
+    /// The number of dead letters that were replayed. They also count as received.
+    pub replayed: u64,
     /// The number of records that were discarded without a dead letter, or that the destination has lost.
     /// The losses are an upper bound, because they can include the records of other writers.
     pub dropped: u64,

@@ -62,11 +62,17 @@ pub enum AlarmKind {
     DuplicateSite,
     /// A mirror, a source, a pipeline or a connector has a gap of unknown size.
     UnknownGaps,
+    /// A pipeline or connector keeps failing, or its destination refuses every record.
+    RuleFailing,
+    /// A high share of the records of a pipeline or connector become dead letters.
+    RuleDeadLetters,
+    /// The backlog of a pipeline or connector keeps growing.
+    RuleBacklog,
 }
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 22] = [
+    pub const ALL: [(Self, &'static str); 25] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -89,6 +95,9 @@ impl AlarmKind {
         (Self::SyncDrops, "sync_drops"),
         (Self::DuplicateSite, "duplicate_site"),
         (Self::UnknownGaps, "unknown_gaps"),
+        (Self::RuleFailing, "rule_failing"),
+        (Self::RuleDeadLetters, "rule_dead_letters"),
+        (Self::RuleBacklog, "rule_backlog"),
     ];
 
     /// Returns `true` if the alarm reports a state and not a measurement. Such an alarm needs no
@@ -111,6 +120,9 @@ impl AlarmKind {
                 | Self::SyncDrops
                 | Self::DuplicateSite
                 | Self::UnknownGaps
+                | Self::RuleFailing
+                | Self::RuleDeadLetters
+                | Self::RuleBacklog
         )
     }
 

@@ -9,10 +9,13 @@ use std::time::Duration;
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use broker::{Broker, CallerInfo, StoredRule};
 use config::{Config, RuleText};
+use model::subject::Subject;
 use pipeline::{Pipeline, Plan};
 use serde::{Deserialize, Serialize};
 use service::ServiceContext;
-use service::task::{Creator, Destination, Input, TaskError, TaskMonitor};
+use service::task::{
+    Creator, Destination, Input, TaskAlarm, TaskError, TaskMonitor, forget_replays,
+};
 use tokio::sync::watch;
 
 use super::secrets::{decrypt, encrypt};
@@ -24,6 +27,24 @@ const CLEANUP_ATTEMPTS: u32 = 30;
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a data shard looks for the rules of deleted tenants.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The rules of each kernel. A node that leads several shards has several kernels.
+static RUNNING: Mutex<Vec<Weak<Rules>>> = Mutex::new(Vec::new());
+
+/// Returns the alarms of the rules that run on this node, each with the name of its rule.
+pub(crate) fn alarms() -> Vec<(TaskAlarm, String)> {
+    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    running.retain(|rules| rules.strong_count() > 0);
+    let mut raised = Vec::new();
+    for rules in running.iter().filter_map(Weak::upgrade) {
+        for (key, rule) in rules.lock().iter() {
+            let separator = if key.tenant.is_empty() { "" } else { " of tenant " };
+            let named = |alarm| (alarm, format!("{key}{separator}{}", key.tenant));
+            raised.extend(rule.monitor.alarms().into_iter().map(named));
+        }
+    }
+    raised
+}
 
 /// The kind of a rule. Each kind has its own names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -220,6 +241,21 @@ impl Rule {
         Some(connector.definition().clone())
     }
 
+    /// Returns the dead-letter subject of a valid rule, and its [`Compiled::destinations`].
+    pub fn outputs(&self) -> Option<(&Subject, Vec<Destination>)> {
+        match &self.task {
+            Task::Pipeline(Pipeline { plan, .. }) => {
+                Some((&plan.definition().dead_letter, plan.destinations()))
+            }
+            #[cfg(feature = "standard")]
+            Task::Connector(connector) => {
+                let definition = connector.definition();
+                Some((&definition.dead_letter, definition.destinations()))
+            }
+            Task::Invalid => None,
+        }
+    }
+
     /// Returns the definition of a valid pipeline.
     pub fn plan(&self) -> Option<&Arc<Plan>> {
         let Task::Pipeline(pipeline) = &self.task else { return None };
@@ -278,6 +314,7 @@ impl Rules {
             is_loaded: watch::Sender::new(false),
             changes: tokio::sync::Mutex::new(()),
         });
+        RUNNING.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&rules));
         let start = |kind, name: String, tenant: String, compiled| {
             if context.is_home(&tenant) {
                 rules.insert(Rule::start(context, RuleKey { kind, name, tenant }, compiled, None));
@@ -513,7 +550,9 @@ impl Rules {
         rule.monitor.stop();
         rule.monitor.release_capture();
         rule.forget(None).await;
-        if let Err(error) = rule.monitor.set_paused(false).await {
+        if let Err(error) =
+            rule.monitor.set_paused(false).await.and(forget_replays(&rule.monitor).await)
+        {
             tracing::warn!("{key}: {error}");
         }
         Ok(())

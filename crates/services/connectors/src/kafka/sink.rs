@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use kafka_codec::messages::ProduceRequest;
 use kafka_codec::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_codec::{ApiKey, ErrorCode};
-use service::task::{InputRecord, TaskError};
+use service::task::{InputRecord, Rejection, TaskError};
 use storage::batch::{self, put_varint};
 use tokio::time::Instant;
 
@@ -108,7 +108,7 @@ impl Destination<'_> {
                 let single = [(*partition, vec![*index])];
                 if let [Some(error)] = self.produce(connection, batch, &single).await?[..] {
                     let reason = format!("{} rejected the record: {error:?}", self.remote);
-                    rejections.push((*index, reason));
+                    rejections.push((*index, Rejection::refused(reason)));
                 }
             }
         }

@@ -289,6 +289,8 @@ pub(crate) struct KafkaSource<'a> {
     ends: Vec<Option<u64>>,
     /// The skipped offsets that are counted when the position after them is stored.
     expired: u64,
+    /// The number of received records that are not stored yet.
+    open: u64,
     refresh_at: Instant,
     fetched_at: Instant,
     /// The number of consecutive fetches that have advanced no cursor.
@@ -318,6 +320,7 @@ impl<'a> KafkaSource<'a> {
             cursors: stored.as_ref().map(SourcePosition::cursors).unwrap_or_default(),
             ends: Vec::new(),
             expired: 0,
+            open: 0,
             refresh_at: Instant::now() + REFRESH_INTERVAL,
             fetched_at: Instant::now(),
             idle_fetches: 0,
@@ -444,8 +447,7 @@ impl<'a> KafkaSource<'a> {
         let cursors = leader.partitions.iter().map(|index| (*index, self.cursors[*index]));
         let cursors = cursors.collect();
         let results = leader.fetch(request, cursors).await?;
-        let subject = model::render::kafka::parse(self.name.as_bytes());
-        let subject = subject.map_or_else(|_| self.name.to_owned(), |subject| subject.to_string());
+        let subject = subject_of(self.name);
         let (mut batch, mut budget, mut advanced) = (Vec::new(), DECODED_BYTES_MAX, None);
         for result in results {
             let index = usize::try_from(result.partition_index).unwrap_or(usize::MAX);
@@ -478,6 +480,7 @@ impl<'a> KafkaSource<'a> {
                     subject: Some(subject.clone()),
                     position: Some((index as u32, record.offset)),
                     record: from_kafka(record),
+                    can_repeat: true,
                 }));
             }
             if self.cursors[index].offset != offset {
@@ -509,7 +512,18 @@ impl<'a> KafkaSource<'a> {
     }
 }
 
+fn subject_of(topic: &str) -> String {
+    let subject = model::render::kafka::parse(topic.as_bytes());
+    subject.map_or_else(|_| topic.to_owned(), |subject| subject.to_string())
+}
+
 impl Source for KafkaSource<'_> {
+    const POLLS: bool = true;
+
+    fn subject(&self, topic: &str) -> Option<String> {
+        (topic == self.name).then(|| subject_of(topic))
+    }
+
     async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
         Box::pin(self.refresh()).await?;
         let (began, count) = (Instant::now(), self.leaders.len());
@@ -525,7 +539,8 @@ impl Source for KafkaSource<'_> {
         }
         let oldest_ms = batch.iter().map(|incoming| incoming.record.timestamp_ms).min();
         self.monitor.update(|status| {
-            status.backlog = self.backlog().map(|rest| rest.saturating_add(batch.len() as u64));
+            status.backlog =
+                self.backlog().map(|rest| rest.saturating_add(self.open + batch.len() as u64));
             status.oldest_age_ms =
                 oldest_ms.map(|ms| now_ms().saturating_sub(ms).max(0).unsigned_abs());
         });
@@ -536,7 +551,8 @@ impl Source for KafkaSource<'_> {
         encode_position(&self.checkpoint()).map(Some)
     }
 
-    async fn acknowledge(&mut self) -> Result<(), TaskError> {
+    async fn acknowledge(&mut self, open: u64) -> Result<(), TaskError> {
+        self.open = open;
         if self.expired > 0 {
             self.monitor.count_expired(std::mem::take(&mut self.expired));
         }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::json;
-use service::task::TaskError;
+use service::task::{Rejection, TaskError};
 
 use super::cell::{Cell, ColumnType, RawField, date, rfc3339};
 use super::column::Column;
@@ -124,7 +124,11 @@ impl Insert for Inserter<'_> {
         match error_code(&response) {
             None if response.status.is_success() => Ok(Answer::Accepted),
             Some(code) if ROW_ERRORS.contains(&code) || (code == LOGICAL_ERROR && is_in_value) => {
-                Ok(Answer::Refused(format!("ClickHouse refused the row: {}", response.describe())))
+                let reason = format!("ClickHouse refused the row with code {code}");
+                Ok(Answer::Refused(Rejection::Refused {
+                    reason,
+                    detail: Some(response.describe()),
+                }))
             }
             Some(TOO_MANY_PARTS) => {
                 Ok(Answer::TooMany(self.endpoint.error(&operation, response.describe())))

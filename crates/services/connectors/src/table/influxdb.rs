@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use service::task::TaskError;
+use service::task::{Rejection, TaskError};
 
 use super::cell::{Cell, ColumnType, NOT_A_TIME};
 use super::http::{Endpoint, Response};
@@ -81,7 +81,8 @@ impl Writer<'_> {
         if response.status.is_success() {
             Ok(Answer::Accepted)
         } else if REFUSING_STATUSES.contains(&response.status.as_u16()) && !blames_settings {
-            Ok(Answer::Refused(format!("InfluxDB refused the point: {}", response.describe())))
+            let reason = "InfluxDB refused the point".to_owned();
+            Ok(Answer::Refused(Rejection::Refused { reason, detail: Some(response.describe()) }))
         } else {
             Err(self.endpoint.error("write points", response.describe()))
         }

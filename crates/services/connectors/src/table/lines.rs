@@ -1,7 +1,7 @@
 //! Inserts rows in a format with one line for each, and finds the rows that the target refuses.
 
 use bytes::Bytes;
-use service::task::TaskError;
+use service::task::{Rejection, TaskError};
 
 use super::mapper::{Mapper, Row};
 use crate::sink::{Outgoing, Rejections};
@@ -13,8 +13,8 @@ pub(super) const TYPES_CHANGED: &str = "the type of a column has changed";
 #[derive(Debug)]
 pub(super) enum Answer {
     Accepted,
-    /// The target will never accept one of the rows, for this reason.
-    Refused(String),
+    /// The target has refused one of the rows.
+    Refused(Rejection),
     /// The target can accept fewer rows at once, or is overloaded.
     TooMany(TaskError),
 }
@@ -43,7 +43,6 @@ pub(super) async fn deliver(
     let mut rejections = mapped.await?;
     let refused = insert_all(target, text.into(), &bounds).await?;
     rejections.extend(refused.into_iter().map(|(line, reason)| (indexes[line], reason)));
-    rejections.sort_unstable();
     Ok(rejections)
 }
 
@@ -106,7 +105,7 @@ mod tests {
         async fn insert(&mut self, lines: Bytes) -> Result<Answer, TaskError> {
             self.requests += 1;
             if lines.contains(&b'x') {
-                return Ok(Answer::Refused(String::new()));
+                return Ok(Answer::Refused(Rejection::refused(String::new())));
             }
             self.stored.extend_from_slice(&lines);
             Ok(Answer::Accepted)

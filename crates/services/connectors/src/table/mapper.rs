@@ -13,7 +13,7 @@ use service::task::{Input, InputRecord, TaskError, find_streams};
 
 use super::cell::{Cell, ColumnType};
 use super::column::{COLUMNS_MAX, Column, PathTree, Source};
-use crate::sink::{Outgoing, Rejections};
+use crate::sink::{Outgoing, Rejections, invalid};
 
 /// The columns of a sink, for one version of the stream's schema.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ impl Mapper {
         let rejections = batch.iter().enumerate().filter_map(|(index, Outgoing { input, .. })| {
             self.map_record(input, |row| write(index, row)).err().map(|reason| (index, reason))
         });
-        Ok(rejections.collect())
+        Ok(invalid(rejections.collect()))
     }
 
     pub(super) fn map_record<T>(

@@ -12,7 +12,7 @@ use std::pin::pin;
 use bytes::Bytes;
 use futures_util::SinkExt as _;
 use serde_json::Value as Json;
-use service::task::{ReadPosition, TaskError};
+use service::task::{ReadPosition, Rejection, TaskError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tokio_postgres::config::SslMode;
@@ -298,8 +298,14 @@ fn refusal(error: &Error) -> Option<Answer> {
     let is_in_row = error.as_db_error()?.where_().is_some_and(|place| place.starts_with("COPY "));
     let is_row_error = ROW_ERRORS.iter().any(|prefix| code.code().starts_with(prefix))
         || (is_in_row && INPUT_ERRORS.contains(code));
-    is_row_error
-        .then(|| Answer::Refused(format!("PostgreSQL refused the row: {}", describe(error))))
+    // Only the message of a violated constraint quotes no value.
+    let rejection = if code.code().starts_with("23") {
+        Rejection::refused(format!("PostgreSQL refused the row: {}", describe(error)))
+    } else {
+        let reason = format!("PostgreSQL refused the row with SQLSTATE {}", code.code());
+        Rejection::Refused { reason, detail: Some(error.as_db_error()?.message().to_owned()) }
+    };
+    is_row_error.then_some(Answer::Refused(rejection))
 }
 
 fn quote(identifier: &str) -> String {

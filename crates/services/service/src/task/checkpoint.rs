@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use broker_api::{
     Checkpoint, CopyOrigin, Durability, NewRecord, PartitionContents, PartitionRef, ReadCheckpoint,
-    Reply, Request, RequestError, StreamRef, WriteRecords, WriteRequest, WriteTarget,
+    Reply, Request, RequestError, StreamRef, StreamViolation, WriteRecords, WriteRequest,
+    WriteTarget,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -114,6 +115,25 @@ impl CheckpointSlot {
         let Reply::Written(written) = reply else { return Err(RequestError::UnknownOutcome) };
         self.version = written.checkpoint_version;
         Ok(())
+    }
+
+    /// Checks that [`Self::write`] could publish these records, and stores nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of that write.
+    pub async fn check(
+        &self,
+        client: &LocalClient,
+        records: Vec<NewRecord>,
+    ) -> Result<(), RequestError> {
+        // The broker checks the records before the version, and no checkpoint has this version.
+        let (partition, key) = (self.partition.clone(), self.key.clone());
+        let mut outdated = Self { partition, key, version: u64::MAX };
+        match outdated.write(client, None, records, None).await {
+            Err(RequestError::Stream(StreamViolation::WrongCheckpoint)) => Ok(()),
+            result => result,
+        }
     }
 
     /// Counts the records that the partition has lost in a repair or a recovery, although this

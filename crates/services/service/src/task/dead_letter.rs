@@ -10,7 +10,7 @@ use model::record::{Address, DeliveryGuarantee, Header, Properties, Record};
 use model::subject::Subject;
 use model::system_subjects::AUDIT;
 
-use crate::task::{TaskError, TaskMonitor};
+use crate::task::{Input, InputRecord, TaskError, TaskMonitor};
 
 /// The header with the reason. It is the first of those that a task adds.
 const REASON_HEADER: &str = "Robust-Error";
@@ -20,7 +20,10 @@ const SUBJECT_HEADER: &str = "Robust-Error-Subject";
 const REMOTE_HEADER: &str = "Robust-Error-Remote";
 const PARTITION_HEADER: &str = "Robust-Error-Partition";
 const OFFSET_HEADER: &str = "Robust-Error-Offset";
+const TIMESTAMP_HEADER: &str = "Robust-Error-Timestamp";
 const REPLY_HEADER: &str = "Robust-Error-Reply-To";
+/// The end of the reason of a dead letter without the original content.
+const OMITTED: &str = "; the content is omitted";
 /// Maximum length of the reason and of the subject in a header, in characters.
 const HEADER_CHARS_MAX: usize = 500;
 
@@ -50,14 +53,29 @@ impl Rejected {
         };
         let position =
             || Some((get(PARTITION_HEADER)?.parse().ok()?, get(OFFSET_HEADER)?.parse().ok()?));
+        let timestamp_ms = get(TIMESTAMP_HEADER).and_then(|text| text.parse().ok());
+        let timestamp_ms = timestamp_ms.unwrap_or(letter.timestamp_ms);
         let rejected = Self {
             subject: get(SUBJECT_HEADER)?,
             is_remote: get(REMOTE_HEADER).is_some(),
             position: position(),
-            record: Record { headers: own.to_vec(), ..letter.clone() },
+            record: Record { headers: own.to_vec(), timestamp_ms, ..letter.clone() },
             reason: get(REASON_HEADER)?,
         };
         Some((get(TASK_HEADER)?, rejected))
+    }
+
+    /// Returns `false` if the dead letter lacks the payload of its record.
+    pub(super) fn has_content(&self) -> bool {
+        let is_withheld = self.subject == AUDIT || self.reason.ends_with(OMITTED);
+        !is_withheld || !self.record.payload().is_empty()
+    }
+
+    /// Returns the record as the task has read it, unless it is not part of this input.
+    pub fn into_input(self, input: &Input) -> Option<InputRecord> {
+        let subject = self.local_subject().filter(|subject| input.filter.matches(subject))?;
+        let (partition, offset) = self.position.filter(|_| self.subject != AUDIT)?;
+        Some(InputRecord { partition, epoch: 0, offset, subject, record: self.record })
     }
 
     /// Returns the subject on this server, unless it is remote or its header can be truncated.
@@ -87,7 +105,7 @@ pub fn is_record_error(error: &RequestError) -> bool {
 }
 
 /// Publishes a record as a persistent message. The reply follows its commit.
-pub fn publish(client: &LocalClient, subject: Subject, record: Record) -> PendingReply {
+fn publish(client: &LocalClient, subject: Subject, record: Record) -> PendingReply {
     let record = Record { guarantee: DeliveryGuarantee::AtLeastOnce, ..record };
     let publish = Publish::new(Address::shared(subject), record);
     client.send(Request::Publish(Publish { ack_level: AckLevel::Stored, ..publish }))
@@ -112,13 +130,17 @@ impl DeadLetters {
         &self.subject
     }
 
+    /// Returns `true` if a record is a dead letter of this task.
+    pub fn is_own(&self, record: &Record) -> bool {
+        let task = Some(self.monitor.label().as_bytes());
+        record.headers.iter().any(|one| one.name == TASK_HEADER && one.value.as_deref() == task)
+    }
+
     /// Removes and counts the records that are already dead letters of this task. Without this, a
     /// task whose filter matches its dead-letter subject would never finish.
     pub fn drop_repeated(&self, rejected: &mut Vec<Rejected>) {
-        let task = self.monitor.label().as_bytes();
-        let is_own = |one: &Header| one.name == TASK_HEADER && one.value.as_deref() == Some(task);
         let before = rejected.len();
-        rejected.retain(|one| !one.record.headers.iter().any(is_own));
+        rejected.retain(|one| !self.is_own(&one.record));
         self.monitor.count_dropped(before - rejected.len(), "their dead letters were rejected too");
     }
 
@@ -150,6 +172,9 @@ impl DeadLetters {
         if let Some((partition, offset)) = rejected.position {
             add(PARTITION_HEADER, &partition.to_string());
             add(OFFSET_HEADER, &offset.to_string());
+        }
+        if rejected.record.timestamp_ms != 0 {
+            add(TIMESTAMP_HEADER, &rejected.record.timestamp_ms.to_string());
         }
         if rejected.is_remote {
             add(REMOTE_HEADER, "true");
@@ -193,7 +218,8 @@ impl DeadLetters {
         for (reply, one) in replies.into_iter().zip(rejected) {
             let result = match reply.await {
                 Err(error) if is_record_error(&error) => {
-                    let reason = format!("{}; the content is omitted", one.reason);
+                    let chars = HEADER_CHARS_MAX - OMITTED.len();
+                    let reason = format!("{:.chars$}{OMITTED}", one.reason);
                     send(&Rejected { record: Record::default(), reason, ..one }).await
                 }
                 result => result,

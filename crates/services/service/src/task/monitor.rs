@@ -16,17 +16,20 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
 use crate::task::checkpoint::DEFAULT_STREAM;
+use crate::task::health::Health;
 use crate::task::reader::find_wanted_streams;
 use crate::task::stream_input::StreamPosition;
 use crate::task::{
-    CheckpointSlot, Creator, Input, Start, TaskError, authorize_input, default_partition,
-    log_destination_gap, log_lost_position, log_origin_gap,
+    CheckpointSlot, Creator, Input, ReplayInbox, Start, TaskAlarm, TaskError, authorize_input,
+    default_partition, log_destination_gap, log_lost_position, log_origin_gap,
 };
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
 /// Minimum interval between two counts of the backlog.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which the backlog is counted for its alarm.
+const WATCH_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum time for [`TaskMonitor::wait_until_started`], which is below the timeout of `robust-ctl`.
 const START_WAIT: Duration = Duration::from_secs(5);
 /// Interval at which a paused task checks that its tenant still exists.
@@ -77,6 +80,10 @@ struct Observed {
     cursor: Option<Cursor>,
     measured_at: Option<Instant>,
     capture: Option<Capture>,
+    input: Option<Input>,
+    health: Health,
+    /// See [`TaskMonitor::replace_overtaken`].
+    overtaken: usize,
     /// The tasks that [`TaskMonitor::stop`] cancels.
     tasks: Vec<AbortHandle>,
 }
@@ -93,8 +100,9 @@ pub struct TaskMonitor {
     has_started: watch::Sender<bool>,
     /// `None` for a task of the configuration file, which has all permissions in its tenant.
     creator: Option<Creator>,
-    /// The key of the checkpoint that holds the pause flag.
-    pause_key: String,
+    replays: ReplayInbox,
+    /// The start of the keys of the checkpoints.
+    key_prefix: String,
     /// Notifies the attempt that the stored pause flag has changed.
     pause_changed: watch::Sender<()>,
     /// Serializes the reads and writes of the pause flag.
@@ -119,13 +127,17 @@ impl TaskMonitor {
                 cursor: None,
                 measured_at: None,
                 capture: None,
+                input: None,
+                health: Health::default(),
+                overtaken: 0,
                 tasks: Vec::new(),
             }),
             log: LogThrottle::new(1),
             retry: Notify::new(),
             has_started: watch::Sender::new(false),
             creator,
-            pause_key: format!("{noun}/{state_name}/pause"),
+            replays: ReplayInbox::default(),
+            key_prefix: format!("{noun}/{state_name}"),
             pause_changed: watch::Sender::new(()),
             pause_lock: tokio::sync::Mutex::new(()),
         })
@@ -145,6 +157,41 @@ impl TaskMonitor {
         self.lock().status.clone()
     }
 
+    /// Returns the raised alarms. It must be called every few seconds.
+    pub fn alarms(&self) -> Vec<TaskAlarm> {
+        let Observed { health, status, .. } = &mut *self.lock();
+        health.sample(status, Instant::now())
+    }
+
+    /// Sets the time for which the task collects records on purpose, which raises no alarm.
+    pub fn set_intended_delay(&self, delay: Duration) {
+        self.lock().health.intended_delay = delay;
+    }
+
+    pub(super) fn report_refused(&self, records: usize) {
+        self.lock().health.refused = records;
+    }
+
+    /// Passes to the next attempt the number of records whose refusal is final.
+    pub(super) fn replace_overtaken(&self, records: usize) -> usize {
+        std::mem::replace(&mut self.lock().overtaken, records)
+    }
+
+    /// Returns the dead letters that the task must process again.
+    pub fn replays(&self) -> &ReplayInbox {
+        &self.replays
+    }
+
+    /// Returns the input, unless the task is a source.
+    pub(super) fn input(&self) -> Option<Input> {
+        self.lock().input.clone()
+    }
+
+    /// Returns the key of one of the task's checkpoints.
+    pub(super) fn key(&self, name: &str) -> Bytes {
+        format!("{}/{name}", self.key_prefix).into()
+    }
+
     /// Changes the status.
     pub fn update(&self, change: impl FnOnce(&mut StreamTaskStatus)) {
         change(&mut self.lock().status);
@@ -153,6 +200,7 @@ impl TaskMonitor {
     /// Sets the state and clears the error.
     pub fn set_state(&self, state: StreamTaskState) {
         self.update(|status| (status.state, status.error) = (state, None));
+        self.report_refused(0);
         if state == StreamTaskState::Paused {
             self.report_started();
         }
@@ -390,7 +438,7 @@ impl TaskMonitor {
         &self,
         client: &LocalClient,
     ) -> Result<(CheckpointSlot, bool), TaskError> {
-        let read = CheckpointSlot::read(client, default_partition(), self.pause_key.clone().into());
+        let read = CheckpointSlot::read(client, default_partition(), self.key("pause"));
         let (slot, value) =
             read.await.map_err(|error| TaskError::failed("read the checkpoint", error))?;
         Ok((slot, value.as_deref() == Some(PAUSED)))
@@ -400,6 +448,7 @@ impl TaskMonitor {
     /// with their senders if the task needs them. It replaces the capture of an earlier task with this
     /// label, and lasts until [`Self::release_capture`], also through a restart.
     pub fn capture(&self, input: &Input, needs_sender: bool) {
+        self.lock().input = Some(input.clone());
         let is_stored = input.stream.as_ref().is_none_or(|name| name == DEFAULT_STREAM);
         self.lock().capture =
             Some(Capture { filter: input.filter.clone(), is_stored, needs_sender });
@@ -455,6 +504,13 @@ impl TaskMonitor {
     ) where
         F: Future<Output = Result<(), TaskError>> + Send + 'static,
     {
+        let own = self.clone();
+        self.spawn::<()>(async move {
+            loop {
+                tokio::time::sleep(WATCH_INTERVAL).await;
+                own.measure().await;
+            }
+        });
         let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
         loop {
             let (before, began) = (self.status(), Instant::now());

@@ -35,7 +35,31 @@ pub struct ReadPosition {
     unused_default: Option<Box<StreamPosition>>,
 }
 
+/// The place of a record in an input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place {
+    stream_id: [u8; 16],
+    partition: usize,
+    epoch: u64,
+    offset: u64,
+}
+
 impl ReadPosition {
+    /// Moves the position past a record, and past the earlier ones of its partition.
+    pub fn pass(&mut self, Place { stream_id, partition, epoch, offset }: Place) {
+        let known = self.streams.iter().position(|stream| stream.stream_id == stream_id);
+        let index = known.unwrap_or_else(|| {
+            self.streams.push(StreamPosition { stream_id, ..StreamPosition::default() });
+            self.streams.len() - 1
+        });
+        let StreamPosition { offsets, epochs, .. } = &mut self.streams[index];
+        offsets.resize(offsets.len().max(partition + 1), 0);
+        epochs.resize(offsets.len(), Vec::new());
+        offsets[partition] = offset + 1;
+        epochs[partition].retain(|(id, _)| *id != epoch);
+        epochs[partition].push((epoch, offset + 1));
+    }
+
     fn has_filter_of(&self, input: &Input) -> bool {
         self.filter == input.filter.to_string()
     }
@@ -238,6 +262,12 @@ impl StreamReader {
         self.head().map(|(_, head)| head)
     }
 
+    /// Returns the place of that record.
+    pub fn place(&self) -> Option<Place> {
+        let (at, &InputRecord { partition, epoch, offset, .. }) = self.head()?;
+        Some(Place { stream_id: self.streams[at].id, partition: partition as usize, epoch, offset })
+    }
+
     /// Takes the next buffered record. After `None`, call [`Self::fill`].
     pub fn pop(&mut self) -> Option<InputRecord> {
         let (at, partition) = self.head().map(|(at, head)| (at, head.partition as usize))?;
@@ -252,7 +282,7 @@ impl StreamReader {
     }
 
     /// Waits for records. Returns `false` if there are none by the deadline, and also every few
-    /// seconds without one.
+    /// seconds without one and when dead letters arrive for a replay.
     ///
     /// # Errors
     ///
@@ -321,7 +351,10 @@ impl StreamReader {
                 all.filter_map(|(at, one)| Some((at, one.poll_reply(cx)?))).collect();
             if ready.is_empty() { Poll::Pending } else { Poll::Ready(ready) }
         });
-        let replies = timeout_at(until, replies).await.unwrap_or_default();
+        let replies = tokio::select! {
+            replies = timeout_at(until, replies) => replies.unwrap_or_default(),
+            () = self.cx.monitor.replays().arrival() => return Ok(false),
+        };
         for (at, reply) in replies {
             self.streams[at].store(reply).await?;
         }

@@ -17,7 +17,7 @@ use crate::task::{CopyPosition, History, Input, InputRecord, Start, TaskError, T
 use crate::{LocalClient, PendingReply, calls};
 
 /// The stored position in one stream.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StreamPosition {
     pub(super) stream_id: [u8; 16],
     pub(super) offsets: Vec<u64>,

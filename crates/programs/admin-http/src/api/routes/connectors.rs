@@ -28,6 +28,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(show, put, delete))
         .routes(routes!(pause))
         .routes(routes!(resume))
+        .routes(routes!(replay))
         .routes(routes!(test))
 }
 
@@ -97,6 +98,20 @@ async fn pause(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Strea
 async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, false).await
+}
+
+/// Starts to give a connector those of its dead letters that no earlier replay has covered. No other
+/// subscriber gets them.
+#[utoipa::path(
+    post,
+    path = "/connectors/{name}/replay",
+    tag = "connectors",
+    params(("name" = String, Path, description = "The connector's name.")),
+    responses((status = 200, body = StreamTaskStatus))
+)]
+async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
+    cx.require_alter(DEFINITIONS)?;
+    rules::replay(&cx, KIND, &name).await
 }
 
 /// Creates or replaces a connector, which then has the caller's permissions. A change keeps the position.

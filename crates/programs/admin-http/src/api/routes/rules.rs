@@ -7,8 +7,11 @@ use axum::Json;
 use axum::http::StatusCode;
 use broker_api::{Message, StreamStatus};
 use config::RuleText;
+use model::filter::Filter;
 use node::registry::rules::{Compiled, Rule, RuleError, RuleKey, RuleKind, Rules};
-use service::task::{Input, Start, TaskError, authorize_input, find_streams, recent_messages};
+use service::task::{
+    Input, Start, TaskError, authorize_input, find_streams, recent_messages, start_replay,
+};
 use service::{Caller, LocalClient};
 
 use super::search::ScanPermit;
@@ -136,6 +139,39 @@ pub(super) async fn set_paused(
             async move { rules.set_paused(&key, paused).await },
         )
         .await?;
+    Ok(status(&rule).await)
+}
+
+/// Starts to give its dead letters to a rule again.
+pub(super) async fn replay(
+    cx: &ApiContext,
+    kind: RuleKind,
+    name: &str,
+) -> ApiResult<Json<StreamTaskStatus>> {
+    let rule = find(cx, kind, name).await?;
+    let key = &rule.key;
+    if key.tenant != **cx.broker().tenant() {
+        return Err(HttpError::invalid(format!(
+            "{key} belongs to tenant {}; select it",
+            key.tenant
+        )));
+    }
+    if cx.confined_to().is_some() && rule.text().is_none() {
+        return Err(denied(cx, format!("replay {key} of the configuration file")));
+    }
+    let Some((subject, destinations)) = rule.outputs() else {
+        return Err(HttpError::new(Code::Conflict, format!("{key} is invalid; correct it first")));
+    };
+    // The caller can have written the dead letters, and must not gain the permissions of the rule.
+    for destination in destinations {
+        destination.authorize(cx.client()).map_err(|missing| denied(cx, missing))?;
+    }
+    let filter = Filter::literal(subject);
+    let letters = Input { filter: filter.clone(), stream: None, start: Start::First };
+    let streams = readable_streams(cx, &system_client(cx)?, &letters).await;
+    let hint = "a replay needs the permission to consume the dead letters";
+    start_replay(&rule.monitor, filter, streams.map_err(|error| error.hint(hint))?);
+    cx.begin_audit(format!("replay {key}")).end(false);
     Ok(status(&rule).await)
 }
 

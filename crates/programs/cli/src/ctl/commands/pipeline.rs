@@ -99,6 +99,8 @@ pub(crate) enum RuleCommand {
     Pause(NameArgs),
     /// Resume one at its stored position.
     Resume(NameArgs),
+    /// Give one its dead letters again. No other subscriber gets them.
+    Replay(NameArgs),
     /// Delete one that was created at run time, with its position.
     #[command(visible_alias = "rm")]
     Delete(NameArgs),
@@ -211,6 +213,10 @@ impl RuleCommand {
             Self::Set(arguments) => put(arguments, false),
             Self::Pause(NameArgs { name }) => post(name, "pause"),
             Self::Resume(NameArgs { name }) => post(name, "resume"),
+            Self::Replay(NameArgs { name }) => {
+                let done = format!("started to replay the dead letters of {noun} {name}");
+                cx.change(Method::POST, &Resource::new([all, name, "replay"]), None::<&()>, &done)
+            }
             Self::Delete(NameArgs { name }) => {
                 cx.delete(&Resource::new([all, name]), &format!("{noun} {name}"))
             }

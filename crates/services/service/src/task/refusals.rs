@@ -1,0 +1,481 @@
+//! Decides whether a refusal is the fault of a record or of the destination (ADR 63).
+//!
+//! A refused record is held, and the position stays before it. It is tried again after a delay, and
+//! the records after it are tried as they arrive. It becomes a dead letter only if it is still refused
+//! after the destination has accepted a later record.
+//!
+//! The refused records beyond a limit are skipped, to bound the memory. When the destination then
+//! accepts a record, the task starts again from its position.
+
+use std::mem::take;
+use std::time::Duration;
+
+use admin_api::StreamTaskState;
+use model::record::Record;
+use model::subject::Subject;
+use tokio::time::Instant;
+
+use crate::Backoff;
+use crate::task::{TaskError, TaskMonitor};
+
+/// Maximum number of held records, and their size in bytes without the first one.
+const HELD_RECORDS_MAX: usize = 1_000;
+const HELD_BYTES_MAX: usize = 4 << 20;
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+const LONGEST_RETRY: Duration = Duration::from_secs(30);
+/// The number of times that a record must get [`Rejection::Failed`] to become a dead letter.
+const CONFIRMING_ATTEMPTS: u32 = 8;
+/// The number of such dead letters that one accepted record justifies. For more, that record is sent
+/// again, because it can have been a single success during an outage.
+const TRUSTED_FAILURES_MAX: usize = 2;
+
+/// The reason why a record was not delivered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// The task itself cannot convert the record.
+    Invalid(String),
+    /// The destination has refused the record.
+    Refused {
+        /// A text for the status and the log, which does not quote the record.
+        reason: String,
+        /// A further text for the dead letter.
+        detail: Option<String>,
+    },
+    /// Like `Refused`, but the destination can also give this answer by chance.
+    Failed(String),
+}
+
+impl Rejection {
+    /// Creates a refusal without a detail.
+    pub fn refused(reason: String) -> Self {
+        Self::Refused { reason, detail: None }
+    }
+
+    fn reason(&self) -> &str {
+        let (Self::Invalid(reason) | Self::Refused { reason, .. } | Self::Failed(reason)) = self;
+        reason
+    }
+
+    /// Returns the text for a dead letter.
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Refused { reason, detail: Some(detail) } => format!("{reason}: {detail}"),
+            Self::Invalid(_) | Self::Refused { .. } | Self::Failed(_) => self.reason().to_owned(),
+        }
+    }
+}
+
+/// The records of a batch that were not delivered: their indexes and the reasons.
+pub type Rejections = Vec<(usize, Rejection)>;
+
+/// A record on its way to a [`Target`].
+pub trait Deliverable: Send + Sync {
+    /// Returns the content.
+    fn record(&self) -> &Record;
+
+    /// Returns `false` if a refusal is final, for example because the origin cannot repeat the record.
+    fn can_wait(&self) -> bool {
+        true
+    }
+}
+
+impl Deliverable for (Subject, Record) {
+    fn record(&self) -> &Record {
+        &self.1
+    }
+}
+
+/// The destination of a task.
+pub trait Target<T>: Send {
+    /// Delivers a batch in order, and returns when each record is accepted or rejected.
+    fn send(&mut self, batch: &[T]) -> impl Future<Output = Result<Rejections, TaskError>> + Send;
+}
+
+/// The records that need no further delivery.
+#[derive(Debug)]
+pub struct Delivery<T> {
+    /// The number of accepted records.
+    pub sent: usize,
+    /// The dead letters with their reasons.
+    pub rejected: Vec<(T, String)>,
+}
+
+/// The refused records after the held ones.
+#[derive(Debug)]
+struct Skipped<T> {
+    first: Option<T>,
+    count: usize,
+}
+
+/// The reason why a task must read its skipped records again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rewind {
+    /// A held record was accepted. The task can commit that first.
+    Repaired,
+    /// A later record was accepted, which shows that this number of records are at fault.
+    Overtaken(usize),
+}
+
+/// The records that the destination has refused since it last accepted one.
+#[derive(Debug)]
+pub struct Refusals<T> {
+    held: Vec<T>,
+    skipped: Option<Skipped<T>>,
+    rewind: Option<Rewind>,
+    /// The number of next records whose refusal is final, because a later one was accepted.
+    overtaken: usize,
+    /// The refusal of the first held record.
+    cause: Rejection,
+    backoff: Backoff,
+    retry_at: Option<Instant>,
+    /// The delay after a failed retry that has not been reported.
+    failed_retry: Option<Duration>,
+}
+
+impl<T: Deliverable> Refusals<T> {
+    /// Creates the state for a new attempt of the monitor's task.
+    pub fn new(monitor: &TaskMonitor) -> Self {
+        Self::after(monitor.replace_overtaken(0))
+    }
+
+    fn after(overtaken: usize) -> Self {
+        Self {
+            held: Vec::new(),
+            skipped: None,
+            rewind: None,
+            overtaken,
+            cause: Rejection::refused(String::new()),
+            backoff: Backoff::new(FIRST_RETRY, LONGEST_RETRY),
+            retry_at: None,
+            failed_retry: None,
+        }
+    }
+
+    /// Forgets the refused records, which the task has dealt with. `has_sent` is `true` if it has also
+    /// delivered a record.
+    pub fn clear(&mut self, has_sent: bool) {
+        *self = Self::after(if has_sent { 0 } else { self.overtaken });
+    }
+
+    /// Returns the refused records that are in memory. The position must stay before the first one.
+    pub fn open(&self) -> impl Iterator<Item = &T> {
+        self.held.iter().chain(self.skipped.as_ref().and_then(|skipped| skipped.first.as_ref()))
+    }
+
+    /// Returns the size of these records in bytes.
+    pub fn bytes(&self) -> usize {
+        self.open().map(|one| one.record().size()).sum()
+    }
+
+    /// Removes the held records that have expired, and returns their number.
+    pub fn remove_expired(&mut self, now_ms: i64) -> usize {
+        self.held.extract_if(.., |one| one.record().is_expired(now_ms)).count()
+    }
+
+    /// Returns the time at which [`Self::deliver`] must be called even without new records.
+    pub fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Notes that the task has discarded records after the first held one.
+    pub fn skip(&mut self) {
+        self.skipped.get_or_insert(Skipped { first: None, count: 0 });
+    }
+
+    fn count(&self) -> usize {
+        self.held.len() + self.skipped.as_ref().map_or(0, |skipped| skipped.count)
+    }
+
+    /// Delivers new records, and the held ones if that is due. The task must then publish the dead
+    /// letters, call [`Self::check_order`], commit, and call [`Self::report`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the destination is not available.
+    pub async fn deliver(
+        &mut self,
+        target: &mut impl Target<T>,
+        new: Vec<T>,
+    ) -> Result<Delivery<T>, TaskError> {
+        let mut done = Delivery { sent: 0, rejected: Vec::new() };
+        let is_due = self.retry_at.is_some_and(|at| at <= Instant::now());
+        if !self.held.is_empty() && (is_due || !new.is_empty()) {
+            // The oldest record always goes first, so that a repair keeps the order.
+            let (rest, oldest) = (self.held.split_off(1), take(&mut self.held));
+            self.settle(target, oldest, &mut done).await?;
+            if is_due || self.held.is_empty() {
+                self.settle(target, rest, &mut done).await?;
+            } else {
+                self.held.extend(rest);
+            }
+        }
+        if self.skipped.is_some() {
+            self.look_ahead(target, new, &mut done).await?;
+        } else {
+            self.settle(target, new, &mut done).await?;
+            self.skip_excess();
+        }
+        if done.sent > 0 || self.held.is_empty() {
+            self.backoff.reset();
+            self.retry_at = None;
+        }
+        if !self.held.is_empty() && (is_due || self.retry_at.is_none()) {
+            let delay = self.backoff.next_delay();
+            self.failed_retry = self.retry_at.replace(Instant::now() + delay).map(|_| delay);
+        }
+        Ok(done)
+    }
+
+    /// Sends the records that follow the held ones, and holds those after the last accepted one.
+    async fn settle(
+        &mut self,
+        target: &mut impl Target<T>,
+        records: Vec<T>,
+        done: &mut Delivery<T>,
+    ) -> Result<(), TaskError> {
+        let answers = send(target, records).await?;
+        let last_accepted = answers.iter().rposition(|(_, answer)| answer.is_none());
+        let decided = last_accepted.map_or(self.overtaken.min(answers.len()), |last| last + 1);
+        self.overtaken = if last_accepted.is_some() { 0 } else { self.overtaken - decided };
+        let mut earlier = if decided > 0 { take(&mut self.held) } else { Vec::new() };
+        let (mut accepted, mut rejected) = (None, Vec::new());
+        for (index, (record, answer)) in answers.into_iter().enumerate() {
+            match answer {
+                None => (done.sent, accepted) = (done.sent + 1, Some(record)),
+                Some(_) if index < decided => earlier.push(record),
+                Some(Rejection::Invalid(reason)) => rejected.push((record, reason)),
+                Some(refusal) if !record.can_wait() => rejected.push((record, refusal.describe())),
+                Some(refusal) => {
+                    if self.held.is_empty() {
+                        self.cause = refusal;
+                    }
+                    self.held.push(record);
+                }
+            }
+        }
+        if confirm(target, earlier, done).await? > TRUSTED_FAILURES_MAX {
+            send_again(target, accepted).await?;
+        }
+        done.rejected.extend(rejected);
+        Ok(())
+    }
+
+    fn skip_excess(&mut self) {
+        let mut bytes = 0;
+        let excess = (1..self.held.len()).find(|index| {
+            bytes += self.held[*index].record().size();
+            *index == HELD_RECORDS_MAX || bytes > HELD_BYTES_MAX
+        });
+        if let Some(rest) = excess.map(|index| self.held.split_off(index)) {
+            self.skipped = Some(Skipped { count: rest.len(), first: rest.into_iter().next() });
+        }
+    }
+
+    /// Tries records that follow skipped ones, and that the task will read again.
+    async fn look_ahead(
+        &mut self,
+        target: &mut impl Target<T>,
+        mut records: Vec<T>,
+        done: &mut Delivery<T>,
+    ) -> Result<(), TaskError> {
+        for record in records.extract_if(.., |record| !record.can_wait()) {
+            let reason = format!("the records before it were refused: {}", self.cause.reason());
+            done.rejected.push((record, reason));
+        }
+        if done.sent > 0 || self.held.is_empty() {
+            self.rewind = Some(Rewind::Repaired);
+            return Ok(());
+        }
+        for (record, answer) in send(target, records).await? {
+            if answer.is_none() {
+                if matches!(self.cause, Rejection::Failed(_)) {
+                    send_again(target, Some(record)).await?;
+                }
+                self.rewind = Some(Rewind::Overtaken(self.count()));
+                break;
+            }
+            self.skipped.iter_mut().for_each(|skipped| skipped.count += 1);
+        }
+        Ok(())
+    }
+
+    /// Checks that the last delivery can be committed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it has records that follow skipped ones.
+    pub fn check_order(&self, monitor: &TaskMonitor) -> Result<(), TaskError> {
+        let Some(Rewind::Overtaken(records)) = self.rewind else { return Ok(()) };
+        monitor.replace_overtaken(records);
+        Err(must_rewind())
+    }
+
+    /// Updates the state of the task after a delivery of `sent` records.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the task must read the skipped records again.
+    pub fn report(&mut self, monitor: &TaskMonitor, sent: usize) -> Result<(), TaskError> {
+        if let Some(delay) = self.failed_retry.take() {
+            let (count, reason) = (self.count(), self.cause.reason());
+            let error = format!("the destination refuses every record ({count} so far): {reason}");
+            monitor.report_failure(TaskError(error), delay);
+            monitor.report_refused(count);
+        } else if sent > 0 || self.held.is_empty() {
+            monitor.set_state(StreamTaskState::Running);
+        }
+        if self.rewind.is_some() { Err(must_rewind()) } else { Ok(()) }
+    }
+}
+
+fn must_rewind() -> TaskError {
+    TaskError("the records that the destination has refused must be read again".to_owned())
+}
+
+/// Sends records, and returns each with its rejection.
+async fn send<T: Deliverable>(
+    target: &mut impl Target<T>,
+    records: Vec<T>,
+) -> Result<Vec<(T, Option<Rejection>)>, TaskError> {
+    if records.is_empty() {
+        return Ok(Vec::new());
+    }
+    let rejections = Box::pin(target.send(&records)).await?;
+    let mut answers: Vec<_> = records.into_iter().map(|record| (record, None)).collect();
+    for (index, rejection) in rejections {
+        answers[index].1 = Some(rejection);
+    }
+    Ok(answers)
+}
+
+/// Repeats the rejected records before an accepted one, because the destination can have been repaired
+/// between them. Returns the number of dead letters with [`Rejection::Failed`].
+async fn confirm<T: Deliverable>(
+    target: &mut impl Target<T>,
+    mut records: Vec<T>,
+    done: &mut Delivery<T>,
+) -> Result<usize, TaskError> {
+    let mut failed = 0;
+    for attempt in 1..=CONFIRMING_ATTEMPTS {
+        for (record, answer) in send(target, take(&mut records)).await? {
+            match answer {
+                None => done.sent += 1,
+                Some(Rejection::Failed(_)) if attempt < CONFIRMING_ATTEMPTS => records.push(record),
+                Some(rejection) => {
+                    failed += usize::from(matches!(rejection, Rejection::Failed(_)));
+                    done.rejected.push((record, rejection.describe()));
+                }
+            }
+        }
+    }
+    Ok(failed)
+}
+
+/// Fails unless the destination accepts a record for the second time.
+async fn send_again<T: Deliverable>(
+    target: &mut impl Target<T>,
+    accepted: Option<T>,
+) -> Result<(), TaskError> {
+    let answer = send(target, Vec::from_iter(accepted)).await?.pop();
+    let Some((_, Some(rejection))) = answer else { return Ok(()) };
+    Err(TaskError::failed("deliver an accepted record again", rejection.reason()))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    impl Deliverable for Record {
+        fn record(&self) -> &Record {
+            self
+        }
+
+        fn can_wait(&self) -> bool {
+            self.payload() != "0"
+        }
+    }
+
+    /// Refuses digits, and also its next `outage` records. The record `?` is invalid.
+    #[derive(Default)]
+    struct Table {
+        outage: usize,
+        rows: String,
+    }
+
+    impl Target<Record> for Table {
+        async fn send(&mut self, batch: &[Record]) -> Result<Rejections, TaskError> {
+            let mut rejections = Vec::new();
+            for (index, record) in batch.iter().enumerate() {
+                match char::from(record.payload()[0]) {
+                    '?' => rejections.push((index, Rejection::Invalid(String::new()))),
+                    row if row.is_alphabetic() && self.outage == 0 => self.rows.push(row),
+                    _ => rejections.push((index, Rejection::refused(String::new()))),
+                }
+                self.outage = self.outage.saturating_sub(1);
+            }
+            Ok(rejections)
+        }
+    }
+
+    fn start(outage: usize) -> (Refusals<Record>, Table) {
+        (Refusals::after(0), Table { outage, ..Table::default() })
+    }
+
+    /// Delivers each character as a record, and returns the dead letters.
+    fn deliver(refusals: &mut Refusals<Record>, table: &mut Table, text: &str) -> String {
+        let record = |byte: u8| Record { value: Some(vec![byte].into()), ..Record::default() };
+        let done = refusals.deliver(table, text.bytes().map(record).collect());
+        let rejected = done.now_or_never().unwrap().unwrap().rejected;
+        rejected.iter().map(|(record, _)| char::from(record.payload()[0])).collect()
+    }
+
+    #[test]
+    fn refusal_is_final_only_after_a_later_success() {
+        let (mut refusals, mut table) = start(0);
+        let letters = ["a1b2", "3", "c"].map(|text| deliver(&mut refusals, &mut table, text));
+        assert_eq!(letters, ["1", "", "23"]);
+        assert_eq!((&*table.rows, refusals.retry_at()), ("abc", None));
+    }
+
+    #[test]
+    fn invalid_and_unrepeatable_records_are_not_held() {
+        let (mut refusals, mut table) = start(0);
+        assert_eq!(deliver(&mut refusals, &mut table, "?10?"), "?0?");
+        assert_eq!(refusals.count(), 1);
+    }
+
+    #[test]
+    fn repair_keeps_the_order() {
+        let (mut refusals, mut table) = start(3);
+        assert_eq!(["abc", "d"].map(|text| deliver(&mut refusals, &mut table, text)), ["", ""]);
+        assert_eq!(table.rows, "abcd");
+    }
+
+    #[test]
+    fn repair_within_a_batch_makes_no_dead_letters() {
+        let (mut refusals, mut table) = start(2);
+        assert_eq!(deliver(&mut refusals, &mut table, "abc"), "");
+        assert_eq!(table.rows, "cab");
+    }
+
+    #[test]
+    fn retry_passes_a_bad_first_record() {
+        let (mut refusals, mut table) = start(3);
+        deliver(&mut refusals, &mut table, "1ab");
+        refusals.retry_at = Some(Instant::now());
+        assert_eq!(deliver(&mut refusals, &mut table, ""), "1");
+        assert_eq!(table.rows, "ab");
+    }
+
+    #[test]
+    fn success_after_skipped_records_decides_exactly_those() {
+        let (mut refusals, mut table) = start(0);
+        deliver(&mut refusals, &mut table, &"1".repeat(3_000));
+        assert_eq!(refusals.held.len(), HELD_RECORDS_MAX);
+        assert_eq!(deliver(&mut refusals, &mut table, "1a"), "");
+        assert_eq!(refusals.rewind, Some(Rewind::Overtaken(3_001)));
+        assert_eq!(deliver(&mut Refusals::after(2), &mut table, "123"), "12");
+    }
+}

@@ -1,0 +1,203 @@
+//! Gives the dead letters of a task to that task again, without publishing them.
+//!
+//! A checkpoint has the offsets up to which the dead letters are replayed. It is stored after the task
+//! has committed them, so a crash can repeat one batch.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use broker_api::{
+    FoundRecord, GetRecords, RecordBound, RecordSelector, RequestError, StreamRef, StreamStatus,
+};
+use model::filter::Filter;
+use model::record::Record;
+use model::system_subjects::is_client_event;
+use tokio::sync::{Notify, oneshot};
+
+use crate::task::checkpoint::DEFAULT_STREAM;
+use crate::task::{
+    BATCH_BYTES_MAX, CheckpointSlot, Rejected, TaskError, TaskMonitor, default_partition,
+    encode_position, find_streams,
+};
+use crate::{LocalClient, calls};
+
+/// The number of dead letters that are read at a time.
+const BATCH_RECORDS: u32 = 500;
+
+/// Dead letters that a task has taken. If it drops them, it gets them again.
+#[derive(Debug)]
+pub struct ReplayBatch {
+    letters: VecDeque<Rejected>,
+    done: oneshot::Sender<VecDeque<Rejected>>,
+}
+
+impl ReplayBatch {
+    /// Takes the next dead letter. Any client that can publish to its subject can have written it.
+    pub fn pop(&mut self) -> Option<Rejected> {
+        self.letters.pop_front()
+    }
+
+    /// Confirms that the popped dead letters are committed. The task gets the others again.
+    pub fn finish(self) {
+        // The replay ends when its task is stopped.
+        let _ = self.done.send(self.letters);
+    }
+}
+
+/// The dead letters that wait for a task.
+#[derive(Debug, Default)]
+pub struct ReplayInbox {
+    batch: Mutex<Option<ReplayBatch>>,
+    arrived: Notify,
+}
+
+impl ReplayInbox {
+    /// Takes the waiting dead letters.
+    pub fn take(&self) -> Option<ReplayBatch> {
+        self.batch.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// Completes once for each batch.
+    pub async fn arrival(&self) {
+        self.arrived.notified().await;
+    }
+
+    /// Waits until the task has committed all of these dead letters.
+    async fn deliver(&self, mut letters: VecDeque<Rejected>) {
+        while !letters.is_empty() {
+            let (done, rest) = oneshot::channel();
+            let batch = ReplayBatch { letters: letters.clone(), done };
+            *self.batch.lock().unwrap_or_else(PoisonError::into_inner) = Some(batch);
+            self.arrived.notify_one();
+            letters = rest.await.unwrap_or(letters);
+        }
+    }
+}
+
+/// Starts to replay the dead letters that some streams now have under a filter, unless a replay is
+/// running. The caller must be allowed to read them.
+pub fn start_replay(monitor: &Arc<TaskMonitor>, filter: Filter, streams: Vec<StreamStatus>) {
+    let mut is_running = false;
+    monitor.update(|status| is_running = std::mem::replace(&mut status.replaying, true));
+    if is_running {
+        return;
+    }
+    let own = monitor.clone();
+    monitor.spawn(async move {
+        if let Err(error) = Box::pin(replay(&own, &filter, &streams)).await {
+            tracing::warn!("{}: {error}; start the replay again", own.label());
+            own.update(|status| status.failures += 1);
+        }
+        own.update(|status| status.replaying = false);
+    });
+}
+
+/// Deletes the checkpoint of the replays of a stopped task.
+///
+/// # Errors
+///
+/// Returns the broker's error.
+pub async fn forget_replays(monitor: &TaskMonitor) -> Result<(), TaskError> {
+    let (client, key) = (monitor.connect_system()?, monitor.key("replay"));
+    let removed = CheckpointSlot::remove(&client, &default_partition(), &key).await;
+    removed.map_err(|error| TaskError::failed("delete the checkpoint", error))
+}
+
+fn failed(error: RequestError) -> TaskError {
+    TaskError::failed("replay the dead letters", error)
+}
+
+async fn replay(
+    monitor: &TaskMonitor,
+    filter: &Filter,
+    streams: &[StreamStatus],
+) -> Result<(), TaskError> {
+    let client = monitor.connect_system()?;
+    let stored = CheckpointSlot::read(&client, default_partition(), monitor.key("replay")).await;
+    let (mut slot, stored) = stored.map_err(failed)?;
+    let mut offsets: BTreeMap<String, u64> =
+        stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+    let origins = match monitor.input() {
+        Some(input) => find_streams(&client, &input).await?,
+        None => Vec::new(),
+    };
+    // The records that fail again are stored after these ends, and wait for the next replay.
+    let mut ends = Vec::new();
+    for stream in streams {
+        for partition in 0..stream.partitions {
+            let details =
+                calls::inspect_partition(&client, StreamRef::Id(stream.id), partition).await;
+            ends.push((stream.id, partition, details.map_err(failed)?.contents.end));
+        }
+    }
+    for (stream, partition, end) in ends {
+        let key = format!("{:x}/{partition}", u128::from_be_bytes(stream));
+        let mut next = offsets.get(&key).copied().filter(|next| *next <= end).unwrap_or(0);
+        loop {
+            let mut found =
+                read(&client, stream, (partition, next), filter, Some(BATCH_RECORDS)).await?;
+            found.retain(|one| one.offset < end);
+            let Some(last) = found.last() else { break };
+            next = last.offset + 1;
+            let mut letters = VecDeque::new();
+            for FoundRecord { record, .. } in found {
+                if let Some((task, mut letter)) = Rejected::of_letter(&record)
+                    && task == monitor.label()
+                    && letter.has_content()
+                    && restore(&client, &origins, &mut letter).await?
+                {
+                    letters.push_back(letter);
+                }
+            }
+            let count = letters.len() as u64;
+            monitor.replays().deliver(letters).await;
+            offsets.insert(key.clone(), next);
+            let value = Some(encode_position(&offsets)?);
+            slot.write(&client, None, Vec::new(), value).await.map_err(failed)?;
+            monitor.update(|status| status.replayed += count);
+        }
+    }
+    Ok(())
+}
+
+async fn read(
+    client: &LocalClient,
+    stream: [u8; 16],
+    (partition, offset): (u32, u64),
+    filter: &Filter,
+    batch: Option<u32>,
+) -> Result<Vec<FoundRecord>, TaskError> {
+    let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(offset));
+    let (stream, max_bytes) = (StreamRef::Id(stream), BATCH_BYTES_MAX as u64);
+    let get = GetRecords { stream, partition, selector, batch, max_bytes, direct: false };
+    Ok(calls::get_records(client, get).await.map_err(failed)?.records)
+}
+
+/// Replaces a dead letter with its original record, if that still exists. A client can forge a dead
+/// letter, so only the original can prove a sender or an event of the server. Returns `false` for an
+/// event without that proof.
+async fn restore(
+    client: &LocalClient,
+    origins: &[StreamStatus],
+    letter: &mut Rejected,
+) -> Result<bool, TaskError> {
+    letter.record.properties_mut().sender = None;
+    let Some((subject, position)) = letter.local_subject().zip(letter.position) else {
+        return Ok(true);
+    };
+    let is_event = is_client_event(subject.as_bytes());
+    let filter = Filter::literal(&subject);
+    for stream in origins {
+        if position.0 < stream.partitions
+            && (!is_event || stream.name == DEFAULT_STREAM)
+            && let Some(original) = read(client, stream.id, position, &filter, None).await?.pop()
+            && original.offset == position.1
+            && original.record.value == letter.record.value
+        {
+            letter.record = Record { retain: false, ..original.record };
+            letter.record.properties_mut().expires_at_ms = None;
+            return Ok(true);
+        }
+    }
+    Ok(!is_event)
+}
