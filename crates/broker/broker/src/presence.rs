@@ -251,7 +251,8 @@ impl Presence {
         let is_read = |kind: &ClientEventKind| {
             let events = format!("$SYS/brokers/+/clients/+/{}", kind.name());
             Filter::mqtt(&events.into()).is_ok_and(|events| {
-                captures.iter().any(|capture| capture.is_stored && capture.filter.overlaps(&events))
+                let stored = captures.iter().filter(|capture| capture.is_stored);
+                stored.flat_map(|capture| &capture.filters).any(|filter| filter.overlaps(&events))
             })
         };
         let events: u8 = ClientEventKind::ALL.into_iter().filter(is_read).map(bit).sum();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use model::subject::Subject;
 use pipeline::{BatchDefinition, Definition, Plan, WindowDefinition};
-use service::task::{Input, Start, SubjectTemplate};
+use service::task::{FilterSet, Input, Start, SubjectTemplate};
 
 use super::tables::{Table, TableKeys};
 use super::{Config, ConfigDuration, ConfigError, PipelineConfig};
@@ -108,12 +108,15 @@ fn start<T: TableKeys>(table: &Table<T>, text: &str) -> Result<Start, ConfigErro
 
 fn input<T: TableKeys>(
     table: &Table<T>,
-    from: &str,
+    from: &[String],
     stream: &str,
     start_text: &str,
 ) -> Result<Input, ConfigError> {
+    let filters: Result<_, _> = from.iter().map(|text| spelling::filter(text)).collect();
     Ok(Input {
-        filter: spelling::filter(from).map_err(|message| table.invalid("from", message))?,
+        filter: filters
+            .and_then(FilterSet::new)
+            .map_err(|message| table.invalid("from", message))?,
         stream: (!stream.is_empty()).then(|| stream.to_owned()),
         start: start(table, start_text)?,
     })

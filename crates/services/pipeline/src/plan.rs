@@ -90,10 +90,10 @@ impl Plan {
         let group_by = optional("group_by", definition.group_by.as_deref(), used)?;
         let on_change = optional("on_change", definition.on_change.as_deref(), used)?;
         let window = definition.window.as_ref().map(|one| compile_window(one, used)).transpose()?;
-        let example_input = definition.input.filter.to_string().replace(['+', '#'], "_");
-        let example_output = example(&definition, &example_input).map_err(invalid("to"))?;
-        let is_loop = definition.input.filter.matches(&example_output);
+        let outputs = example_outputs(&definition).map_err(invalid("to"))?;
+        let is_loop = outputs.iter().any(|output| definition.input.filter.matches(output));
         require("to", !is_loop, "the output matches `from`, so the pipeline would read it again")?;
+        let example_output = outputs[0].clone();
         Ok(Self {
             definition,
             variables,
@@ -114,7 +114,8 @@ impl Plan {
     /// Returns everything to which the pipeline can publish.
     pub fn destinations(&self) -> Vec<Destination> {
         let Definition { to, input, dead_letter, .. } = &self.definition;
-        vec![Destination::results(to, Some(&input.filter)), Destination::subject(dead_letter)]
+        let results = input.filter.iter().map(|filter| Destination::results(to, Some(filter)));
+        results.chain([Destination::subject(dead_letter)]).collect()
     }
 
     /// Returns `true` if an expression uses the client id or the user of a record's sender.
@@ -149,6 +150,14 @@ impl Plan {
 fn example(definition: &Definition, input: &str) -> Result<Subject, String> {
     let is_subject = definition.group_by.as_deref().is_none_or(|source| source == "subject");
     definition.to.render(input, if is_subject { input } else { "_" })
+}
+
+/// Returns a typical output subject for each filter of the input.
+fn example_outputs(definition: &Definition) -> Result<Vec<Subject>, String> {
+    let filters = definition.input.filter.iter();
+    filters
+        .map(|filter| example(definition, &filter.to_string().replace(['+', '#'], "_")))
+        .collect()
 }
 
 fn check(definition: &Definition) -> Result<(), DefinitionError> {
@@ -235,7 +244,7 @@ fn parse_aggregate(source: &str) -> Option<(Function, Option<&str>)> {
 pub fn find_cycle(plans: &[Arc<Plan>]) -> Option<usize> {
     (0..plans.len()).find(|&origin| {
         let mut visited = vec![false; plans.len()];
-        let mut subjects = vec![plans[origin].example_output.clone()];
+        let mut subjects = example_outputs(&plans[origin].definition).unwrap_or_default();
         while let Some(subject) = subjects.pop() {
             for (plan, visited) in plans.iter().zip(&mut visited) {
                 let definition = &plan.definition;

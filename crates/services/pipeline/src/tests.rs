@@ -23,7 +23,7 @@ fn definition(from: &'static str, to: &str) -> Definition {
         name: "test".to_owned(),
         tenant: String::new(),
         input: Input {
-            filter: Filter::mqtt(&from.into()).unwrap(),
+            filter: Filter::mqtt(&from.into()).unwrap().into(),
             stream: None,
             start: Start::First,
         },

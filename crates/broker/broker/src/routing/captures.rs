@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! key    name of the rule
-//! value  [filter][flags: stored, needs the sender]
+//! value  [flags: stored, needs the sender][filter]...
 //! ```
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use crate::context::tables::{TableScanner, table};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capture {
     /// The subjects.
-    pub filter: Filter,
+    pub filters: Vec<Filter>,
     /// `true` if the default stream must store all messages that no other stream captures, including
     /// client events.
     pub is_stored: bool,
@@ -35,18 +35,22 @@ pub struct Capture {
 /// Returns the operation that stores or removes the capture of a rule.
 pub(crate) fn capture_op(rule: &str, capture: Option<&Capture>) -> Op {
     let key = Bytes::copy_from_slice(rule.as_bytes());
-    let Some(Capture { filter, is_stored, needs_sender }) = capture else {
+    let Some(Capture { filters, is_stored, needs_sender }) = capture else {
         return Op::Remove { table: table::CAPTURES, key };
     };
-    let value = Writer::default().bytes(&filter.to_bytes()).flags(&[*is_stored, *needs_sender]);
+    let value = Writer::default().flags(&[*is_stored, *needs_sender]);
+    let value = filters.iter().fold(value, |value, filter| value.bytes(&filter.to_bytes()));
     Op::Put { table: table::CAPTURES, key, value: value.finish() }
 }
 
 fn decode(value: Bytes) -> Option<Capture> {
     let mut row = Reader::new(value).ok()?;
-    let filter = Filter::from_bytes(&row.bytes().ok()?).ok()?;
     let [is_stored, needs_sender] = row.flags().ok()?;
-    Some(Capture { filter, is_stored, needs_sender })
+    let mut filters = Vec::new();
+    while !row.is_done() {
+        filters.push(Filter::from_bytes(&row.bytes().ok()?).ok()?);
+    }
+    Some(Capture { filters, is_stored, needs_sender })
 }
 
 /// The captures of a tenant, by the name of their rule. The limit on rules bounds their number.
@@ -98,11 +102,15 @@ impl Captures {
     /// Replaces or removes the capture of a rule.
     pub(crate) fn set(&mut self, rule: &str, capture: Option<Capture>) {
         if let Some((rule, old)) = self.by_rule.remove_entry(rule) {
-            self.index.remove(&old.filter, &rule);
+            for filter in &old.filters {
+                self.index.remove(filter, &rule);
+            }
         }
         if let Some(capture) = capture {
             let rule = Arc::<str>::from(rule);
-            self.index.insert(&capture.filter, rule.clone());
+            for filter in &capture.filters {
+                self.index.insert(filter, rule.clone());
+            }
             self.by_rule.insert(rule, capture);
         }
     }

@@ -42,9 +42,9 @@ section! {
         /// `postgres`, `clickhouse` or `influxdb`, each also with `+tls`, and Parquet files have
         /// `s3`, `gs`, `az` or `file`. It is required.
         pub(crate) url: String = String::new(),
-        /// Local filter of a sink, remote filter of an MQTT source, topic of a Kafka source, or
+        /// Local filters of a sink, remote filter of an MQTT source, topic of a Kafka source, or
         /// queue of an AMQP source. It is required.
-        pub(crate) from: String = String::new(),
+        pub(crate) from: Vec<String> = Vec::new(),
         /// Remote topic of an MQTT or Kafka sink, routing key of an AMQP sink, or local subject of
         /// a source. Except in a Kafka topic, a level can be `{subject}`.
         pub(crate) to: String = "{subject}".to_owned(),

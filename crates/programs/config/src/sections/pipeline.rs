@@ -43,8 +43,8 @@ section! {
         pub(crate) name: String = String::new(),
         /// Tenant whose records are processed. An empty value selects the default tenant.
         pub(crate) tenant: String = String::new(),
-        /// Filter for the input subjects, in MQTT or NATS spelling. It is required.
-        pub(crate) from: String = String::new(),
+        /// Filter for the input subjects, or a list of them, in MQTT or NATS spelling. It is required.
+        pub(crate) from: Vec<String> = Vec::new(),
         /// Stream that is read. An empty value selects all streams that store subjects of `from`.
         pub(crate) stream: String = String::new(),
         /// Position of a new pipeline: `first` for the oldest stored record, or `new`.

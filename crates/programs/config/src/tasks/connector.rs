@@ -114,14 +114,18 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
         table.forbid(&["remove_prefix"], "unless `to` has {subject}")?;
     }
     let input = || input(table, &keys.from, &keys.stream, &keys.start);
+    let remote_from = || match &keys.from[..] {
+        [one] => Ok(one),
+        _ => Err(table.invalid("from", "a source has one origin; add a connector for each")),
+    };
     Ok(match (system, is_sink) {
         (System::Mqtt, true) => Kind::MqttSink { input: input()?, to: destination(table)? },
         (System::Mqtt, false) => {
             table.forbid(&["start"], "in an MQTT source")?;
-            if keys.from.starts_with("$share/") {
+            if remote_from()?.starts_with("$share/") {
                 return Err(table.invalid("from", "shared subscriptions are not supported"));
             }
-            let from = spelling::slash_filter(&keys.from);
+            let from = spelling::slash_filter(remote_from()?);
             let from = from.map_err(|message| table.invalid("from", message))?;
             Kind::MqttSource { from, to: destination(table)? }
         }
@@ -131,7 +135,8 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
         }
         (System::Kafka, false) => {
             table.forbid(&["batch_size"], "in a Kafka source")?;
-            let (topic, start) = (topic(table, "from", &keys.from)?, start(table, &keys.start)?);
+            let (topic, start) =
+                (topic(table, "from", remote_from()?)?, start(table, &keys.start)?);
             Kind::KafkaSource { topic, start, to: destination(table)? }
         }
         (System::Amqp, true) => {
@@ -144,7 +149,7 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
             if queue.is_some() {
                 table.forbid(&["to"], "together with `queue`")?;
             }
-            Kind::AmqpSource { from: keys.from.clone(), to: destination(table)?, queue }
+            Kind::AmqpSource { from: remote_from()?.clone(), to: destination(table)?, queue }
         }
         (System::Http, true) => {
             table.forbid(&["to", "client_id"], "in a webhook")?;

@@ -1,6 +1,6 @@
 //! The input of a task, its records, and the streams that store them.
 
-use broker_api::{StreamSelector, StreamStatus};
+use broker_api::{RequestError, StreamRef, StreamSelector, StreamStatus};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Record;
@@ -8,7 +8,7 @@ use model::subject::Subject;
 use model::system_subjects::{AUDIT_STREAM, birth_of, is_audit_filter};
 
 use crate::task::checkpoint::DEFAULT_STREAM;
-use crate::task::{Rejected, TaskError};
+use crate::task::{FilterSet, Rejected, TaskError};
 use crate::{LocalClient, calls};
 
 /// Maximum number of streams that one pipeline or connector reads. Each buffers about 256 KiB.
@@ -28,11 +28,29 @@ pub enum Start {
 #[derive(Clone, Debug)]
 pub struct Input {
     /// The subjects.
-    pub filter: Filter,
+    pub filter: FilterSet,
     /// The stream. `None` selects all streams that store some of the subjects.
     pub stream: Option<String>,
     /// The position without a checkpoint.
     pub start: Start,
+}
+
+impl Input {
+    /// Returns `true` if a partition has a matching record at or after an offset.
+    pub(super) async fn has_record(
+        &self,
+        client: &LocalClient,
+        stream: [u8; 16],
+        partition: u32,
+        from: u64,
+    ) -> Result<bool, RequestError> {
+        for filter in self.filter.iter() {
+            if calls::has_record(client, StreamRef::Id(stream), partition, filter, from).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// A record with its subject and position.
@@ -69,11 +87,22 @@ pub async fn find_streams(
     client: &LocalClient,
     input: &Input,
 ) -> Result<Vec<StreamStatus>, TaskError> {
-    let names = match &input.stream {
-        Some(name) => vec![name.clone()],
-        None if is_audit_filter(&input.filter) => vec![AUDIT_STREAM.to_owned()],
-        None => storing_streams(client, &input.filter).await?,
-    };
+    let mut names = Vec::from_iter(input.stream.clone());
+    if input.stream.is_none() {
+        for filter in input.filter.iter() {
+            let mut further = storing_streams(client, filter).await?;
+            further.retain(|name| !names.contains(name));
+            names.extend(further);
+        }
+    }
+    if names.len() > INPUT_STREAMS_MAX {
+        return Err(TaskError(format!(
+            "more than {INPUT_STREAMS_MAX} streams store subjects of {}; narrow `from`, or choose \
+             one with `stream`",
+            input.filter
+        )));
+    }
+    names.sort_by_key(|name| name == DEFAULT_STREAM);
     let mut streams = Vec::new();
     for name in names {
         streams.push(describe_stream(client, &name).await?);
@@ -101,6 +130,9 @@ pub(super) async fn describe_stream(
 /// Returns the names of the streams that capture subjects of a filter or have done so, and that of the
 /// default stream unless one of them captures all.
 async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<String>, TaskError> {
+    if is_audit_filter(filter) {
+        return Ok(vec![AUDIT_STREAM.to_owned()]);
+    }
     let text = filter.to_string();
     if let Some(births) = birth_of(text.as_bytes()).map(String::from_utf8_lossy) {
         return Err(TaskError(format!("certificates are not stored in a stream; read {births}")));
@@ -121,12 +153,5 @@ async fn storing_streams(client: &LocalClient, filter: &Filter) -> Result<Vec<St
         }
     }
     let names = names.iter().map(|name| String::from_utf8_lossy(name).into_owned());
-    let names: Vec<_> = names.chain((!is_covered).then(|| DEFAULT_STREAM.to_owned())).collect();
-    if names.len() > INPUT_STREAMS_MAX {
-        return Err(TaskError(format!(
-            "more than {INPUT_STREAMS_MAX} streams store subjects of {filter}; narrow `from`, or \
-             choose one with `stream`"
-        )));
-    }
-    Ok(names)
+    Ok(names.chain((!is_covered).then(|| DEFAULT_STREAM.to_owned())).collect())
 }

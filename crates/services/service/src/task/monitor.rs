@@ -450,8 +450,11 @@ impl TaskMonitor {
     pub fn capture(&self, input: &Input, needs_sender: bool) {
         self.lock().input = Some(input.clone());
         let is_stored = input.stream.as_ref().is_none_or(|name| name == DEFAULT_STREAM);
-        self.lock().capture =
-            Some(Capture { filter: input.filter.clone(), is_stored, needs_sender });
+        self.lock().capture = Some(Capture {
+            filters: input.filter.iter().cloned().collect(),
+            is_stored,
+            needs_sender,
+        });
         self.renew_capture();
     }
 
@@ -591,16 +594,16 @@ async fn count_backlog(cursor: &Cursor) -> Option<(u64, Option<i64>)> {
     let (mut records, mut oldest_ms) = (0, None);
     let mut positions = Vec::new();
     for (stream, offsets) in cursor.find_offsets().await? {
-        positions.extend((0..).zip(offsets).map(|(partition, at)| (stream, partition, at)));
+        for (partition, at) in (0..).zip(offsets) {
+            positions
+                .extend(cursor.input.filter.iter().map(|filter| (stream, partition, at, filter)));
+        }
     }
-    for (stream, partition, offset) in positions {
+    for (stream, partition, offset, filter) in positions {
         let get = GetRecords {
             stream: StreamRef::Id(stream),
             partition,
-            selector: RecordSelector::From(
-                cursor.input.filter.clone(),
-                RecordBound::Offset(offset),
-            ),
+            selector: RecordSelector::From(filter.clone(), RecordBound::Offset(offset)),
             batch: Some(1),
             max_bytes: 1,
             direct: false,

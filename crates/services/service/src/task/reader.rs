@@ -341,24 +341,29 @@ impl StreamReader {
         self.streams.iter().all(|stream| stream.heads().next().is_none())
     }
 
-    /// Waits for a reply of any stream, and buffers all that have arrived.
+    /// Waits for records of any stream, and buffers all that have arrived.
     async fn wait(&mut self, deadline: Option<Instant>) -> Result<bool, TaskError> {
         let until = deadline.map_or(self.check_at, |deadline| deadline.min(self.check_at));
-        let streams = &mut self.streams;
-        let replies = std::future::poll_fn(|cx| {
-            let all = streams.iter_mut().enumerate();
-            let ready: Vec<_> =
-                all.filter_map(|(at, one)| Some((at, one.poll_reply(cx)?))).collect();
-            if ready.is_empty() { Poll::Pending } else { Poll::Ready(ready) }
-        });
-        let replies = tokio::select! {
-            replies = timeout_at(until, replies) => replies.unwrap_or_default(),
-            () = self.cx.monitor.replays().arrival() => return Ok(false),
-        };
-        for (at, reply) in replies {
-            self.streams[at].store(reply).await?;
+        loop {
+            let streams = &mut self.streams;
+            let replies = std::future::poll_fn(|cx| {
+                let all = streams.iter_mut().enumerate();
+                let ready: Vec<_> =
+                    all.filter_map(|(at, one)| Some((at, one.poll_reply(cx)?))).collect();
+                if ready.is_empty() { Poll::Pending } else { Poll::Ready(ready) }
+            });
+            let replies = tokio::select! {
+                replies = timeout_at(until, replies) => replies.unwrap_or_default(),
+                () = self.cx.monitor.replays().arrival() => return Ok(false),
+            };
+            for (at, reply) in replies {
+                self.streams[at].store(reply).await?;
+            }
+            // With several filters, a reply can have only records of other subjects.
+            if !self.is_empty() || self.changed.is_some() || Instant::now() >= until {
+                return Ok(!self.is_empty());
+            }
         }
-        Ok(!self.is_empty())
     }
 
     /// Prepares the change to other streams, unless these are the ones that are being read.
@@ -436,8 +441,7 @@ pub(super) async fn find_wanted_streams(
         return Ok(wanted);
     };
     for (partition, offset) in kept.offsets.iter().enumerate() {
-        let stream = StreamRef::Id(kept.stream_id);
-        let found = calls::has_record(client, stream, partition as u32, &input.filter, *offset);
+        let found = input.has_record(client, kept.stream_id, partition as u32, *offset);
         // A failure must not stop a task that does not read that stream. The next check tries again.
         if found.await.unwrap_or(false) {
             wanted.push(describe_stream(client, DEFAULT_STREAM).await?);

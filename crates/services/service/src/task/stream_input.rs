@@ -164,7 +164,11 @@ impl StreamInput {
 
     /// Checks that the task can still read all records of its input in this stream.
     pub(super) fn authorize(&self) -> Result<(), TaskError> {
-        self.cx.monitor.authorize_input(&self.cx.consumer, self.id, &self.cx.input.filter)
+        let ReaderContext { monitor, consumer, input, .. } = &*self.cx;
+        input
+            .filter
+            .iter()
+            .try_for_each(|filter| monitor.authorize_input(consumer, self.id, filter))
     }
 
     /// Returns the position of the first record that was not popped.
@@ -202,15 +206,15 @@ impl StreamInput {
     pub(super) async fn refill(&mut self) -> Result<(), TaskError> {
         let mut partition = 0;
         while let Some(one) = self.partitions.get(partition) {
-            let count = self.partitions.len();
             if one.buffer.is_empty() && self.has_more(partition).await? {
                 // The new request replaces the pending one.
                 self.pending = None;
                 let reply = self.tail(std::iter::once(partition)).await;
                 self.store(reply).await?;
+            } else {
+                // A reply can lack records, because it reports added partitions or has other subjects.
+                partition += 1;
             }
-            // A reply that reports added partitions has no records.
-            partition += usize::from(self.partitions.len() == count);
         }
         Ok(())
     }
@@ -272,7 +276,7 @@ impl StreamInput {
         self.cx.consumer.send(Request::Read(ReadRequest::Tail(Tail {
             number: self.number,
             stream: StreamRef::Id(self.id),
-            filter: self.cx.input.filter.clone(),
+            filter: self.cx.input.filter.covering().clone(),
             from: StartPosition::Offsets(partitions.map(position).collect()),
             known_partitions: Some(self.partitions.len() as u32),
         })))
@@ -290,9 +294,11 @@ impl StreamInput {
         };
         // A client can copy records of any subject into its own stream, and so imitate events.
         let has_events = self.name == DEFAULT_STREAM || self.cx.input.stream.is_some();
+        let has_others = self.cx.input.filter.iter().len() > 1;
         for (PartitionOffset { partition, offset }, message) in batch.messages {
             if let (Some(one), Some(subject)) =
                 (self.partitions.get_mut(partition as usize), message.subject())
+                && (!has_others || self.cx.input.filter.matches(subject))
                 && (has_events || !is_client_event(subject.as_bytes()))
                 && (subject.as_bytes() != AUDIT.as_bytes() || self.name == AUDIT_STREAM)
             {
@@ -336,9 +342,8 @@ impl StreamInput {
         if history.end <= next {
             return Ok(false);
         }
-        let (stream, filter) = (StreamRef::Id(self.id), &self.cx.input.filter);
         let found =
-            calls::has_record(&self.cx.client, stream, partition as u32, filter, next).await;
+            self.cx.input.has_record(&self.cx.client, self.id, partition as u32, next).await;
         let has_more = found.map_err(|error| self.failed(error))?;
         if !has_more {
             self.pass(partition, &history, history.end);

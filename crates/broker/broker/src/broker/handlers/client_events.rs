@@ -53,8 +53,8 @@ impl Broker {
             EventKind::Noop
         });
         shared.router.update(|router| {
-            if let Some(capture) = &capture {
-                router.direct.on_change(&Exchange::SHARED, &capture.filter);
+            for filter in capture.iter().flat_map(|capture| &capture.filters) {
+                router.direct.on_change(&Exchange::SHARED, filter);
             }
             router.captures.set(rule, capture);
             shared.presence.set_rules(&router.captures);

@@ -221,7 +221,10 @@ async fn readable_streams(
     let streams = find_streams(system, input).await;
     let streams = streams.map_err(|TaskError(reason)| HttpError::invalid(reason))?;
     for stream in &streams {
-        let allowed = authorize_input(cx.client(), stream.id, &input.filter);
+        let allowed = input
+            .filter
+            .iter()
+            .try_for_each(|filter| authorize_input(cx.client(), stream.id, filter));
         let hint = "a rule needs the permission to consume every subject of `from`";
         allowed.map_err(|missing| denied(cx, missing).hint(hint))?;
     }
@@ -244,11 +247,19 @@ pub(super) async fn recent(
     let (system, mut messages) = (system_client(cx)?, Vec::new());
     let streams = readable_streams(cx, &system, input).await?;
     let _permit = ScanPermit::acquire(cx).await;
+    let mut reads = Vec::new();
     for stream in &streams {
-        let found =
-            Box::pin(recent_messages(&system, cx.client(), stream, &input.filter, limit)).await;
-        messages
-            .extend(found.map_err(|TaskError(reason)| HttpError::new(Code::Unavailable, reason))?);
+        reads.extend(input.filter.iter().map(|filter| (stream, filter)));
+    }
+    for (stream, filter) in reads {
+        let found = Box::pin(recent_messages(&system, cx.client(), stream, filter, limit)).await;
+        let found = found.map_err(|TaskError(reason)| HttpError::new(Code::Unavailable, reason))?;
+        // A message that matches several filters belongs to the first one.
+        messages.extend(found.into_iter().filter(|message| {
+            message.subject().is_none_or(|subject| {
+                input.filter.iter().find(|one| one.matches(subject)) == Some(filter)
+            })
+        }));
         messages.sort_by_key(|message| message.record.timestamp_ms);
         let mut bytes = 0;
         let newest = messages.iter().rev().take(limit).take_while(|message| {
