@@ -89,8 +89,13 @@ pub(crate) async fn begin(
         client.warn(format_args!("failed to begin a transaction: {error}"));
     })?;
     let value = Some(message.encode_to_vec().into());
-    let checkpoint =
-        Checkpoint { key: checkpoint_key(id), value, expected_version: Some(0), is_on_disk: true };
+    let checkpoint = Checkpoint {
+        key: checkpoint_key(id),
+        value,
+        expected_version: Some(0),
+        is_on_disk: true,
+        entries: Vec::new(),
+    };
     if let Err(error) =
         client.call(produce::write_request(topic, queue, Vec::new(), Some(checkpoint))?).await
     {
@@ -114,6 +119,7 @@ async fn read(client: &Client, id: u64, open: &Transaction) -> Result<Option<Hal
         .call(Request::Write(WriteRequest::ReadCheckpoint(ReadCheckpoint {
             partition,
             key: checkpoint_key(id),
+            entries_from: None,
         })))
         .await;
     let Reply::Checkpoint(found) =
@@ -140,6 +146,7 @@ async fn resolve(
         value: None,
         expected_version: Some(1),
         is_on_disk: true,
+        entries: Vec::new(),
     };
     match client
         .call(produce::write_request(&topic, stored.queue, messages, Some(checkpoint))?)

@@ -59,6 +59,15 @@ impl MemoryCharge {
         Ok(())
     }
 
+    /// Returns the share of the budget or of the tenant's quota, whichever is higher, that long-lived
+    /// state would have with `added` further bytes, in percent.
+    pub fn long_lived_percent(&self, added: usize) -> u64 {
+        let percent = |used: u64, limit: u64| (used + added as u64) / (limit / 100).max(1);
+        let account = &self.account;
+        percent(account.long_lived_used(), account.limit())
+            .max(percent(account.long_lived_usage(), account.quota()))
+    }
+
     /// Decreases the charge by `bytes`.
     pub fn release(&mut self, bytes: usize) {
         self.set(self.bytes.saturating_sub(bytes));

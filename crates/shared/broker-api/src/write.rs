@@ -11,7 +11,7 @@ use crate::{StreamRef, StreamWrite};
 pub const WRITE_RECORDS_MAX: usize = 10_000;
 /// Maximum total size of the records of one [`WriteRecords`] in bytes, unless it has only one.
 pub const WRITE_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of [`Checkpoint::value`] in bytes.
+/// Maximum size of [`Checkpoint::value`] and [`Checkpoint::entries`] together, in bytes.
 pub const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of [`Checkpoint::key`] in bytes.
 pub const CHECKPOINT_KEY_BYTES_MAX: usize = 1 << 10;
@@ -119,6 +119,9 @@ pub struct Checkpoint {
     /// `true` if the new value is kept only on disk, and not also in memory. This suits numerous
     /// checkpoints that are rarely read.
     pub is_on_disk: bool,
+    /// The entries that are stored, or deleted with `None`, by their names. They are the parts of a
+    /// large state that change separately. The deletion of the value does not delete them.
+    pub entries: Vec<(Bytes, Option<Bytes>)>,
 }
 
 /// The reply to [`WriteRecords`].
@@ -151,6 +154,8 @@ pub struct ReadCheckpoint {
     pub partition: PartitionRef,
     /// The key.
     pub key: Bytes,
+    /// Asks for a page of the entries from this name on. The reply then has no value and version 0.
+    pub entries_from: Option<Bytes>,
 }
 
 /// The committed state of a checkpoint.
@@ -161,6 +166,8 @@ pub struct StoredCheckpoint {
     pub value: Bytes,
     /// The number of writes since the checkpoint was created.
     pub version: u64,
+    /// The requested entries in the order of their names. Only the page after the last one is empty.
+    pub entries: Vec<(Bytes, Bytes)>,
 }
 
 /// A request for the partition in which [`WriteTarget::Publish`] stores a subject. It needs

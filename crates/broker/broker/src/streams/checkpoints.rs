@@ -8,6 +8,8 @@
 //! A value with [`Checkpoint::is_on_disk`] is a record of a reserved log instead. A row with the same
 //! key in a second table has the offset after that record (ADR 102).
 //!
+//! An entry is a row with the key `[log id][key][0][name]` and without a version.
+//!
 //! Each key has at most one write in flight, so the committed row is enough to check a version.
 
 use broker_api::{Checkpoint, Durability, RequestError, StoredCheckpoint, StreamViolation};
@@ -19,8 +21,12 @@ use storage::{Engine, LogId, Op, ReadError};
 use crate::context::reserved_logs::{self, CHECKPOINT_VALUES};
 use crate::context::tables::{TableScanner, table};
 
-/// The number of rows that are read at a time when a log is deleted.
+/// The number of rows that are read at a time.
 const PAGE_ROWS: usize = 64;
+/// The size in bytes at which a page of entries is complete.
+const PAGE_BYTES: usize = 128 << 10;
+/// The estimated memory of an entry without its key and value, in bytes.
+const ENTRY_BYTES: usize = 96;
 /// The value in the row of a checkpoint that is on disk. It is neither JSON nor Protobuf.
 const ON_DISK: &[u8] = &[0xff];
 
@@ -36,7 +42,7 @@ pub(crate) struct CheckpointWrite {
     row: Bytes,
     /// The version after the write, or 0 if the checkpoint is deleted.
     pub(crate) version: u64,
-    /// The bytes by which the row grows.
+    /// The bytes by which the rows grow.
     pub(crate) growth: usize,
 }
 
@@ -45,6 +51,10 @@ impl CheckpointWrite {
     pub(crate) fn ops(&self, engine: &dyn Engine, checkpoint: &Checkpoint) -> Vec<Op> {
         let (table, key) = (table::CHECKPOINTS, self.row.clone());
         let mut ops: Vec<Op> = remove_value_ops(engine, &key).collect();
+        ops.extend(checkpoint.entries.iter().map(|(name, value)| match value.clone() {
+            Some(value) => Op::Put { table, key: entry_key(&key, name), value },
+            None => Op::Remove { table, key: entry_key(&key, name) },
+        }));
         let Some(value) = &checkpoint.value else {
             ops.push(Op::Remove { table, key });
             return ops;
@@ -79,11 +89,17 @@ impl Checkpoints {
             return Err(RequestError::Stream(StreamViolation::WrongCheckpoint));
         }
         let size = |value: Option<&Bytes>| value.map_or(0, |value| row.len() + value.len());
-        let old = size(stored.as_ref().map(|stored| &stored.value));
+        let mut old = size(stored.as_ref().map(|stored| &stored.value));
         let new = checkpoint.value.as_ref();
         // A value on disk needs a second row in place of its own memory.
-        let growth = size(new.map(|value| if checkpoint.is_on_disk { &row } else { value }))
-            .saturating_sub(old);
+        let mut new = size(new.map(|value| if checkpoint.is_on_disk { &row } else { value }));
+        for (name, value) in &checkpoint.entries {
+            let key = entry_key(&row, name);
+            let size = |value: &Bytes| ENTRY_BYTES + key.len() + value.len();
+            old += engine.get(table::CHECKPOINTS, &key).as_ref().map_or(0, size);
+            new += value.as_ref().map_or(0, size);
+        }
+        let growth = new.saturating_sub(old);
         let version = if checkpoint.value.is_some() { version + 1 } else { 0 };
         Ok(CheckpointWrite { row, version, growth })
     }
@@ -108,7 +124,7 @@ impl Checkpoints {
                 None => break,
             }
         }
-        // A value on disk whose write is still in flight is removed at the next start.
+        // An entry or a value on disk whose write is still in flight is removed at the next start.
         ops.extend(keys.iter().flat_map(|key| remove_value_ops(engine, key)));
         ops.extend(keys.into_iter().map(|key| Op::Remove { table: table::CHECKPOINTS, key }));
     }
@@ -136,6 +152,30 @@ pub(crate) fn read(
     }
 }
 
+/// Returns a page of a checkpoint's entries.
+pub(crate) fn read_entries(
+    engine: &dyn Engine,
+    log: LogId,
+    key: &[u8],
+    from: &[u8],
+) -> StoredCheckpoint {
+    let prefix = entry_key(&row_key(log, key), &[]);
+    let (mut from, mut entries, mut bytes) = ([&prefix[..], from].concat(), Vec::new(), 0);
+    'page: loop {
+        let rows = engine.scan(table::CHECKPOINTS, &from, PAGE_ROWS);
+        let Some((last, _)) = rows.last() else { break };
+        from = [&last[..], &[0]].concat();
+        for (key, value) in rows {
+            if !key.starts_with(&prefix) || bytes >= PAGE_BYTES {
+                break 'page;
+            }
+            bytes += key.len() + value.len();
+            entries.push((key.slice(prefix.len()..), value));
+        }
+    }
+    StoredCheckpoint { value: Bytes::new(), version: 0, entries }
+}
+
 /// Returns the offset of a checkpoint's value, if that is on disk.
 fn value_offset(engine: &dyn Engine, key: &[u8]) -> Option<u64> {
     u64::from_be_bytes(*engine.get(table::CHECKPOINT_ENDS, key)?.first_chunk()?).checked_sub(1)
@@ -152,7 +192,7 @@ fn remove_value_ops(engine: &dyn Engine, key: &Bytes) -> impl Iterator<Item = Op
 
 fn decode(row: Bytes) -> Option<StoredCheckpoint> {
     let version = u64::from_be_bytes(*row.first_chunk()?);
-    Some(StoredCheckpoint { value: row.slice(size_of::<u64>()..), version })
+    Some(StoredCheckpoint { value: row.slice(size_of::<u64>()..), version, entries: Vec::new() })
 }
 
 /// Returns the removal of the checkpoints whose records have not survived the restart.
@@ -170,4 +210,8 @@ pub(crate) fn remove_volatile(engine: &dyn Engine, catalog: &Catalog) -> Vec<Op>
 
 fn row_key(log: LogId, key: &[u8]) -> Bytes {
     [&log.0.to_be_bytes()[..], key].concat().into()
+}
+
+fn entry_key(row: &[u8], name: &[u8]) -> Bytes {
+    [row, &[0], name].concat().into()
 }

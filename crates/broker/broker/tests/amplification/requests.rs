@@ -657,6 +657,7 @@ pub fn checkpoints(step: &mut Step<'_>) -> Sent {
             value,
             expected_version: None,
             is_on_disk: false,
+            entries: Vec::new(),
         }),
     })))
 }
@@ -664,7 +665,11 @@ pub fn checkpoints(step: &mut Step<'_>) -> Sent {
 pub fn read_checkpoint(step: &mut Step<'_>) -> Sent {
     let partition = broker_api::PartitionRef { stream: stream(), partition: 0 };
     let key = step.name(SHORT_STRING);
-    send(WriteRequest::ReadCheckpoint(broker_api::ReadCheckpoint { partition, key }))
+    send(WriteRequest::ReadCheckpoint(broker_api::ReadCheckpoint {
+        partition,
+        key,
+        entries_from: None,
+    }))
 }
 
 pub fn count_receivers(step: &mut Step<'_>) -> Sent {

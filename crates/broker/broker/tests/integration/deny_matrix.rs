@@ -157,7 +157,11 @@ fn copy(stream: &'static str) -> WriteRequest {
 
 fn checkpoint(stream: &'static str) -> WriteRequest {
     let partition = PartitionRef { stream: name(stream), partition: 0 };
-    WriteRequest::ReadCheckpoint(ReadCheckpoint { partition, key: bytes("key") })
+    WriteRequest::ReadCheckpoint(ReadCheckpoint {
+        partition,
+        key: bytes("key"),
+        entries_from: None,
+    })
 }
 
 fn purge(stream: &'static str) -> WriteRequest {

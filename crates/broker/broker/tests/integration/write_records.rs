@@ -27,6 +27,7 @@ fn request(target: WriteTarget, records: Vec<NewRecord>, expected: Option<u64>) 
         value: Some(format!("after {version}").into()),
         expected_version: Some(version),
         is_on_disk: false,
+        entries: Vec::new(),
     });
     Request::Write(WriteRequest::Records(Box::new(WriteRecords { target, records, checkpoint })))
 }
@@ -40,7 +41,8 @@ fn write(broker: &mut TestBroker, request: Request) -> Result<Written, RequestEr
 }
 
 fn checkpoint(broker: &mut TestBroker, stream: &str) -> Option<(u64, Bytes)> {
-    let read = ReadCheckpoint { partition: partition(stream), key: "key".into() };
+    let read =
+        ReadCheckpoint { partition: partition(stream), key: "key".into(), entries_from: None };
     match broker.request(conn(1), WriteRequest::ReadCheckpoint(read)) {
         Some(Reply::Checkpoint(found)) => found.map(|found| (found.version, found.value)),
         other => panic!("{other:?}"),
@@ -154,6 +156,7 @@ fn checkpoint_on_disk_uses_no_memory_and_is_deleted_with_its_stream() {
             value: Some(value(byte)),
             expected_version: None,
             is_on_disk: true,
+            entries: Vec::new(),
         });
         let records = WriteRecords { target: copy(None), records: Vec::new(), checkpoint };
         write(&mut broker, Request::Write(WriteRequest::Records(Box::new(records)))).unwrap();

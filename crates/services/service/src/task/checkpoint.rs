@@ -41,6 +41,8 @@ pub struct CheckpointSlot {
     key: Bytes,
     /// The version of the checkpoint, or 0 if it does not exist.
     version: u64,
+    /// The changes of entries that the next write includes.
+    staged: Vec<(Bytes, Option<Bytes>)>,
 }
 
 impl CheckpointSlot {
@@ -54,14 +56,18 @@ impl CheckpointSlot {
         partition: PartitionRef,
         key: Bytes,
     ) -> Result<(Self, Option<Bytes>), RequestError> {
-        let read = ReadCheckpoint { partition: partition.clone(), key: key.clone() };
+        let read =
+            ReadCheckpoint { partition: partition.clone(), key: key.clone(), entries_from: None };
         let reply = client.send(Request::Write(WriteRequest::ReadCheckpoint(read))).await?;
         let Reply::Checkpoint(stored) = reply else { return Err(RequestError::UnknownOutcome) };
         let version = stored.as_ref().map_or(0, |stored| stored.version);
-        Ok((Self { partition, key, version }, stored.map(|stored| stored.value)))
+        Ok((
+            Self { partition, key, version, staged: Vec::new() },
+            stored.map(|stored| stored.value),
+        ))
     }
 
-    /// Deletes a checkpoint with its count of losses.
+    /// Deletes a checkpoint with its entries and its count of losses.
     ///
     /// # Errors
     ///
@@ -76,8 +82,89 @@ impl CheckpointSlot {
             if slot.exists() {
                 slot.write(client, None, Vec::new(), None).await?;
             }
+            slot.remove_entries(client, &[], None).await?;
         }
         Ok(())
+    }
+
+    /// Returns the next entries, or none after the last. `from` is the lowest name, and is advanced.
+    ///
+    /// # Errors
+    ///
+    /// Returns the broker's error.
+    pub async fn read_entries(
+        &self,
+        client: &LocalClient,
+        from: &mut Bytes,
+    ) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
+        let (partition, key) = (self.partition.clone(), self.key.clone());
+        let read = ReadCheckpoint { partition, key, entries_from: Some(from.clone()) };
+        let reply = client.send(Request::Write(WriteRequest::ReadCheckpoint(read))).await?;
+        let Reply::Checkpoint(Some(page)) = reply else { return Err(RequestError::UnknownOutcome) };
+        if let Some((last, _)) = page.entries.last() {
+            *from = [&last[..], &[0]].concat().into();
+        }
+        Ok(page.entries)
+    }
+
+    /// Makes the next write store these entries, and delete those without a value.
+    pub fn stage(&mut self, entries: Vec<(Bytes, Option<Bytes>)>) {
+        self.staged = entries;
+    }
+
+    /// Deletes the entries whose names have a prefix, and returns their number. It takes several
+    /// writes, of which each stores `value`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the broker's error.
+    pub async fn remove_entries(
+        &mut self,
+        client: &LocalClient,
+        prefix: &[u8],
+        value: Option<Bytes>,
+    ) -> Result<usize, RequestError> {
+        let (mut from, mut count) = (Bytes::copy_from_slice(prefix), 0);
+        loop {
+            let mut page = self.read_entries(client, &mut from).await?;
+            page.retain(|(name, _)| name.starts_with(prefix));
+            if page.is_empty() {
+                return Ok(count);
+            }
+            count += page.len();
+            self.stage(page.into_iter().map(|(name, _)| (name, None)).collect());
+            self.write(client, None, Vec::new(), value.clone()).await?;
+        }
+    }
+
+    /// Replaces this checkpoint with the one in another partition, if that exists, and deletes it there.
+    /// Returns its value. The value is written last, so an interrupted call can be repeated.
+    ///
+    /// # Errors
+    ///
+    /// Returns the broker's error, also if a writer has changed the other checkpoint meanwhile.
+    pub async fn take_from(
+        &mut self,
+        client: &LocalClient,
+        partition: PartitionRef,
+    ) -> Result<Option<Bytes>, RequestError> {
+        let (mut old, value) = Self::read(client, partition, self.key.clone()).await?;
+        if value.is_none() {
+            return Ok(None);
+        }
+        self.remove_entries(client, &[], None).await?;
+        let mut from = Bytes::new();
+        loop {
+            let page = old.read_entries(client, &mut from).await?;
+            if page.is_empty() {
+                break;
+            }
+            self.stage(page.into_iter().map(|(name, entry)| (name, Some(entry))).collect());
+            self.write(client, None, Vec::new(), None).await?;
+        }
+        self.write(client, None, Vec::new(), value.clone()).await?;
+        old.write(client, None, Vec::new(), None).await?;
+        Self::remove(client, &old.partition, &old.key).await.map(|()| value)
     }
 
     /// Returns the partition that stores the checkpoint.
@@ -104,8 +191,13 @@ impl CheckpointSlot {
         value: Option<Bytes>,
     ) -> Result<(), RequestError> {
         let (key, partition) = (self.key.clone(), self.partition.clone());
-        let checkpoint =
-            Checkpoint { key, value, expected_version: Some(self.version), is_on_disk: false };
+        let checkpoint = Checkpoint {
+            key,
+            value,
+            expected_version: Some(self.version),
+            is_on_disk: false,
+            entries: std::mem::take(&mut self.staged),
+        };
         let target = match origin {
             Some(origin) => WriteTarget::Copy { partition, end: None, origin },
             None => WriteTarget::Publish(Some(partition)),

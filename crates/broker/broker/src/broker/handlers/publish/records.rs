@@ -196,6 +196,10 @@ impl BrokerHandle {
             Ok(log) => log,
             Err(error) => return cx.reject(reply_to, error),
         };
+        if let Some(from) = &read.entries_from {
+            let page = checkpoints::read_entries(cx.engine(), log, &read.key, from);
+            return cx.reply(reply_to, Reply::Checkpoint(Some(page)));
+        }
         if let Ok(found) = checkpoints::read(cx.engine(), log, &read.key) {
             return cx.reply(reply_to, Reply::Checkpoint(found));
         }
@@ -514,8 +518,10 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         return Err(RequestError::Limit("records per write"));
     }
     if write.checkpoint.as_ref().is_some_and(|checkpoint| {
+        let size = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
+        let entries = checkpoint.entries.iter().map(|(name, value)| name.len() + size(value));
         checkpoint.key.len() > CHECKPOINT_KEY_BYTES_MAX
-            || checkpoint.value.as_ref().is_some_and(|value| value.len() > CHECKPOINT_BYTES_MAX)
+            || size(&checkpoint.value) + entries.sum::<usize>() > CHECKPOINT_BYTES_MAX
     }) {
         return Err(RequestError::Limit("bytes per checkpoint"));
     }
