@@ -29,6 +29,7 @@ SUMS = {
     "from_": "in/#",
     "window": "1s",
     "time": "value.t",
+    "time_unit": "ms",
     "aggregate": {"n": "count()", "sum": "sum(value.v)", "last": "last(value.v)"},
     "to": "out/sums",
 }
@@ -260,7 +261,9 @@ def test_readings_are_aggregated_after_the_clock_of_a_site_steps_back(tmp_path):
     del environment["FAKETIME"]
     with Network(tmp_path) as network:
         hub = network.hub(stream("sites") + counts("central", "sites/#"))
-        site = network.site(more=counts("stamped", "store/#") + counts("measured", "store/#", time="value.t"))
+        site = network.site(
+            more=counts("stamped", "store/#") + counts("measured", "store/#", time="value.t", time_unit="ms")
+        )
         for total, (offset, restarts) in enumerate([("+0", True), ("-120", False), ("-240", True)], 1):
             if restarts:
                 site.stop()

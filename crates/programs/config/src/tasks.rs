@@ -17,8 +17,16 @@ use super::{Config, ConfigDuration, ConfigError, PipelineConfig};
 use crate::spelling;
 
 /// The keys that apply only to windows.
-const WINDOW_KEYS: [&str; 6] =
-    ["slide", "aggregate", "time", "allowed_lateness", "late", "idle_timeout"];
+const WINDOW_KEYS: [&str; 7] =
+    ["slide", "aggregate", "time", "time_unit", "allowed_lateness", "late", "idle_timeout"];
+/// The units of an event time, in nanoseconds.
+const TIME_UNITS: [(&str, Option<u32>); 5] = [
+    ("s", Some(1_000_000_000)),
+    ("ms", Some(1_000_000)),
+    ("us", Some(1_000)),
+    ("ns", Some(1)),
+    ("rfc3339", None),
+];
 
 /// Compiles all pipelines.
 ///
@@ -54,6 +62,12 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
     if keys.window.0.is_none() && !table.is_set("on_change") {
         table.forbid(&["max_keys", "key_expiry"], "without `window` or `on_change`")?;
     }
+    if keys.time != "timestamp" && !table.is_set("time_unit") {
+        return Err(
+            table.invalid("time", "it needs a unit; set `time_unit` to s, ms, us, ns or rfc3339")
+        );
+    }
+    let time_unit_ns = choice(table, "time_unit", &keys.time_unit, &TIME_UNITS)?;
     let drop_late = choice(table, "late", &keys.late, &[("dead_letter", false), ("drop", true)])?;
     let set = PipelineConfig::keys().iter().filter(|key| table.is_set(key.name));
     let definition = Definition {
@@ -64,8 +78,10 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
         to: template(table, &keys.to)?,
         retain: keys.retain,
         dead_letter: dead_letter(table, &keys.dead_letter)?,
+        for_each: given("for_each", &keys.for_each),
         filter: given("filter", &keys.filter),
         select: keys.select.0.clone(),
+        text: given("text", &keys.text),
         group_by: given("group_by", &keys.group_by),
         on_change: given("on_change", &keys.on_change),
         repeat_after_ms: keys.repeat_after.0.map(ms),
@@ -73,6 +89,7 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
             size_ms: ms(size),
             slide_ms: ms(keys.slide.0.unwrap_or(size)),
             time: given("time", &keys.time),
+            time_unit_ns,
             lateness_ms: ms(keys.allowed_lateness),
             idle_ms: ms(keys.idle_timeout),
             drop_late,
@@ -82,8 +99,12 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
             size: size as usize,
             timeout_ms: ms(keys.batch_timeout),
         }),
-        max_keys: keys.max_keys as usize,
-        max_state_bytes: usize::try_from(keys.max_state_bytes.0).unwrap_or(usize::MAX),
+        max_keys: keys.max_keys.0.map_or(usize::MAX, |count| count as usize),
+        max_state_bytes: keys
+            .max_state_bytes
+            .0
+            .and_then(|size| usize::try_from(size.0).ok())
+            .unwrap_or(usize::MAX),
         key_expiry_ms: ms(keys.key_expiry),
     };
     Plan::compile(definition).map(Arc::new).map_err(|error| table.invalid(error.key, error.message))

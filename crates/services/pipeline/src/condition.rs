@@ -3,6 +3,7 @@
 use service::task::InputRecord;
 
 use crate::expression::{Expression, Scope, Variables};
+use crate::sparkplug::Births;
 
 /// A compiled condition. That of a client must be used only in a sandbox process (ADR 106).
 #[derive(Debug)]
@@ -28,6 +29,13 @@ impl Condition {
     ///
     /// Returns the reason why the expression has no boolean result for this record.
     pub fn matches(&self, input: &InputRecord) -> Result<bool, String> {
-        self.expression.condition(&Scope::new(input, &self.variables)?)
+        let mut scope = Scope::new(input, &self.variables)?;
+        if self.variables.contains("sparkplug") {
+            scope.bind(
+                "sparkplug",
+                Births::default().decode(&input.subject, &input.record.payload())?,
+            );
+        }
+        self.expression.condition(&scope)
     }
 }

@@ -1,6 +1,6 @@
 //! Limits the work and the memory of the expressions for one record (ADR 145).
 //!
-//! The interpreter cannot be interrupted. But each operation is linear in the size of its operands, so
+//! The interpreter cannot be interrupted. But most operations are linear in the size of their operands, so
 //! [`instrument`] wraps every operand in a function that counts its size and fails at the limit:
 //!
 //! ```text
@@ -9,6 +9,7 @@
 //!
 //! The names of these functions are not valid in the source of an expression. A step is one value, 16
 //! bytes of a text, or one node in the body of a macro, so the count does not depend on the machine.
+//! The other operations [`charge`] their work in advance.
 
 use std::cell::Cell;
 
@@ -23,12 +24,12 @@ use cel::{Env, ExecutionError, IdedExpr};
 /// Maximum number of steps of all expressions of a pipeline for one record.
 const STEPS_MAX: usize = 1_000_000;
 /// Maximum depth of an expression, which bounds the stack of the interpreter.
-const DEPTH_MAX: usize = 128;
+pub(crate) const DEPTH_MAX: usize = 128;
 /// Maximum size of a parsed expression, in steps. Some macros repeat their operand.
 const SIZE_MAX: usize = 4_096;
 /// The cost of copying a value, relative to reading it. The copies for a record take about 16 MiB at most.
-const COPY_FACTOR: usize = 4;
-const BYTES_PER_STEP: usize = 16;
+pub(crate) const COPY_FACTOR: usize = 4;
+pub(crate) const BYTES_PER_STEP: usize = 16;
 
 const READ: &str = "@read";
 const COPY: &str = "@copy";
@@ -45,12 +46,12 @@ pub(crate) struct Steps(Cell<usize>);
 
 impl Steps {
     /// Evaluates an instrumented expression. Returns `None` if the limit is reached, even if the
-    /// expression has absorbed that error, as `||` can.
-    pub(crate) fn count<T>(&self, evaluate: impl FnOnce() -> T) -> Option<T> {
+    /// expression has absorbed that error, as `||` can. `size` is that of the expression.
+    pub(crate) fn count<T>(&self, size: usize, evaluate: impl FnOnce() -> T) -> Option<T> {
         USED.set(self.0.get());
-        let result = evaluate();
+        let result = spend(size).then(evaluate);
         self.0.set(USED.get());
-        (USED.get() <= STEPS_MAX).then_some(result)
+        result.filter(|_| USED.get() <= STEPS_MAX)
     }
 }
 
@@ -100,6 +101,11 @@ fn count_first<'b, 'v>(arguments: Vec<CowVal<'b, 'v>>, factor: usize) -> Counted
     value.ok_or_else(|| ExecutionError::function_error(READ, "too many steps"))
 }
 
+/// Counts the steps of an operation, which must not run if this fails.
+pub(crate) fn charge(steps: usize) -> Result<(), ExecutionError> {
+    spend(steps).then_some(()).ok_or_else(|| ExecutionError::function_error(READ, "too many steps"))
+}
+
 /// Returns `false` if the limit is reached.
 fn spend(steps: usize) -> bool {
     USED.set(USED.get().saturating_add(steps));
@@ -107,7 +113,7 @@ fn spend(steps: usize) -> bool {
 }
 
 /// Spends the size of a value. It stops at the limit, and then returns `false`.
-fn weigh(value: &(dyn Val + '_), factor: usize) -> bool {
+pub(crate) fn weigh(value: &(dyn Val + '_), factor: usize) -> bool {
     let text = value.downcast_ref::<CelString<'_>>().map(|text| text.inner().len());
     let bytes = text.or_else(|| Some(value.downcast_ref::<CelBytes<'_>>()?.inner().len()));
     if !spend((1 + bytes.unwrap_or(0) / BYTES_PER_STEP) * factor) {
@@ -124,27 +130,22 @@ fn weigh(value: &(dyn Val + '_), factor: usize) -> bool {
     }
 }
 
-/// Makes a parsed expression count its steps, including the copy of its result.
-pub(crate) fn instrument(root: &mut IdedExpr) -> Result<(), String> {
-    if visit(root, Some(COPY), 1)? > SIZE_MAX {
-        return Err("it is too large; use fewer macros".to_owned());
-    }
-    Ok(())
+/// Makes a parsed expression count its steps, including the copy of its result. Returns its size.
+pub(crate) fn instrument(root: &mut IdedExpr) -> Result<usize, String> {
+    let size = Some(visit(root, Some(COPY))?).filter(|size| *size <= SIZE_MAX);
+    size.ok_or_else(|| "it is too large; use fewer macros".to_owned())
 }
 
 /// Instruments the operands of a node, and wraps the node in `counter`. Returns the size of the node.
-fn visit(node: &mut IdedExpr, counter: Option<&str>, depth: usize) -> Result<usize, String> {
-    if depth > DEPTH_MAX {
-        return Err(format!("it is nested more than {DEPTH_MAX} levels deep"));
-    }
+fn visit(node: &mut IdedExpr, counter: Option<&str>) -> Result<usize, String> {
     let mut size = 1;
     let mut operand = |node: &mut IdedExpr, counter: Option<&str>| {
-        visit(node, counter, depth + 1).inspect(|own| size += own)
+        visit(node, counter).inspect(|own| size += own)
     };
     // A literal is part of the size, and the items of a new list or map are counted one by one. The
     // interpreter extends the result of a macro in place only if `@result + [item]` keeps its form.
     let (is_counted, text_bytes) = match &mut node.expr {
-        Expr::Ident(name) => (!name.starts_with('@') && name != "math", name.len()),
+        Expr::Ident(name) => (!name.starts_with('@'), name.len()),
         Expr::Literal(LiteralValue::String(text)) => (false, text.inner().len() * COPY_FACTOR),
         Expr::Literal(LiteralValue::Bytes(bytes)) => (false, bytes.inner().len() * COPY_FACTOR),
         Expr::Literal(_) | Expr::Unspecified => (false, 0),
@@ -173,12 +174,6 @@ fn visit(node: &mut IdedExpr, counter: Option<&str>, depth: usize) -> Result<usi
                 operand(argument, counter_of(func_name, index))?;
             }
             (true, 0)
-        }
-        // The identifier `math` is not counted, because a wrapper would hide the functions of that name.
-        Expr::Comprehension(inner)
-            if inner.iter_var == "math" || inner.iter_var2.as_deref() == Some("math") =>
-        {
-            return Err("the variable of a macro cannot be named math".to_owned());
         }
         Expr::Comprehension(inner) => {
             operand(&mut inner.iter_range, None)?;

@@ -20,10 +20,14 @@ pub struct Definition {
     pub retain: bool,
     /// The subject for records that cannot be processed.
     pub dead_letter: Subject,
+    /// The expression that gives the items of a record, which are then processed one by one.
+    pub for_each: Option<String>,
     /// The condition that a record must meet.
     pub filter: Option<String>,
     /// The fields of the output and their expressions. If empty, the payload is unchanged.
     pub select: Vec<(String, String)>,
+    /// The expression that gives the payload of the output as plain text.
+    pub text: Option<String>,
     /// The expression that gives the group of a record. The default is its subject.
     pub group_by: Option<String>,
     /// The expression whose value must differ from the previous one of the group.
@@ -51,6 +55,8 @@ pub struct WindowDefinition {
     pub slide_ms: u64,
     /// The expression that gives the event time. The default is the record's timestamp.
     pub time: Option<String>,
+    /// The unit of that time in nanoseconds, or `None` if it is a text in RFC 3339.
+    pub time_unit_ns: Option<u32>,
     /// The event time for which a window stays open after its end.
     pub lateness_ms: u64,
     /// The additional time after which a window of a group without records closes.

@@ -5,21 +5,20 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, LazyLock};
 
 use cel::common::ast::{EntryExpr, Expr};
 use cel::common::types::{
-    CelBool, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt,
+    CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt,
 };
 use cel::common::value::Val;
-use cel::objects::Key;
-use cel::{Context, Env, IdedExpr, Value};
+use cel::objects::{Key, OptionalValue};
+use cel::{Context, ExecutionError, IdedExpr, Value};
 use model::record::Header;
 use serde_json::Value as Json;
 use service::task::InputRecord;
 
-use crate::cost::{self, Steps};
-use crate::sparkplug::Births;
+use crate::cost::{self, DEPTH_MAX, Steps};
+use crate::functions::{self, ENVIRONMENT, NAMESPACES};
 
 /// Maximum length of an expression in bytes.
 const SOURCE_BYTES_MAX: usize = 2048;
@@ -29,12 +28,15 @@ const PAYLOAD_BYTES_MAX: usize = 256 << 10;
 const REASON_CHARS_MAX: usize = 300;
 /// Maximum length of the expression in such a message, so that the reason fits into a dead letter's header.
 const QUOTED_CHARS_MAX: usize = 150;
+/// Maximum number of items that `for_each` takes from one record. One commit has all their results.
+const ITEMS_MAX: usize = 5_000;
 /// The largest integer up to which a double represents every integer.
 const EXACT_INTEGER_MAX: u64 = 1 << 53;
 
-const VARIABLES: [&str; 10] = [
+const VARIABLES: [&str; 12] = [
     "value",
     "payload",
+    "raw",
     "subject",
     "tokens",
     "key",
@@ -43,17 +45,10 @@ const VARIABLES: [&str; 10] = [
     "client_id",
     "user",
     "sparkplug",
+    "item",
 ];
 const TYPE_NAMES: [&str; 10] =
     ["bool", "bytes", "double", "int", "list", "map", "null_type", "string", "type", "uint"];
-
-static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
-    let mut environment = Env::stdlib();
-    let added = environment.add_extension(cel::extensions::math);
-    added.expect("the math extension is compatible with the standard library");
-    cost::add_functions(&mut environment);
-    Arc::new(environment)
-});
 
 /// The names of the variables that the expressions of a pipeline use.
 pub(crate) type Variables = BTreeSet<&'static str>;
@@ -64,6 +59,8 @@ pub(crate) struct Expression {
     source: String,
     /// The parsed expression, which counts its steps.
     root: IdedExpr,
+    /// The steps for the nodes of the expression.
+    size: usize,
 }
 
 impl Expression {
@@ -76,18 +73,23 @@ impl Expression {
             let reason = errors.errors.first().map_or("syntax error", |error| &error.msg);
             format!("invalid CEL expression {source:?}: {reason}")
         })?;
-        collect_variables(program.expression(), &[], used)
-            .map_err(|reason| format!("invalid CEL expression {source:?}: {reason}"))?;
         let mut root = program.expression().clone();
-        cost::instrument(&mut root)
-            .map_err(|reason| format!("invalid CEL expression {source:?}: {reason}"))?;
-        Ok(Self { source: source.to_owned(), root })
+        let size = link(&mut root, &[], used, 1).and_then(|()| cost::instrument(&mut root));
+        let size = size.map_err(|reason| format!("invalid CEL expression {source:?}: {reason}"))?;
+        Ok(Self { source: source.to_owned(), root, size })
     }
 
     fn evaluate(&self, scope: &Scope) -> Result<Value, String> {
+        self.run(scope, || Value::resolve(&self.root, &scope.0))
+    }
+
+    fn run<T>(
+        &self,
+        scope: &Scope,
+        evaluate: impl FnOnce() -> Result<T, ExecutionError>,
+    ) -> Result<T, String> {
         // A record that makes the interpreter panic must not stop the pipeline for good.
-        let execute = || catch_unwind(AssertUnwindSafe(|| Value::resolve(&self.root, &scope.0)));
-        match scope.1.count(execute) {
+        match scope.1.count(self.size, || catch_unwind(AssertUnwindSafe(evaluate))) {
             Some(Ok(result)) => result.map_err(|error| self.failed(&error.to_string())),
             Some(Err(_)) => Err(self.failed("internal error")),
             None => Err(self.failed(&cost::limit_reached())),
@@ -119,75 +121,125 @@ impl Expression {
     }
 
     pub(crate) fn json(&self, scope: &Scope) -> Result<Json, String> {
-        to_json(&self.evaluate(scope)?).ok_or_else(|| self.failed("the result has no JSON form"))
+        self.convert(&self.evaluate(scope)?)
+    }
+
+    /// Like [`Self::json`], but the result is null if the expression needs a value that is missing or null.
+    pub(crate) fn json_or_null(&self, scope: &Scope) -> Result<Json, String> {
+        let value = self.run(scope, || match Value::resolve(&self.root, &scope.0) {
+            Err(ExecutionError::NoSuchKey(_) | ExecutionError::IndexOutOfBounds(_)) => {
+                Ok(Value::Null)
+            }
+            Err(ExecutionError::NoSuchOverload(call))
+                if call.argument_types().iter().any(|name| name == "null_type") =>
+            {
+                Ok(Value::Null)
+            }
+            result => result,
+        });
+        self.convert(&value?)
+    }
+
+    fn convert(&self, value: &Value) -> Result<Json, String> {
+        to_json(value).ok_or_else(|| self.failed("the result has no JSON form"))
+    }
+
+    /// Returns the items of a list, or an object with `key` and `value` for each field of a map.
+    pub(crate) fn items(&self, scope: &Scope) -> Result<Vec<Json>, String> {
+        let entry =
+            |(key, value): (String, Json)| serde_json::json!({ "key": key, "value": value });
+        match self.json(scope)? {
+            Json::Array(items) if items.len() <= ITEMS_MAX => Ok(items),
+            Json::Object(fields) if fields.len() <= ITEMS_MAX => {
+                Ok(fields.into_iter().map(entry).collect())
+            }
+            Json::Array(_) | Json::Object(_) => {
+                Err(self.failed(&format!("the result has more than {ITEMS_MAX} items")))
+            }
+            Json::Null | Json::Bool(_) | Json::Number(_) | Json::String(_) => {
+                Err(self.failed("the result is not a list or a map"))
+            }
+        }
+    }
+
+    /// Returns a time in milliseconds since the Unix epoch. `unit_ns` is the unit of a number.
+    pub(crate) fn time_ms(&self, scope: &Scope, unit_ns: Option<u32>) -> Result<i64, String> {
+        let time = self.json(scope)?;
+        match (unit_ns.map(i128::from), time.as_i64(), time.as_f64()) {
+            (Some(unit), Some(whole), _) => {
+                Ok(i64::try_from(i128::from(whole) * unit / 1_000_000).unwrap_or(i64::MAX))
+            }
+            (Some(unit), _, Some(number)) => Ok((number * (unit as f64 / 1e6)) as i64),
+            (Some(_), ..) => Err(self.failed("the result is not a number; check `time_unit`")),
+            (None, ..) => functions::time::rfc3339_to_ms(time.as_str().unwrap_or_default())
+                .map_err(|reason| self.failed(reason)),
+        }
     }
 }
 
-/// Checks the identifiers of an expression. `bound` has the variables of the enclosing macro.
+/// Checks the variables and links the functions of an expression. `bound` has the variables of the
+/// enclosing macro.
 ///
 /// Macros cannot be nested, because a publisher could otherwise cause quadratic work with long lists.
-fn collect_variables(node: &IdedExpr, bound: &[&str], used: &mut Variables) -> Result<(), String> {
-    match &node.expr {
+fn link(
+    node: &mut IdedExpr,
+    bound: &[&str],
+    used: &mut Variables,
+    depth: usize,
+) -> Result<(), String> {
+    let mut operands: Vec<&mut IdedExpr> = Vec::new();
+    match &mut node.expr {
+        _ if depth > DEPTH_MAX => {
+            return Err(format!("it is nested more than {DEPTH_MAX} levels deep"));
+        }
         Expr::Ident(name) if bound.contains(&name.as_str()) => {}
         Expr::Ident(name) => {
             if let Some(variable) = VARIABLES.iter().find(|variable| **variable == name.as_str()) {
                 used.insert(*variable);
-            } else if name != "math" && !TYPE_NAMES.contains(&name.as_str()) {
+            } else if !TYPE_NAMES.contains(&name.as_str()) {
                 return Err(format!("unknown variable {name}; use {}", VARIABLES.join(", ")));
             }
         }
-        Expr::Comprehension(_) if !bound.is_empty() => {
+        // The macros without this variable only give a name to a value.
+        Expr::Comprehension(_) if bound.contains(&"@result") => {
             return Err("macros such as all, exists and map cannot be nested".to_owned());
         }
         Expr::Comprehension(inner) => {
-            let mut bound = vec![inner.iter_var.as_str(), inner.accu_var.as_str()];
-            bound.extend(inner.iter_var2.as_deref());
-            collect_variables(&inner.loop_step, &bound, used)?;
+            let inner = &mut **inner;
+            let mut own = vec![inner.iter_var.as_str(), inner.accu_var.as_str()];
+            own.extend(inner.iter_var2.as_deref());
+            own.extend_from_slice(bound);
+            if let Some(name) = own.iter().find(|name| NAMESPACES.contains(name)) {
+                return Err(format!("the variable of a macro cannot be named {name}"));
+            }
+            link(&mut inner.loop_step, &own, used, depth + 1)?;
+            link(&mut inner.result, &own, used, depth + 1)?;
+            operands.extend([&mut inner.iter_range, &mut inner.accu_init]);
         }
-        Expr::Struct(_) => return Err("message types are not supported; use a map".to_owned()),
-        Expr::Call(_)
-        | Expr::Select(_)
-        | Expr::List(_)
-        | Expr::Map(_)
-        | Expr::Literal(_)
-        | Expr::Unspecified => {}
-    }
-    children(node).into_iter().try_for_each(|child| collect_variables(child, bound, used))
-}
-
-/// Returns the operands of an expression. Those of a macro do not include its body.
-fn children(node: &IdedExpr) -> Vec<&IdedExpr> {
-    match &node.expr {
-        Expr::Comprehension(inner) => vec![&inner.iter_range],
-        Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
-        Expr::Select(select) => vec![&*select.operand],
-        Expr::List(list) => list.elements.iter().collect(),
+        Expr::Call(call) => {
+            functions::link(call)?;
+            operands.extend(call.target.as_deref_mut().into_iter().chain(&mut call.args));
+        }
+        Expr::Select(select) => operands.push(&mut select.operand),
+        Expr::List(list) => operands.extend(&mut list.elements),
         Expr::Map(map) => {
-            let entries = map.entries.iter().flat_map(|entry| match &entry.expr {
-                EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
-                EntryExpr::StructField(field) => vec![&field.value],
-            });
-            entries.collect()
+            for entry in &mut map.entries {
+                if let EntryExpr::MapEntry(entry) = &mut entry.expr {
+                    operands.extend([&mut entry.key, &mut entry.value]);
+                }
+            }
         }
-        Expr::Ident(_) | Expr::Struct(_) | Expr::Literal(_) | Expr::Unspecified => Vec::new(),
+        Expr::Struct(_) | Expr::Literal(_) | Expr::Unspecified => {}
     }
+    operands.into_iter().try_for_each(|operand| link(operand, bound, used, depth + 1))
 }
 
 /// The variables of one record.
 pub(crate) struct Scope(Context<'static, 'static>, Steps);
 
 impl Scope {
-    /// Binds the variables in `used`. The payload is parsed only if `value` is among them.
+    /// Binds the variables in `used`, except `sparkplug` and `item`. Only `value` parses the payload.
     pub(crate) fn new(input: &InputRecord, used: &Variables) -> Result<Self, String> {
-        Self::with_births(input, used, &Births::default())
-    }
-
-    /// Like [`Self::new`], with the births that give Sparkplug metrics their names and types.
-    pub(crate) fn with_births(
-        input: &InputRecord,
-        used: &Variables,
-        births: &Births,
-    ) -> Result<Self, String> {
         let mut context = Context::with_env(ENVIRONMENT.clone());
         let record = &input.record;
         for name in used {
@@ -210,16 +262,27 @@ impl Scope {
                 }
                 "client_id" => record.sender().map_or_else(null, |sender| string(&sender.client)),
                 "user" => record.sender().map_or_else(null, |sender| string(&sender.user)),
-                "sparkplug" => from_json(births.decode(&input.subject, payload(input)?)?),
+                "raw" => Box::new(CelBytes::from(payload(input)?.to_vec())),
+                "sparkplug" | "item" => continue,
                 _ => Box::new(CelInt::from(record.timestamp_ms)),
             };
             context.add_variable_as_val(*name, value);
         }
         Ok(Self(context, Steps::default()))
     }
+
+    /// Returns a variable that [`Self::bind`] has set.
+    pub(crate) fn json(&self, name: &str) -> Option<Json> {
+        to_json(&Value::try_from(self.0.get_variable(name)?.as_ref()).ok()?)
+    }
+
+    /// Sets a variable.
+    pub(crate) fn bind(&mut self, name: &str, value: Json) {
+        self.0.add_variable_as_val(name, from_json(value));
+    }
 }
 
-pub(crate) fn payload(input: &InputRecord) -> Result<&[u8], String> {
+fn payload(input: &InputRecord) -> Result<&[u8], String> {
     let payload = input.record.value.as_deref().unwrap_or_default();
     if payload.len() > PAYLOAD_BYTES_MAX {
         return Err(format!("the payload exceeds the limit of {PAYLOAD_BYTES_MAX} bytes"));
@@ -288,6 +351,6 @@ fn to_json(value: &Value) -> Option<Json> {
             fields.sort_unstable_by(|one, other| one.0.cmp(&other.0));
             Json::Object(fields.into_iter().collect())
         }
-        _ => return None,
+        _ => <&OptionalValue>::try_from(value).ok()?.value().map_or(Some(Json::Null), to_json)?,
     })
 }

@@ -3,11 +3,13 @@
 //! ```text
 //! definition  the settings of a pipeline
 //! cost        counts the steps of an expression
+//! functions   the functions of expressions
 //! sparkplug   decodes Sparkplug B payloads
 //! expression  CEL expressions over a record
 //! condition   one such expression on its own, for searches
 //! plan        a validated and compiled definition
 //! window      the event-time windows of one group
+//! state       the groups, batches and births, and their entries in the checkpoint
 //! processor   turns input records into output records, without I/O or clocks
 //! sample      runs a processor on sample records
 //! task        reads the input, and commits position, state and output together
@@ -18,11 +20,13 @@ mod condition;
 mod cost;
 mod definition;
 mod expression;
+mod functions;
 mod output_check;
 mod plan;
 mod processor;
 mod sample;
 mod sparkplug;
+mod state;
 mod task;
 #[cfg(test)]
 mod tests;

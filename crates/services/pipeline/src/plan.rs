@@ -15,9 +15,8 @@ const FIELDS_MAX: usize = 64;
 const PANES_MAX: u64 = 600;
 /// Maximum of every duration, which keeps sums of times far from an overflow.
 const DURATION_MS_MAX: u64 = 366 * 86_400_000;
-/// The range of `max_state_bytes`. The encoded state can be twice as large as its estimate, and must
-/// fit into a checkpoint.
-const STATE_BYTES: std::ops::RangeInclusive<usize> = 64 << 10..=7 << 20;
+/// The name in `select` that stands for all fields of an object.
+pub(crate) const ALL_FIELDS: &str = "*";
 /// Maximum number of values in a batch.
 const BATCH_SIZE_MAX: usize = 100_000;
 /// The fields that the result of every window has.
@@ -29,6 +28,11 @@ pub struct Plan {
     pub(crate) definition: Definition,
     pub(crate) variables: Variables,
     pub(crate) filter: Option<Expression>,
+    /// `true` if the filter uses `item`. Otherwise it applies before `for_each`.
+    pub(crate) filters_items: bool,
+    pub(crate) for_each: Option<Expression>,
+    pub(crate) text: Option<Expression>,
+    /// The fields, of which [`ALL_FIELDS`] is the first, so that the others replace its values.
     pub(crate) select: Vec<(String, Expression)>,
     pub(crate) group_by: Option<Expression>,
     pub(crate) on_change: Option<Expression>,
@@ -44,6 +48,7 @@ pub(crate) struct WindowPlan {
     pub(crate) idle_ms: i64,
     pub(crate) drop_late: bool,
     pub(crate) time: Option<Expression>,
+    pub(crate) time_unit_ns: Option<u32>,
     /// The name and the argument of each aggregate. Only `count()` has no argument.
     pub(crate) fields: Vec<(String, Option<Expression>)>,
     /// The function of each aggregate.
@@ -81,15 +86,25 @@ impl Plan {
         check(&definition)?;
         let mut variables = Variables::new();
         let used = &mut variables;
+        let for_each = optional("for_each", definition.for_each.as_deref(), used)?;
+        require("for_each", !used.contains("item"), "it defines `item`, and cannot use it")?;
+        let filter = optional("filter", definition.filter.as_deref(), used)?;
+        let filters_items = used.contains("item");
         let mut select = Vec::new();
         for (name, source) in &definition.select {
             let expression = Expression::compile(source, used).map_err(invalid("select"))?;
             select.push((name.clone(), expression));
         }
-        let filter = optional("filter", definition.filter.as_deref(), used)?;
+        select.sort_by_key(|(name, _)| name != ALL_FIELDS);
+        let text = optional("text", definition.text.as_deref(), used)?;
         let group_by = optional("group_by", definition.group_by.as_deref(), used)?;
         let on_change = optional("on_change", definition.on_change.as_deref(), used)?;
         let window = definition.window.as_ref().map(|one| compile_window(one, used)).transpose()?;
+        require(
+            "for_each",
+            for_each.is_some() || !used.contains("item"),
+            "the variable `item` needs it",
+        )?;
         let outputs = example_outputs(&definition).map_err(invalid("to"))?;
         let is_loop = outputs.iter().any(|output| definition.input.filter.matches(output));
         require("to", !is_loop, "the output matches `from`, so the pipeline would read it again")?;
@@ -98,6 +113,9 @@ impl Plan {
             definition,
             variables,
             filter,
+            filters_items,
+            for_each,
+            text,
             select,
             group_by,
             on_change,
@@ -138,11 +156,17 @@ impl Plan {
 
     /// Returns the settings that give the stored groups their meaning. It is part of the checkpoint.
     pub(crate) fn state_layout(&self) -> String {
-        let Definition { group_by, on_change, window, to, .. } = &self.definition;
+        let Definition { for_each, group_by, on_change, window, to, .. } = &self.definition;
         let window = window.as_ref().map(|window| {
-            (window.size_ms, window.slide_ms, &window.time, &window.aggregates, to.to_string())
+            (
+                window.size_ms,
+                window.slide_ms,
+                (&window.time, window.time_unit_ns),
+                &window.aggregates,
+                to.to_string(),
+            )
         });
-        serde_json::json!([group_by, on_change, window]).to_string()
+        serde_json::json!([for_each, group_by, on_change, window]).to_string()
     }
 }
 
@@ -163,6 +187,9 @@ fn example_outputs(definition: &Definition) -> Result<Vec<Subject>, String> {
 fn check(definition: &Definition) -> Result<(), DefinitionError> {
     let Definition { select, on_change, to, .. } = definition;
     require("select", select.len() <= FIELDS_MAX, "expected at most 64 fields")?;
+    let is_json = !select.is_empty() || definition.window.is_some() || definition.batch.is_some();
+    let message = "it cannot be combined with `select`, `window` or `batch_size`";
+    require("text", definition.text.is_none() || !is_json, message)?;
     if definition.window.is_some() {
         require("select", select.is_empty(), "the result of a window is defined by `aggregate`")?;
         let message = "it cannot be combined with `window`; use a second pipeline";
@@ -182,8 +209,7 @@ fn check(definition: &Definition) -> Result<(), DefinitionError> {
     }
     duration("key_expiry", definition.key_expiry_ms, 1)?;
     require("max_keys", definition.max_keys > 0, "expected at least 1")?;
-    let fits = STATE_BYTES.contains(&definition.max_state_bytes);
-    require("max_state_bytes", fits, "expected 64KiB to 7MiB")
+    require("max_state_bytes", definition.max_state_bytes >= 64 << 10, "expected at least 64KiB")
 }
 
 fn compile_window(
@@ -219,6 +245,7 @@ fn compile_window(
         geometry,
         idle_ms: duration("idle_timeout", window.idle_ms, 1)?,
         drop_late: window.drop_late,
+        time_unit_ns: window.time_unit_ns,
         time: optional("time", window.time.as_deref(), variables)?,
         fields,
         functions,

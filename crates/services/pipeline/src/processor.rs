@@ -3,20 +3,21 @@
 //! Timeouts use the input clock: the highest record timestamp so far, or the wall clock while there
 //! is no backlog. A backlog therefore gives the results that live processing would have given.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use model::record::{DeliveryGuarantee, Record};
 use model::subject::Subject;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
+use service::MemoryCharge;
 use service::task::{InputRecord, Rejected};
 
-use crate::clock::{ClockSteps, GroupClock, StepRemedy};
-use crate::expression::{Scope, parse_payload, payload};
-use crate::plan::{Plan, WINDOW_FIELDS, WindowPlan};
-use crate::sparkplug::Births;
+use crate::clock::{GroupClock, StepRemedy};
+use crate::expression::{Scope, parse_payload};
+use crate::plan::{ALL_FIELDS, Plan, WINDOW_FIELDS, WindowPlan};
+use crate::sparkplug::{self, Birth};
+use crate::state::{BATCH, BIRTH, Batch, Changes, Entries, GROUP, Group, InputClock, State};
 use crate::window::{Accumulator, ClosedWindow, Function, Windows};
 
 /// The number of records, and their size in bytes, at which an [`Output`] must be committed.
@@ -28,7 +29,28 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const GROUP_BYTES_MAX: usize = 1 << 10;
 const STORED_VALUE_BYTES_MAX: usize = 4 << 10;
 /// The estimated memory of a group or batch without its texts, including its timer.
-const ENTRY_BYTES: usize = 224;
+const ENTRY_BYTES: usize = 256;
+/// The memory of the changed entries at which they must be committed, in bytes.
+const CHANGED_BYTES_MAX: usize = 1 << 20;
+/// The factor by which the items of one record can exceed the limits for a commit.
+const ITEMS_FACTOR: usize = 4;
+/// Maximum memory of one group in bytes, so that its entry fits into a commit.
+const GROUP_STATE_BYTES_MAX: usize = 2 << 20;
+/// The size of the state in bytes up to which the memory budget is not checked.
+const GUARANTEED_STATE_BYTES: usize = 1 << 20;
+/// The share of the memory budget for long-lived state at which the state of a pipeline is full, in
+/// percent. The broker refuses larger checkpoints from 50 on.
+const BUDGET_PERCENT_MAX: u64 = 48;
+
+/// The reasons for which the state can grow, with the part of its limits that each can use, in eighths.
+#[derive(Clone, Copy, Debug)]
+enum Growth {
+    /// A batch can always be published early, so batches never take the room of groups.
+    Batch = 5,
+    /// New groups leave some room, so that the existing ones keep working.
+    NewKey = 7,
+    ExistingKey = 8,
+}
 
 /// The records that a processor has produced since the last commit.
 #[derive(Debug, Default)]
@@ -42,11 +64,6 @@ pub(crate) struct Output {
 impl Output {
     pub(crate) fn is_empty(&self) -> bool {
         self.records.is_empty() && self.rejected.is_empty()
-    }
-
-    pub(crate) fn is_full(&self) -> bool {
-        self.records.len() + self.rejected.len() >= OUTPUT_RECORDS_MAX
-            || self.bytes >= OUTPUT_BYTES_MAX
     }
 
     pub(crate) fn push(&mut self, subject: Subject, record: Record, retain: bool) {
@@ -69,67 +86,6 @@ pub(crate) enum Outcome {
     Rejected,
 }
 
-/// The field names are short, because each checkpoint repeats them for every group.
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Group {
-    /// The input clock at the last record.
-    #[serde(rename = "t")]
-    seen_ms: i64,
-    /// The last value that has passed `on_change`, and the input clock at that time.
-    #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
-    last: Option<(String, i64)>,
-    #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
-    windows: Option<Windows>,
-    #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
-    clock: Option<Box<GroupClock>>,
-    /// The time of the group's timer. It can be earlier than the group's deadline.
-    #[serde(skip)]
-    timer_ms: Option<i64>,
-    /// The part of [`Processor::state_bytes`] that the group accounts for.
-    #[serde(skip)]
-    bytes: usize,
-}
-
-impl Group {
-    /// Returns the input clock at which the next window closes or the group is forgotten.
-    fn deadline_ms(&self, plan: &Plan) -> i64 {
-        let until_idle = plan.window.as_ref().zip(self.windows.as_ref());
-        let until_idle = until_idle
-            .and_then(|(plan, windows)| Some(windows.remaining(plan.geometry)? + plan.idle_ms));
-        self.seen_ms + until_idle.unwrap_or(plan.definition.key_expiry_ms as i64)
-    }
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Batch {
-    /// The JSON values, separated by commas.
-    values: String,
-    count: usize,
-    /// The input clock at which the batch is published.
-    due_ms: i64,
-    /// The timestamp of the newest value.
-    timestamp_ms: i64,
-}
-
-/// The part of a processor that is stored in the checkpoint.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct State {
-    clock_ms: i64,
-    steps: ClockSteps,
-    groups: BTreeMap<String, Group>,
-    /// The incomplete batches by output subject.
-    batches: BTreeMap<String, Batch>,
-    #[serde(default, skip_serializing_if = "Births::is_empty")]
-    births: Births,
-}
-
-impl State {
-    /// Forgets all groups and returns their number.
-    pub(crate) fn clear_groups(&mut self) -> usize {
-        std::mem::take(&mut self.groups).len()
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     Group(String),
@@ -143,69 +99,97 @@ pub(crate) struct Processor {
     state: State,
     timers: BTreeSet<(i64, Timer)>,
     state_bytes: usize,
+    changes: Changes,
+    memory: Option<MemoryCharge>,
 }
 
 impl Processor {
-    pub(crate) fn new(plan: Arc<Plan>, state: State) -> Self {
-        let state_bytes = state.births.bytes();
-        let mut processor = Self { plan, state, timers: BTreeSet::new(), state_bytes };
-        for (subject, batch) in &processor.state.batches {
-            processor.timers.insert((batch.due_ms, Timer::Batch(subject.clone())));
-            processor.state_bytes += entry_bytes(subject) + batch.values.len();
-        }
-        for name in processor.state.groups.keys().cloned().collect::<Vec<_>>() {
-            processor.on_group_changed(&name);
-        }
-        processor
+    pub(crate) fn new(plan: Arc<Plan>, clock: InputClock, memory: Option<MemoryCharge>) -> Self {
+        let (state, changes) = (State { clock, ..State::default() }, Changes::default());
+        Self { plan, state, timers: BTreeSet::new(), state_bytes: 0, changes, memory }
     }
 
-    pub(crate) fn state(&self) -> &State {
-        &self.state
+    /// Adds a stored entry, before the first record. Returns `None` if it is invalid.
+    pub(crate) fn restore(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
+        let (kind, name) = (*name.first()?, str::from_utf8(&name[1..]).ok()?);
+        match kind {
+            GROUP => {
+                self.state.groups.insert(name.to_owned(), serde_json::from_slice(value).ok()?);
+                self.on_group_changed(name);
+            }
+            BATCH => {
+                let batch: Batch = serde_json::from_slice(value).ok()?;
+                self.timers.insert((batch.due_ms, Timer::Batch(name.to_owned())));
+                self.state_bytes += entry_bytes(name) + batch.values.len();
+                self.state.batches.insert(name.to_owned(), batch);
+            }
+            BIRTH => self.insert_birth(name.to_owned(), serde_json::from_slice(value).ok()?),
+            _ => return None,
+        }
+        self.changes = Changes::default();
+        Some(())
+    }
+
+    pub(crate) fn has_changes(&self) -> bool {
+        self.changes.bytes > 0
+    }
+
+    /// Returns the parts of the state that the next commit must store.
+    pub(crate) fn take_changes(&mut self) -> serde_json::Result<(InputClock, Entries)> {
+        Ok((self.state.clock, std::mem::take(&mut self.changes).encode(&self.state)?))
     }
 
     /// Returns the estimated memory of the state in bytes.
+    #[cfg(test)]
     pub(crate) fn state_bytes(&self) -> usize {
         self.state_bytes
     }
 
-    /// Returns the input clock at which [`Self::advance`] may have work.
+    /// Charges the state and the waiting output to the memory budget.
+    pub(crate) fn charge_memory(&mut self, output: &Output) {
+        if let Some(memory) = &mut self.memory {
+            memory.set(self.state_bytes + output.bytes);
+        }
+    }
+
+    /// Returns the time at which [`Self::advance`] may have work.
     pub(crate) fn next_deadline_ms(&self) -> Option<i64> {
-        self.timers.first().map(|(ms, _)| *ms)
+        self.timers.first().map(|(ms, _)| ms - self.state.clock.lead_ms)
     }
 
     /// Registers a reading of the wall clock. `expected_ms` is the time that it would show without a
     /// step, which is unknown for the first reading after a start.
     pub(crate) fn observe_clock(&mut self, expected_ms: Option<i64>, now_ms: i64) {
-        let expected_ms = expected_ms.unwrap_or_else(|| self.state.clock_ms.max(now_ms));
-        self.state.steps.observe(expected_ms, now_ms);
+        let clock = &mut self.state.clock;
+        let expected_ms = expected_ms.unwrap_or(now_ms.max(clock.ms - clock.lead_ms));
+        clock.steps.observe(expected_ms, now_ms);
     }
 
-    /// Moves the input clock and all deadlines back, if the wall clock is behind the input clock.
-    /// There must be no backlog, because its timestamps would make the deadlines pass.
+    /// Moves all deadlines back, if the wall clock has fallen behind the input clock. There must be no
+    /// backlog, because its timestamps would make the deadlines pass.
     pub(crate) fn rewind(&mut self, now_ms: i64) {
-        let back_ms = self.state.clock_ms - now_ms;
-        if back_ms <= 0 {
-            return;
-        }
-        let mut state = State { clock_ms: now_ms, ..std::mem::take(&mut self.state) };
-        for group in state.groups.values_mut() {
-            (group.seen_ms, group.timer_ms, group.bytes) = (group.seen_ms - back_ms, None, 0);
-            group.last.iter_mut().for_each(|(_, passed_ms)| *passed_ms -= back_ms);
-        }
-        state.batches.values_mut().for_each(|batch| batch.due_ms -= back_ms);
-        *self = Self::new(self.plan.clone(), state);
+        let clock = &mut self.state.clock;
+        clock.lead_ms = clock.lead_ms.max(clock.ms - now_ms);
+    }
+
+    /// Returns `true` if the next commit has reached `factor` times its limits.
+    pub(crate) fn is_commit_full(&self, output: &Output, factor: usize) -> bool {
+        output.records.len() + output.rejected.len() >= factor * OUTPUT_RECORDS_MAX
+            || output.bytes >= factor * OUTPUT_BYTES_MAX
+            || self.changes.bytes >= factor * CHANGED_BYTES_MAX
     }
 
     /// Moves the input clock forward, and closes the windows and batches that are due. Returns
-    /// `false` if the output is full; the call must then be repeated after a commit.
-    pub(crate) fn advance(&mut self, clock_ms: i64, output: &mut Output) -> bool {
-        while !output.is_full() {
-            let is_due = self.next_deadline_ms().is_some_and(|ms| ms <= clock_ms);
+    /// `false` if a commit is necessary; the call must then be repeated after it.
+    pub(crate) fn advance(&mut self, time_ms: i64, output: &mut Output) -> bool {
+        while !self.is_commit_full(output, 1) {
+            let is_due = self.next_deadline_ms().is_some_and(|ms| ms <= time_ms);
+            let clock = &mut self.state.clock;
             let Some((ms, timer)) = is_due.then(|| self.timers.pop_first()).flatten() else {
-                self.state.clock_ms = self.state.clock_ms.max(clock_ms);
+                clock.ms = clock.ms.max(time_ms.saturating_add(clock.lead_ms));
                 return true;
             };
-            self.state.clock_ms = self.state.clock_ms.max(ms);
+            clock.ms = clock.ms.max(ms);
             match timer {
                 Timer::Group(name) => self.on_group_timer(&name, ms, output),
                 Timer::Batch(subject) => self.flush_batch(&subject, output),
@@ -223,7 +207,6 @@ impl Processor {
         })
     }
 
-    /// An error leaves the windows, the batches and the output unchanged.
     fn process(
         &mut self,
         input: &InputRecord,
@@ -232,43 +215,76 @@ impl Processor {
     ) -> Result<Outcome, String> {
         let plan = self.plan.clone();
         if plan.decodes_sparkplug() && model::system_subjects::is_birth(input.subject.as_bytes()) {
-            self.remember_birth(input)?;
+            self.remember_birth(&input.subject, &input.record)?;
         }
-        let scope = Scope::with_births(input, &plan.variables, &self.state.births)?;
+        let mut scope = Scope::new(input, &plan.variables)?;
+        let is_skipped = |scope: &Scope| match &plan.filter {
+            Some(filter) if !plan.filters_items => filter.condition(scope).map(|passes| !passes),
+            Some(_) | None => Ok(false),
+        };
+        if plan.decodes_sparkplug() {
+            let decoded = self.state.births.decode(&input.subject, &input.record.payload());
+            match decoded.and_then(sparkplug::require_names) {
+                Ok(message) => scope.bind("sparkplug", message),
+                // A message that the filter skips because of its topic is no dead letter.
+                Err(reason) => {
+                    scope.bind("sparkplug", sparkplug::topic_fields(&input.subject)?);
+                    return (is_skipped(&scope) == Ok(true))
+                        .then_some(Outcome::Filtered)
+                        .ok_or(reason);
+                }
+            }
+        }
+        if is_skipped(&scope)? {
+            return Ok(Outcome::Filtered);
+        }
+        let Some(for_each) = &plan.for_each else {
+            return self.apply(&scope, input, now_ms, output);
+        };
+        let (mut outcome, mut failures) = (Outcome::Filtered, Vec::new());
+        for (index, item) in for_each.items(&scope)?.into_iter().enumerate() {
+            if self.is_commit_full(output, ITEMS_FACTOR) {
+                return Err(format!("the results from item {index} on do not fit into one commit"));
+            }
+            scope.bind("item", item);
+            match self.apply(&scope, input, now_ms, output) {
+                Ok(own) if own == Outcome::Dropped || outcome == Outcome::Filtered => outcome = own,
+                Ok(_) => {}
+                Err(reason) => failures.push((index, reason)),
+            }
+        }
+        let Some((index, reason)) = failures.first() else { return Ok(outcome) };
+        Err(format!("{} of the items failed, first item {index}: {reason}", failures.len()))
+    }
+
+    /// Processes a record or one of its items. An error leaves the windows, the batches and the output
+    /// unchanged.
+    fn apply(
+        &mut self,
+        scope: &Scope,
+        input: &InputRecord,
+        now_ms: i64,
+        output: &mut Output,
+    ) -> Result<Outcome, String> {
+        let plan = self.plan.clone();
         if let Some(filter) = &plan.filter
-            && !filter.condition(&scope)?
+            && plan.filters_items
+            && !filter.condition(scope)?
         {
             return Ok(Outcome::Filtered);
         }
         let subject = String::from_utf8_lossy(input.subject.as_bytes());
-        let computed = plan.group_by.as_ref().map(|group_by| group_by.text(&scope)).transpose()?;
+        let computed = plan.group_by.as_ref().map(|group_by| group_by.text(scope)).transpose()?;
         let group = computed.as_deref().unwrap_or(&subject);
         if let Some(window) = &plan.window {
-            let time = event_time(window, &scope, input, self.state.steps.latest_event_ms(now_ms))?;
-            return self.aggregate(window, &scope, input, group, time, output);
+            let time =
+                event_time(window, scope, input, self.state.clock.steps.latest_event_ms(now_ms))?;
+            return self.aggregate(window, scope, input, group, time, output);
         }
         let to = self.output_subject(&subject, group)?;
-        let mut record = if plan.select.is_empty() {
-            let mut record = input.record.clone();
-            if let Some(properties) = &mut record.properties {
-                // The publisher has already got its reply, for example from JetStream.
-                properties.reply_to = None;
-            }
-            if plan.definition.batch.is_some() {
-                parse_payload(input)?;
-            }
-            record
-        } else {
-            let mut fields = Map::new();
-            for (name, expression) in &plan.select {
-                fields.insert(name.clone(), expression.json(&scope)?);
-            }
-            let record = json_record(Json::Object(fields).to_string(), input.record.timestamp_ms);
-            Record { headers: input.record.headers.clone(), ..record }
-        };
-        record.key.clone_from(&input.record.key);
+        let record = reshape(&plan, scope, input)?;
         if let Some(on_change) = &plan.on_change
-            && !self.has_changed(group, stored_value(&on_change.json(&scope)?)?)?
+            && !self.has_changed(group, stored_value(&on_change.json(scope)?)?)?
         {
             return Ok(Outcome::Filtered);
         }
@@ -276,14 +292,56 @@ impl Processor {
         Ok(Outcome::Used)
     }
 
+    /// Returns `true` if the certificate of a birth is newer than the known birth, and not newer than a
+    /// message. A later birth can give the message's aliases another meaning.
+    pub(crate) fn needs_certificate(
+        &self,
+        birth: &Subject,
+        certificate_ms: i64,
+        message_ms: i64,
+    ) -> bool {
+        match self.state.births.0.get(&birth.to_string()) {
+            Some(known) if known.timestamp_ms >= certificate_ms => false,
+            // Within one millisecond, the order of the input decides.
+            Some(_) if self.plan.definition.input.filter.matches(birth) => {
+                certificate_ms < message_ms
+            }
+            Some(_) | None => certificate_ms <= message_ms,
+        }
+    }
+
     /// Replaces the last birth of an edge node or a device. The old one is forgotten even if the new one
     /// is rejected, because its aliases can have another meaning now.
-    fn remember_birth(&mut self, input: &InputRecord) -> Result<(), String> {
-        self.state_bytes -= self.state.births.remove(&input.subject);
-        let room = self.plan.definition.max_state_bytes.saturating_sub(self.state_bytes);
-        let added = self.state.births.insert(&input.subject, payload(input)?, room)?;
-        self.state_bytes += added.ok_or_else(state_is_full)?;
-        Ok(())
+    pub(crate) fn remember_birth(
+        &mut self,
+        subject: &Subject,
+        record: &Record,
+    ) -> Result<(), String> {
+        let (subject, mut growth) = (subject.to_string(), Growth::NewKey);
+        if let Some(old) = self.state.births.0.remove(&subject) {
+            self.state_bytes -= old.bytes(&subject);
+            self.changes.note(BIRTH, &subject, entry_bytes(&subject));
+            growth = Growth::ExistingKey;
+        }
+        self.check_room(growth, 0)?;
+        let parsed = Birth::parse(&record.payload())
+            .and_then(|birth| self.check_room(growth, birth.bytes(&subject)).map(|()| birth));
+        // A rejected birth stays without metrics, so that not every message parses its certificate.
+        let (mut birth, result) = match parsed {
+            Ok(birth) => (birth, Ok(())),
+            Err(reason) => (Birth::default(), Err(reason)),
+        };
+        birth.timestamp_ms = record.timestamp_ms;
+        self.insert_birth(subject, birth);
+        result
+    }
+
+    fn insert_birth(&mut self, subject: String, birth: Birth) {
+        let bytes = birth.bytes(&subject);
+        self.state_bytes += bytes;
+        // The size of its entry has a lower limit than its memory.
+        self.changes.note(BIRTH, &subject, bytes.min(CHANGED_BYTES_MAX));
+        self.state.births.0.insert(subject, birth);
     }
 
     fn output_subject(&self, subject: &str, group: &str) -> Result<Subject, String> {
@@ -295,8 +353,7 @@ impl Processor {
         Ok(to)
     }
 
-    /// Returns a group, and creates it if the limits allow that. New groups can use only three
-    /// quarters of the state, so that the existing ones keep working.
+    /// Returns a group, and creates it if the limits allow that.
     fn group(&mut self, name: &str) -> Result<&mut Group, String> {
         let definition = &self.plan.definition;
         if !self.state.groups.contains_key(name) {
@@ -308,24 +365,45 @@ impl Processor {
             if self.state.groups.len() >= definition.max_keys {
                 return Err(format!("limit of {} groups reached (max_keys)", definition.max_keys));
             }
-            if self.state_bytes >= definition.max_state_bytes / 4 * 3 {
-                return Err(state_is_full());
-            }
-            self.state.groups.insert(name.to_owned(), Group::default());
+            self.check_room(Growth::NewKey, 0)?;
         }
-        self.state.groups.get_mut(name).ok_or_else(state_is_full)
+        let group = self.state.groups.entry(name.to_owned()).or_default();
+        if group.bytes > GROUP_STATE_BYTES_MAX {
+            return Err(format!("the windows of the group exceed {GROUP_STATE_BYTES_MAX} bytes"));
+        }
+        Ok(&mut **group)
     }
 
-    fn is_state_full(&self) -> bool {
-        self.state_bytes >= self.plan.definition.max_state_bytes
+    /// Checks that the state is below its limits, also with `added` further bytes.
+    fn check_room(&self, growth: Growth, added: usize) -> Result<(), String> {
+        let bytes = self.state_bytes + added;
+        if bytes >= self.plan.definition.max_state_bytes / 8 * growth as usize {
+            return Err(
+                "the state of the pipeline has reached its limit (max_state_bytes)".to_owned()
+            );
+        }
+        if let Some(memory) = self.memory.as_ref().filter(|_| bytes > GUARANTEED_STATE_BYTES) {
+            // The storage engine will need memory for the changed entries too.
+            let uncharged = bytes.saturating_sub(memory.bytes()) + self.changes.bytes;
+            if memory.long_lived_percent(uncharged) >= BUDGET_PERCENT_MAX / 8 * growth as u64 {
+                return Err(
+                    "the state of the pipeline has no memory left; raise memory.budget or the \
+                        tenant's quota memory_bytes"
+                        .to_owned(),
+                );
+            }
+        }
+        Ok(())
     }
 
     fn has_changed(&mut self, name: &str, value: String) -> Result<bool, String> {
-        let (clock_ms, is_full) = (self.state.clock_ms, self.is_state_full());
+        let (clock_ms, room) = (self.state.clock.ms, self.check_room(Growth::ExistingKey, 0));
         let repeat_after_ms = self.plan.definition.repeat_after_ms.map_or(i64::MAX, |ms| ms as i64);
         let group = self.group(name)?;
+        if group.last.as_ref().is_some_and(|(last, _)| value.len() > last.len()) {
+            room?;
+        }
         let has_changed = match &group.last {
-            Some((last, _)) if is_full && value.len() > last.len() => return Err(state_is_full()),
             Some((last, passed_ms)) => *last != value || clock_ms - passed_ms >= repeat_after_ms,
             None => true,
         };
@@ -356,14 +434,16 @@ impl Processor {
                 Some(argument) => Accumulator::number(argument.number(scope)?),
             });
         }
-        if self.is_state_full() {
-            return Err(state_is_full());
-        }
+        let room = self.check_room(Growth::ExistingKey, 0);
         if !self.state.groups.contains_key(name) {
             self.output_subject("", name)?;
         }
-        let State { clock_ms, steps, .. } = self.state;
+        let InputClock { ms: clock_ms, steps, .. } = self.state.clock;
         let group = self.group(name)?;
+        if group.windows.as_ref().is_some_and(|windows| windows.grows(plan.geometry, time, &values))
+        {
+            room?;
+        }
         let windows = group.windows.get_or_insert_default();
         let (is_late, mut closed) = (windows.is_late(plan.geometry, time), Vec::new());
         let remedy = GroupClock::observe(&mut group.clock, steps, input, is_late);
@@ -398,6 +478,7 @@ impl Processor {
             + group.windows.as_ref().map_or(0, Windows::memory)
             + group.clock.as_deref().map_or(0, GroupClock::memory);
         self.state_bytes = self.state_bytes + bytes - std::mem::replace(&mut group.bytes, bytes);
+        self.changes.note(GROUP, name, bytes);
         let deadline_ms = group.deadline_ms(&self.plan);
         if group.timer_ms.is_none_or(|timer_ms| deadline_ms < timer_ms) {
             if let Some(timer_ms) = group.timer_ms.replace(deadline_ms) {
@@ -410,20 +491,19 @@ impl Processor {
     fn on_group_timer(&mut self, name: &str, timer_ms: i64, output: &mut Output) {
         let plan = self.plan.clone();
         let Some(group) = self.state.groups.get_mut(name) else { return };
-        group.timer_ms = None;
-        if group.deadline_ms(&plan) <= timer_ms {
-            let open = plan.window.as_ref().zip(group.windows.as_mut());
-            let closed = open.and_then(|(plan, windows)| {
-                Some((plan, windows.close_next(plan.geometry, &plan.functions)?))
-            });
-            match closed {
-                Some((plan, window)) => self.emit_window(plan, name, window, output),
-                None => {
-                    self.state_bytes -= self.state.groups.remove(name).map_or(0, |one| one.bytes)
-                }
-            }
+        let deadline_ms = group.deadline_ms(&plan);
+        group.timer_ms = (deadline_ms > timer_ms).then_some(deadline_ms);
+        if group.timer_ms.is_some() {
+            self.timers.insert((deadline_ms, Timer::Group(name.to_owned())));
+        } else if let Some((plan, windows)) = plan.window.as_ref().zip(group.windows.as_mut())
+            && let Some(window) = windows.close_next(plan.geometry, &plan.functions)
+        {
+            self.emit_window(plan, name, window, output);
+            self.on_group_changed(name);
+        } else {
+            self.state_bytes -= self.state.groups.remove(name).map_or(0, |one| one.bytes);
+            self.changes.note(GROUP, name, entry_bytes(name));
         }
-        self.on_group_changed(name);
     }
 
     fn emit_window(
@@ -448,7 +528,7 @@ impl Processor {
             return output.push(to, record, self.plan.definition.retain);
         };
         let subject = to.to_string();
-        let due_ms = self.state.clock_ms + limits.timeout_ms as i64;
+        let due_ms = self.state.clock.ms + limits.timeout_ms as i64;
         let batch = self.state.batches.entry(subject.clone()).or_insert_with(|| {
             self.timers.insert((due_ms, Timer::Batch(subject.clone())));
             self.state_bytes += entry_bytes(&subject);
@@ -462,10 +542,10 @@ impl Processor {
         batch.count += 1;
         batch.timestamp_ms = batch.timestamp_ms.max(record.timestamp_ms);
         self.state_bytes += batch.values.len() - before;
-        // A batch can always be published early, so batches never take the room of groups.
+        self.changes.note(BATCH, &subject, entry_bytes(&subject) + batch.values.len());
         if batch.count >= limits.size
             || batch.values.len() >= BATCH_BYTES_MAX
-            || self.state_bytes >= self.plan.definition.max_state_bytes / 8 * 5
+            || self.check_room(Growth::Batch, 0).is_err()
         {
             self.flush_batch(&subject, output);
         }
@@ -475,6 +555,7 @@ impl Processor {
         let Some(batch) = self.state.batches.remove(subject) else { return };
         self.timers.remove(&(batch.due_ms, Timer::Batch(subject.to_owned())));
         self.state_bytes -= entry_bytes(subject) + batch.values.len();
+        self.changes.note(BATCH, subject, entry_bytes(subject));
         if let Ok(to) = Subject::from_canonical(Bytes::from(subject.to_owned())) {
             let record = json_record(format!("[{}]", batch.values), batch.timestamp_ms);
             output.push(to, record, self.plan.definition.retain);
@@ -487,8 +568,42 @@ fn entry_bytes(name: &str) -> usize {
     ENTRY_BYTES + 2 * name.len()
 }
 
-fn state_is_full() -> String {
-    "the state of the pipeline has reached its limit (max_state_bytes)".to_owned()
+/// Returns the result for a record or for one of its items, in a pipeline without windows.
+fn reshape(plan: &Plan, scope: &Scope, input: &InputRecord) -> Result<Record, String> {
+    let Record { key, headers, timestamp_ms, .. } = &input.record;
+    let record = if let Some(text) = &plan.text {
+        Record {
+            value: Some(text.text(scope)?.into()),
+            timestamp_ms: *timestamp_ms,
+            ..Record::default()
+        }
+    } else if !plan.select.is_empty() {
+        let mut fields = Map::new();
+        for (name, expression) in &plan.select {
+            match (name == ALL_FIELDS, expression.json_or_null(scope)?) {
+                (false, value) => _ = fields.insert(name.clone(), value),
+                (true, Json::Object(all)) => fields.extend(all),
+                (true, Json::Null) => {}
+                (true, _) => {
+                    return Err("the value of \"*\" in `select` is not an object".to_owned());
+                }
+            }
+        }
+        json_record(Json::Object(fields).to_string(), *timestamp_ms)
+    } else if plan.for_each.is_some() {
+        json_record(scope.json("item").unwrap_or_default().to_string(), *timestamp_ms)
+    } else {
+        if plan.definition.batch.is_some() {
+            parse_payload(input)?;
+        }
+        let mut record = input.record.clone();
+        if let Some(properties) = &mut record.properties {
+            // The publisher has already got its reply, for example from JetStream.
+            properties.reply_to = None;
+        }
+        return Ok(record);
+    };
+    Ok(Record { key: key.clone(), headers: headers.clone(), ..record })
 }
 
 fn stored_value(value: &Json) -> Result<String, String> {
@@ -506,13 +621,13 @@ fn event_time(
     latest_ms: i64,
 ) -> Result<i64, String> {
     let time = match &plan.time {
-        Some(time) => time.number(scope)? as i64,
+        Some(time) => time.time_ms(scope, plan.time_unit_ns)?,
         None => input.record.timestamp_ms,
     };
     if !(0..=latest_ms).contains(&time) {
         return Err(format!(
             "the event time {time} is negative or more than a minute ahead of the server's clock; \
-             expected milliseconds since the Unix epoch"
+             check `time_unit`"
         ));
     }
     Ok(time)

@@ -7,7 +7,8 @@ use model::record::Record;
 use service::task::InputRecord;
 
 use crate::Plan;
-use crate::processor::{Outcome, Output, Processor, State};
+use crate::processor::{Outcome, Output, Processor};
+use crate::state::InputClock;
 
 /// Processes records with an empty state, and then closes all windows and batches. `now_ms` is the
 /// wall clock.
@@ -21,7 +22,7 @@ pub fn run_samples(
     now_ms: i64,
 ) -> Result<PipelineTestResult, &'static str> {
     const TOO_LARGE: &str = "the output exceeds 2000 records or 1 MiB; use fewer samples";
-    let mut processor = Processor::new(plan.clone(), State::default());
+    let mut processor = Processor::new(plan.clone(), InputClock::default(), None);
     let (mut output, mut result) = (Output::default(), PipelineTestResult::default());
     result.samples = samples.len() as u64;
     for sample in samples {

@@ -2,24 +2,35 @@
 //!
 //! Only a birth must carry the names and the types of its metrics. Later messages can refer to them by
 //! aliases, so a pipeline keeps the last birth of each edge node and device in its state.
+//! The server's birth certificates supply the births that the pipeline has not read.
 
 mod payload;
 mod value;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::io::Read;
 
+use flate2::bufread::{GzDecoder, ZlibDecoder};
 use model::subject::Subject;
 use prost::Message as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
-use self::payload::{Metric, Payload};
+use self::payload::{Declaration, Envelope, Payload};
 use self::value::{Converter, VALUES_PER_METRIC, type_name};
 
 /// The estimated memory of an entry of a map without its text, in bytes.
 const ENTRY_BYTES: usize = 48;
 /// The UUID of a payload whose body is another payload in compressed form.
 const COMPRESSED: &str = "SPBV1.0_COMPRESSED";
+/// Maximum uncompressed size of a payload whose values are decoded, in bytes.
+const PAYLOAD_BYTES_MAX: usize = 256 << 10;
+/// Maximum uncompressed size of a birth, and maximum memory of its names, in bytes.
+const BIRTH_BYTES_MAX: usize = 16 << 20;
+/// The key of the field `metrics` in a payload.
+const METRICS_KEY: (u32, WireType) = (2, WireType::LengthDelimited);
 
 /// The levels of a topic: `spBv1.0/GROUP/TYPE/EDGE_NODE[/DEVICE]`.
 #[derive(Clone, Copy, Debug)]
@@ -44,15 +55,47 @@ impl<'a> Topic<'a> {
         }
     }
 
-    /// Identifies the edge node or the device.
-    fn source(self) -> String {
-        [self.group, self.node].into_iter().chain(self.device).collect::<Vec<_>>().join("/")
+    /// Returns the subject of the births of the edge node or the device.
+    fn birth(self) -> String {
+        let Self { group, node, .. } = self;
+        match self.device {
+            Some(device) => format!("spBv1.0/{group}/DBIRTH/{node}/{device}"),
+            None => format!("spBv1.0/{group}/NBIRTH/{node}"),
+        }
     }
 }
 
-/// The metrics that a birth has declared. The field names are short, because each checkpoint has them.
+/// Returns the subject of the birth that declares the metrics of a message, unless it is one itself.
+pub(crate) fn birth_subject(subject: &Subject) -> Option<Subject> {
+    let birth = Subject::from_canonical(Topic::parse(subject).ok()?.birth().into()).ok()?;
+    (birth != *subject).then_some(birth)
+}
+
+/// Returns the fields of the variable that come from the subject.
+pub(crate) fn topic_fields(subject: &Subject) -> Result<Json, String> {
+    let Topic { group, kind, node, device } = Topic::parse(subject)?;
+    Ok(json!({ "group": group, "type": kind, "node": node, "device": device }))
+}
+
+/// Fails if a decoded message has a metric without a name, which its `values` would lack.
+pub(crate) fn require_names(message: Json) -> Result<Json, String> {
+    let mut metrics = message["metrics"].as_array().into_iter().flatten();
+    if let Some(metric) = metrics.find(|metric| metric["name"].is_null()) {
+        return Err(format!(
+            "no earlier birth that the pipeline can read declares the Sparkplug alias {}; ask the \
+             edge node for a rebirth",
+            metric["alias"]
+        ));
+    }
+    Ok(message)
+}
+
+/// The metrics that a birth has declared.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Birth {
+pub(crate) struct Birth {
+    /// The timestamp of the record.
+    #[serde(rename = "s")]
+    pub(crate) timestamp_ms: i64,
     /// The name of each alias.
     #[serde(rename = "a")]
     names: BTreeMap<u64, String>,
@@ -62,57 +105,51 @@ struct Birth {
 }
 
 impl Birth {
-    fn bytes(&self, source: &str) -> usize {
-        let names = self.names.values().chain(self.types.keys());
-        source.len() + 2 * ENTRY_BYTES + names.map(|name| name.len() + ENTRY_BYTES).sum::<usize>()
-    }
-}
-
-/// The last birth of each edge node and device.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(transparent)]
-pub(crate) struct Births(BTreeMap<String, Birth>);
-
-impl Births {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Reads the metrics of a payload one by one and without their values, so that it can be large.
+    pub(crate) fn parse(payload: &[u8]) -> Result<Self, String> {
+        let payload = decompress(payload, BIRTH_BYTES_MAX)?;
+        let (mut rest, mut birth, mut bytes) = (&payload[..], Self::default(), 0);
+        while !rest.is_empty() {
+            let (tag, kind) = decode_key(&mut rest).map_err(malformed)?;
+            if (tag, kind) != METRICS_KEY {
+                skip_field(kind, tag, &mut rest, DecodeContext::default()).map_err(malformed)?;
+                continue;
+            }
+            let Declaration { name, alias, datatype } =
+                Declaration::decode_length_delimited(&mut rest).map_err(malformed)?;
+            bytes += 2 * (name.len() + ENTRY_BYTES);
+            if bytes > BIRTH_BYTES_MAX {
+                return Err(format!(
+                    "the names of the birth need more than {BIRTH_BYTES_MAX} bytes"
+                ));
+            } else if !name.is_empty() {
+                birth.names.extend(alias.map(|alias| (alias, name.clone())));
+                birth.types.insert(name, datatype);
+            }
+        }
+        Ok(birth)
     }
 
     /// Returns the estimated memory in bytes.
-    pub(crate) fn bytes(&self) -> usize {
-        self.0.iter().map(|(source, birth)| birth.bytes(source)).sum()
+    pub(crate) fn bytes(&self, subject: &str) -> usize {
+        /// The entry of a birth, and the first nodes of its maps.
+        const BIRTH_BYTES: usize = 768;
+        let names = self.names.values().chain(self.types.keys());
+        subject.len() + BIRTH_BYTES + names.map(|name| name.len() + ENTRY_BYTES).sum::<usize>()
     }
+}
 
-    /// Forgets the birth of a subject's source, and returns its memory in bytes.
-    pub(crate) fn remove(&mut self, subject: &Subject) -> usize {
-        let Ok(source) = Topic::parse(subject).map(Topic::source) else { return 0 };
-        self.0.remove(&source).map_or(0, |birth| birth.bytes(&source))
-    }
+/// The last birth of each edge node and device, by its subject.
+#[derive(Debug, Default)]
+pub(crate) struct Births(pub(crate) BTreeMap<String, Birth>);
 
-    /// Adds a birth, and returns its memory in bytes, or `None` if that exceeds `room`.
-    pub(crate) fn insert(
-        &mut self,
-        subject: &Subject,
-        payload: &[u8],
-        room: usize,
-    ) -> Result<Option<usize>, String> {
-        let (source, mut birth) = (Topic::parse(subject)?.source(), Birth::default());
-        for Metric { name, alias, datatype, .. } in parse(payload)?.metrics {
-            let Some(name) = name else { continue };
-            birth.names.extend(alias.map(|alias| (alias, name.clone())));
-            birth.types.insert(name, datatype);
-        }
-        let bytes = Some(birth.bytes(&source)).filter(|bytes| *bytes <= room);
-        self.0.extend(bytes.map(|_| (source, birth)));
-        Ok(bytes)
-    }
-
+impl Births {
     /// Returns the value of the variable for a message. `docs/guides/clients/sparkplug.md` describes it.
     pub(crate) fn decode(&self, subject: &Subject, payload: &[u8]) -> Result<Json, String> {
         let topic = Topic::parse(subject)?;
         // The payload of a STATE message is JSON.
         let payload = if topic.kind == "STATE" { Payload::default() } else { parse(payload)? };
-        let (birth, mut converter) = (self.0.get(&topic.source()), Converter::default());
+        let (birth, mut converter) = (self.0.get(&topic.birth()), Converter::default());
         converter.count(payload.metrics.len() * VALUES_PER_METRIC)?;
         let (mut metrics, mut values) = (Vec::new(), Map::new());
         for mut metric in payload.metrics {
@@ -138,14 +175,9 @@ impl Births {
             fields["value"] = value;
             metrics.push(fields);
         }
-        let mut message = json!({
-            "group": topic.group,
-            "type": topic.kind,
-            "node": topic.node,
-            "device": topic.device,
-            "timestamp": payload.timestamp,
-            "seq": payload.seq,
-        });
+        let mut message = topic_fields(subject)?;
+        message["timestamp"] = payload.timestamp.into();
+        message["seq"] = payload.seq.into();
         message["metrics"] = metrics.into();
         message["values"] = values.into();
         Ok(message)
@@ -153,16 +185,35 @@ impl Births {
 }
 
 fn parse(payload: &[u8]) -> Result<Payload, String> {
-    let payload = Payload::decode(payload)
-        .map_err(|error| format!("the payload is not Sparkplug B: {error}"))?;
-    if payload.uuid.as_deref() == Some(COMPRESSED) {
-        return Err("compressed Sparkplug payloads are not supported".to_owned());
+    Payload::decode(&decompress(payload, PAYLOAD_BYTES_MAX)?[..]).map_err(malformed)
+}
+
+fn malformed(error: prost::DecodeError) -> String {
+    format!("the payload is not Sparkplug B: {error}")
+}
+
+/// Returns the payload that another one wraps with GZIP or DEFLATE, and any other payload as it is.
+fn decompress(payload: &[u8], bytes_max: usize) -> Result<Cow<'_, [u8]>, String> {
+    let Envelope { uuid, body } = Envelope::decode(payload).map_err(malformed)?;
+    let mut plain = Cow::Borrowed(payload);
+    if uuid == COMPRESSED {
+        let decoder: Box<dyn Read + '_> = match body[..] {
+            [0x1f, 0x8b, ..] => Box::new(GzDecoder::new(&body[..])),
+            _ => Box::new(ZlibDecoder::new(&body[..])),
+        };
+        plain = Cow::Owned(Vec::new());
+        let read = decoder.take(bytes_max as u64 + 1).read_to_end(plain.to_mut());
+        read.map_err(|error| format!("failed to decompress the Sparkplug payload: {error}"))?;
     }
-    Ok(payload)
+    if plain.len() > bytes_max {
+        return Err(format!("the payload exceeds the limit of {bytes_max} bytes"));
+    }
+    Ok(plain)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::payload::Metric;
     use super::*;
 
     fn subject(text: &'static str) -> Subject {
@@ -177,15 +228,15 @@ mod tests {
     fn birth_gives_an_alias_its_name_and_its_sign() {
         let (mut births, alias) = (Births::default(), Some(1));
         let declared = Metric { name: Some("t".into()), alias, datatype: 2, ..Metric::default() };
-        let birth = subject("spBv1.0/g/DBIRTH/n/d");
-        let bytes = births.insert(&birth, &encode(declared), usize::MAX).unwrap();
+        births
+            .0
+            .insert("spBv1.0/g/DBIRTH/n/d".to_owned(), Birth::parse(&encode(declared)).unwrap());
         let data = encode(Metric { alias, int: Some(0xFFFB), ..Metric::default() });
         let values =
             |births: &Births, to| births.decode(&subject(to), &data).unwrap()["values"].clone();
         assert_eq!(values(&births, "spBv1.0/g/DDATA/n/d"), json!({ "t": -5 }));
-        assert_eq!(values(&births, "spBv1.0/g/NDATA/n"), json!({}));
-        assert_eq!(Some(births.remove(&birth)), bytes);
-        assert_eq!(values(&births, "spBv1.0/g/DDATA/n/d"), json!({}));
+        let of_node = births.decode(&subject("spBv1.0/g/NDATA/n"), &data).and_then(require_names);
+        assert!(of_node.unwrap_err().contains("alias 1"));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use broker_api::{NewRecord, PartitionRef, RequestError, TargetPartition};
 use bytes::Bytes;
+use model::filter::Filter;
 use model::record::{Address, Record};
 use model::subject::Subject;
 use serde::{Deserialize, Serialize};
@@ -22,9 +23,13 @@ use tokio::time::Instant;
 
 use crate::Plan;
 use crate::output_check::{OutputCheck, refusal};
-use crate::processor::{Outcome, Output, Processor, State};
+use crate::processor::{Outcome, Output, Processor};
+use crate::sparkplug::birth_subject;
+use crate::state::{BIRTH, Entries, GROUP, InputClock};
 
-/// Each commit writes the whole state. Results wait until the previous commit is within this rate.
+/// A commit rewrites each batch or group that has changed. Results wait until the entries of the previous
+/// commit that exceed this size are within this rate.
+const LARGE_ENTRY_BYTES: usize = 2 << 10;
 const CHECKPOINT_BYTES_PER_SECOND: f64 = 256.0 * 1024.0;
 /// Maximum time until progress is committed.
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(5);
@@ -97,23 +102,16 @@ impl Pipeline {
     pub async fn forget(&self, successor: Option<&Plan>) -> Result<(), TaskError> {
         let client = self.monitor.connect_system()?;
         let own = find_partition(&client, &self.plan.example_output).await?;
-        let mut obsolete = vec![own.reference(), default_partition()];
         if let Some(successor) = successor {
             let next = find_partition(&client, &successor.example_output).await?;
-            if next.id == own.id {
-                return Ok(());
+            if next.id != own.id {
+                let (mut slot, _) = read_checkpoint(&client, next.reference(), &self.key).await?;
+                let moved = Box::pin(slot.take_from(&client, own.reference())).await;
+                moved.map_err(|error| TaskError::failed("move the checkpoint", error))?;
             }
-            let (mut old, value) = read_checkpoint(&client, own.reference(), &self.key).await?;
-            let Some(value) = value else { return Ok(()) };
-            let (mut slot, _) = read_checkpoint(&client, next.reference(), &self.key).await?;
-            let written = slot.write(&client, None, Vec::new(), Some(value)).await;
-            written.map_err(|error| TaskError::failed("move the checkpoint", error))?;
-            // This fails if the last commit has changed the checkpoint since it was read.
-            let removed = old.write(&client, None, Vec::new(), None).await;
-            removed.map_err(|error| TaskError::failed("move the checkpoint", error))?;
-            obsolete.truncate(1);
+            return Ok(());
         }
-        for partition in obsolete {
+        for partition in [own.reference(), default_partition()] {
             let removed = CheckpointSlot::remove(&client, &partition, self.key.as_bytes()).await;
             removed.map_err(|error| TaskError::failed("delete the checkpoint", error))?;
         }
@@ -130,11 +128,11 @@ impl Pipeline {
 
 /// The value of the checkpoint, as JSON.
 #[derive(Serialize, Deserialize)]
-struct Saved<S> {
+struct Saved {
     position: ReadPosition,
     /// See [`Plan::state_layout`].
     layout: String,
-    state: S,
+    clock: InputClock,
 }
 
 /// A pipeline between reading its checkpoint and its next failure.
@@ -145,7 +143,6 @@ struct Attempt {
     client: Arc<LocalClient>,
     /// The privileged client that finds streams and stores the checkpoints without records.
     system: Arc<LocalClient>,
-    memory: Option<MemoryCharge>,
     reader: StreamReader,
     processor: Processor,
     output: Output,
@@ -178,6 +175,7 @@ struct PipelineBatch {
     output: Output,
     position: ReadPosition,
     checkpoint: Bytes,
+    entries: Entries,
     /// `true` if the dead letters are published before the commit.
     has_separate_letters: bool,
     began: Instant,
@@ -198,24 +196,16 @@ impl Attempt {
                 String::from_utf8_lossy(&target.name)
             )));
         }
-        let (slot, mut stored) = read_checkpoint(&system, target.reference(), &key).await?;
-        if stored.is_none() {
-            // The output stream may have been created while the pipeline used the default stream.
-            stored = read_checkpoint(&system, default_partition(), &key).await?.1;
-        }
+        let (mut slot, mut stored) = read_checkpoint(&system, target.reference(), &key).await?;
         monitor.count_lost_copies(&system, &slot).await?;
-        let saved = stored.map(|bytes| serde_json::from_slice::<Saved<State>>(&bytes)).transpose();
-        let saved = saved.map_err(|_| {
-            TaskError("the checkpoint is invalid; rename the pipeline to start again".to_owned())
-        })?;
-        let (layout, mut state, mut position) = (plan.state_layout(), State::default(), None);
-        if let Some(saved) = saved {
-            (state, position) = (saved.state, Some(saved.position));
-            if saved.layout != layout {
-                let (task, groups) = (monitor.label(), state.clear_groups());
-                tracing::warn!("{task} has changed; discarded the state of {groups} groups");
-            }
+        if stored.is_none() && !target.is_default {
+            // The output stream may have been created while the pipeline used the default stream.
+            let moved = Box::pin(slot.take_from(&system, default_partition())).await;
+            stored = moved.map_err(|error| TaskError::failed("move the checkpoint", error))?;
         }
+        let layout = plan.state_layout();
+        let (processor, position) =
+            Box::pin(restore(&plan, &monitor, &system, &mut slot, stored, memory)).await?;
         let (input, by_time) = (definition.input.clone(), plan.window.is_some());
         let reader =
             StreamReader::open(client.clone(), monitor.clone(), input, position, by_time).await?;
@@ -223,7 +213,7 @@ impl Attempt {
         Ok(Self {
             dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
             commits_dead_letters: letters.id == target.id,
-            processor: Processor::new(plan.clone(), state),
+            processor,
             output: Output::default(),
             target: target.id,
             committed: None,
@@ -239,7 +229,6 @@ impl Attempt {
             monitor,
             client,
             system,
-            memory,
             reader,
             slot,
             layout,
@@ -306,7 +295,7 @@ impl Attempt {
                 |one: &Destination| matches!(one, Destination::Subjects(all) if all.matches(to));
             destinations.iter().any(covers) && !plan.definition.input.filter.matches(to)
         };
-        while !self.output.is_full()
+        while !self.processor.is_commit_full(&self.output, 1)
             && let Some(letter) = replay.pop()
         {
             let began = Instant::now();
@@ -316,6 +305,7 @@ impl Attempt {
                 self.output.push(to, letter.record, false);
                 Outcome::Used
             } else if let Some(input) = letter.into_input(&plan.definition.input) {
+                self.look_up_birth(&input.subject, now_ms());
                 self.processor.push(input, now_ms(), &mut self.output)
             } else {
                 Outcome::Filtered
@@ -357,6 +347,7 @@ impl Attempt {
             }
             let Some(input) = self.reader.pop() else { break };
             received += 1;
+            self.look_up_birth(&input.subject, timestamp_ms);
             match self.processor.push(input, now_ms, &mut self.output) {
                 Outcome::Filtered => filtered += 1,
                 Outcome::Dropped => late += 1,
@@ -375,15 +366,24 @@ impl Attempt {
             status.received += received;
             status.filtered += filtered;
         });
-        self.charge_memory();
+        self.processor.charge_memory(&self.output);
         self.has_buffered = self.advancing_to_ms.is_some();
         !self.has_buffered
     }
 
-    fn charge_memory(&mut self) {
-        if let Some(memory) = &mut self.memory {
-            memory.set(self.processor.state_bytes() + self.output.bytes);
+    /// Gives the processor the birth for a Sparkplug message, if the server has one that it lacks.
+    fn look_up_birth(&mut self, subject: &Subject, message_ms: i64) -> Option<()> {
+        let birth = self.plan.decodes_sparkplug().then(|| birth_subject(subject))??;
+        let certificate = self.system.with_handle(|handle, _| handle.birth_certificate(&birth))?;
+        if !self.processor.needs_certificate(&birth, certificate.timestamp_ms, message_ms) {
+            return None;
         }
+        let (stream, filter) = (default_partition().stream, Filter::literal(&birth));
+        self.client
+            .with_handle(|handle, conn| handle.check_reads_all(conn, &stream, &filter))
+            .ok()?;
+        // After a failure, the messages with aliases become dead letters.
+        self.processor.remember_birth(&birth, &certificate).ok()
     }
 
     /// Returns the time of the next commit, or `None` if there is nothing to commit.
@@ -395,7 +395,7 @@ impl Attempt {
             return Some(self.committed_at + self.pause);
         }
         let has_moved = self.committed.as_ref() != Some(&self.reader.position());
-        has_moved.then(|| self.committed_at + COMMIT_INTERVAL_MAX)
+        (has_moved || self.processor.has_changes()).then(|| self.committed_at + COMMIT_INTERVAL_MAX)
     }
 
     /// Fails if another stream has replaced the output stream.
@@ -427,8 +427,11 @@ impl Attempt {
                 return Ok(());
             }
             self.check_target().await?;
-            if self.output.is_full() && tried == self.output.records.len() {
+            if self.processor.is_commit_full(&self.output, 1) && tried == self.output.records.len()
+            {
                 (self.output, tried) = (Output::default(), 0);
+                // The attempt ends without a further commit.
+                drop(self.processor.take_changes());
                 self.refusals.skip();
             }
             self.look_ahead_until = Some(Instant::now() + LOOK_AHEAD_INTERVAL);
@@ -453,13 +456,16 @@ impl CopyTask for Attempt {
             self.process().await?;
         }
         let (began, mut output) = (Instant::now(), std::mem::take(&mut self.output));
-        self.charge_memory();
+        self.processor.charge_memory(&self.output);
         self.dead_letters.drop_repeated(&mut output.rejected);
         let (position, layout) = (self.reader.position(), self.layout.clone());
-        let saved = Saved { position, layout, state: self.processor.state() };
+        let changes = self.processor.take_changes();
+        let (clock, entries) =
+            changes.map_err(|error| TaskError::failed("encode the state", error))?;
+        let saved = Saved { position, layout, clock };
         let checkpoint = encode_position(&saved)?;
         let (position, has_separate_letters) = (saved.position, !self.commits_dead_letters);
-        Ok(PipelineBatch { output, position, checkpoint, has_separate_letters, began })
+        Ok(PipelineBatch { output, position, checkpoint, entries, has_separate_letters, began })
     }
 
     fn batch_bytes(&self, batch: &PipelineBatch) -> usize {
@@ -481,6 +487,7 @@ impl CopyTask for Attempt {
         let letters = rejected.iter().map(|one| (letters.subject().clone(), letters.letter(one)));
         let all = records.iter().cloned().chain(letters);
         let records = all.map(|(to, record)| NewRecord::new(Address::shared(to), record)).collect();
+        self.slot.stage(batch.entries.clone());
         let (slot, position) = (&mut self.slot, batch.checkpoint.clone());
         Ok(Some(Commit { client, slot, origin: None, records, position }))
     }
@@ -519,15 +526,54 @@ impl CopyTask for Attempt {
         }
         self.dead_letters.count(batch.output.rejected.len());
         self.monitor.update(|status| status.sent += batch.output.records.len() as u64);
-        let pause = batch.checkpoint.len() as f64 / CHECKPOINT_BYTES_PER_SECOND;
-        // A pipeline without state never waits.
-        let pause = Duration::from_secs_f64(if self.plan.has_state() { pause } else { 0.0 });
+        let rewritten = batch.entries.iter().filter(|(name, _)| name[0] != BIRTH);
+        let sizes = rewritten.filter_map(|(_, value)| value.as_ref().map(Bytes::len));
+        let bytes: usize = sizes.filter(|size| *size > LARGE_ENTRY_BYTES).sum();
+        let pause = Duration::from_secs_f64(bytes as f64 / CHECKPOINT_BYTES_PER_SECOND);
         (self.pause, self.committed_at) = (pause.min(COMMIT_INTERVAL_MAX), batch.began);
         if self.committed.replace(batch.position).is_none() {
             self.reader.count_gaps();
             self.monitor.set_state(StreamTaskState::Running);
         }
         Ok(())
+    }
+}
+
+/// Returns the processor and the position for the value of a checkpoint. If a write changes the entries
+/// meanwhile, the first commit fails.
+async fn restore(
+    plan: &Arc<Plan>,
+    monitor: &TaskMonitor,
+    client: &LocalClient,
+    slot: &mut CheckpointSlot,
+    stored: Option<Bytes>,
+    memory: Option<MemoryCharge>,
+) -> Result<(Processor, Option<ReadPosition>), TaskError> {
+    let failed = |error: RequestError| TaskError::failed("restore the state", error);
+    let invalid =
+        || TaskError("the checkpoint is invalid; rename the pipeline to start again".to_owned());
+    let Some(stored) = stored else {
+        // An interrupted move or deletion can have left entries.
+        slot.remove_entries(client, &[], None).await.map_err(failed)?;
+        return Ok((Processor::new(plan.clone(), InputClock::default(), memory), None));
+    };
+    let saved: Saved = serde_json::from_slice(&stored).map_err(|_| invalid())?;
+    if saved.layout != plan.state_layout() {
+        let groups = slot.remove_entries(client, &[GROUP], Some(stored)).await.map_err(failed)?;
+        tracing::warn!("{} has changed; discarded the state of {groups} groups", monitor.label());
+    }
+    let (mut processor, mut from) =
+        (Processor::new(plan.clone(), saved.clock, memory), Bytes::new());
+    loop {
+        let page = slot.read_entries(client, &mut from).await.map_err(failed)?;
+        if page.is_empty() {
+            return Ok((processor, Some(saved.position)));
+        }
+        let began = Instant::now();
+        for (name, value) in page {
+            processor.restore(&name, &value).ok_or_else(invalid)?;
+        }
+        monitor.yield_after(began.elapsed()).await;
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of the processor.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::filter::Filter;
@@ -8,7 +9,8 @@ use model::subject::Subject;
 use serde_json::{Value as Json, json};
 use service::task::{Input, InputRecord, Start, SubjectTemplate};
 
-use crate::processor::{Output, Processor, State};
+use crate::processor::{Output, Processor};
+use crate::state::InputClock;
 use crate::{BatchDefinition, Definition, Plan, WindowDefinition, find_cycle, run_samples};
 
 const NOW_MS: i64 = 1_000_000;
@@ -30,6 +32,8 @@ fn definition(from: &'static str, to: &str) -> Definition {
         to: SubjectTemplate::new(&subject(to)).unwrap(),
         retain: false,
         dead_letter: subject("dead"),
+        for_each: None,
+        text: None,
         filter: None,
         select: Vec::new(),
         group_by: None,
@@ -56,6 +60,7 @@ fn windowed(size_ms: u64, slide_ms: u64, lateness_ms: u64) -> Definition {
         size_ms,
         slide_ms,
         time: Some("value.t".to_owned()),
+        time_unit_ns: Some(1_000_000),
         lateness_ms,
         idle_ms: 5_000,
         drop_late: false,
@@ -193,7 +198,8 @@ fn key_limit_rejects_new_groups_until_old_ones_expire() {
 #[test]
 fn state_stays_within_its_limit() {
     let definition = Definition { on_change: Some("payload".to_owned()), ..plain() };
-    let mut processor = Processor::new(Plan::compile(definition).unwrap().into(), State::default());
+    let mut processor =
+        Processor::new(Plan::compile(definition).unwrap().into(), InputClock::default(), None);
     let mut output = Output::default();
     for length in [1, 4_000] {
         for group in 0..100 {
@@ -211,8 +217,9 @@ fn restoring_the_state_after_every_record_changes_no_result() {
     let batch = Some(BatchDefinition { size: 3, timeout_ms: 700 });
     let plan = Arc::new(Plan::compile(Definition { batch, ..windowed(900, 300, 200) }).unwrap());
     let results = |restores: bool| {
-        let mut processor = Processor::new(plan.clone(), State::default());
+        let mut processor = Processor::new(plan.clone(), InputClock::default(), None);
         let mut output = Output::default();
+        let mut stored = BTreeMap::new();
         for step in 0..300_i64 {
             let arrival_ms = step * 50 + step / 100 * 20_000;
             let name = (step * step % 7).to_string();
@@ -220,9 +227,15 @@ fn restoring_the_state_after_every_record_changes_no_result() {
             assert!(processor.advance(arrival_ms, &mut output));
             processor.push(input, NOW_MS, &mut output);
             if restores {
-                let (bytes, stored) =
-                    (processor.state_bytes(), json!(processor.state()).to_string());
-                processor = Processor::new(plan.clone(), serde_json::from_str(&stored).unwrap());
+                let bytes = processor.state_bytes();
+                let (clock, entries) = processor.take_changes().unwrap();
+                stored.extend(entries);
+                processor = Processor::new(plan.clone(), clock, None);
+                for (name, value) in &stored {
+                    if let Some(value) = value {
+                        processor.restore(name, value).unwrap();
+                    }
+                }
                 assert_eq!(processor.state_bytes(), bytes);
             }
         }
@@ -290,4 +303,108 @@ fn cycle_through_another_pipeline_is_found() {
     let plan = |from, to| Arc::new(Plan::compile(definition(from, to)).unwrap());
     assert_eq!(find_cycle(&[plan("a/+", "b/{subject}"), plan("b/#", "c")]), None);
     assert_eq!(find_cycle(&[plan("a/+", "b/{subject}"), plan("b/#", "a/x")]), Some(0));
+}
+
+#[test]
+fn reading_changes_only_the_entry_of_its_group() {
+    let plan = Arc::new(Plan::compile(windowed(1_000, 1_000, 0)).unwrap());
+    let mut processor = Processor::new(plan, InputClock::default(), None);
+    for name in ["a", "b", "a"] {
+        processor.push(reading(name, 1, 1, 1.0), NOW_MS, &mut Output::default());
+        let names =
+            Vec::from_iter(processor.take_changes().unwrap().1.into_iter().map(|one| one.0));
+        assert_eq!(names, [format!("gin/{name}")]);
+    }
+}
+
+fn selecting(source: &str) -> Definition {
+    Definition { select: pairs(&[("x", source)]), ..plain() }
+}
+
+#[test]
+fn functions_and_operators_compute_their_results() {
+    let cases = [
+        (
+            "[value.t * 9 / 5 + 32, 1 - value.t, value.t % 3, 7 / 2, 1u + 1]",
+            json!([68, -19, 2, 3, 2]),
+        ),
+        ("[1, 2].map(n, n * 0.5) + ['a' + 'b']", json!([0.5, 1, "ab"])),
+        ("subject.upperAscii().replace('A', 'b').split('/').join('-')", json!("IN-b")),
+        ("'%.1f'.format([math.greatest(value.t, 3)])", json!("20.0")),
+        (
+            "[subject.matches('^in/'), regex.extract(subject, '/(.)'), regex.extract('', 'x')]",
+            json!([true, "a", null]),
+        ),
+        ("regex.replace('a1b22c', '([0-9]+)', '<$1>')", json!("a<1>b<22>c")),
+        (
+            "[base64.decode('//4=').intBE(0, 2), hex.decode('00fffe').uintLE(1, 2)]",
+            json!([-2, 65_279]),
+        ),
+        (
+            "[hex.toInt('0x1F'), hex.decode('3dcccccd').floatBE(0, 4), raw.uintBE(0, 1)]",
+            json!([31, 0.1, 123]),
+        ),
+        ("unixMillis('1970-01-01T01:00:01.5+01:00')", json!(1_500)),
+        ("[value.?absent.orValue(1), value.?t, value.?t.optMap(t, t + 1)]", json!([1, 20, 21])),
+        ("value.absent.field", Json::Null),
+        ("value.none.field", Json::Null),
+        ("2 * value.none", Json::Null),
+        ("tokens[5]", Json::Null),
+    ];
+    for (source, expected) in cases {
+        let records = vec![record("a", 1, &json!({ "t": 20, "none": null }))];
+        assert_eq!(
+            run(selecting(source), records),
+            (vec![json!({ "x": expected })], Vec::new()),
+            "{source}"
+        );
+    }
+}
+
+#[test]
+fn wrong_calls_are_refused_with_the_definition() {
+    let cases = [
+        ("round(value.t)", "unknown function round"),
+        ("value.a.map(x, x.toUpper())", "unknown method toUpper"),
+        ("math.pow(value.t, 2)", "unknown function math.pow"),
+        ("payload.replace('a')", "arguments of replace"),
+        ("payload.startsWith(1)", "arguments of startsWith"),
+        ("payload.matches('(')", "invalid regular expression"),
+        ("payload.matches('(a{100}){100}')", "invalid regular expression"),
+        ("parseTime(payload, '%F', 'Berlin')", "time zone"),
+        ("item.a", "`item`"),
+    ];
+    for (source, expected) in cases {
+        let error = Plan::compile(selecting(source)).unwrap_err();
+        assert!(error.message.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn functions_cannot_multiply_the_size_of_a_payload() {
+    let sources = [
+        "payload.replace('', payload)",
+        "optional.of(payload).optMap(p, p.replace('a', p))",
+        "payload.substring(0, 50000).split('').join(payload)",
+        "payload.indexOf(payload.substring(100000) + 'b')",
+        "payload.matches('a{500}b')",
+        "regex.replace(payload, 'a', payload)",
+    ];
+    for source in sources {
+        let reasons = run(selecting(source), vec![record("a", 1, &"a".repeat(200_000))]).1;
+        assert!(reasons[0].contains("steps"), "{reasons:?}");
+    }
+}
+
+#[test]
+fn failed_item_gives_one_dead_letter_and_keeps_the_other_results() {
+    let (for_each, filter) = (Some("value".to_owned()), Some("item.v > 1".to_owned()));
+    let items = json!([{ "v": 1 }, { "v": 2 }, {}, {}, { "v": 3 }]);
+    let (results, errors) =
+        run(Definition { for_each, filter, ..plain() }, vec![record("a", 1, &items)]);
+    assert_eq!(results, [json!({ "v": 2 }), json!({ "v": 3 })]);
+    assert!(
+        errors.len() == 1 && errors[0].starts_with("2 of the items failed, first item 2"),
+        "{errors:?}"
+    );
 }

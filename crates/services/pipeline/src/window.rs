@@ -82,7 +82,7 @@ impl Accumulator {
     }
 }
 
-/// The field names are short, because each checkpoint repeats them for every group.
+/// The field names are short, because the entry of every group repeats them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Pane {
     #[serde(rename = "s")]
@@ -134,6 +134,14 @@ impl Windows {
     /// Returns a time that is not late, and that closes no window.
     pub(crate) fn current_time(&self) -> i64 {
         self.max_time.max(self.closed_until)
+    }
+
+    /// Returns `true` if a record can increase the memory.
+    pub(crate) fn grows(&self, geometry: Geometry, time: i64, values: &[Accumulator]) -> bool {
+        let at = self.panes.binary_search_by_key(&(time - time % geometry.slide), |one| one.start);
+        at.ok().is_none_or(|at| {
+            self.panes[at].values.iter().zip(values).any(|(old, new)| new.memory() > old.memory())
+        })
     }
 
     /// Adds a record that is not late, and returns the windows that its time closes.

@@ -16,7 +16,7 @@ use broker_api::{
 use bytes::Bytes;
 use driver::LocalClient;
 use model::filter::{Filter, WildcardScope};
-use model::record::{Address, Record};
+use model::record::Address;
 use model::subject::Subject;
 
 const UNEXPECTED: RequestError = RequestError::UnknownOutcome;
@@ -127,12 +127,4 @@ pub async fn find_record(
     let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(from));
     let get = GetRecords { stream, partition, selector, batch: None, max_bytes: 1, direct: false };
     Ok(get_records(client, get).await?.records.first().map(|found| found.offset))
-}
-
-/// Returns the retained message of a subject, if the client can receive it.
-pub fn retained(client: &LocalClient, subject: &Subject) -> Option<Record> {
-    let (now, filter) = (driver::read_clocks(), Filter::literal(subject));
-    let page =
-        client.with_handle(|handle, conn| handle.retained_after(now, conn, &filter, None, 1));
-    page.items.first().map(|message| message.record.clone())
 }

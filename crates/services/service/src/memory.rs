@@ -60,12 +60,13 @@ impl MemoryCharge {
     }
 
     /// Returns the share of the budget or of the tenant's quota, whichever is higher, that long-lived
-    /// state would have with `added` further bytes, in percent.
+    /// state and services would have with `added` further bytes, in percent.
     pub fn long_lived_percent(&self, added: usize) -> u64 {
         let percent = |used: u64, limit: u64| (used + added as u64) / (limit / 100).max(1);
         let account = &self.account;
-        percent(account.long_lived_used(), account.limit())
-            .max(percent(account.long_lived_usage(), account.quota()))
+        let of_node = account.long_lived_used() + account.used_by(MemoryClass::Services);
+        let of_tenant = account.long_lived_usage() + account.usage_of(MemoryClass::Services);
+        percent(of_node, account.limit()).max(percent(of_tenant, account.quota()))
     }
 
     /// Decreases the charge by `bytes`.

@@ -20,8 +20,14 @@ impl ConfigValue for Fields {
     /// A list of names is short for the fields of the payload with these names.
     fn from_toml(value: &DeValue<'_>) -> Option<Self> {
         let Some(table) = value.as_table() else {
-            let field =
-                |name: String| (name.clone(), format!("value[{}]", serde_json::json!(name)));
+            let field = |name: String| {
+                let path = if name == "*" {
+                    String::new()
+                } else {
+                    format!("[{}]", serde_json::json!(name))
+                };
+                (name, format!("value{path}"))
+            };
             return Some(Self(Vec::<String>::from_toml(value)?.into_iter().map(field).collect()));
         };
         let fields = table.iter().map(|(name, source)| {
@@ -56,11 +62,15 @@ section! {
         /// Subject for records that cannot be processed. An empty value selects
         /// `dead-letter/pipeline/NAME`.
         pub(crate) dead_letter: String = String::new(),
+        /// CEL expression that gives a list or a map. The other steps run for each `item` of it.
+        pub(crate) for_each: String = String::new(),
         /// CEL condition that a record must meet.
         pub(crate) filter: String = String::new(),
         /// Fields of the output and their CEL expressions, or a list of field names of the payload.
-        /// Without fields, the payload is unchanged.
+        /// The name `"*"` stands for all fields of an object. Without fields, the payload is unchanged.
         pub(crate) select: Fields = Fields::default(),
+        /// CEL expression that gives the payload of the output as plain text.
+        pub(crate) text: String = String::new(),
         /// CEL expression that gives the group of a record, for `window`, `on_change` and
         /// `{group}`.
         pub(crate) group_by: String = "subject".to_owned(),
@@ -76,8 +86,11 @@ section! {
         /// Fields of a window's result: `count()`, or `min`, `max`, `mean`, `sum` or `last` of a
         /// CEL expression.
         pub(crate) aggregate: Fields = Fields::default(),
-        /// CEL expression that gives the event time in milliseconds since the Unix epoch.
+        /// CEL expression that gives the event time.
         pub(crate) time: String = "timestamp".to_owned(),
+        /// Unit of `time`, which requires it: `s`, `ms`, `us` or `ns` since the Unix epoch, or
+        /// `rfc3339` for a text.
+        pub(crate) time_unit: String = "ms".to_owned(),
         /// Event time for which a window stays open after its end.
         pub(crate) allowed_lateness: ConfigDuration = ConfigDuration(0),
         /// Handling of a record whose windows are closed: `dead_letter` or `drop`.
@@ -89,10 +102,10 @@ section! {
         /// Maximum time for which a result waits for a full batch.
         pub(crate) batch_timeout: ConfigDuration = ConfigDuration(1_000),
         /// Maximum number of groups. Records of further groups become dead letters.
-        pub(crate) max_keys: u32 = 10_000,
-        /// Maximum memory of the groups and batches, from 64KiB to 7MiB. New groups can use three
-        /// quarters of it.
-        pub(crate) max_state_bytes: ByteSize = ByteSize(4 << 20),
+        pub(crate) max_keys: OptionalLimit<u32> = OptionalLimit(None),
+        /// Maximum memory of the groups, batches and Sparkplug births, at least 64KiB. The memory
+        /// budget always applies.
+        pub(crate) max_state_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
         /// Time without records after which a group that has no open window is forgotten.
         pub(crate) key_expiry: ConfigDuration = ConfigDuration(3_600_000),
     }

@@ -11,8 +11,26 @@ pub(super) struct Payload {
     pub(super) metrics: Vec<Metric>,
     #[prost(uint64, optional, tag = "3")]
     pub(super) seq: Option<u64>,
-    #[prost(string, optional, tag = "4")]
-    pub(super) uuid: Option<String>,
+}
+
+/// The fields of a payload that can wrap a compressed one.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Envelope {
+    #[prost(string, tag = "4")]
+    pub(super) uuid: String,
+    #[prost(bytes = "vec", tag = "5")]
+    pub(super) body: Vec<u8>,
+}
+
+/// The fields of a birth's metric that later messages can leave out.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Declaration {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    #[prost(uint64, optional, tag = "2")]
+    pub(super) alias: Option<u64>,
+    #[prost(uint32, tag = "4")]
+    pub(super) datatype: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]

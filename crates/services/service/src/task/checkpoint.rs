@@ -221,7 +221,7 @@ impl CheckpointSlot {
     ) -> Result<(), RequestError> {
         // The broker checks the records before the version, and no checkpoint has this version.
         let (partition, key) = (self.partition.clone(), self.key.clone());
-        let mut outdated = Self { partition, key, version: u64::MAX };
+        let mut outdated = Self { partition, key, version: u64::MAX, staged: Vec::new() };
         match outdated.write(client, None, records, None).await {
             Err(RequestError::Stream(StreamViolation::WrongCheckpoint)) => Ok(()),
             result => result,

@@ -167,7 +167,7 @@ pub(super) async fn replay(
         destination.authorize(cx.client()).map_err(|missing| denied(cx, missing))?;
     }
     let filter = Filter::literal(subject);
-    let letters = Input { filter: filter.clone(), stream: None, start: Start::First };
+    let letters = Input { filter: filter.clone().into(), stream: None, start: Start::First };
     let streams = readable_streams(cx, &system_client(cx)?, &letters).await;
     let hint = "a replay needs the permission to consume the dead letters";
     start_replay(&rule.monitor, filter, streams.map_err(|error| error.hint(hint))?);

@@ -5,6 +5,9 @@
 use std::sync::Arc;
 
 use broker_api::{ClientEvent, Message, Now, RequestError};
+use model::filter::Filter;
+use model::record::{Address, Record};
+use model::subject::Subject;
 use storage::{SubmitError, WriteMode};
 
 use super::builder::WriteBuilder;
@@ -119,6 +122,17 @@ impl BrokerHandle {
         if cx.deferred.dead_letters {
             self.publish_dead_letters(cx);
         }
+    }
+
+    /// Returns the certificate for the subject of a Sparkplug birth. The caller must authorize the read.
+    pub fn birth_certificate(&self, birth: &Subject) -> Option<Record> {
+        let (protocols, retained) = (&self.broker.shared.protocols.0, &self.broker.shared.retained);
+        let birth = Message::new(Address::shared(birth.clone()), Record::default(), None);
+        let address = protocols.iter().find_map(|it| it.birth_certificate(&birth))?.to;
+        let Address::Subject(exchange, subject) = address else { return None };
+        let page =
+            retained.page(&exchange, &Filter::literal(&subject), u64::MAX, None, 1, usize::MAX);
+        page.messages.first().map(|(message, _)| message.record.clone())
     }
 
     /// Retains a client's Sparkplug birth under the subject of its certificate.
