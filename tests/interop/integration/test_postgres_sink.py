@@ -58,7 +58,8 @@ def test_fields_are_converted_to_the_types_of_their_columns_over_tls(configured,
     columns |= {name: f"value.{name}" for name in ("exact", "ok", "list", "absent")}
     columns |= {'"the note"': "value['a note']", "whole": "value.a", "raw": "subject", "unit": "headers.unit"}
     url = database.url.replace("postgres:", "postgres+tls:")
-    server = configured(sink(url, table=f"{schema}.All", columns=columns, ca_file=authority.ca, **LOGIN))
+    types = {"at": "timestamp_ms", "day": "timestamp_ms"}
+    server = configured(sink(url, table=f"{schema}.All", columns=columns, types=types, ca_file=authority.ca, **LOGIN))
     note = 'tab\t line\n\\.\n "quoted" \\N 温度'
     value = {"at": 1767225600123, "a note": note, "a": [0, {"n": 3.0}], "ok": True, "list": ['a"\\,', None]}
     with mqtt.Client(server.address("mqtt"), client_id="pump") as client:
@@ -131,6 +132,19 @@ def test_changed_type_of_a_column_applies_to_the_next_record(configured, databas
     send_numbers(server, [2.5])
     wait_for_status(server, "connectors/sink", sent=2, dead_lettered=0)
     wait_for_numbers(database, schema, [1, 2.5])
+
+
+def test_upsert_keeps_the_last_row_of_each_key_and_fills_new_columns(configured, database, schema):
+    database.execute(f"ALTER TABLE {schema}.numbers ADD device char(2) UNIQUE, ADD note text")
+    columns, note = {"device": "tokens[1]", '"*"': "value"}, 'tab\t line\n "quoted" \\N \x01 温度'
+    server = configured(STREAMS + number_sink(database.url, schema, columns=columns, upsert="device"))
+    send(server, [(f"out/d{n % 2}", {"n": n, "note": note}) for n in [0, 1, 2, 3, -1, 4]])
+    wait_for_status(server, "connectors/sink", sent=5, dead_lettered=1)
+    database.execute(f"ALTER TABLE {schema}.numbers ADD list int[]")
+    send(server, [("out/d1", {"n": 5, "list": [1]})])
+    wait_for_status(server, "connectors/sink", sent=6)
+    rows = database.rows(f"SELECT n, note, list FROM {schema}.numbers ORDER BY device")
+    assert rows == [{"n": 4, "note": note, "list": None}, {"n": 5, "note": None, "list": [1]}]
 
 
 def test_lost_position_is_logged(configured, database, schema):

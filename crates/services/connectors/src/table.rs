@@ -7,6 +7,7 @@
 //! lines       inserts rows in a text format, and finds those that the target refuses
 //! http        requests to a database
 //! commit_log  publishes files and a position atomically in an object store
+//! upsert      the statement that replaces rows in PostgreSQL
 //! postgres, clickhouse, influxdb, parquet
 //!             one target each
 //! ```
@@ -21,6 +22,7 @@ mod lines;
 mod mapper;
 mod parquet;
 mod postgres;
+mod upsert;
 
 use std::time::Duration;
 
@@ -57,7 +59,10 @@ pub struct Table {
 #[derive(Debug)]
 pub enum Target {
     /// PostgreSQL or TimescaleDB.
-    Postgres,
+    Postgres {
+        /// The columns of a unique key. If there are any, a row replaces the one with the same key.
+        upsert: Vec<String>,
+    },
     /// ClickHouse, through its HTTP interface.
     ClickHouse,
     /// A receiver of InfluxDB's line protocol.
@@ -89,7 +94,7 @@ impl Table {
     /// Returns the kind of the connector in its status.
     pub(crate) fn kind(&self) -> &'static str {
         match self.target {
-            Target::Postgres => "postgres_sink",
+            Target::Postgres { .. } => "postgres_sink",
             Target::ClickHouse => "clickhouse_sink",
             Target::InfluxDb { .. } => "influxdb_sink",
             Target::Parquet(_) => "parquet_sink",
@@ -113,8 +118,8 @@ pub(crate) async fn run(
     let origin = SchemaOrigin { input: input.clone(), system, client };
     let mapper = Mapper::open(&table.columns, origin).await?;
     match &table.target {
-        Target::Postgres => {
-            let mut sink = PostgresSink::connect(remote, id, &table.name, mapper).await?;
+        Target::Postgres { upsert } => {
+            let mut sink = PostgresSink::connect(remote, id, &table.name, upsert, mapper).await?;
             let stored = sink.read_position().await?;
             sink::resume(local, reader, input, stored, sink, memory).await
         }
@@ -140,8 +145,8 @@ pub(crate) async fn probe(definition: &Definition, table: &Table) -> Result<(), 
     let (remote, name, mapper) =
         (&definition.remote, &table.name, Mapper::new(&table.columns, None)?);
     match &table.target {
-        Target::Postgres => {
-            PostgresSink::connect(remote, String::new(), name, mapper).await.map(drop)
+        Target::Postgres { upsert } => {
+            PostgresSink::connect(remote, String::new(), name, upsert, mapper).await.map(drop)
         }
         Target::ClickHouse => ClickHouseSink::connect(remote, name, mapper).await.map(drop),
         Target::InfluxDb { tags } => {

@@ -77,13 +77,16 @@ section! {
         /// Table in PostgreSQL or ClickHouse, or measurement in InfluxDB.
         pub(crate) table: String = String::new(),
         /// Columns of a database or of Parquet files and their sources, such as `value.temp`,
-        /// `tokens[1]` or `timestamp`, or a list of field names of the payload.
+        /// `tokens[1]` or `timestamp`, or a list of field names of the payload. In a database, the
+        /// name `"*"` stands for all fields of its source.
         pub(crate) columns: Fields = Fields::default(),
+        /// Columns of a unique key in PostgreSQL. A row then replaces the one with the same key.
+        pub(crate) upsert: Vec<String> = Vec::new(),
         /// Tags in InfluxDB, in the form of `columns`.
         pub(crate) tags: Fields = Fields::default(),
         /// Types of the columns for which neither the database nor the stream's schema has one:
-        /// `boolean`, `long`, `double`, `string`, `json`, `bytes`, or `timestamp`, `timestamp_s` and
-        /// `timestamp_us` for times whose numbers are milliseconds, seconds and microseconds.
+        /// `boolean`, `long`, `double`, `string`, `json`, `bytes` or `timestamp`. A time that is a number
+        /// needs `timestamp_s`, `timestamp_ms` or `timestamp_us`.
         pub(crate) types: ColumnTypes = ColumnTypes::default(),
         /// Maximum time for which a row waits for its Parquet file, from 100ms to 24h.
         pub(crate) flush_interval: ConfigDuration = ConfigDuration(60_000),

@@ -12,8 +12,8 @@ use crate::{Config, ConfigError, ConnectorConfig};
 type Connector = crate::tables::Table<ConnectorConfig>;
 
 /// The keys that only these sinks have.
-pub(super) const KEYS: [&str; 6] =
-    ["table", "columns", "tags", "types", "flush_interval", "flush_bytes"];
+pub(super) const KEYS: [&str; 7] =
+    ["table", "columns", "upsert", "tags", "types", "flush_interval", "flush_bytes"];
 /// The number of records in a batch, unless `batch_size` is set.
 pub(super) const BATCH_SIZE: u32 = 5_000;
 /// Maximum number of columns of a sink that have the same source. It limits the size of a row.
@@ -87,6 +87,15 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
     if store != Store::InfluxDb {
         table.forbid(&["tags"], "except with InfluxDB")?;
     }
+    if store != Store::Postgres {
+        table.forbid(&["upsert"], "except with PostgreSQL")?;
+    }
+    let has = |fields: &Fields, name: &str| fields.0.iter().any(|(own, _)| own == name);
+    if let Some(name) = keys.upsert.iter().find(|name| !has(&keys.columns, name)) {
+        return Err(table.invalid("upsert", format!("{name:?} is not in `columns`")));
+    } else if has(&keys.tags, "*") || (store == Store::Parquet && has(&keys.columns, "*")) {
+        return Err(table.invalid("columns", "only the `columns` of a database can have \"*\""));
+    }
     if store != Store::Parquet {
         table.forbid(&["flush_interval", "flush_bytes"], "except with Parquet files")?;
         table.require(&["table", "columns"])?;
@@ -97,7 +106,9 @@ pub(super) fn table(table: &Connector, store: Store) -> Result<Table, ConfigErro
         }
     }
     let target = match store {
-        Store::Postgres => table.require(&["user"]).map(|()| Target::Postgres)?,
+        Store::Postgres => {
+            table.require(&["user"]).map(|()| Target::Postgres { upsert: keys.upsert.clone() })?
+        }
         Store::ClickHouse => Target::ClickHouse,
         Store::InfluxDb => Target::InfluxDb { tags: keys.tags.0.len() },
         Store::Parquet => Target::Parquet(files(table)?),

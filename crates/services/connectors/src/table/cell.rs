@@ -29,17 +29,18 @@ pub enum ColumnType {
     Bytes,
     /// A time in RFC 3339, or a number of units since the Unix epoch.
     Timestamp {
-        /// The unit of a number, in microseconds.
-        unit_us: u32,
+        /// The unit of a number, in microseconds. Without one, a number is refused.
+        unit_us: Option<u32>,
     },
 }
 
 impl ColumnType {
-    /// The time of a record, and of any number whose unit is not given.
-    pub(super) const TIMESTAMP: Self = Self::Timestamp { unit_us: 1_000 };
+    /// A time whose unit is not given, and the time of a record.
+    pub(super) const TIMESTAMP: Self = Self::Timestamp { unit_us: None };
+    pub(super) const TIMESTAMP_MS: Self = Self::Timestamp { unit_us: Some(1_000) };
 
     /// The names in the configuration.
-    pub const NAMES: [(&'static str, Self); 9] = [
+    pub const NAMES: [(&'static str, Self); 10] = [
         ("boolean", Self::Boolean),
         ("long", Self::Long),
         ("double", Self::Double),
@@ -47,8 +48,9 @@ impl ColumnType {
         ("json", Self::Json),
         ("bytes", Self::Bytes),
         ("timestamp", Self::TIMESTAMP),
-        ("timestamp_s", Self::Timestamp { unit_us: 1_000_000 }),
-        ("timestamp_us", Self::Timestamp { unit_us: 1 }),
+        ("timestamp_s", Self::Timestamp { unit_us: Some(1_000_000) }),
+        ("timestamp_ms", Self::TIMESTAMP_MS),
+        ("timestamp_us", Self::Timestamp { unit_us: Some(1) }),
     ];
 }
 
@@ -78,6 +80,8 @@ pub(super) enum Cell<'a> {
 
 /// The reason for a time that is neither a number nor in RFC 3339.
 pub(super) const NOT_A_TIME: &str = "expected a number or a time such as 2026-01-01T12:00:00Z";
+const NO_UNIT: &str = "a number needs a unit to be a time; set the column to timestamp_s, \
+                       timestamp_ms or timestamp_us in `types`";
 
 impl<'a> RawField<'a> {
     /// Converts the value. Without a type, a JSON number is a double.
@@ -88,7 +92,8 @@ impl<'a> RawField<'a> {
         match (kind.unwrap_or_else(|| self.own_type()), self) {
             (ColumnType::Long, Self::Integer(number)) => Ok(Cell::Long(number)),
             (ColumnType::Timestamp { unit_us }, Self::Integer(number)) => {
-                timestamp(number.saturating_mul(unit_us.into()))
+                // The timestamp of a record is in milliseconds.
+                timestamp(number.saturating_mul(unit_us.unwrap_or(1_000).into()))
             }
             (ColumnType::Json, Self::Json(json)) => Ok(Cell::Text(json.into())),
             (ColumnType::Bytes, Self::Bytes(bytes)) => Ok(Cell::Bytes(bytes)),
@@ -146,9 +151,9 @@ fn parse(text: Cow<'_, str>, kind: ColumnType) -> Result<Cell<'_>, &'static str>
         ColumnType::Bytes => Ok(Cell::Bytes(text.into_owned().into_bytes().into())),
         ColumnType::Timestamp { unit_us } => {
             if let Ok(number) = text.parse::<i64>() {
-                timestamp(number.saturating_mul(unit_us.into()))
+                timestamp(number.saturating_mul(unit_us.ok_or(NO_UNIT)?.into()))
             } else if let Some(number) = double() {
-                timestamp((number * f64::from(unit_us)).round() as i64)
+                timestamp((number * f64::from(unit_us.ok_or(NO_UNIT)?)).round() as i64)
             } else if let Ok(time) = OffsetDateTime::parse(&text, &Rfc3339) {
                 timestamp(time.unix_timestamp() * 1_000_000 + i64::from(time.microsecond()))
             } else {
@@ -203,7 +208,8 @@ mod tests {
     #[test]
     fn time_is_read_from_a_number_or_from_rfc3339() {
         let (expected, seconds) = (Cell::Timestamp(1_500_000), ColumnType::NAMES[7].1);
-        assert_eq!(convert("1500", ColumnType::TIMESTAMP).unwrap(), expected);
+        assert_eq!(convert("1500", ColumnType::TIMESTAMP), Err(NO_UNIT));
+        assert_eq!(convert("1500", ColumnType::TIMESTAMP_MS).unwrap(), expected);
         assert_eq!(convert("1.5", seconds).unwrap(), expected);
         assert_eq!(convert(r#""1970-01-01T01:00:01.5+01:00""#, seconds).unwrap(), expected);
         assert!(convert("1767225600000", seconds).is_err());

@@ -2,7 +2,6 @@
 //!
 //! ClickHouse parses a batch before it stores any of it, so a refused batch leaves no rows.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
 
@@ -39,6 +38,8 @@ pub(super) struct ClickHouseSink<'a> {
     inserter: Inserter<'a>,
     mapper: Mapper,
     fields: Vec<Field>,
+    /// The columns that `"*"` could fill at the start, if the sink uses it.
+    fillable: Option<Vec<String>>,
 }
 
 #[derive(Debug)]
@@ -63,6 +64,8 @@ struct Field {
 struct Description {
     name: String,
     r#type: String,
+    #[serde(default)]
+    default_type: String,
 }
 
 impl<'a> ClickHouseSink<'a> {
@@ -73,7 +76,11 @@ impl<'a> ClickHouseSink<'a> {
         mut mapper: Mapper,
     ) -> Result<Self, TaskError> {
         let (endpoint, operation) = (Endpoint::new(remote), format!("open table {table}"));
-        let fields = read_fields(&endpoint, table, &mapper.columns).await?;
+        let described = describe(&endpoint, table).await?;
+        let fillable = mapper.has_wildcard().then(|| fillable_columns(&described));
+        mapper = mapper.expand(fillable.as_deref().unwrap_or_default())?;
+        let fields = find_fields(&described, &mapper.columns)
+            .map_err(|reason| endpoint.error(&operation, reason))?;
         mapper.assign_types(|index| fields.get(index).map(|field| column_type(&field.family)));
         let columns = Vec::from_iter(mapper.columns.iter().map(|one| quote(&one.name))).join(", ");
         let insert = format!("INSERT INTO {} ({columns}) FORMAT JSONEachRow", quote(table));
@@ -83,7 +90,7 @@ impl<'a> ClickHouseSink<'a> {
         if !response.status.is_success() {
             return Err(endpoint.error(&operation, response.describe()));
         }
-        Ok(Self { inserter: Inserter { endpoint, table, path }, mapper, fields })
+        Ok(Self { inserter: Inserter { endpoint, table, path }, mapper, fields, fillable })
     }
 }
 
@@ -94,23 +101,28 @@ fn query_path(remote: &Remote, query: &str) -> String {
 }
 
 /// Returns the table's current definition of each column.
-async fn read_fields(
-    endpoint: &Endpoint<'_>,
-    table: &str,
-    columns: &[Column],
-) -> Result<Vec<Field>, TaskError> {
+async fn describe(endpoint: &Endpoint<'_>, table: &str) -> Result<Vec<Description>, TaskError> {
     let operation = format!("open table {table}");
     let describe = format!("DESCRIBE TABLE {} FORMAT JSONEachRow", quote(table));
     let response = endpoint.post(&query_path(endpoint.remote, &describe), Bytes::new()).await?;
     if !response.status.is_success() {
         return Err(endpoint.error(&operation, response.describe()));
     }
-    let rows = response.body.lines().filter_map(|line| serde_json::from_str(line).ok());
-    let types: BTreeMap<_, _> = rows.map(|row: Description| (row.name, row.r#type)).collect();
+    Ok(response.body.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
+}
+
+/// Returns the columns that are not computed.
+fn fillable_columns(described: &[Description]) -> Vec<String> {
+    let stored = described.iter().filter(|one| matches!(one.default_type.as_str(), "" | "DEFAULT"));
+    stored.map(|one| one.name.clone()).collect()
+}
+
+fn find_fields(described: &[Description], columns: &[Column]) -> Result<Vec<Field>, String> {
     let mut fields = Vec::new();
     for name in columns.iter().map(|column| &column.name) {
-        let missing = || endpoint.error(&operation, format!("it has no column {name}"));
-        let family = family(types.get(name).ok_or_else(missing)?).to_owned();
+        let found = described.iter().find(|one| one.name == *name);
+        let family =
+            family(&found.ok_or_else(|| format!("it has no column {name}"))?.r#type).to_owned();
         fields.push(Field { key: json!(name).to_string(), family });
     }
     Ok(fields)
@@ -140,8 +152,11 @@ impl Insert for Inserter<'_> {
 
 impl Sink for ClickHouseSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let Self { inserter, mapper, fields } = self;
-        if read_fields(&inserter.endpoint, inserter.table, &mapper.columns).await? != *fields {
+        let Self { inserter, mapper, fields, fillable } = self;
+        let described = describe(&inserter.endpoint, inserter.table).await?;
+        if !find_fields(&described, &mapper.columns).is_ok_and(|found| found == *fields)
+            || fillable.as_ref().is_some_and(|names| *names != fillable_columns(&described))
+        {
             let operation = format!("insert into table {}", inserter.table);
             return Err(inserter.endpoint.error(&operation, TYPES_CHANGED));
         }

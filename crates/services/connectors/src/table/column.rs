@@ -16,6 +16,8 @@ use super::cell::{ColumnType, RawField};
 
 /// Maximum number of columns of a sink.
 pub const COLUMNS_MAX: usize = 500;
+/// The name of the column that stands for all fields of its source.
+pub(super) const ALL_FIELDS: &str = "*";
 /// Maximum number of fields and indexes in the source of a column.
 const PATH_STEPS_MAX: usize = 16;
 
@@ -62,6 +64,9 @@ impl Column {
                  partition or offset, and compute other values in a pipeline"
             )
         })?;
+        if name == ALL_FIELDS && !matches!(source, Source::Value(_)) {
+            return Err("the source of \"*\" must be value or a part of it".to_owned());
+        }
         Ok(Self { name: name.to_owned(), kind: None, source })
     }
 
@@ -110,7 +115,7 @@ impl Source {
                 Some(ColumnType::String)
             }
             Self::ClientId | Self::User => Some(ColumnType::String),
-            Self::Timestamp => Some(ColumnType::TIMESTAMP),
+            Self::Timestamp => Some(ColumnType::TIMESTAMP_MS),
             Self::Partition | Self::Offset => Some(ColumnType::Long),
         }
     }

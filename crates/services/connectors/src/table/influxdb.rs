@@ -3,12 +3,15 @@
 //! A point replaces one with the same measurement, tags and time. The line of a record is always the
 //! same, so a repeated or partly written batch adds no points.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use serde_json::value::RawValue;
 use service::task::{Rejection, TaskError};
 
-use super::cell::{Cell, ColumnType, NOT_A_TIME};
+use super::cell::{Cell, ColumnType, NOT_A_TIME, RawField};
+use super::column::{ALL_FIELDS, COLUMNS_MAX};
 use super::http::{Endpoint, Response};
 use super::lines::{self, Answer, Insert, escape};
 use super::mapper::{Mapper, Row};
@@ -23,6 +26,9 @@ const REFUSING_STATUSES: [u16; 3] = [400, 413, 422];
 const KEY_SPECIAL: &[u8] = b", =";
 /// The distance between the times of records that differ only in their partition, in nanoseconds.
 const PARTITION_STEP_NS: i128 = 10_007;
+/// Maximum depth of the objects that `"*"` turns into fields, and maximum length of their names in bytes.
+const OBJECT_DEPTH_MAX: usize = 8;
+const FIELD_NAME_BYTES_MAX: usize = 255;
 
 /// Writes points of one measurement.
 #[derive(Debug)]
@@ -135,26 +141,74 @@ fn format_point(
             time_ns = i128::from(*micros) * 1_000;
             continue;
         }
-        line.push(std::mem::replace(&mut separator, ','));
-        escape(line, &column.name, KEY_SPECIAL);
-        line.push('=');
-        match cell {
-            Cell::Null => {}
-            Cell::Boolean(value) => _ = write!(line, "{value}"),
-            Cell::Long(value) => _ = write!(line, "{value}i"),
-            Cell::Timestamp(micros) => _ = write!(line, "{}i", micros.div_euclid(1_000)),
-            Cell::Double(value) => _ = write!(line, "{value:?}"),
-            Cell::Text(text) => quote(line, text),
-            Cell::Bytes(bytes) => quote(
-                line,
-                str::from_utf8(bytes).map_err(|_| column.refuse("expected UTF-8 text"))?,
-            ),
+        if column.name != ALL_FIELDS {
+            push_field(line, &mut separator, &column.name, cell)
+                .map_err(|reason| column.refuse(reason))?;
+            continue;
+        }
+        let Cell::Text(json) = cell else { return Err(column.refuse("expected an object")) };
+        let mut fields = BTreeMap::new();
+        flatten(json, "", 1, &mut fields).map_err(|reason| column.refuse(reason))?;
+        fields.retain(|name, _| name != TIME && row.columns.iter().all(|own| own.name != *name));
+        for (name, cell) in &fields {
+            push_field(line, &mut separator, name, cell).map_err(|reason| column.refuse(reason))?;
         }
     }
     if separator == ' ' {
         return Err("the record has no value for any field".to_owned());
     }
     _ = write!(line, " {time_ns}");
+    Ok(())
+}
+
+fn push_field(
+    line: &mut String,
+    separator: &mut char,
+    name: &str,
+    cell: &Cell<'_>,
+) -> Result<(), &'static str> {
+    line.push(std::mem::replace(separator, ','));
+    escape(line, name, KEY_SPECIAL);
+    line.push('=');
+    match cell {
+        Cell::Null => {}
+        Cell::Boolean(value) => _ = write!(line, "{value}"),
+        Cell::Long(value) => _ = write!(line, "{value}i"),
+        Cell::Timestamp(micros) => _ = write!(line, "{}i", micros.div_euclid(1_000)),
+        Cell::Double(value) => _ = write!(line, "{value:?}"),
+        Cell::Text(text) => quote(line, text),
+        Cell::Bytes(bytes) => {
+            quote(line, str::from_utf8(bytes).map_err(|_| "expected UTF-8 text")?)
+        }
+    }
+    Ok(())
+}
+
+/// Collects the values of a JSON object. The names of nested ones are joined with `_`, as in Telegraf.
+fn flatten<'a>(
+    json: &'a str,
+    prefix: &str,
+    depth: usize,
+    fields: &mut BTreeMap<String, Cell<'a>>,
+) -> Result<(), &'static str> {
+    let object: BTreeMap<String, &'a RawValue> =
+        serde_json::from_str(json).map_err(|_| "expected an object")?;
+    for (name, value) in object {
+        let (name, value) = (format!("{prefix}{name}"), value.get());
+        if name.len() > FIELD_NAME_BYTES_MAX
+            || name.contains(|letter: char| letter.is_control() || letter == '\\')
+        {
+            return Err(
+                "the name of a field is too long, or has a control character or a backslash",
+            );
+        } else if fields.len() >= COLUMNS_MAX {
+            return Err("the object has too many fields");
+        } else if value.starts_with('{') && depth < OBJECT_DEPTH_MAX {
+            flatten(value, &format!("{name}_"), depth + 1, fields)?;
+        } else if value != "null" {
+            fields.insert(name, RawField::Json(value).convert(None)?);
+        }
+    }
     Ok(())
 }
 

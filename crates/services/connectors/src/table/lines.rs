@@ -7,7 +7,7 @@ use super::mapper::{Mapper, Row};
 use crate::sink::{Outgoing, Rejections};
 
 /// The reason why a sink must read the types of its table again.
-pub(super) const TYPES_CHANGED: &str = "the type of a column has changed";
+pub(super) const TYPES_CHANGED: &str = "the columns or their types have changed";
 
 /// The answer of an available target.
 #[derive(Debug)]

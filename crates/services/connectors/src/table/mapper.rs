@@ -12,7 +12,7 @@ use service::LocalClient;
 use service::task::{Input, InputRecord, TaskError, find_streams};
 
 use super::cell::{Cell, ColumnType};
-use super::column::{COLUMNS_MAX, Column, PathTree, Source};
+use super::column::{ALL_FIELDS, COLUMNS_MAX, Column, PathTree, Source};
 use crate::sink::{Outgoing, Rejections, invalid};
 
 /// The columns of a sink, for one version of the stream's schema.
@@ -62,6 +62,32 @@ impl Mapper {
         };
         let (paths, own_types) = (PathTree::new(&columns), columns.iter().map(own_type).collect());
         Ok(Self { columns, paths, origin: None, schema, own_types })
+    }
+
+    /// Returns `true` if a column stands for all fields of its source.
+    pub(super) fn has_wildcard(&self) -> bool {
+        self.columns.iter().any(|column| column.name == ALL_FIELDS)
+    }
+
+    /// Replaces that column with one for each of the target's `names` that has none yet.
+    pub(super) fn expand(mut self, names: &[String]) -> Result<Self, TaskError> {
+        let at = self.columns.iter().position(|column| column.name == ALL_FIELDS);
+        let Some(Source::Value(parent)) = at.map(|at| self.columns.remove(at).source) else {
+            return Ok(self);
+        };
+        for name in names {
+            if self.columns.iter().all(|column| column.name != *name) {
+                let source = Source::Value(parent.iter().chain([name]).cloned().collect());
+                self.columns
+                    .push(Column { source, ..Column::new(name, "value").map_err(TaskError)? });
+            }
+        }
+        if !(1..=COLUMNS_MAX).contains(&self.columns.len()) {
+            return Err(TaskError(format!(
+                "\"*\" must give 1 to {COLUMNS_MAX} columns; list them instead"
+            )));
+        }
+        Ok(Self { origin: self.origin, ..Self::new(&self.columns, self.schema)? })
     }
 
     /// Completes the types of the columns. `in_target` returns the type of the column with an index,
@@ -185,7 +211,7 @@ fn column_type(field: FieldType) -> ColumnType {
         FieldType::Integer => ColumnType::Long,
         FieldType::Number => ColumnType::Double,
         FieldType::String => ColumnType::String,
-        FieldType::Timestamp { unit_us } => ColumnType::Timestamp { unit_us },
+        FieldType::Timestamp { unit_us } => ColumnType::Timestamp { unit_us: Some(unit_us) },
         FieldType::Other => ColumnType::Json,
     }
 }

@@ -23,6 +23,7 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 use super::cell::{Cell, ColumnType, rfc3339};
 use super::lines::{self, Answer, Insert, TYPES_CHANGED, escape};
 use super::mapper::{Mapper, Row};
+use super::upsert::{self, quote};
 use crate::Remote;
 use crate::sink::{ExactlyOnce, FENCED, Outgoing, Rejections, Sink};
 use crate::transport::{Stream, open_tcp, start_tls};
@@ -32,8 +33,9 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 /// The characters that the text format of `COPY` escapes.
 const COPY_SPECIAL: &[u8] = b"\\\n\r\t";
 /// The prefixes of the SQLSTATE codes that blame a row: invalid data, a violated constraint, an exceeded
-/// limit, an exception of a trigger, and the syntax of a type such as `ltree`.
-const ROW_ERRORS: [&str; 5] = ["22", "23", "54", "P0", "42601"];
+/// limit, an exception of a trigger, and the syntax of a type such as `ltree`. The first one is for
+/// two rows of an upsert whose keys are equal after rounding.
+const ROW_ERRORS: [&str; 6] = ["21", "22", "23", "54", "P0", "42601"];
 /// The codes that blame a row only if `COPY` itself was reading one. The parsers of PostGIS and `hstore`
 /// report invalid input as an internal error.
 const INPUT_ERRORS: [SqlState; 2] = [SqlState::INTERNAL_ERROR, SqlState::FEATURE_NOT_SUPPORTED];
@@ -45,6 +47,8 @@ pub(super) struct PostgresSink<'a> {
     /// The type of each column when the connection was opened, and whether it is an array.
     types: Vec<Type>,
     arrays: Vec<bool>,
+    /// The columns that `"*"` could fill at that time, if the sink uses it.
+    fillable: Option<Vec<String>>,
     /// The quoted name of the table of positions, and the key of the connector in it.
     positions: String,
     id: String,
@@ -62,6 +66,8 @@ struct Database<'a> {
     select: String,
     /// The `COPY` statement.
     copy: String,
+    /// The statement that takes its place in a sink with `upsert`.
+    upsert: Option<String>,
     is_in_transaction: bool,
 }
 
@@ -71,6 +77,7 @@ impl<'a> PostgresSink<'a> {
         remote: &'a Remote,
         id: String,
         table: &'a str,
+        key: &[String],
         mut mapper: Mapper,
     ) -> Result<Self, TaskError> {
         let (client, connection) = remote.within_timeout(Box::pin(log_in(remote))).await?;
@@ -78,16 +85,33 @@ impl<'a> PostgresSink<'a> {
             Some((schema, name)) => (quote(schema) + ".", quote(name)),
             None => (String::new(), quote(table)),
         };
+        let mut fillable = None;
+        if mapper.has_wildcard() {
+            let names = fillable_columns(remote, &client, table).await?;
+            mapper = mapper.expand(&names)?;
+            fillable = Some(names);
+        }
         let columns = Vec::from_iter(mapper.columns.iter().map(|one| quote(&one.name))).join(", ");
         let copy = format!("COPY {schema}{name} ({columns}) FROM STDIN");
         let select = format!("SELECT {columns} FROM {schema}{name}");
-        let mut database =
-            Database { remote, client, connection, table, select, copy, is_in_transaction: false };
-        let types = database.examine().await?;
+        let mut database = Database {
+            remote,
+            client,
+            connection,
+            table,
+            select,
+            copy,
+            upsert: None,
+            is_in_transaction: false,
+        };
+        let types = database.types().await?;
+        database.upsert = (!key.is_empty())
+            .then(|| upsert::statement(&format!("{schema}{name}"), &mapper.columns, &types, key));
+        database.examine().await?;
         mapper.assign_types(|index| types.get(index).map(column_type));
         let arrays = types.iter().map(|one| matches!(one.kind(), Kind::Array(_))).collect();
         let positions = format!("{schema}robustmq_positions");
-        Ok(Self { database, mapper, types, arrays, positions, id, commits: 0 })
+        Ok(Self { database, mapper, types, arrays, fillable, positions, id, commits: 0 })
     }
 
     /// Returns the position that the database has. The first connector creates the table for it.
@@ -143,16 +167,15 @@ impl Database<'_> {
         Ok(statement.columns().iter().map(|one| one.type_().clone()).collect())
     }
 
-    /// Returns the types of the columns, and checks that the table accepts `COPY`.
-    async fn examine(&mut self) -> Result<Vec<Type>, TaskError> {
-        let types = self.types().await?;
+    /// Checks that the table accepts the statement, and ends the transaction.
+    async fn examine(&mut self) -> Result<(), TaskError> {
         let requests = async {
             self.copy(Bytes::new()).await?;
-            self.client.batch_execute("ROLLBACK").await.map(|()| types)
+            self.client.batch_execute("ROLLBACK").await
         };
-        let types = self.run(&format!("open table {}", self.table), requests).await;
+        let result = self.run(&format!("open table {}", self.table), requests).await;
         self.is_in_transaction = false;
-        types
+        result
     }
 
     /// Begins a transaction unless one is open. The timeouts release the locks of a server that has
@@ -171,6 +194,10 @@ impl Database<'_> {
     }
 
     async fn copy(&self, lines: Bytes) -> Result<(), Error> {
+        if let Some(statement) = &self.upsert {
+            let rows = upsert::parameter(&lines);
+            return self.client.query_typed(statement, &[(&rows, Type::TEXT)]).await.map(drop);
+        }
         let mut input = pin!(self.client.copy_in::<_, Bytes>(&self.copy).await?);
         input.send(lines).await?;
         input.finish().await.map(drop)
@@ -193,8 +220,14 @@ impl Insert for Database<'_> {
 
 impl Sink for PostgresSink<'_> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        let Self { database, mapper, types, arrays, .. } = self;
-        if database.types().await? != *types {
+        let Self { database, mapper, types, arrays, fillable, .. } = self;
+        let mut has_changed = database.types().await? != *types;
+        if let Some(names) = fillable {
+            has_changed |= fillable_columns(database.remote, &database.client, database.table)
+                .await?
+                != *names;
+        }
+        if has_changed {
             let operation = format!("copy rows into table {}", database.table);
             return Err(database_error(database.remote, &operation, TYPES_CHANGED));
         }
@@ -248,6 +281,22 @@ impl ExactlyOnce for PostgresSink<'_> {
         (self.commits, self.database.is_in_transaction) = (self.commits + 1, false);
         Ok(())
     }
+}
+
+/// Returns the columns of a table for which the database has no value of its own.
+async fn fillable_columns(
+    remote: &Remote,
+    client: &Client,
+    table: &str,
+) -> Result<Vec<String>, TaskError> {
+    let query = "SELECT attname::text FROM pg_attribute WHERE attrelid = $1::regclass AND attnum > 0 \
+                 AND NOT attisdropped AND NOT atthasdef AND attidentity = '' ORDER BY attnum";
+    let quoted = Vec::from_iter(table.splitn(2, '.').map(quote)).join(".");
+    let failed =
+        |error: Error| database_error(remote, &format!("open table {table}"), &describe(&error));
+    let read = async { client.query_typed(query, &[(&quoted, Type::TEXT)]).await.map_err(failed) };
+    let rows = remote.within_timeout(read).await?;
+    rows.iter().map(|row| row.try_get(0).map_err(failed)).collect()
 }
 
 async fn log_in(remote: &Remote) -> Result<(Client, JoinSet<Result<(), Error>>), TaskError> {
@@ -306,10 +355,6 @@ fn refusal(error: &Error) -> Option<Answer> {
         Rejection::Refused { reason, detail: Some(error.as_db_error()?.message().to_owned()) }
     };
     is_row_error.then_some(Answer::Refused(rejection))
-}
-
-fn quote(identifier: &str) -> String {
-    format!("\"{}\"", identifier.replace('"', "\"\""))
 }
 
 /// The database parses the text of all other types.
