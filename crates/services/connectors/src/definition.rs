@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use model::filter::Filter;
 use model::subject::Subject;
 use service::AllowedHosts;
-use service::task::{Destination, Input, Start, SubjectTemplate, TaskError};
+use service::task::{Destination, FilterSet, Input, Start, SubjectTemplate, TaskError};
 
 use crate::{Table, TlsSettings};
 
@@ -56,16 +55,18 @@ impl Definition {
     /// Returns everything on this server to which the connector can publish.
     pub fn destinations(&self) -> Vec<Destination> {
         let output = match &self.kind {
-            Kind::AmqpSource { queue: Some(queue), .. } => Some(Destination::Queue(queue.clone())),
-            Kind::MqttSource { from, to } => Some(Destination::results(to, Some(from))),
+            Kind::AmqpSource { queue: Some(queue), .. } => vec![Destination::Queue(queue.clone())],
+            Kind::MqttSource { from, to } => {
+                from.iter().map(|filter| Destination::results(to, Some(filter))).collect()
+            }
             Kind::KafkaSource { to, .. } | Kind::AmqpSource { to, .. } => {
-                Some(Destination::results(to, None))
+                vec![Destination::results(to, None)]
             }
             Kind::MqttSink { .. }
             | Kind::KafkaSink { .. }
             | Kind::AmqpSink { .. }
             | Kind::TableSink { .. }
-            | Kind::WebhookSink { .. } => None,
+            | Kind::WebhookSink { .. } => Vec::new(),
         };
         output.into_iter().chain([Destination::subject(&self.dead_letter)]).collect()
     }
@@ -84,7 +85,7 @@ pub enum Kind {
     /// Subscribes at an MQTT broker.
     MqttSource {
         /// The remote topic filter.
-        from: Filter,
+        from: FilterSet,
         /// The local subject.
         to: SubjectTemplate,
     },

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use model::filter::Filter;
 use model::record::{Header, Record};
 use mqtt_codec::publish::PublishQos;
 use mqtt_codec::text::FIELD_BYTES_MAX;
@@ -15,7 +14,9 @@ use mqtt_codec::{
     RetainHandling, Subscribe, Subscription, SubscriptionOptions,
 };
 use service::now_ms;
-use service::task::{BATCH_BYTES_MAX, InputRecord, Rejection, SubjectTemplate, TaskError};
+use service::task::{
+    BATCH_BYTES_MAX, FilterSet, InputRecord, Rejection, SubjectTemplate, TaskError,
+};
 
 use self::client::{Client, Session};
 use crate::Remote;
@@ -172,7 +173,7 @@ fn to_properties(record: &Record) -> MessageProperties {
 /// PUBACK, which follows the local commit.
 pub(crate) struct MqttSource<'a> {
     client: Box<Client<'a>>,
-    from: &'a Filter,
+    from: &'a FilterSet,
     batch_size: usize,
     unacknowledged: VecDeque<PacketId>,
     /// The error after the last batch. That batch is stored first, because it can have QoS 0.
@@ -183,18 +184,21 @@ impl<'a> MqttSource<'a> {
     pub(crate) async fn connect(
         remote: &'a Remote,
         client_id: &str,
-        from: &'a Filter,
+        from: &'a FilterSet,
         batch_size: usize,
     ) -> Result<Self, TaskError> {
         let mut client = Client::connect(remote, client_id, Session::Persistent).await?;
-        let filter = MqttString::new(from.to_string()).map_err(|error| client.lost(error))?;
         let options = SubscriptionOptions {
             qos: Qos::AtLeastOnce,
             no_local: false,
             retain_as_published: true,
             retain_handling: RetainHandling::SendIfNew,
         };
-        let subscriptions = vec![Subscription { filter, options }];
+        let mut subscriptions = Vec::new();
+        for filter in from.iter() {
+            let filter = MqttString::new(filter.to_string()).map_err(|error| client.lost(error))?;
+            subscriptions.push(Subscription { filter, options });
+        }
         let subscribe = Subscribe { packet_id: PacketId::MIN, subscriptions, properties: None };
         client.send(&Packet::Subscribe(subscribe))?;
         Ok(Self { client, from, batch_size, unacknowledged: VecDeque::new(), failure: None })

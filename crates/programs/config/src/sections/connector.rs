@@ -42,7 +42,7 @@ section! {
         /// `postgres`, `clickhouse` or `influxdb`, each also with `+tls`, and Parquet files have
         /// `s3`, `gs`, `az` or `file`. It is required.
         pub(crate) url: String = String::new(),
-        /// Local filters of a sink, remote filter of an MQTT source, topic of a Kafka source, or
+        /// Local filters of a sink, remote filters of an MQTT source, topic of a Kafka source, or
         /// queue of an AMQP source. It is required.
         pub(crate) from: Vec<String> = Vec::new(),
         /// Remote topic of an MQTT or Kafka sink, routing key of an AMQP sink, or local subject of

@@ -116,17 +116,20 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
     let input = || input(table, &keys.from, &keys.stream, &keys.start);
     let remote_from = || match &keys.from[..] {
         [one] => Ok(one),
-        _ => Err(table.invalid("from", "a source has one origin; add a connector for each")),
+        _ => Err(table.invalid("from", "expected one topic or queue; add a connector for each")),
     };
     Ok(match (system, is_sink) {
         (System::Mqtt, true) => Kind::MqttSink { input: input()?, to: destination(table)? },
         (System::Mqtt, false) => {
             table.forbid(&["start"], "in an MQTT source")?;
-            if remote_from()?.starts_with("$share/") {
+            if keys.from.iter().any(|text| text.starts_with("$share/")) {
                 return Err(table.invalid("from", "shared subscriptions are not supported"));
             }
-            let from = spelling::slash_filter(remote_from()?);
-            let from = from.map_err(|message| table.invalid("from", message))?;
+            let from: Result<_, _> =
+                keys.from.iter().map(|text| spelling::slash_filter(text)).collect();
+            let from = from
+                .and_then(service::task::FilterSet::new)
+                .map_err(|message| table.invalid("from", message))?;
             Kind::MqttSource { from, to: destination(table)? }
         }
         (System::Kafka, true) => {
