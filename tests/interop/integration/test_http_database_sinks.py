@@ -108,6 +108,17 @@ def test_influxdb_keeps_plain_numbers_that_differ_only_in_their_partition(config
     assert [row["n"] for row in influxdb.rows("SELECT * FROM plain")] == [0.5, 1.5]
 
 
+def test_all_fields_are_stored_without_a_list(configured, clickhouse, influxdb):
+    clickhouse.request("/", "CREATE TABLE every (n UInt8, twice MATERIALIZED n * 2) ENGINE = MergeTree ORDER BY n")
+    keys = LOGIN | {"table": "every", "columns": ["*"]}
+    server = configured(STREAMS + sink(clickhouse.url, name="a", **keys) + sink(influxdb.url, name="b", **keys))
+    send(server, [("out/a", {"n": 3, "ENERGY": {"Power": 1.5, "Factor": None}})])
+    for name in "ab":
+        wait_for_status(server, f"connectors/{name}", sent=1)
+    assert clickhouse.rows("SELECT n, twice FROM every") == [{"n": 3, "twice": 6}]
+    assert {"n": 3, "ENERGY_Power": 1.5}.items() <= influxdb.rows('SELECT * FROM "every"')[0].items()
+
+
 def test_influxdb_explains_wrong_settings(configured, influxdb):
     keys = LOGIN | {"url": influxdb.url, "table": "readings", "columns": ["n"]}
     found = errors(configured, keys | {"password": "wrong"}, keys | {"url": influxdb.url + "-absent"})

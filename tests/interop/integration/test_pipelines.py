@@ -56,6 +56,30 @@ def test_filter_publishes_matches_and_dead_letters_without_a_declared_stream(con
     assert 'robust_pipeline_dead_letters_total{name="alerts"} 1\n' in server.http("/metrics")[1]
 
 
+def test_several_filters_select_each_message_once_and_in_order(configured):
+    filters = ["a/+", "+/x", "$SYS/brokers/+/clients/+/connected"]
+    rule = table("pipeline", name="p", from_=filters, text="tokens[0] + tokens[1]", to="out/all/texts")
+    server = configured(rule)
+    wait_for_status(server, "pipelines/p", state="running")
+    with mqtt.Client(server.address("mqtt")) as client:
+        wait_for_status(server, "pipelines/p", sent=1)
+        client.subscribe("out/#", 1)
+        for topic, qos in (("b/x", 0), ("b/other", 1), ("a/x", 0), ("a/y", 0)):
+            client.publish(topic, "", qos)
+        assert [message.payload for message in client.take(3)] == [b"bx", b"ax", b"ay"]
+    wait_for_status(server, "pipelines/p", received=4, backlog=0)
+
+
+def test_memory_budget_refuses_new_groups_and_keeps_the_others(configured):
+    rule = table("pipeline", name="p", from_="in/#", group_by="payload", on_change="subject", text="''", to="out/all")
+    server = configured('[memory]\nbudget = "64MiB"\n' + stream("in") + stream("out") + rule)
+    send(server, [("in/a", f"{group:01000}") for group in range(9_000)])
+    send(server, [("in/a", f"{0:01000}")])
+    status = wait_for_status(server, "pipelines/p", filtered=1, failures=0)
+    assert status["sent"] > 4_000
+    wait_until(lambda: wait_for_status(server, "pipelines/p")["dead_lettered"], "the last groups are refused")
+
+
 def test_results_are_exact_across_kills(configured):
     pipelines = table("pipeline", **SUMS, idle_timeout="1h", dead_letter="out/dead")
     pipelines += table("pipeline", name="copy", from_="in/#", to="copy/all", filter="int(value.v) % 3 == 0")

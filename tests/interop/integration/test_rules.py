@@ -136,6 +136,14 @@ def test_pipeline_keeps_its_position_in_another_output_stream(admin):
     assert wait_until(lambda: admin.payloads("out/moved"), "a result arrives") == ["2"]
 
 
+def test_groups_move_to_another_output_stream_and_end_with_a_new_expression(own_admin):
+    for to, on_change, sent in (("uncaptured", "value", 300), ("out/a", "value", 0), ("out/a", "dyn(value)", 300)):
+        own_admin.save("pipelines/p", from_="in/#", to=to, on_change=on_change)
+        # These names need several pages of entries. The last record always has a result, which causes a commit.
+        send(own_admin.server, [*((f"in/{group:0500}", 1) for group in range(300)), ("in/last", [to, on_change])])
+        own_admin.wait("pipelines/p", sent=sent + 1, filtered=300 - sent)
+
+
 def test_pipeline_that_moves_under_load_repeats_nothing(own_admin):
     admin, stop, sent = own_admin, threading.Event(), []
 

@@ -1,13 +1,15 @@
 """The server retains the births of Sparkplug B, and pipelines decode its payloads."""
 
+import gzip
 import json
 import struct
+import zlib
 from contextlib import closing
 
 from harness import mqtt
 from harness.api import Api
 from harness.servers import ADMIN_PASSWORD, start_with_admin
-from harness.tasks import payloads, records, stream, table, wait_for_status
+from harness.tasks import headers, payloads, records, stream, table, wait_for_status
 from harness.waiting import wait_until
 
 CERTIFICATES = "$sparkplug/certificates/"
@@ -99,3 +101,26 @@ def test_pipeline_resolves_aliases_with_the_birth_before_a_crash(configured):
         wait_for_status(server, "pipelines/p", sent=1, dead_lettered=1)
     values = {"Temperature": 21.5, "Offset": -5, "Door": True, "Recipe": "rye"}
     assert json.loads(payloads(server, "out")[1]) == {"device": "oven", "time": 1_767_225_600_000, "values": values}
+
+
+def compressed(body, compress):
+    return field(4, "SPBV1.0_COMPRESSED") + field(5, compress(body))
+
+
+def test_pipeline_takes_aliases_from_the_certificates_of_large_and_compressed_births(configured):
+    rule = table("pipeline", name="p", from_="spBv1.0/+/NDATA/+", select={'"*"': "sparkplug.values"}, to="out/all")
+    server = configured(stream("out") + stream("dead-letter") + rule)
+    large = payload(*({"name": f"Line/Station/Tag{n}", "alias": n, "datatype": DOUBLE} for n in range(12_000)))
+    data = payload({"alias": 1, "double": 21.5})
+    rounds = [(large, data), (compressed(BIRTH, gzip.compress), compressed(data, zlib.compress))]
+    with mqtt.Client(server.address("mqtt")) as client:
+        for sent, (birth, reading) in enumerate(rounds, 1):
+            client.publish("spBv1.0/plant/NBIRTH/line1", birth, 0)
+            client.publish("spBv1.0/plant/NDATA/line1", reading, 0)
+            wait_for_status(server, "pipelines/p", sent=sent)
+        client.publish("spBv1.0/plant/NDATA/line2", data, 0)
+        client.publish("spBv1.0/plant/NDATA/line1", compressed(bytes(10 << 20), gzip.compress), 0)
+        wait_for_status(server, "pipelines/p", sent=2, dead_lettered=2)
+    assert list(map(json.loads, payloads(server, "out"))) == [{"Line/Station/Tag1": 21.5}, {"Temperature": 21.5}]
+    unknown, oversized = (headers(record)["Robust-Error"] for record in records(server, "dead-letter"))
+    assert "alias 1" in unknown and "exceeds the limit" in oversized
