@@ -508,26 +508,25 @@ def test_kafka_source_reads_a_restored_topic_from_its_start(configured, tmp_path
         for deleted in admin.delete_records([TopicPartition("down", 0, removed)]).values():
             deleted.result()
         server.start()
-        wait_for_status(server, "connectors/source", sent=count - removed, backlog=0, unknown_gaps=removed)
+        wait_for_status(server, "connectors/source", sent=count - removed, backlog=0, gaps=removed)
         assert payloads(server, "in") == ["old"] * 3 + ["new"] * (count - removed)
 
 
-def test_kafka_source_reports_that_it_resumes_without_a_record_to_compare(configured, tmp_path_factory):
+def test_kafka_source_resumes_without_a_record_to_compare(configured, tmp_path_factory):
     with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
         librdkafka.new_topic(remote, "down")
         librdkafka.write(remote, "down", b"0", b"1")
         server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
-        wait_for_status(server, "connectors/source", sent=2, backlog=0, unverified_resumes=0)
+        wait_for_status(server, "connectors/source", sent=2, backlog=0)
         server.kill_and_restart()
-        wait_for_status(server, "connectors/source", backlog=0, unverified_resumes=0)
+        wait_for_status(server, "connectors/source", backlog=0)
         server.stop()
         librdkafka.write(remote, "down", b"2")
         admin = AdminClient(librdkafka.settings(remote))
         for deleted in admin.delete_records([TopicPartition("down", 0, 2)]).values():
             deleted.result()
         server.start()
-        wait_for_status(server, "connectors/source", sent=1, unverified_resumes=1, expired=0, unknown_gaps=0)
-        assert "cannot verify the history" in server.log()
+        wait_for_status(server, "connectors/source", sent=1, expired=0, gaps=0)
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])

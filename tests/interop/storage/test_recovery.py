@@ -487,7 +487,7 @@ def test_transaction_of_an_archived_id_cannot_commit_after_a_recovery(tmp_path):
 
 
 @pytest.mark.parametrize("loss", ["recovery", "repair"])
-def test_kafka_source_keeps_or_counts_the_records_before_its_position(tmp_path, loss):
+def test_records_before_the_position_of_a_kafka_source_are_kept_or_reported(tmp_path, loss):
     (tmp_path / "remote").mkdir()
     with contextlib.closing(Server(tmp_path / "remote")) as remote:
         librdkafka.new_topic(remote, "prices")
@@ -510,7 +510,8 @@ def test_kafka_source_keeps_or_counts_the_records_before_its_position(tmp_path, 
                 path.write_bytes(path.read_bytes().replace(b"a lost record", bytes(13)))
             site.command("storage", "repair")
             site.start()
-            wait_until(lambda: site.api.get("connectors/c")["dropped"] == 1, "the loss is counted", 30)
+            damage = [one for one in site.api.all("storage/damage") if "local" in (one["owner"] or "").split()]
+            assert [(one["first_offset"], one["last_offset"]) for one in damage if one["certain"]] == [(1, 1)]
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])

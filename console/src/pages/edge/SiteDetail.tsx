@@ -66,8 +66,7 @@ function Details(site: Schema<"Site">) {
               [t.common.lastSeen, format.dateTime(site.last_seen_ms)],
               [text.uploads, site.local ? null : <SubjectLink key="uploads" subject={`sites/${name}/#`} />],
               [text.installations, format.number(site.installations)],
-              [text.possiblyDropped, format.number(site.possibly_dropped_records ?? 0)],
-              [text.unknownGaps, format.number(site.unknown_gaps ?? 0)],
+              [text.unknownGaps, format.number(site.gaps ?? 0)],
             ]}
           />
         </div>

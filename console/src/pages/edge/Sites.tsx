@@ -31,8 +31,7 @@ const columns: Column<Site>[] = [
   { header: text.oldest, cell: ({ oldest_unsent_ms }) => age(oldest_unsent_ms), layout: "number" },
   countColumn(text.uploaded, ({ uploaded_records }) => uploaded_records),
   lossColumn(t.common.dropped, ({ dropped_records }) => dropped_records, droppedRanges),
-  countColumn(text.possiblyDropped, ({ possibly_dropped_records }) => possibly_dropped_records ?? 0),
-  lossColumn(text.unknownGaps, ({ unknown_gaps }) => unknown_gaps ?? 0),
+  lossColumn(text.unknownGaps, ({ gaps }) => gaps ?? 0),
   { header: t.common.lastSeen, cell: ({ last_seen_ms }) => format.dateTime(last_seen_ms), secondary: true },
 ];
 

@@ -60,7 +60,7 @@ const columns: Column<Task>[] = [
       ),
   },
   lossColumn(t.common.dropped, ({ dropped, expired }) => dropped + expired),
-  { ...lossColumn(t.sites.unknownGaps, ({ unknown_gaps }) => unknown_gaps ?? 0), secondary: true },
+  { ...lossColumn(t.sites.unknownGaps, ({ gaps }) => gaps ?? 0), secondary: true },
 ];
 
 const pipelineColumns = [nameColumn, ...columns];

@@ -21,7 +21,7 @@ use broker_api::{Durability, Now, Retention, SecureRandom, ShardId};
 use catalog::Catalog;
 use hashbrown::HashSet;
 use model::budget::MemoryAccount;
-use storage::{Engine, LogId, UnknownGaps};
+use storage::{Engine, LogId};
 
 use self::handle::BrokerHandle;
 use self::options::BrokerOptions;
@@ -434,23 +434,6 @@ impl Broker {
         let owners = log_owners(engine.scan(table::CATALOG, b"", usize::MAX));
         let owner = |log| Some((engine.shared_log(log), owners.get(&log)?.clone()));
         lost.into_iter().filter_map(|lost| owner(lost.log)).collect()
-    }
-
-    /// Returns the number of records that the spool of the queues has lost in repairs, recoveries and
-    /// purges, and its gaps of unknown size.
-    pub fn spool_losses(&self) -> (u64, UnknownGaps) {
-        let (engine, logs) = (&self.shared.engine, self.shared.spools.iter().copied());
-        let lost = logs.clone().flat_map(|log| {
-            storage::ranges::subtract(&engine.repair_losses(log), &engine.skipped_offsets(log))
-        });
-        // One repair can give several logs of the spool a gap. The id changes with that of any log.
-        let all = logs.map(|log| engine.unknown_gaps(log));
-        let gaps = UnknownGaps {
-            count: all.clone().map(|gaps| gaps.count).max().unwrap_or(0),
-            last_id: all.filter_map(|gaps| gaps.last_id).reduce(u64::wrapping_add),
-            repair_id: None,
-        };
-        (lost.map(|range| range.end - range.start).sum(), gaps)
     }
 
     /// Like [`Self::damaged_logs`], for [`Engine::lost_offsets`]. The reserved logs and those of

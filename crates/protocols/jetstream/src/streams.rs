@@ -251,7 +251,6 @@ async fn info_with(cx: &mut TaskContext, name: &StreamName, options: InfoRequest
         info["lost_offsets"] = json!(details.contents.lost);
         info["skipped_offsets"] = json!(details.contents.skipped);
         info["unknown_gaps"] = json!(details.contents.unknown_gaps);
-        info["gap_id"] = json!(details.contents.gap_id);
     }
     if let Some(alternates) = crate::cluster::alternates(&cx.peer.node, &details) {
         info["alternates"] = alternates;

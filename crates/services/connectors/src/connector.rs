@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use service::task::{
-    CheckpointSlot, Creator, Input, LossWatch, StreamReader, TaskError, TaskMonitor,
-    default_partition,
+    CheckpointSlot, Creator, Input, StreamReader, TaskError, TaskMonitor, default_partition,
 };
 use service::{LocalClient, ServiceContext};
 
@@ -14,7 +13,7 @@ use crate::connector_client::{ConnectorClient, position_key};
 use crate::kafka::{KafkaSink, KafkaSource};
 use crate::mqtt::{MqttSink, MqttSource};
 use crate::webhook::WebhookSink;
-use crate::{Definition, Kind, losses, sink, source, table};
+use crate::{Definition, Kind, sink, source, table};
 
 /// A running connector.
 #[derive(Debug)]
@@ -83,25 +82,7 @@ impl Connector {
             async move { Box::pin(own.run(client, is_paused)).await }
         };
         connector.monitor.spawn(connector.monitor.clone().supervise(attempt));
-        connector.monitor.spawn(connector.clone().count_losses());
         connector
-    }
-
-    /// Counts the records that the destination of a source loses, also while the source is paused or
-    /// has no connection.
-    async fn count_losses(self: Arc<Self>) {
-        let Definition { tenant, kind, .. } = &*self.definition;
-        let to = match kind {
-            Kind::MqttSource { to, .. } | Kind::KafkaSource { to, .. } => Some(to),
-            Kind::AmqpSource { to, queue, .. } => queue.is_none().then_some(to),
-            Kind::MqttSink { .. }
-            | Kind::KafkaSink { .. }
-            | Kind::AmqpSink { .. }
-            | Kind::TableSink { .. }
-            | Kind::WebhookSink { .. } => return,
-        };
-        let count = |client| losses::count(&self.context, client, &self.monitor, to);
-        match LossWatch::new(&self.context).counting_at_start().run(tenant, count).await {}
     }
 
     /// Returns the definition.
@@ -115,13 +96,10 @@ impl Connector {
     ///
     /// Fails if a checkpoint cannot be deleted.
     pub async fn forget(&self) -> Result<(), TaskError> {
-        let (client, name) = (self.monitor.connect_system()?, &self.definition.name);
-        for key in [position_key(&self.definition, &self.monitor), losses::registration_key(name)] {
-            let removed =
-                CheckpointSlot::remove(&client, &default_partition(), key.as_bytes()).await;
-            removed.map_err(|error| TaskError::failed("delete the checkpoint", error))?;
-        }
-        Ok(())
+        let client = self.monitor.connect_system()?;
+        let key = position_key(&self.definition, &self.monitor);
+        let removed = CheckpointSlot::remove(&client, &default_partition(), key.as_bytes()).await;
+        removed.map_err(|error| TaskError::failed("delete the checkpoint", error))
     }
 
     async fn run(&self, client: Arc<LocalClient>, is_paused: bool) -> Result<(), TaskError> {

@@ -24,7 +24,6 @@ mod connector_client;
 mod definition;
 mod hops;
 mod kafka;
-mod losses;
 mod mqtt;
 mod sink;
 mod source;

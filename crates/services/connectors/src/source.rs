@@ -15,7 +15,6 @@ use service::{LocalClient, MemoryCharge, PendingReply, calls};
 use tokio::time::{Instant, sleep_until};
 
 use crate::connector_client::{ConnectorClient, commit_failed};
-use crate::losses::marker_key;
 
 /// The number of marked streams that a source remembers. It then reads their checkpoints again.
 const MARKED_MAX: usize = 1_024;
@@ -163,8 +162,7 @@ impl<S: Source> SourceTask<'_, S> {
     }
 
     /// Stores a checkpoint in each partition of the streams that get some records, because the position is
-    /// elsewhere. The catalog of the object tier then has their newest records (ADR 113), and
-    /// [`crate::losses`] finds those that they lose (ADR 122).
+    /// elsewhere. The catalog of the object tier then has their newest records (ADR 113).
     async fn mark_destinations(&mut self, records: &[Incoming]) -> Result<(), RequestError> {
         let ConnectorClient { system: client, definition, .. } = &*self.local;
         let subjects: HashSet<_> = records.iter().filter_map(|one| one.subject.as_ref()).collect();
@@ -181,7 +179,8 @@ impl<S: Source> SourceTask<'_, S> {
                     if !self.marked.insert((target.id, target.partitions)) {
                         continue;
                     }
-                    mark_stream(client, &target, marker_key(&definition.name)).await
+                    let key = format!("connector/{}/destination", definition.name);
+                    mark_stream(client, &target, key.into()).await
                 }
                 Err(error) => Err(error),
             };

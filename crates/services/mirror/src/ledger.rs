@@ -48,12 +48,7 @@ impl DropCounts {
 
     /// Removes the oldest counts beyond the limit of the hub.
     pub(crate) fn shorten(&mut self) {
-        self.keep_last(COUNTS_MAX);
-    }
-
-    /// Removes the oldest counts beyond a limit.
-    pub(crate) fn keep_last(&mut self, limit: usize) {
-        self.0.drain(..self.0.len().saturating_sub(limit));
+        self.0.drain(..self.0.len().saturating_sub(COUNTS_MAX));
     }
 
     /// Returns the sum of the counts.
@@ -65,11 +60,6 @@ impl DropCounts {
     pub(crate) fn beyond(&self, known: &Self) -> u64 {
         let more = self.0.iter().map(|(key, count)| count.saturating_sub(known.get(*key)));
         more.fold(0, u64::saturating_add)
-    }
-
-    /// Returns a number that differs between different counts, and is 0 without any.
-    pub(crate) fn fingerprint(&self) -> u64 {
-        self.0.iter().map(|(key, count)| (key | 1).wrapping_mul(*count)).fold(0, u64::wrapping_add)
     }
 
     fn raise(&mut self, key: u64, count: u64) {

@@ -13,11 +13,10 @@ use model::filter::{Filter, FilterToken};
 use model::record::{Exchange, Header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use service::task::{CheckpointSlot, LostCopies, encode_position};
+use service::task::{CheckpointSlot, encode_position};
 use service::{LocalClient, calls};
 
 use crate::error::CopyError;
-use crate::ledger::DropCounts;
 
 /// The number of filters and sets of filters that [`former_filters`] remembers per stream.
 const FILTERS_MAX: usize = 256;
@@ -159,33 +158,6 @@ impl<T: Serialize + DeserializeOwned + Default> Stored<T> {
     /// Returns `true` if the checkpoint exists.
     pub(crate) fn exists(&self) -> bool {
         self.slot.exists()
-    }
-
-    /// See [`CheckpointSlot::count_lost_copies`].
-    pub(crate) async fn count_lost_copies(
-        &self,
-        client: &LocalClient,
-    ) -> Result<LostCopies, CopyError> {
-        let counted = self.slot.count_lost_copies(client).await;
-        counted.map_err(CopyError::of("count the losses of the receiving stream"))
-    }
-
-    /// Returns the total of [`Self::count_lost_copies`] under a key for the partition and for `kind`,
-    /// which names the checkpoint. A caller that fails before it has stored the total gets it again.
-    pub(crate) async fn total_lost_copies(
-        &self,
-        client: &LocalClient,
-        kind: &str,
-    ) -> Result<DropCounts, CopyError> {
-        let PartitionRef { stream, partition } = self.slot.partition();
-        let stream = match stream {
-            StreamRef::Name(name) => &name[..],
-            StreamRef::Id(id) => &id[..],
-        };
-        let key = stable_hash(&[kind.as_bytes(), &partition.to_be_bytes(), stream].concat());
-        let mut totals = DropCounts::default();
-        totals.add(key as u64, self.count_lost_copies(client).await?.total);
-        Ok(totals)
     }
 
     /// Like [`Self::save`]. With an origin, the write is authorized and routed like a copy.

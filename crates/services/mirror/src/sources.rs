@@ -79,7 +79,7 @@ pub struct SourceTotals {
     /// The number of records since the start that their origins removed before they were copied.
     pub missed: u64,
     /// The number of gaps of unknown size that were found since the start.
-    pub unknown_gaps: u64,
+    pub gaps: u64,
 }
 
 /// Runs the mirrors and sources of all tenants.
@@ -122,7 +122,7 @@ impl SourceService {
             copied: self.counters.copied.load(Ordering::Relaxed),
             skipped: self.counters.skipped.load(Ordering::Relaxed),
             missed: self.counters.missed.load(Ordering::Relaxed),
-            unknown_gaps: self.counters.unknown_gaps.load(Ordering::Relaxed),
+            gaps: self.counters.gaps.load(Ordering::Relaxed),
             ..SourceTotals::default()
         };
         for source in lock(&self.streams).values().flatten() {
@@ -241,7 +241,7 @@ impl SourceService {
             json!({
                 "lag": progress.lag,
                 "dropped": source.copier.state.dropped(),
-                "unknown_gaps": source.copier.state.unknown_gaps(),
+                "gaps": source.copier.state.gaps(),
                 "idle_ms": idle_ms.and_then(|ms| u64::try_from(ms).ok()),
                 "error": error,
                 "is_full": progress.error.as_ref().is_some_and(|error| error.is(&STREAM_FULL)),

@@ -13,6 +13,7 @@
 //! parts     stores the parts of an upload that other streams capture
 //! fitting   leaves out the records of a frame that exceed a limit
 //! feed      serves the downloads
+//! selections  the offsets that the filters of the downloads select
 //! alarms    the conditions that need an operator
 //! schedule  the times at which a site uploads
 //! position  the part of a buffer that the hub has not received
@@ -31,6 +32,7 @@ mod position;
 mod received;
 mod retained;
 mod schedule;
+mod selections;
 mod site;
 mod uplink;
 mod upload;

@@ -14,8 +14,8 @@ use model::record::{Address, Record};
 use model::subject::Subject;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    CheckpointSlot, Commit, CopyTask, Creator, DeadLetters, Destination, LossWatch, ReadPosition,
-    Refusals, Rejected, ReplayBatch, StreamReader, Target as _, TaskError, TaskMonitor, copy,
+    CheckpointSlot, Commit, CopyTask, Creator, DeadLetters, Destination, ReadPosition, Refusals,
+    Rejected, ReplayBatch, StreamReader, Target as _, TaskError, TaskMonitor, copy,
     default_partition, encode_position, set_retained,
 };
 use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
@@ -85,10 +85,6 @@ impl Pipeline {
             }
         };
         pipeline.monitor.spawn(pipeline.monitor.clone().supervise(attempt));
-        let (own, losses) = (pipeline.clone(), LossWatch::new(context));
-        pipeline.monitor.spawn(async move {
-            losses.run(&own.plan.definition.tenant, |client| own.count_losses(client)).await
-        });
         pipeline
     }
 
@@ -116,13 +112,6 @@ impl Pipeline {
             removed.map_err(|error| TaskError::failed("delete the checkpoint", error))?;
         }
         Ok(())
-    }
-
-    /// Counts the results that the output stream has lost.
-    async fn count_losses(&self, client: LocalClient) -> Result<(), TaskError> {
-        let target = find_partition(&client, &self.plan.example_output).await?.reference();
-        let (slot, _) = read_checkpoint(&client, target, &self.key).await?;
-        self.monitor.count_lost_copies(&client, &slot).await
     }
 }
 
@@ -197,7 +186,6 @@ impl Attempt {
             )));
         }
         let (mut slot, mut stored) = read_checkpoint(&system, target.reference(), &key).await?;
-        monitor.count_lost_copies(&system, &slot).await?;
         if stored.is_none() && !target.is_default {
             // The output stream may have been created while the pipeline used the default stream.
             let moved = Box::pin(slot.take_from(&system, default_partition())).await;

@@ -10,10 +10,9 @@ use driver::{LocalClient, LocalClients};
 use futures_util::future::BoxFuture;
 use security::{Identity, ResourceKind};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::task::{GapAlarm, GapCount};
+use crate::task::GapAlarm;
 use crate::turns::{RunQueue, RunQueues};
 use crate::{Caller, MemoryCharge};
 
@@ -39,7 +38,6 @@ pub struct ServiceContext {
     clients: Arc<LocalClients>,
     tenants: Arc<Tenants>,
     runtime: Handle,
-    losses: watch::Sender<()>,
     gap_alarm: Arc<GapAlarm>,
     turns: Arc<RunQueues>,
     /// The turn of the tenant for which the spawned tasks work.
@@ -53,7 +51,6 @@ impl ServiceContext {
             clients,
             tenants,
             runtime,
-            losses: watch::Sender::new(()),
             gap_alarm: Arc::default(),
             turns: Arc::default(),
             turn: None,
@@ -68,22 +65,6 @@ impl ServiceContext {
     /// See [`storage::Engine::rows_lost_at_ms`].
     pub fn checkpoints_lost_at_ms(&self) -> Option<i64> {
         self.tenants.rows_lost_at_ms()
-    }
-
-    /// Tells the tasks of this kernel that a stream may have given up lost records. See
-    /// [`crate::task::LossWatch`].
-    pub fn report_losses(&self) {
-        self.losses.send_replace(());
-    }
-
-    /// See [`broker::Broker::spool_losses`]. Returns `None` if the tenant does not exist.
-    pub fn spool_losses(&self, tenant: &str) -> Option<(u64, GapCount)> {
-        let (records, gaps) = self.tenants.broker(tenant)?.spool_losses();
-        Some((records, GapCount { count: gaps.count, last_id: gaps.last_id }))
-    }
-
-    pub(crate) fn loss_reports(&self) -> watch::Receiver<()> {
-        self.losses.subscribe()
     }
 
     /// Returns a context whose tasks take turns with those of other tenants.

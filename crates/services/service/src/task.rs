@@ -7,7 +7,6 @@
 //! gaps         the rule for the records that an origin has removed
 //! gap_alarm    the alarm for the gaps of unknown size
 //! removals     the same for a copier that wants every record of its subjects
-//! losses       the times at which a task counts the records that its destination has lost
 //! input        the subjects that a task reads, and the streams that store them
 //! reader       reads the records of all those streams
 //! stream_input reads one of them
@@ -33,7 +32,6 @@ mod gap_alarm;
 mod gaps;
 mod health;
 mod input;
-mod losses;
 mod monitor;
 mod position;
 mod reader;
@@ -45,23 +43,24 @@ mod retained;
 mod stream_input;
 mod template;
 
-pub use checkpoint::{CheckpointSlot, Commit, LostCopies, default_partition, encode_position};
+pub use checkpoint::{CheckpointSlot, Commit, default_partition, encode_position};
 pub use copy_loop::{BATCH_BYTES_MAX, CopyTask, copy};
 pub use creator::{Creator, Destination, authorize_input};
 pub use dead_letter::{DeadLetters, Rejected, is_record_error};
 pub use error::TaskError;
 pub use filter_set::FilterSet;
-pub use gap_alarm::{GapAlarm, is_recent, log_destination_gap, log_lost_position, log_origin_gap};
+pub use gap_alarm::{GapAlarm, is_recent, log_lost_position, log_origin_gap};
 pub use gaps::Gaps;
 pub use health::TaskAlarm;
 pub use input::{Input, InputRecord, Start, find_streams, origin_id};
-pub use losses::{LossWatch, count_losses};
 pub use monitor::TaskMonitor;
-pub use position::{CopyPosition, GapCount, History, Span};
+pub use position::{CopyPosition, History, Span};
 pub use reader::{Place, ReadPosition, StreamReader};
 pub use recent::recent_messages;
 pub use refusals::{Deliverable, Delivery, Refusals, Rejection, Rejections, Target};
-pub use removals::{Missed, RemovalRules, SeenOffsets, count_removals};
+pub use removals::{
+    Missed, RemovalRules, SeenOffsets, count_removals, is_near_limit, replaces_values,
+};
 pub use replay::{ReplayBatch, ReplayInbox, forget_replays, start_replay};
 pub use retained::set_retained;
 pub use template::SubjectTemplate;

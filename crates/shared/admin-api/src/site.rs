@@ -18,16 +18,10 @@ pub struct Site {
     pub oldest_unsent_ms: Option<i64>,
     /// The number of uploaded records. The count of the hub is exact.
     pub uploaded_records: u64,
-    /// The number of records that were removed from the buffer before their upload, or that were
-    /// too large for the receiving server.
+    /// The number of records that were certainly meant for the other server and have not reached it.
     pub dropped_records: u64,
-    /// The number of records that were removed before their upload, but that may not have been meant
-    /// for it, because their subjects are unknown. They raise no alarm.
-    pub possibly_dropped_records: u64,
-    /// The number of gaps of unknown size. Each is a crash, a power loss or a repair in which a partition of
-    /// the site or of the hub can have lost the last records of the uploads. A site adds the gaps that its downloads
-    /// have found on either server since its start.
-    pub unknown_gaps: u64,
+    /// A number that grows by at least one for any other possible loss.
+    pub gaps: u64,
     /// The last eight ranges of records that were removed from the buffer, oldest first.
     pub dropped: Vec<DroppedRange>,
     /// The number of installations that have uploaded under this name.

@@ -76,15 +76,11 @@ pub struct StreamTaskStatus {
     pub replaying: bool,
     /// The number of dead letters that were replayed. They also count as received.
     pub replayed: u64,
-    /// The number of records that were discarded without a dead letter, or that the destination has lost.
-    /// The losses are an upper bound, because they can include the records of other writers.
+    /// The number of records that were discarded without a dead letter.
     pub dropped: u64,
-    /// The number of times that the input stream or the local destination can have lost
-    /// an unknown number of records, in a crash, a power loss or a repair.
-    pub unknown_gaps: u64,
-    /// The number of times that a Kafka source has continued at its offsets although it had no record to
-    /// compare. It has skipped records only if the remote broker was restored.
-    pub unverified_resumes: u64,
+    /// The number of times that the input can have lost an unknown number of records,
+    /// in a crash, a power loss or a repair.
+    pub gaps: u64,
     /// The number of offsets that were removed from the input before they were read. It is an upper
     /// bound, because it includes records that do not match the filter.
     pub expired: u64,

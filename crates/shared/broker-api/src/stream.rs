@@ -428,16 +428,12 @@ pub struct PartitionContents {
     /// The ascending offsets whose records were lost in a repair or in a recovery from the object tier
     /// (ADR 122). They are listed only for [`StreamSelector::One`].
     pub lost: Vec<Range<u64>>,
-    /// The ascending offsets that the partition has skipped after a crash or in a repair (ADR 124). They
+    /// The ascending offsets that the partition has skipped after a crash or in a repair (ADR 122). They
     /// are not among `lost`, and are listed only for [`StreamSelector::One`].
     pub skipped: Vec<Range<u64>>,
     /// How often the partition can have lost an unknown number of its last records, in a power loss, in a
     /// repair, or in a crash if it is in memory. It is given only for [`StreamSelector::One`].
     pub unknown_gaps: u64,
-    /// The random id of the last of these gaps (ADR 124).
-    pub gap_id: Option<u64>,
-    /// The id of the last of these gaps for which a repair has not found the end of the partition.
-    pub repair_id: Option<u64>,
     /// The timestamp of the first record.
     pub first_timestamp_ms: Option<i64>,
     /// The timestamp of the last record.

@@ -480,8 +480,8 @@ impl Engine for JournalEngine {
         self.read_state.state().excluded(log, range, limit)
     }
 
-    fn power_loss_ops(&self, boot_id: Option<Bytes>, gap_id: u64) -> (Vec<storage::Op>, usize) {
-        self.read_state.state().power_loss_ops(boot_id, gap_id)
+    fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<storage::Op>, usize) {
+        self.read_state.state().power_loss_ops(boot_id)
     }
 
     fn retention(&self, log: LogId) -> Option<RetentionPolicy> {

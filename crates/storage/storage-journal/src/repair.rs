@@ -161,13 +161,8 @@ pub(crate) fn rebuild(vfs: &Arc<dyn Vfs>, options: &Options) -> Result<(), Repai
     }
     let loaded = checkpoint::load(vfs, &layout, &data_files, &mut findings)?;
     let (mut state, wal) = wal::replay(vfs.as_ref(), options, &layout, loaded, &mut findings)?;
-    state.note_interrupted_logs(repair_id(options));
+    state.note_interrupted_logs();
     write_directory(vfs, options, state, wal, data_files, layout.content, &findings)
-}
-
-/// Returns the id of the gaps that this repair notes.
-fn repair_id(options: &Options) -> u64 {
-    Random::new(options.seed ^ 1 << 76).next_u64()
 }
 
 /// Fills an empty data directory from the parts of a [catalog](crate::CatalogSnapshot) and its
@@ -208,9 +203,7 @@ fn write_directory(
         quarantine.record(file, reason, lost.clone(), wall_ms);
         match lost {
             Some(lost) if lost.is_certain => state.note_repair_loss(lost.log, lost.offsets.clone()),
-            Some(lost) => {
-                state.note_unknown_gap(lost.log, lost.offsets.clone(), repair_id(options))
-            }
+            Some(lost) => state.note_unknown_gap(lost.log, lost.offsets.clone()),
             None => {}
         }
     }

@@ -33,8 +33,8 @@ pub use crate::statistics::{
     EngineStats, Health, HistogramSnapshot, IndexMemory, JobDelay, Metric, StoredBytes,
 };
 use crate::transaction::{BatchKind, Isolation, ProducerStatus};
+pub use crate::unknown_gaps::SKIPPED_RANGES_MAX;
 use crate::unknown_gaps::{self, GapRow};
-pub use crate::unknown_gaps::{SKIPPED_RANGES_MAX, UnknownGaps};
 
 /// Identifies a log, the unit of ordering. The caller assigns ids and must not reuse the id of a
 /// dropped log.
@@ -909,18 +909,18 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
 
     /// Returns how often `log` can have lost an unknown number of its last records, in a power loss, in a
     /// repair, or in a crash if it is in memory (ADR 122).
-    fn unknown_gaps(&self, log: LogId) -> UnknownGaps {
+    fn unknown_gaps(&self, log: LogId) -> u64 {
         GapRow::decode(self.get(unknown_gaps::TABLE, &log.0.to_be_bytes())).gaps
     }
 
     /// Returns the ascending offsets that `log` has skipped after a crash or in a repair, so that none is
-    /// used twice (ADR 124). Their number says nothing about the number of lost records.
+    /// used twice (ADR 122). Their number says nothing about the number of lost records.
     fn skipped_offsets(&self, log: LogId) -> Vec<Range<Offset>> {
         GapRow::decode(self.get(unknown_gaps::TABLE, &log.0.to_be_bytes())).skipped
     }
 
     /// Returns the Unix time of the last repair or recovery that can have lost table rows, such as the
-    /// checkpoints of tasks, until an operator clears its damage (ADR 124). The view of a tenant has none.
+    /// checkpoints of tasks, until an operator clears its damage (ADR 122). The view of a tenant has none.
     fn rows_lost_at_ms(&self) -> Option<i64> {
         let row = self.get(unknown_gaps::TABLE, unknown_gaps::ROWS_KEY)?;
         let at_ms = i64::from_be_bytes(*row.first_chunk()?);
@@ -929,8 +929,8 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
 
     /// Returns the write that adds a power loss before this start to [`Engine::unknown_gaps`], and the
     /// number of affected logs. `boot_id` changes when the machine starts. Without it, every crash counts.
-    /// `gap_id` must be random. The write also stores the [`Engine::skipped_offsets`] of this start.
-    fn power_loss_ops(&self, _boot_id: Option<Bytes>, _gap_id: u64) -> (Vec<Op>, usize) {
+    /// The write also stores the [`Engine::skipped_offsets`] of this start.
+    fn power_loss_ops(&self, _boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
         (Vec::new(), 0)
     }
 

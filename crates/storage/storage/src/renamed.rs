@@ -16,7 +16,7 @@ use model::subject::Subject;
 use crate::engine::{
     Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, IndexMemory,
     LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
-    StoredBytes, SubjectSpan, SubmitError, Table, UnknownGaps, WriteBatch,
+    StoredBytes, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 use crate::log_part::{LogPart, PartRequest};
 use crate::transaction::{Isolation, ProducerStatus};
@@ -150,7 +150,7 @@ impl Engine for RenamingEngine {
         fn purge_lost(below: Offset) -> Result<u64, SubmitError>;
         fn epochs() -> Vec<(u64, Offset)>;
         fn repair_losses() -> Vec<Range<Offset>>;
-        fn unknown_gaps() -> UnknownGaps;
+        fn unknown_gaps() -> u64;
         fn skipped_offsets() -> Vec<Range<Offset>>;
         fn deleted(range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
         fn excluded(range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;

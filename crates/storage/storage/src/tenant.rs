@@ -19,7 +19,7 @@ use model::subject::Subject;
 use crate::engine::{
     Bounds, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats, IndexMemory,
     LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
-    SubjectSpan, SubmitError, Table, UnknownGaps, WriteBatch,
+    SubjectSpan, SubmitError, Table, WriteBatch,
 };
 use crate::log_part::{LogPart, PartRequest};
 use crate::namespace::{LOG_BITS, ROWS, shared_key, tenant_of_log};
@@ -303,7 +303,7 @@ impl Engine for TenantEngine {
         self.engine.repair_losses(self.log(log))
     }
 
-    fn unknown_gaps(&self, log: LogId) -> UnknownGaps {
+    fn unknown_gaps(&self, log: LogId) -> u64 {
         self.engine.unknown_gaps(self.log(log))
     }
 

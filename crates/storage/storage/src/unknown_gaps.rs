@@ -1,12 +1,12 @@
 //! The number of times that a log can have lost an unknown number of its last records (ADR 122), and the
-//! offsets that it has skipped so that none is used twice (ADR 124).
+//! offsets that it has skipped so that none is used twice.
 //!
 //! An `async` log can lose such records if the machine stops without a clean shutdown, a log in memory in any
 //! crash, and any log if a repair cannot read the WAL after its last record. The end of the last lease that a
 //! start has examined is stored too, because a log without a later write skips the same lease at every start.
 //!
 //! ```text
-//! [log: u64 BE] -> [gaps: u64 BE][end of the last skipped lease: u64 BE][last id: u64 BE][repair id: u64 BE]
+//! [log: u64 BE] -> [gaps: u64 BE][end of the last skipped lease: u64 BE]
 //!                  ([first skipped offset: u64 BE][end: u64 BE])*
 //! "boot"        -> the boot id of the machine at the last start
 //! "rows"        -> [Unix time in ms: i64 BE] of the last repair that can have lost table rows
@@ -28,30 +28,11 @@ pub(crate) const ROWS_KEY: &[u8] = b"rows";
 /// as drops for a copier that has not passed them.
 pub const SKIPPED_RANGES_MAX: usize = 32;
 
-/// The gaps of unknown size of one log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct UnknownGaps {
-    /// The number of gaps. A restore takes it back.
-    pub count: u64,
-    /// The random id of the last gap, which a restored log does not repeat (ADR 124). It is `None` without
-    /// gaps.
-    pub last_id: Option<u64>,
-    /// The id of the last gap for which a repair has not found the end of the log. Unlike a power loss, it
-    /// can keep the rows that were written after the lost records. All logs of one repair have one id.
-    pub repair_id: Option<u64>,
-}
-
-impl UnknownGaps {
-    /// Adds a gap.
-    pub(crate) fn add(&mut self, id: u64) {
-        (self.count, self.last_id) = (self.count + 1, Some(id));
-    }
-}
-
 /// The row of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GapRow {
-    pub(crate) gaps: UnknownGaps,
+    /// The number of gaps. A restore takes it back.
+    pub(crate) gaps: u64,
     pub(crate) lease_end: u64,
     /// See [`Engine::skipped_offsets`](crate::Engine::skipped_offsets).
     pub(crate) skipped: Vec<Range<u64>>,
@@ -60,17 +41,13 @@ pub(crate) struct GapRow {
 impl GapRow {
     pub(crate) fn decode(row: Option<Bytes>) -> Self {
         let mut row = row.unwrap_or_default();
-        let [count, lease_end, last_id, repair_id] =
-            std::array::from_fn(|_| row.try_get_u64().unwrap_or(0));
-        let (last_id, repair_id) =
-            ((count > 0).then_some(last_id), (repair_id != 0).then_some(repair_id));
+        let [gaps, lease_end] = std::array::from_fn(|_| row.try_get_u64().unwrap_or(0));
         let skipped = epochs::decode(&row).into_iter().map(|(first, end)| first..end).collect();
-        Self { gaps: UnknownGaps { count, last_id, repair_id }, lease_end, skipped }
+        Self { gaps, lease_end, skipped }
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let UnknownGaps { count, last_id, repair_id } = self.gaps;
-        let fields = [count, self.lease_end, last_id.unwrap_or(0), repair_id.unwrap_or(0)];
+        let fields = [self.gaps, self.lease_end];
         let skipped = self.skipped.iter().flat_map(|range| [range.start, range.end]);
         fields.into_iter().chain(skipped).flat_map(u64::to_be_bytes).collect()
     }
@@ -88,8 +65,7 @@ mod tests {
 
     #[test]
     fn row_round_trips() {
-        let gaps = UnknownGaps { count: 2, last_id: Some(7), repair_id: Some(5) };
-        let row = GapRow { gaps, lease_end: 9, skipped: vec![1..3, 4..9] };
+        let row = GapRow { gaps: 2, lease_end: 9, skipped: vec![1..3, 4..9] };
         assert_eq!(GapRow::decode(Some(row.encode())), row);
     }
 

@@ -74,12 +74,18 @@ def check_bursts(origin, receiver, name):
     for start in (0, 100, 200):
         send(origin, [("store/a", number) for number in numbers(start, start + 100)])
         arrived = await_last(receiver, name, str(start + 99))
-    await_site(Api(receiver), dropped_records=301 - len(arrived))
+    missing = 301 - len(arrived)
+
+    def is_reported():
+        site = Api(receiver).get("sites/s1")
+        return site["dropped_records"] == missing or (site["dropped_records"] < missing and site["gaps"] > 0)
+
+    wait_until(is_reported, f"{missing} records are reported")
 
 
 @pytest.mark.parametrize(
     "config",
-    [{"subjects": ["store.>", "local.>"], "max_msgs": 5}, {"max_msgs_per_subject": 5}],
+    [{"subjects": ["store.>", "local.>"], "max_msgs": 5}, {"max_msgs_per_subject": 5, "max_msgs": 5}],
     ids=["filtered", "per_subject"],
 )
 def test_bursts_in_a_stream_of_the_site_are_counted(network, config):

@@ -1,10 +1,10 @@
-"""The offsets that a log skips after a crash or in a repair are not counted as records (ADR 124)."""
+"""The offsets that a log skips after a crash or in a repair are not counted as records (ADR 122)."""
 
 import pytest
 from test_jetstream_sources import Streams
 from test_sync import await_site, numbers
 from test_sync_gaps import await_last, site_with_stream
-from test_sync_losses import lose, needs_repair
+from test_sync_losses import needs_repair
 from test_sync_recovery import EXTERNAL
 from test_sync_unknown_gaps import lose_end
 
@@ -63,12 +63,12 @@ def test_every_copier_counts_only_the_records_that_its_origin_has_removed(networ
     Streams(hub).publish("S.a", "last")
     for server, name in copies:
         await_last(server, name, "last")
-    wait_for_status(hub, "pipelines/p", expired=5, unknown_gaps=gaps)
-    await_site(Api(site), dropped_records=5, unknown_gaps=gaps, seconds=20)
+    wait_for_status(hub, "pipelines/p", expired=5, gaps=gaps)
+    await_site(Api(site), dropped_records=5, gaps=gaps, seconds=20)
 
     def counts():
         mirror = Streams(leaf).info("copy")["mirror"]
-        return mirror.get("dropped", 0), mirror.get("unknown_gaps", 0)
+        return mirror.get("dropped", 0), mirror.get("gaps", 0)
 
     wait_until(lambda: counts() == (5, gaps), "the mirror has counted its losses", 20)
 
@@ -104,23 +104,3 @@ def test_full_buffer_counts_only_the_records_that_a_repaired_stream_has_removed(
     assert missing > 0
     for server in (hub, site):
         await_site(Api(server), dropped_records=missing, backlog_records=0, seconds=20)
-
-
-@needs_repair
-@pytest.mark.parametrize("changed", ['"S/+"', '"S/b"'])
-def test_download_with_a_changed_filter_counts_the_losses_under_the_former_one_once(network, changed):
-    hub, site = network.hub(stream("S", partitions=1)), network.site(down=["S/a"])
-    for payload in ("first", "a lost record", "later"):
-        Streams(hub).publish("S.a", payload)
-        await_last(site, "sync-down", payload)
-    site.more = site.more.replace('"S/a"', changed)
-    lose(site, "a lost record")
-    Streams(hub).publish("S.b", "second filter")
-    await_last(site, "sync-down", "second filter")
-    await_site(Api(site), dropped_records=1, seconds=20)
-    site.stop()
-    site.more = site.more.replace(changed, '"S/#"')
-    site.start()
-    Streams(hub).publish("S.b.c", "third filter")
-    await_last(site, "sync-down", "third filter")
-    await_site(Api(site), dropped_records=0, seconds=20)

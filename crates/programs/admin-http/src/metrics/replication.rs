@@ -22,7 +22,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, replication: &Replication) ->
     family.sample(&[("result", "skipped")], totals.skipped)?;
     family.sample(&[("result", "missed")], totals.missed)?;
     let help = "Times that a mirror or source can have lost an unknown number of records.";
-    out.counter("stream_sources_unknown_gaps_total", help, totals.unknown_gaps)?;
+    out.counter("stream_sources_gaps_total", help, totals.gaps)?;
     let mut all = replication.hub.loaded_sites();
     all.extend(replication.site.iter().map(|own| ("".into(), own.status())));
     sites(out, all.iter().map(|(tenant, site)| (&**tenant, site)).collect())
@@ -51,11 +51,9 @@ fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Re
     out.counter("sync_uploaded_records_total", help, sum(|site| site.uploaded_records))?;
     let help = "Records that were removed from a buffer before their upload, or were too large.";
     out.counter("sync_dropped_records_total", help, sum(|site| site.dropped_records))?;
-    let help = "Records of unknown subjects that were removed before they could be uploaded.";
-    out.gauge("sync_possibly_dropped_records", help, sum(|site| site.possibly_dropped_records))?;
     let help =
         "Times that the uploads or downloads of a site can have lost an unknown number of records.";
-    out.gauge("sync_unknown_gaps", help, sum(|site| site.unknown_gaps))?;
+    out.gauge("sync_gaps", help, sum(|site| site.gaps))?;
     sites.sort_by_key(|(_, site)| Reverse((site.backlog_records, site.dropped_records)));
     let (largest, now_ms) = (&sites[..sites.len().min(TOP_COUNT)], service::now_ms());
     let mut each = |name: &str, help: &str, value: &dyn Fn(&Site) -> u64| -> fmt::Result {

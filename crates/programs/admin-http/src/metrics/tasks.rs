@@ -23,9 +23,7 @@ const COUNTERS: [Counter; 8] = [
     ("records_expired", "Offsets that were removed before they were read.", |status| {
         status.expired
     }),
-    ("unknown_gaps", "Times that an unknown number of records can have been lost.", |status| {
-        status.unknown_gaps
-    }),
+    ("gaps", "Times that an unknown number of records can have been lost.", |status| status.gaps),
     ("failures", "Failures that were followed by a retry.", |status| status.failures),
 ];
 
@@ -36,13 +34,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt
         .map(|monitor| monitor.status());
     let (pipelines, connectors): (Vec<_>, Vec<_>) = all.partition(|one| one.remote.is_none());
     encode_kind(out, "pipeline", &pipelines)?;
-    encode_kind(out, "connector", &connectors)?;
-    let help = "Times that a Kafka source has continued without verifying the remote history.";
-    let mut family = out.counters("connector_unverified_resumes_total", help)?;
-    for status in &connectors {
-        family.sample(&labels(status), status.unverified_resumes)?;
-    }
-    Ok(())
+    encode_kind(out, "connector", &connectors)
 }
 
 fn labels(status: &StreamTaskStatus) -> [(&str, &str); 2] {

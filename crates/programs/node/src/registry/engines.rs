@@ -50,10 +50,8 @@ pub fn open(config: &Config) -> Result<Arc<dyn storage::Engine>, EngineOpenError
 /// Logs and stores that `async` streams can have lost records, if the machine has stopped without a clean
 /// shutdown of the server. Call it before the first write. Blocks.
 pub fn note_power_loss(engine: &dyn storage::Engine) {
-    // Without random bytes, the copiers still notice the higher number of gaps.
-    let gap_id = getrandom::u64().unwrap_or_default();
     let (mut ops, partitions) =
-        engine.power_loss_ops(crate::os::process::boot_id().map(Into::into), gap_id);
+        engine.power_loss_ops(crate::os::process::boot_id().map(Into::into));
     if partitions > 0 {
         tracing::warn!(
             "{partitions} partitions with the durability async have a gap of unknown size, because \

@@ -46,7 +46,6 @@ pub struct Replication {
     pub hub: Arc<Hub>,
     /// The synchronization with a hub, if this server is a site.
     pub site: Option<Arc<Site>>,
-    context: ServiceContext,
 }
 
 impl Replication {
@@ -76,14 +75,7 @@ impl Replication {
         RUNNING.lock().unwrap_or_else(PoisonError::into_inner).push(running);
         let gap_alarm = Arc::downgrade(context.gap_alarm());
         GAP_ALARMS.lock().unwrap_or_else(PoisonError::into_inner).push(gap_alarm);
-        let context = context.clone();
-        Ok(Self { sources: SourceService::start(context.clone()), hub, site, context })
-    }
-
-    /// Makes all copiers count the records that a stream of a tenant may have given up.
-    pub fn report_losses(&self, tenant: &Arc<str>) {
-        self.context.report_losses();
-        self.hub.report_losses(tenant);
+        Ok(Self { sources: SourceService::start(context.clone()), hub, site })
     }
 
     /// Returns the state of this server if it is a site. While it is offline, its error can be the

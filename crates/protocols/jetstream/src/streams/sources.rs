@@ -346,7 +346,7 @@ fn source_info(
             info[field] = value.clone();
         }
     }
-    for field in ["dropped", "unknown_gaps"] {
+    for field in ["dropped", "gaps"] {
         if let Some(count @ 1..) = progress[field].as_u64() {
             info[field] = count.into();
         }

@@ -5,7 +5,7 @@
 //! created again (KIP-516), and the leader epoch shows a truncated log (KIP-320). A restored broker
 //! keeps its topic ids and can reuse an epoch, so the source also compares the last record of each
 //! partition whenever it connects (ADR 63). If that record is removed, no request can tell a restore from
-//! retention, and the source reports that it has not verified the history (ADR 124).
+//! retention, and the source continues at its offset.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -156,17 +156,6 @@ pub(super) fn check_code(
     Err(connection.failed(format_args!("topic {topic} {cause} (error code {code})")))
 }
 
-/// The result of comparing a [`Cursor`] with its partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Comparison {
-    /// The partition has the last record of the cursor, or the cursor has passed no offset.
-    Same,
-    /// The partition has another history.
-    Diverged,
-    /// There is no record to compare.
-    Unverified,
-}
-
 /// A broker, with the partitions of the topic that it leads.
 struct Leader<'a> {
     connection: Connection<'a>,
@@ -232,37 +221,29 @@ impl Leader<'_> {
         offset.ok_or_else(|| self.connection.failed("its response lacks an offset"))
     }
 
-    /// Finds out whether a partition has the history that `cursor` belongs to. It notes the last record,
+    /// Returns `true` if a partition has another history than `cursor`. It notes the last record,
     /// if the cursor has none.
-    async fn compare(
-        &mut self,
-        index: usize,
-        cursor: &mut Cursor,
-    ) -> Result<Comparison, TaskError> {
-        let Some(previous) = cursor.offset.checked_sub(1) else { return Ok(Comparison::Same) };
+    async fn has_diverged(&mut self, index: usize, cursor: &mut Cursor) -> Result<bool, TaskError> {
+        let Some(previous) = cursor.offset.checked_sub(1) else { return Ok(false) };
         let offset = cursor.last.map_or(previous, |(offset, _)| offset);
         let result = self.fetch_batch(index, offset).await?;
         if result.error_code == OUT_OF_RANGE {
             let is_removed = self.offset(index, EARLIEST).await? > offset;
-            return Ok(if is_removed { Comparison::Unverified } else { Comparison::Diverged });
+            return Ok(!is_removed);
         }
         if result.high_watermark < cursor.offset.cast_signed() {
             // Either the log is shorter, or a new leader has not advanced its high watermark yet.
             if self.fetch_batch(index, cursor.offset).await?.error_code == OUT_OF_RANGE {
-                return Ok(Comparison::Diverged);
+                return Ok(true);
             }
             check_code(&self.connection, self.topic, ErrorCode::LeaderNotAvailable.number())?;
         }
         let found = record_at(result.records.unwrap_or_default().into_bytes(), offset);
         let found = found.map_err(|error| self.invalid_batch(index, offset, error))?;
         // Compaction can have removed the record.
-        let Some(record) = found else { return Ok(Comparison::Unverified) };
+        let Some(record) = found else { return Ok(false) };
         let last = (offset, fingerprint(&record));
-        Ok(match cursor.last.replace(last) {
-            Some(stored) if stored == last => Comparison::Same,
-            Some(_) => Comparison::Diverged,
-            None => Comparison::Unverified,
-        })
+        Ok(cursor.last.replace(last).is_some_and(|stored| stored != last))
     }
 
     fn invalid_batch(&self, index: usize, offset: u64, error: BatchError) -> TaskError {
@@ -334,11 +315,9 @@ impl<'a> KafkaSource<'a> {
                 }
             }
         }
-        let unverified = source.check_history().await?;
+        source.check_history().await?;
         local.save(&source.checkpoint()).await?;
-        if stored.is_some() {
-            source.report_unverified(&unverified);
-        } else if start == Start::New && source.monitor.can_have_lost_checkpoint() {
+        if stored.is_none() && start == Start::New && source.monitor.can_have_lost_checkpoint() {
             source.monitor.count_lost_checkpoint();
         }
         Ok(source)
@@ -375,34 +354,19 @@ impl<'a> KafkaSource<'a> {
         Ok(())
     }
 
-    /// Starts again in each partition that has another history. Returns the partitions whose history
-    /// cannot be verified.
-    async fn check_history(&mut self) -> Result<Vec<usize>, TaskError> {
-        let mut unverified = Vec::new();
+    /// Starts again in each partition that has another history.
+    async fn check_history(&mut self) -> Result<(), TaskError> {
         for at in 0..self.leaders.len() {
             for index in self.leaders[at].partitions.clone() {
                 let (leader, cursor) = (&mut self.leaders[at], &mut self.cursors[index]);
-                match leader.compare(index, cursor).await? {
-                    Comparison::Same => {}
-                    Comparison::Unverified => unverified.push(index),
-                    Comparison::Diverged => {
-                        let first = leader.offset(index, EARLIEST).await?;
-                        self.restart(index, first);
-                    }
+                if leader.has_diverged(index, cursor).await? {
+                    let first = leader.offset(index, EARLIEST).await?;
+                    self.restart(index, first);
                 }
             }
         }
         self.topic_id = Some(self.metadata.id);
-        Ok(unverified)
-    }
-
-    /// Counts and logs that the source continues in partitions whose history it has not verified.
-    fn report_unverified(&self, partitions: &[usize]) {
-        let Some(first) = partitions.iter().min() else { return };
-        let (topic, count) = (self.name, partitions.len());
-        self.monitor.count_unverified(format_args!(
-            "topic {topic} in {count} of its partitions, such as partition {first}"
-        ));
+        Ok(())
     }
 
     /// Reads a partition from its first offset. Epochs can be reused, so the offset at which the two
@@ -429,8 +393,7 @@ impl<'a> KafkaSource<'a> {
             }
         }
         if is_doubtful {
-            let unverified = self.check_history().await?;
-            self.report_unverified(&unverified);
+            self.check_history().await?;
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use broker_api::{
     CopyOrigin, PartitionRef, RequestError, SOURCES_SERVICE, StreamRef, StreamViolation,
 };
-use service::task::{Commit, CopyTask, LossWatch, copy, encode_position};
+use service::task::{Commit, CopyTask, copy, encode_position};
 use service::{Backoff, ServiceContext};
 use tokio::time::Instant;
 
@@ -71,11 +71,8 @@ impl Copier {
 
     /// Copies records until the receiving stream is deleted.
     pub(super) async fn run(&self) {
-        let count =
-            |client| async move { self.state.read_position(&self.plan, &client).await.map(drop) };
         tokio::select! {
             biased;
-            never = LossWatch::new(&self.context).run(&self.plan.tenant, count) => match never {},
             never = self.follow_subjects() => match never {},
             () = self.repeat_attempts() => {}
         }

@@ -164,12 +164,8 @@ pub(super) struct Position {
     pub(super) copied: CopyPosition,
     /// The number of records that were too large, or were removed before they were copied.
     pub(super) dropped: u64,
-    /// See [`service::task::Missed::possibly_dropped`].
-    pub(super) possibly_dropped: u64,
-    /// The gaps of unknown size. In the buffer of a site, each has its own key, so that a restored site
-    /// does not repeat an earlier count.
-    #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
-    pub(super) gaps: DropCounts,
+    /// The number of other possible losses.
+    pub(super) gaps: u64,
     /// For the buffer of a site, the records of `dropped` by epoch.
     #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
     pub(super) drops: DropCounts,
@@ -253,7 +249,7 @@ impl Position {
     pub(super) fn without_counted(&mut self, span: &Span, mut missed: Missed) -> Missed {
         for counted in self.counted_ahead.iter_mut().filter(|counted| counted.epoch == span.epoch) {
             // After a restart, the subject of a counted record is no longer known.
-            for records in [&mut missed.dropped, &mut missed.possibly_dropped] {
+            for records in [&mut missed.dropped, &mut missed.uncertain] {
                 let known = counted.records.min(*records);
                 (*records, counted.records) = (*records - known, counted.records - known);
             }
@@ -273,8 +269,7 @@ impl Position {
 pub(crate) struct SourceDrops {
     pub(crate) dropped: DropCounts,
     /// It has one key, which stands for the source.
-    pub(crate) possibly_dropped: DropCounts,
-    pub(crate) unknown_gaps: DropCounts,
+    pub(crate) gaps: DropCounts,
 }
 
 /// Reads the counts of one source of a site's buffer.
@@ -284,10 +279,6 @@ pub(crate) async fn dropped_by(
     source: &StreamSource,
 ) -> Result<SourceDrops, CopyError> {
     let position = Position::read(client, target, source).await?.value;
-    let possibly_dropped = vec![(stable_hash(&source.key()) as u64, position.possibly_dropped)];
-    Ok(SourceDrops {
-        possibly_dropped: DropCounts(possibly_dropped),
-        unknown_gaps: position.gaps,
-        dropped: position.drops,
-    })
+    let gaps = DropCounts(vec![(stable_hash(&source.key()) as u64, position.gaps)]);
+    Ok(SourceDrops { dropped: position.drops, gaps })
 }

@@ -199,10 +199,10 @@ impl Reader for RemoteReader<'_> {
         let has_epochs = epochs.is_some();
         let lost = Vec::deserialize(&info["lost_offsets"]).unwrap_or_default();
         let unknown_gaps = info["unknown_gaps"].as_u64().unwrap_or(0);
-        let (epochs, gap_id) = (epochs.unwrap_or_default(), info["gap_id"].as_u64());
+        let epochs = epochs.unwrap_or_default();
         let mut skipped = Vec::deserialize(&info["skipped_offsets"]).unwrap_or_default();
         skipped.drain(..skipped.len().saturating_sub(SKIPPED_RANGES_MAX));
-        let history = History { first, end, epochs, lost, skipped, unknown_gaps, gap_id };
+        let history = History { first, end, epochs, lost, skipped, unknown_gaps };
         let configured = limit("first_seq").and_then(offset).unwrap_or(0);
         Ok(Origin {
             identity: format!("{created:.64}"),

@@ -9,8 +9,8 @@ use broker_api::{CopyOrigin, NewRecord, StreamSource};
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use service::task::{
-    CopyPosition, GapAlarm, GapCount, Gaps, Missed, RemovalRules, SeenOffsets, Span,
-    count_removals, log_destination_gap, log_lost_position, log_origin_gap,
+    CopyPosition, GapAlarm, Gaps, Missed, RemovalRules, SeenOffsets, Span, count_removals,
+    log_lost_position, log_origin_gap,
 };
 use service::{LocalClient, calls, now_ms};
 use tokio::time::Instant;
@@ -46,7 +46,7 @@ pub(super) struct Counters {
     pub(super) copied: AtomicU64,
     pub(super) skipped: AtomicU64,
     pub(super) missed: AtomicU64,
-    pub(super) unknown_gaps: AtomicU64,
+    pub(super) gaps: AtomicU64,
     pub(super) gap_alarm: Arc<GapAlarm>,
 }
 
@@ -54,7 +54,7 @@ impl Counters {
     /// Counts gaps of unknown size, and raises their alarm. A site has its own metric and alarm.
     fn count_gaps(&self, plan: &Plan, gaps: u64) {
         if gaps > 0 && !plan.is_upload() {
-            self.unknown_gaps.fetch_add(gaps, Ordering::Relaxed);
+            self.gaps.fetch_add(gaps, Ordering::Relaxed);
             self.gap_alarm.raise(&plan.tenant, plan);
         }
     }
@@ -66,12 +66,8 @@ pub(super) struct SourceState {
     pub(super) progress: Mutex<Progress>,
     /// The stored [`Position::dropped`].
     dropped: AtomicU64,
-    /// The sum of the stored [`Position::gaps`].
-    unknown_gaps: AtomicU64,
-    /// The number of gaps of unknown size in the receiving stream.
-    target_gaps: AtomicU64,
-    /// The number of copies that the receiving stream has lost in repairs and recoveries.
-    lost_copies: AtomicU64,
+    /// The stored [`Position::gaps`].
+    gaps: AtomicU64,
     pub(super) counters: Arc<Counters>,
     pub(super) seen: SeenOffsets,
     /// See [`RemovalRules::excluded`].
@@ -85,41 +81,14 @@ impl SourceState {
         Self { counters, ..Self::default() }
     }
 
-    /// Returns the number of records that the source has missed, or whose copies were lost.
+    /// Returns the number of records that the source has missed.
     pub(super) fn dropped(&self) -> u64 {
-        let lost = self.lost_copies.load(Ordering::Relaxed);
-        self.dropped.load(Ordering::Relaxed).saturating_add(lost)
+        self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of gaps of unknown size in the origin and in the receiving stream.
-    pub(super) fn unknown_gaps(&self) -> u64 {
-        let of_target = self.target_gaps.load(Ordering::Relaxed);
-        self.unknown_gaps.load(Ordering::Relaxed).saturating_add(of_target)
-    }
-
-    /// Reads the position, and counts the copies that the receiving stream has lost.
-    pub(super) async fn read_position(
-        &self,
-        plan: &Plan,
-        client: &LocalClient,
-    ) -> Result<Stored<Position>, CopyError> {
-        let stored = Position::read(client, &plan.target, &plan.source).await?;
-        // The upload counts the losses of the buffer, because the hub may have these records already.
-        if !plan.is_upload() {
-            let lost = stored.count_lost_copies(client).await?;
-            if lost.new > 0 {
-                self.counters.missed.fetch_add(lost.new, Ordering::Relaxed);
-                let records = lost.new;
-                tracing::warn!("{plan} has lost up to {records} copies in a repair or a recovery");
-            }
-            if lost.new_gaps > 0 {
-                self.counters.count_gaps(plan, lost.new_gaps);
-                log_destination_gap(plan);
-            }
-            self.lost_copies.fetch_max(lost.total, Ordering::Relaxed);
-            self.target_gaps.fetch_max(lost.total_gaps, Ordering::Relaxed);
-        }
-        Ok(stored)
+    /// Returns the number of other possible losses.
+    pub(super) fn gaps(&self) -> u64 {
+        self.gaps.load(Ordering::Relaxed)
     }
 }
 
@@ -133,7 +102,7 @@ pub(super) struct Writer<'a> {
     /// The former filters of a site, each with the offset below which the buffer has got its records.
     former: Vec<(Filter, u64)>,
     /// The gaps of the origin that the sources with these filters have counted.
-    former_gaps: Vec<GapCount>,
+    former_gaps: Option<u64>,
     /// The names of the stored consumers that the sources with these filters can have left.
     pub(super) former_consumers: Vec<String>,
 }
@@ -145,7 +114,7 @@ impl<'a> Writer<'a> {
         state: &'a SourceState,
         client: LocalClient,
     ) -> Result<Self, CopyError> {
-        let mut stored = state.read_position(plan, &client).await?;
+        let mut stored = Position::read(&client, &plan.target, &plan.source).await?;
         if plan.is_mirror && !stored.exists() {
             // A mirror that was restored from a snapshot has records but no position.
             let target = find_partition(&client, plan.target.stream.clone(), 0).await?;
@@ -153,9 +122,8 @@ impl<'a> Writer<'a> {
             stored.value.copied.next = if contents.records > 0 { contents.end } else { 0 };
         }
         let (gaps, former, former_consumers) = (Gaps::default(), Vec::new(), Vec::new());
-        let former_gaps = Vec::new();
         let writer =
-            Self { plan, state, client, stored, gaps, former, former_gaps, former_consumers };
+            Self { plan, state, client, stored, gaps, former, former_gaps: None, former_consumers };
         writer.report_position(0);
         Ok(writer)
     }
@@ -220,7 +188,7 @@ impl<'a> Writer<'a> {
             drops.merge(&position.drops);
             if position.origin == origin.identity {
                 let end = position.copied.common_end(&origin.history);
-                self.former_gaps.push(position.copied.gaps());
+                self.former_gaps = self.former_gaps.max(Some(position.copied.origin_gaps));
                 self.former_consumers.push(self.plan.stored_consumer(&former));
                 self.former.extend(former.filters.into_iter().map(|filter| (filter, end)));
             }
@@ -246,15 +214,6 @@ impl<'a> Writer<'a> {
             same.map(|(_, end)| *end).max().unwrap_or(0)
         };
         self.plan.source.filters.iter().map(end_of).min().unwrap_or(0)
-    }
-
-    /// Returns the state of the origin's gaps that leaves the fewest to count, among that of this source and
-    /// those of its former filters. Without any, the gaps are from before the first read, and not losses.
-    fn counted_gaps(&self, own: Option<GapCount>, now: GapCount) -> GapCount {
-        // A former position is never stored again, so one without an id is older than one with an id.
-        let has_id = own.is_some_and(|own| own.last_id.is_some());
-        let former = self.former_gaps.iter().filter(|former| !has_id || former.last_id.is_some());
-        own.iter().chain(former).copied().min_by_key(|counted| now.since(*counted)).unwrap_or(now)
     }
 
     /// Moves the position to the first record of the origin that is not copied yet. `can_be_lost` is `true`
@@ -289,9 +248,12 @@ impl<'a> Writer<'a> {
             lock(&self.state.excluded).clear();
         }
         position.origin.clone_from(&origin.identity);
-        let own_gaps = is_known.then_some(self.stored.value.copied.gaps());
-        let own_gaps = own_gaps.or(is_replaced.then_some(GapCount::default()));
-        position.copied.set_gaps(self.counted_gaps(own_gaps, history.gaps()));
+        let own_gaps = is_known.then_some(self.stored.value.copied.origin_gaps);
+        // A former position is never stored again, so it can be from before a restore.
+        let former_gaps = self.former_gaps.filter(|gaps| *gaps <= history.unknown_gaps);
+        // The gaps before the first read are not losses.
+        let counted = own_gaps.or(is_replaced.then_some(0)).max(former_gaps);
+        position.copied.origin_gaps = counted.unwrap_or(history.unknown_gaps);
         let new_gaps = position.copied.rewind(history, plan);
         // The records that were removed before the first read are losses if they were wanted already.
         let wanted_from = wanted_from.filter(|_| !is_known);
@@ -299,10 +261,9 @@ impl<'a> Writer<'a> {
         let unwanted_end = if was_wanted { wanted_from.unwrap_or(0) } else { u64::MAX };
         let excluded_end = unwanted_end.min(history.first).max(self.inherited_end(origin));
         self.gaps.exclude(0..excluded_end);
-        let key = plan.key_of(plan.is_upload().then(|| now_ms().cast_unsigned()));
         let can_have_skipped = can_be_lost && !was_wanted && history.first > origin.start;
         let all_gaps = new_gaps.saturating_add(can_have_skipped.into());
-        position.gaps.add(key, all_gaps);
+        position.gaps = position.gaps.saturating_add(all_gaps);
         position.initial_end.get_or_insert(wanted_from.unwrap_or(history.end));
         let counts_gaps = was_wanted && self.can_count_gaps(origin);
         let missed = self.skip(&mut position, origin, history.first, counts_gaps).await?;
@@ -406,7 +367,7 @@ impl<'a> Writer<'a> {
         }
         let missed = self.skip(&mut position, origin, end, self.can_count_gaps(origin)).await?;
         // Other subjects alone are not worth a write.
-        if missed == 0 && position.possibly_dropped == self.stored.value.possibly_dropped {
+        if missed == 0 && position.gaps == self.stored.value.gaps {
             return Ok(());
         }
         self.save(position, missed).await
@@ -446,7 +407,7 @@ impl<'a> Writer<'a> {
                 let missed =
                     self.count_removals(position, origin, offsets, &received, counts_gaps).await?;
                 let missed = position.without_counted(&span, missed);
-                position.possibly_dropped += missed.possibly_dropped;
+                position.gaps += u64::from(missed.uncertain > 0);
                 dropped = missed.dropped;
             } else {
                 // The expected offsets include the lost ones.
@@ -501,11 +462,11 @@ impl<'a> Writer<'a> {
     /// Reports the stored position, which has passed `missed` removed records.
     pub(super) fn report_position(&self, missed: u64) {
         let (plan, position) = (self.plan, &self.stored.value);
-        let SourceState { dropped, unknown_gaps, counters, seen, excluded, .. } = self.state;
+        let SourceState { dropped, gaps, counters, seen, excluded, .. } = self.state;
         seen.forget_below(position.copied.next);
         lock(excluded).retain(|range| range.end > position.copied.next);
         dropped.store(position.dropped, Ordering::Relaxed);
-        unknown_gaps.store(position.gaps.total(), Ordering::Relaxed);
+        gaps.store(position.gaps, Ordering::Relaxed);
         counters.missed.fetch_add(missed, Ordering::Relaxed);
         if missed > 0 && WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(

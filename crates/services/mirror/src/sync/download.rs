@@ -8,13 +8,14 @@ use broker_api::{PartitionRef, RequestError, StreamRef};
 use model::filter::Filter;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    Commit, CopyPosition, CopyTask, copy, encode_position, log_destination_gap, log_lost_position,
-    log_origin_gap,
+    Commit, CopyPosition, CopyTask, copy, encode_position, log_lost_position, log_origin_gap,
 };
 use service::{LocalClient, ServiceContext};
 
 use super::fitting::RecordLimits;
-use super::frame::{DownloadPosition, Entry, FORMER_MAX, FormerFilter, Operation, ResponseHead};
+use super::frame::{
+    DownloadPosition, Entry, FORMER_MAX, FormerFilter, Losses, Operation, ResponseHead,
+};
 use super::retained::set_retained;
 use super::uplink::Uplink;
 use crate::error::CopyError;
@@ -64,29 +65,16 @@ impl DownloadCheckpoint {
     }
 }
 
-/// The losses that one step of a download has found.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct DownloadLosses {
-    /// The number of records that were too large, or were removed or lost.
-    pub(super) records: u64,
-    /// The number of gaps of unknown size in the stream of the hub or of the site.
-    pub(super) unknown_gaps: u64,
-}
-
 /// Downloads records until an error occurs. `on_progress` gets the losses after each response.
 pub(super) async fn download(
     context: &ServiceContext,
     uplink: &Uplink,
     filter: &Filter,
-    mut on_progress: impl FnMut(DownloadLosses) + Send,
+    mut on_progress: impl FnMut(Losses) + Send,
 ) -> Result<Infallible, CopyError> {
     let client = &uplink.client;
     let (partition, captured) = find_target(client, filter).await?;
     let stored = DownloadCheckpoint::read(client, &partition, filter).await?;
-    let lost = count_lost(client, &stored, filter).await?;
-    if lost != DownloadLosses::default() {
-        on_progress(lost);
-    }
     let (former, former_gaps) = Box::pin(find_former(uplink, &partition, filter)).await?;
     let copied = Some(stored.value.copied.clone());
     let on_progress = &mut on_progress;
@@ -103,38 +91,6 @@ pub(super) async fn download(
         on_progress,
     };
     copy(&mut task, context.memory("")).await
-}
-
-/// Returns the losses of the stream that stores the downloads, since the last count.
-pub(super) async fn lost_downloads(
-    client: &LocalClient,
-    filter: &Filter,
-) -> Result<DownloadLosses, CopyError> {
-    let (partition, _) = find_target(client, filter).await?;
-    let stored = DownloadCheckpoint::read(client, &partition, filter).await?;
-    count_lost(client, &stored, filter).await
-}
-
-/// Counts each loss of a partition once, whichever filters have downloaded into it.
-async fn count_lost(
-    client: &LocalClient,
-    stored: &Stored<DownloadCheckpoint>,
-    filter: &Filter,
-) -> Result<DownloadLosses, CopyError> {
-    static COUNTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _turn = COUNTING.lock().await;
-    // This checkpoint exists once any download has begun in the partition.
-    let mut common =
-        Stored::<bool>::read(client, stored.slot.partition().clone(), "sync/down".into()).await?;
-    let lost = common.count_lost_copies(client).await?;
-    if !common.exists() {
-        common.save(client, true).await?;
-        return Ok(DownloadLosses::default());
-    }
-    if lost.new_gaps > 0 {
-        log_destination_gap(format_args!("the download of {filter}"));
-    }
-    Ok(DownloadLosses { records: lost.new, unknown_gaps: lost.new_gaps })
 }
 
 /// Returns the partition that stores the downloads of a filter, and the filters of its stream.
@@ -163,7 +119,7 @@ struct DownloadTask<'a> {
     can_be_lost: bool,
     /// The epochs that the first request sends, so that the hub finds a fork.
     copied: Option<Vec<(u32, CopyPosition)>>,
-    on_progress: &'a mut (dyn FnMut(DownloadLosses) + Send),
+    on_progress: &'a mut (dyn FnMut(Losses) + Send),
 }
 
 /// The records of one response, and the position after them.
@@ -171,9 +127,9 @@ struct DownloadBatch {
     entries: Vec<Entry>,
     limits: RecordLimits,
     checkpoint: DownloadCheckpoint,
-    /// The number of records that the position has passed and that `entries` does not have.
-    skipped: u64,
-    unknown_gaps: u64,
+    /// The losses that the position has passed, and the new gaps of the origin among them.
+    losses: Losses,
+    origin_gaps: u64,
     /// `true` if the download starts after some records, although it can have had a position.
     can_have_skipped: bool,
 }
@@ -198,7 +154,7 @@ impl CopyTask for DownloadTask<'_> {
             frame_bytes: uplink.frame_bytes,
         };
         let response = uplink.request(uplink.encode(request, []), 2 * DOWNLOAD_WAIT).await?;
-        let (ResponseHead::Records(mut position, mut skipped), records) = response else {
+        let (ResponseHead::Records(mut position, mut losses), records) = response else {
             return Err(CopyError::unexpected_reply());
         };
         let mut entries = records.decode().map_err(CopyError::other)?;
@@ -209,7 +165,7 @@ impl CopyTask for DownloadTask<'_> {
         // A stream for `a.>` is accepted for the filter `a/#`, but cannot store the subject `a`.
         let received = entries.len();
         entries.retain(|(subject, _)| self.captured.iter().any(|filter| filter.matches(subject)));
-        skipped += (received - entries.len()) as u64;
+        losses.add(Losses { records: (received - entries.len()) as u64, gaps: 0 });
         self.former.retain(|former| former.stream == position.stream);
         // The records that were removed after the last download of a former filter are losses.
         for (partition, next) in position.offsets.iter_mut().filter(|_| is_new) {
@@ -220,13 +176,15 @@ impl CopyTask for DownloadTask<'_> {
         let can_have_skipped = is_new && self.can_be_lost && has_removed;
         let (checkpoint, gaps) = self.stored.value.after(position);
         // The gaps before the first download are not losses.
-        let unknown_gaps = if is_new { self.former_gaps } else { gaps };
+        let origin_gaps = if is_new { self.former_gaps } else { gaps };
+        losses
+            .add(Losses { records: 0, gaps: origin_gaps.saturating_add(can_have_skipped.into()) });
         Ok(DownloadBatch {
             entries,
             limits: RecordLimits::NONE,
             checkpoint,
-            skipped,
-            unknown_gaps,
+            losses,
+            origin_gaps,
             can_have_skipped,
         })
     }
@@ -258,15 +216,15 @@ impl CopyTask for DownloadTask<'_> {
 
     async fn acknowledge(&mut self, batch: DownloadBatch) -> Result<(), CopyError> {
         self.stored.value = batch.checkpoint;
-        let records = batch.skipped + batch.limits.left_out(&batch.entries);
-        if batch.unknown_gaps > 0 {
+        let mut losses = batch.losses;
+        losses.add(Losses { records: batch.limits.left_out(&batch.entries), gaps: 0 });
+        if batch.origin_gaps > 0 {
             log_origin_gap(format_args!("the download of {}", self.filter));
         }
         if batch.can_have_skipped {
             log_lost_position(format_args!("the download of {}", self.filter));
         }
-        let unknown_gaps = batch.unknown_gaps.saturating_add(batch.can_have_skipped.into());
-        (self.on_progress)(DownloadLosses { records, unknown_gaps });
+        (self.on_progress)(losses);
         Ok(())
     }
 }

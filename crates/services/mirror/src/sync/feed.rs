@@ -1,19 +1,20 @@
 //! Serves the downloads of sites at the hub.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::ops::Range;
+use std::sync::Arc;
 
-use broker_api::{PartitionOffset, PartitionRef, StartPosition, StreamRef, Tail, TailBatch};
+use broker_api::{PartitionOffset, StartPosition, StreamDetails, StreamRef, Tail, TailBatch};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
-use service::task::{CopyPosition, Gaps, History};
+use service::task::{CopyPosition, History, is_near_limit, replaces_values};
 use service::{LocalClient, calls};
 
 use super::download::DOWNLOAD_WAIT;
-use super::frame::{self, DownloadPosition, FormerFilter, ResponseHead};
+use super::frame::{self, DownloadPosition, FormerFilter, Losses, ResponseHead};
+use super::selections::{Selection, Selections};
 use crate::error::CopyError;
 use crate::requests::{capturing_stream, selects_all, stream_id};
 
@@ -30,8 +31,8 @@ pub(super) struct Feed {
     filter: Filter,
     /// `true` if the filter selects every record of the stream.
     is_selected_whole: bool,
-    /// See [`Gaps::pause_for`].
-    watch_pause: Option<Duration>,
+    /// It is set if the filter selects only some records.
+    selections: Option<Arc<Selections>>,
 }
 
 impl Feed {
@@ -49,8 +50,33 @@ impl Feed {
         })?;
         let id = stream_id(&lookup, &stream.name).await?;
         let is_selected_whole = selects_all(std::slice::from_ref(&filter), &stream);
-        let (partitions, watch_pause) = (stream.partitions, Gaps::pause_for(&stream.retention));
-        Ok(Self { client, lookup, id, partitions, filter, is_selected_whole, watch_pause })
+        let partitions = stream.partitions;
+        Ok(Self { client, lookup, id, partitions, filter, is_selected_whole, selections: None })
+    }
+
+    /// Makes the hub note the records of a filter that selects only a part of its stream.
+    pub(super) async fn follow(
+        mut self,
+        selections: &Arc<Selections>,
+        tenant: &str,
+    ) -> Result<Self, CopyError> {
+        if self.is_selected_whole {
+            return Ok(self);
+        }
+        self.selections = Some(selections.clone());
+        if (0..self.partitions).any(|partition| self.selection(partition).is_none()) {
+            // This request checks the permissions of the site.
+            self.tail(StartPosition::First).await?;
+            for partition in 0..self.partitions {
+                let end = self.history(partition).await?.end;
+                selections.add(tenant, (self.id, partition), &self.filter, end);
+            }
+        }
+        Ok(self)
+    }
+
+    fn selection(&self, partition: u32) -> Option<Selection> {
+        self.selections.as_ref()?.get((self.id, partition), &self.filter)
     }
 
     /// Returns the response to [`frame::Operation::Download`].
@@ -102,7 +128,7 @@ impl Feed {
             passed.shorten(self.partitions as usize);
             position.histories.push((*partition, passed));
         }
-        Ok(frame::encode(&ResponseHead::Records(position, 0), []))
+        Ok(frame::encode(&ResponseHead::Records(position, Losses::default()), []))
     }
 
     /// Waits for the records after a position.
@@ -112,37 +138,22 @@ impl Feed {
         former: &[FormerFilter],
         frame_bytes: usize,
     ) -> Result<Bytes, CopyError> {
-        let mut from = BTreeMap::new();
-        for &(partition, start) in &position.offsets {
-            let mut gaps = Gaps::default();
-            if !self.is_selected_whole && self.watch_pause.is_none() {
-                // No burst can overtake the request, so it skips only unselected records from now on.
-                gaps.exclude(self.history(partition).await?.first..u64::MAX);
-            }
-            from.insert(partition, (start, gaps));
-        }
-        let offset = |&(partition, offset): &(u32, u64)| PartitionOffset { partition, offset };
-        let offsets: Vec<_> = position.offsets.iter().map(offset).collect();
-        let tail = self.tail(StartPosition::Offsets(offsets.clone()));
-        let waited = tokio::select! {
-            biased;
-            waited = tokio::time::timeout(DOWNLOAD_WAIT, tail) => waited,
-            never = self.watch(&mut from) => match never {},
-        };
-        let mut batch = match waited {
-            Ok(batch) => batch?,
-            Err(_) => self.skip_unselected(offsets).await?,
-        };
-        position.offsets = offsets_of(&batch);
-        let mut missed = 0;
+        let from: BTreeMap<u32, u64> = position.offsets.iter().copied().collect();
+        let batch = &mut self.next_batch(&position.offsets).await?;
+        position.offsets = offsets_of(batch);
+        let mut losses = Losses::default();
         for &(partition, next) in &position.offsets {
-            let Some((start, gaps)) = from.get(&partition).filter(|(start, _)| *start < next)
-            else {
+            let Some(&start) = from.get(&partition).filter(|start| **start < next) else {
                 continue;
             };
-            let history = self.history(partition).await?.excerpt(*start..next);
+            let details = self.inspect(partition).await?;
+            let history = History::from(details.contents.clone()).excerpt(start..next);
             let first = batch.messages.iter().find(|(at, _)| at.partition == partition);
-            missed += gaps.missed(&history, *start..first.map_or(next, |(at, _)| at.offset), []);
+            losses.add(self.losses(
+                &details,
+                &history,
+                start..first.map_or(next, |(at, _)| at.offset),
+            ));
             position.histories.push((partition, history));
         }
         for former in former {
@@ -153,33 +164,64 @@ impl Feed {
                     || !message.subject().is_some_and(|subject| filter.matches(subject))
             });
         }
-        let head = frame::encode(&ResponseHead::Records(position.clone(), u64::MAX), []);
+        let largest = Losses { records: u64::MAX, gaps: u64::MAX };
+        let head = frame::encode(&ResponseHead::Records(position.clone(), largest), []);
         let room = frame::room(frame_bytes).min(frame_bytes.saturating_sub(head.len()));
-        let (records, skipped) = fitting_records(&batch, &mut position.offsets, room);
+        let (records, skipped) = fitting_records(batch, &mut position.offsets, room);
         for (partition, history) in
             position.histories.iter().filter(|(_, own)| !own.lost.is_empty())
         {
             // The records that did not fit can have moved the end of the response back.
             let next = position.offsets.iter().find(|(own, _)| own == partition);
-            let passed = from.get(partition).zip(next).map(|((start, _), (_, next))| *start..*next);
-            missed += passed.map_or(0, |passed| history.lost_in(passed));
+            let passed = from.get(partition).zip(next).map(|(start, (_, next))| *start..*next);
+            let lost = passed.map_or(0, |passed| history.lost_in(passed));
+            if self.is_selected_whole {
+                losses.records += lost;
+            } else {
+                losses.gaps += lost.min(1);
+            }
         }
-        Ok(frame::encode(&ResponseHead::Records(position, missed + skipped), records))
+        losses.records += skipped;
+        Ok(frame::encode(&ResponseHead::Records(position, losses), records))
     }
 
-    /// Runs [`Gaps::watch`] from an offset of each partition, if the stream needs that.
-    async fn watch(&self, from: &mut BTreeMap<u32, (u64, Gaps)>) -> std::convert::Infallible {
-        if let Some(pause) = self.watch_pause.filter(|_| !self.is_selected_whole) {
-            let (filters, mut watches) = (std::slice::from_ref(&self.filter), Vec::new());
-            for (&partition, (start, gaps)) in from {
-                let origin = PartitionRef { stream: StreamRef::Id(self.id), partition };
-                watches.push(gaps.watch(&self.lookup, origin, filters, *start, pause));
-            }
-            if let Some(error) = join_all(watches).await.into_iter().find_map(Result::err) {
-                tracing::debug!("a download of {} can report too many drops: {error}", self.filter);
+    /// Waits for records. A position moves at once past losses, and past records whose later removal would
+    /// be a gap.
+    async fn next_batch(&self, from: &[(u32, u64)]) -> Result<TailBatch, CopyError> {
+        let offset = |&(partition, offset): &(u32, u64)| PartitionOffset { partition, offset };
+        let (offsets, mut is_outdated): (Vec<_>, _) = (from.iter().map(offset).collect(), false);
+        for &(partition, next) in from {
+            let compared = self.selection(partition).map_or(0, |own| own.compared.start);
+            let details = self.inspect(partition).await?;
+            let losses = self.losses(&details, &details.contents.clone().into(), next..u64::MAX);
+            is_outdated |= next < compared || losses.records > 0;
+        }
+        if is_outdated {
+            // This request checks the permissions of the site.
+            self.tail(StartPosition::First).await?;
+            let skipped = self.skip_unselected(offsets.clone()).await?;
+            if offsets_of(&skipped) != from {
+                return Ok(skipped);
             }
         }
-        std::future::pending().await
+        let tail = self.tail(StartPosition::Offsets(offsets.clone()));
+        match tokio::time::timeout(DOWNLOAD_WAIT, tail).await {
+            Ok(batch) => batch,
+            Err(_) => self.skip_unselected(offsets).await,
+        }
+    }
+
+    /// Returns the losses among offsets that the site passes without a record.
+    fn losses(&self, details: &StreamDetails, history: &History, unread: Range<u64>) -> Losses {
+        let losses = if self.is_selected_whole {
+            Losses { records: history.missed(unread), gaps: 0 }
+        } else {
+            self.selection(details.partition).unwrap_or_default().losses(history, &unread)
+        };
+        if losses != Losses::default() && replaces_values(&details.declaration) {
+            return Losses { records: 0, gaps: is_near_limit(details).into() };
+        }
+        losses
     }
 
     /// Moves offsets past the records of other subjects, whose later removal would look like a loss.
@@ -204,8 +246,12 @@ impl Feed {
     }
 
     async fn history(&self, partition: u32) -> Result<History, CopyError> {
+        Ok(self.inspect(partition).await?.contents.into())
+    }
+
+    async fn inspect(&self, partition: u32) -> Result<StreamDetails, CopyError> {
         let found = calls::inspect_partition(&self.lookup, StreamRef::Id(self.id), partition).await;
-        Ok(found.map_err(CopyError::of(READ))?.contents.into())
+        found.map_err(CopyError::of(READ))
     }
 }
 

@@ -32,8 +32,6 @@ pub(super) const RECORDS_MAX: usize = 4_096;
 pub(super) const RUNS_MAX: usize = 16;
 /// Maximum number of [`Lineage::drops`].
 pub(super) const DROP_COUNTS_MAX: usize = 8;
-/// Maximum number of counts of gaps in a status.
-pub(super) const GAP_COUNTS_MAX: usize = 32;
 /// Maximum number of epochs per partition in a request.
 pub(super) const EPOCHS_MAX: usize = 256;
 /// Maximum number of former names or filters in a request.
@@ -83,10 +81,9 @@ pub(super) enum Operation {
         /// The former names of the site, newest first.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         former: Vec<String>,
-        /// The latest of [`Report::unknown_gaps`], under random keys. A site sends a status before an
-        /// upload whose report has further gaps.
-        #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
-        gaps: DropCounts,
+        /// The number of [`Report::gaps`] that no hub has confirmed.
+        #[serde(default, skip_serializing_if = "is_zero")]
+        new_gaps: u64,
     },
     /// Stores the records of the frame. Response: `Progress`, also if nothing was stored.
     Upload(Upload),
@@ -113,9 +110,7 @@ impl Operation {
         let is_short = |history: &History| history.epochs.len() <= EPOCHS_MAX;
         let is_valid = match self {
             Self::Attach {} => true,
-            Self::Status { history, former, gaps, .. } => {
-                is_short(history) && former.len() <= FORMER_MAX && gaps.0.len() <= GAP_COUNTS_MAX
-            }
+            Self::Status { history, former, .. } => is_short(history) && former.len() <= FORMER_MAX,
             Self::Upload(Upload { installation, position, lineage, .. }) => {
                 installation.len() <= 64
                     && position.backlog.len() <= BACKLOG_RANGES_MAX
@@ -184,15 +179,9 @@ pub(super) struct Report {
     /// `true` if the buffer cannot copy from another stream of the site.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_stopped_source: bool,
-    /// See [`admin_api::Site::possibly_dropped_records`].
+    /// See [`admin_api::Site::gaps`].
     #[serde(skip_serializing_if = "is_zero")]
-    pub(super) possibly_dropped: u64,
-    /// See [`admin_api::Site::unknown_gaps`].
-    #[serde(skip_serializing_if = "is_zero")]
-    pub(super) unknown_gaps: u64,
-    /// Identifies the set of these gaps, because their number starts again on a restored site.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub(super) gaps_id: u64,
+    pub(super) gaps: u64,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -260,15 +249,33 @@ impl FormerFilter {
     }
 }
 
+/// The losses of a download.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Losses {
+    /// See [`admin_api::Site::dropped_records`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) records: u64,
+    /// See [`admin_api::Site::gaps`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) gaps: u64,
+}
+
+impl Losses {
+    pub(super) fn add(&mut self, other: Self) {
+        self.records = self.records.saturating_add(other.records);
+        self.gaps = self.gaps.saturating_add(other.gaps);
+    }
+}
+
 /// The head of a response.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ResponseHead {
     /// The state after a report or an upload, and the size of the largest frame that the hub accepts.
     Progress(Progress, usize),
-    /// The position after the records of the frame, and the number of records that were too large
-    /// or had been removed.
-    Records(DownloadPosition, u64),
+    /// The position after the records of the frame, and the losses before it.
+    Records(DownloadPosition, Losses),
     /// The reason why the request has failed.
     Error(String),
 }

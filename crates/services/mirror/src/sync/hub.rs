@@ -3,7 +3,7 @@
 //! The durable state of a site is one checkpoint in the stream that stores its records. A checkpoint
 //! of the default stream lists the names of the sites, so that offline sites can be shown.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use admin_api::SiteState;
@@ -19,7 +19,7 @@ use model::record::Record;
 use model::subject::Subject;
 use security::{Action, ResourceKind};
 use serde::{Deserialize, Serialize};
-use service::task::{History, count_losses, default_partition, is_recent, log_destination_gap};
+use service::task::{History, default_partition, is_recent};
 use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, calls, now_ms};
 use tokio::time::Instant;
 
@@ -34,8 +34,8 @@ use super::location::Location;
 use super::parts::{self, PartWriter};
 use super::position::Drops;
 use super::received::Received;
+use super::selections::Selections;
 use crate::error::CopyError;
-use crate::ledger::DropCounts;
 use crate::requests::{Stored, header, lock, stream_id};
 
 /// The first token of the subjects of all sites, and the name of their default stream.
@@ -48,8 +48,6 @@ const TIMESTAMP_HEADER: &str = "Sync-Timestamp";
 const CLOCK_TOLERANCE_MS: i64 = 1_000;
 /// The number of server processes that are remembered per site.
 const PROCESSES_MAX: usize = 16;
-/// The number of keys of gaps that are remembered per site.
-const GAP_KEYS_MAX: usize = 128;
 /// The approximate memory of a listed site in bytes.
 const SITE_BYTES: usize = 1 << 10;
 /// The number of installations of a site whose positions are always kept, and the size in bytes up to
@@ -69,20 +67,7 @@ struct SiteCheckpoint {
     installations: u64,
     uploaded: u64,
     dropped: Drops,
-    /// The records that a stream of several sites has lost in repairs and recoveries.
-    possibly_lost: u64,
-    /// The losses of each stream that `dropped` and `possibly_lost` include.
-    #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
-    counted_losses: DropCounts,
-    /// The gaps of unknown size, and the last values of [`Report::gaps_id`] that they include.
-    unknown_gaps: u64,
-    counted_gaps: [u64; 4],
-    /// The last counts of a status that they include.
-    #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
-    gap_keys: DropCounts,
-    /// The [`parts::StreamLosses::repairs`] that they include, or that came before the records of the site.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    repairs: BTreeSet<u64>,
+    gaps: u64,
     /// The report of the last upload, and its time.
     report: Report,
     seen_ms: Option<i64>,
@@ -94,56 +79,9 @@ impl SiteCheckpoint {
         found.map(|(_, received)| received.clone()).unwrap_or_default()
     }
 
-    /// Counts records that a stream has lost although the position has passed them. If the hub has other
-    /// sites, the records can be theirs.
-    fn count_lost(&mut self, site: &str, totals: &DropCounts, has_other_sites: bool) {
-        let records = totals.beyond(&self.counted_losses).min(self.uploaded);
-        self.counted_losses.merge(totals);
-        self.counted_losses.shorten();
-        if records > 0 && WARNINGS.admit(now_ms()).is_some() {
-            tracing::warn!(
-                "up to {records} records of site {site} were lost in a repair or a recovery"
-            );
-        }
-        let count =
-            if has_other_sites { &mut self.possibly_lost } else { &mut self.dropped.records };
-        *count = count.saturating_add(records);
-    }
-
-    /// Counts a gap for each new repair that has not found the end of a stream, because it can have kept a
-    /// later position. Returns `true` if there is one.
-    fn count_repairs(&mut self, site: &str, repairs: BTreeSet<u64>) -> bool {
-        let gaps = if self.uploaded > 0 { repairs.difference(&self.repairs).count() } else { 0 };
-        (self.unknown_gaps, self.repairs) =
-            (self.unknown_gaps.saturating_add(gaps as u64), repairs);
-        if gaps > 0 && WARNINGS.admit(now_ms()).is_some() {
-            log_destination_gap(format_args!("the upload of site {site}"));
-        }
-        gaps > 0
-    }
-
-    /// Stores a report, and counts its new gaps of unknown size. `recent` has the latest of them by key.
-    fn set_report(&mut self, report: Report, recent: &DropCounts) {
-        if report.unknown_gaps > 0 && !self.counted_gaps.contains(&report.gaps_id) {
-            let mut new = recent.beyond(&self.gap_keys);
-            // Unless a key is known, the site can have older gaps that are not counted either. The number
-            // of a restored site need not grow, so a new id without keys counts as at least one gap.
-            if new == recent.total() {
-                new = report.unknown_gaps.saturating_sub(self.report.unknown_gaps).max(new).max(1);
-            }
-            self.unknown_gaps = self.unknown_gaps.saturating_add(new);
-            self.counted_gaps.rotate_right(1);
-            self.counted_gaps[0] = report.gaps_id;
-        }
-        self.gap_keys.merge(recent);
-        self.gap_keys.keep_last(GAP_KEYS_MAX);
-        self.report = report;
-    }
-
     /// Returns the checkpoint after an upload, of whose records `skipped` were too large.
     fn after(&self, upload: &Upload, records: u64, skipped: u64) -> Self {
-        let mut next = Self { seen_ms: Some(now_ms()), ..self.clone() };
-        next.set_report(upload.report, &DropCounts::default());
+        let mut next = Self { report: upload.report, seen_ms: Some(now_ms()), ..self.clone() };
         let before = self.received(&upload.installation);
         next.installations += u64::from(before.progress.uploads == 0);
         next.recent.retain(|(id, _)| *id != upload.installation);
@@ -230,6 +168,7 @@ pub struct Hub {
     /// The size of the largest frame that this server can send or receive.
     frame_bytes: usize,
     directories: Mutex<BTreeMap<Arc<str>, LoadedDirectory>>,
+    selections: Arc<Selections>,
     /// Held while a directory is being loaded.
     loading: tokio::sync::Mutex<()>,
 }
@@ -246,6 +185,7 @@ impl Hub {
     /// limit for a message.
     pub fn new(context: ServiceContext, message_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
+            selections: Selections::new(context.clone()),
             context,
             frame_bytes: message_bytes,
             directories: Mutex::default(),
@@ -287,40 +227,6 @@ impl Hub {
         alarms
     }
 
-    /// Begins to count the uploaded records that the streams of a tenant have given up.
-    pub fn report_losses(self: &Arc<Self>, tenant: &Arc<str>) {
-        let (hub, tenant) = (self.clone(), tenant.clone());
-        self.context.spawn(async move {
-            count_losses(&hub.context, &tenant, |_| hub.count_all_losses(&tenant)).await;
-        });
-    }
-
-    /// Counts the losses of all sites of a tenant. A site that fails does not hide those of the others.
-    async fn count_all_losses(&self, tenant: &Arc<str>) -> Result<(), CopyError> {
-        let (tenant, mut result) = (self.open(tenant).await?, Ok(()));
-        let sites: Vec<_> = lock(&tenant.directory.sites)
-            .iter()
-            .map(|(site, listed)| (site.clone(), listed.busy.clone()))
-            .collect();
-        for (site, busy) in &sites {
-            let _guard = busy.lock().await;
-            match Box::pin(tenant.load(site, sites.len() > 1)).await {
-                // The listed summary has the later report.
-                Ok((stored, _)) => {
-                    tenant.update(site, |ListedSite { summary, dropped_at, .. }| {
-                        summary.possibly_lost = summary.possibly_lost.max(stored.possibly_lost);
-                        if stored.dropped.records > summary.dropped.records {
-                            (summary.dropped, *dropped_at) = (stored.dropped, Some(Instant::now()));
-                        }
-                    })
-                }
-                Err(error) => result = Err(error),
-            }
-            tokio::task::consume_budget().await;
-        }
-        result
-    }
-
     /// Forgets a site and its position. Its records stay.
     ///
     /// # Errors
@@ -355,12 +261,12 @@ impl Hub {
         if !is_loaded {
             let sites = read_index(&tenant.client).await?.value;
             for site in &sites {
-                let (summary, has_new_drops) = Box::pin(tenant.load(site, sites.len() > 1)).await?;
+                let target = target_of(&tenant.client, site).await?;
+                let location = Location::read(&tenant.client, site).await?;
                 self.list(&tenant, site, false)?;
-                tenant.update(site, |listed| {
-                    (listed.summary, listed.dropped_at) =
-                        (summary, has_new_drops.then(Instant::now));
-                });
+                if let Some(stored) = Box::pin(location.find::<SiteCheckpoint>(&target)).await? {
+                    tenant.update(site, |listed| listed.summary = summary_of(&stored.value));
+                }
                 tokio::task::consume_budget().await;
             }
             lock(&self.directories).insert(name.clone(), (id, tenant.directory.clone()));
@@ -408,6 +314,7 @@ impl Hub {
             let lookup = self.context.connect_privileged(&caller.tenant, SYNC_SERVICE);
             let lookup = lookup.ok_or(CopyError::TargetDeleted)?;
             let feed = Feed::open(self.connect(caller)?, lookup, filter).await?;
+            let feed = feed.follow(&self.selections, &caller.tenant).await?;
             let frame_bytes = frame_bytes.min(self.frame_bytes);
             return tokio::select! {
                 frame = feed.serve(&site, from, copied, &former, frame_bytes) => frame,
@@ -430,8 +337,9 @@ impl Hub {
                 attach(&directory, &site, caller).await;
                 return Ok(Bytes::new());
             }
-            Operation::Status { installation, report, history, former, gaps } => {
-                Box::pin(tenant.status(&site, &installation, report, &gaps, history, &former)).await
+            Operation::Status { installation, report, history, former, new_gaps } => {
+                Box::pin(tenant.status(&site, &installation, report, new_gaps, history, &former))
+                    .await
             }
             Operation::Upload(upload) => {
                 Box::pin(self.upload(caller, &tenant, &site, upload, records)).await
@@ -467,7 +375,7 @@ impl Hub {
         records: Records,
     ) -> Result<Progress, CopyError> {
         let (mut stored, _) = tenant.checkpoint_of(site).await?;
-        let (mut before, dropped_before) = (stored.value.clone(), stored.value.dropped.records);
+        let before = stored.value.clone();
         let received = before.received(&upload.installation);
         if let Some(progress) = received.conflict(&upload) {
             return Ok(progress);
@@ -498,26 +406,17 @@ impl Hub {
             let last = parts.remove(stored.slot.partition()).unwrap_or_default();
             let last: Vec<Entry> = last.into_iter().map(|(_, entry)| entry).collect();
             let (reader, upload, received) = (&tenant.client, &upload, &received);
-            let mut writer = PartWriter {
-                reader,
-                publisher: client,
-                site,
-                upload,
-                received,
-                lost_copies: DropCounts::default(),
-            };
+            let writer = PartWriter { reader, publisher: client, site, upload, received };
             for (partition, part) in parts {
                 skipped += writer.write(partition, part).await?;
             }
-            before.count_lost(site, &writer.lost_copies, lock(&tenant.directory.sites).len() > 1);
             let after = |more| before.after(upload, total, skipped + more);
             let client = if last.is_empty() { reader } else { client };
             written = publish_fitting(client, &mut stored, &last, after).await;
         }
         skipped += written?;
         let has_drops = skipped > 0 || !upload.dropped.is_empty();
-        tenant.note_gaps(site, before.unknown_gaps, stored.value.unknown_gaps);
-        if has_drops || before.dropped.records > dropped_before {
+        if has_drops {
             tenant.update(site, |listed| listed.dropped_at = Some(Instant::now()));
         }
         if received.progress.uploads == 0 && before.installations > 0 {
@@ -599,85 +498,29 @@ impl Tenant {
         }
     }
 
-    /// Raises the alarm if the number of gaps of unknown size has grown.
-    fn note_gaps(&self, site: &str, before: u64, after: u64) {
-        if after > before {
-            self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
-            if WARNINGS.admit(now_ms()).is_some() {
-                tracing::warn!(
-                    "site {site} has a gap of unknown size, because a crash, a power loss or a \
-                     repair can have lost records before their upload; its log names the stream"
-                );
-            }
-        }
-    }
-
-    /// Returns the summary of a site's checkpoint, and the result of [`Self::count_losses`].
-    async fn load(
-        &self,
-        site: &str,
-        has_other_sites: bool,
-    ) -> Result<(SiteCheckpoint, bool), CopyError> {
-        let (client, target) = (&self.client, target_of(&self.client, site).await?);
-        let found = Location::read(client, site).await?.find::<SiteCheckpoint>(&target).await?;
-        let Some(mut stored) = found else { return Ok(Default::default()) };
-        let has_new_drops = self.count_losses(site, &mut stored, has_other_sites).await?;
-        Ok((summary_of(&stored.value), has_new_drops))
-    }
-
-    /// Counts the records of a site that its streams have lost in a repair or a recovery. Returns `true`
-    /// if the site has got further drops or gaps.
-    async fn count_losses(
-        &self,
-        site: &str,
-        stored: &mut Stored<SiteCheckpoint>,
-        has_other_sites: bool,
-    ) -> Result<bool, CopyError> {
-        let subjects =
-            Filter::mqtt(&format!("{PREFIX}/{site}/#").into()).map_err(CopyError::other)?;
-        let mut losses = parts::losses(&self.client, site, subjects).await?;
-        losses.records.merge(&stored.total_lost_copies(&self.client, "site").await?);
-        losses.add_repair(&self.client, stored.slot.partition()).await?;
-        let lost = losses.records.beyond(&stored.value.counted_losses);
-        let is_known = |id| stored.value.repairs.contains(id);
-        if lost == 0 && losses.repairs.union(&losses.unrelated_repairs).all(is_known) {
-            return Ok(false);
-        }
-        let mut checkpoint = stored.value.clone();
-        checkpoint.count_lost(site, &losses.records, has_other_sites);
-        let has_gaps = checkpoint.count_repairs(site, losses.repairs);
-        checkpoint.repairs.extend(losses.unrelated_repairs);
-        stored.save(&self.client, checkpoint).await?;
-        Ok(has_gaps || (lost > 0 && !has_other_sites))
-    }
-
     /// Records the report of a site, and returns the progress of its installation.
     async fn status(
         &self,
         site: &str,
         installation: &str,
         report: Report,
-        gaps: &DropCounts,
+        new_gaps: u64,
         history: History,
         former: &[String],
     ) -> Result<Progress, CopyError> {
         let (mut slot, was_deleted) = self.checkpoint_of(site).await?;
-        // The stored list of the sites can lack this one, and a running hub can lose records too.
-        let has_other_sites = lock(&self.directory.sites).len() > 1;
-        if Box::pin(self.count_losses(site, &mut slot, has_other_sites)).await? {
-            self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
-        }
-        let mut stored = slot.value.clone();
-        // The gaps are stored, so that they show while the site is offline and raise one alarm.
-        let gaps_before = stored.unknown_gaps;
-        stored.set_report(report, gaps);
-        if stored.counted_gaps != slot.value.counted_gaps
-            || report.unknown_gaps != slot.value.report.unknown_gaps
-            || stored.gap_keys != slot.value.gap_keys
-        {
+        // A restore takes back the number of the site or that of the hub.
+        let gaps = slot.value.gaps.saturating_add(new_gaps).max(report.gaps);
+        let stored = SiteCheckpoint { gaps, report, ..slot.value.clone() };
+        if gaps > slot.value.gaps {
             slot.save(&self.client, stored.clone()).await?;
+            self.update(site, |listed| listed.dropped_at = Some(Instant::now()));
+            if WARNINGS.admit(now_ms()).is_some() {
+                tracing::warn!(
+                    "site {site} can have lost records before their upload; see its log"
+                );
+            }
         }
-        self.note_gaps(site, gaps_before, stored.unknown_gaps);
         let mut is_duplicated = false;
         self.update(site, |status| {
             status.summary = summary_of(&stored);
@@ -840,14 +683,11 @@ async fn store_index(client: &LocalClient, directory: &Directory) -> Result<(), 
 }
 
 fn summary_of(checkpoint: &SiteCheckpoint) -> SiteCheckpoint {
-    let (dropped, counted_losses) = (checkpoint.dropped.clone(), DropCounts::default());
-    let (gap_keys, repairs) = (DropCounts::default(), checkpoint.repairs.clone());
-    SiteCheckpoint { recent: Vec::new(), dropped, counted_losses, gap_keys, repairs, ..*checkpoint }
+    SiteCheckpoint { recent: Vec::new(), dropped: checkpoint.dropped.clone(), ..*checkpoint }
 }
 
 fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
-    let SiteCheckpoint { installations, uploaded, dropped, possibly_lost, report, seen_ms, .. } =
-        &listed.summary;
+    let SiteCheckpoint { installations, uploaded, dropped, report, seen_ms, .. } = &listed.summary;
     admin_api::Site {
         name: name.clone(),
         local: false,
@@ -860,8 +700,7 @@ fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
         oldest_unsent_ms: report.oldest_ms,
         uploaded_records: *uploaded,
         dropped_records: dropped.records,
-        possibly_dropped_records: report.possibly_dropped.saturating_add(*possibly_lost),
-        unknown_gaps: listed.summary.unknown_gaps,
+        gaps: listed.summary.gaps,
         dropped: dropped.to_api(),
         installations: *installations,
         last_seen_ms: *seen_ms,
@@ -891,32 +730,5 @@ impl Service for Hub {
                 |error: CopyError| frame::encode(&ResponseHead::Error(error.to_string()), []);
             Record { value: Some(response.unwrap_or_else(error)), ..Record::default() }
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the count of a hub after each status, which has a number, an id and keys of one gap each.
-    fn counts(reports: &[(u64, u64, &[u64])]) -> Vec<u64> {
-        let mut hub = SiteCheckpoint::default();
-        let count = |&(unknown_gaps, gaps_id, keys): &(u64, u64, &[u64])| {
-            let recent = DropCounts(keys.iter().map(|key| (*key, 1)).collect());
-            hub.set_report(Report { unknown_gaps, gaps_id, ..Report::default() }, &recent);
-            hub.unknown_gaps
-        };
-        reports.iter().map(count).collect()
-    }
-
-    #[test]
-    fn hub_counts_each_gap_of_a_restored_site_once() {
-        assert_eq!(counts(&[(3, 1, &[7, 8, 9]), (1, 2, &[7]), (3, 3, &[7, 5, 6])]), [3, 3, 5]);
-        assert_eq!(counts(&[(3, 1, &[7, 8, 9]), (3, 3, &[7, 5, 6]), (3, 3, &[])]), [3, 5, 5]);
-    }
-
-    #[test]
-    fn hub_counts_a_gap_for_a_new_id_without_keys() {
-        assert_eq!(counts(&[(3, 1, &[]), (2, 2, &[]), (2, 2, &[]), (3, 3, &[7])]), [3, 4, 4, 5]);
     }
 }

@@ -60,10 +60,6 @@ impl<'a> Location<'a> {
     ) -> Result<Stored<T>, CopyError> {
         let (client, partition) = (self.client, Some((target.id, target.partition)));
         let mut stored = self.read_in(target.reference()).await?;
-        if !stored.exists() {
-            // This notes that the earlier losses of the stream are not those of the site.
-            stored.count_lost_copies(client).await?;
-        }
         if self.entry.value.partition == partition {
             return Ok(stored);
         }

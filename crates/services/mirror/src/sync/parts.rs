@@ -4,20 +4,18 @@
 //! After a failure in between, the site sends the records again. Each stream therefore remembers the
 //! offsets of its part until the checkpoint of the site includes them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
-use broker_api::{PartitionRef, StreamRef, StreamSelector, TargetPartition};
+use broker_api::{PartitionRef, TargetPartition};
 use bytes::Bytes;
-use model::filter::Filter;
-use service::task::{Span, default_partition};
+use service::task::Span;
 use service::{LocalClient, calls};
 
 use super::fitting::publish_fitting;
 use super::frame::{Entry, Upload};
 use super::received::Received;
 use crate::error::CopyError;
-use crate::ledger::DropCounts;
-use crate::requests::{Stored, covers, find_partition, stream_id};
+use crate::requests::Stored;
 
 /// Maximum number of spans that a stream remembers per site.
 const SPANS_MAX: usize = 512;
@@ -42,74 +40,6 @@ impl PartCheckpoint {
     ) -> Result<Stored<Self>, CopyError> {
         Stored::read(client, partition, Bytes::from(format!("sync/part/{site}"))).await
     }
-}
-
-/// The losses of the streams that store the records of one site.
-#[derive(Debug, Default)]
-pub(super) struct StreamLosses {
-    /// The numbers of records that were lost in repairs and recoveries.
-    pub(super) records: DropCounts,
-    /// The [`broker_api::PartitionContents::repair_id`] of each stream that has one.
-    pub(super) repairs: BTreeSet<u64>,
-    /// Those of the default stream while it cannot have records of the site. They must not count once it has.
-    pub(super) unrelated_repairs: BTreeSet<u64>,
-}
-
-impl StreamLosses {
-    /// Adds the last repair that has not found the end of a partition.
-    pub(super) async fn add_repair(
-        &mut self,
-        client: &LocalClient,
-        partition: &PartitionRef,
-    ) -> Result<(), CopyError> {
-        self.repairs.extend(last_repair(client, partition).await?);
-        Ok(())
-    }
-}
-
-async fn last_repair(
-    client: &LocalClient,
-    partition: &PartitionRef,
-) -> Result<Option<u64>, CopyError> {
-    let found = find_partition(client, partition.stream.clone(), partition.partition).await?;
-    Ok(found.and_then(|details| details.contents.repair_id))
-}
-
-/// Returns the losses of the streams for the `subjects` of a site, including the default stream.
-/// [`PartWriter`] finds lost records only when it writes to such a stream again.
-pub(super) async fn losses(
-    client: &LocalClient,
-    site: &str,
-    subjects: Filter,
-) -> Result<StreamLosses, CopyError> {
-    let overlapping = Some(subjects.clone());
-    let selector = StreamSelector::Page { overlapping, skip: 0, limit: 1_024 };
-    let page = calls::inspect(client, selector).await.map_err(CopyError::of("list the streams"))?;
-    let default = find_partition(client, default_partition().stream, 0).await?;
-    let default = default.ok_or(CopyError::TargetDeleted)?.declaration;
-    let streams = page.partitions.iter().map(|details| &details.declaration);
-    let streams = streams.filter(|stream| stream.partitions == 1 && stream.name != default.name);
-    let is_captured =
-        streams.clone().flat_map(|stream| &stream.filters).any(|filter| covers(filter, &subjects));
-    let mut losses = StreamLosses::default();
-    for stream in streams.chain([&default]) {
-        let id = stream_id(client, &stream.name).await?;
-        for partition in 0..stream.partitions {
-            let partition = PartitionRef { stream: StreamRef::Id(id), partition };
-            let stored = PartCheckpoint::read(client, partition, site).await?;
-            if stored.exists() {
-                losses.records.merge(&stored.total_lost_copies(client, "part").await?);
-            }
-            // Damage can destroy the checkpoint together with the first part.
-            let repair = last_repair(client, stored.slot.partition()).await?;
-            if stored.exists() || stream.name != default.name || !is_captured {
-                losses.repairs.extend(repair);
-            } else {
-                losses.unrelated_repairs.extend(repair);
-            }
-        }
-    }
-    Ok(losses)
 }
 
 /// Fails unless a stream can keep the order of a site's records.
@@ -151,21 +81,18 @@ pub(super) struct PartWriter<'a> {
     pub(super) upload: &'a Upload,
     /// The state before the upload.
     pub(super) received: &'a Received,
-    /// The numbers of earlier records that the streams have lost in repairs and recoveries.
-    pub(super) lost_copies: DropCounts,
 }
 
 impl PartWriter<'_> {
     /// Publishes the records that a partition does not have yet. Returns the number of records of the
     /// part that exceed a limit.
     pub(super) async fn write(
-        &mut self,
+        &self,
         partition: PartitionRef,
         mut part: Part,
     ) -> Result<u64, CopyError> {
         let Upload { installation, lineage, after, .. } = self.upload;
         let mut stored = PartCheckpoint::read(self.reader, partition, self.site).await?;
-        self.lost_copies.merge(&stored.total_lost_copies(self.reader, "part").await?);
         let PartCheckpoint { mut spans, skipped } = std::mem::take(&mut stored.value);
         let (count, is_complete) = (part.len(), self.received.completeness());
         spans.retain(|(id, span)| id != installation || !is_complete(span));

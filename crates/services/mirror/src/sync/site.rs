@@ -15,12 +15,13 @@ use futures_util::FutureExt;
 use model::filter::Filter;
 use model::record::Record;
 use serde_json::Value;
-use service::task::{LossWatch, default_partition, is_recent};
+use service::task::{default_partition, is_recent};
 use service::{Backoff, LocalClient, ServiceContext, calls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::download::{DownloadLosses, download, lost_downloads};
+use super::download::download;
+use super::frame::Losses;
 use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
 use super::upload::{BUFFER_STREAM, UploadSettings, UploadStatus, Uploader};
@@ -140,8 +141,6 @@ impl Site {
             UploadSettings { name, schedule, live_first, bandwidth, process, drops_before_buffer };
         context.spawn(Uploader::new(context.clone(), uplink, settings, site.uploads.clone()).run());
         for filter in down {
-            let losses = LossWatch::new(context).counting_at_start();
-            context.spawn(site.clone().count_losses(losses, filter.clone()));
             context.spawn(site.clone().run_download(context.clone(), connect()?, filter));
         }
         Ok(site)
@@ -160,7 +159,7 @@ impl Site {
         let uploads = lock(&self.uploads);
         let last = uploads.dropped_at.max(*lock(&self.downloads_skipped_at));
         let has_unreported =
-            uploads.unreported > 0 || uploads.report.unknown_gaps > uploads.totals.reported_gaps;
+            uploads.unreported > 0 || uploads.report.gaps > uploads.totals.reported_gaps;
         (has_unreported || uploads.source_error.is_some() || is_recent(last))
             .then(|| self.name.clone())
     }
@@ -198,10 +197,7 @@ impl Site {
                 .records
                 .saturating_add(skipped)
                 .saturating_add(unreported),
-            possibly_dropped_records: report.possibly_dropped,
-            unknown_gaps: report
-                .unknown_gaps
-                .saturating_add(self.download_gaps.load(Ordering::Relaxed)),
+            gaps: report.gaps.saturating_add(self.download_gaps.load(Ordering::Relaxed)),
             dropped: totals.dropped.to_api(),
             installations: 1,
             last_seen_ms,
@@ -209,8 +205,8 @@ impl Site {
         }
     }
 
-    fn count_download_losses(&self, filter: &Filter, losses: DownloadLosses) {
-        let DownloadLosses { records: skipped, unknown_gaps: gaps } = losses;
+    fn count_download_losses(&self, filter: &Filter, losses: Losses) {
+        let Losses { records: skipped, gaps } = losses;
         if skipped > 0 {
             self.downloads_skipped.fetch_add(skipped, Ordering::Relaxed);
             *lock(&self.downloads_skipped_at) = Some(Instant::now());
@@ -223,17 +219,6 @@ impl Site {
             self.download_gaps.fetch_add(gaps, Ordering::Relaxed);
             *lock(&self.downloads_skipped_at) = Some(Instant::now());
         }
-    }
-
-    /// Counts the downloads of a filter that a repair or a purge has lost, also while the site is offline.
-    async fn count_losses(self: Arc<Self>, losses: LossWatch, filter: Filter) {
-        let (site, filter) = (&*self, &filter);
-        let count = |client| async move {
-            lost_downloads(&client, filter)
-                .await
-                .map(|lost| site.count_download_losses(filter, lost))
-        };
-        match losses.run("", count).await {}
     }
 
     /// Downloads the records of a filter whenever the link is up. Never returns.
@@ -250,7 +235,7 @@ impl Site {
                 uplink.changed().await;
                 continue;
             }
-            let on_progress = |losses: DownloadLosses| {
+            let on_progress = |losses: Losses| {
                 backoff.reset();
                 lock(&self.download_errors).remove(&name);
                 self.count_download_losses(&filter, losses);

@@ -23,8 +23,8 @@ use service::{Backoff, ServiceContext, calls, now_ms, ranges};
 use tokio::time::{Instant, sleep};
 
 use super::frame::{
-    self, DROP_COUNTS_MAX, EPOCH_BYTES, FORMER_MAX, GAP_COUNTS_MAX, HEADERS_MAX, Lineage,
-    Operation, Progress, RECORDS_MAX, RUNS_MAX, Report, ResponseHead, Upload, size_bound,
+    self, DROP_COUNTS_MAX, EPOCH_BYTES, FORMER_MAX, HEADERS_MAX, Lineage, Operation, Progress,
+    RECORDS_MAX, RUNS_MAX, Report, ResponseHead, Upload, size_bound,
 };
 use super::position::{Drops, Position};
 use super::retained::unmark_superseded;
@@ -67,14 +67,9 @@ pub(super) struct Totals {
     pub(super) dropped: Drops,
     /// The drops of the buffer's current and former sources.
     pub(super) sourced: DropCounts,
-    /// The records of unknown subjects that these sources have missed.
-    possibly_dropped: DropCounts,
     /// Their gaps of unknown size, and the number of those that the hub knows.
-    unknown_gaps: DropCounts,
+    gaps: DropCounts,
     pub(super) reported_gaps: u64,
-    /// The latest increases of `unknown_gaps`. Each has a random key, which a restored site cannot repeat.
-    #[serde(default, skip_serializing_if = "DropCounts::is_empty")]
-    recent_gaps: DropCounts,
     /// The messages that the buffer has rejected or has not captured, by [`UploadSettings::process`].
     unbuffered: DropCounts,
     /// The part of both that the hub has counted.
@@ -116,11 +111,6 @@ impl Totals {
     /// Returns the number of drops before the buffer that the hub has not counted.
     fn unreported(&self) -> u64 {
         self.sourced.beyond(&self.reported).saturating_add(self.unbuffered.beyond(&self.reported))
-    }
-
-    /// Returns the [`Report::gaps_id`].
-    fn gaps_id(&self) -> u64 {
-        self.unknown_gaps.fingerprint().wrapping_add(self.recent_gaps.fingerprint())
     }
 
     /// Returns the [`Lineage::drops`] of the next upload.
@@ -402,26 +392,16 @@ impl Uploader {
             lock(&self.status).error = None;
             let report = self.maintain(closed_for.is_some()).await?;
             let (reported, at) = session.reported;
-            let has_news = report.possibly_dropped != reported.possibly_dropped
-                || (report.is_paused && report != reported);
+            let has_news = report.is_paused && report != reported;
             if report.is_paused != reported.is_paused
                 || report.has_stopped_source != reported.has_stopped_source
-                || report.unknown_gaps > self.totals.reported_gaps
+                || report.gaps > self.totals.reported_gaps
                 || (has_news && at.elapsed() >= REPORT_INTERVAL)
             {
                 self.send_status(&session.installation, report).await?;
                 session.reported = (report, Instant::now());
-                self.on_reported(report);
             }
             self.wait(closed_for).await?;
-        }
-    }
-
-    /// Notes that the hub has received the gaps of a report.
-    fn on_reported(&mut self, report: Report) {
-        if report.unknown_gaps > self.totals.reported_gaps {
-            self.totals.reported_gaps = report.unknown_gaps;
-            lock(&self.status).dropped_at = Some(Instant::now());
         }
     }
 
@@ -490,19 +470,16 @@ impl Uploader {
     /// Updates the counts of the dropped records that never had an offset in the buffer.
     async fn collect_drops(&mut self, buffer: &StreamDetails) -> Result<(), CopyError> {
         let target = PartitionRef { stream: self.buffer_ref(), partition: 0 };
-        let mut gaps = self.totals.unknown_gaps.clone();
         if let Some(all) = &buffer.declaration.options.sources {
             for source in &all.sources {
                 let drops = dropped_by(&self.uplink.client, &target, source).await?;
                 self.totals.sourced.merge(&drops.dropped);
-                self.totals.possibly_dropped.merge(&drops.possibly_dropped);
-                gaps.merge(&drops.unknown_gaps);
+                self.totals.gaps.merge(&drops.gaps);
             }
         }
         // A repair can leave a gap of unknown size in the buffer itself.
         let own_gaps = (buffer.created_ms.cast_unsigned(), buffer.contents.unknown_gaps);
-        gaps.merge(&DropCounts(vec![own_gaps]));
-        self.set_gaps(gaps).await?;
+        self.totals.gaps.merge(&DropCounts(vec![own_gaps]));
         let rejected = self.context.take_sync_rejections();
         if rejected > 0 && WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(
@@ -511,19 +488,6 @@ impl Uploader {
         }
         let uncaptured = std::mem::take(&mut lock(&self.status).uncaptured);
         self.totals.unbuffered.add(self.settings.process.into(), rejected + uncaptured);
-        Ok(())
-    }
-
-    /// Gives the new ones among all gaps of unknown size a key. The key is stored before the hub gets it,
-    /// because the same gaps would get another one after a crash.
-    async fn set_gaps(&mut self, gaps: DropCounts) -> Result<(), CopyError> {
-        let new = gaps.beyond(&self.totals.unknown_gaps);
-        if new > 0 {
-            self.totals.recent_gaps.add(getrandom::u64().map_err(CopyError::other)?, new);
-            self.totals.recent_gaps.keep_last(GAP_COUNTS_MAX);
-            self.totals.unknown_gaps = gaps;
-            Box::pin(self.save_totals()).await;
-        }
         Ok(())
     }
 
@@ -537,15 +501,26 @@ impl Uploader {
     }
 
     async fn send_status(
-        &self,
+        &mut self,
         installation: &str,
         report: Report,
     ) -> Result<(Progress, usize), CopyError> {
         let history = self.buffer().await?.contents.into();
         let (installation, former) = (installation.to_owned(), self.totals.baseline.former.clone());
-        let gaps = self.totals.recent_gaps.clone();
-        let status = Operation::Status { installation, report, history, former, gaps };
-        self.exchange(self.uplink.encode(status, [])).await
+        let new_gaps = report.gaps.saturating_sub(self.totals.reported_gaps);
+        let status = Operation::Status { installation, report, history, former, new_gaps };
+        let response = self.exchange(self.uplink.encode(status, [])).await?;
+        if new_gaps > 0 {
+            tracing::warn!("the upload has {new_gaps} new gaps, at which records can be missing");
+            self.totals.reported_gaps = report.gaps;
+            {
+                let mut status = lock(&self.status);
+                (status.totals.reported_gaps, status.dropped_at) =
+                    (report.gaps, Some(Instant::now()));
+            }
+            Box::pin(self.save_totals()).await;
+        }
+        Ok(response)
     }
 
     /// Sends a request, and returns the progress and the frame size with which the hub answers.
@@ -582,8 +557,7 @@ impl Uploader {
         let lowest = if session.has_sent_history { from.lowest() } else { 0 };
         let history = History::from(buffer.contents).excerpt(lowest..position.live);
         let report = self.report(&position).await?;
-        if report.gaps_id != session.reported.0.gaps_id {
-            // Only a status has the keys by which the hub counts the gaps.
+        if report.gaps > self.totals.reported_gaps {
             Box::pin(self.send_status(&session.installation, report)).await?;
         }
         let upload = Upload {
@@ -677,17 +651,8 @@ impl Uploader {
         let pending = position.pending(&self.buffer().await?.contents.into());
         let is_paused = self.settings.schedule.closed_for(now_ms()).is_some();
         let has_stopped_source = lock(&self.status).source_error.is_some();
-        let possibly_dropped = self.totals.possibly_dropped.total();
-        let unknown_gaps = self.totals.unknown_gaps.total();
-        let mut report = Report {
-            pending,
-            oldest_ms: None,
-            is_paused,
-            has_stopped_source,
-            possibly_dropped,
-            unknown_gaps,
-            gaps_id: self.totals.gaps_id(),
-        };
+        let gaps = self.totals.gaps.total();
+        let mut report = Report { pending, oldest_ms: None, is_paused, has_stopped_source, gaps };
         if pending > 0 {
             let found = self.read(RecordBound::Offset(position.lowest()), 1).await?;
             report.oldest_ms = found.records.first().map(|found| found.record.timestamp_ms);
@@ -811,7 +776,6 @@ impl CopyTask for UploadTask<'_> {
     }
 
     async fn acknowledge(&mut self, batch: PendingUpload) -> Result<(), CopyError> {
-        self.uploader.on_reported(batch.report);
         let Uploader { totals, status, backoff, .. } = &mut *self.uploader;
         if !batch.dropped.is_empty() {
             let Drops { records, ranges } = &batch.dropped;

@@ -1,23 +1,17 @@
 //! The stored position of a task (ADR 54).
 
-use std::ops::Range;
-
 use broker_api::{
-    Checkpoint, CopyOrigin, Durability, NewRecord, PartitionContents, PartitionRef, ReadCheckpoint,
-    Reply, Request, RequestError, StreamRef, StreamViolation, WriteRecords, WriteRequest,
-    WriteTarget,
+    Checkpoint, CopyOrigin, NewRecord, PartitionRef, ReadCheckpoint, Reply, Request, RequestError,
+    StreamRef, StreamViolation, WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use storage::ranges;
+use serde::Serialize;
 
-use crate::task::{GapCount, TaskError};
-use crate::{LocalClient, calls};
+use crate::LocalClient;
+use crate::task::TaskError;
 
 /// The name of the default stream.
 pub(crate) const DEFAULT_STREAM: &str = "_default";
-/// The start of the key under which the losses of a checkpoint are counted.
-const LOSSES_PREFIX: &[u8] = b"lost/";
 
 /// Returns the first partition of the default stream, which every tenant has.
 pub fn default_partition() -> PartitionRef {
@@ -67,7 +61,7 @@ impl CheckpointSlot {
         ))
     }
 
-    /// Deletes a checkpoint with its entries and its count of losses.
+    /// Deletes a checkpoint with its entries.
     ///
     /// # Errors
     ///
@@ -77,14 +71,11 @@ impl CheckpointSlot {
         partition: &PartitionRef,
         key: &[u8],
     ) -> Result<(), RequestError> {
-        for key in [[LOSSES_PREFIX, key].concat(), key.to_vec()] {
-            let (mut slot, _) = Self::read(client, partition.clone(), key.into()).await?;
-            if slot.exists() {
-                slot.write(client, None, Vec::new(), None).await?;
-            }
-            slot.remove_entries(client, &[], None).await?;
+        let (mut slot, _) = Self::read(client, partition.clone(), key.to_vec().into()).await?;
+        if slot.exists() {
+            slot.write(client, None, Vec::new(), None).await?;
         }
-        Ok(())
+        slot.remove_entries(client, &[], None).await.map(drop)
     }
 
     /// Returns the next entries, or none after the last. `from` is the lowest name, and is advanced.
@@ -227,104 +218,6 @@ impl CheckpointSlot {
             result => result,
         }
     }
-
-    /// Counts the records that the partition has lost in a repair or a recovery, although this
-    /// checkpoint has passed them (ADR 122). Call it before the first write. The count is an upper bound
-    /// if the partition has other writers.
-    ///
-    /// A power loss is no gap, because it cannot separate the records from the position. A repair can keep
-    /// a later position (ADR 124).
-    ///
-    /// # Errors
-    ///
-    /// Returns the broker's error.
-    pub async fn count_lost_copies(
-        &self,
-        client: &LocalClient,
-    ) -> Result<LostCopies, RequestError> {
-        self.count(client, self.exists(), true).await
-    }
-
-    /// Like [`Self::count_lost_copies`], for a task whose position is elsewhere, so that a power loss is
-    /// a gap too. Unless it `can_have_written` to the partition, the losses are only noted as those of others.
-    ///
-    /// # Errors
-    ///
-    /// Returns the broker's error.
-    pub async fn count_losses(
-        &self,
-        client: &LocalClient,
-        can_have_written: bool,
-    ) -> Result<LostCopies, RequestError> {
-        self.count(client, can_have_written, false).await
-    }
-
-    async fn count(
-        &self,
-        client: &LocalClient,
-        can_have_written: bool,
-        has_position: bool,
-    ) -> Result<LostCopies, RequestError> {
-        let PartitionRef { stream, partition } = self.partition.clone();
-        let details = calls::inspect_partition(client, stream, partition).await?;
-        let PartitionContents { lost, unknown_gaps, gap_id, repair_id, .. } = details.contents;
-        // A stream in memory loses its records and its checkpoints at every start, as it is meant to.
-        let is_in_memory = details.declaration.durability == Durability::Memory;
-        if is_in_memory || (lost.is_empty() && unknown_gaps == 0) {
-            return Ok(LostCopies::default());
-        }
-        let key = [LOSSES_PREFIX, &self.key[..]].concat().into();
-        let (mut slot, value) = Self::read(client, self.partition.clone(), key).await?;
-        let before: CountedLosses =
-            value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
-        let mut count = LostCopies::default();
-        // A task that begins after a loss has not written the lost records.
-        if can_have_written {
-            let new = ranges::subtract(&lost, &before.offsets);
-            count.new = new.iter().map(|range| range.end - range.start).sum();
-            count.total = before.records + count.new;
-            count.new_gaps = if has_position {
-                u64::from(repair_id.is_some() && repair_id != before.repair_id)
-            } else {
-                let counted = GapCount { count: before.unknown_gaps, last_id: before.gap_id };
-                GapCount { count: unknown_gaps, last_id: gap_id }.since(counted)
-            };
-            count.total_gaps = before.total_gaps + count.new_gaps;
-        }
-        let LostCopies { total: records, total_gaps, .. } = count;
-        let after =
-            CountedLosses { offsets: lost, records, total_gaps, unknown_gaps, gap_id, repair_id };
-        if after != before {
-            slot.write(client, None, Vec::new(), encode_position(&after).ok()).await?;
-        }
-        Ok(count)
-    }
-}
-
-/// The result of [`CheckpointSlot::count_lost_copies`].
-#[derive(Clone, Copy, Debug, Default)]
-pub struct LostCopies {
-    /// The number of records that no earlier call has counted.
-    pub new: u64,
-    /// The number of records since the checkpoint was created.
-    pub total: u64,
-    /// The number of gaps of unknown size that no earlier call has counted.
-    pub new_gaps: u64,
-    /// The number of such gaps since the checkpoint was created.
-    pub total_gaps: u64,
-}
-
-/// The losses of a partition that a task has counted. Only a partition with losses has this checkpoint.
-#[derive(Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-struct CountedLosses {
-    /// The ascending offsets that are counted. A later repair can lose lower ones.
-    offsets: Vec<Range<u64>>,
-    records: u64,
-    total_gaps: u64,
-    /// The last values of these fields of [`PartitionContents`].
-    unknown_gaps: u64,
-    gap_id: Option<u64>,
-    repair_id: Option<u64>,
 }
 
 /// A new position, and the records that are stored atomically with it in the checkpoint's partition.

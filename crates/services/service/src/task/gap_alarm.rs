@@ -1,4 +1,4 @@
-//! The alarm for the gaps of unknown size that copiers have reported (ADR 124).
+//! The alarm for the gaps of unknown size that copiers have reported (ADR 122).
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -22,14 +22,6 @@ pub fn log_origin_gap(copier: impl Display) {
     tracing::warn!(
         "{copier} has a gap of unknown size, because its origin can have lost its last records in a \
          power loss, in a repair, or in a crash that has erased a stream in memory"
-    );
-}
-
-/// Logs that the destination of a copier has a gap of unknown size.
-pub fn log_destination_gap(copier: impl Display) {
-    tracing::warn!(
-        "{copier} has a gap of unknown size, because its destination can have lost its last records \
-         in a power loss or a repair"
     );
 }
 

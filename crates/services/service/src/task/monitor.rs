@@ -21,7 +21,7 @@ use crate::task::reader::find_wanted_streams;
 use crate::task::stream_input::StreamPosition;
 use crate::task::{
     CheckpointSlot, Creator, Input, ReplayInbox, Start, TaskAlarm, TaskError, authorize_input,
-    default_partition, log_destination_gap, log_lost_position, log_origin_gap,
+    default_partition, log_lost_position, log_origin_gap,
 };
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
@@ -227,32 +227,6 @@ impl TaskMonitor {
         }
     }
 
-    /// Counts and logs the losses of the partition of a checkpoint since the last count.
-    ///
-    /// # Errors
-    ///
-    /// Returns the broker's error.
-    pub async fn count_lost_copies(
-        &self,
-        client: &LocalClient,
-        slot: &CheckpointSlot,
-    ) -> Result<(), TaskError> {
-        let lost = slot.count_lost_copies(client).await;
-        let lost = lost.map_err(|error| TaskError::failed("examine the output stream", error))?;
-        self.count_lost(lost.new, lost.new_gaps);
-        Ok(())
-    }
-
-    /// Counts and logs the records that the output has lost, and its gaps of unknown size.
-    pub fn count_lost(&self, records: u64, unknown_gaps: u64) {
-        let records = usize::try_from(records).unwrap_or(usize::MAX);
-        self.count_dropped(records, "its output has lost them in a repair or a recovery");
-        if unknown_gaps > 0 {
-            self.count_gaps(unknown_gaps);
-            log_destination_gap(&self.label);
-        }
-    }
-
     /// Counts and logs the gaps of unknown size of the input.
     pub(crate) fn count_origin_gaps(&self, gaps: u64) {
         if gaps > 0 {
@@ -265,7 +239,7 @@ impl TaskMonitor {
     pub(crate) fn count_deleted_streams(&self, streams: u64) {
         if streams > 0 {
             // Deleting a stream is an ordinary action of an operator, so it raises no alarm.
-            self.update(|status| status.unknown_gaps += streams);
+            self.update(|status| status.gaps += streams);
             tracing::warn!(
                 "{} has missed the records that it had not read when a stream of its input was deleted",
                 self.label
@@ -292,7 +266,7 @@ impl TaskMonitor {
     /// Counts and logs a gap of unknown size for a task that cannot tell whether it has run before,
     /// unless it has counted one since the start.
     pub fn count_lost_checkpoint(&self) {
-        if self.lock().status.unknown_gaps > 0 {
+        if self.lock().status.gaps > 0 {
             return;
         }
         self.count_gaps(1);
@@ -301,7 +275,7 @@ impl TaskMonitor {
 
     fn count_gaps(&self, gaps: u64) {
         let status = &mut self.lock().status;
-        status.unknown_gaps += gaps;
+        status.gaps += gaps;
         self.context.gap_alarm().raise(&status.tenant, &self.label);
     }
 
@@ -319,16 +293,6 @@ impl TaskMonitor {
         tracing::warn!(
             "{} has found no position in its target, and continues at its own; if the target has \
              lost the earlier records, create a connector with another name to write them again",
-            self.label
-        );
-    }
-
-    /// Counts and logs that the task continues in an origin whose restore it could not notice.
-    pub fn count_unverified(&self, origin: impl std::fmt::Display) {
-        self.update(|status| status.unverified_resumes += 1);
-        tracing::warn!(
-            "{} cannot verify the history of {origin}, because it has no record to compare; it \
-             continues at its offsets, which skips records only if the remote broker was restored",
             self.label
         );
     }

@@ -37,24 +37,6 @@ pub struct Span {
     pub offsets: Range<u64>,
 }
 
-/// The gaps of unknown size that a partition has had up to some time (ADR 124).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GapCount {
-    /// See [`PartitionContents::unknown_gaps`].
-    pub count: u64,
-    /// See [`PartitionContents::gap_id`].
-    pub last_id: Option<u64>,
-}
-
-impl GapCount {
-    /// Returns the number of gaps since an earlier state. A restore takes the count back, so another last
-    /// gap counts as at least one.
-    pub fn since(self, earlier: Self) -> u64 {
-        let is_other = self.last_id.zip(earlier.last_id).is_some_and(|(own, other)| own != other);
-        self.count.saturating_sub(earlier.count).max(is_other.into())
-    }
-}
-
 /// The bounds and the epochs of one partition of an origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct History {
@@ -73,9 +55,6 @@ pub struct History {
     /// See [`PartitionContents::unknown_gaps`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub unknown_gaps: u64,
-    /// See [`GapCount::last_id`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gap_id: Option<u64>,
 }
 
 /// Returns the number of offsets of a set that are within a range.
@@ -91,18 +70,12 @@ fn is_zero(number: &u64) -> bool {
 
 impl From<PartitionContents> for History {
     fn from(contents: PartitionContents) -> Self {
-        let PartitionContents { first, end, epochs, lost, skipped, unknown_gaps, gap_id, .. } =
-            contents;
-        Self { first, end, epochs, lost, skipped, unknown_gaps, gap_id }
+        let PartitionContents { first, end, epochs, lost, skipped, unknown_gaps, .. } = contents;
+        Self { first, end, epochs, lost, skipped, unknown_gaps }
     }
 }
 
 impl History {
-    /// Returns the gaps of unknown size.
-    pub fn gaps(&self) -> GapCount {
-        GapCount { count: self.unknown_gaps, last_id: self.gap_id }
-    }
-
     /// Returns the offset of the first record that was ever stored, or 0 if its epoch is forgotten.
     /// A copier starts there in a stream that has replaced its origin, and so counts the removed records.
     pub fn start(&self) -> u64 {
@@ -183,25 +156,12 @@ pub struct CopyPosition {
     /// The last value of [`History::unknown_gaps`] that the copier has seen.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub origin_gaps: u64,
-    /// The value of [`History::gap_id`] at that time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub origin_gap_id: Option<u64>,
 }
 
 impl CopyPosition {
     /// Creates a position without epochs, for a copier that starts at an offset.
     pub fn at(next: u64) -> Self {
         Self { next, ..Self::default() }
-    }
-
-    /// Returns the gaps of the origin that the copier has counted.
-    pub fn gaps(&self) -> GapCount {
-        GapCount { count: self.origin_gaps, last_id: self.origin_gap_id }
-    }
-
-    /// Sets the gaps of the origin that the copier has counted.
-    pub fn set_gaps(&mut self, gaps: GapCount) {
-        (self.origin_gaps, self.origin_gap_id) = (gaps.count, gaps.last_id);
     }
 
     /// Returns the offset after the last passed record of an epoch, if it is remembered.
@@ -240,12 +200,11 @@ impl CopyPosition {
     /// Returns the number of gaps of unknown size that the origin has got since the last call. `next` is
     /// the offset at which the copier is about to continue. A new copier ignores its first result.
     pub fn count_gaps(&mut self, history: &History, next: u64) -> u64 {
-        let (before, now) = (self.gaps(), history.gaps());
-        self.set_gaps(now);
-        // Without both ids, only a fork shows that a restore can have taken the number back.
-        let has_ids = before.last_id.is_some() && now.last_id.is_some();
-        let can_be_new = !has_ids && next < self.next && now.count > 0;
-        now.since(before).max(can_be_new.into())
+        let now = history.unknown_gaps;
+        let before = std::mem::replace(&mut self.origin_gaps, now);
+        // A restore takes the number back, so any gap of a restored origin can be new.
+        let can_be_new = now > 0 && (next < self.next || now < before);
+        now.saturating_sub(before).max(can_be_new.into())
     }
 
     /// Records that all offsets below `next` are passed. The history must include their epochs.
@@ -320,21 +279,6 @@ mod tests {
         for (origin, gaps) in [(&original, 1), (&original, 0), (&restored, 1), (&restored, 0)] {
             assert_eq!(position.rewind(origin, "the test"), gaps);
         }
-    }
-
-    fn with_gaps(unknown_gaps: u64, gap_id: Option<u64>) -> History {
-        History { unknown_gaps, gap_id, ..history(&[(1, 0)], 40) }
-    }
-
-    #[test]
-    fn gap_counts_when_a_restored_origin_returns_to_the_same_number() {
-        let mut position = after(&[&with_gaps(0, None)]);
-        for (count, id, gaps) in [(1, 0, 1), (1, 7, 1), (1, 7, 0), (1, 8, 1), (3, 9, 2), (2, 5, 1)]
-        {
-            assert_eq!(position.rewind(&with_gaps(count, Some(id)), "the test"), gaps);
-        }
-        // A restore to a time after the last gap adds none.
-        assert_eq!(position.rewind(&History { end: 9, ..with_gaps(2, Some(5)) }, "the test"), 0);
     }
 
     #[test]

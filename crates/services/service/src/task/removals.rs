@@ -7,20 +7,22 @@
 //! ```text
 //! the removed record was seen, and selected      dropped
 //! it was seen, and has another subject           not counted
-//! it was not seen                                possibly dropped, unless the origin has overflowed
+//! it was not seen                                a gap
+//! a newer value can have replaced it             not counted, or a gap near a limit of the origin
 //! ```
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use broker_api::{
-    Cleanup, DELETED_RANGES_MAX, PartitionRef, RequestError, StreamDetails, StreamRef,
+    Cleanup, DELETED_RANGES_MAX, PartitionRef, RequestError, StreamDeclaration, StreamDetails,
+    StreamRef,
 };
 use model::filter::Filter;
 use storage::ranges;
 
 use super::Gaps;
-use crate::{LocalClient, calls};
+use crate::{LocalClient, calls, now_ms};
 
 /// Maximum number of selected and of unselected ranges that a copier remembers ahead of its position.
 /// Further records count as not seen.
@@ -31,8 +33,8 @@ const SEEN_RANGES_MAX: usize = 4_096;
 pub struct Missed {
     /// The records that the copier wanted.
     pub dropped: u64,
-    /// The records whose subjects are unknown.
-    pub possibly_dropped: u64,
+    /// The records that it may have wanted. Any number of them is reported as one gap.
+    pub uncertain: u64,
 }
 
 #[derive(Debug, Default)]
@@ -135,16 +137,23 @@ impl RemovalRules<'_> {
         }
         let removed = ranges::subtract(&removed, self.gaps.unselected());
         let removed = ranges::subtract(&removed, self.excluded);
-        let Some(seen) = self.seen.map(SeenOffsets::lock) else {
-            return Missed { dropped: length(&removed), possibly_dropped: 0 };
+        let (removed, unseen) = match self.seen.map(SeenOffsets::lock) {
+            None => (removed, 0),
+            Some(seen) => {
+                let removed = ranges::subtract(&removed, &seen.unselected);
+                let unseen = length(&ranges::subtract(&removed, &seen.selected));
+                (removed, unseen)
+            }
         };
-        let removed = ranges::subtract(&removed, &seen.unselected);
-        let mut unknown = ranges::subtract(&removed, &seen.selected);
-        if self.can_be_overtaken && can_have_overflowed(origin) {
-            unknown = ranges::from(&unknown, first);
+        if replaces_values(&origin.declaration) {
+            let oldest = length(&removed) - length(&ranges::from(&removed, first));
+            return Missed {
+                dropped: 0,
+                uncertain: if is_near_limit(origin) { oldest } else { 0 },
+            };
         }
-        let possibly_dropped = length(&unknown);
-        Missed { dropped: length(&removed) - possibly_dropped, possibly_dropped }
+        let uncertain = if self.can_be_overtaken { unseen } else { 0 };
+        Missed { dropped: length(&removed) - unseen, uncertain }
     }
 }
 
@@ -169,24 +178,30 @@ pub async fn count_removals(
         let rest = ranges::from(&unread, last.map_or(passed.end, |last| last.end));
         let page = rules.count(&details, &ranges::subtract(&unread, &rest));
         missed.dropped += page.dropped;
-        missed.possibly_dropped += page.possibly_dropped;
+        missed.uncertain += page.uncertain;
         unread = rest;
         tokio::task::consume_budget().await;
     }
     Ok(missed)
 }
 
-/// Returns `false` if new values of their keys explain the removal of the oldest records better than a
-/// size limit does.
-fn can_have_overflowed(StreamDetails { declaration, contents, .. }: &StreamDetails) -> bool {
-    let retention = &declaration.retention;
-    let replaces = retention.max_per_subject.is_some()
+/// Returns `true` if a new record of a stream can remove older ones of its subject or key.
+pub fn replaces_values(StreamDeclaration { retention, options, .. }: &StreamDeclaration) -> bool {
+    retention.max_per_subject.is_some()
         || retention.cleanup != Cleanup::Delete
-        || declaration.options.allow_rollup;
-    let is_half_full = |used: u64, max: Option<u64>| max.is_some_and(|max| used >= max / 2);
-    !replaces
-        || is_half_full(contents.records, retention.max_records)
-        || is_half_full(contents.bytes, retention.max_bytes)
+        || options.allow_rollup
+}
+
+/// Returns `true` if a limit or a purge explains the removal of the oldest records of a partition as well
+/// as newer values do: it is empty, or has reached half of a limit.
+pub fn is_near_limit(StreamDetails { declaration, contents, .. }: &StreamDetails) -> bool {
+    let retention = &declaration.retention;
+    let age_ms = contents.first_timestamp_ms.map_or(0, |ms| now_ms().saturating_sub(ms).max(0));
+    let is_half = |used: u64, max: Option<u64>| max.is_some_and(|max| used >= max / 2);
+    contents.records == 0
+        || is_half(contents.records, retention.max_records)
+        || is_half(contents.bytes, retention.max_bytes)
+        || is_half(age_ms.unsigned_abs(), retention.max_age_ms)
 }
 
 fn length(set: &[Range<u64>]) -> u64 {

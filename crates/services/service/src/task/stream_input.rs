@@ -26,9 +26,6 @@ pub(super) struct StreamPosition {
     /// The [`CopyPosition::origin_gaps`] of the partitions that have any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) origin_gaps: BTreeMap<String, u64>,
-    /// Their [`CopyPosition::origin_gap_id`].
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) origin_gap_ids: BTreeMap<String, u64>,
 }
 
 impl StreamPosition {
@@ -38,7 +35,6 @@ impl StreamPosition {
             next: *self.offsets.get(partition)?,
             epochs: self.epochs.get(partition).cloned().unwrap_or_default(),
             origin_gaps: self.origin_gaps.get(&key).copied().unwrap_or(0),
-            origin_gap_id: self.origin_gap_ids.get(&key).copied(),
         })
     }
 }
@@ -180,11 +176,9 @@ impl StreamInput {
         };
         let (offsets, epochs) = self.partitions.iter().map(of_partition).unzip();
         let passed = self.partitions.iter().map(|one| &one.passed).enumerate();
-        let gaps = passed.clone().filter(|(_, passed)| passed.origin_gaps > 0);
+        let gaps = passed.filter(|(_, passed)| passed.origin_gaps > 0);
         let origin_gaps = gaps.map(|(at, passed)| (at.to_string(), passed.origin_gaps)).collect();
-        let ids = passed.filter_map(|(at, passed)| Some((at.to_string(), passed.origin_gap_id?)));
-        let origin_gap_ids = ids.collect();
-        StreamPosition { stream_id: self.id, offsets, epochs, origin_gaps, origin_gap_ids }
+        StreamPosition { stream_id: self.id, offsets, epochs, origin_gaps }
     }
 
     pub(super) fn partition_count(&self) -> usize {

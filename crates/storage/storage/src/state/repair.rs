@@ -11,7 +11,7 @@ use super::memory_usage::EntryKind;
 use super::{Extent, Location, RowKey, State};
 use crate::engine::{LogId, Offset, Op, WriteMode};
 use crate::unknown_gaps::{self, BOOT_KEY, GapRow};
-use crate::{epochs, ranges, repair_losses};
+use crate::{ranges, repair_losses};
 
 impl<P: Location> State<P> {
     /// Deletes lost records, and removes their WAL batches even if they are pinned.
@@ -44,14 +44,13 @@ impl<P: Location> State<P> {
     }
 
     /// Notes that a repair has not found the end of a log and has skipped some offsets, for
-    /// [`Engine::unknown_gaps`](crate::Engine::unknown_gaps). `repair_id` must be random. Only the next
+    /// [`Engine::unknown_gaps`](crate::Engine::unknown_gaps). Only the next
     /// checkpoint makes this durable.
-    pub fn note_unknown_gap(&mut self, id: LogId, skipped: Range<Offset>, repair_id: u64) {
+    pub fn note_unknown_gap(&mut self, id: LogId, skipped: Range<Offset>) {
         if self.existing(id).is_some() {
             let (table, key) = (unknown_gaps::TABLE, id.0.to_be_bytes());
             let mut row = GapRow::decode(self.get(table, &key));
-            row.gaps.add(repair_id);
-            row.gaps.repair_id = Some(repair_id);
+            row.gaps += 1;
             row.skip(skipped);
             self.apply_row(table, &key, Some(&row.encode()));
         }
@@ -69,9 +68,7 @@ impl<P: Location> State<P> {
             return;
         }
         if mode == WriteMode::Memory {
-            // The state has no source of random numbers, but the id of the interrupted epoch is one.
-            let epochs = epochs::decode(&self.get(epochs::TABLE, &key).unwrap_or_default());
-            row.gaps.add(epochs.last().map_or(0, |(epoch, _)| *epoch).wrapping_add(skipped.end));
+            row.gaps += 1;
         }
         row.skip(skipped);
         self.apply_row(table, &key, Some(&row.encode()));
@@ -86,7 +83,7 @@ impl<P: Location> State<P> {
     }
 
     /// See [`Engine::power_loss_ops`](crate::Engine::power_loss_ops).
-    pub fn power_loss_ops(&self, boot_id: Option<Bytes>, gap_id: u64) -> (Vec<Op>, usize) {
+    pub fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<Op>, usize) {
         let (table, mut ops, mut logs) = (unknown_gaps::TABLE, Vec::new(), 0);
         let last_boot_id = self.get(table, &BOOT_KEY);
         // The page cache outlives the process, so a crash of that alone loses nothing.
@@ -98,7 +95,7 @@ impl<P: Location> State<P> {
                 && let Some(mode) = self.row(log).map(|row| row.mode)
             {
                 if has_rebooted && mode == WriteMode::Async {
-                    row.gaps.add(gap_id);
+                    row.gaps += 1;
                     logs += 1;
                 }
                 ops.push(Op::Put { table, key, value: GapRow { lease_end, ..row }.encode() });
@@ -111,8 +108,8 @@ impl<P: Location> State<P> {
 
     /// Notes a gap for each `async` log that has skipped a lease. A repair stores these logs without
     /// their leases, so the next start could not tell that they were interrupted.
-    pub fn note_interrupted_logs(&mut self, gap_id: u64) {
-        for op in self.power_loss_ops(None, gap_id).0 {
+    pub fn note_interrupted_logs(&mut self) {
+        for op in self.power_loss_ops(None).0 {
             if let Op::Put { table, key, value } = op {
                 self.apply_row(table, &key, Some(&value));
             }

@@ -67,7 +67,11 @@ impl Shards {
     /// Returns the shards for the partitions of a new stream, or none if it stays at the home.
     pub(crate) fn place(&self, stream: &Stream) -> Vec<ShardId> {
         let is_alone = self.shard_channels.data_shards().iter().all(|shard| *shard == self.home);
-if is_alone || stays_at_home(stream) { Vec::new() } else { self.extend(&[], stream.logs.len()) }
+        if is_alone || stays_at_home(stream) {
+            Vec::new()
+        } else {
+            self.extend(&[], stream.logs.len())
+        }
     }
 
     /// Returns the shards of `total` partitions, of which the first are already placed.

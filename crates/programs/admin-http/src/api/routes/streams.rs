@@ -302,28 +302,18 @@ async fn purge(
         None => selectors.push(PurgeSelector::Below(below)),
     }
     let count = u32::try_from(found?.partitions.len()).unwrap_or(u32::MAX);
-    // Repeating the command with `lost` also repeats the count of the copiers.
-    let (mut purged, mut has_losses) = (ApiResult::Ok(0), selector.lost);
-    'all: for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
+    let mut removed = 0;
+    for partition in selector.partition.map_or(0..count, |one| one..one.saturating_add(1)) {
         for selector in selectors.iter().cloned() {
-            let is_lost = matches!(selector, PurgeSelector::Lost(_));
             let purge = PurgeStream { stream: named(&name), partition, selector };
-            let records = match cx.request(Request::Write(WriteRequest::Purge(purge))).await {
-                Ok(Reply::StreamPurged(purged)) => Ok(purged.records),
-                Ok(_) => Err(HttpError::unexpected_reply()),
-                Err(error) => Err(partition_error(&cx, &name, partition, error)),
+            removed += match cx.request(Request::Write(WriteRequest::Purge(purge))).await {
+                Ok(Reply::StreamPurged(purged)) => purged.records,
+                Ok(_) => return Err(HttpError::unexpected_reply()),
+                Err(error) => return Err(partition_error(&cx, &name, partition, error)),
             };
-            has_losses |= is_lost && !matches!(records, Ok(0));
-            purged = purged.and_then(|before| Ok(before + records?));
-            if purged.is_err() {
-                break 'all;
-            }
         }
     }
-    if has_losses {
-        cx.services()?.running.replication.report_losses(cx.broker().tenant());
-    }
-    Ok(Json(Purged { removed: purged? }))
+    Ok(Json(Purged { removed }))
 }
 
 fn has_tier() -> bool {

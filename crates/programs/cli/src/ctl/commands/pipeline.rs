@@ -24,7 +24,7 @@ const PIPELINES: &[Column] = &[
     count("dead_lettered"),
     count("dropped"),
     count("expired"),
-    count("unknown_gaps"),
+    count("gaps"),
     text("creator").wide(),
     text("error").wide(),
 ];
@@ -42,8 +42,7 @@ const CONNECTORS: &[Column] = &[
     count("dead_lettered"),
     count("dropped"),
     count("expired"),
-    count("unknown_gaps"),
-    count("unverified_resumes").wide(),
+    count("gaps"),
     text("creator").wide(),
     text("error").wide(),
 ];

@@ -239,9 +239,7 @@ fn fill_history(engine: &dyn Engine, log: LogId, contents: &mut PartitionContent
     (contents.epochs, contents.skipped) = (engine.epochs(log), engine.skipped_offsets(log));
     // A lost range can span the offsets that an earlier start has skipped.
     contents.lost = storage::ranges::subtract(&engine.repair_losses(log), &contents.skipped);
-    let gaps = engine.unknown_gaps(log);
-    (contents.unknown_gaps, contents.gap_id) = (gaps.count, gaps.last_id);
-    contents.repair_id = gaps.repair_id;
+    contents.unknown_gaps = engine.unknown_gaps(log);
 }
 
 /// Returns the figures of a partition on another shard, as that shard has last reported them.

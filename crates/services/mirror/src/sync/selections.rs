@@ -1,0 +1,158 @@
+//! Notes which records of a stream the filters of the downloads select (ADR 122).
+//!
+//! A removed record has no subject. One task for each partition therefore compares the new records with
+//! all filters that cover a part of its stream, also while their sites are offline.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+use broker_api::{PartitionRef, RequestError, SYNC_SERVICE, StreamRef};
+use model::filter::Filter;
+use service::task::History;
+use service::{LocalClient, MemoryCharge, ServiceContext, calls, ranges};
+
+use super::frame::Losses;
+use crate::requests::lock;
+
+/// Maximum number of filters per partition. The removals of further ones are gaps.
+const FILTERS_MAX: usize = 16_384;
+/// The number of ranges that are remembered per filter.
+const RANGES_MAX: usize = 128;
+
+/// The id of a stream, and a partition.
+type PartitionKey = ([u8; 16], u32);
+
+/// The records that one filter selects in one partition.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Selection {
+    /// The offsets for which `selected` is complete.
+    pub(super) compared: Range<u64>,
+    selected: Vec<Range<u64>>,
+}
+
+impl Selection {
+    fn select(&mut self, offset: u64) {
+        ranges::add(&mut self.selected, offset..offset + 1);
+        if self.selected.len() > RANGES_MAX {
+            self.compared.start = self.compared.start.max(self.selected.remove(0).end);
+        }
+    }
+
+    /// Returns the losses among offsets that a download has passed without a record.
+    pub(super) fn losses(&self, history: &History, unread: &Range<u64>) -> Losses {
+        let missed = |part: &Range<u64>| {
+            history.missed(part.start.max(unread.start)..part.end.min(unread.end))
+        };
+        let gaps = u64::from(missed(unread) > missed(&self.compared));
+        Losses { records: self.selected.iter().map(missed).sum(), gaps }
+    }
+}
+
+#[derive(Debug)]
+struct PartitionSelections {
+    /// The first offset that the task has not compared.
+    next: u64,
+    filters: BTreeMap<Filter, Selection>,
+    memory: MemoryCharge,
+}
+
+/// The selections of all downloads of a hub.
+#[derive(Debug)]
+pub(super) struct Selections {
+    context: ServiceContext,
+    partitions: Mutex<BTreeMap<PartitionKey, PartitionSelections>>,
+}
+
+impl Selections {
+    pub(super) fn new(context: ServiceContext) -> Arc<Self> {
+        Arc::new(Self { context, partitions: Mutex::default() })
+    }
+
+    pub(super) fn get(&self, key: PartitionKey, filter: &Filter) -> Option<Selection> {
+        lock(&self.partitions).get(&key)?.filters.get(filter).cloned()
+    }
+
+    /// Begins to compare the records of a partition that ends at `end`, unless a limit is reached.
+    pub(super) fn add(
+        self: &Arc<Self>,
+        tenant: &str,
+        key: PartitionKey,
+        filter: &Filter,
+        end: u64,
+    ) {
+        let client = self.context.connect_privileged(tenant, SYNC_SERVICE);
+        let Some((client, memory)) = client.zip(self.context.memory(tenant)) else { return };
+        let mut partitions = lock(&self.partitions);
+        let PartitionSelections { next, filters, memory } =
+            partitions.entry(key).or_insert_with(|| {
+                let own = self.clone();
+                self.context.spawn(async move {
+                    let Err(error) = own.follow(&client, key, end).await;
+                    tracing::debug!("the hub no longer follows a stream of its downloads: {error}");
+                    lock(&own.partitions).remove(&key);
+                });
+                PartitionSelections { next: end, filters: BTreeMap::new(), memory }
+            });
+        let bytes = filter.to_bytes().len() + 2 * RANGES_MAX * size_of::<Range<u64>>();
+        if filters.len() < FILTERS_MAX
+            && !filters.contains_key(filter)
+            && memory.try_add(bytes).is_ok()
+        {
+            filters
+                .insert(filter.clone(), Selection { compared: *next..*next, selected: Vec::new() });
+        }
+    }
+
+    async fn follow(
+        &self,
+        client: &LocalClient,
+        key: PartitionKey,
+        mut next: u64,
+    ) -> Result<Infallible, RequestError> {
+        let origin = PartitionRef { stream: StreamRef::Id(key.0), partition: key.1 };
+        loop {
+            let batch = calls::tail_partition(client, 0, origin.clone(), next).await?;
+            let end = batch.next_offsets.first().map_or(next, |at| at.offset);
+            let start = batch.messages.first().map_or(end, |(at, _)| at.offset);
+            let mut is_overtaken = false;
+            if start > next {
+                let details =
+                    calls::inspect_partition(client, origin.stream.clone(), key.1).await?;
+                is_overtaken = History::from(details.contents).missed(next..start) > 0;
+            }
+            next = end;
+            if let Some(followed) = lock(&self.partitions).get_mut(&key) {
+                followed.next = end;
+                for (filter, selection) in &mut followed.filters {
+                    let from = if is_overtaken { start } else { selection.compared.start };
+                    selection.compared = from..end;
+                    for (at, message) in &batch.messages {
+                        if message.subject().is_some_and(|subject| filter.matches(subject)) {
+                            selection.select(at.offset);
+                        }
+                    }
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selection_counts_its_own_records_and_a_gap_for_unknown_ones() {
+        let history = History { first: 900, ..History::default() };
+        let mut selection = Selection { compared: 10..1_000, ..Selection::default() };
+        assert_eq!(selection.losses(&history, &(10..950)), Losses::default());
+        selection.select(20);
+        assert_eq!(selection.losses(&history, &(10..950)), Losses { records: 1, gaps: 0 });
+        assert_eq!(selection.losses(&history, &(9..950)), Losses { records: 1, gaps: 1 });
+        (100..228).for_each(|number| selection.select(2 * number));
+        assert_eq!(selection.losses(&history, &(10..950)), Losses { records: 128, gaps: 1 });
+    }
+}
