@@ -8,6 +8,10 @@ from pathlib import Path
 from .links import NatsServer, Proxy
 from .server import HOST, Server, reserve_port
 
+# The settings of a site that belong to [leafnode].
+LINK_KEYS = {"urls", "user", "password", "credentials_file", "ca_file", "cert_file", "key_file"}
+LINK_KEYS |= {"compression", "ping_interval", "proxy", "proxy_credentials"}
+
 
 class Uplink(Proxy):
     """A proxy that has outages."""
@@ -51,8 +55,11 @@ class Network(contextlib.ExitStack):
 
     def site(self, site="s1", home=None, more="", **settings):
         settings = {"hub": self.url, "site": site, "up": ["store/#"]} | settings
-        text = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
-        return self._start(Server, home or site, more=f"[sync]\n{text}{more}")
+        sections = {"leafnode": "", "sync": ""}
+        for key, value in settings.items():
+            sections["leafnode" if key in LINK_KEYS else "sync"] += f"{key} = {json.dumps(value)}\n"
+        text = "".join(f"[{name}]\n{keys}" for name, keys in sections.items() if keys)
+        return self._start(Server, home or site, more=text + more)
 
     def leaf(self):
         return self._start(Server, "leaf", more=f'[leafnode]\nurls = ["{self.url}"]\n[jetstream]\ndomain = "leaf"\n')

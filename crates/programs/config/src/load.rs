@@ -230,6 +230,9 @@ fn without_changes(
     if let Some(address) = sources.listen {
         listen_on(&mut loaded, sections, address)?;
     }
+    if loaded.config.is_site() && !loaded.origins.contains_key("leafnode.compression") {
+        loaded.config.leafnode.remote.compression = true;
+    }
     loaded.unchanged = Arc::new((loaded.config.clone(), loaded.origins.clone()));
     Ok(loaded)
 }

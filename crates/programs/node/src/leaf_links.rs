@@ -1,8 +1,9 @@
-//! Keeps the connections to the configured hubs (ADR 57).
+//! Keeps the connection to the configured hub (ADR 57).
 //!
-//! One task for each hub connects, passes the connection to an I/O worker, waits for its session to
+//! One task connects, passes the connection to an I/O worker, waits for its session to
 //! end, and starts again.
 
+mod redial;
 mod transport;
 
 use std::os::fd::OwnedFd;
@@ -20,14 +21,12 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
+use self::redial::Redial;
 use self::transport::{Established, Reached};
 use crate::registry::leaf_links::links;
 use crate::registry::services::ServiceStartError;
 use config::{Config, RemoteConfig, RemoteUrl, Secret};
 
-/// The longest time between the starts of two attempts. They overlap, because an attempt that began
-/// during an outage can take long to fail.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time within which an attempt must reach the hub, and that for TLS and WebSocket afterwards.
 const REACH_TIMEOUT: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +39,7 @@ pub fn configure(config: &Config) {
     links().configure(Settings { isolate: config.leafnode.isolate, ping_interval });
 }
 
-/// Starts to connect to the configured hubs.
+/// Starts to connect to the configured hub.
 ///
 /// # Errors
 ///
@@ -53,10 +52,10 @@ pub fn connect(
 ) -> Result<(), ServiceStartError> {
     let protocol =
         protocols.iter().position(|protocol| protocol.name() == leafnode::NAME).unwrap_or_default();
-    for (label, config) in config.remotes() {
+    if let Some((label, config)) = config.remote() {
         let remote = Remote::new(label, config, protocol, workers.clone());
         context
-            .spawn(remote.map_err(|text| ServiceStartError(format!("[{label}]: {text}")))?.run());
+            .spawn(remote.map_err(|text| ServiceStartError(format!("[leafnode]: {text}")))?.run());
     }
     Ok(())
 }
@@ -107,6 +106,7 @@ impl Remote {
     }
 
     async fn run(mut self) {
+        let mut refusals = Redial::REFUSED;
         loop {
             let reached = self.reach().await;
             let url = reached.url.text.clone();
@@ -116,28 +116,30 @@ impl Remote {
                 was_up: false,
             });
             if end.was_up {
-                self.last_error = None;
+                (self.last_error, refusals) = (None, Redial::REFUSED);
             }
             self.report(url, end.reason);
-            // The leaf nodes of a hub that has restarted do not all return at the same moment.
-            let pause = if end.was_up { jitter() } else { RETRY_INTERVAL - jitter() };
+            let pause = if end.was_up { Redial::after_link() } else { refusals.next_pause() };
             sleep(pause + end.delay).await;
         }
     }
 
-    /// Tries the URLs in turn until one answers.
+    /// Tries the URLs in turn until one answers. The attempts overlap, because one that began during
+    /// an outage can take long to fail.
     async fn reach(&mut self) -> Reached {
         let mut attempts = JoinSet::new();
+        let mut redial =
+            if self.config.proxy.is_empty() { Redial::UNREACHABLE } else { Redial::PROXIED };
         loop {
             let url = self.urls[self.attempts % self.urls.len()].clone();
             self.attempts += 1;
-            let tls_first = self.config.tls_first;
+            let config = self.config.clone();
             attempts.spawn(async move {
-                let reached = timeout(REACH_TIMEOUT, transport::reach(&url, tls_first)).await;
+                let reached = timeout(REACH_TIMEOUT, transport::reach(&url, &config)).await;
                 let reached = reached.unwrap_or_else(|_| Err("it did not answer in time".into()));
                 reached.map_err(|error| (url.text, error))
             });
-            let mut next = std::pin::pin!(sleep(RETRY_INTERVAL - jitter()));
+            let mut next = std::pin::pin!(sleep(redial.next_pause()));
             loop {
                 tokio::select! {
                     () = &mut next => break,
@@ -209,11 +211,6 @@ impl Remote {
         self.last_error = Some(error.clone());
         links().set_remote(self.options.label, RemoteStatus { url, error: Some(error) });
     }
-}
-
-/// Returns a random part of a quarter of the retry interval.
-fn jitter() -> Duration {
-    RETRY_INTERVAL * (getrandom::u32().unwrap_or_default() % 250) / 1000
 }
 
 /// Reads the secrets and the credentials file.

@@ -34,7 +34,7 @@ section! {
         /// Name that is announced to the hub. A link replaces an earlier one with the same user and
         /// name. An empty value selects `node.name`, whose default is made unique.
         pub name: String = String::new(),
-        /// User at the hub.
+        /// User at the hub. A site that has only a password logs in with its name.
         pub user: String = String::new(),
         /// Password of that user.
         pub password: Secret = Secret::default(),
@@ -52,8 +52,12 @@ section! {
         /// Whether TLS starts before the hub's greeting, as `handshake_first` of nats-server
         /// requires.
         pub tls_first: bool = false,
-        /// Whether the link to the hub is compressed with S2. As a hub, the server compresses the
-        /// links whose leaf nodes ask for it.
+        /// HTTP proxy through which the hub is reached, such as `http://proxy:3128`.
+        pub proxy: String = String::new(),
+        /// Login at that proxy, in the form `USER:PASSWORD`.
+        pub proxy_credentials: Secret = Secret::default(),
+        /// Whether the link to the hub is compressed. The default of a site is `true`. As a hub, the
+        /// server compresses the links whose leaf nodes ask for it.
         pub compression: bool = false,
         /// Limit of the bytes that are sent to the hub, after compression.
         pub max_bytes_per_second: OptionalLimit<ByteSize> = OptionalLimit(None),
@@ -136,6 +140,13 @@ impl RemoteConfig {
         list.iter().map(|text| spelling::filter(text)).collect()
     }
 
+    /// Returns the host and the port of the proxy, or `None` if there is no valid one.
+    pub fn proxy_address(&self) -> Option<(String, u16)> {
+        // WebSocket has the syntax and the default port of HTTP.
+        let url = RemoteUrl::parse(&format!("ws://{}", self.proxy.strip_prefix("http://")?));
+        url.ok().map(|url| (url.host, url.port))
+    }
+
     /// Returns the first invalid key and the reason.
     fn check(&self) -> Result<(), (&'static str, String)> {
         for url in &self.urls {
@@ -153,6 +164,11 @@ impl RemoteConfig {
         let has_space = self.name.contains(|one: char| one.is_whitespace() || one.is_control());
         let (key, message) = if has_space || self.name.len() > 255 {
             ("name", "expected up to 255 bytes without spaces")
+        } else if !self.proxy.is_empty() && self.proxy_address().is_none() {
+            (
+                "proxy",
+                "expected a URL such as http://proxy:3128, with the login in proxy_credentials",
+            )
         } else if self.cert_file.is_empty() != self.key_file.is_empty() {
             ("cert_file", "a client certificate needs both cert_file and key_file")
         } else if self.user.is_empty() && self.password != Secret::default() {
@@ -167,14 +183,13 @@ impl RemoteConfig {
 }
 
 impl Config {
-    /// Returns the hubs to which this server connects, each with the name of its section.
-    pub fn remotes(&self) -> Vec<(&'static str, RemoteConfig)> {
-        let mut remotes = vec![
-            ("leafnode", self.leafnode.remote.clone()),
-            (broker_api::SYNC_SERVICE, self.sync.remote()),
-        ];
-        remotes.retain(|(_, remote)| !remote.urls.is_empty());
-        remotes
+    /// Returns the label and the settings of the link to the hub, if there is one.
+    pub fn remote(&self) -> Option<(&'static str, RemoteConfig)> {
+        let link = self.leafnode.remote.clone();
+        if self.is_site() {
+            return Some((broker_api::SYNC_SERVICE, self.sync.remote(link)));
+        }
+        (!link.urls.is_empty()).then_some(("leafnode", link))
     }
 }
 
@@ -193,13 +208,14 @@ impl LoadedConfig {
         if self.config.leafnode.remote.urls.is_empty()
             && let Some(key) = self.origins.keys().find(is_of_remote)
             && !self.origins.contains_key("leafnode.urls")
+            && !self.origins.contains_key("sync.hub")
         {
             return Err(self.invalid(key, "applies only to the link to a hub; set leafnode.urls"));
         }
-        for (section, remote) in self.config.remotes() {
+        if let Some((_, remote)) = self.config.remote() {
             remote
                 .check()
-                .map_err(|(key, text)| self.invalid(&format!("{section}.{key}"), &text))?;
+                .map_err(|(key, text)| self.invalid(&format!("leafnode.{key}"), &text))?;
         }
         Ok(())
     }

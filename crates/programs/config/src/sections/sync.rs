@@ -25,23 +25,12 @@ type Invalid = (&'static str, String);
 section! {
     /// `[sync]`.
     pub struct SyncConfig in "sync" at Config.sync {
-        /// Address of the leaf node listener of the hub with which this server synchronizes, such
-        /// as `nats-leaf://hub:7422`. The schemes `tls`, `ws` and `wss` also exist. An empty value
-        /// turns synchronization off.
+        /// Address of the hub, such as `nats-leaf://hub:7422`. It is the short form of
+        /// `leafnode.urls`. The login and the other settings of the link are in `[leafnode]`.
         pub hub: String = String::new(),
-        /// Name of this site. The hub publishes its records below `sites/NAME/`.
+        /// Name of this site. The hub publishes its records below `sites/NAME/`. A server with a name
+        /// and the address of a hub is a site.
         pub site: String = String::new(),
-        /// User at the hub. An empty value selects the name of the site.
-        pub user: String = String::new(),
-        /// Password of that user.
-        pub password: Secret = Secret::default(),
-        /// PEM file with the CA certificates that verify the hub. An empty value selects those of
-        /// the system.
-        pub ca_file: String = String::new(),
-        /// PEM file with a client certificate for the hub.
-        pub cert_file: String = String::new(),
-        /// PEM file with the key of that certificate.
-        pub key_file: String = String::new(),
         /// Filters for the subjects that are buffered in the stream `sync-up` and uploaded.
         pub up: Vec<String> = Vec::new(),
         /// Filters for the subjects that are downloaded and published at the site. For each of
@@ -50,8 +39,6 @@ section! {
         /// Filters for the subjects that cross the link in both directions without being stored or
         /// renamed, for example requests to a service at the hub.
         pub shared: Vec<String> = Vec::new(),
-        /// Whether the link to the hub is compressed.
-        pub compression: bool = true,
         /// Limit of the bytes per second that are sent to the hub, after compression.
         pub bandwidth: OptionalLimit<ByteSize> = OptionalLimit(None),
         /// Daily windows in which records are uploaded, such as `22:00-06:00` in UTC or
@@ -68,17 +55,51 @@ section! {
     }
 }
 
-impl SyncConfig {
+impl Config {
+    /// Returns `true` if the link to the hub is that of a site.
+    pub(crate) fn is_site(&self) -> bool {
+        !self.sync.hub.is_empty()
+            || !(self.sync.site.is_empty() || self.leafnode.remote.urls.is_empty())
+    }
+
     /// Returns the settings of the site, or `None` if this server is not a site.
     ///
     /// # Errors
     ///
     /// Returns the first invalid key and the reason.
-    pub fn settings(&self) -> Result<Option<SiteSettings>, Invalid> {
-        if self.hub.is_empty() {
+    pub fn site_settings(&self) -> Result<Option<SiteSettings>, Invalid> {
+        if !self.is_site() {
             return Ok(None);
         }
-        RemoteUrl::parse(&self.hub).map_err(|text| ("sync.hub", text))?;
+        let (link, hub) = (&self.leafnode.remote, &self.sync.hub);
+        if !hub.is_empty() {
+            RemoteUrl::parse(hub).map_err(|text| ("sync.hub", text))?;
+            if !link.urls.is_empty() {
+                let text = "a server has one link to a hub; list all addresses in leafnode.urls";
+                return Err(("sync.hub", text.to_owned()));
+            }
+        }
+        let unused = [
+            (link.name.is_empty(), "leafnode.name", "site"),
+            (link.max_bytes_per_second.0.is_none(), "leafnode.max_bytes_per_second", "bandwidth"),
+            (link.allow_imports.is_empty(), "leafnode.allow_imports", "shared"),
+            (link.allow_exports.is_empty(), "leafnode.allow_exports", "shared"),
+            (link.local_user.is_empty(), "leafnode.local_user", "shared"),
+        ];
+        if let Some((_, key, other)) = unused.into_iter().find(|(is_unset, ..)| !is_unset) {
+            return Err((key, format!("does not apply to a site; use sync.{other}")));
+        }
+        self.sync.settings().map(Some)
+    }
+}
+
+impl SyncConfig {
+    /// Returns the settings of a site with this section.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first invalid key and the reason.
+    pub fn settings(&self) -> Result<SiteSettings, Invalid> {
         let bandwidth = self.bandwidth.0.map(|bytes| bytes.0);
         let checks = [
             (
@@ -110,7 +131,7 @@ impl SyncConfig {
                 return Err(("sync.shared", text));
             }
         }
-        Ok(Some(SiteSettings {
+        Ok(SiteSettings {
             name: self.site.clone(),
             up,
             down,
@@ -119,32 +140,27 @@ impl SyncConfig {
             bandwidth,
             buffer_bytes: self.buffer_bytes.0,
             discard_new: self.discard == Discard::New,
-        }))
+        })
     }
 
-    /// Returns the link to the hub. It has no URL if this server is not a site.
-    pub(super) fn remote(&self) -> RemoteConfig {
+    /// Returns the link of a site, whose other settings are those of `link`.
+    pub(super) fn remote(&self, link: RemoteConfig) -> RemoteConfig {
         let imports = [&[REPLIES.to_owned()][..], &self.shared].concat();
         let exports = [&[STREAM_REQUESTS.to_owned()][..], &imports].concat();
         // These subjects would otherwise arrive twice.
         let synchronized = [&self.up[..], &self.down].concat();
-        let needs_user = self.user.is_empty() && self.password != Secret::default();
+        let needs_user = link.user.is_empty() && link.password != Secret::default();
         RemoteConfig {
-            urls: Vec::from_iter((!self.hub.is_empty()).then(|| self.hub.clone())),
+            urls: if self.hub.is_empty() { link.urls } else { vec![self.hub.clone()] },
             name: self.site.clone(),
-            user: if needs_user { &self.site } else { &self.user }.clone(),
-            password: self.password.clone(),
-            ca_file: self.ca_file.clone(),
-            cert_file: self.cert_file.clone(),
-            key_file: self.key_file.clone(),
-            compression: self.compression,
+            user: if needs_user { self.site.clone() } else { link.user },
             max_bytes_per_second: self.bandwidth,
             allow_imports: imports,
             allow_exports: exports,
-            deny_imports: synchronized.clone(),
-            deny_exports: synchronized,
+            deny_imports: [link.deny_imports, synchronized.clone()].concat(),
+            deny_exports: [link.deny_exports, synchronized].concat(),
             isolate: true,
-            ..RemoteConfig::default()
+            ..link
         }
     }
 }
@@ -176,11 +192,13 @@ impl LoadedConfig {
     /// Checks `[sync]`.
     pub(crate) fn check_sync(&self) -> Result<(), ConfigError> {
         let settings =
-            self.config.sync.settings().map_err(|(key, text)| self.invalid(key, &text))?;
+            self.config.site_settings().map_err(|(key, text)| self.invalid(key, &text))?;
         let is_unused = settings.is_none() && !self.origins.contains_key("sync.hub");
         let is_set = |key: &&String| key.starts_with("sync.") && self.source(key).is_chosen();
         match self.origins.keys().find(|key| is_unused && is_set(key)) {
-            Some(key) => Err(self.invalid(key, "applies only to a site; set sync.hub")),
+            Some(key) => {
+                Err(self.invalid(key, "applies only to a site; set sync.site and sync.hub"))
+            }
             None => Ok(()),
         }
     }

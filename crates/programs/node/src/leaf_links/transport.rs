@@ -8,6 +8,8 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
 use futures_util::{SinkExt, StreamExt};
 use rustls::ClientConfig;
@@ -47,13 +49,18 @@ pub(super) struct Established {
 }
 
 /// Connects, and reads the greeting if the hub speaks first.
-pub(super) async fn reach(url: &RemoteUrl, tls_first: bool) -> Result<Reached, String> {
+pub(super) async fn reach(url: &RemoteUrl, config: &RemoteConfig) -> Result<Reached, String> {
     let text = |error: io::Error| error.to_string();
-    let mut stream = TcpStream::connect((url.host.as_str(), url.port)).await.map_err(text)?;
+    let mut stream = match config.proxy_address() {
+        Some(proxy) => open_tunnel(proxy, url, config).await.map_err(|error| {
+            format!("failed to connect through the proxy {}: {error}", config.proxy)
+        })?,
+        None => TcpStream::connect((url.host.as_str(), url.port)).await.map_err(text)?,
+    };
     stream.set_nodelay(true).map_err(text)?;
     let addresses = (stream.peer_addr().map_err(text)?, stream.local_addr().map_err(text)?);
     let (mut greeting, mut requires_tls) = (Bytes::new(), false);
-    if !url.is_websocket && !tls_first {
+    if !url.is_websocket && !config.tls_first {
         let mut line = BytesMut::with_capacity(1024);
         while !line.contains(&b'\n') && line.len() < GREETING_BYTES_MAX {
             if stream.read_buf(&mut line).await.map_err(text)? == 0 {
@@ -65,6 +72,39 @@ pub(super) async fn reach(url: &RemoteUrl, tls_first: bool) -> Result<Reached, S
             .ok_or("its greeting is not that of a leaf node listener")?;
     }
     Ok(Reached { url: url.clone(), addresses, greeting, requires_tls, stream })
+}
+
+/// Asks an HTTP proxy for a connection to the hub (RFC 9110, section 9.3.6).
+async fn open_tunnel(
+    proxy: (String, u16),
+    RemoteUrl { host, port, .. }: &RemoteUrl,
+    config: &RemoteConfig,
+) -> io::Result<TcpStream> {
+    let secret = config.proxy_credentials.clone();
+    let read = move || secret.read().map_err(|error| format!("proxy_credentials: {error}"));
+    let credentials = spawn_blocking(read).await?.map_err(io::Error::other)?;
+    let login = credentials.map_or_else(String::new, |credentials| {
+        format!("Proxy-Authorization: Basic {}\r\n", STANDARD.encode(credentials))
+    });
+    let hub =
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let request = format!("CONNECT {hub} HTTP/1.1\r\nHost: {hub}\r\n{login}\r\n");
+    let mut stream = TcpStream::connect(proxy).await?;
+    stream.write_all(request.as_bytes()).await?;
+    // The greeting of the hub can follow at once, so nothing beyond the head is read.
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        if head.len() == READ_BYTES {
+            return Err(io::Error::other("its response is too long"));
+        }
+        head.push(stream.read_u8().await?);
+    }
+    let head = String::from_utf8_lossy(&head);
+    let status = head.lines().next().unwrap_or_default();
+    if status.split(' ').nth(1).is_some_and(|code| code.starts_with('2')) {
+        return Ok(stream);
+    }
+    Err(io::Error::other(format!("it answered {:.200}", status.escape_debug().to_string())))
 }
 
 /// Returns `true` if a setting implies TLS, whatever the scheme of the URL is.

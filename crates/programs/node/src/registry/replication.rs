@@ -57,7 +57,7 @@ impl Replication {
     pub fn start(context: &ServiceContext, config: &Config) -> Result<Self, String> {
         let message_bytes =
             usize::try_from(config.limits.max_message_bytes.0).unwrap_or(usize::MAX);
-        let settings = config.sync.settings().map_err(|(key, text)| format!("{key}: {text}"))?;
+        let settings = config.site_settings().map_err(|(key, text)| format!("{key}: {text}"))?;
         // A site belongs to the default tenant.
         let settings = settings.filter(|_| context.is_home(""));
         let site = settings.map(|settings| Site::start(context, settings, message_bytes));
