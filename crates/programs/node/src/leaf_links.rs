@@ -92,6 +92,7 @@ impl Remote {
             imports: rules(&config.allow_imports, &config.deny_imports)?,
             exports: rules(&config.allow_exports, &config.deny_exports)?,
             isolate: config.isolate,
+            keepalive_ms: config.keepalive_ms,
         };
         let urls: Vec<_> =
             config.urls.iter().map(|url| RemoteUrl::parse(url)).collect::<Result<_, _>>()?;

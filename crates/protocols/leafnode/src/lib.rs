@@ -9,6 +9,7 @@
 //! subscriptions  the interest of the other server
 //! sender         the send queue, its window and the bandwidth limit
 //! compression    S2 framing
+//! keepalive      the pings of a metered link
 //! links          the open links, for services and monitoring
 //! options        the settings of a hub and of a remote
 //! rules          allow and deny lists
@@ -16,6 +17,7 @@
 
 mod announcements;
 mod compression;
+mod keepalive;
 mod leaf_links;
 mod options;
 mod rules;

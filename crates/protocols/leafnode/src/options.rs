@@ -44,6 +44,8 @@ pub struct RemoteOptions {
     pub exports: SubjectRules,
     /// `true` if the link exchanges nothing with other links, on either side.
     pub isolate: bool,
+    /// See [`LeafConnect::keepalive_ms`].
+    pub keepalive_ms: u64,
 }
 
 /// The credentials with which a leaf node logs in at its hub.

@@ -11,7 +11,7 @@ use broker_api::Outbox;
 use bytes::{Bytes, BytesMut};
 use nats_codec::{Publish, encode, leaf};
 
-use crate::compression;
+use crate::compression::{self, Dictionary};
 
 const WINDOW_MIN: u64 = 16 * 1024;
 const WINDOW_MAX: u64 = 4 << 20;
@@ -55,6 +55,8 @@ pub(crate) struct Sender {
     chunk_bytes: usize,
     tail: BytesMut,
     is_compressed: bool,
+    /// Set on a metered link after its login, whose secrets must not affect the size of later blocks.
+    pub(crate) dictionary: Option<Dictionary>,
     /// The stream identifier precedes the first block. nats-server would reject it earlier, together
     /// with the line that starts the compression.
     needs_identifier: bool,
@@ -83,6 +85,7 @@ impl Sender {
             chunk_bytes: 0,
             tail: BytesMut::new(),
             is_compressed: false,
+            dictionary: None,
             needs_identifier: false,
             pacer: bytes_per_second.map(pacer),
             probes: VecDeque::new(),
@@ -202,7 +205,9 @@ impl Sender {
                 let from = pacer.ready_at.max(now.checked_sub(BURST).unwrap_or(now));
                 pacer.ready_at = from + Duration::from_micros(micros);
             }
-            if self.sent - self.probed >= self.window / 8 {
+            // A metered link needs few measurements while nothing waits.
+            let is_sparing = self.dictionary.is_some() && self.queued_bytes() == 0;
+            if self.sent - self.probed >= self.window / if is_sparing { 2 } else { 8 } {
                 self.ping(now, out);
             }
         }
@@ -239,7 +244,10 @@ impl Sender {
             if !bytes.is_empty() && std::mem::take(&mut self.needs_identifier) {
                 out.buffer().extend_from_slice(compression::STREAM_IDENTIFIER);
             }
-            compression::write(bytes, out.buffer());
+            match &mut self.dictionary {
+                Some(dictionary) => dictionary.write(bytes, out.buffer()),
+                None => compression::write(bytes, out.buffer()),
+            }
             self.sent += (out.buffer().len() - before) as u64;
         } else {
             out.frame(bytes);

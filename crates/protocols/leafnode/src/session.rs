@@ -32,7 +32,8 @@ use nats_codec::{Limits, encode};
 use self::inbound::PendingAck;
 use self::loops::{LOOP_DELAY, LOOP_DETECTED};
 use crate::announcements::Announcements;
-use crate::compression;
+use crate::compression::{self, DICTIONARY_BYTES, Dictionary};
+use crate::keepalive::Keepalive;
 use crate::leaf_links::{LeafLink, LeafLinkCounters, LeafLinks};
 use crate::options::{Dialed, LeafLinkEnd};
 use crate::rules::SubjectRules;
@@ -116,6 +117,9 @@ pub(crate) struct LeafLinkSession {
     decoder: LeafDecoder,
     /// The decompressed input that is not decoded yet, if the link is compressed.
     decompressed: Option<BytesMut>,
+    /// The dictionary of the input, and the state of the pings, if the link is metered.
+    dictionary: Option<Dictionary>,
+    keepalive: Option<Keepalive>,
     /// The input that the last read has left in the driver's buffer.
     unread_bytes: usize,
     /// Reading is paused until the next timeout, so that other connections can run.
@@ -160,6 +164,8 @@ impl LeafLinkSession {
             origin: 0,
             decoder: LeafDecoder::default(),
             decompressed: None,
+            dictionary: None,
+            keepalive: None,
             unread_bytes: 0,
             is_yielding: false,
             subscriptions: Subscriptions::default(),
@@ -185,6 +191,9 @@ impl LeafLinkSession {
             Input::Bytes(buffer) => {
                 let received = buffer.len().saturating_sub(self.unread_bytes);
                 self.heard_at = now.instant;
+                if let Some(keepalive) = &mut self.keepalive {
+                    keepalive.on_received(received);
+                }
                 self.sender.on_received(now.instant, received);
                 self.count(|counters| &counters.bytes_in, received);
                 let result = self.read(now, buffer, out);
@@ -244,7 +253,7 @@ impl LeafLinkSession {
                 self.is_yielding = true;
                 break;
             }
-            match compression::read_chunk(wire, plain, block_max) {
+            match compression::read_chunk(wire, plain, block_max, self.dictionary.as_mut()) {
                 Ok(Some(bytes)) => decompressed_bytes += bytes,
                 Ok(None) => break,
                 Err(text) => return Err(self.violation(text)),
@@ -397,13 +406,21 @@ impl LeafLinkSession {
         }
         let interval = self.links.settings().ping_interval;
         let silence = interval * SILENT_INTERVALS + self.sender.drain_time();
-        if self.stage != Stage::Open || now.instant >= self.heard_at + silence {
+        let since = self.keepalive.as_ref().map_or(Some(self.heard_at), |own| own.waiting_since);
+        let is_stale = since.is_some_and(|since| now.instant >= since.max(self.heard_at) + silence);
+        if self.stage != Stage::Open || is_stale {
             encode::err(&mut self.sender.control, "Stale Connection");
             return Err(Close::Timeout);
         }
         self.tick_at = now.instant + interval;
         self.announcements.expire_consumers(now.instant, &mut self.sender.control);
-        self.sender.ping(now.instant, out);
+        if self
+            .keepalive
+            .as_mut()
+            .is_none_or(|own| own.is_due(now.instant, self.heard_at, interval))
+        {
+            self.sender.ping(now.instant, out);
+        }
         Ok(())
     }
 
@@ -475,6 +492,12 @@ impl Session for LeafLinkSession {
             self.end.get_or_insert_with(|| (describe(close), Duration::ZERO));
             return result;
         }
+        if let Some(keepalive) = &mut self.keepalive
+            && self.dialed.is_some()
+            && self.sender.queued_bytes() > 0
+        {
+            keepalive.waiting_since.get_or_insert(now.instant);
+        }
         if !self.announcements.has_gap() {
             self.sender.flush_messages(now.instant, out);
         }
@@ -509,6 +532,7 @@ impl Session for LeafLinkSession {
             + self.details.rules_bytes
             + self.user_limits.as_ref().map_or(0, |limits| limits.memory())
             + self.decompressed.as_ref().map_or(0, BytesMut::capacity)
+            + self.dictionary.as_ref().map_or(0, |_| 2 * DICTIONARY_BYTES)
             + self.subscriptions.memory()
             + self.announcements.memory()
             + self.ack_bytes

@@ -101,6 +101,8 @@ pub struct LeafInfo {
     pub compression: String,
     /// Whether the content of WebSocket frames can be compressed. nats-server does not send it.
     pub s2_in_websocket: bool,
+    /// Whether [`LeafConnect::keepalive_ms`] is supported. nats-server does not send it.
+    pub metered: bool,
     /// Whether an INFO with `connect_info` follows a successful CONNECT.
     pub info_on_connect: bool,
     /// Whether this INFO accepts the CONNECT.
@@ -149,6 +151,9 @@ pub struct LeafConnect {
     pub deny_pub: Option<Vec<String>>,
     /// The largest message that the leaf node accepts, or 0. nats-server does not send it.
     pub max_payload: u64,
+    /// If it is not 0, the link is metered: it is pinged only after this idle time, and its compressed
+    /// blocks can refer to earlier ones. nats-server does not send it.
+    pub keepalive_ms: u64,
     /// The language of a client library. Only a client at the wrong port sends it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lang: Option<String>,

@@ -133,8 +133,8 @@ pub use session::{
     Session, SessionStats, ShardRouting, SlowReceiver,
 };
 pub use shard::{
-PublishStage,    Login, MovePartition, MoveStatus, PlacementChange, ShardId, ShardNodes, ShardNotice,
-    ShardReplica, ShardRequest, StreamPlacement, partition_hash,
+    Login, MovePartition, MoveStatus, PlacementChange, PublishStage, ShardId, ShardNodes,
+    ShardNotice, ShardReplica, ShardRequest, StreamPlacement, partition_hash,
 };
 pub use source::{
     FIND_MIRROR, OriginKind, REFRESH_SOURCES, SOURCE_HEADER, SOURCES_MAX, SOURCES_SERVICE,
@@ -150,7 +150,7 @@ pub use stream::{
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use sync::{
     Responders, SYNC_DOWN_STREAM, SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE,
-    SYNC_UP_STREAM, is_site_stream,
+    SYNC_UP_STREAM, SYNC_URGENT_STREAM, is_site_buffer, is_site_stream,
 };
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
 pub use task::{Calls, ReplyFuture, Task};

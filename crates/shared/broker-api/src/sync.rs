@@ -17,6 +17,8 @@ pub const SYNC_REQUEST: &str = "request";
 pub const SYNC_RESPONSE: &str = "response";
 /// The name of the stream in which a site buffers its uploads.
 pub const SYNC_UP_STREAM: &str = "sync-up";
+/// The name of the stream in which a site buffers its urgent uploads.
+pub const SYNC_URGENT_STREAM: &str = "sync-urgent";
 /// The name of the stream in which a site stores the downloads that no other stream captures.
 pub const SYNC_DOWN_STREAM: &str = "sync-down";
 
@@ -24,7 +26,13 @@ pub const SYNC_DOWN_STREAM: &str = "sync-down";
 /// not answer requests in place of a service (ADR 112).
 #[must_use]
 pub fn is_site_stream(name: &[u8]) -> bool {
-    name == SYNC_UP_STREAM.as_bytes() || name == SYNC_DOWN_STREAM.as_bytes()
+    is_site_buffer(name) || name == SYNC_DOWN_STREAM.as_bytes()
+}
+
+/// Returns `true` for the streams in which a site buffers its uploads.
+#[must_use]
+pub fn is_site_buffer(name: &[u8]) -> bool {
+    name == SYNC_UP_STREAM.as_bytes() || name == SYNC_URGENT_STREAM.as_bytes()
 }
 
 /// Identifies the subscribers that have received a message and may reply to it.

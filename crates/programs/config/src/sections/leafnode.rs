@@ -76,6 +76,8 @@ section! {
     other_fields {
         /// Whether the link exchanges nothing with other links, on either side.
         pub isolate: bool,
+        /// The value of `sync.keepalive`, or 0 if the link is not that of a site.
+        pub keepalive_ms: u64,
     }
 }
 

@@ -1,12 +1,16 @@
 //! `[sync]`: the synchronization of this server, as a site, with a hub.
 
+use std::time::Duration;
+
 use mirror::{Schedule, SiteSettings, is_site_name};
 use model::filter::Filter;
 
 use super::leafnode::{RemoteConfig, RemoteUrl};
 use crate::schema::section;
 use crate::spelling;
-use crate::{ByteSize, Config, ConfigError, Discard, LoadedConfig, OptionalLimit, Secret};
+use crate::{
+    ByteSize, Config, ConfigDuration, ConfigError, Discard, LoadedConfig, OptionalLimit, Secret,
+};
 
 /// Maximum number of filters that go up, and of those that come down.
 const FILTERS_MAX: usize = 32;
@@ -33,6 +37,10 @@ section! {
         pub site: String = String::new(),
         /// Filters for the subjects that are buffered in the stream `sync-up` and uploaded.
         pub up: Vec<String> = Vec::new(),
+        /// Filters for further subjects that are uploaded, such as alarms. They have the buffer
+        /// `sync-urgent`, and wait neither for the records of `up` nor for `schedule` and
+        /// `upload_delay`.
+        pub urgent: Vec<String> = Vec::new(),
         /// Filters for the subjects that are downloaded and published at the site. For each of
         /// them, one stream of the hub must capture all its subjects.
         pub down: Vec<String> = Vec::new(),
@@ -47,10 +55,17 @@ section! {
         /// Whether new records are uploaded before a backlog. The order then holds within the live
         /// records and within the backlog, whose records have the header `Sync-Backlog`.
         pub live_first: bool = false,
-        /// Maximum size of the buffer.
+        /// Time for which new records wait for others, so that they share a batch on the link.
+        pub upload_delay: ConfigDuration = ConfigDuration(0),
+        /// Time for which QoS 0 records of `up` stay in a stream in memory before the buffer stores them
+        /// with one sync. A crash or a stop loses the records of this time.
+        pub flush_interval: ConfigDuration = ConfigDuration(0),
+        /// Time without traffic after which the site sends a ping.
+        pub keepalive: ConfigDuration = ConfigDuration(40_000),
+        /// Maximum size of each buffer.
         pub buffer_bytes: ByteSize = ByteSize(1 << 30),
         /// Behavior of a full buffer: `old` drops the oldest records and reports their range to the
-        /// hub, and `new` rejects new messages.
+        /// hub, and `new` rejects new messages. `sync-urgent` always drops the oldest.
         pub discard: Discard = Discard::Old,
     }
 }
@@ -117,14 +132,24 @@ impl SyncConfig {
                 "sync.buffer_bytes",
                 "expected at least 16KiB",
             ),
+            (self.upload_delay.0 <= 3_600_000, "sync.upload_delay", "expected at most 1h"),
+            (self.flush_interval.0 <= 600_000, "sync.flush_interval", "expected at most 10m"),
+            (
+                (100..=3_600_000).contains(&self.keepalive.0),
+                "sync.keepalive",
+                "expected 100ms to 1h",
+            ),
         ];
         if let Some((_, key, text)) = checks.into_iter().find(|(is_valid, ..)| !is_valid) {
             return Err((key, text.to_owned()));
         }
         let up = distinct_filters(&self.up, &[]).map_err(|text| ("sync.up", text))?;
-        let down = distinct_filters(&self.down, &up).map_err(|text| ("sync.down", text))?;
+        let urgent = distinct_filters(&self.urgent, &up).map_err(|text| ("sync.urgent", text))?;
+        let uploaded = [&up[..], &urgent].concat();
+        let down = distinct_filters(&self.down, &uploaded).map_err(|text| ("sync.down", text))?;
         for shared in RemoteConfig::filters(&self.shared).map_err(|text| ("sync.shared", text))? {
-            if let Some(other) = up.iter().chain(&down).find(|other| other.overlaps(&shared)) {
+            if let Some(other) = uploaded.iter().chain(&down).find(|other| other.overlaps(&shared))
+            {
                 let text = format!(
                     "{shared} overlaps {other}; a subject that goes up or down cannot be shared"
                 );
@@ -134,10 +159,13 @@ impl SyncConfig {
         Ok(SiteSettings {
             name: self.site.clone(),
             up,
+            urgent,
             down,
             schedule: Schedule::parse(&self.schedule).map_err(|text| ("sync.schedule", text))?,
             live_first: self.live_first,
             bandwidth,
+            upload_delay: Duration::from_millis(self.upload_delay.0),
+            flush_interval: Duration::from_millis(self.flush_interval.0),
             buffer_bytes: self.buffer_bytes.0,
             discard_new: self.discard == Discard::New,
         })
@@ -148,7 +176,7 @@ impl SyncConfig {
         let imports = [&[REPLIES.to_owned()][..], &self.shared].concat();
         let exports = [&[STREAM_REQUESTS.to_owned()][..], &imports].concat();
         // These subjects would otherwise arrive twice.
-        let synchronized = [&self.up[..], &self.down].concat();
+        let synchronized = [&self.up[..], &self.urgent, &self.down].concat();
         let needs_user = link.user.is_empty() && link.password != Secret::default();
         RemoteConfig {
             urls: if self.hub.is_empty() { link.urls } else { vec![self.hub.clone()] },
@@ -160,6 +188,7 @@ impl SyncConfig {
             deny_imports: [link.deny_imports, synchronized.clone()].concat(),
             deny_exports: [link.deny_exports, synchronized].concat(),
             isolate: true,
+            keepalive_ms: self.keepalive.0,
             ..link
         }
     }
@@ -180,7 +209,7 @@ fn distinct_filters(texts: &[String], others: &[Filter]) -> Result<Vec<Filter>, 
         }
         if let Some(other) = filters.iter().chain(others).find(|other| other.overlaps(&filter)) {
             return Err(format!(
-                "{text:?} overlaps {other}; list each subject once, in up or in down"
+                "{text:?} overlaps {other}; list each subject once, in up, urgent or down"
             ));
         }
         filters.push(filter);

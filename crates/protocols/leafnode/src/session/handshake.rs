@@ -13,6 +13,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use broker_api::{
     AccessRequest, Authenticate, Close, LeafLinkRequest, Node, Now, OpenLeafLink, Outbox, Reply,
@@ -26,6 +27,8 @@ use nats_codec::{ConnectText, encode};
 
 use super::loops::LOOP_PREFIX;
 use super::{AUTHENTICATE, LeafLinkSession, OPEN, REFUSED_DELAY, Stage};
+use crate::compression::Dictionary;
+use crate::keepalive::Keepalive;
 use crate::leaf_links::{LeafLink, LeafLinkCounters};
 use crate::rules::SubjectRules;
 
@@ -89,6 +92,7 @@ impl LeafLinkSession {
             }
             .to_owned(),
             s2_in_websocket: true,
+            metered: true,
             info_on_connect: true,
             // A leaf node would leave its configured address for these, which it may not reach.
             leafnode_urls: Some(Vec::new()),
@@ -168,15 +172,25 @@ impl LeafLinkSession {
             isolate: options.isolate,
             deny_pub: (!denied.is_empty()).then_some(denied),
             max_payload: node.limits.max_message_bytes as u64,
+            keepalive_ms: if info.metered { options.keepalive_ms } else { 0 },
             ..dialed.login.to_connect(&info.nonce)
         };
         self.details.is_isolated = options.isolate;
         self.describe_peer([&info.server_name, &info.domain, &info.version], info.max_payload);
+        self.set_metered(connect.keepalive_ms, Duration::ZERO);
         leaf::connect(&mut self.sender.control, &connect);
         self.sender.ping(now.instant, out);
         self.stage = Stage::Acceptance;
         if !info.info_on_connect {
             self.open_outgoing(out);
+        }
+    }
+
+    /// Applies [`LeafConnect::keepalive_ms`], to which this server adds `grace`.
+    fn set_metered(&mut self, keepalive_ms: u64, grace: Duration) {
+        if keepalive_ms > 0 {
+            self.keepalive = Some(Keepalive::new(Duration::from_millis(keepalive_ms), grace));
+            self.dictionary = Some(Dictionary::default());
         }
     }
 
@@ -240,6 +254,8 @@ impl LeafLinkSession {
         let name = if connect.name.is_empty() { &connect.server_id } else { &connect.name };
         self.describe_peer([name, &connect.domain, &connect.version], connect.max_payload);
         self.details.is_isolated = connect.isolate || self.links.settings().isolate;
+        // The hub waits longer than the leaf node, so that only one of them pings.
+        self.set_metered(connect.keepalive_ms, 2 * self.links.settings().ping_interval);
         // A server has one link for each of its accounts.
         let key = |name: &str| {
             let mut account = DefaultHasher::new();
@@ -307,6 +323,7 @@ impl LeafLinkSession {
         });
         self.links.insert(link.clone());
         (self.link, self.origin, self.stage) = (Some(link), opened.origin, Stage::Open);
+        self.sender.dictionary = self.dictionary.is_some().then(Dictionary::default);
         self.tick_at = now.instant + self.links.settings().ping_interval;
         if self.dialed.is_none() {
             let mode = if self.decompressed.is_some() { COMPRESSION } else { ACCEPT };

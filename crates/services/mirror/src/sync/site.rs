@@ -43,8 +43,10 @@ const OWN_STREAMS: [&str; 2] = [BUFFER_STREAM, DOWNLOAD_STREAM];
 pub struct SiteSettings {
     /// The name of the site.
     pub name: String,
-    /// The subjects that are uploaded. No two filters of `up` and `down` overlap.
+    /// The subjects that are uploaded. No two filters of `up`, `urgent` and `down` overlap.
     pub up: Vec<Filter>,
+    /// The subjects that are uploaded from a buffer of their own, without waiting.
+    pub urgent: Vec<Filter>,
     /// The subjects that are downloaded.
     pub down: Vec<Filter>,
     /// The times at which the site uploads.
@@ -53,7 +55,11 @@ pub struct SiteSettings {
     pub live_first: bool,
     /// The limit of the link in bytes per second. The link enforces it.
     pub bandwidth: Option<u64>,
-    /// Maximum size of the buffer in bytes.
+    /// The time for which new records of `up` wait for others.
+    pub upload_delay: Duration,
+    /// The time for which transient records stay in a stream in memory before the buffer copies them.
+    pub flush_interval: Duration,
+    /// Maximum size of each buffer in bytes.
     pub buffer_bytes: u64,
     /// `true` if a full buffer rejects new records instead of dropping the oldest.
     pub discard_new: bool,
