@@ -10,6 +10,7 @@ use std::sync::Arc;
 use broker_api::{
     BindTarget, Binding, Cleanup, Compaction, Durability, ExchangeDeclaration, RequestError,
     Retention, STREAM_METADATA_BYTES_MAX, ShardId, StreamDeclaration, StreamOptions,
+    is_site_buffer,
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
@@ -253,12 +254,17 @@ impl Catalog {
         Some((origin.stream.clone(), stream.name.clone()))
     }
 
+    /// Returns `true` if a stream belongs in the index that has one stream for each subject.
+    fn owns_only_literals(stream: &Stream) -> bool {
+        stream.filters.iter().all(Filter::is_literal) && !is_site_buffer(&stream.name)
+    }
+
     fn insert_stream(&mut self, mut stream: Stream) {
         self.options.share(&mut stream.options);
         self.take_stream(&stream.name);
         self.memory += stream.memory();
         self.by_id.insert(stream.id, stream.name.clone());
-        if stream.filters.iter().all(Filter::is_literal) {
+        if Self::owns_only_literals(&stream) {
             for subject in stream.filters.iter().filter_map(Filter::as_literal) {
                 self.literal_streams.insert(&subject, stream.name.clone());
             }
@@ -283,7 +289,7 @@ impl Catalog {
         for log in &stream.logs {
             self.transforming.remove(log);
         }
-        if stream.filters.iter().all(Filter::is_literal) {
+        if Self::owns_only_literals(&stream) {
             for subject in stream.filters.iter().filter_map(Filter::as_literal) {
                 self.literal_streams.remove(&subject);
             }
@@ -510,8 +516,10 @@ impl Catalog {
         } else {
             filters.to_vec()
         };
-        for filter in &filters {
-            if let Some(other) = self.streams_overlapping(filter).iter().find(|s| s.name != name) {
+        // The buffer of a site captures only the subjects that no other stream captures.
+        let conflicts = |other: &&Stream| other.name != name && !is_site_buffer(&other.name);
+        for filter in filters.iter().filter(|_| !is_site_buffer(name)) {
+            if let Some(other) = self.streams_overlapping(filter).into_iter().find(conflicts) {
                 return Err(RequestError::Overlap(other.name.clone()));
             }
         }

@@ -266,11 +266,20 @@ pub(crate) async fn list(cx: &mut TaskContext, names_only: bool, body: &[u8]) ->
     let (limit, detail) =
         if names_only { (NAMES_PAGE, StreamDetail::Bounds) } else { (LIST_PAGE, CONTENTS) };
     let overlapping = optional_filter(&subject)?;
-    let selector = StreamSelector::Page { overlapping, skip: offset, limit };
+    let selector = StreamSelector::Page { overlapping: overlapping.clone(), skip: offset, limit };
     let reply = cx.call(ReadRequest::Inspect(InspectStreams { selector, detail })).await;
-    let Reply::StreamDetails(page) = reply else {
+    let Reply::StreamDetails(mut page) = reply else {
         return Err(failure(&StreamName::parse("list"), &reply, ErrorCode::STREAM_GENERAL));
     };
+    // Clients expect one stream for a subject, but the buffer of a site can overlap that stream.
+    let is_buffer = |one: &StreamDetails| broker_api::is_site_buffer(&one.declaration.name);
+    let has_other = overlapping.is_some_and(|subjects| {
+        let others = page.partitions.iter().filter(|one| !is_buffer(one));
+        others.flat_map(|one| &one.declaration.filters).any(|own| own.covers(&subjects))
+    });
+    let listed = page.partitions.len();
+    page.partitions.retain(|one| !(has_other && is_buffer(one)));
+    page.total -= (listed - page.partitions.len()) as u64;
     let entry = |details| match names_only {
         true => StreamName::of(details).to_string().into(),
         false => replicated_info(cx, details),

@@ -150,7 +150,7 @@ pub use stream::{
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use sync::{
     Responders, SYNC_DOWN_STREAM, SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE,
-    SYNC_UP_STREAM, SYNC_URGENT_STREAM, is_site_buffer, is_site_stream,
+    SYNC_UP_STREAM, SYNC_URGENT_STREAM, is_buffered_copy, is_site_buffer, is_site_stream,
 };
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
 pub use task::{Calls, ReplyFuture, Task};

@@ -6,6 +6,9 @@
 //! receives response/ID     <-- link <-- link <--  Reply::Service
 //! ```
 
+use model::fields::SOURCE_HEADER;
+use model::record::Record;
+
 /// The name of the hub's service.
 pub const SYNC_SERVICE: &str = "sync";
 /// The exchange of a site's requests and responses. No client can name it.
@@ -33,6 +36,16 @@ pub fn is_site_stream(name: &[u8]) -> bool {
 #[must_use]
 pub fn is_site_buffer(name: &[u8]) -> bool {
     name == SYNC_UP_STREAM.as_bytes() || name == SYNC_URGENT_STREAM.as_bytes()
+}
+
+/// Returns `true` if a record of a site's buffer is a copy from another stream of the site. A reader
+/// of its subject gets the original, and must skip the copy.
+#[must_use]
+pub fn is_buffered_copy(record: &Record) -> bool {
+    // Only the buffer adds the place of the original, after these two bytes.
+    let origins = record.headers.iter().filter(|header| header.name == SOURCE_HEADER);
+    let mut values = origins.filter_map(|header| header.value.as_ref());
+    values.any(|value| value.windows(2).any(|pair| pair == b" @"))
 }
 
 /// Identifies the subscribers that have received a message and may reply to it.

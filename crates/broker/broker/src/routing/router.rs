@@ -798,9 +798,12 @@ impl SubjectRouter {
         exchange: &Exchange,
         subject: &Subject,
     ) -> Option<Arc<TargetStream>> {
-        let mut stream = None;
+        let mut stream: Option<Arc<TargetStream>> = None;
         let mut visit = |target: &RouteTarget| {
-            if let RouteTarget::Capture(id) = target {
+            // The buffer of a site can overlap another stream, which has precedence.
+            if let RouteTarget::Capture(id) = target
+                && stream.as_ref().is_none_or(|found| broker_api::is_site_buffer(&found.name))
+            {
                 stream = self.streams.get(id).cloned();
             }
         };

@@ -288,11 +288,14 @@ impl StreamInput {
         };
         // A client can copy records of any subject into its own stream, and so imitate events.
         let has_events = self.name == DEFAULT_STREAM || self.cx.input.stream.is_some();
+        let has_copies =
+            self.cx.input.stream.is_none() && broker_api::is_site_buffer(self.name.as_ref());
         let has_others = self.cx.input.filter.iter().len() > 1;
         for (PartitionOffset { partition, offset }, message) in batch.messages {
             if let (Some(one), Some(subject)) =
                 (self.partitions.get_mut(partition as usize), message.subject())
                 && (!has_others || self.cx.input.filter.matches(subject))
+                && !(has_copies && broker_api::is_buffered_copy(&message.record))
                 && (has_events || !is_client_event(subject.as_bytes()))
                 && (subject.as_bytes() != AUDIT.as_bytes() || self.name == AUDIT_STREAM)
             {

@@ -517,6 +517,11 @@ impl SessionHandler<'_> {
         {
             batch.messages.retain(|(_, message)| !is_copy(message));
         }
+        let buffers = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM].into_iter();
+        let mut buffers = buffers.filter_map(|name| self.catalog.stream(name.as_bytes()));
+        if buffers.any(|buffer| buffer.logs.contains(&plan.log.0)) {
+            batch.messages.retain(|(_, message)| !broker_api::is_buffered_copy(&message.record));
+        }
         self.sessions.apply_catch_up(
             cx,
             self.connections,

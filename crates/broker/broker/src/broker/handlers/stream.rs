@@ -33,7 +33,7 @@ use model::system_subjects::AUDIT_STREAM;
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
-use self::alter::{check_processing, encoded_requester};
+use self::alter::{check_processing, check_uploaded, encoded_requester};
 use self::filter_view::{NO_OWN_RECORDS, NO_OWN_SETTINGS};
 use super::access::admission::{Lifetime, ROW_BYTES};
 use super::sharding::catalog_copy::tombstone;
@@ -375,6 +375,8 @@ impl StreamHandler<'_> {
         let rules = retention.rules.as_ref().map_or(0, |rules| 2 * rules.memory());
         self.admission().admit(cx, Lifetime::Shared, bytes + routes + cursors + rules)?;
         let predecessor = self.predecessor_log(cx.shared, &filters);
+        let inherited = predecessor.map(|promoted| promoted.log);
+        check_uploaded(self.catalog, &declaration.name, &filters, &options, inherited)?;
         let first = predecessor.map_or(0, |promoted| promoted.end_offset);
         let first = first.max(declaration.options.first_offset);
         let (mut logs, mut create_ops) = (Vec::new(), Vec::new());

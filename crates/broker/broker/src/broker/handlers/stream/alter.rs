@@ -79,6 +79,7 @@ impl StreamHandler<'_> {
         if old.options.sealed && new != *old {
             return Err(RequestError::Stream(StreamViolation::Sealed));
         }
+        check_uploaded(self.catalog, &new.name, &new.filters, &new.options, None)?;
         let added = added_filters(old, &new);
         if new.filters != old.filters {
             if old.logs.len() > 1
@@ -123,6 +124,27 @@ impl StreamHandler<'_> {
             self.sessions.open_cursors(new, &sessions, end, CURSORS_MAX, ops);
         }
     }
+}
+
+/// Checks that the buffer of a site can copy each record once from a stream that takes some of its
+/// subjects. `predecessor` is the log whose records the stream would inherit.
+pub(super) fn check_uploaded(
+    catalog: &Catalog,
+    name: &[u8],
+    filters: &[Filter],
+    options: &StreamOptions,
+    predecessor: Option<u64>,
+) -> Result<(), RequestError> {
+    let keeps_records = options.consumption == Consumption::Limits && options.transform.is_none();
+    let buffers = [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM].into_iter();
+    for buffer in buffers.filter_map(|buffer| catalog.stream(buffer.as_bytes())) {
+        let overlaps = |filter: &Filter| buffer.filters.iter().any(|own| own.overlaps(filter));
+        let inherits = predecessor.is_some_and(|log| buffer.logs.contains(&log));
+        if (inherits || !keeps_records) && buffer.name != name && filters.iter().any(overlaps) {
+            return Err(RequestError::Overlap(buffer.name.clone()));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a stream can change to interest retention. A copy of a stream with limits retention has
