@@ -1,12 +1,9 @@
 //! Receives the records of an origin through one of its consumers.
 
-use std::time::Duration;
-
 use broker_api::{ConsumerStart, Notice};
 use model::subject::Subject;
 use service::LocalEvent;
 use service::task::BATCH_BYTES_MAX;
-use tokio::time::timeout;
 
 use super::plan::{Plan, Position};
 use super::reader::{ConsumerState, NewConsumer, Origin, OriginRecord, Output, Reader};
@@ -129,15 +126,11 @@ impl<'a, R: Reader> Consumer<'a, R> {
     }
 
     /// Waits for output, and returns all that has arrived, up to the limits of a batch.
-    pub(super) async fn receive(
-        &mut self,
-        silence_max: Duration,
-    ) -> Result<Batch<R::Receipt>, CopyError> {
+    pub(super) async fn receive(&mut self) -> Result<Batch<R::Receipt>, CopyError> {
         let client = &self.reader.connection().client;
         self.pull().await?;
         let mut batch = Batch { records: Vec::new(), receipts: Vec::new(), has_expired: false };
-        let mut event =
-            timeout(silence_max, client.next()).await.map_err(|_| CopyError::Timeout)?;
+        let mut event = client.next().await;
         let mut bytes = 0;
         loop {
             bytes += self.on_event(event, &mut batch)?;

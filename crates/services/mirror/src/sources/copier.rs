@@ -34,9 +34,8 @@ const EVENT_BUFFER_BYTES: usize = 8 << 20;
 const IDLE_BYTES: usize = 16 << 10;
 /// The first and the longest delay before another attempt.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// The highest factor by which repeated timeouts extend [`Reader::SILENCE_MAX`]. One large record
-/// can occupy a slow link for longer than that limit.
-const TIMEOUT_FACTOR_MAX: u32 = 32;
+/// The number of timeouts for which a response can wait behind records. They take five minutes.
+const DESCRIBE_ATTEMPTS: u32 = 60;
 /// The minimum interval at which a local origin is described again.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a source checks whether it must follow the subjects of its origin.
@@ -48,20 +47,6 @@ pub(super) struct Copier {
     context: ServiceContext,
     pub(super) plan: Plan,
     pub(super) state: SourceState,
-}
-
-/// The pace of the attempts. It returns to its initial state when a record arrives.
-#[derive(Debug)]
-struct Retries {
-    backoff: Backoff,
-    /// The factor of [`Reader::SILENCE_MAX`].
-    timeout_factor: u32,
-}
-
-impl Default for Retries {
-    fn default() -> Self {
-        Self { backoff: Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1), timeout_factor: 1 }
-    }
 }
 
 impl Copier {
@@ -79,14 +64,14 @@ impl Copier {
     }
 
     async fn repeat_attempts(&self) {
-        let mut retries = Retries::default();
+        let mut retries = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
         loop {
             let Err(error) = Box::pin(self.attempt(&mut retries)).await;
             if error == CopyError::TargetDeleted {
                 return;
             }
             // An interruption is an error only if it repeats.
-            let delay = retries.backoff.next_delay();
+            let delay = retries.next_delay();
             if error != CopyError::Interrupted || delay == RETRY_DELAYS.1 {
                 let before = lock(&self.state.progress).error.replace(error.clone());
                 if before.as_ref() != Some(&error) {
@@ -124,7 +109,33 @@ impl Copier {
         Ok(Connection { client, source, private, token })
     }
 
-    async fn attempt(&self, retries: &mut Retries) -> Result<Infallible, CopyError> {
+    /// Describes an origin on another server while a consumer is open, whose connection would mistake a
+    /// delivery for the response. That response can wait behind records on a slow link.
+    async fn describe_remote(&self) -> Result<Origin, CopyError> {
+        let reader = RemoteReader(self.connect()?);
+        for _ in 0..DESCRIBE_ATTEMPTS {
+            // A repeated request fails at once if the link is down, and accepts the earlier response.
+            let described = reader.describe().await;
+            if described != Err(CopyError::Timeout) {
+                return described;
+            }
+        }
+        Err(CopyError::Timeout)
+    }
+
+    /// Completes when a consumer without output counts as lost. One record can occupy a slow link for
+    /// any time, but it arrives before the response to a later request.
+    async fn detect_silence(&self, silence_max: Duration) -> CopyError {
+        tokio::time::sleep(silence_max).await;
+        if !self.plan.source.is_local()
+            && let Err(error) = Box::pin(self.describe_remote()).await
+        {
+            return error;
+        }
+        CopyError::Timeout
+    }
+
+    async fn attempt(&self, retries: &mut Backoff) -> Result<Infallible, CopyError> {
         let (context, plan) = (&self.context, &self.plan);
         let client = context.connect_privileged(&plan.tenant, SOURCES_SERVICE);
         let client = client.ok_or(CopyError::TargetDeleted)?;
@@ -142,7 +153,7 @@ impl Copier {
         &self,
         reader: &R,
         writer: Writer<'_>,
-        retries: &mut Retries,
+        retries: &mut Backoff,
     ) -> Result<Infallible, CopyError> {
         let mut task = Box::pin(SourceTask::open(self, reader, writer, retries)).await?;
         copy(&mut task, self.context.memory(&self.plan.tenant)).await
@@ -188,11 +199,8 @@ struct SourceTask<'a, R: Reader> {
     reader: &'a R,
     writer: Writer<'a>,
     consumer: Consumer<'a, R>,
-    retries: &'a mut Retries,
+    retries: &'a mut Backoff,
     origin: Origin,
-    /// A second connection to another server, because that of the consumer would mistake a delivery for
-    /// the response.
-    describer: Option<RemoteReader<'a>>,
     described_at: Instant,
     /// The end of the origin when the consumer was opened, and when its last request expired.
     opened_end: u64,
@@ -233,7 +241,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         copier: &'a Copier,
         reader: &'a R,
         mut writer: Writer<'a>,
-        retries: &'a mut Retries,
+        retries: &'a mut Backoff,
     ) -> Result<Self, CopyError> {
         let described = reader.describe().await;
         if described == Err(CopyError::OriginNotFound) {
@@ -271,7 +279,6 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         Ok(Self {
             opened_end: origin.history.end,
             idle_end: origin.history.end,
-            describer: None,
             described_at: Instant::now(),
             delivery: Delivery {
                 records: Vec::new(),
@@ -298,13 +305,11 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let pause = self.origin.watch_pause.filter(|_| is_filtered && plan.source.is_local());
         let batch = tokio::select! {
             biased;
-            batch = self.consumer.receive(R::SILENCE_MAX * self.retries.timeout_factor) => batch,
+            batch = self.consumer.receive() => batch,
+            error = Box::pin(self.copier.detect_silence(R::SILENCE_MAX)) => Err(error),
             Err(error) = Box::pin(self.writer.watch(pause)) => Err(error),
         };
         let has_backlog = self.consumer.state.backlog > 0;
-        if has_backlog && matches!(batch, Err(CopyError::Timeout)) {
-            self.retries.timeout_factor = (2 * self.retries.timeout_factor).min(TIMEOUT_FACTOR_MAX);
-        }
         let Batch { mut records, receipts, has_expired } = batch?;
         if has_expired {
             self.writer.check_target().await?;
@@ -347,12 +352,9 @@ impl<'a, R: Reader> SourceTask<'a, R> {
 
     /// Brings the state of the origin up to date.
     async fn describe(&mut self) -> Result<(), CopyError> {
-        let current = match &mut self.describer {
-            _ if self.copier.plan.source.is_local() => self.reader.describe().await?,
-            Some(describer) => RemoteReader::describe(describer).await?,
-            unopened @ None => {
-                unopened.insert(RemoteReader(self.copier.connect()?)).describe().await?
-            }
+        let current = match self.copier.plan.source.is_local() {
+            true => self.reader.describe().await?,
+            false => self.copier.describe_remote().await?,
         };
         self.origin.update(current)
     }
@@ -366,7 +368,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
             let end = std::mem::replace(&mut self.idle_end, self.origin.history.end);
             self.writer.skip_to(&self.origin, end, self.delivery.counts_gaps).await?;
         }
-        *self.retries = Retries::default();
+        self.retries.reset();
         let active = Some(Instant::now());
         *lock(&self.copier.state.progress) = Progress { lag, active, error: None };
         for receipt in std::mem::take(&mut self.delivery.receipts) {

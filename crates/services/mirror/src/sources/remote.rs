@@ -81,7 +81,7 @@ impl RemoteReader<'_> {
         consumer: Option<&str>,
         body: &Value,
     ) -> Result<Value, CopyError> {
-        // A request that fails ends the attempt, so a late response cannot answer another one.
+        // A request that fails ends the attempt, or is repeated, so a late response answers no other one.
         let inbox = self.0.inbox("api")?;
         self.0.subscribe(1, &inbox).await?;
         delivered(self.call(operation, consumer, body, &inbox)?).await?;
