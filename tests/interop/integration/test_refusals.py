@@ -3,9 +3,9 @@
 import contextlib
 
 import pytest
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
-from harness import mqtt
-from harness.api import Api
+from harness import librdkafka, mqtt
 from harness.differential import Mosquitto
 from harness.tasks import payloads, replay, send, set_up, stream, table, wait_for_alarms, wait_for_status
 
@@ -14,8 +14,9 @@ STREAMS = stream("in") + stream("dead-letter")
 
 
 def limit_output(server, size):
-    status, body = Api(server).request("PATCH", "streams/out", {"max_message_bytes": size})
-    assert status == 200, body
+    entry = ConfigEntry("max.message.bytes", str(size), incremental_operation=AlterConfigOpType.SET)
+    admin, topic = AdminClient(librdkafka.settings(server)), ConfigResource("topic", "out", incremental_configs=[entry])
+    admin.incremental_alter_configs([topic])[topic].result()
 
 
 @pytest.fixture(params=["pipeline", "mqtt", "kafka"])

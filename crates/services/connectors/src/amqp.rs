@@ -72,7 +72,7 @@ impl<'a> AmqpSink<'a> {
 
     async fn publish_all(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         let (mut unconfirmed, mut rejections) = (BTreeSet::new(), Vec::new());
-        for (index, Outgoing { input, topic }) in batch.iter().enumerate() {
+        for (index, Outgoing { input, topic, .. }) in batch.iter().enumerate() {
             let properties = self.properties(&input.record);
             if properties.as_bytes().len() + HEADER_OVERHEAD > self.client.frame_max as usize {
                 let reason = "the headers do not fit into one AMQP frame".to_owned();

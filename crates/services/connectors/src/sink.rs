@@ -8,8 +8,9 @@ use broker_api::RequestError;
 use model::record::Record;
 use serde::{Deserialize, Serialize};
 use service::task::{
-    BATCH_BYTES_MAX, Commit, CopyTask, Deliverable, Input, InputRecord, Place, ReadPosition,
-    Refusals, Rejection, ReplayBatch, StreamReader, Target, TaskError, copy, encode_position,
+    BATCH_BYTES_MAX, Commit, CopyTask, Deliverable, Input, InputRecord, ReadPosition,
+    RecordLocation, Refusals, Rejection, ReplayBatch, StreamReader, Target, TaskError, copy,
+    encode_position,
 };
 use service::{MemoryCharge, now_ms};
 use tokio::time::Instant;
@@ -29,7 +30,7 @@ pub(crate) struct Outgoing {
     /// The remote topic; empty if the system has no topics.
     pub(crate) topic: String,
     /// `None` for a replayed dead letter.
-    place: Option<Place>,
+    place: Option<RecordLocation>,
     /// `true` if the record is, or has been, a dead letter of this sink.
     has_failed_before: bool,
 }
@@ -181,7 +182,7 @@ struct SinkTask<'a, S> {
 /// The new records of one delivery, and its result.
 #[derive(Default)]
 struct SinkBatch {
-    inputs: Vec<(Option<Place>, InputRecord)>,
+    inputs: Vec<(Option<RecordLocation>, InputRecord)>,
     bytes: usize,
     replay: Option<ReplayBatch>,
     /// `true` if the position is not stored yet, because of [`Sink::due_at`].
@@ -214,7 +215,7 @@ impl<S: Sink> CopyTask for SinkTask<'_, S> {
 
     async fn write(&mut self, batch: &mut SinkBatch) -> Result<Option<Commit<'_>>, TaskError> {
         let Self { local, reader, sink, refusals, position, collected } = self;
-        let mut places: Vec<Place> = refusals.open().filter_map(|one| one.place).collect();
+        let mut places: Vec<RecordLocation> = refusals.open().filter_map(|one| one.place).collect();
         let (mut outgoing, mut rejected) = (Vec::new(), Vec::new());
         batch.expired = refusals.remove_expired(now_ms());
         for (place, mut input) in std::mem::take(&mut batch.inputs) {

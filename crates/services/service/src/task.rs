@@ -55,7 +55,7 @@ pub use health::TaskAlarm;
 pub use input::{Input, InputRecord, Start, find_streams, origin_id};
 pub use monitor::TaskMonitor;
 pub use position::{CopyPosition, History, Span};
-pub use reader::{Place, ReadPosition, StreamReader};
+pub use reader::{ReadPosition, RecordLocation, StreamReader};
 pub use recent::recent_messages;
 pub use refusals::{Deliverable, Delivery, Refusals, Rejection, Rejections, Target};
 pub use removals::{

@@ -37,7 +37,7 @@ pub struct ReadPosition {
 
 /// The place of a record in an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct RecordLocation {
     stream_id: [u8; 16],
     partition: usize,
     epoch: u64,
@@ -46,7 +46,7 @@ pub struct Place {
 
 impl ReadPosition {
     /// Moves the position past a record, and past the earlier ones of its partition.
-    pub fn pass(&mut self, Place { stream_id, partition, epoch, offset }: Place) {
+    pub fn pass(&mut self, RecordLocation { stream_id, partition, epoch, offset }: RecordLocation) {
         let known = self.streams.iter().position(|stream| stream.stream_id == stream_id);
         let index = known.unwrap_or_else(|| {
             self.streams.push(StreamPosition { stream_id, ..StreamPosition::default() });
@@ -263,9 +263,14 @@ impl StreamReader {
     }
 
     /// Returns the place of that record.
-    pub fn place(&self) -> Option<Place> {
+    pub fn place(&self) -> Option<RecordLocation> {
         let (at, &InputRecord { partition, epoch, offset, .. }) = self.head()?;
-        Some(Place { stream_id: self.streams[at].id, partition: partition as usize, epoch, offset })
+        Some(RecordLocation {
+            stream_id: self.streams[at].id,
+            partition: partition as usize,
+            epoch,
+            offset,
+        })
     }
 
     /// Takes the next buffered record. After `None`, call [`Self::fill`].
