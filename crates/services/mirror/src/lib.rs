@@ -12,6 +12,7 @@
 
 mod error;
 mod ledger;
+mod priority;
 mod requests;
 mod sources;
 mod sync;

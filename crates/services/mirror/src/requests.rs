@@ -253,6 +253,26 @@ pub(crate) async fn former_filters(
     }
 }
 
+/// Like [`former_filters`], for a partition into which the site no longer copies these subjects.
+pub(crate) async fn abandoned_filters(
+    client: &LocalClient,
+    target: &PartitionRef,
+    filters: &[Filter],
+) -> Result<Vec<Vec<Filter>>, CopyError> {
+    let mut stored = match ListedFilters::read(client, target).await {
+        Err(CopyError::TargetDeleted) => return Ok(Vec::new()),
+        read => read?,
+    };
+    let mut former: Vec<_> = stored.value.iter().map(ListedFilters::decode).collect();
+    former.retain(|old| old.iter().any(|old| filters.iter().any(|filter| filter.overlaps(old))));
+    if !former.is_empty() {
+        // This write waits for the last commit of a task that has just been stopped.
+        let unchanged = stored.value.clone();
+        stored.save(client, unchanged).await?;
+    }
+    Ok(former)
+}
+
 /// Computes FNV-1a with 128 bits. The result is a part of stored names, so it must never change.
 pub(crate) fn stable_hash(bytes: &[u8]) -> u128 {
     bytes.iter().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, |hash, byte| {

@@ -42,6 +42,7 @@ use self::plan::Plan;
 pub(crate) use self::plan::dropped_by;
 use self::writer::Counters;
 use crate::error::{CopyError, STREAM_FULL};
+use crate::priority::Priority;
 use crate::requests::{find_partition, inspect, lock, stream_id};
 
 /// The time after which a stream whose shard was unavailable is looked up again.
@@ -92,11 +93,13 @@ pub struct SourceService {
     /// The streams whose definition could not be read, and is about to be read again.
     postponed: Mutex<BTreeSet<StreamKey>>,
     counters: Arc<Counters>,
+    /// See [`crate::SiteSettings::flush_interval`].
+    flush_interval: Duration,
 }
 
 impl SourceService {
     /// Creates the service, and starts the mirrors and sources of the existing streams.
-    pub fn start(context: ServiceContext) -> Arc<Self> {
+    pub fn start(context: ServiceContext, flush_interval: Duration) -> Arc<Self> {
         let counters = Counters { gap_alarm: context.gap_alarm().clone(), ..Counters::default() };
         let service = Arc::new(Self {
             context,
@@ -104,6 +107,7 @@ impl SourceService {
             refreshing: tokio::sync::Mutex::default(),
             postponed: Mutex::default(),
             counters: Arc::new(counters),
+            flush_interval,
         });
         let own = service.clone();
         service.context.spawn(async move {
@@ -187,6 +191,13 @@ impl SourceService {
     }
 
     fn apply(self: &Arc<Self>, key: &StreamKey, plans: Vec<Plan>) {
+        // Subjects that have changed their priority must not be copied into both buffers of a site.
+        if let Some(other) = Priority::opposite_of(&key.1)
+            && let Some(running) =
+                lock(&self.streams).get_mut(&(key.0.clone(), Bytes::from(other.stream())))
+        {
+            running.retain(|old| !plans.iter().any(|plan| plan.overlaps(&old.copier.plan)));
+        }
         let old = lock(&self.streams).remove(key).unwrap_or_default();
         let mut old: BTreeMap<_, _> =
             old.into_iter().map(|running| (running.copier.plan.id, running)).collect();
@@ -204,7 +215,12 @@ impl SourceService {
     }
 
     fn spawn(self: &Arc<Self>, key: &StreamKey, plan: Plan) -> RunningSource {
-        let copier = Arc::new(Copier::new(self.context.clone(), plan, self.counters.clone()));
+        let copier = Arc::new(Copier::new(
+            self.context.clone(),
+            plan,
+            self.counters.clone(),
+            self.flush_interval,
+        ));
         let (own, service, key) = (copier.clone(), self.clone(), key.clone());
         let task = self.context.for_tenant(&key.0).spawn(async move {
             own.run().await;

@@ -55,7 +55,7 @@ section! {
         /// Whether new records are uploaded before a backlog. The order then holds within the live
         /// records and within the backlog, whose records have the header `Sync-Backlog`.
         pub live_first: bool = false,
-        /// Time for which new records wait for others, so that they share a batch on the link.
+        /// Time after an upload for which new records wait, so that they share a batch.
         pub upload_delay: ConfigDuration = ConfigDuration(0),
         /// Time for which QoS 0 records of `up` stay in a stream in memory before the buffer stores them
         /// with one sync. A crash or a stop loses the records of this time.

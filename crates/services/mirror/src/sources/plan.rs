@@ -87,7 +87,13 @@ impl Plan {
 
     /// Returns `true` if the receiving stream is the buffer of a site.
     pub(super) fn is_upload(&self) -> bool {
-        self.target_name == broker_api::SYNC_UP_STREAM
+        broker_api::is_site_buffer(&self.target_name)
+    }
+
+    /// Returns `true` if two sources with filters can select the same record.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        let overlaps = |own| other.source.filters.iter().any(|filter| filter.overlaps(own));
+        self.origin() == other.origin() && self.source.filters.iter().any(overlaps)
     }
 
     /// Returns `true` if a record is a loss whichever rule or client has removed it. A mirror of a

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use broker_api::{CopyOrigin, NewRecord, StreamSource};
+use broker_api::{CopyOrigin, NewRecord, PartitionRef, StreamSource};
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use service::task::{
@@ -19,7 +19,8 @@ use super::plan::{Plan, Position};
 use super::reader::{Origin, OriginRecord};
 use crate::error::CopyError;
 use crate::ledger::DropCounts;
-use crate::requests::{Stored, find_partition, former_filters, lock};
+use crate::priority::Priority;
+use crate::requests::{Stored, abandoned_filters, find_partition, former_filters, lock};
 
 /// The [`Position::origin`] of a source that has never found its origin.
 const MISSING_ORIGIN: &str = "missing";
@@ -179,17 +180,28 @@ impl<'a> Writer<'a> {
         drops: &mut DropCounts,
     ) -> Result<Option<u64>, CopyError> {
         let Plan { source, target, .. } = self.plan;
-        if !self.plan.is_upload() || source.filters.is_empty() {
-            return Ok(None);
-        }
+        let other = Priority::opposite_of(&self.plan.target_name);
+        let Some(other) = other.filter(|_| !source.filters.is_empty()) else { return Ok(None) };
+        // The subjects can have had the other priority, whose buffer reports its own drops.
+        let other = PartitionRef { stream: other.buffer(), partition: 0 };
+        let mut all = Vec::new();
         for filters in former_filters(&self.client, target, &source.filters).await? {
+            all.push((target, filters));
+        }
+        for filters in abandoned_filters(&self.client, &other, &source.filters).await? {
+            all.push((&other, filters));
+        }
+        for (buffer, filters) in all {
             let former = StreamSource { filters, ..source.clone() };
-            let position = Position::read(&self.client, target, &former).await?.value;
-            drops.merge(&position.drops);
+            let position = Position::read(&self.client, buffer, &former).await?.value;
+            if buffer == target {
+                drops.merge(&position.drops);
+            }
             if position.origin == origin.identity {
                 let end = position.copied.common_end(&origin.history);
                 self.former_gaps = self.former_gaps.max(Some(position.copied.origin_gaps));
-                self.former_consumers.push(self.plan.stored_consumer(&former));
+                let consumer = self.plan.stored_consumer(&former);
+                self.former_consumers.extend((buffer == target).then_some(consumer));
                 self.former.extend(former.filters.into_iter().map(|filter| (filter, end)));
             }
         }

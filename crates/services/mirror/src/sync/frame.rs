@@ -184,6 +184,19 @@ pub(super) struct Report {
     pub(super) gaps: u64,
 }
 
+impl Report {
+    /// Returns the state of two buffers together.
+    pub(super) fn with(self, other: Self) -> Self {
+        Self {
+            pending: self.pending.saturating_add(other.pending),
+            oldest_ms: self.oldest_ms.into_iter().chain(other.oldest_ms).min(),
+            is_paused: self.is_paused || other.is_paused,
+            has_stopped_source: self.has_stopped_source || other.has_stopped_source,
+            gaps: self.gaps.saturating_add(other.gaps),
+        }
+    }
+}
+
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }

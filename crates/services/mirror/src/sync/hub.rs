@@ -36,6 +36,7 @@ use super::position::Drops;
 use super::received::Received;
 use super::selections::Selections;
 use crate::error::CopyError;
+use crate::priority::Priority;
 use crate::requests::{Stored, header, lock, stream_id};
 
 /// The first token of the subjects of all sites, and the name of their default stream.
@@ -79,11 +80,19 @@ impl SiteCheckpoint {
         found.map(|(_, received)| received.clone()).unwrap_or_default()
     }
 
+    /// Returns the number of recent installations that have the same priority as this one.
+    fn count_like(&self, installation: &str) -> u64 {
+        let priority = Priority::of_installation(installation);
+        self.recent.iter().filter(|(id, _)| Priority::of_installation(id) == priority).count()
+            as u64
+    }
+
     /// Returns the checkpoint after an upload, of whose records `skipped` were too large.
     fn after(&self, upload: &Upload, records: u64, skipped: u64) -> Self {
         let mut next = Self { report: upload.report, seen_ms: Some(now_ms()), ..self.clone() };
         let before = self.received(&upload.installation);
-        next.installations += u64::from(before.progress.uploads == 0);
+        let is_normal = Priority::of_installation(&upload.installation) == Priority::Normal;
+        next.installations += u64::from(before.progress.uploads == 0 && is_normal);
         next.recent.retain(|(id, _)| *id != upload.installation);
         next.recent.push((upload.installation.clone(), before.after(upload, records - skipped)));
         while next.recent.len() > INSTALLATIONS_MIN
@@ -109,6 +118,8 @@ struct ListedSite {
     /// `false` until the hub has tried to store the name.
     is_indexed: bool,
     error: Option<String>,
+    /// The last report and error of each [`Priority`].
+    buffers: [(Report, Option<String>); 2],
     /// The recent server processes that have used the name. The last has used it most recently.
     processes: Vec<u32>,
     /// The last time at which a process has returned after another one.
@@ -121,6 +132,14 @@ struct ListedSite {
 }
 
 impl ListedSite {
+    /// Records the outcome of a request for one buffer, and shows the state of both.
+    fn note_outcome(&mut self, priority: Priority, report: Report, error: Option<String>) {
+        let own = &mut self.buffers[priority as usize];
+        *own = (if error.is_none() { report } else { own.0 }, error);
+        let [normal, urgent] = self.buffers.clone();
+        (self.summary.report, self.error) = (normal.0.with(urgent.0), urgent.1.or(normal.1));
+    }
+
     /// Records the sender of a request. A restarted server never returns as its former process.
     fn note_process(&mut self, process: u32) {
         if self.processes.last() == Some(&process) {
@@ -293,6 +312,7 @@ impl Hub {
                 links: 0,
                 is_indexed: !is_new,
                 error: None,
+                buffers: Default::default(),
                 processes: Vec::new(),
                 duplicated_at: None,
                 dropped_at: None,
@@ -330,6 +350,7 @@ impl Hub {
         });
         let guard = busy.lock().await;
         Box::pin(tenant.index(&site)).await;
+        let (priority, reported);
         let progress = match operation {
             Operation::Attach {} | Operation::Download { .. } => {
                 let Tenant { directory, client, .. } = tenant;
@@ -338,16 +359,23 @@ impl Hub {
                 return Ok(Bytes::new());
             }
             Operation::Status { installation, report, history, former, new_gaps } => {
+                (priority, reported) = (Priority::of_installation(&installation), report);
                 Box::pin(tenant.status(&site, &installation, report, new_gaps, history, &former))
                     .await
             }
             Operation::Upload(upload) => {
+                (priority, reported) =
+                    (Priority::of_installation(&upload.installation), upload.report);
                 Box::pin(self.upload(caller, &tenant, &site, upload, records)).await
             }
         };
         tenant.update(&site, |listed| {
             listed.summary.seen_ms = Some(now_ms());
-            listed.error = progress.as_ref().err().map(ToString::to_string);
+            listed.note_outcome(
+                priority,
+                reported,
+                progress.as_ref().err().map(ToString::to_string),
+            );
         });
         Ok(frame::encode(&ResponseHead::Progress(progress?, self.frame_bytes), []))
     }
@@ -419,7 +447,7 @@ impl Hub {
         if has_drops {
             tenant.update(site, |listed| listed.dropped_at = Some(Instant::now()));
         }
-        if received.progress.uploads == 0 && before.installations > 0 {
+        if stored.value.installations > before.installations.max(1) {
             tracing::info!("site {site} was installed again, and uploads a new buffer");
         }
         if has_drops && WARNINGS.admit(now_ms()).is_some() {
@@ -537,8 +565,9 @@ impl Tenant {
         }
         if progress.uploads == 0 {
             // Servers that displace each other's positions would send their buffers again and again.
-            let is_displaced = is_duplicated && stored.installations > stored.recent.len() as u64;
-            if is_displaced || (was_deleted && stored.recent.is_empty()) {
+            let known = stored.count_like(installation);
+            let is_displaced = is_duplicated && stored.installations > known;
+            if is_displaced || (was_deleted && known == 0) {
                 return Ok(progress);
             }
             if !former.is_empty()
@@ -609,7 +638,6 @@ impl Tenant {
                 )));
             }
         }
-        parts::check_target(&target)?;
         let counters = || {
             let mut kept = SiteCheckpoint::default();
             self.update(site, |listed| kept = listed.summary.clone());

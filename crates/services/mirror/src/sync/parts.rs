@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use broker_api::{PartitionRef, TargetPartition};
+use broker_api::PartitionRef;
 use bytes::Bytes;
 use service::task::Span;
 use service::{LocalClient, calls};
@@ -42,17 +42,6 @@ impl PartCheckpoint {
     }
 }
 
-/// Fails unless a stream can keep the order of a site's records.
-pub(super) fn check_target(target: &TargetPartition) -> Result<PartitionRef, CopyError> {
-    if target.partitions == 1 || target.is_default {
-        return Ok(target.reference());
-    }
-    let name = String::from_utf8_lossy(&target.name);
-    Err(CopyError::other(format_args!(
-        "the stream {name} captures subjects of a site, so it must have one partition"
-    )))
-}
-
 /// Groups records by the partition that captures them.
 pub(super) async fn split(
     client: &LocalClient,
@@ -63,7 +52,7 @@ pub(super) async fn split(
         if !targets.contains_key(&subject) {
             let target = calls::target_partition(client, subject.clone()).await;
             let target = target.map_err(CopyError::of("find the stream of a record"))?;
-            targets.insert(subject.clone(), check_target(&target)?);
+            targets.insert(subject.clone(), target.reference());
             tokio::task::consume_budget().await;
         }
         parts.entry(targets[&subject].clone()).or_default().push((offset, (subject, record)));

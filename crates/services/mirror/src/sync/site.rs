@@ -9,7 +9,7 @@ use admin_api::SiteState;
 use broker_api::{
     Alter, Durability, GetRecords, PartitionRef, REFRESH_SOURCES, RecordBound, RecordSelector,
     Reply, Request, Retention, SOURCES_SERVICE, ServiceCall, ServiceRequest, StreamDeclaration,
-    StreamOptions, StreamRef, StreamRequest, StreamSource, StreamSources,
+    StreamOptions, StreamRef, StreamRequest, StreamSelector, StreamSource, StreamSources,
 };
 use futures_util::FutureExt;
 use model::filter::Filter;
@@ -24,9 +24,10 @@ use super::download::download;
 use super::frame::Losses;
 use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
-use super::upload::{BUFFER_STREAM, UploadSettings, UploadStatus, Uploader};
+use super::upload::{RETRY_DELAY_MAX, UploadSettings, UploadStatus, Uploader};
 use crate::error::CopyError;
-use crate::requests::{capturing_stream, find_partition, lock, stream_id};
+use crate::priority::Priority;
+use crate::requests::{capturing_stream, covers, find_partition, inspect, lock, stream_id};
 use crate::sources::dropped_by;
 
 /// The name of the stream that stores the downloads that no other stream captures.
@@ -36,7 +37,8 @@ const DOWNLOAD_STREAM_BYTES: u64 = 64 << 20;
 /// The time for which the streams of a site remember message ids. It is the default of JetStream.
 const DEDUP_WINDOW_MS: u64 = 120_000;
 /// The streams that a site creates.
-const OWN_STREAMS: [&str; 2] = [BUFFER_STREAM, DOWNLOAD_STREAM];
+const OWN_STREAMS: [&str; 3] =
+    [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM, DOWNLOAD_STREAM];
 
 /// The settings of a site.
 #[derive(Clone, Debug)]
@@ -65,6 +67,30 @@ pub struct SiteSettings {
     pub discard_new: bool,
 }
 
+impl SiteSettings {
+    /// Returns the subjects that are uploaded with a priority.
+    fn filters(&self, priority: Priority) -> &[Filter] {
+        match priority {
+            Priority::Normal => &self.up,
+            Priority::Urgent => &self.urgent,
+        }
+    }
+
+    fn for_uploads(&self, priority: Priority, process: u32) -> UploadSettings {
+        let can_wait = priority == Priority::Normal;
+        UploadSettings {
+            name: self.name.clone(),
+            schedule: if can_wait { self.schedule.clone() } else { Schedule::default() },
+            live_first: self.live_first && can_wait,
+            bandwidth: self.bandwidth,
+            process,
+            priority,
+            delay: if can_wait { self.upload_delay } else { Duration::ZERO },
+            flush_interval: self.flush_interval,
+        }
+    }
+}
+
 /// The time within which the streams must be set up. In a cluster, each reply waits for a quorum.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which a site examines the streams from which its buffer copies.
@@ -75,7 +101,8 @@ const SOURCES_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Site {
     name: String,
     link: watch::Sender<LeafLinkState>,
-    uploads: Arc<Mutex<UploadStatus>>,
+    /// The state of the uploads of each [`Priority`].
+    uploads: [Arc<Mutex<UploadStatus>>; 2],
     /// The errors of the downloads, by filter.
     download_errors: Mutex<BTreeMap<String, CopyError>>,
     /// The number of records that were too large for the site, or that the hub removed too early.
@@ -93,7 +120,7 @@ impl Site {
     ///
     /// # Errors
     ///
-    /// Fails if a stream captures only some subjects of a filter, or if a stream cannot be created.
+    /// Fails if a stream captures only some subjects of a filter of `down`, or cannot be created.
     pub fn start(
         context: &ServiceContext,
         settings: SiteSettings,
@@ -102,7 +129,7 @@ impl Site {
         let site = Arc::new(Self {
             name: settings.name.clone(),
             link: watch::Sender::new(LeafLinkState::default()),
-            uploads: Arc::default(),
+            uploads: Default::default(),
             download_errors: Mutex::default(),
             downloads_skipped: AtomicU64::new(0),
             download_gaps: AtomicU64::new(0),
@@ -121,18 +148,18 @@ impl Site {
             )
         };
         let uplink = connect()?;
-        let prepared = context.block_on(PREPARE_TIMEOUT, async {
-            let unfinished = previous_sources(&uplink.client, &settings).await?;
-            prepare_streams(&uplink.client, &settings, &unfinished).await
-        });
-        let sources = prepared
+        let prepared =
+            context.block_on(PREPARE_TIMEOUT, prepare_streams(&uplink.client, &settings));
+        let buffers = prepared
             .unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))?;
-        let drops_before_buffer = !sources.is_empty() || settings.discard_new;
-        if !sources.is_empty() {
-            let (settings, status) = (settings.clone(), site.uploads.clone());
+        for (priority, sources) in buffers {
+            let status = site.uploads[priority as usize].clone();
+            let own = settings.for_uploads(priority, process);
+            context.spawn(Uploader::new(context.clone(), connect()?, own, status.clone()).run());
             let watcher = SourceWatcher {
                 uplink: connect()?,
-                settings,
+                settings: settings.clone(),
+                priority,
                 status,
                 unfinished: sources.clone(),
                 sources,
@@ -142,11 +169,7 @@ impl Site {
             };
             context.spawn(watcher.run());
         }
-        let SiteSettings { name, schedule, live_first, bandwidth, down, .. } = settings;
-        let settings =
-            UploadSettings { name, schedule, live_first, bandwidth, process, drops_before_buffer };
-        context.spawn(Uploader::new(context.clone(), uplink, settings, site.uploads.clone()).run());
-        for filter in down {
+        for filter in settings.down {
             context.spawn(site.clone().run_download(context.clone(), connect()?, filter));
         }
         Ok(site)
@@ -162,7 +185,7 @@ impl Site {
     /// Returns the name of the site if it has dropped records recently, if the hub does not know all
     /// its drops yet, or if a source has stopped, whose losses cannot be counted.
     pub fn dropping(&self) -> Option<String> {
-        let uploads = lock(&self.uploads);
+        let uploads = self.upload_status();
         let last = uploads.dropped_at.max(*lock(&self.downloads_skipped_at));
         let has_unreported =
             uploads.unreported > 0 || uploads.report.gaps > uploads.totals.reported_gaps;
@@ -182,7 +205,7 @@ impl Site {
             source_lag,
             source_error,
             ..
-        } = lock(&self.uploads).clone();
+        } = self.upload_status();
         let errors = lock(&self.download_errors);
         let of_download =
             errors.iter().next().map(|(stream, error)| format!("download {stream}: {error}"));
@@ -211,6 +234,11 @@ impl Site {
         }
     }
 
+    fn upload_status(&self) -> UploadStatus {
+        let [normal, urgent] = self.uploads.each_ref().map(|status| lock(status).clone());
+        normal.with(urgent)
+    }
+
     fn count_download_losses(&self, filter: &Filter, losses: Losses) {
         let Losses { records: skipped, gaps } = losses;
         if skipped > 0 {
@@ -234,7 +262,7 @@ impl Site {
         mut uplink: Uplink,
         filter: Filter,
     ) {
-        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+        let mut backoff = Backoff::new(Duration::from_millis(100), RETRY_DELAY_MAX);
         let name = filter.to_string();
         loop {
             if !uplink.observe().is_up {
@@ -266,6 +294,7 @@ impl Site {
 struct SourceWatcher {
     uplink: Uplink,
     settings: SiteSettings,
+    priority: Priority,
     status: Arc<Mutex<UploadStatus>>,
     sources: Vec<StreamSource>,
     /// The sources that may have a backlog or uncollected drops. They stay even if their streams no
@@ -300,10 +329,10 @@ impl SourceWatcher {
 
     /// Follows added partitions and replaced streams, and captures the subjects of deleted streams.
     async fn adapt(&mut self) -> Result<(), CopyError> {
-        let client = &self.uplink.client;
+        let (client, filters) = (&self.uplink.client, self.settings.filters(self.priority));
         let ends = default_ends(client).await?;
-        let (captured, sources) = find_uploads(client, &self.settings, &self.unfinished).await?;
-        let buffer = find_partition(client, StreamRef::Name(BUFFER_STREAM.into()), 0).await?;
+        let (captured, sources) = find_uploads(client, filters, &self.unfinished).await?;
+        let buffer = find_partition(client, self.priority.buffer(), 0).await?;
         let before = buffer.map(|buffer| buffer.declaration.filters).unwrap_or_default();
         let is_sourced = |filter| self.sources.iter().any(|source| source.filters.contains(filter));
         let is_missing = captured.iter().any(|own| is_sourced(own) && !before.contains(own));
@@ -312,16 +341,17 @@ impl SourceWatcher {
             return Ok(());
         }
         if is_missing || sources != self.sources {
-            self.sources = prepare_streams(client, &self.settings, &self.unfinished).await?;
+            self.sources =
+                prepare_buffer(client, &self.settings, self.priority, &self.unfinished).await?;
         }
         let mut ids = Vec::new();
-        for source in &find_uploads(client, &self.settings, &[]).await?.1 {
+        for source in &find_uploads(client, filters, &[]).await?.1 {
             if source.partition.unwrap_or(0) == 0 {
                 ids.push(stream_id(client, &source.stream).await?);
             }
         }
         let since = if ids == self.ids { &[] } else { &self.default_ends[..] };
-        let uncaptured = count_uncaptured(client, &self.settings.up, since).await?;
+        let uncaptured = count_uncaptured(client, filters, since).await?;
         if uncaptured > 0 {
             lock(&self.status).uncaptured += uncaptured;
             tracing::warn!(
@@ -335,7 +365,7 @@ impl SourceWatcher {
 
     /// Starts and stops the copiers. Returns their lag, and the error of one that has stopped.
     async fn refresh(&mut self) -> Result<(u64, Option<String>), CopyError> {
-        let value = Some(serde_json::json!([BUFFER_STREAM]).to_string().into());
+        let value = Some(serde_json::json!([self.priority.stream()]).to_string().into());
         let refresh = ServiceCall {
             service: SOURCES_SERVICE.into(),
             operation: REFRESH_SOURCES.into(),
@@ -355,7 +385,7 @@ impl SourceWatcher {
             let text = state["error"]["text"].as_str().filter(|_| state["is_full"] != true)?;
             Some(format!("upload from stream {}: {text}", String::from_utf8_lossy(&source.stream)))
         });
-        let target = PartitionRef { stream: StreamRef::Name(BUFFER_STREAM.into()), partition: 0 };
+        let target = PartitionRef { stream: self.priority.buffer(), partition: 0 };
         let mut unfinished = Vec::new();
         for (index, source) in self.sources.iter().enumerate() {
             let is_drained = states.get(index).is_some_and(|state| {
@@ -417,14 +447,15 @@ async fn default_ends(client: &LocalClient) -> Result<Vec<u64>, CopyError> {
 async fn previous_sources(
     client: &LocalClient,
     settings: &SiteSettings,
+    priority: Priority,
 ) -> Result<Vec<StreamSource>, CopyError> {
-    let buffer = find_partition(client, StreamRef::Name(BUFFER_STREAM.into()), 0).await?;
+    let buffer = find_partition(client, priority.buffer(), 0).await?;
     let all = buffer.and_then(|buffer| buffer.declaration.options.sources);
     let mut sources = Vec::new();
     for StreamSource { stream, partition, mut filters, .. } in
         all.into_iter().flat_map(|all| all.sources)
     {
-        filters.retain(|filter| settings.up.contains(filter));
+        filters.retain(|filter| settings.filters(priority).contains(filter));
         if !filters.is_empty()
             && find_partition(client, StreamRef::Name(stream.clone()), 0).await?.is_some()
         {
@@ -439,19 +470,25 @@ async fn previous_sources(
 /// keep their order and a removed one counts once.
 async fn find_uploads(
     client: &LocalClient,
-    settings: &SiteSettings,
+    filters: &[Filter],
     unfinished: &[StreamSource],
 ) -> Result<(Vec<Filter>, Vec<StreamSource>), CopyError> {
     let (mut up, mut sources) = (Vec::new(), Vec::new());
-    for filter in &settings.up {
-        let Some(other) = capturing_stream(client, filter, &OWN_STREAMS).await? else {
+    for filter in filters {
+        let page =
+            StreamSelector::Page { overlapping: Some(filter.clone()), skip: 0, limit: 1_024 };
+        let mut others = inspect(client, page).await?.partitions;
+        others.retain(|other| !broker_api::is_site_stream(&other.declaration.name));
+        if !others
+            .iter()
+            .flat_map(|other| &other.declaration.filters)
+            .any(|own| covers(own, filter))
+        {
             up.push(filter.clone());
-            continue;
-        };
-        let StreamDeclaration { name, partitions, .. } = other.declaration;
-        sources.extend((0..partitions).map(|partition| StreamSource {
-            stream: name.clone(),
-            partition: Some(partition).filter(|_| partitions > 1),
+        }
+        sources.extend(others.into_iter().map(|other| StreamSource {
+            partition: Some(other.partition).filter(|_| other.declaration.partitions > 1),
+            stream: other.declaration.name,
             filters: vec![filter.clone()],
             ..StreamSource::default()
         }));
@@ -473,15 +510,54 @@ async fn find_uploads(
     Ok((up, merged))
 }
 
-/// Makes the buffer hold the subjects that go up, and a stream capture those that come down. Returns
-/// the buffer's sources. The broker answers every request that this function waits for
-/// at once.
+/// Makes a buffer hold the subjects of its priority, and returns its sources.
+async fn prepare_buffer(
+    client: &LocalClient,
+    settings: &SiteSettings,
+    priority: Priority,
+    unfinished: &[StreamSource],
+) -> Result<Vec<StreamSource>, CopyError> {
+    let (captured, sources) = find_uploads(client, settings.filters(priority), unfinished).await?;
+    let limits = |retention: &mut Retention, _| {
+        retention.max_bytes = Some(settings.buffer_bytes);
+        retention.discard_new = settings.discard_new && priority == Priority::Normal;
+    };
+    put_stream(client, priority.stream(), captured, sources.clone(), limits).await?;
+    Ok(sources)
+}
+
+/// Sets up the buffers, and returns the sources of each. An urgent buffer without filters still
+/// uploads its records.
+async fn prepare_buffers(
+    client: &LocalClient,
+    settings: &SiteSettings,
+) -> Result<Vec<(Priority, Vec<StreamSource>)>, CopyError> {
+    let mut priorities = vec![Priority::Normal];
+    let old = find_partition(client, Priority::Urgent.buffer(), 0).await?;
+    if old.is_some() || !settings.urgent.is_empty() {
+        // Both buffers capture a subject while it changes its priority, so that no message misses them.
+        let mut both = settings.clone();
+        let mut leaving = old.map(|old| old.declaration.filters).unwrap_or_default();
+        leaving.retain(|filter| !settings.urgent.contains(filter));
+        both.urgent.extend(leaving);
+        let unfinished = previous_sources(client, settings, Priority::Urgent).await?;
+        prepare_buffer(client, &both, Priority::Urgent, &unfinished).await?;
+        priorities.push(Priority::Urgent);
+    }
+    let mut buffers = Vec::new();
+    for priority in priorities {
+        let unfinished = previous_sources(client, settings, priority).await?;
+        buffers.push((priority, prepare_buffer(client, settings, priority, &unfinished).await?));
+    }
+    Ok(buffers)
+}
+
+/// Makes the buffers hold the subjects that go up, and a stream capture those that come down. Returns
+/// the sources of each buffer. The broker answers every request that this function waits for at once.
 async fn prepare_streams(
     client: &LocalClient,
     settings: &SiteSettings,
-    unfinished: &[StreamSource],
-) -> Result<Vec<StreamSource>, CopyError> {
-    let (up, sources) = find_uploads(client, settings, unfinished).await?;
+) -> Result<Vec<(Priority, Vec<StreamSource>)>, CopyError> {
     let mut down = Vec::new();
     for filter in &settings.down {
         match capturing_stream(client, filter, &OWN_STREAMS).await? {
@@ -495,38 +571,17 @@ async fn prepare_streams(
             }
         }
     }
-    let limits = |retention: &mut Retention, _| {
-        retention.max_bytes = Some(settings.buffer_bytes);
-        retention.discard_new = settings.discard_new;
-    };
     let first_limits = |retention: &mut Retention, is_new: bool| {
         retention.max_bytes =
             if is_new { Some(DOWNLOAD_STREAM_BYTES) } else { retention.max_bytes };
     };
     let has_download_stream =
         find_partition(client, StreamRef::Name(DOWNLOAD_STREAM.into()), 0).await?.is_some();
-    // A filter can move from one of the streams to the other, so one of them releases its filters.
-    let is_moving =
-        has_download_stream && overlaps_stream(client, DOWNLOAD_STREAM, &settings.up).await?;
-    if is_moving {
-        put_stream(client, DOWNLOAD_STREAM, Vec::new(), Vec::new(), first_limits).await?;
-    }
-    put_stream(client, BUFFER_STREAM, up, sources.clone(), limits).await?;
+    let buffers = Box::pin(prepare_buffers(client, settings)).await?;
     if has_download_stream || !down.is_empty() {
         put_stream(client, DOWNLOAD_STREAM, down, Vec::new(), first_limits).await?;
     }
-    Ok(sources)
-}
-
-/// Returns `true` if a stream captures a subject of one of the filters.
-async fn overlaps_stream(
-    client: &LocalClient,
-    name: &'static str,
-    filters: &[Filter],
-) -> Result<bool, CopyError> {
-    let found = find_partition(client, StreamRef::Name(name.into()), 0).await?;
-    let mut captured = found.iter().flat_map(|details| &details.declaration.filters);
-    Ok(captured.any(|captured| filters.iter().any(|filter| filter.overlaps(captured))))
+    Ok(buffers)
 }
 
 /// Creates or updates a stream. `set_limits` also learns whether the stream is new.

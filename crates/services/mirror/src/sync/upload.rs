@@ -20,7 +20,7 @@ use model::log_throttle::LogThrottle;
 use serde::{Deserialize, Serialize};
 use service::task::{BATCH_BYTES_MAX, Commit, CopyPosition, CopyTask, History, copy};
 use service::{Backoff, ServiceContext, calls, now_ms, ranges};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::frame::{
     self, DROP_COUNTS_MAX, EPOCH_BYTES, FORMER_MAX, HEADERS_MAX, Lineage, Operation, Progress,
@@ -32,11 +32,9 @@ use super::schedule::Schedule;
 use super::uplink::Uplink;
 use crate::error::CopyError;
 use crate::ledger::{DropCounts, ENTRY_BYTES, OriginRange, OriginRanges, RANGES_MAX};
+use crate::priority::Priority;
 use crate::requests::{Stored, find_partition, lock, stream_id};
 use crate::sources::dropped_by;
-
-/// The name of the stream that buffers the uploads.
-pub(super) const BUFFER_STREAM: &str = broker_api::SYNC_UP_STREAM;
 
 /// The size of the first batch on a link, and the lower bound of later ones, in bytes.
 const BATCH_BYTES_FIRST: usize = 8 << 10;
@@ -55,6 +53,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest interval at which the site stores its copy of the position.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of flush intervals that extend it.
+const SAVE_FLUSHES: u32 = 6;
+/// The longest pause before a failed request is repeated on the same link.
+pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 static WARNINGS: LogThrottle = LogThrottle::new(1);
 
@@ -165,6 +167,23 @@ pub(super) struct UploadStatus {
     pub(super) uncaptured: u64,
 }
 
+impl UploadStatus {
+    /// Adds the state of the urgent buffer.
+    pub(super) fn with(mut self, urgent: Self) -> Self {
+        self.report = self.report.with(urgent.report);
+        self.totals.uploaded = self.totals.uploaded.saturating_add(urgent.totals.uploaded);
+        self.totals.dropped.merge(&urgent.totals.dropped);
+        self.totals.reported_gaps += urgent.totals.reported_gaps;
+        self.unreported = self.unreported.saturating_add(urgent.unreported);
+        self.dropped_at = self.dropped_at.max(urgent.dropped_at);
+        self.last_seen_ms = self.last_seen_ms.max(urgent.last_seen_ms);
+        self.error = urgent.error.or(self.error);
+        self.source_lag += urgent.source_lag;
+        self.source_error = urgent.source_error.or(self.source_error);
+        self
+    }
+}
+
 /// The settings of the uploads.
 #[derive(Clone, Debug)]
 pub(super) struct UploadSettings {
@@ -176,8 +195,11 @@ pub(super) struct UploadSettings {
     pub(super) bandwidth: Option<u64>,
     /// A random number that identifies the running server.
     pub(super) process: u32,
-    /// `true` if records can be dropped while the buffer does not grow.
-    pub(super) drops_before_buffer: bool,
+    pub(super) priority: Priority,
+    /// See [`crate::SiteSettings::upload_delay`].
+    pub(super) delay: Duration,
+    /// See [`crate::SiteSettings::flush_interval`].
+    pub(super) flush_interval: Duration,
 }
 
 /// Chooses the size of the batches from the duration of their uploads.
@@ -203,11 +225,19 @@ impl BatchSizer {
 }
 
 /// The records that the hub has from the sources of the buffer. A restored site copies some again.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Sourced {
     /// The subjects of the sources. On other subjects, [`SOURCE_HEADER`] comes from a publisher.
     filters: Vec<Filter>,
     received: OriginRanges,
+}
+
+/// Returns the subjects that a buffer copies from other streams.
+fn sourced_filters(buffer: &StreamDetails) -> Vec<Filter> {
+    let sources = buffer.declaration.options.sources.iter().flat_map(|all| &all.sources);
+    let mut filters: Vec<_> = sources.flat_map(|source| source.filters.clone()).collect();
+    filters.dedup();
+    filters
 }
 
 /// The records of one upload, and the position after them.
@@ -307,6 +337,8 @@ struct Session {
     room: usize,
     /// The time at which the live records last fitted in one batch.
     caught_up: Option<Instant>,
+    /// The time of the last batch, if that has left nothing pending.
+    drained_at: Option<Instant>,
     /// The last report that the hub has received, and its time.
     reported: (Report, Instant),
 }
@@ -333,7 +365,7 @@ impl Uploader {
         settings: UploadSettings,
         status: Arc<Mutex<UploadStatus>>,
     ) -> Self {
-        let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+        let backoff = Backoff::new(Duration::from_millis(100), RETRY_DELAY_MAX);
         let totals = Totals::default();
         Self { context, uplink, settings, status, totals, saved: None, attached: None, backoff }
     }
@@ -354,11 +386,19 @@ impl Uploader {
                 tracing::warn!("the upload to the hub has stopped, and is retried: {error}");
             }
             let delay = if link.is_up { self.backoff.next_delay() } else { CHECK_INTERVAL };
-            tokio::select! {
-                () = self.uplink.changed() => self.backoff.reset(),
-                () = sleep(delay) => {}
+            Box::pin(self.pause(delay)).await;
+        }
+    }
+
+    /// Waits for some time or for a change of the link, and keeps the status current meanwhile.
+    async fn pause(&mut self, mut rest: Duration) {
+        while timeout(rest.min(REPORT_INTERVAL), self.uplink.changed()).await.is_err() {
+            rest = rest.saturating_sub(REPORT_INTERVAL);
+            if rest.is_zero() || self.maintain(true).await.is_err() {
+                return;
             }
         }
+        self.backoff.reset();
     }
 
     async fn upload_while_connected(
@@ -372,7 +412,9 @@ impl Uploader {
             return Err(CopyError::Unreachable);
         }
         let session = self.open(id).await?;
-        if self.attached.replace(generation) != Some(generation) {
+        if self.settings.priority == Priority::Normal
+            && self.attached.replace(generation) != Some(generation)
+        {
             self.uplink.send(self.uplink.encode(Operation::Attach {}, [])).await?;
         }
         let memory = self.context.memory("");
@@ -384,9 +426,12 @@ impl Uploader {
     async fn next_upload(&mut self, session: &mut Session) -> Result<PendingUpload, CopyError> {
         loop {
             let closed_for = self.settings.schedule.closed_for(now_ms());
+            let delay = self.remaining_delay(session).await?;
             if closed_for.is_some() {
                 session.caught_up = None;
-            } else if let Some(pending) = self.prepare_upload(session).await? {
+            } else if delay.is_none()
+                && let Some(pending) = self.prepare_upload(session).await?
+            {
                 return Ok(pending);
             }
             lock(&self.status).error = None;
@@ -401,15 +446,27 @@ impl Uploader {
                 self.send_status(&session.installation, report).await?;
                 session.reported = (report, Instant::now());
             }
-            self.wait(closed_for).await?;
+            self.wait(closed_for.or(delay)).await?;
         }
+    }
+
+    /// Returns the time for which new records still wait for others. They do not wait once they fill a
+    /// batch or a quarter of the buffer.
+    async fn remaining_delay(&self, session: &Session) -> Result<Option<Duration>, CopyError> {
+        let rest = session.drained_at.and_then(|at| self.settings.delay.checked_sub(at.elapsed()));
+        let Some(rest) = rest else { return Ok(None) };
+        let StreamDetails { declaration, contents, .. } = self.buffer().await?;
+        let records = contents.end.saturating_sub(self.totals.position.live);
+        let bytes = records.saturating_mul(contents.bytes / contents.records.max(1));
+        let quarter = declaration.retention.max_bytes.unwrap_or(u64::MAX) / 4;
+        Ok((bytes < quarter.min(BATCH_BYTES_MAX as u64)).then_some(rest))
     }
 
     /// Reads the site's copy of the position, unless it has one for the current buffer. Returns the
     /// id of the buffer.
     async fn load(&mut self) -> Result<[u8; 16], CopyError> {
         let (client, contents) = (&self.uplink.client, self.buffer().await?.contents);
-        let id = stream_id(client, &BUFFER_STREAM.into()).await?;
+        let id = stream_id(client, &self.settings.priority.stream().into()).await?;
         let partition = PartitionRef { stream: StreamRef::Id(id), partition: 0 };
         if self.saved.as_ref().is_none_or(|(stored, _)| *stored.slot.partition() != partition) {
             let mut stored = Stored::<Totals>::read(client, partition, "sync/up".into()).await?;
@@ -426,16 +483,14 @@ impl Uploader {
 
     /// Asks the hub for its position.
     async fn open(&mut self, id: [u8; 16]) -> Result<Session, CopyError> {
-        let installation = format!("{:032x}", u128::from_be_bytes(id));
+        let installation = self.settings.priority.installation(id);
         let (report, started) = (lock(&self.status).report, Instant::now());
         let (progress, frame_bytes) = self.send_status(&installation, report).await?;
         self.totals.follow(&progress);
-        let StreamDetails { declaration, contents, .. } = self.buffer().await?;
-        let sources = declaration.options.sources.map(|all| all.sources).unwrap_or_default();
-        let mut filters: Vec<_> = sources.into_iter().flat_map(|source| source.filters).collect();
-        filters.dedup();
+        let buffer = self.buffer().await?;
+        let filters = sourced_filters(&buffer);
         let received = progress.ledger.unwrap_or_default().origins;
-        let history = History::from(contents);
+        let history = History::from(buffer.contents);
         let room = frame::room(frame_bytes.min(self.uplink.frame_bytes))
             .saturating_sub(history.epochs.len() * EPOCH_BYTES);
         let first = self.settings.bandwidth.and_then(|bytes| usize::try_from(bytes / 2).ok());
@@ -451,6 +506,7 @@ impl Uploader {
             skipped: history.skipped.clone(),
             room,
             caught_up: None,
+            drained_at: None,
             reported,
         };
         // A hub that knows no position has not compared that of the site with the history.
@@ -480,7 +536,10 @@ impl Uploader {
         // A repair can leave a gap of unknown size in the buffer itself.
         let own_gaps = (buffer.created_ms.cast_unsigned(), buffer.contents.unknown_gaps);
         self.totals.gaps.merge(&DropCounts(vec![own_gaps]));
-        let rejected = self.context.take_sync_rejections();
+        let rejected = match self.settings.priority {
+            Priority::Normal => self.context.take_sync_rejections(),
+            Priority::Urgent => 0,
+        };
         if rejected > 0 && WARNINGS.admit(now_ms()).is_some() {
             tracing::warn!(
                 "the full sync buffer rejected {rejected} messages; raise sync.buffer_bytes"
@@ -541,8 +600,17 @@ impl Uploader {
         &mut self,
         session: &mut Session,
     ) -> Result<Option<PendingUpload>, CopyError> {
-        let batch = self.next_batch(session).await?;
-        let buffer = self.buffer().await?;
+        let (batch, buffer) = loop {
+            let batch = self.next_batch(session).await?;
+            let buffer = self.buffer().await?;
+            let mut filters = sourced_filters(&buffer);
+            filters.retain(|filter| !session.sourced.filters.contains(filter));
+            if filters.is_empty() {
+                break (batch, buffer);
+            }
+            // The batch can have records of a new source, whose origins it has ignored.
+            Arc::make_mut(&mut session.sourced).filters.extend(filters);
+        };
         self.collect_drops(&buffer).await?;
         let drops = self.totals.next_report();
         // A hub whose position was deleted gets a new one at once, so that its backups have one.
@@ -596,7 +664,7 @@ impl Uploader {
             session.caught_up = Some(Instant::now());
         } else if self.settings.live_first
             && before.can_defer()
-            && session.caught_up.is_none_or(|at| at.elapsed() > LIVE_LAG_MAX)
+            && session.caught_up.is_none_or(|at| at.elapsed() > LIVE_LAG_MAX + self.settings.delay)
         {
             batch = empty();
             batch.position.defer(end);
@@ -613,6 +681,8 @@ impl Uploader {
         }
         unmark_superseded(&self.uplink.client, &self.buffer_ref(), &mut batch.records[live..])
             .await?;
+        let is_last = batch.position.lowest() >= end && !batch.records.is_empty();
+        session.drained_at = is_last.then(Instant::now);
         batch.from_backlog = batch.records.len() - live;
         Ok(batch)
     }
@@ -636,13 +706,16 @@ impl Uploader {
     /// Returns the buffer to which the position refers, which a new stream of its name is not.
     fn buffer_ref(&self) -> StreamRef {
         let known = self.saved.as_ref().map(|(stored, _)| stored.slot.partition().stream.clone());
-        known.unwrap_or_else(|| StreamRef::Name(BUFFER_STREAM.into()))
+        known.unwrap_or_else(|| self.settings.priority.buffer())
     }
 
     async fn buffer(&self) -> Result<StreamDetails, CopyError> {
-        let found = find_partition(&self.uplink.client, StreamRef::Name(BUFFER_STREAM.into()), 0);
+        let found = find_partition(&self.uplink.client, self.settings.priority.buffer(), 0);
         found.await?.ok_or_else(|| {
-            CopyError::other("the stream sync-up was deleted; restart the server to create it")
+            let name = self.settings.priority.stream();
+            CopyError::other(format_args!(
+                "the stream {name} was deleted; restart the server to create it"
+            ))
         })
     }
 
@@ -682,7 +755,7 @@ impl Uploader {
             && (is_stopped
                 || needs_room
                 || stored.value.reported != self.totals.reported
-                || at.elapsed() >= SAVE_INTERVAL)
+                || at.elapsed() >= SAVE_INTERVAL.max(self.settings.flush_interval * SAVE_FLUSHES))
         {
             self.save_totals().await;
         }
@@ -698,7 +771,7 @@ impl Uploader {
         Ok(report)
     }
 
-    /// Waits until there may be something to do. `closed_for` is the time until the schedule opens.
+    /// Waits until there may be something to do. `closed_for` is the time until the next upload is allowed.
     async fn wait(&self, closed_for: Option<Duration>) -> Result<(), CopyError> {
         let next_record = async {
             if closed_for.is_some() {
@@ -707,15 +780,12 @@ impl Uploader {
             let buffer = PartitionRef { stream: self.buffer_ref(), partition: 0 };
             calls::tail_partition(&self.uplink.client, 1, buffer, self.totals.position.live).await
         };
-        let is_saved = self.saved.as_ref().is_none_or(|(stored, _)| stored.value == self.totals);
-        let is_idle = is_saved
-            && !self.settings.drops_before_buffer
-            && self.settings.schedule == Schedule::default();
+        // Records can also be dropped while the buffer does not grow.
         let delay = closed_for.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL);
         tokio::select! {
             reply = next_record => reply.map(drop).map_err(CopyError::of("read the sync buffer")),
             () = self.uplink.changed() => Err(CopyError::Unreachable),
-            () = sleep(delay), if !is_idle => Ok(()),
+            () = sleep(delay) => Ok(()),
         }
     }
 }
