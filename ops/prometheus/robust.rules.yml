@@ -99,6 +99,14 @@ groups:
         annotations:
           summary: "A site has dropped records"
           runbook_url: docs/guides/monitor/runbook.md#robustsyncdrops
+      - alert: RobustSiteSilent
+        expr: robust_alarm{alarm="site_silent"} == 1
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A site has been offline for long"
+          runbook_url: docs/guides/monitor/runbook.md#robustsitesilent
       - alert: RobustDuplicateSite
         expr: robust_alarm{alarm="duplicate_site"} == 1
         for: 0m

@@ -9,7 +9,6 @@ import copy
 import itertools
 import json
 import random
-import re
 import secrets
 import shutil
 from collections import defaultdict
@@ -33,7 +32,6 @@ class Knowledge:
         self.acknowledged = set()
         # The records that the other machine had acknowledged whenever the two were connected.
         self.offered = set()
-        self.download_drops = 0
         # The sequence and the number of the records that were read from each stream.
         self.read = defaultdict(list)
 
@@ -78,17 +76,12 @@ class Machine:
         self.server.start(self.clock)
 
 
-def download_drops(site):
-    return sum(map(int, re.findall(r"up to (\d+) records of prices", site.server.log())))
-
-
 def synchronize(network, hub, site):
     """Connects the machines until all copies are complete, and checks them."""
-    drops_before = download_drops(site)
     network.uplink.restore()
     reported = {
-        "sites": lambda: Api(hub.server).get("sites/s1")["dropped_records"],
-        "sync-down": lambda: site.known.download_drops + download_drops(site) - drops_before,
+        "sites": lambda: Api(hub.server).get("sites/s1")["upload"]["dropped_records"],
+        "sync-down": lambda: Api(site.server).get("sites/s1")["download"]["dropped_records"],
         "mirror": lambda: site.request("$JS.API.STREAM.INFO.mirror")["mirror"].get("dropped", 0),
         "source": lambda: site.request("$JS.API.STREAM.INFO.source")["sources"][0].get("dropped", 0),
     }
@@ -106,7 +99,6 @@ def synchronize(network, hub, site):
     earlier = {machine: set(machine.known.offered) for machine in (hub, site)}
     for stream in reported:
         check(stream, *((site, hub) if stream == "sites" else (hub, site)))
-    site.known.download_drops = reported["sync-down"]()
     network.uplink.interrupt()
 
 

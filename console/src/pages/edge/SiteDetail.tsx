@@ -4,13 +4,13 @@ import { usePermissions } from "@/api/session";
 import { t } from "@/i18n";
 import { format } from "@/lib/format";
 import { Badge } from "@/ui/Badge";
-import { countColumn } from "@/ui/columns";
+import { backlogColumn, countColumn, lossColumn } from "@/ui/columns";
 import { History } from "@/ui/History";
 import { SubjectLink } from "@/ui/Link";
 import { Card, Facts, PageHeader } from "@/ui/layout";
 import { Loaded, Notice } from "@/ui/states";
 import { type Column, Table } from "@/ui/Table";
-import { age, siteActions, TONES } from "./Sites";
+import { age, Settings, siteActions, TONES } from "./Sites";
 
 const text = t.sites;
 
@@ -18,6 +18,14 @@ const rangeColumns: Column<Schema<"DroppedRange">>[] = [
   countColumn(text.firstOffset, ({ first }) => first),
   countColumn(text.lastOffset, ({ last }) => last),
   countColumn(t.streams.records, ({ first, last }) => last - first + 1),
+];
+
+const directionColumns: Column<Schema<"SiteDirection"> & { name: string }>[] = [
+  { header: text.direction, cell: ({ name }) => name },
+  backlogColumn(t.common.backlog, ({ lag }) => lag),
+  lossColumn(t.common.dropped, ({ dropped_records }) => dropped_records),
+  lossColumn(text.unknownGaps, ({ gaps }) => gaps),
+  { header: text.error, cell: ({ error }) => error, layout: "lines" },
 ];
 
 export function SiteDetail({ name }: { name: string }) {
@@ -37,6 +45,7 @@ export function SiteDetail({ name }: { name: string }) {
 
 function Details(site: Schema<"Site">) {
   const { name, state, oldest_unsent_ms, dropped } = site;
+  const directions = (["upload", "download"] as const).map((key) => ({ name: text.directions[key], ...site[key] }));
   return (
     <>
       {site.error && <Notice tone="bad">{site.error}</Notice>}
@@ -60,13 +69,15 @@ function Details(site: Schema<"Site">) {
       />
       <History kind="site" name={name} />
       <Card title={text.synchronization}>
+        <Table columns={directionColumns} rows={directions} rowKey={({ name }) => name} />
         <div className="card-body">
           <Facts
             facts={[
               [t.common.lastSeen, format.dateTime(site.last_seen_ms)],
               [text.uploads, site.local ? null : <SubjectLink key="uploads" subject={`sites/${name}/#`} />],
               [text.installations, format.number(site.installations)],
-              [text.unknownGaps, format.number(site.gaps ?? 0)],
+              [text.version, site.version],
+              [text.settings, site.settings && <Settings key="settings" {...site.settings} />],
             ]}
           />
         </div>

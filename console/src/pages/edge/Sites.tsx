@@ -1,7 +1,10 @@
 import { api, type Schema } from "@/api/client";
 import { t } from "@/i18n";
 import { format } from "@/lib/format";
-import { backlogColumn, countColumn, lossColumn, stateColumn } from "@/ui/columns";
+import { useParam } from "@/lib/url";
+import { Badge } from "@/ui/Badge";
+import { backlogColumn, lossColumn, stateColumn } from "@/ui/columns";
+import { ParamSelect } from "@/ui/controls";
 import { confirmed } from "@/ui/FormDialog";
 import { Link } from "@/ui/Link";
 import { ResourceList } from "@/ui/ResourceList";
@@ -13,7 +16,18 @@ const text = t.sites;
 
 const droppedRanges = ({ dropped }: Site) => dropped.map(({ first, last }) => `${first}–${last}`).join(", ");
 
-export const TONES = { online: "good", paused: "warning", offline: "bad" } as const;
+export const TONES = { online: "good", paused: "warning", behind: "warning", failing: "bad", offline: "bad" } as const;
+const SETTINGS_TONES = { applied: "good", pending: "warning", rejected: "bad" } as const;
+
+export function Settings({ state, group, version, error }: Schema<"SiteSettingsStatus">) {
+  return (
+    <>
+      <Badge tone={SETTINGS_TONES[state]}>{text.settingsStates[state]}</Badge>
+      <p className="cell-note">{[group, text.settingsVersion(version)].filter(Boolean).join(", ")}</p>
+      {error && <p className="cell-note reason">{error}</p>}
+    </>
+  );
+}
 
 export const age = (ms?: number | null) => format.duration(ms == null ? null : Math.max(0, Date.now() - ms));
 
@@ -29,9 +43,10 @@ const columns: Column<Site>[] = [
   stateColumn(text.states, TONES),
   backlogColumn(t.common.backlog, ({ backlog_records }) => backlog_records),
   { header: text.oldest, cell: ({ oldest_unsent_ms }) => age(oldest_unsent_ms), layout: "number" },
-  countColumn(text.uploaded, ({ uploaded_records }) => uploaded_records),
+  backlogColumn(text.downloadLag, ({ download }) => download.lag),
+  { header: text.settings, cell: ({ settings }) => settings && <Settings {...settings} />, layout: "lines" },
   lossColumn(t.common.dropped, ({ dropped_records }) => dropped_records, droppedRanges),
-  lossColumn(text.unknownGaps, ({ gaps }) => gaps ?? 0),
+  lossColumn(text.unknownGaps, ({ gaps }) => gaps),
   { header: t.common.lastSeen, cell: ({ last_seen_ms }) => format.dateTime(last_seen_ms), secondary: true },
 ];
 
@@ -42,10 +57,26 @@ export function siteActions({ name, local, state }: Site) {
 }
 
 export function Sites() {
+  const state = (useParam("state") || undefined) as Site["state"] | undefined;
+  const settings = (useParam("settings") || undefined) as Schema<"SettingsState"> | undefined;
+  const sort = useParam("sort") || undefined;
   return (
     <ResourceList
       path="/sites"
       area="sites"
+      query={{ state, settings, sort }}
+      filtered={Boolean(state || settings)}
+      filters={
+        <>
+          <ParamSelect param="state" label={t.common.state} options={{ "": text.allStates, ...text.states }} />
+          <ParamSelect
+            param="settings"
+            label={text.settings}
+            options={{ "": text.allSettings, ...text.settingsStates }}
+          />
+          <ParamSelect param="sort" label={text.order} options={text.orders} />
+        </>
+      }
       text={text}
       columns={columns}
       rowKey={({ name, local }) => `${local}:${name}`}

@@ -20,6 +20,7 @@
 
 mod history;
 mod load;
+mod managed;
 mod parse;
 mod profile;
 mod reload_mode;
@@ -41,6 +42,7 @@ use schema::section;
 
 pub use history::{ConfigHistory, HistoryEntry, ValueChange};
 pub use load::{ConfigSources, LoadedConfig, ValueSources, load, reload};
+pub use managed::ManagedSettings;
 pub use profile::PROFILES;
 pub use reload_mode::ReloadMode;
 pub use schema::Key;

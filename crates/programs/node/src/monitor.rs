@@ -299,7 +299,7 @@ fn is_disk_full((free, size): (u64, u64)) -> bool {
     free < FULL_DISK_BYTES && size > 0
 }
 
-fn sync_samples() -> [AlarmSample; 2] {
+fn sync_samples() -> [AlarmSample; 3] {
     let sample = |kind, sites: Vec<String>, problem: &str, remedy: &str| {
         let names = sites[..sites.len().min(SITES_NAMED)].join(", ");
         let (load, message) = match sites.len() {
@@ -321,6 +321,12 @@ fn sync_samples() -> [AlarmSample; 2] {
             alarms.duplicated,
             "connected from several servers in turn",
             "give each server its own sync.site",
+        ),
+        sample(
+            AlarmKind::SiteSilent,
+            alarms.silent,
+            "stayed offline for longer than sync.silent_after",
+            "check their power and their links, or remove them with `robust-ctl site delete`",
         ),
     ]
 }

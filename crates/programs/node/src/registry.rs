@@ -8,6 +8,7 @@ mod checksum;
 pub mod conversion;
 pub mod engines;
 pub mod leaf_links;
+mod managed_site;
 #[cfg(feature = "standard")]
 pub mod object_storage;
 pub mod protocols;

@@ -104,6 +104,8 @@ pub struct LeafLinks {
     watchers: Mutex<Vec<Watcher>>,
     open: Mutex<BTreeMap<ConnId, Arc<LeafLink>>>,
     remotes: Mutex<BTreeMap<&'static str, RemoteStatus>>,
+    /// The limit of [`Self::set_uplink_rate`]. It is 0 before the first call, and `u64::MAX` for no limit.
+    pub(crate) uplink_rate: AtomicU64,
 }
 
 impl fmt::Debug for LeafLinks {
@@ -121,6 +123,11 @@ impl LeafLinks {
     /// Sets the settings. Only the first call has an effect.
     pub fn configure(&self, settings: Settings) {
         self.settings.get_or_init(|| settings);
+    }
+
+    /// Replaces the bandwidth limit of the link of a site, in bytes per second.
+    pub fn set_uplink_rate(&self, rate: Option<u64>) {
+        self.uplink_rate.store(rate.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Calls `watcher` for every later event, and at once for the links that are up. It runs on an

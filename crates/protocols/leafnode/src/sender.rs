@@ -100,6 +100,12 @@ impl Sender {
         }
     }
 
+    /// Replaces the bandwidth limit, which must not be 0.
+    pub(crate) fn set_rate(&mut self, now: Instant, rate: Option<u64>) {
+        let ready_at = self.pacer.map_or(now, |pacer| pacer.ready_at);
+        self.pacer = rate.map(|bytes_per_second| Pacer { bytes_per_second, ready_at });
+    }
+
     /// Compresses everything after the current control lines.
     pub(crate) fn start_compression(&mut self, out: &mut Outbox) {
         self.flush_control(out);

@@ -499,6 +499,11 @@ impl Session for LeafLinkSession {
             keepalive.waiting_since.get_or_insert(now.instant);
         }
         if !self.announcements.has_gap() {
+            if self.is_uplink()
+                && let rate @ 1.. = self.links.uplink_rate.load(Ordering::Relaxed)
+            {
+                self.sender.set_rate(now.instant, (rate < u64::MAX).then_some(rate));
+            }
             self.sender.flush_messages(now.instant, out);
         }
         if self.is_blocked() {

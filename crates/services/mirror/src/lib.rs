@@ -20,5 +20,6 @@ mod sync;
 pub use error::CopyError;
 pub use sources::{SourceService, SourceTotals};
 pub use sync::{
-    Hub, RemoveError, Schedule, Site, SiteSettings, SyncAlarms, fuzz_frame, is_site_name,
+    GroupError, Hub, HubSettings, RemoveError, Schedule, Site, SiteSettings, SyncAlarms,
+    fuzz_frame, is_site_name,
 };

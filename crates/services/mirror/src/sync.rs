@@ -1,6 +1,6 @@
 //! Edge synchronization: a site uploads its buffer to a hub, and downloads subjects from it.
 //!
-//! The site sends requests over its leaf node link. The hub keeps no task and no timer for a site.
+//! The site sends requests over its leaf node link. One task of the hub watches all sites of a tenant.
 //!
 //! ```text
 //! site      the settings and the streams of a site, and its tasks
@@ -14,6 +14,8 @@
 //! fitting   leaves out the records of a frame that exceed a limit
 //! feed      serves the downloads
 //! selections  the offsets that the filters of the downloads select
+//! groups    the settings that a hub has for its sites
+//! health    the report of a site about its downloads and settings
 //! alarms    the conditions that need an operator
 //! schedule  the times at which a site uploads
 //! position  the part of a buffer that the hub has not received
@@ -25,6 +27,8 @@ mod download;
 mod feed;
 mod fitting;
 mod frame;
+mod groups;
+mod health;
 mod hub;
 mod location;
 mod parts;
@@ -39,6 +43,7 @@ mod upload;
 
 pub use alarms::SyncAlarms;
 pub use frame::{fuzz_frame, is_site_name};
+pub use groups::{GroupError, HubSettings};
 pub use hub::{Hub, RemoveError};
 pub use schedule::Schedule;
 pub use site::{Site, SiteSettings};

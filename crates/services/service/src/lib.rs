@@ -17,6 +17,7 @@ mod turns;
 
 pub use allowed_hosts::AllowedHosts;
 pub use backoff::Backoff;
+pub use broker::matches_glob;
 pub use caller::Caller;
 pub use context::{ServiceContext, now_ms, privileged_identity};
 pub use driver::{CallError, LocalClient, LocalEvent, PendingReply};

@@ -168,7 +168,10 @@ pub use search::{
     RecordConsumer, RecordConsumers, RecordConsumersQuery, RecordState, SEARCH_LIMIT_MAX, Search,
     SearchMatch, SearchResults,
 };
-pub use site::{DroppedRange, Site, SiteState};
+pub use site::{
+    DroppedRange, PutSiteGroup, SettingsState, Site, SiteDirection, SiteFilter, SiteGroup,
+    SiteSettingsStatus, SiteState,
+};
 pub use storage::{DailyUsage, Damage, DayRange, ObjectTier, Storage, TenantUsage};
 pub use stream::{
     Cleanup, Discard, Durability, Header, Partition, PartitionMove, Purged, Record, RecordQuery,

@@ -30,6 +30,7 @@ pub(super) fn authorize(cx: &ApiContext, parts: &Parts) -> ApiResult<BodyLimit> 
         ["connectors", _] | ["connectors", _, "test"] => {
             cx.require_alter("connector-definitions").map(|_| true)?
         }
+        ["site-groups", _] => cx.require_alter("sites").map(|_| true)?,
         ["access-checks"] => cx.require_describe("users").map(|_| true)?,
         ["bindings" | "groups" | "messages" | "queues" | "streams" | "views", ..] => {
             has_grant(&[Subject, Stream, Queue, Exchange, Group])

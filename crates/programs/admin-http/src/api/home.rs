@@ -62,6 +62,7 @@ const RESOURCES: &[&str] = &[
     "schema-registry",
     "schemas",
     "sessions",
+    "site-groups",
     "sites",
     "storage",
     "streams",

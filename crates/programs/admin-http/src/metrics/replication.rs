@@ -29,11 +29,13 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, replication: &Replication) ->
 }
 
 fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Result {
-    let help = "Sites of this hub, and this server if it is a site: online, paused or offline.";
+    let help = "Sites of this hub, and this server if it is a site, by state.";
     let mut family = out.gauges("sync_sites", help)?;
     let states = [
         (SiteState::Online, "online"),
         (SiteState::Paused, "paused"),
+        (SiteState::Behind, "behind"),
+        (SiteState::Failing, "failing"),
         (SiteState::Offline, "offline"),
     ];
     for (state, name) in states {
@@ -49,7 +51,7 @@ fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Re
     out.gauge("sync_backlog_records", help, sum(|site| site.backlog_records))?;
     let help = "Records that the sites have uploaded.";
     out.counter("sync_uploaded_records_total", help, sum(|site| site.uploaded_records))?;
-    let help = "Records that were removed from a buffer before their upload, or were too large.";
+    let help = "Records that the uploads and downloads of the sites have missed.";
     out.counter("sync_dropped_records_total", help, sum(|site| site.dropped_records))?;
     let help =
         "Times that the uploads or downloads of a site can have lost an unknown number of records.";

@@ -23,6 +23,9 @@ const REPLIES: &str = "_INBOX.>";
 /// them only if they are shared, because the link has all permissions at the site.
 const STREAM_REQUESTS: &str = "$JS.>";
 
+/// The values of `sync.managed`.
+const MANAGED_KEYS: [&str; 5] = ["up", "urgent", "down", "bandwidth", "pipeline"];
+
 /// A key and the reason why its value is invalid.
 type Invalid = (&'static str, String);
 
@@ -67,6 +70,14 @@ section! {
         /// Behavior of a full buffer: `old` drops the oldest records and reports their range to the
         /// hub, and `new` rejects new messages. `sync-urgent` always drops the oldest.
         pub discard: Discard = Discard::Old,
+        /// Settings that the hub may change: `up`, `urgent`, `down`, `bandwidth` and `pipeline`. It
+        /// cannot raise the bandwidth above that of this file.
+        pub managed: Vec<String> = Vec::new(),
+        /// Filters for the subjects that the filters and pipelines of the hub may use, in addition
+        /// to those that this file uploads or downloads.
+        pub managed_subjects: Vec<String> = Vec::new(),
+        /// On a hub, the time after which an offline site raises the alarm `site_silent`.
+        pub silent_after: OptionalLimit<ConfigDuration> = OptionalLimit(Some(ConfigDuration(900_000))),
     }
 }
 
@@ -116,7 +127,14 @@ impl SyncConfig {
     /// Returns the first invalid key and the reason.
     pub fn settings(&self) -> Result<SiteSettings, Invalid> {
         let bandwidth = self.bandwidth.0.map(|bytes| bytes.0);
+        RemoteConfig::filters(&self.managed_subjects)
+            .map_err(|text| ("sync.managed_subjects", text))?;
         let checks = [
+            (
+                self.managed.iter().all(|key| MANAGED_KEYS.contains(&key.as_str())),
+                "sync.managed",
+                "expected up, urgent, down, bandwidth or pipeline",
+            ),
             (
                 is_site_name(&self.site),
                 "sync.site",
@@ -163,6 +181,7 @@ impl SyncConfig {
             down,
             schedule: Schedule::parse(&self.schedule).map_err(|text| ("sync.schedule", text))?,
             live_first: self.live_first,
+            is_managed: !self.managed.is_empty(),
             bandwidth,
             upload_delay: Duration::from_millis(self.upload_delay.0),
             flush_interval: Duration::from_millis(self.flush_interval.0),
@@ -223,7 +242,9 @@ impl LoadedConfig {
         let settings =
             self.config.site_settings().map_err(|(key, text)| self.invalid(key, &text))?;
         let is_unused = settings.is_none() && !self.origins.contains_key("sync.hub");
-        let is_set = |key: &&String| key.starts_with("sync.") && self.source(key).is_chosen();
+        let is_set = |key: &&String| {
+            key.starts_with("sync.") && *key != "sync.silent_after" && self.source(key).is_chosen()
+        };
         match self.origins.keys().find(|key| is_unused && is_set(key)) {
             Some(key) => {
                 Err(self.invalid(key, "applies only to a site; set sync.site and sync.hub"))

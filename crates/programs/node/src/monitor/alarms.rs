@@ -60,6 +60,8 @@ pub enum AlarmKind {
     SyncDrops,
     /// Several servers use the name of one site.
     DuplicateSite,
+    /// A site of this hub has been offline for long.
+    SiteSilent,
     /// A mirror, a source, a pipeline or a connector has a gap of unknown size.
     UnknownGaps,
     /// A pipeline or connector keeps failing, or its destination refuses every record.
@@ -72,7 +74,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 25] = [
+    pub const ALL: [(Self, &'static str); 26] = [
         (Self::DiskSpace, "disk_space"),
         (Self::Memory, "memory"),
         (Self::SlowSyncs, "slow_syncs"),
@@ -94,6 +96,7 @@ impl AlarmKind {
         (Self::RelayBacklog, "relay_backlog"),
         (Self::SyncDrops, "sync_drops"),
         (Self::DuplicateSite, "duplicate_site"),
+        (Self::SiteSilent, "site_silent"),
         (Self::UnknownGaps, "unknown_gaps"),
         (Self::RuleFailing, "rule_failing"),
         (Self::RuleDeadLetters, "rule_dead_letters"),
@@ -119,6 +122,7 @@ impl AlarmKind {
                 | Self::RelayBacklog
                 | Self::SyncDrops
                 | Self::DuplicateSite
+                | Self::SiteSilent
                 | Self::UnknownGaps
                 | Self::RuleFailing
                 | Self::RuleDeadLetters

@@ -1,14 +1,15 @@
 //! Starts mirrors, sources and edge synchronization (ADR 56).
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
 use leafnode::LeafLinkEvent;
-use mirror::{Hub, Site, SourceService, SyncAlarms};
+use mirror::{Hub, HubSettings, Site, SiteSettings, SourceService, SyncAlarms};
 use service::ServiceContext;
 use service::task::GapAlarm;
 
 use super::leaf_links::links;
-use config::Config;
+use config::{Config, ManagedSettings};
 
 /// The hub and the site of each kernel. A node that leads several shards has several kernels.
 static RUNNING: Mutex<Vec<(Weak<Hub>, Weak<Site>)>> = Mutex::new(Vec::new());
@@ -31,10 +32,20 @@ pub(crate) fn sync_alarms() -> SyncAlarms {
         let Some(alarms) = hub.upgrade().map(|hub| hub.alarms()) else { return false };
         all.dropping.extend(site.upgrade().and_then(|site| site.dropping()));
         all.dropping.extend(alarms.dropping);
+        all.silent.extend(alarms.silent);
         all.duplicated.extend(alarms.duplicated);
         true
     });
     all
+}
+
+/// Returns the last settings from the hub, so that their filters apply before clients can connect.
+fn managed_settings(context: &ServiceContext, config: &Config) -> Option<SiteSettings> {
+    if config.sync.managed.is_empty() {
+        return None;
+    }
+    let stored = context.block_on(Duration::from_secs(5), HubSettings::read(context))?.ok()?;
+    ManagedSettings::parse(&stored.text).ok()?.for_site(&config.sync).ok()
 }
 
 /// The services that copy records between streams and servers.
@@ -61,7 +72,12 @@ impl Replication {
         // A site belongs to the default tenant.
         let settings = settings.filter(|_| context.is_home(""));
         let flush_interval = settings.as_ref().map(|site| site.flush_interval).unwrap_or_default();
-        let site = settings.map(|settings| Site::start(context, settings, message_bytes));
+        let site = settings.map(|of_file| {
+            let start = |settings| Site::start(context, settings, message_bytes);
+            // `ManagedSite` reports why the settings of the hub no longer apply.
+            let managed = managed_settings(context, config).and_then(|stored| start(stored).ok());
+            managed.map_or_else(|| start(of_file), Ok)
+        });
         let site = site.transpose().map_err(|error| format!("failed to start sync: {error}"))?;
         if let Some(site) = site.clone() {
             links().watch(Box::new(move |event| {
@@ -71,7 +87,12 @@ impl Replication {
                 }
             }));
         }
-        let hub = Hub::new(context.clone(), message_bytes);
+        let silent_after = config.sync.silent_after.0.map(|time| Duration::from_millis(time.0));
+        let hub = Hub::new(context.clone(), message_bytes, silent_after);
+        let protocol = super::protocols::all().iter().position(|own| own.name() == leafnode::NAME);
+        if config.listeners().any(|(own, _, at)| Some(own) == protocol && !at.0.is_empty()) {
+            context.spawn(hub.clone().load_all());
+        }
         let running = (Arc::downgrade(&hub), site.as_ref().map(Arc::downgrade).unwrap_or_default());
         RUNNING.lock().unwrap_or_else(PoisonError::into_inner).push(running);
         let gap_alarm = Arc::downgrade(context.gap_alarm());

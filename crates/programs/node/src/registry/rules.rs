@@ -131,7 +131,7 @@ impl Compiled {
         }
     }
 
-    fn plan(&self) -> Option<&Arc<Plan>> {
+    pub(super) fn plan(&self) -> Option<&Arc<Plan>> {
         match self {
             Self::Pipeline(plan) => Some(plan),
             #[cfg(feature = "standard")]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use service::{Service, ServiceContext};
 
+use super::managed_site::ManagedSite;
 use super::rules::Rules;
 use config::Config;
 
@@ -58,13 +59,17 @@ impl RunningServices {
     ///
     /// Returns [`ServiceStartError`] if the configuration of a service cannot be applied.
     pub fn start(context: ServiceContext, config: &Config) -> Result<Self, ServiceStartError> {
-        // A build can have no service with settings.
-        let _ = config;
+        // Pipelines can read from and write to the buffer of a site, so that is created first.
+        let replication =
+            super::replication::Replication::start(&context, config).map_err(ServiceStartError)?;
+        let rules = start_rules(&context, config)?;
+        if let Some(site) = replication.site.clone() {
+            let (rules, file) = (rules.clone(), config.sync.clone());
+            context.spawn(ManagedSite { context: context.clone(), site, rules, file }.run());
+        }
         Ok(Self {
-            // Pipelines can read from and write to the buffer of a site, so that is created first.
-            replication: super::replication::Replication::start(&context, config)
-                .map_err(ServiceStartError)?,
-            rules: start_rules(&context, config)?,
+            replication,
+            rules,
             #[cfg(feature = "standard")]
             mq9: mq9::Mq9::start(
                 context.clone(),

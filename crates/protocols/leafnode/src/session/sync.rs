@@ -37,7 +37,7 @@ fn frame(subject: String, payload: Bytes) -> Publish {
 
 impl LeafLinkSession {
     /// Returns `true` if this is the link of a site to its hub, on the site.
-    fn is_uplink(&self) -> bool {
+    pub(super) fn is_uplink(&self) -> bool {
         self.dialed.as_ref().is_some_and(|dialed| dialed.options.label == SYNC_SERVICE)
     }
 

@@ -14,7 +14,8 @@ use service::{LocalClient, ServiceContext};
 
 use super::fitting::RecordLimits;
 use super::frame::{
-    DownloadPosition, Entry, FORMER_MAX, FormerFilter, Losses, Operation, ResponseHead,
+    Download, DownloadPosition, Entry, FORMER_MAX, FormerFilter, Losses, Operation, ResponseHead,
+    receipt_id,
 };
 use super::retained::set_retained;
 use super::uplink::Uplink;
@@ -33,6 +34,10 @@ struct DownloadCheckpoint {
     position: DownloadPosition,
     /// The epochs of each partition.
     copied: Vec<(u32, CopyPosition)>,
+    /// All losses so far.
+    losses: Losses,
+    /// See [`Download::receipts`].
+    receipts: Vec<String>,
 }
 
 impl DownloadCheckpoint {
@@ -61,11 +66,11 @@ impl DownloadCheckpoint {
             (!copied.epochs.is_empty() || copied.origin_gaps > 0).then_some((partition, copied))
         };
         let copied = position.offsets.iter().filter_map(advance).collect();
-        (Self { position, copied }, gaps)
+        (Self { position, copied, losses: self.losses, receipts: Vec::new() }, gaps)
     }
 }
 
-/// Downloads records until an error occurs. `on_progress` gets the losses after each response.
+/// Downloads records until an error occurs. `on_progress` gets all losses so far after each response.
 pub(super) async fn download(
     context: &ServiceContext,
     uplink: &Uplink,
@@ -91,6 +96,15 @@ pub(super) async fn download(
         on_progress,
     };
     copy(&mut task, context.memory("")).await
+}
+
+/// Returns all losses of the download of a filter.
+pub(super) async fn stored_losses(
+    client: &LocalClient,
+    filter: &Filter,
+) -> Result<Losses, CopyError> {
+    let (partition, _) = find_target(client, filter).await?;
+    Ok(DownloadCheckpoint::read(client, &partition, filter).await?.value.losses)
 }
 
 /// Returns the partition that stores the downloads of a filter, and the filters of its stream.
@@ -141,7 +155,7 @@ impl CopyTask for DownloadTask<'_> {
     async fn read(&mut self) -> Result<DownloadBatch, CopyError> {
         let (uplink, filter, from) = (self.uplink, self.filter, self.stored.value.position.clone());
         let is_new = from.stream.is_empty();
-        let request = Operation::Download {
+        let request = Download {
             filter: filter.to_bytes().to_vec(),
             former: self
                 .former
@@ -151,9 +165,12 @@ impl CopyTask for DownloadTask<'_> {
                 .collect(),
             from,
             copied: self.copied.take(),
+            receipts: self.stored.value.receipts.clone(),
             frame_bytes: uplink.frame_bytes,
         };
-        let response = uplink.request(uplink.encode(request, []), 2 * DOWNLOAD_WAIT).await?;
+        let response = uplink
+            .request(uplink.encode(Operation::Download(request), []), 2 * DOWNLOAD_WAIT)
+            .await?;
         let (ResponseHead::Records(mut position, mut losses), records) = response else {
             return Err(CopyError::unexpected_reply());
         };
@@ -179,6 +196,7 @@ impl CopyTask for DownloadTask<'_> {
         let origin_gaps = if is_new { self.former_gaps } else { gaps };
         losses
             .add(Losses { records: 0, gaps: origin_gaps.saturating_add(can_have_skipped.into()) });
+        losses.add(checkpoint.losses);
         Ok(DownloadBatch {
             entries,
             limits: RecordLimits::NONE,
@@ -194,6 +212,12 @@ impl CopyTask for DownloadTask<'_> {
     }
 
     async fn write(&mut self, batch: &mut DownloadBatch) -> Result<Option<Commit<'_>>, CopyError> {
+        let records = batch.limits.records(&batch.entries);
+        let DownloadCheckpoint { losses, receipts, .. } = &mut batch.checkpoint;
+        *losses = Losses { records: batch.limits.left_out(&batch.entries), gaps: 0 };
+        losses.add(batch.losses);
+        *receipts =
+            records.iter().filter_map(|new| receipt_id(&new.record)).map(str::to_owned).collect();
         if batch.checkpoint == self.stored.value {
             return Ok(None);
         }
@@ -201,8 +225,7 @@ impl CopyTask for DownloadTask<'_> {
         if batch.limits == RecordLimits::NONE {
             set_retained(client, &batch.entries).await?;
         }
-        let (records, position) =
-            (batch.limits.records(&batch.entries), encode_position(&batch.checkpoint)?);
+        let position = encode_position(&batch.checkpoint)?;
         Ok(Some(Commit { client, slot, origin: None, records, position }))
     }
 
@@ -216,15 +239,13 @@ impl CopyTask for DownloadTask<'_> {
 
     async fn acknowledge(&mut self, batch: DownloadBatch) -> Result<(), CopyError> {
         self.stored.value = batch.checkpoint;
-        let mut losses = batch.losses;
-        losses.add(Losses { records: batch.limits.left_out(&batch.entries), gaps: 0 });
         if batch.origin_gaps > 0 {
             log_origin_gap(format_args!("the download of {}", self.filter));
         }
         if batch.can_have_skipped {
             log_lost_position(format_args!("the download of {}", self.filter));
         }
-        (self.on_progress)(losses);
+        (self.on_progress)(self.stored.value.losses);
         Ok(())
     }
 }
@@ -241,19 +262,22 @@ async fn find_former(
     let former = former_filters(client, partition, std::slice::from_ref(filter)).await?.concat();
     for other in former.iter().rev().take(FORMER_MAX) {
         let stored = DownloadCheckpoint::read(client, partition, other).await?.value;
-        let DownloadCheckpoint { position: from, copied } = stored.clone();
+        let DownloadCheckpoint { position: from, copied, .. } = stored.clone();
         total += from.offsets.len();
         if from.offsets.is_empty() || total > FORMER_OFFSETS_MAX {
             continue;
         }
-        let request = Operation::Download {
+        let request = Download {
             filter: filter.to_bytes().to_vec(),
             from,
             copied: Some(copied),
             former: Vec::new(),
+            receipts: Vec::new(),
             frame_bytes: uplink.frame_bytes,
         };
-        let response = uplink.request(uplink.encode(request, []), 2 * DOWNLOAD_WAIT).await?;
+        let response = uplink
+            .request(uplink.encode(Operation::Download(request), []), 2 * DOWNLOAD_WAIT)
+            .await?;
         let (ResponseHead::Records(position, _), _) = response else {
             return Err(CopyError::unexpected_reply());
         };

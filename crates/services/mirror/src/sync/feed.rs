@@ -79,21 +79,28 @@ impl Feed {
         self.selections.as_ref()?.get((self.id, partition), &self.filter)
     }
 
+    /// Returns the part of a position that refers to this stream.
+    pub(super) fn position(&self, mut from: DownloadPosition) -> DownloadPosition {
+        let stream = format!("{:032x}", u128::from_be_bytes(self.id));
+        // A restored stream can have fewer partitions.
+        from.offsets.retain(|(partition, _)| from.stream == stream && *partition < self.partitions);
+        from.offsets.truncate(self.partitions as usize);
+        from.offsets.shrink_to_fit();
+        DownloadPosition { stream, offsets: from.offsets, histories: Vec::new() }
+    }
+
     /// Returns the response to [`frame::Operation::Download`].
     pub(super) async fn serve(
         &self,
         site: &str,
-        mut from: DownloadPosition,
+        from: DownloadPosition,
         copied: Option<Vec<(u32, CopyPosition)>>,
         former: &[FormerFilter],
         frame_bytes: usize,
     ) -> Result<Bytes, CopyError> {
-        let stream = format!("{:032x}", u128::from_be_bytes(self.id));
-        let is_replaced = !from.stream.is_empty() && from.stream != stream;
-        // A restored stream can have fewer partitions.
-        from.offsets.retain(|(partition, _)| from.stream == stream && *partition < self.partitions);
-        from.offsets.truncate(self.partitions as usize);
-        let from = DownloadPosition { stream, offsets: from.offsets, histories: Vec::new() };
+        let known = from.stream.clone();
+        let from = self.position(from);
+        let is_replaced = !known.is_empty() && known != from.stream;
         if from.offsets.is_empty() || copied.is_some() {
             self.resume(site, from, copied.into_iter().flatten().collect(), is_replaced).await
         } else {
@@ -267,7 +274,7 @@ fn fitting_records<'a>(
     room: usize,
 ) -> (Vec<(&'a Subject, &'a Record)>, u64) {
     let (mut records, mut skipped, mut bytes, mut headers) = (Vec::new(), 0, 0, 0);
-    let mut is_full = false;
+    let (mut is_full, mut receipts) = (false, 0);
     for (at, message) in &batch.messages {
         let (Some(subject), record) = (message.subject(), &message.record) else { continue };
         let (size, count) = (frame::size_bound(subject, record), record.headers.len());
@@ -276,7 +283,8 @@ fn fitting_records<'a>(
             continue;
         }
         (bytes, headers) = (bytes + size, headers + count);
-        is_full |= bytes > room || headers > frame::HEADERS_MAX;
+        receipts += usize::from(frame::receipt_id(record).is_some());
+        is_full |= receipts > frame::RECEIPTS_MAX || bytes > room || headers > frame::HEADERS_MAX;
         if !is_full {
             records.push((subject, record));
         } else if let Some((_, next)) = offsets.iter_mut().find(|entry| entry.0 == at.partition) {

@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use service::task::{CopyPosition, History};
 
+use super::health::Health;
 use super::position::{BACKLOG_RANGES_MAX, Drops, Position};
 use crate::ledger::{DropCounts, OriginRanges, RANGES_MAX};
 
@@ -38,6 +39,10 @@ pub(super) const EPOCHS_MAX: usize = 256;
 pub(super) const FORMER_MAX: usize = 64;
 /// Maximum size of an epoch in a head, in bytes.
 pub(super) const EPOCH_BYTES: usize = 44;
+/// Maximum number of [`Download::receipts`].
+pub(super) const RECEIPTS_MAX: usize = 32;
+/// Maximum size of a [`Health`] in bytes.
+const HEALTH_BYTES_MAX: usize = 12 << 10;
 /// Maximum number of headers per frame.
 pub(super) const HEADERS_MAX: usize = 65_536;
 /// Maximum length of the name of a site in bytes.
@@ -88,20 +93,35 @@ pub(super) enum Operation {
     /// Stores the records of the frame. Response: `Progress`, also if nothing was stored.
     Upload(Upload),
     /// Waits for records of a filter. Response: `Records`.
-    Download {
-        /// The filter in the form of [`model::filter::Filter::to_bytes`].
-        filter: Vec<u8>,
-        from: DownloadPosition,
-        /// The known epochs by partition, in the first request on a link. The hub then answers at
-        /// once with the position in its own history.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        copied: Option<Vec<(u32, CopyPosition)>>,
-        /// The records that the site has downloaded with other filters.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        former: Vec<FormerFilter>,
-        /// The size of the largest frame that the site accepts.
-        frame_bytes: usize,
-    },
+    Download(Download),
+    /// Reports the state of the downloads and the settings. Response: an empty `Progress`.
+    Health(Health),
+}
+
+/// The request for the next records of a filter.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct Download {
+    /// The filter in the form of [`model::filter::Filter::to_bytes`].
+    pub(super) filter: Vec<u8>,
+    pub(super) from: DownloadPosition,
+    /// The known epochs by partition, in the first request on a link. The hub then answers at
+    /// once with the position in its own history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) copied: Option<Vec<(u32, CopyPosition)>>,
+    /// The records that the site has downloaded with other filters.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) former: Vec<FormerFilter>,
+    /// The size of the largest frame that the site accepts.
+    pub(super) frame_bytes: usize,
+    /// The [`receipt_id`] of the records that the site has stored since the last response.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) receipts: Vec<String>,
+}
+
+/// Returns the id with which the sender of a record has asked for a receipt.
+pub(super) fn receipt_id(record: &Record) -> Option<&str> {
+    let header = record.headers.iter().find(|header| header.name == "Sync-Receipt")?;
+    str::from_utf8(header.value.as_ref()?).ok().filter(|id| id.len() <= 64)
 }
 
 impl Operation {
@@ -119,8 +139,12 @@ impl Operation {
                     && lineage.drops.0.len() <= DROP_COUNTS_MAX
                     && lineage.origins.0.len() <= RANGES_MAX
             }
-            Self::Download { copied, former, .. } => {
-                former.len() <= FORMER_MAX
+            Self::Health(health) => {
+                serde_json::to_vec(health).is_ok_and(|json| json.len() <= HEALTH_BYTES_MAX)
+            }
+            Self::Download(Download { copied, former, receipts, .. }) => {
+                receipts.len() <= RECEIPTS_MAX
+                    && former.len() <= FORMER_MAX
                     && copied
                         .iter()
                         .flatten()

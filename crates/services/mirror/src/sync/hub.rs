@@ -3,8 +3,11 @@
 //! The durable state of a site is one checkpoint in the stream that stores its records. A checkpoint
 //! of the default stream lists the names of the sites, so that offline sites can be shown.
 
+mod fleet;
+
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use admin_api::SiteState;
 use broker_api::{
@@ -23,13 +26,14 @@ use service::task::{History, default_partition, is_recent};
 use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, calls, now_ms};
 use tokio::time::Instant;
 
+use self::fleet::Member;
 use super::alarms::SyncAlarms;
-use super::feed::Feed;
 use super::fitting::publish_fitting;
 use super::frame::{
     self, Entry, Operation, Progress, Records, Report, RequestHead, ResponseHead, Upload,
     is_site_name,
 };
+use super::groups::Groups;
 use super::location::Location;
 use super::parts::{self, PartWriter};
 use super::position::Drops;
@@ -50,7 +54,7 @@ const CLOCK_TOLERANCE_MS: i64 = 1_000;
 /// The number of server processes that are remembered per site.
 const PROCESSES_MAX: usize = 16;
 /// The approximate memory of a listed site in bytes.
-const SITE_BYTES: usize = 1 << 10;
+const SITE_BYTES: usize = 4 << 10;
 /// The number of installations of a site whose positions are always kept, and the size in bytes up to
 /// which more are kept. If several servers use one name by mistake, all upload each record once.
 const INSTALLATIONS_MIN: usize = 4;
@@ -128,7 +132,10 @@ struct ListedSite {
     dropped_at: Option<Instant>,
     /// Held during a request that uses the checkpoint, because an upload can take several writes.
     busy: Arc<tokio::sync::Mutex<()>>,
-    _memory: MemoryCharge,
+    member: Member,
+    /// The time at which the site was listed, or its last link has ended.
+    unlinked_at: Instant,
+    memory: MemoryCharge,
 }
 
 impl ListedSite {
@@ -157,8 +164,12 @@ impl ListedSite {
 /// The sites of one tenant.
 #[derive(Debug, Default)]
 struct Directory {
+    groups: tokio::sync::watch::Sender<Groups>,
+    groups_memory: Mutex<Option<MemoryCharge>>,
+    /// The task that publishes the events, from the first site on.
+    watcher: OnceLock<tokio::task::JoinHandle<()>>,
     sites: Mutex<BTreeMap<String, ListedSite>>,
-    /// Held while the names are being stored.
+    /// Held while the names or the groups are being stored.
     storing: tokio::sync::Mutex<()>,
 }
 
@@ -188,6 +199,8 @@ pub struct Hub {
     frame_bytes: usize,
     directories: Mutex<BTreeMap<Arc<str>, LoadedDirectory>>,
     selections: Arc<Selections>,
+    /// The time after which an offline site raises an alarm.
+    silent_after: Option<Duration>,
     /// Held while a directory is being loaded.
     loading: tokio::sync::Mutex<()>,
 }
@@ -200,13 +213,18 @@ struct Tenant {
 }
 
 impl Hub {
-    /// Creates the service. It does nothing until a site calls it. `message_bytes` is the server's size
-    /// limit for a message.
-    pub fn new(context: ServiceContext, message_bytes: usize) -> Arc<Self> {
+    /// Creates the service. `message_bytes` is the server's size limit for a message, and `silent_after`
+    /// the time after which an offline site raises an alarm.
+    pub fn new(
+        context: ServiceContext,
+        message_bytes: usize,
+        silent_after: Option<Duration>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             selections: Selections::new(context.clone()),
             context,
             frame_bytes: message_bytes,
+            silent_after,
             directories: Mutex::default(),
             loading: Default::default(),
         })
@@ -218,7 +236,8 @@ impl Hub {
     ///
     /// Fails if the stored list cannot be read.
     pub async fn sites(&self, tenant: &Arc<str>) -> Result<Vec<admin_api::Site>, CopyError> {
-        let directory = self.open(tenant).await?.directory;
+        let Tenant { directory, client, .. } = self.open(tenant).await?;
+        directory.measure(&client, 0).await;
         Ok(lock(&directory.sites).iter().map(describe).collect())
     }
 
@@ -240,6 +259,9 @@ impl Hub {
                 let name =
                     || if tenant.is_empty() { site.clone() } else { format!("{tenant}/{site}") };
                 alarms.dropping.extend(is_recent(listed.dropped_at).then(name));
+                let is_long =
+                    self.silent_after.is_some_and(|time| listed.unlinked_at.elapsed() >= time);
+                alarms.silent.extend((listed.links == 0 && is_long).then(name));
                 alarms.duplicated.extend(is_recent(listed.duplicated_at).then(name));
             }
         }
@@ -261,6 +283,7 @@ impl Hub {
         let client = &tenant.client;
         Location::read(client, site).await?.delete(&target_of(client, site).await?).await?;
         lock(&tenant.directory.sites).remove(site);
+        Member::read(client, site).await?.delete(client).await?;
         let _storing = tenant.directory.storing.lock().await;
         Ok(store_index(client, &tenant.directory).await?)
     }
@@ -278,11 +301,12 @@ impl Hub {
         let directory = known.map(|(_, directory)| directory).unwrap_or_default();
         let tenant = Tenant { name: name.clone(), client, directory };
         if !is_loaded {
+            self.set_groups(&tenant, Groups::read(&tenant.client).await?.value);
             let sites = read_index(&tenant.client).await?.value;
             for site in &sites {
                 let target = target_of(&tenant.client, site).await?;
                 let location = Location::read(&tenant.client, site).await?;
-                self.list(&tenant, site, false)?;
+                self.list(&tenant, site, Some(Member::read(&tenant.client, site).await?.value))?;
                 if let Some(stored) = Box::pin(location.find::<SiteCheckpoint>(&target)).await? {
                     tenant.update(site, |listed| listed.summary = summary_of(&stored.value));
                 }
@@ -294,17 +318,28 @@ impl Hub {
     }
 
     /// Adds a site to the directory, unless it is listed.
-    fn list(&self, tenant: &Tenant, site: &str, is_new: bool) -> Result<(), CopyError> {
+    fn list(&self, tenant: &Tenant, site: &str, stored: Option<Member>) -> Result<(), CopyError> {
         let mut sites = lock(&tenant.directory.sites);
         if sites.contains_key(site) {
             return Ok(());
         }
         let mut memory = self.context.memory(&tenant.name).ok_or(CopyError::TargetDeleted)?;
+        let is_new = stored.is_none();
         match is_new {
             true => memory.try_add(SITE_BYTES).map_err(CopyError::other)?,
             false => memory.set(SITE_BYTES),
         }
         let summary = SiteCheckpoint::default();
+        let mut member = stored.unwrap_or_default();
+        member.join(tenant.directory.groups.borrow().of_site(site));
+        tenant.directory.watcher.get_or_init(|| {
+            let directory = Arc::downgrade(&tenant.directory);
+            self.context.spawn(Directory::watch(
+                directory,
+                self.context.clone(),
+                tenant.name.clone(),
+            ))
+        });
         sites.insert(
             site.to_owned(),
             ListedSite {
@@ -317,7 +352,9 @@ impl Hub {
                 duplicated_at: None,
                 dropped_at: None,
                 busy: Arc::default(),
-                _memory: memory,
+                member,
+                unlinked_at: Instant::now(),
+                memory,
             },
         );
         Ok(())
@@ -329,20 +366,11 @@ impl Hub {
             frame::decode(request).map_err(CopyError::other)?;
         self.authorize(caller, &probe_subject(&site)?)?;
         operation.check_limits().map_err(CopyError::other)?;
-        if let Operation::Download { filter, from, copied, former, frame_bytes } = operation {
-            let filter = Filter::from_bytes(&filter.into()).map_err(CopyError::other)?;
-            let lookup = self.context.connect_privileged(&caller.tenant, SYNC_SERVICE);
-            let lookup = lookup.ok_or(CopyError::TargetDeleted)?;
-            let feed = Feed::open(self.connect(caller)?, lookup, filter).await?;
-            let feed = feed.follow(&self.selections, &caller.tenant).await?;
-            let frame_bytes = frame_bytes.min(self.frame_bytes);
-            return tokio::select! {
-                frame = feed.serve(&site, from, copied, &former, frame_bytes) => frame,
-                () = caller.disconnected() => Ok(Bytes::new()),
-            };
-        }
         let tenant = self.open(&caller.tenant).await?;
-        self.list(&tenant, &site, true)?;
+        self.list(&tenant, &site, None)?;
+        if let Operation::Download(request) = operation {
+            return Box::pin(self.download(caller, tenant, &site, request)).await;
+        }
         let mut busy = Arc::default();
         tenant.update(&site, |listed| {
             process.into_iter().for_each(|process| listed.note_process(process));
@@ -352,7 +380,11 @@ impl Hub {
         Box::pin(tenant.index(&site)).await;
         let (priority, reported);
         let progress = match operation {
-            Operation::Attach {} | Operation::Download { .. } => {
+            Operation::Health(health) => {
+                Box::pin(tenant.set_health(&site, health)).await;
+                return Ok(frame::encode(&ResponseHead::Progress(Progress::default(), 0), []));
+            }
+            Operation::Attach {} | Operation::Download(_) => {
                 let Tenant { directory, client, .. } = tenant;
                 drop((client, guard));
                 attach(&directory, &site, caller).await;
@@ -654,7 +686,7 @@ async fn attach(directory: &Directory, site: &str, caller: &Caller) {
     let count = |change: isize| {
         if let Some(listed) = lock(&directory.sites).get_mut(site) {
             listed.links = listed.links.saturating_add_signed(change);
-            listed.summary.seen_ms = Some(now_ms());
+            (listed.member.seen_ms, listed.unlinked_at) = (Some(now_ms()), Instant::now());
         }
     };
     count(1);
@@ -716,7 +748,7 @@ fn summary_of(checkpoint: &SiteCheckpoint) -> SiteCheckpoint {
 
 fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
     let SiteCheckpoint { installations, uploaded, dropped, report, seen_ms, .. } = &listed.summary;
-    admin_api::Site {
+    listed.member.complete(admin_api::Site {
         name: name.clone(),
         local: false,
         state: match (listed.links, report.is_paused) {
@@ -743,7 +775,8 @@ fn describe((name, listed): (&String, &ListedSite)) -> admin_api::Site {
                 let text = "the buffer cannot read a stream; see `robust-ctl site list` there";
                 report.has_stopped_source.then(|| text.to_owned())
             }),
-    }
+        ..admin_api::Site::default()
+    })
 }
 
 impl Service for Hub {

@@ -1,7 +1,8 @@
 //! The side of edge synchronization that runs at a site: its streams, its tasks and its status.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+mod downloads;
+
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,15 +17,15 @@ use model::filter::Filter;
 use model::record::Record;
 use serde_json::Value;
 use service::task::{default_partition, is_recent};
-use service::{Backoff, LocalClient, ServiceContext, calls};
+use service::{LocalClient, ServiceContext, calls};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::task::JoinHandle;
 
-use super::download::download;
-use super::frame::Losses;
+use self::downloads::Downloads;
+use super::health::SettingsReport;
 use super::schedule::Schedule;
 use super::uplink::{LeafLinkState, Uplink};
-use super::upload::{RETRY_DELAY_MAX, UploadSettings, UploadStatus, Uploader};
+use super::upload::{UploadSettings, UploadStatus, Uploader};
 use crate::error::CopyError;
 use crate::priority::Priority;
 use crate::requests::{capturing_stream, covers, find_partition, inspect, lock, stream_id};
@@ -65,6 +66,8 @@ pub struct SiteSettings {
     pub buffer_bytes: u64,
     /// `true` if a full buffer rejects new records instead of dropping the oldest.
     pub discard_new: bool,
+    /// `true` if the site accepts settings from its hub.
+    pub is_managed: bool,
 }
 
 impl SiteSettings {
@@ -103,14 +106,22 @@ pub struct Site {
     link: watch::Sender<LeafLinkState>,
     /// The state of the uploads of each [`Priority`].
     uploads: [Arc<Mutex<UploadStatus>>; 2],
-    /// The errors of the downloads, by filter.
-    download_errors: Mutex<BTreeMap<String, CopyError>>,
-    /// The number of records that were too large for the site, or that the hub removed too early.
-    downloads_skipped: AtomicU64,
-    /// The number of gaps of unknown size in the streams from which and to which the site downloads.
-    download_gaps: AtomicU64,
-    /// The last time at which one of these numbers has grown.
-    downloads_skipped_at: Mutex<Option<Instant>>,
+    downloads: Mutex<Downloads>,
+    tasks: Mutex<BufferTasks>,
+    context: ServiceContext,
+    /// The arguments of [`Uplink::new`].
+    process: u32,
+    message_bytes: usize,
+    ids: Arc<AtomicU64>,
+}
+
+/// The tasks of the buffers. An upload runs until the server stops.
+#[derive(Debug, Default)]
+struct BufferTasks {
+    uploading: Vec<Priority>,
+    watchers: Vec<JoinHandle<()>>,
+    /// The filters `up`, `urgent` and `down` for which the streams are set up.
+    filters: Option<[Vec<Filter>; 3]>,
 }
 
 impl Site {
@@ -130,34 +141,65 @@ impl Site {
             name: settings.name.clone(),
             link: watch::Sender::new(LeafLinkState::default()),
             uploads: Default::default(),
-            download_errors: Mutex::default(),
-            downloads_skipped: AtomicU64::new(0),
-            download_gaps: AtomicU64::new(0),
-            downloads_skipped_at: Mutex::default(),
+            downloads: Mutex::default(),
+            tasks: Mutex::default(),
+            context: context.clone(),
+            process: getrandom::u32().map_err(CopyError::other)?,
+            message_bytes,
+            ids: Arc::default(),
         });
-        let ids = Arc::<AtomicU64>::default();
-        let process = getrandom::u32().map_err(CopyError::other)?;
-        let connect = || {
-            Uplink::new(
-                context,
-                &site.name,
-                process,
-                message_bytes,
-                site.link.subscribe(),
-                ids.clone(),
-            )
-        };
-        let uplink = connect()?;
+        lock(&site.downloads).settings = settings.is_managed.then(SettingsReport::default);
+        let uplink = site.connect()?;
         let prepared =
             context.block_on(PREPARE_TIMEOUT, prepare_streams(&uplink.client, &settings));
         let buffers = prepared
             .unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))?;
+        site.start_tasks(settings, buffers)?;
+        context.spawn(site.clone().run_reports(uplink));
+        Ok(site)
+    }
+
+    /// Applies other filters to the running site. Calls must not overlap.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::start`]. The caller must then apply the previous settings.
+    pub async fn reconfigure(self: &Arc<Self>, settings: SiteSettings) -> Result<(), CopyError> {
+        let filters = [&settings.up, &settings.urgent, &settings.down].map(Vec::clone);
+        if lock(&self.tasks).filters == Some(filters) {
+            return Ok(());
+        }
+        lock(&self.tasks).filters = None;
+        let watchers = std::mem::take(&mut lock(&self.tasks).watchers);
+        // A watcher would restore the previous filters.
+        watchers.iter().for_each(JoinHandle::abort);
+        futures_util::future::join_all(watchers).await;
+        let buffers = Box::pin(prepare_streams(&self.connect()?.client, &settings)).await?;
+        self.start_tasks(settings, buffers)
+    }
+
+    fn connect(&self) -> Result<Uplink, CopyError> {
+        let (link, ids) = (self.link.subscribe(), self.ids.clone());
+        Uplink::new(&self.context, &self.name, self.process, self.message_bytes, link, ids)
+    }
+
+    fn start_tasks(
+        self: &Arc<Self>,
+        settings: SiteSettings,
+        buffers: Vec<(Priority, Vec<StreamSource>)>,
+    ) -> Result<(), CopyError> {
+        let (context, mut tasks) = (&self.context, lock(&self.tasks));
         for (priority, sources) in buffers {
-            let status = site.uploads[priority as usize].clone();
-            let own = settings.for_uploads(priority, process);
-            context.spawn(Uploader::new(context.clone(), connect()?, own, status.clone()).run());
+            let status = self.uploads[priority as usize].clone();
+            if !tasks.uploading.contains(&priority) {
+                let own = settings.for_uploads(priority, self.process);
+                context.spawn(
+                    Uploader::new(context.clone(), self.connect()?, own, status.clone()).run(),
+                );
+                tasks.uploading.push(priority);
+            }
             let watcher = SourceWatcher {
-                uplink: connect()?,
+                uplink: self.connect()?,
                 settings: settings.clone(),
                 priority,
                 status,
@@ -167,12 +209,11 @@ impl Site {
                 ids: Vec::new(),
                 was_missing: false,
             };
-            context.spawn(watcher.run());
+            tasks.watchers.push(context.spawn(watcher.run()));
         }
-        for filter in settings.down {
-            context.spawn(site.clone().run_download(context.clone(), connect()?, filter));
-        }
-        Ok(site)
+        self.set_downloads(&settings.down)?;
+        tasks.filters = Some([settings.up, settings.urgent, settings.down]);
+        Ok(())
     }
 
     /// Tells the site that its link to the hub was established or closed.
@@ -186,7 +227,7 @@ impl Site {
     /// its drops yet, or if a source has stopped, whose losses cannot be counted.
     pub fn dropping(&self) -> Option<String> {
         let uploads = self.upload_status();
-        let last = uploads.dropped_at.max(*lock(&self.downloads_skipped_at));
+        let last = uploads.dropped_at.max(lock(&self.downloads).lost_at);
         let has_unreported =
             uploads.unreported > 0 || uploads.report.gaps > uploads.totals.reported_gaps;
         (has_unreported || uploads.source_error.is_some() || is_recent(last))
@@ -206,11 +247,9 @@ impl Site {
             source_error,
             ..
         } = self.upload_status();
-        let errors = lock(&self.download_errors);
-        let of_download =
-            errors.iter().next().map(|(stream, error)| format!("download {stream}: {error}"));
-        let skipped = self.downloads_skipped.load(Ordering::Relaxed);
-        admin_api::Site {
+        let health = self.health(None);
+        let offered = health.settings.as_ref().map_or("", |report| &report.offered);
+        health.complete(admin_api::Site {
             name: self.name.clone(),
             local: true,
             state: match (is_online, report.is_paused) {
@@ -221,72 +260,20 @@ impl Site {
             backlog_records: report.pending.saturating_add(source_lag),
             oldest_unsent_ms: report.oldest_ms,
             uploaded_records: totals.uploaded,
-            dropped_records: totals
-                .dropped
-                .records
-                .saturating_add(skipped)
-                .saturating_add(unreported),
-            gaps: report.gaps.saturating_add(self.download_gaps.load(Ordering::Relaxed)),
+            dropped_records: totals.dropped.records.saturating_add(unreported),
+            gaps: report.gaps,
             dropped: totals.dropped.to_api(),
             installations: 1,
             last_seen_ms,
-            error: error.map(|error| error.to_string()).or(source_error).or(of_download),
-        }
+            error: error.map(|error| error.to_string()).or(source_error),
+            settings: health.settings_status(None, offered),
+            ..admin_api::Site::default()
+        })
     }
 
     fn upload_status(&self) -> UploadStatus {
         let [normal, urgent] = self.uploads.each_ref().map(|status| lock(status).clone());
         normal.with(urgent)
-    }
-
-    fn count_download_losses(&self, filter: &Filter, losses: Losses) {
-        let Losses { records: skipped, gaps } = losses;
-        if skipped > 0 {
-            self.downloads_skipped.fetch_add(skipped, Ordering::Relaxed);
-            *lock(&self.downloads_skipped_at) = Some(Instant::now());
-            tracing::warn!(
-                "up to {skipped} records of {filter} were removed from the hub before their \
-                 download, do not fit the stream of the site, or were lost in a recovery"
-            );
-        }
-        if gaps > 0 {
-            self.download_gaps.fetch_add(gaps, Ordering::Relaxed);
-            *lock(&self.downloads_skipped_at) = Some(Instant::now());
-        }
-    }
-
-    /// Downloads the records of a filter whenever the link is up. Never returns.
-    async fn run_download(
-        self: Arc<Self>,
-        context: ServiceContext,
-        mut uplink: Uplink,
-        filter: Filter,
-    ) {
-        let mut backoff = Backoff::new(Duration::from_millis(100), RETRY_DELAY_MAX);
-        let name = filter.to_string();
-        loop {
-            if !uplink.observe().is_up {
-                uplink.changed().await;
-                continue;
-            }
-            let on_progress = |losses: Losses| {
-                backoff.reset();
-                lock(&self.download_errors).remove(&name);
-                self.count_download_losses(&filter, losses);
-            };
-            let Err(error) = Box::pin(download(&context, &uplink, &filter, on_progress)).await;
-            if error != CopyError::Unreachable {
-                let before = lock(&self.download_errors).insert(name.clone(), error.clone());
-                if before.as_ref() != Some(&error) {
-                    tracing::warn!("the download of {name} has stopped, and is retried: {error}");
-                }
-            }
-            let delay = backoff.next_delay();
-            tokio::select! {
-                () = uplink.changed() => backoff.reset(),
-                () = tokio::time::sleep(delay) => {}
-            }
-        }
     }
 }
 

@@ -139,9 +139,14 @@ async fn put(
     // The server compiles only what a sandbox process has compiled within its limits. The slot also
     // limits the number of those compilations.
     let slot = sandbox::slot(&cx).await;
-    let job = TestJob { definition: text.public.clone(), recent: Vec::new(), samples: Vec::new() };
-    job.run(&slot).await?;
+    compile_in_sandbox(&text, &slot).await?;
     Box::pin(rules::put(&cx, key, text, create_only)).await
+}
+
+/// Checks that a definition compiles within the limits of a sandbox process.
+pub(super) async fn compile_in_sandbox(text: &RuleText, slot: &SandboxSlot) -> ApiResult<()> {
+    let job = TestJob { definition: text.public.clone(), recent: Vec::new(), samples: Vec::new() };
+    job.run(slot).await.map(drop)
 }
 
 /// Checks the permission to test. An expression can use much time and memory, so reading is not enough,

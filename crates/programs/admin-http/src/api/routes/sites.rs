@@ -1,20 +1,40 @@
 //! `/sites`: the sites that synchronize with this hub, and this server itself if it is a site.
 
-use admin_api::{Code, Page, PageQuery, Site};
+use admin_api::{
+    Code, Page, PageQuery, PutSiteGroup, Site, SiteFilter, SiteGroup, SortQuery, SortedPage,
+};
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use mirror::{CopyError, RemoveError};
+use broker::Fields;
+use config::ManagedSettings;
+use mirror::{CopyError, GroupError, RemoveError};
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{ListQuery, NoFilter};
+use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::pagination::Paginator;
+use crate::api::sandbox;
 
 /// The area of `admin` grants.
 const AREA: &str = "sites";
 
+const FIELDS: Fields<Site> = Fields {
+    name: |site| site.name.as_str().into(),
+    figure: |site, field| match field {
+        "state" => Some(site.state as u64),
+        "backlog_records" => Some(site.backlog_records),
+        "dropped_records" => Some(site.dropped_records),
+        _ => None,
+    },
+    bytes: |_| 0,
+};
+
 pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, remove))
+    Routes::new()
+        .routes(routes!(list))
+        .routes(routes!(show, remove))
+        .routes(routes!(groups))
+        .routes(routes!(put_group, delete_group))
 }
 
 fn unavailable(error: &CopyError) -> HttpError {
@@ -32,17 +52,29 @@ async fn all(cx: &ApiContext) -> ApiResult<Vec<Site>> {
     Ok(sites)
 }
 
-/// Lists the sites, ordered by name.
+/// Lists the sites. `sort=-state` begins with the offline and the failing ones.
 #[utoipa::path(
     get,
     path = "/sites",
     tag = "edge",
-    params(PageQuery),
-    responses((status = 200, body = Page<Site>))
+    params(PageQuery, SortQuery, SiteFilter),
+    responses((status = 200, body = SortedPage<Site>))
 )]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Site>>> {
-    let sites = all(&cx).await?;
-    Ok(Json(Paginator::of(request.page)?.page(sites.into_iter(), |site| &site.name)))
+async fn list(
+    cx: ApiContext,
+    request: ListQuery<SiteFilter, SortQuery>,
+) -> ApiResult<Json<SortedPage<Site>>> {
+    let mut sites = all(&cx).await?;
+    let paginator = Paginator::sortable(request.page, request.order)?;
+    let SiteFilter { state, settings } = request.filter;
+    sites.retain(|site| {
+        site.name > paginator.after
+            && state.is_none_or(|state| site.state == state)
+            && (settings.is_none() || site.settings.as_ref().map(|own| own.state) == settings)
+    });
+    let mut pager = paginator.pager(FIELDS);
+    paginator.offer(&mut pager, sites).await?;
+    Ok(Json(paginator.finish(pager, |site| site.name.clone(), None)))
 }
 
 /// Returns a site.
@@ -80,4 +112,75 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     })?;
     cx.audit(broker::AuditKind::Change, format!("delete site {name}"));
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the groups of sites with their settings.
+#[utoipa::path(
+    get,
+    path = "/site-groups",
+    tag = "edge",
+    params(PageQuery),
+    responses((status = 200, body = Page<SiteGroup>))
+)]
+async fn groups(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<SiteGroup>>> {
+    let hub = &cx.require_describe(AREA)?.running.replication.hub;
+    let groups = hub.groups(cx.broker().tenant()).await.map_err(|error| unavailable(&error))?;
+    Ok(Json(Paginator::of(request.page)?.page(groups.into_iter(), |group| &group.name)))
+}
+
+/// Replaces the settings of a group of sites. An offline site gets them when it returns.
+#[utoipa::path(
+    put,
+    path = "/site-groups/{name}",
+    tag = "edge",
+    params(("name" = String, Path, description = "The group's name.")),
+    request_body = PutSiteGroup,
+    responses((status = 204, description = "The settings were stored."))
+)]
+async fn put_group(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(group): Body<PutSiteGroup>,
+) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    let settings = ManagedSettings::parse(&group.settings).map_err(HttpError::invalid)?;
+    for text in settings.pipelines.values() {
+        super::pipelines::compile_in_sandbox(text, &sandbox::slot(&cx).await).await?;
+    }
+    change_group(&cx, name, Some(group)).await
+}
+
+/// Deletes a group. Its sites get the settings of another matching group, or those of their own files.
+#[utoipa::path(
+    delete,
+    path = "/site-groups/{name}",
+    tag = "edge",
+    params(("name" = String, Path, description = "The group's name.")),
+    responses((status = 204, description = "The group was deleted."))
+)]
+async fn delete_group(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    change_group(&cx, name, None).await
+}
+
+/// Runs and audits a change, which completes even if the caller disconnects.
+async fn change_group(
+    cx: &ApiContext,
+    name: String,
+    group: Option<PutSiteGroup>,
+) -> ApiResult<StatusCode> {
+    let hub = cx.require_alter(AREA)?.running.replication.hub.clone();
+    let (verb, details) = match &group {
+        Some(group) => ("save", format!("sites = {:?}\n{}", group.sites, group.settings)),
+        None => ("delete", String::new()),
+    };
+    let audited = cx.begin_audit(format!("{verb} site group {name}")).with_details(details);
+    let (tenant, own) = (cx.broker().tenant().clone(), name.clone());
+    let change = tokio::spawn(async move { hub.change_group(&tenant, &own, group).await });
+    let result = change.await.map_err(|_| HttpError::unexpected_reply())?;
+    audited.end(result.is_err());
+    result.map(|()| StatusCode::NO_CONTENT).map_err(|error| match error {
+        GroupError::NotFound => HttpError::not_found("site group", &name),
+        GroupError::Invalid(reason) => HttpError::invalid(reason),
+        GroupError::Failed(error) => unavailable(&error),
+    })
 }

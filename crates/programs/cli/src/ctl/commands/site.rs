@@ -1,6 +1,10 @@
 //! `robust-ctl site`.
 
+use std::path::PathBuf;
+
 use clap::Subcommand;
+use serde_json::json;
+use ureq::http::Method;
 
 use crate::ctl::command_context::{CommandContext, ListArgs};
 use crate::ctl::error::CliError;
@@ -12,7 +16,37 @@ use crate::ctl::output::table::{Column, count, text, time};
 pub(crate) enum SiteCommand {
     /// List the sites of a hub. A site lists itself.
     #[command(visible_alias = "ls")]
-    List(ListArgs),
+    List {
+        /// Show only the sites in this state.
+        #[arg(long, value_parser = ["online", "paused", "behind", "failing", "offline"])]
+        state: Option<String>,
+        /// Show only the sites whose settings from the hub are in this state.
+        #[arg(long, value_parser = ["applied", "pending", "rejected"])]
+        settings: Option<String>,
+        /// Begin with the sites for which this field is worst.
+        #[arg(long, value_parser = ["state", "backlog_records", "dropped_records"])]
+        sort: Option<String>,
+        #[command(flatten)]
+        part: ListArgs,
+    },
+    /// Replace the filters, the bandwidth and the pipelines that the hub sets for a group of sites.
+    Configure {
+        /// The name of the group, or of a single site.
+        group: String,
+        /// The names of the sites; `*` matches any characters [default: unchanged, or GROUP].
+        #[arg(long, value_name = "GLOB", value_delimiter = ',')]
+        sites: Vec<String>,
+        /// A TOML file with the settings.
+        #[arg(long, value_name = "FILE")]
+        file: PathBuf,
+    },
+    /// List the groups of sites.
+    Groups(ListArgs),
+    /// Delete a group, and remove its settings from its sites.
+    DeleteGroup {
+        /// The name of the group.
+        group: String,
+    },
     /// Show a site, with the ranges that its buffer has dropped.
     #[command(visible_aliases = ["get", "info"])]
     Show {
@@ -32,20 +66,50 @@ const SITES: &[Column] = &[
     text("state"),
     count("backlog_records"),
     time("oldest_unsent_ms"),
+    count("download.lag").titled("download lag"),
     count("dropped_records"),
     count("gaps"),
+    text("settings.state").titled("settings"),
     text("error"),
+    text("version").wide(),
+    text("settings.group").wide(),
+    text("settings.error").titled("settings error").wide(),
     count("uploaded_records").wide(),
     count("installations").wide(),
     time("last_seen_ms").wide(),
 ];
 
+const GROUPS: &[Column] = &[text("name"), text("sites"), text("version"), text("settings").wide()];
+
 impl SiteCommand {
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
         let at = |name: &str| Resource::new(["sites", name]);
+        let group_at = |name: &str| Resource::new(["site-groups", name]);
         match self {
-            Self::List(part) => cx.list(&Resource::new(["sites"]), part, SITES),
+            Self::List { state, settings, sort, part } => {
+                let sites = Resource::new(["sites"])
+                    .with("state", state.as_ref())
+                    .with("settings", settings.as_ref())
+                    .with("sort", sort.as_ref().map(|field| format!("-{field}")));
+                cx.list(&sites, part, SITES)
+            }
+            Self::Configure { group, sites, file } => {
+                let settings = std::fs::read_to_string(file).map_err(|error| {
+                    CliError::local(format!("failed to read {}", file.display()), error)
+                })?;
+                let body = json!({ "sites": sites, "settings": settings });
+                cx.change(
+                    Method::PUT,
+                    &group_at(group),
+                    Some(&body),
+                    &format!("saved site group {group}"),
+                )
+            }
+            Self::Groups(part) => cx.list(&Resource::new(["site-groups"]), part, GROUPS),
+            Self::DeleteGroup { group } => {
+                cx.delete(&group_at(group), &format!("site group {group}"))
+            }
             Self::Show { name } => cx.show(&at(name)),
             Self::Delete { name } => cx.delete(&at(name), &format!("site {name}")),
         }

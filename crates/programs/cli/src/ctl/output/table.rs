@@ -13,6 +13,8 @@ pub(crate) struct Column {
     /// The JSON field; `a.b` selects a nested field.
     pub(crate) field: &'static str,
     unit: Unit,
+    /// The title, if the last part of `field` is ambiguous.
+    title: Option<&'static str>,
     /// Whether the column appears only with `-o wide`.
     pub(crate) is_wide: bool,
 }
@@ -34,27 +36,27 @@ enum Unit {
 
 /// Creates a text column.
 pub(crate) const fn text(field: &'static str) -> Column {
-    Column { field, unit: Unit::Text, is_wide: false }
+    Column { field, unit: Unit::Text, is_wide: false, title: None }
 }
 
 /// Creates a count column.
 pub(crate) const fn count(field: &'static str) -> Column {
-    Column { field, unit: Unit::Count, is_wide: false }
+    Column { field, unit: Unit::Count, is_wide: false, title: None }
 }
 
 /// Creates a size column.
 pub(crate) const fn bytes(field: &'static str) -> Column {
-    Column { field, unit: Unit::Bytes, is_wide: false }
+    Column { field, unit: Unit::Bytes, is_wide: false, title: None }
 }
 
 /// Creates a timestamp column.
 pub(crate) const fn time(field: &'static str) -> Column {
-    Column { field, unit: Unit::Time, is_wide: false }
+    Column { field, unit: Unit::Time, is_wide: false, title: None }
 }
 
 /// Creates a duration column.
 pub(crate) const fn span(field: &'static str) -> Column {
-    Column { field, unit: Unit::Span, is_wide: false }
+    Column { field, unit: Unit::Span, is_wide: false, title: None }
 }
 
 impl Column {
@@ -63,8 +65,13 @@ impl Column {
         Self { is_wide: true, ..self }
     }
 
+    /// Gives the column another title than its field.
+    pub(crate) const fn titled(self, title: &'static str) -> Self {
+        Self { title: Some(title), ..self }
+    }
+
     fn title(&self) -> String {
-        let name = self.field.rsplit('.').next().unwrap_or_default();
+        let name = self.title.or_else(|| self.field.rsplit('.').next()).unwrap_or_default();
         name.trim_end_matches("_ms").replace("_per_second", "/s").replace('_', " ").to_uppercase()
     }
 

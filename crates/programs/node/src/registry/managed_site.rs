@@ -1,0 +1,101 @@
+//! Applies the settings that a site gets from its hub (ADR 56).
+//!
+//! The settings describe a whole state, so applying the previous ones undoes a change that has failed or
+//! that a crash has interrupted.
+
+use std::sync::Arc;
+
+use config::{ManagedSettings, SyncConfig};
+use mirror::{HubSettings, Site};
+use service::{ServiceContext, privileged_identity};
+
+use super::leaf_links::links;
+use super::rules::{RuleKey, RuleKind, Rules};
+
+/// The task that changes a site.
+pub(super) struct ManagedSite {
+    pub(super) context: ServiceContext,
+    pub(super) site: Arc<Site>,
+    pub(super) rules: Arc<Rules>,
+    pub(super) file: SyncConfig,
+}
+
+impl ManagedSite {
+    pub(super) async fn run(self) {
+        if self.file.managed.is_empty() {
+            // The site can have pipelines from a time at which it was managed.
+            return self.restore(&HubSettings::default()).await;
+        }
+        let mut applied = HubSettings::default();
+        let mut offered = match HubSettings::read(&self.context).await {
+            Ok(stored) => stored,
+            Err(error) => {
+                tracing::warn!("the site asks the hub for its settings again: {error}");
+                self.site.next_settings(None).await
+            }
+        };
+        loop {
+            let mut result = Box::pin(self.apply(&offered)).await;
+            if result.is_ok() {
+                result = offered.save(&self.context).await.map_err(|error| error.to_string());
+            }
+            let version = offered.version;
+            if let Err(error) = &result {
+                tracing::warn!("the site rejects version {version} of the hub's settings: {error}");
+                self.restore(&applied).await;
+            } else {
+                tracing::info!("the site runs version {version} of the hub's settings");
+                applied.clone_from(&offered);
+            }
+            self.site.report_settings(applied.version, &offered, result.err().as_deref());
+            offered = self.site.next_settings(Some(&offered)).await;
+        }
+    }
+
+    async fn restore(&self, previous: &HubSettings) {
+        if let Err(error) = Box::pin(self.apply(previous)).await {
+            tracing::error!("the site has failed to return to its previous settings: {error}");
+        }
+    }
+
+    async fn apply(&self, offered: &HubSettings) -> Result<(), String> {
+        let managed = ManagedSettings::parse(&offered.text)?;
+        let settings = managed.for_site(&self.file)?;
+        let hub = self.context.caller("", privileged_identity("hub"));
+        let (hub, tenant) = hub.zip(self.context.broker("")).ok_or("the server is stopping")?;
+        let mut obsolete = self.rules.all().await;
+        obsolete.retain(|rule| {
+            rule.key.tenant.is_empty()
+                && rule.monitor.status().creator.as_deref() == Some(&*hub.identity.user)
+        });
+        let mut changes = Vec::new();
+        for (name, text) in managed.pipelines {
+            let key = RuleKey { kind: RuleKind::Pipeline, name, tenant: String::new() };
+            let compiled = self.rules.compile(&key, &text).await?;
+            if let Some(plan) = compiled.plan() {
+                ManagedSettings::check_pipeline(plan, &self.file)?;
+            }
+            let old = obsolete.iter().find(|rule| rule.key == key).and_then(|old| old.definition());
+            obsolete.retain(|rule| rule.key != key);
+            if old.as_ref() != Some(&text.public) {
+                changes.push((key, (text, compiled), old.is_none()));
+            }
+        }
+        links().set_uplink_rate(settings.bandwidth);
+        self.site.reconfigure(settings).await.map_err(|error| error.to_string())?;
+        for (key, definition, is_new) in changes {
+            let put = self.rules.put(&tenant, key.clone(), definition, &hub, is_new).await;
+            let rule = put.map_err(|error| format!("cannot save {key}: {error}"))?;
+            rule.monitor.wait_until_started().await;
+            if let Some(error) = rule.monitor.status().error {
+                return Err(format!("{key} does not start: {error}"));
+            }
+        }
+        // This step is the last, because it also deletes the positions.
+        for rule in obsolete {
+            let deleted = self.rules.delete(&tenant, &rule.key).await;
+            deleted.map_err(|error| format!("cannot delete {}: {error}", rule.key))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,365 @@
+//! The downloads, the settings and the state of each site, as its hub knows them.
+//!
+//! The hub learns the position of a download from its requests, so the lag costs no traffic.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use admin_api::{PutSiteGroup, Site, SiteGroup, SiteState};
+use broker_api::{
+    AckLevel, GetRecords, Publish, RecordBound, RecordSelector, Request, SYNC_SERVICE, StreamRef,
+};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use model::filter::Filter;
+use model::record::{Address, DeliveryGuarantee, Exchange, Record};
+use model::subject::Subject;
+use serde::{Deserialize, Serialize};
+use service::task::default_partition;
+use service::{Caller, LocalClient, ServiceContext, calls, now_ms};
+use tokio::time::Instant;
+
+use super::{Directory, Hub, PREFIX, SITE_BYTES, Tenant, WARNINGS, describe};
+use crate::error::CopyError;
+use crate::requests::{Stored, lock};
+use crate::sync::feed::Feed;
+use crate::sync::frame::{Download, DownloadPosition};
+use crate::sync::groups::{GroupError, Groups, HubSettings, settings_subject};
+use crate::sync::health::{DOWNLOADS_MAX, Health, filter_id};
+
+/// The interval at which the states of the sites are compared with their last events.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of events per interval.
+const EVENTS_MAX: usize = 256;
+/// The time for which a measured lag is used, unless the download moves.
+const LAG_INTERVAL: Duration = Duration::from_secs(5);
+/// The age of a waiting record at which a site is behind.
+const BEHIND_MS: i64 = 300_000;
+
+/// The last position that a site has requested for one filter.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+struct Cursor {
+    filter: Vec<u8>,
+    position: DownloadPosition,
+    /// `true` while the request waits for records, so that it has no lag.
+    #[serde(skip)]
+    is_waiting: bool,
+    #[serde(skip)]
+    lag: Option<Lag>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lag {
+    records: u64,
+    oldest_ms: i64,
+    measured_at: Instant,
+}
+
+impl Cursor {
+    async fn measure(&self, client: &LocalClient) -> Option<Lag> {
+        let id = u128::from_str_radix(&self.position.stream, 16).ok()?.to_be_bytes();
+        let filter = Filter::from_bytes(&self.filter.clone().into()).ok()?;
+        let mut lag = Lag { records: 0, oldest_ms: i64::MAX, measured_at: Instant::now() };
+        for &(partition, next) in &self.position.offsets {
+            let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(next));
+            let (stream, batch) = (StreamRef::Id(id), Some(1));
+            let get =
+                GetRecords { stream, partition, selector, batch, max_bytes: 1, direct: false };
+            let found = calls::get_records(client, get).await.ok()?;
+            if let Some(first) = found.records.first() {
+                lag.records += 1 + found.remaining;
+                lag.oldest_ms = lag.oldest_ms.min(first.record.timestamp_ms);
+            }
+            tokio::task::consume_budget().await;
+        }
+        Some(lag)
+    }
+}
+
+/// The state of a site apart from its uploads. It is stored with each report and each event.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Member {
+    health: Health,
+    /// The cursors by [`filter_id`].
+    cursors: BTreeMap<u64, Cursor>,
+    pub(super) seen_ms: Option<i64>,
+    /// The group, and the id of its settings.
+    #[serde(skip)]
+    wanted: (Option<String>, String),
+    /// The state in the last event.
+    announced: SiteState,
+}
+
+impl Member {
+    pub(super) async fn read(client: &LocalClient, site: &str) -> Result<Stored<Self>, CopyError> {
+        Stored::read(client, default_partition(), format!("sync/member/{site}").into()).await
+    }
+
+    pub(super) fn join(&mut self, group: Option<&SiteGroup>) {
+        self.wanted = (group.map(|group| group.name.clone()), HubSettings::of(group).id());
+    }
+
+    /// Completes the status of a site, which so far describes only its uploads.
+    pub(super) fn complete(&self, site: Site) -> Site {
+        let mut site = self.health.complete(site);
+        let lags = self.cursors.values().filter_map(|cursor| cursor.lag);
+        site.download.lag = Some(lags.clone().map(|lag| lag.records).sum());
+        let oldest_ms = lags.map(|lag| lag.oldest_ms).chain(site.oldest_unsent_ms).min();
+        if site.state == SiteState::Online && oldest_ms.is_some_and(|ms| ms < now_ms() - BEHIND_MS)
+        {
+            site.state = SiteState::Behind;
+        }
+        site.last_seen_ms = site.last_seen_ms.max(self.seen_ms);
+        site.settings = self.health.settings_status(self.wanted.0.clone(), &self.wanted.1);
+        site
+    }
+}
+
+impl Hub {
+    /// Loads the sites of all tenants, so that those that never return raise their alarm.
+    pub async fn load_all(self: Arc<Self>) {
+        for tenant in self.context.tenants() {
+            if let Err(error) = self.open(&tenant).await {
+                tracing::warn!("the sites are not watched until one of them connects: {error}");
+            }
+        }
+    }
+
+    /// Returns the groups of a tenant, ordered by name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if they cannot be read.
+    pub async fn groups(&self, tenant: &Arc<str>) -> Result<Vec<SiteGroup>, CopyError> {
+        let directory = self.open(tenant).await?.directory;
+        Ok(directory.groups.borrow().by_name.values().cloned().collect())
+    }
+
+    /// Saves or deletes a group. The future must not be canceled.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why nothing was changed.
+    pub async fn change_group(
+        &self,
+        tenant: &Arc<str>,
+        name: &str,
+        group: Option<PutSiteGroup>,
+    ) -> Result<(), GroupError> {
+        let tenant = self.open(tenant).await?;
+        let _storing = tenant.directory.storing.lock().await;
+        let mut stored = Groups::read(&tenant.client).await?;
+        let changed = std::mem::take(&mut stored.value).change(name, group)?;
+        stored.save(&tenant.client, changed).await?;
+        self.set_groups(&tenant, stored.value);
+        Ok(())
+    }
+
+    pub(super) fn set_groups(&self, Tenant { name, directory, .. }: &Tenant, groups: Groups) {
+        *lock(&directory.groups_memory) = self.context.memory(name).map(|mut memory| {
+            memory.set(groups.bytes());
+            memory
+        });
+        let mut sites = lock(&directory.sites);
+        sites.iter_mut().for_each(|(site, listed)| listed.member.join(groups.of_site(site)));
+        directory.groups.send_replace(groups);
+    }
+
+    /// Publishes the receipts of a request, and waits for its records.
+    pub(super) async fn download(
+        &self,
+        caller: &Caller,
+        tenant: Tenant,
+        site: &str,
+        request: Download,
+    ) -> Result<Bytes, CopyError> {
+        let Download { filter: encoded, from, copied, former, frame_bytes, receipts } = request;
+        let Tenant { client, directory, .. } = tenant;
+        let filter = Filter::from_bytes(&encoded.clone().into()).map_err(CopyError::other)?;
+        if filter == Filter::literal(&settings_subject()?) {
+            drop(client);
+            return directory.next_settings(site, &from.stream, caller).await;
+        }
+        let own = self.connect(caller)?;
+        let to =
+            Subject::from_tokens([PREFIX, site, "_sync", "stored"]).map_err(CopyError::other)?;
+        let sent: Vec<_> = receipts
+            .into_iter()
+            .map(|id| own.send(publish(Address::shared(to.clone()), id)))
+            .collect();
+        try_join_all(sent).await.map_err(CopyError::of("publish a receipt"))?;
+        let feed = Feed::open(own, client, filter).await?;
+        let feed = feed.follow(&self.selections, &caller.tenant).await?;
+        let mut cursor = Cursor {
+            filter: encoded,
+            position: feed.position(from.clone()),
+            is_waiting: true,
+            lag: None,
+        };
+        directory.set_cursor(site, cursor.clone());
+        let frame = tokio::select! {
+            frame = feed.serve(site, from, copied, &former, frame_bytes.min(self.frame_bytes)) => frame,
+            () = caller.disconnected() => Ok(Bytes::new()),
+        };
+        cursor.is_waiting = false;
+        directory.set_cursor(site, cursor);
+        frame
+    }
+}
+
+impl Tenant {
+    /// Stores a report, and raises the alarm for new losses.
+    pub(super) async fn set_health(&self, site: &str, health: Health) {
+        self.update(site, |listed| {
+            let (old, new) = (listed.member.health.losses, health.losses);
+            if new.records > old.records || new.gaps > old.gaps {
+                listed.dropped_at = Some(Instant::now());
+                if WARNINGS.admit(now_ms()).is_some() {
+                    tracing::warn!("site {site} has missed downloads; see `robust-ctl site show`");
+                }
+            }
+            listed.member.cursors.retain(|id, _| health.downloads.contains(id));
+            (listed.member.health, listed.member.seen_ms) = (health, Some(now_ms()));
+        });
+        self.directory.store_member(&self.client, site).await;
+    }
+}
+
+impl Directory {
+    /// Waits until the settings of a site have another id than `known`.
+    async fn next_settings(
+        &self,
+        site: &str,
+        known: &str,
+        caller: &Caller,
+    ) -> Result<Bytes, CopyError> {
+        let mut groups = self.groups.subscribe();
+        loop {
+            let settings = HubSettings::of(groups.borrow_and_update().of_site(site));
+            if settings.id() != known {
+                return settings.to_frame();
+            }
+            tokio::select! {
+                Ok(()) = groups.changed() => {}
+                () = caller.disconnected() => return Ok(Bytes::new()),
+            }
+        }
+    }
+
+    /// Notes the start or the end of a request. The end of an outdated request changes nothing.
+    fn set_cursor(&self, site: &str, cursor: Cursor) {
+        let mut sites = lock(&self.sites);
+        let Some(listed) = sites.get_mut(site) else { return };
+        let (cursors, id) = (&mut listed.member.cursors, filter_id(&cursor.filter));
+        let is_current = match cursors.get(&id) {
+            Some(known) => cursor.is_waiting || known.position == cursor.position,
+            None => cursor.is_waiting && cursors.len() < 2 * DOWNLOADS_MAX,
+        };
+        if is_current {
+            listed.member.seen_ms = listed.member.seen_ms.max(cursor.is_waiting.then(now_ms));
+            cursors.insert(id, cursor);
+            let bytes = |own: &Cursor| {
+                size_of::<Cursor>() + own.filter.len() + size_of_val(&own.position.offsets[..])
+            };
+            listed.memory.set(SITE_BYTES + cursors.values().map(bytes).sum::<usize>());
+        }
+    }
+
+    /// Updates the lags of the downloads of the sites with at least `links_min` links.
+    pub(super) async fn measure(&self, client: &LocalClient, links_min: usize) {
+        let mut due = Vec::new();
+        for (site, listed) in lock(&self.sites).iter().filter(|(_, own)| own.links >= links_min) {
+            for (id, cursor) in listed.member.cursors.iter().filter(|(_, own)| !own.is_waiting) {
+                if cursor.lag.is_none_or(|lag| lag.measured_at.elapsed() >= LAG_INTERVAL) {
+                    due.push((site.clone(), *id, cursor.clone()));
+                }
+            }
+        }
+        for (site, id, measured) in due {
+            let lag = measured.measure(client).await;
+            if let Some(listed) = lock(&self.sites).get_mut(&site)
+                && let Some(cursor) = listed.member.cursors.get_mut(&id)
+                && cursor.position == measured.position
+            {
+                cursor.lag = lag;
+            }
+        }
+    }
+
+    /// Stores a [`Member`]. The caller holds the lock `busy` of the site.
+    async fn store_member(&self, client: &LocalClient, site: &str) {
+        let Some(member) = lock(&self.sites).get(site).map(|own| own.member.clone()) else {
+            return;
+        };
+        let store = async { Member::read(client, site).await?.save(client, member).await };
+        if let Err(error) = store.await {
+            tracing::debug!("the stored status of site {site} is out of date: {error}");
+        }
+    }
+
+    /// Publishes the new state of a site on an MQTT topic, like the events of clients.
+    async fn announce(
+        &self,
+        client: &LocalClient,
+        site: Site,
+        previous: SiteState,
+    ) -> Result<(), CopyError> {
+        let Site { name, state, error, .. } = site;
+        let subject = Subject::from_tokens(["$SYS", PREFIX, name.as_str(), "state"])
+            .map_err(CopyError::other)?;
+        let event = serde_json::json!({
+            "site": name, "state": state, "previous": previous, "error": error, "ts": now_ms(),
+        });
+        let to = Address::Subject(Exchange::named("mqtt"), subject);
+        client
+            .send(publish(to, event.to_string()))
+            .await
+            .map_err(CopyError::of("publish the event"))?;
+        let busy = lock(&self.sites).get_mut(&name).map(|listed| {
+            listed.member.announced = state;
+            listed.busy.clone()
+        });
+        let _guard = busy.unwrap_or_default().lock_owned().await;
+        self.store_member(client, &name).await;
+        Ok(())
+    }
+
+    /// Publishes an event for each change of a state, until the tenant is deleted.
+    pub(super) async fn watch(directory: Weak<Self>, context: ServiceContext, tenant: Arc<str>) {
+        let broker = || context.broker(&tenant).as_ref().map(Arc::downgrade);
+        let Some(first) = broker() else { return };
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            let exists = broker().is_some_and(|current| current.ptr_eq(&first));
+            let Some(directory) = directory.upgrade() else { return };
+            if !exists {
+                return lock(&directory.sites).clear();
+            }
+            let Some(client) = context.connect_privileged(&tenant, SYNC_SERVICE) else { continue };
+            directory.measure(&client, 1).await;
+            let mut events = Vec::new();
+            for (name, listed) in lock(&directory.sites).iter() {
+                let (site, previous) = (describe((name, listed)), listed.member.announced);
+                if site.state != previous && events.len() < EVENTS_MAX {
+                    events.push(Box::pin(directory.announce(&client, site, previous)));
+                }
+            }
+            if let Err(error) = try_join_all(events).await
+                && WARNINGS.admit(now_ms()).is_some()
+            {
+                tracing::warn!("the new state of a site is announced later: {error}");
+            }
+        }
+    }
+}
+
+fn publish(to: Address, payload: String) -> Request {
+    let record = Record {
+        value: Some(payload.into()),
+        timestamp_ms: now_ms(),
+        guarantee: DeliveryGuarantee::AtLeastOnce,
+        ..Record::default()
+    };
+    Request::Publish(Publish { ack_level: AckLevel::Stored, ..Publish::new(to, record) })
+}

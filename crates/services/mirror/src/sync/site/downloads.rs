@@ -1,0 +1,210 @@
+//! Runs the downloads of a site, including that of its settings, and reports their state to the hub.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::filter::Filter;
+use service::Backoff;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use super::Site;
+use crate::error::CopyError;
+use crate::requests::lock;
+use crate::sync::download::{download, stored_losses};
+use crate::sync::frame::{Download, DownloadPosition, Losses, Operation};
+use crate::sync::groups::{HubSettings, settings_subject};
+use crate::sync::health::{Health, SettingsReport, TEXT_MAX, filter_id};
+use crate::sync::uplink::Uplink;
+use crate::sync::upload::RETRY_DELAY_MAX;
+
+/// The interval at which the site compares its state with its last report.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The state of the downloads.
+#[derive(Debug, Default)]
+pub(super) struct Downloads {
+    running: BTreeMap<Filter, Running>,
+    pub(super) settings: Option<SettingsReport>,
+    /// The time of the last loss.
+    pub(super) lost_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Running {
+    task: JoinHandle<()>,
+    /// It is `None` until the stored losses are read.
+    losses: Option<Losses>,
+    error: Option<CopyError>,
+}
+
+fn retries() -> Backoff {
+    Backoff::new(Duration::from_millis(100), RETRY_DELAY_MAX)
+}
+
+/// Waits until a failed request can be repeated.
+async fn pause(uplink: &Uplink, backoff: &mut Backoff) {
+    let delay = backoff.next_delay();
+    tokio::select! {
+        () = uplink.changed() => backoff.reset(),
+        () = sleep(delay) => {}
+    }
+}
+
+/// Waits until the link is up, and returns its generation.
+async fn connected(uplink: &mut Uplink) -> u64 {
+    loop {
+        match uplink.observe() {
+            link if link.is_up => return link.generation,
+            _ => uplink.changed().await,
+        }
+    }
+}
+
+impl Site {
+    /// Starts and stops downloads, so that those of these filters run.
+    pub(super) fn set_downloads(self: &Arc<Self>, filters: &[Filter]) -> Result<(), CopyError> {
+        let running = &mut lock(&self.downloads).running;
+        running.retain(|filter, own| {
+            if !filters.contains(filter) {
+                own.task.abort();
+            }
+            filters.contains(filter)
+        });
+        for filter in filters {
+            if !running.contains_key(filter) {
+                let task =
+                    self.context.spawn(self.clone().run_download(self.connect()?, filter.clone()));
+                running.insert(filter.clone(), Running { task, losses: None, error: None });
+            }
+        }
+        Ok(())
+    }
+
+    /// Downloads the records of a filter whenever the link is up. Never returns.
+    async fn run_download(self: Arc<Self>, mut uplink: Uplink, filter: Filter) {
+        // The download reports the error if its checkpoint cannot be read.
+        self.set_losses(&filter, stored_losses(&uplink.client, &filter).await.unwrap_or_default());
+        let (mut backoff, mut was_rejected) = (retries(), false);
+        loop {
+            connected(&mut uplink).await;
+            let on_progress = |losses| {
+                self.set_losses(&filter, losses);
+                // The first response has no records, so it does not show that the site can store them.
+                if !std::mem::take(&mut was_rejected) {
+                    backoff.reset();
+                    self.set_error(&filter, None);
+                }
+            };
+            let Err(error) = Box::pin(download(&self.context, &uplink, &filter, on_progress)).await;
+            was_rejected = matches!(error, CopyError::Rejected { .. });
+            if error != CopyError::Unreachable {
+                self.set_error(&filter, Some(error));
+            }
+            pause(&uplink, &mut backoff).await;
+        }
+    }
+
+    fn set_losses(&self, filter: &Filter, losses: Losses) {
+        let Downloads { running, lost_at, .. } = &mut *lock(&self.downloads);
+        let Losses { records, gaps } = losses;
+        let before = running.get_mut(filter).and_then(|own| own.losses.replace(losses));
+        if before.is_some_and(|before| records > before.records || gaps > before.gaps) {
+            *lost_at = Some(Instant::now());
+            tracing::warn!(
+                "the download of {filter} has now missed {records} records and has {gaps} gaps; \
+                 check the retention at the hub and the size limits of the site"
+            );
+        }
+    }
+
+    fn set_error(&self, filter: &Filter, error: Option<CopyError>) {
+        if let Some(own) = lock(&self.downloads).running.get_mut(filter) {
+            if let Some(new) = error.as_ref().filter(|_| error != own.error) {
+                tracing::warn!("the download of {filter} has stopped, and is retried: {new}");
+            }
+            own.error = error;
+        }
+    }
+
+    pub(super) fn health(&self, upload_error: Option<&str>) -> Health {
+        let Downloads { running, settings, .. } = &*lock(&self.downloads);
+        let mut losses = Losses::default();
+        running.values().filter_map(|own| own.losses).for_each(|own| losses.add(own));
+        let error = running
+            .iter()
+            .find_map(|(filter, own)| Some(format!("download {filter}: {}", own.error.as_ref()?)));
+        Health {
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            upload_error: upload_error.map(shorten),
+            download_error: error.as_deref().map(shorten),
+            losses,
+            downloads: running.keys().map(|filter| filter_id(&filter.to_bytes())).collect(),
+            settings: settings.clone(),
+        }
+    }
+
+    /// Sends the [`Health`] once per link, and whenever it has changed. Never returns.
+    pub(super) async fn run_reports(self: Arc<Self>, mut uplink: Uplink) {
+        let (mut backoff, mut reported) = (retries(), None);
+        loop {
+            let generation = connected(&mut uplink).await;
+            let is_known = lock(&self.downloads).running.values().all(|own| own.losses.is_some());
+            let current = (generation, self.health(self.status().upload.error.as_deref()));
+            if is_known && reported.as_ref() != Some(&current) {
+                let frame = uplink.encode(Operation::Health(current.1.clone()), []);
+                reported = uplink.request(frame, REPORT_TIMEOUT).await.ok().map(|_| current);
+                if reported.is_none() {
+                    pause(&uplink, &mut backoff).await;
+                }
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the hub has other settings for this site than `known`.
+    pub async fn next_settings(&self, known: Option<&HubSettings>) -> HubSettings {
+        let mut backoff = retries();
+        loop {
+            let Ok(mut uplink) = self.connect() else {
+                backoff.wait().await;
+                continue;
+            };
+            connected(&mut uplink).await;
+            match download_settings(&uplink, known).await {
+                Ok(settings) => return settings,
+                Err(CopyError::Unreachable) => {}
+                Err(error) => tracing::warn!("the download of the settings is retried: {error}"),
+            }
+            pause(&uplink, &mut backoff).await;
+        }
+    }
+
+    /// Reports the version that the site runs, and the reason why it has rejected `offered`.
+    pub fn report_settings(&self, version: u64, offered: &HubSettings, error: Option<&str>) {
+        let report = SettingsReport { offered: offered.id(), error: error.map(shorten), version };
+        lock(&self.downloads).settings = Some(report);
+    }
+}
+
+async fn download_settings(
+    uplink: &Uplink,
+    known: Option<&HubSettings>,
+) -> Result<HubSettings, CopyError> {
+    let stream = known.map(HubSettings::id).unwrap_or_default();
+    let request = Operation::Download(Download {
+        filter: Filter::literal(&settings_subject()?).to_bytes().to_vec(),
+        from: DownloadPosition { stream, ..DownloadPosition::default() },
+        ..Download::default()
+    });
+    let (_, records) = uplink.request(uplink.encode(request, []), Duration::MAX).await?;
+    let entry = records.decode().map_err(CopyError::other)?.pop();
+    let (_, record) = entry.ok_or_else(CopyError::unexpected_reply)?;
+    serde_json::from_slice(&record.payload()).map_err(CopyError::other)
+}
+
+fn shorten(text: &str) -> String {
+    text.chars().take(TEXT_MAX).collect()
+}
