@@ -313,9 +313,16 @@ impl WalWriter {
         parts: Vec<Vec<PlanStep>>,
     ) -> Result<(), SubmitError> {
         let mut marks = Vec::with_capacity(parts.len());
+        // A full log in memory would otherwise write a block for each record that it discards.
+        let is_transient = !in_flight.sync && parts.iter().flatten().all(encode::is_transient);
         for steps in parts {
-            encode::encode_steps(&mut in_flight.group, steps, &mut in_flight.framed)
-                .map_err(|_| SubmitError::Bound("a WAL frame is too long"))?;
+            if is_transient {
+                let unwritten = |step| EncodedStep { step, start: 0, length: 0 };
+                in_flight.framed.extend(steps.into_iter().map(unwritten));
+            } else {
+                encode::encode_steps(&mut in_flight.group, steps, &mut in_flight.framed)
+                    .map_err(|_| SubmitError::Bound("a WAL frame is too long"))?;
+            }
             marks.push((in_flight.group.mark(), in_flight.framed.len()));
         }
         let has_data = in_flight.controls < in_flight.results.len();

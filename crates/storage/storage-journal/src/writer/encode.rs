@@ -1,5 +1,7 @@
 //! Encodes the steps of a write plan as the frames of a group.
 
+use storage::WriteMode;
+use storage::state::mutation::Mutation;
 use storage::state::planner::PlanStep;
 
 use crate::format::entry;
@@ -74,6 +76,18 @@ pub(crate) fn encode_steps(
         framed.push(EncodedStep { step, start, length: group.length() - start });
     }
     Ok(())
+}
+
+/// Returns `true` if recovery has the same result without a step of a group that needs no fsync. It
+/// empties a log in memory up to the end of its lease, and a new lease needs an fsync.
+pub(crate) fn is_transient(step: &PlanStep) -> bool {
+    match step {
+        PlanStep::Batch { volatile, .. } => *volatile,
+        PlanStep::Mutation(Mutation::Log(row)) => {
+            row.mode == WriteMode::Memory && !row.dropped && row.next < row.lease
+        }
+        PlanStep::Mutation(_) => false,
+    }
 }
 
 fn is_mutation(step: &PlanStep) -> bool {
