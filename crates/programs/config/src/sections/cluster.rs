@@ -62,7 +62,7 @@ section! {
         /// Number of replicas of each data shard: 3 or 5. Lowering it removes no replica.
         pub replication_factor: u32 = 3,
         /// Whether the partitions of existing streams move to new data shards by themselves.
-        pub balance_partitions: bool = false,
+        pub balance_partitions: bool = true,
         /// Time after which spare nodes take over the replicas and the vote of a node that is
         /// offline, or a replica that is stuck. `none` waits for the node or for an operator.
         pub replace_after: OptionalLimit<ConfigDuration> =
