@@ -138,6 +138,16 @@ def test_mqtt_sink_dead_letters_a_message_that_is_too_large(configured, mosquitt
     assert "at most 2000 bytes" in headers(records(server, "dead")[0])["Robust-Error"]
 
 
+@pytest.mark.parametrize(("version", "limit"), [(b"MQTT\4", "max_packet_size"), (b"MQTT\5", "message_size_limit")])
+def test_mqtt_sink_passes_a_message_above_an_unannounced_limit(configured, tmp_path, proxy, version, limit):
+    # Without a limit for its queue, Mosquitto 2.0.11 closes the connection after a refusal of MQTT 5.
+    with contextlib.closing(Mosquitto(tmp_path, f"{limit} 1000\nmax_queued_messages 1000\n")) as broker:
+        proxy.target, proxy.admit = broker.address, lambda client: version in client.recv(1000, socket.MSG_PEEK)
+        server = configured(stream("out") + sink(url("mqtt", proxy.address)))
+        send(server, [("out/a", 1), ("out/a", "x" * 3000), ("out/a", 2)])
+        wait_for_status(server, "connectors/sink", sent=2, dead_lettered=1, backlog=0)
+
+
 def test_mqtt_source_loses_nothing_across_kills(configured, mosquitto, proxy):
     proxy.target = mosquitto.address
     server = configured(stream("in") + source(url("mqtt", proxy.address), from_="far/#", to="in/{subject}"))

@@ -3,6 +3,8 @@
 mod client;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -27,8 +29,14 @@ use crate::source::{Incoming, Source};
 /// its limit. It is the limit of Azure IoT Hub.
 const IN_FLIGHT_V311: u16 = 16;
 /// The codes of a PUBACK that refuse one message.
-const REFUSALS: [ReasonCode; 3] =
-    [ReasonCode::NotAuthorized, ReasonCode::TopicNameInvalid, ReasonCode::PayloadFormatInvalid];
+const REFUSALS: [ReasonCode; 4] = [
+    ReasonCode::NotAuthorized,
+    ReasonCode::TopicNameInvalid,
+    ReasonCode::PayloadFormatInvalid,
+    ReasonCode::PacketTooLarge,
+];
+/// Limits the rate of connections to a broker that closes one for each message.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Logs in with a clean session.
 pub(crate) async fn probe(remote: &Remote, client_id: &str) -> Result<(), TaskError> {
@@ -38,6 +46,7 @@ pub(crate) async fn probe(remote: &Remote, client_id: &str) -> Result<(), TaskEr
 /// Publishes to a broker, in a clean session.
 pub(crate) struct MqttSink<'a> {
     client: Box<Client<'a>>,
+    client_id: String,
     to: &'a SubjectTemplate,
     next_id: PacketId,
     /// The index in its batch of each unacknowledged message.
@@ -51,10 +60,21 @@ impl<'a> MqttSink<'a> {
         to: &'a SubjectTemplate,
     ) -> Result<Self, TaskError> {
         let client = Client::connect(remote, client_id, Session::Clean).await?;
-        Ok(Self { client, to, next_id: PacketId::MIN, in_flight: BTreeMap::new() })
+        Ok(Self {
+            client,
+            client_id: client_id.to_owned(),
+            to,
+            next_id: PacketId::MIN,
+            in_flight: BTreeMap::new(),
+        })
     }
 
-    async fn publish_all(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
+    async fn publish(
+        &mut self,
+        batch: &[Outgoing],
+        range: Range<usize>,
+        rejections: &mut Rejections,
+    ) -> Result<(), TaskError> {
         let (remote, version, granted) =
             (self.client.remote, self.client.version, &self.client.granted);
         let has_acks = granted.maximum_qos != Some(Qos::AtMostOnce);
@@ -62,8 +82,7 @@ impl<'a> MqttSink<'a> {
         let bytes_max = granted.maximum_packet_size.map_or(256 << 20, |max| max.get() as usize);
         let default = if version.is_v5() { u16::MAX } else { IN_FLIGHT_V311 };
         let in_flight_max = usize::from(granted.receive_maximum.map_or(default, u16::from));
-        let mut rejections = Vec::new();
-        for (index, Outgoing { input, topic, .. }) in batch.iter().enumerate() {
+        for (index, Outgoing { input, topic, .. }) in range.clone().zip(&batch[range]) {
             let publish = Publish {
                 dup: false,
                 qos: if has_acks {
@@ -83,16 +102,16 @@ impl<'a> MqttSink<'a> {
                 rejections.push((index, Rejection::refused(reason)));
                 continue;
             }
-            self.wait_for_acks(in_flight_max - 1, &mut rejections).await?;
+            self.wait_for_acks(in_flight_max - 1, rejections).await?;
             self.in_flight.extend(publish.qos.packet_id().map(|id| (id, index)));
             self.next_id = self.next_id.checked_add(1).unwrap_or(PacketId::MIN);
             self.client.send(&Packet::Publish(publish))?;
         }
-        self.wait_for_acks(0, &mut rejections).await?;
+        self.wait_for_acks(0, rejections).await?;
         if !has_acks {
             self.client.round_trip().await?;
         }
-        Ok(rejections)
+        Ok(())
     }
 
     /// Waits until at most `remaining` messages are unacknowledged.
@@ -128,7 +147,28 @@ impl Sink for MqttSink<'_> {
     }
 
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
-        self.client.remote.within_timeout(self.publish_all(batch)).await
+        let (remote, mut range, mut rejections) = (self.client.remote, 0..batch.len(), Vec::new());
+        while range.start < batch.len() {
+            let mut next = range.end;
+            let attempt = self.publish(batch, range.clone(), &mut rejections).map(Ok);
+            if let Err(error) = remote.within_timeout(attempt).await? {
+                // With MQTT 3.1.1, a broker refuses a message by closing the connection. The rest of
+                // the batch is sent singly to find that message.
+                let first = std::mem::take(&mut self.in_flight).into_values().min();
+                let Some(first) = first.filter(|_| !self.client.version.is_v5()) else {
+                    return Err(error);
+                };
+                tokio::time::sleep(RECONNECT_DELAY).await;
+                self.client = Client::connect(remote, &self.client_id, Session::Clean).await?;
+                if range.len() == 1 {
+                    rejections.push((first, Rejection::Failed(error.0)));
+                } else {
+                    next = first;
+                }
+            }
+            range = next..next + 1;
+        }
+        Ok(rejections)
     }
 
     async fn closed(&mut self) -> TaskError {

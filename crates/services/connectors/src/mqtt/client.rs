@@ -4,9 +4,10 @@ use std::fmt::Display;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Buf as _, BytesMut};
 use mqtt_codec::{
-    Binary, Connect, Limits, MqttString, Packet, Properties, ReasonCode, Version, decode,
+    Ack, Binary, Connect, Limits, MqttString, Packet, PacketId, Properties, ReasonCode, Version,
+    decode,
 };
 use service::task::TaskError;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -197,6 +198,14 @@ impl<'a> Client<'a> {
 
     /// Returns the next packet if it has been read completely.
     fn try_next(&mut self) -> Result<Option<Packet>, TaskError> {
+        // Mosquitto sends a PUBACK with the code "Packet too large", which MQTT 5 and the codec forbid.
+        if let [0x40, length @ 3..=0x7f, high, low, 0x95, ..] = self.input[..]
+            && self.input.len() >= 2 + usize::from(length)
+            && let Some(id) = PacketId::new(u16::from_be_bytes([high, low]))
+        {
+            self.input.advance(2 + usize::from(length));
+            return Ok(Some(Packet::PubAck(Ack::new(id, ReasonCode::PacketTooLarge))));
+        }
         let (packet_bytes_max, user_properties_max) = (PACKET_BYTES_MAX, u16::MAX);
         let limits = Limits { packet_bytes_max, user_properties_max, ..Limits::default() };
         let packet = decode(&mut self.input, self.version, &limits);
