@@ -147,6 +147,15 @@ def test_upsert_keeps_the_last_row_of_each_key_and_fills_new_columns(configured,
     assert rows == [{"n": 4, "note": note, "list": None}, {"n": 5, "note": None, "list": [1]}]
 
 
+def test_all_fields_ignore_case_and_override_defaults(configured, database, schema):
+    database.execute(f"ALTER TABLE {schema}.numbers ADD battery int DEFAULT 7, ADD line serial")
+    server = configured(STREAMS + number_sink(database.url, schema, columns=["*"]))
+    send(server, [("out/a", {"N": 1, "battery": 97, "line": 9}), ("out/a", {"n": 2, "N": 3})])
+    wait_for_status(server, "connectors/sink", sent=2)
+    rows = database.rows(f"SELECT n, battery FROM {schema}.numbers ORDER BY line")
+    assert rows == [{"n": 1, "battery": 97}, {"n": 2, "battery": 7}]
+
+
 def test_lost_position_is_logged(configured, database, schema):
     server = configured(STREAMS + number_sink(database.url, schema))
     send_numbers(server, [0])

@@ -29,6 +29,8 @@ pub struct Column {
     /// The type. Without one, the target, the stream's schema or the source decides.
     pub kind: Option<ColumnType>,
     pub(super) source: Source,
+    /// `true` if the column comes from `"*"`.
+    pub(super) is_implied: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +69,7 @@ impl Column {
         if name == ALL_FIELDS && !matches!(source, Source::Value(_)) {
             return Err("the source of \"*\" must be value or a part of it".to_owned());
         }
-        Ok(Self { name: name.to_owned(), kind: None, source })
+        Ok(Self { name: name.to_owned(), kind: None, source, is_implied: false })
     }
 
     /// Returns `true` if both columns have the same source, however it is spelled.
@@ -177,6 +179,8 @@ pub(super) struct PathTree {
     /// The indexes of the columns whose paths end here.
     columns: Vec<usize>,
     children: BTreeMap<String, Self>,
+    /// The indexes of the implied columns among the children, by their names in lower case.
+    implied: BTreeMap<String, usize>,
 }
 
 impl PathTree {
@@ -185,7 +189,10 @@ impl PathTree {
         for (index, column) in columns.iter().enumerate() {
             let Source::Value(steps) = &column.source else { continue };
             let mut node = &mut root;
-            for step in steps {
+            for (depth, step) in steps.iter().enumerate() {
+                if column.is_implied && depth + 1 == steps.len() {
+                    node.implied.insert(step.to_lowercase(), index);
+                }
                 node = node.children.entry(step.clone()).or_default();
             }
             node.columns.push(index);
@@ -231,7 +238,15 @@ struct Search<'s, 'a> {
 
 impl<'a> Search<'_, 'a> {
     fn member(&mut self, name: &str, value: &'a RawValue) -> serde_json::Result<()> {
-        self.node.children.get(name).map_or(Ok(()), |child| child.descend(value.get(), self.parts))
+        if let Some(child) = self.node.children.get(name) {
+            return child.descend(value.get(), self.parts);
+        }
+        if !self.node.implied.is_empty()
+            && let Some(column) = self.node.implied.get(&name.to_lowercase())
+        {
+            self.parts[*column].get_or_insert(value.get());
+        }
+        Ok(())
     }
 }
 

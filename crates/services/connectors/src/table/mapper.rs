@@ -78,8 +78,11 @@ impl Mapper {
         for name in names {
             if self.columns.iter().all(|column| column.name != *name) {
                 let source = Source::Value(parent.iter().chain([name]).cloned().collect());
-                self.columns
-                    .push(Column { source, ..Column::new(name, "value").map_err(TaskError)? });
+                self.columns.push(Column {
+                    source,
+                    is_implied: true,
+                    ..Column::new(name, "value").map_err(TaskError)?
+                });
             }
         }
         if !(1..=COLUMNS_MAX).contains(&self.columns.len()) {
@@ -194,7 +197,12 @@ fn default_columns(fields: &[(String, FieldType)]) -> Result<Vec<Column>, TaskEr
     if fields.len() > COLUMNS_MAX {
         return Err(unusable_schema(&format!("it has over {COLUMNS_MAX} fields; set `columns`")));
     }
-    let column = |name: &str, source| Column { name: name.to_owned(), kind: None, source };
+    let column = |name: &str, source| Column {
+        name: name.to_owned(),
+        kind: None,
+        source,
+        is_implied: false,
+    };
     let is_free =
         |own: &Column| fields.iter().all(|(name, _)| !name.eq_ignore_ascii_case(&own.name));
     let mut columns =

@@ -23,7 +23,7 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 use super::cell::{Cell, ColumnType, rfc3339};
 use super::lines::{self, Answer, Insert, TYPES_CHANGED, escape};
 use super::mapper::{Mapper, Row};
-use super::upsert::{self, quote};
+use super::upsert::{self, Fillable, quote};
 use crate::Remote;
 use crate::sink::{ExactlyOnce, FENCED, Outgoing, Rejections, Sink};
 use crate::transport::{Stream, open_tcp, start_tls};
@@ -48,7 +48,7 @@ pub(super) struct PostgresSink<'a> {
     types: Vec<Type>,
     arrays: Vec<bool>,
     /// The columns that `"*"` could fill at that time, if the sink uses it.
-    fillable: Option<Vec<String>>,
+    fillable: Option<Fillable>,
     /// The quoted name of the table of positions, and the key of the connector in it.
     positions: String,
     id: String,
@@ -66,7 +66,7 @@ struct Database<'a> {
     select: String,
     /// The `COPY` statement.
     copy: String,
-    /// The statement that takes its place in a sink with `upsert`.
+    /// The statement that takes its place in a sink with `upsert` or with defaults.
     upsert: Option<String>,
     is_in_transaction: bool,
 }
@@ -88,7 +88,7 @@ impl<'a> PostgresSink<'a> {
         let mut fillable = None;
         if mapper.has_wildcard() {
             let names = fillable_columns(remote, &client, table).await?;
-            mapper = mapper.expand(&names)?;
+            mapper = mapper.expand(&Vec::from_iter(names.keys().cloned()))?;
             fillable = Some(names);
         }
         let columns = Vec::from_iter(mapper.columns.iter().map(|one| quote(&one.name))).join(", ");
@@ -105,8 +105,13 @@ impl<'a> PostgresSink<'a> {
             is_in_transaction: false,
         };
         let types = database.types().await?;
-        database.upsert = (!key.is_empty())
-            .then(|| upsert::statement(&format!("{schema}{name}"), &mapper.columns, &types, key));
+        database.upsert = upsert::statement(
+            &format!("{schema}{name}"),
+            &mapper.columns,
+            &types,
+            key,
+            fillable.as_ref(),
+        );
         database.examine().await?;
         mapper.assign_types(|index| types.get(index).map(column_type));
         let arrays = types.iter().map(|one| matches!(one.kind(), Kind::Array(_))).collect();
@@ -283,20 +288,25 @@ impl ExactlyOnce for PostgresSink<'_> {
     }
 }
 
-/// Returns the columns of a table for which the database has no value of its own.
+/// Returns the columns of a table except computed ones and generated identifiers.
 async fn fillable_columns(
     remote: &Remote,
     client: &Client,
     table: &str,
-) -> Result<Vec<String>, TaskError> {
-    let query = "SELECT attname::text FROM pg_attribute WHERE attrelid = $1::regclass AND attnum > 0 \
-                 AND NOT attisdropped AND NOT atthasdef AND attidentity = '' ORDER BY attnum";
+) -> Result<Fillable, TaskError> {
+    let query = "SELECT attname::text, pg_get_expr(adbin, adrelid) FROM pg_attribute \
+                 LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) \
+                 WHERE attrelid = $1::regclass AND attnum > 0 AND NOT attisdropped \
+                 AND attgenerated = '' AND attidentity = '' \
+                 AND COALESCE(pg_get_expr(adbin, adrelid), '') !~ 'nextval|uuid'";
     let quoted = Vec::from_iter(table.splitn(2, '.').map(quote)).join(".");
     let failed =
         |error: Error| database_error(remote, &format!("open table {table}"), &describe(&error));
     let read = async { client.query_typed(query, &[(&quoted, Type::TEXT)]).await.map_err(failed) };
     let rows = remote.within_timeout(read).await?;
-    rows.iter().map(|row| row.try_get(0).map_err(failed)).collect()
+    rows.iter()
+        .map(|row| Ok((row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?)))
+        .collect()
 }
 
 async fn log_in(remote: &Remote) -> Result<(Client, JoinSet<Result<(), Error>>), TaskError> {

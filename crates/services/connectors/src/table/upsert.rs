@@ -1,23 +1,41 @@
-//! Inserts or replaces rows in PostgreSQL, which `COPY` cannot do.
+//! Replaces rows in PostgreSQL and applies defaults to single cells, which `COPY` cannot do.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use tokio_postgres::types::Type;
 
 use super::column::Column;
 
+/// The columns that `"*"` can fill, each with the SQL expression of its default.
+pub(super) type Fillable = BTreeMap<String, Option<String>>;
+
 pub(super) fn quote(identifier: &str) -> String {
     format!("\"{}\"", identifier.replace('"', "\"\""))
 }
 
 /// Returns the statement for a quoted table, which takes the result of [`parameter`]. It keeps only the
-/// last row of each key, because one statement cannot change a row twice.
-pub(super) fn statement(table: &str, columns: &[Column], types: &[Type], key: &[String]) -> String {
+/// last row of each key, because one statement cannot change a row twice. Returns `None` if `COPY` suffices.
+pub(super) fn statement(
+    table: &str,
+    columns: &[Column],
+    types: &[Type],
+    key: &[String],
+    fillable: Option<&Fillable>,
+) -> Option<String> {
+    let mut has_defaults = false;
     let (mut names, mut values, mut updates, mut distinct) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for (index, (column, kind)) in columns.iter().zip(types).enumerate() {
         let name = quote(&column.name);
-        values.push(format!("(cells->>{index})::{}.{}", quote(kind.schema()), quote(kind.name())));
+        let kind = format!("{}.{}", quote(kind.schema()), quote(kind.name()));
+        let default =
+            fillable.filter(|_| column.is_implied).and_then(|all| all.get(&column.name)?.as_ref());
+        has_defaults |= default.is_some();
+        values.push(match default {
+            Some(default) => format!("COALESCE((cells->>{index})::{kind}, ({default})::{kind})"),
+            None => format!("(cells->>{index})::{kind}"),
+        });
         updates.push(format!("{name} = EXCLUDED.{name}"));
         distinct.extend(key.contains(&column.name).then(|| (index + 1).to_string()));
         names.push(name);
@@ -25,11 +43,15 @@ pub(super) fn statement(table: &str, columns: &[Column], types: &[Type], key: &[
     let key = key.iter().map(|name| quote(name)).collect();
     let [names, values, updates, distinct, key] =
         [names, values, updates, distinct, key].map(|list: Vec<String>| list.join(", "));
-    format!(
-        "INSERT INTO {table} ({names}) SELECT DISTINCT ON ({distinct}) {values} \
-         FROM jsonb_array_elements($1::jsonb) WITH ORDINALITY AS batch (cells, line) \
+    let rows = "jsonb_array_elements($1::jsonb) WITH ORDINALITY AS batch (cells, line)";
+    if key.is_empty() {
+        return has_defaults
+            .then(|| format!("INSERT INTO {table} ({names}) SELECT {values} FROM {rows}"));
+    }
+    Some(format!(
+        "INSERT INTO {table} ({names}) SELECT DISTINCT ON ({distinct}) {values} FROM {rows} \
          ORDER BY {distinct}, batch.line DESC ON CONFLICT ({key}) DO UPDATE SET {updates}"
-    )
+    ))
 }
 
 /// Converts lines for `COPY` to a JSON array with an array of texts for each. Their escape sequences
