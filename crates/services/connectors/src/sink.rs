@@ -64,6 +64,11 @@ pub(crate) trait Sink: Send {
         batch: &[Outgoing],
     ) -> impl Future<Output = Result<Rejections, TaskError>> + Send;
 
+    /// See [`Target::replaces_records`].
+    fn replaces_records(&self) -> bool {
+        false
+    }
+
     /// Returns the time until which the sink collects records before [`Self::commit`].
     fn due_at(&self) -> Option<Instant> {
         None
@@ -90,6 +95,10 @@ struct SinkTarget<'a, S>(&'a mut S);
 impl<S: Sink> Target<Outgoing> for SinkTarget<'_, S> {
     async fn send(&mut self, batch: &[Outgoing]) -> Result<Rejections, TaskError> {
         self.0.send(batch).await
+    }
+
+    fn replaces_records(&self) -> bool {
+        self.0.replaces_records()
     }
 }
 

@@ -53,6 +53,7 @@ pub(super) struct PostgresSink<'a> {
     positions: String,
     id: String,
     commits: u64,
+    has_key: bool,
 }
 
 struct Database<'a> {
@@ -116,7 +117,17 @@ impl<'a> PostgresSink<'a> {
         mapper.assign_types(|index| types.get(index).map(column_type));
         let arrays = types.iter().map(|one| matches!(one.kind(), Kind::Array(_))).collect();
         let positions = format!("{schema}robustmq_positions");
-        Ok(Self { database, mapper, types, arrays, fillable, positions, id, commits: 0 })
+        Ok(Self {
+            database,
+            mapper,
+            types,
+            arrays,
+            fillable,
+            positions,
+            id,
+            commits: 0,
+            has_key: !key.is_empty(),
+        })
     }
 
     /// Returns the position that the database has. The first connector creates the table for it.
@@ -241,6 +252,10 @@ impl Sink for PostgresSink<'_> {
 
     async fn commit(&mut self, position: &ReadPosition) -> Result<(), TaskError> {
         if self.database.is_in_transaction { self.store(position).await } else { Ok(()) }
+    }
+
+    fn replaces_records(&self) -> bool {
+        self.has_key
     }
 
     fn commits(&self) -> Option<u64> {

@@ -89,6 +89,11 @@ impl Deliverable for (Subject, Record) {
 pub trait Target<T>: Send {
     /// Delivers a batch in order, and returns when each record is accepted or rejected.
     fn send(&mut self, batch: &[T]) -> impl Future<Output = Result<Rejections, TaskError>> + Send;
+
+    /// Returns `true` if a record replaces earlier ones, so that all held records must precede a new one.
+    fn replaces_records(&self) -> bool {
+        false
+    }
 }
 
 /// The records that need no further delivery.
@@ -203,7 +208,7 @@ impl<T: Deliverable> Refusals<T> {
             // The oldest record always goes first, so that a repair keeps the order.
             let (rest, oldest) = (self.held.split_off(1), take(&mut self.held));
             self.settle(target, oldest, &mut done).await?;
-            if is_due || self.held.is_empty() {
+            if is_due || self.held.is_empty() || target.replaces_records() {
                 self.settle(target, rest, &mut done).await?;
             } else {
                 self.held.extend(rest);
@@ -402,9 +407,14 @@ mod tests {
     struct Table {
         outage: usize,
         rows: String,
+        replaces_records: bool,
     }
 
     impl Target<Record> for Table {
+        fn replaces_records(&self) -> bool {
+            self.replaces_records
+        }
+
         async fn send(&mut self, batch: &[Record]) -> Result<Rejections, TaskError> {
             let mut rejections = Vec::new();
             for (index, record) in batch.iter().enumerate() {
@@ -458,6 +468,14 @@ mod tests {
         let (mut refusals, mut table) = start(2);
         assert_eq!(deliver(&mut refusals, &mut table, "abc"), "");
         assert_eq!(table.rows, "cab");
+    }
+
+    #[test]
+    fn replacing_record_follows_the_held_ones_behind_a_bad_one() {
+        let (mut refusals, mut table) = start(2);
+        table.replaces_records = true;
+        assert_eq!(["1a", "b"].map(|text| deliver(&mut refusals, &mut table, text)), ["", "1"]);
+        assert_eq!(table.rows, "ab");
     }
 
     #[test]
