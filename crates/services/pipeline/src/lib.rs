@@ -20,6 +20,7 @@ mod condition;
 mod cost;
 mod definition;
 mod expression;
+mod failed_items;
 mod functions;
 mod output_check;
 mod plan;

@@ -15,6 +15,7 @@ use service::task::{InputRecord, Rejected};
 
 use crate::clock::{GroupClock, StepRemedy};
 use crate::expression::{Scope, parse_payload};
+use crate::failed_items::FailedItems;
 use crate::plan::{ALL_FIELDS, Plan, WINDOW_FIELDS, WindowPlan};
 use crate::sparkplug::{self, Birth};
 use crate::state::{BATCH, BIRTH, Batch, Changes, Entries, GROUP, Group, InputClock, State};
@@ -200,7 +201,18 @@ impl Processor {
 
     /// Processes a record, after [`Self::advance`] to its timestamp. `now_ms` is the wall clock.
     pub(crate) fn push(&mut self, input: InputRecord, now_ms: i64, output: &mut Output) -> Outcome {
-        self.process(&input, now_ms, output).unwrap_or_else(|reason| {
+        self.push_items(input, None, now_ms, output)
+    }
+
+    /// Like [`Self::push`], but a replay can limit `for_each` to the items that have failed.
+    pub(crate) fn push_items(
+        &mut self,
+        input: InputRecord,
+        only: Option<&FailedItems>,
+        now_ms: i64,
+        output: &mut Output,
+    ) -> Outcome {
+        self.process(&input, only, now_ms, output).unwrap_or_else(|reason| {
             output.bytes += input.record.size();
             output.rejected.push(input.reject(reason));
             Outcome::Rejected
@@ -210,6 +222,7 @@ impl Processor {
     fn process(
         &mut self,
         input: &InputRecord,
+        only: Option<&FailedItems>,
         now_ms: i64,
         output: &mut Output,
     ) -> Result<Outcome, String> {
@@ -241,20 +254,23 @@ impl Processor {
         let Some(for_each) = &plan.for_each else {
             return self.apply(&scope, input, now_ms, output);
         };
-        let (mut outcome, mut failures) = (Outcome::Filtered, Vec::new());
+        let (mut outcome, mut failures) = (Outcome::Filtered, FailedItems::default());
         for (index, item) in for_each.items(&scope)?.into_iter().enumerate() {
+            if only.is_some_and(|only| !only.contains(index)) {
+                continue;
+            }
             if self.is_commit_full(output, ITEMS_FACTOR) {
-                return Err(format!("the results from item {index} on do not fit into one commit"));
+                failures.push(index, "the results do not fit into one commit".to_owned());
+                continue;
             }
             scope.bind("item", item);
             match self.apply(&scope, input, now_ms, output) {
                 Ok(own) if own == Outcome::Dropped || outcome == Outcome::Filtered => outcome = own,
                 Ok(_) => {}
-                Err(reason) => failures.push((index, reason)),
+                Err(reason) => failures.push(index, reason),
             }
         }
-        let Some((index, reason)) = failures.first() else { return Ok(outcome) };
-        Err(format!("{} of the items failed, first item {index}: {reason}", failures.len()))
+        failures.describe().map_or(Ok(outcome), Err)
     }
 
     /// Processes a record or one of its items. An error leaves the windows, the batches and the output

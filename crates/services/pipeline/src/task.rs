@@ -22,6 +22,7 @@ use service::{LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::time::Instant;
 
 use crate::Plan;
+use crate::failed_items::FailedItems;
 use crate::output_check::{OutputCheck, refusal};
 use crate::processor::{Outcome, Output, Processor};
 use crate::sparkplug::birth_subject;
@@ -289,12 +290,13 @@ impl Attempt {
             let began = Instant::now();
             // A dead letter without a position is a result that the output stream has refused.
             let to = letter.local_subject().filter(|to| letter.position.is_none() && is_output(to));
+            let items = FailedItems::parse(&letter.reason);
             let outcome = if let Some(to) = to {
                 self.output.push(to, letter.record, false);
                 Outcome::Used
             } else if let Some(input) = letter.into_input(&plan.definition.input) {
                 self.look_up_birth(&input.subject, now_ms());
-                self.processor.push(input, now_ms(), &mut self.output)
+                self.processor.push_items(input, items.as_ref(), now_ms(), &mut self.output)
             } else {
                 Outcome::Filtered
             };

@@ -9,6 +9,7 @@ use model::subject::Subject;
 use serde_json::{Value as Json, json};
 use service::task::{Input, InputRecord, Start, SubjectTemplate};
 
+use crate::failed_items::FailedItems;
 use crate::processor::{Output, Processor};
 use crate::state::InputClock;
 use crate::{BatchDefinition, Definition, Plan, WindowDefinition, find_cycle, run_samples};
@@ -403,8 +404,19 @@ fn failed_item_gives_one_dead_letter_and_keeps_the_other_results() {
     let (results, errors) =
         run(Definition { for_each, filter, ..plain() }, vec![record("a", 1, &items)]);
     assert_eq!(results, [json!({ "v": 2 }), json!({ "v": 3 })]);
-    assert!(
-        errors.len() == 1 && errors[0].starts_with("2 of the items failed, first item 2"),
-        "{errors:?}"
-    );
+    assert!(errors.len() == 1 && errors[0].starts_with("failed items 2-3: "), "{errors:?}");
+}
+
+fn processor(definition: Definition) -> Processor {
+    Processor::new(Plan::compile(definition).unwrap().into(), InputClock::default(), None)
+}
+
+#[test]
+fn replay_takes_only_the_failed_items() {
+    let each = || Definition { for_each: Some("value".to_owned()), ..plain() };
+    let input = || record("a", 1, &json!([0, true, 2, 3, true]));
+    let errors = run(Definition { filter: Some("item".to_owned()), ..each() }, vec![input()]).1;
+    let (items, mut output) = (FailedItems::parse(&errors[0]), Output::default());
+    processor(each()).push_items(input(), items.as_ref(), NOW_MS, &mut output);
+    assert_eq!(Vec::from_iter(output.records.iter().map(|one| one.1.payload())), ["0", "2", "3"]);
 }
