@@ -326,6 +326,24 @@ impl Processor {
         }
     }
 
+    /// Forgets the aliases of a birth that is older than the certificate, unless the input has the births.
+    /// Other births can have come between the two.
+    pub(crate) fn forget_stale_aliases(&mut self, birth: &Subject, certificate_ms: i64) {
+        if self.plan.definition.input.filter.matches(birth) {
+            return;
+        }
+        let subject = birth.to_string();
+        if let Some(known) = self.state.births.0.get_mut(&subject)
+            && known.timestamp_ms < certificate_ms
+            && !known.names.is_empty()
+        {
+            self.state_bytes -= known.bytes(&subject);
+            known.names.clear();
+            let known = std::mem::take(known);
+            self.insert_birth(subject, known);
+        }
+    }
+
     /// Replaces the last birth of an edge node or a device. The old one is forgotten even if the new one
     /// is rejected, because its aliases can have another meaning now.
     pub(crate) fn remember_birth(

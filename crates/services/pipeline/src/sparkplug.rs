@@ -98,7 +98,7 @@ pub(crate) struct Birth {
     pub(crate) timestamp_ms: i64,
     /// The name of each alias.
     #[serde(rename = "a")]
-    names: BTreeMap<u64, String>,
+    pub(crate) names: BTreeMap<u64, String>,
     /// The data type of each name.
     #[serde(rename = "t")]
     types: BTreeMap<String, u32>,

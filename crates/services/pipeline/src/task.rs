@@ -365,6 +365,7 @@ impl Attempt {
     fn look_up_birth(&mut self, subject: &Subject, message_ms: i64) -> Option<()> {
         let birth = self.plan.decodes_sparkplug().then(|| birth_subject(subject))??;
         let certificate = self.system.with_handle(|handle, _| handle.birth_certificate(&birth))?;
+        self.processor.forget_stale_aliases(&birth, certificate.timestamp_ms);
         if !self.processor.needs_certificate(&birth, certificate.timestamp_ms, message_ms) {
             return None;
         }

@@ -420,3 +420,21 @@ fn replay_takes_only_the_failed_items() {
     processor(each()).push_items(input(), items.as_ref(), NOW_MS, &mut output);
     assert_eq!(Vec::from_iter(output.records.iter().map(|one| one.1.payload())), ["0", "2", "3"]);
 }
+
+#[test]
+fn later_certificate_invalidates_aliases_unless_the_input_has_the_births() {
+    let cases = [("spBv1.0/g/NDATA/#", 1, 0), ("spBv1.0/g/NDATA/#", 3, 1), ("spBv1.0/#", 3, 0)];
+    for (from, certificate_ms, letters) in cases {
+        let text = Some("sparkplug.values".to_owned());
+        let mut processor = processor(Definition { text, ..definition(from, "out") });
+        let (birth, mut output) = (subject("spBv1.0/g/NBIRTH/n"), Output::default());
+        // The metric T has the alias 1 and the type Int32.
+        let declaration = record("a", 1, &"\x12\x07\x0a\x01T\x10\x01\x20\x03").record;
+        processor.remember_birth(&birth, &declaration).unwrap();
+        processor.forget_stale_aliases(&birth, certificate_ms);
+        let mut data = record("a", 2, &"\x12\x04\x10\x01\x50\x07");
+        data.subject = subject("spBv1.0/g/NDATA/n");
+        processor.push(data, NOW_MS, &mut output);
+        assert_eq!(output.rejected.len(), letters, "{from}");
+    }
+}
