@@ -135,6 +135,9 @@ impl Expression {
             {
                 Ok(Value::Null)
             }
+            Err(ExecutionError::UnexpectedType { got, .. }) if got == "null_type" => {
+                Ok(Value::Null)
+            }
             result => result,
         });
         self.convert(&value?)
@@ -217,8 +220,11 @@ fn link(
             operands.extend([&mut inner.iter_range, &mut inner.accu_init]);
         }
         Expr::Call(call) => {
-            functions::link(call)?;
+            functions::link(call, bound)?;
             operands.extend(call.target.as_deref_mut().into_iter().chain(&mut call.args));
+        }
+        Expr::Select(select) if functions::is_text(&select.operand, bound) => {
+            return Err(format!("a text has no fields; use value.{} for JSON", select.field));
         }
         Expr::Select(select) => operands.push(&mut select.operand),
         Expr::List(list) => operands.extend(&mut list.elements),

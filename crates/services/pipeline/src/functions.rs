@@ -7,7 +7,7 @@ pub(crate) mod time;
 
 use std::sync::{Arc, LazyLock};
 
-use cel::common::ast::{CallExpr, Expr, LiteralValue};
+use cel::common::ast::{CallExpr, Expr, LiteralValue, operators as op};
 use cel::common::types::{
     CelBytes, CelDouble, CelInt, CelList, CelOptional, CelString, CelUInt, DYN_TYPE,
 };
@@ -54,13 +54,14 @@ fn declare(environment: &mut Env) -> Result<(), DeclarationError> {
 }
 
 /// Checks a parsed call, and directs it to the function that implements it.
-pub(crate) fn link(call: &mut CallExpr) -> Result<(), String> {
+pub(crate) fn link(call: &mut CallExpr, bound: &[&str]) -> Result<(), String> {
     if let Some(IdedExpr { expr: Expr::Ident(namespace), .. }) = call.target.as_deref()
         && NAMESPACES.contains(&namespace.as_str())
     {
         call.func_name = format!("{namespace}.{}", call.func_name);
         call.target = None;
     }
+    check_operands(call, bound)?;
     let is_name = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '.');
     if !call.func_name.chars().all(is_name) {
         arithmetic::link(call);
@@ -74,6 +75,42 @@ pub(crate) fn link(call: &mut CallExpr) -> Result<(), String> {
         redirect(call, CALL_COSTLY);
     }
     Ok(())
+}
+
+/// Returns `true` for a variable or a token that is always a text. `bound` has the variables of macros.
+pub(crate) fn is_text(node: &IdedExpr, bound: &[&str]) -> bool {
+    let is_variable = |node: &IdedExpr, name: &str| {
+        matches!(&node.expr, Expr::Ident(own) if own == name) && !bound.contains(&name)
+    };
+    if let Expr::Call(call) = &node.expr {
+        return call.func_name == op::INDEX && is_variable(&call.args[0], "tokens");
+    }
+    ["payload", "subject", "key"].into_iter().any(|name| is_variable(node, name))
+}
+
+/// Finds common mistakes that the samples of [`check`] do not show.
+fn check_operands(call: &CallExpr, bound: &[&str]) -> Result<(), &'static str> {
+    let name = call.func_name.as_str();
+    let has_text =
+        call.target.as_deref().into_iter().chain(&call.args).any(|one| is_text(one, bound));
+    let reads_bytes = name.ends_with("BE") || name.ends_with("LE");
+    match call.args.get(1).map(|second| &second.expr) {
+        _ if has_text && [op::SUBSTRACT, op::MULTIPLY, op::DIVIDE, op::MODULO].contains(&name) => {
+            Err("a text is not a number; convert it with double()")
+        }
+        _ if has_text && reads_bytes => Err("a text has no binary numbers; use raw"),
+        Some(Expr::Literal(LiteralValue::Int(length)))
+            if reads_bytes && !(1..=8_i64).contains(length.inner()) =>
+        {
+            Err("the length of a binary number must be 1 to 8 bytes")
+        }
+        Some(Expr::Literal(LiteralValue::String(format)))
+            if name == "parseTime" && !format.inner().contains('%') =>
+        {
+            Err("the format of parseTime needs fields such as %Y-%m-%d %H:%M:%S")
+        }
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Makes a call go to another function, which gets the original name as its last argument.

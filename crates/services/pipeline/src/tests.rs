@@ -350,6 +350,9 @@ fn functions_and_operators_compute_their_results() {
         ("value.absent.field", Json::Null),
         ("value.none.field", Json::Null),
         ("2 * value.none", Json::Null),
+        ("value.none.map(x, x)", Json::Null),
+        ("value.none ? 1 : 0", Json::Null),
+        ("[value].map(key, key.t)", json!([20])),
         ("tokens[5]", Json::Null),
     ];
     for (source, expected) in cases {
@@ -373,6 +376,11 @@ fn wrong_calls_are_refused_with_the_definition() {
         ("payload.matches('(')", "invalid regular expression"),
         ("payload.matches('(a{100}){100}')", "invalid regular expression"),
         ("parseTime(payload, '%F', 'Berlin')", "time zone"),
+        ("payload.temp", "use value.temp"),
+        ("tokens[1] * 2", "not a number"),
+        ("payload.intBE(0, 2)", "use raw"),
+        ("raw.intBE(0, 16)", "1 to 8 bytes"),
+        ("parseTime(payload, 'yyyy-MM-dd', 'UTC')", "%Y"),
         ("item.a", "`item`"),
     ];
     for (source, expected) in cases {
