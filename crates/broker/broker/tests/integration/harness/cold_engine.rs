@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 use storage::{
-    CommitCallback, Damage, Engine, EngineStats, LoadTask, LogId, Offset, ReadError, ReadLimits,
-    StoredBatch, SubjectSpan, WriteBatch,
+    CommitCallback, Damage, Engine, EngineStats, LoadTask, LogId, LogPart, Offset, PartRequest,
+    ReadError, ReadLimits, StoredBatch, SubjectSpan, WriteBatch,
 };
 
 /// If this environment variable is set, every [`super::TestBroker`] runs on a [`ColdEngine`].
@@ -59,6 +59,13 @@ impl Engine for ColdEngine {
     }
 
     delegate_reads!();
+
+    fn export(&self, log: LogId, request: &PartRequest) -> Result<LogPart, ReadError> {
+        if !storage::may_block() {
+            return Err(ReadError::NotResident);
+        }
+        self.inner.export(log, request)
+    }
 
     fn damage(&self) -> Vec<Damage> {
         self.inner.damage()
