@@ -83,8 +83,10 @@ export class Server {
     const sync = `[sync]
 hub = "nats-leaf://127.0.0.1:${this.ports.leafnode}"
 site = "${name}"
-password = "${ADMIN.password}"
 up = ["store/#"]
+
+[leafnode]
+password = "${ADMIN.password}"
 `;
     await this.launchServer(join(this.directory, name), [], sync);
   }
