@@ -235,6 +235,10 @@ class Server:
                 return int(line.split()[1]) * 1024
         raise AssertionError("no VmRSS")
 
+    def anonymous_bytes(self):
+        """Returns the resident memory without the pages of the program, which vary by tens of megabytes."""
+        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("RssAnon:")[1].split()[0]) * 1024
+
     def cpu_seconds(self):
         """Returns the user and system time of the process."""
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()

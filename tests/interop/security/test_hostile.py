@@ -101,7 +101,7 @@ class BackgroundClients:
     def __enter__(self):
         self.thread.start()
         self._wait_for_round()
-        self.rss = self.server.rss_bytes()
+        self.rss = self.server.anonymous_bytes()
         return self
 
     def __exit__(self, kind, *_):
@@ -114,7 +114,7 @@ class BackgroundClients:
                 raise self.failure
             # One slow round is tolerated, because the machine may pause briefly.
             assert self.slowest[0] < 2 and self.slowest[1] < 5, f"{self.slowest} s for a round"
-            grown = self.server.rss_bytes() - self.rss
+            grown = self.server.anonymous_bytes() - self.rss
             assert grown < 24 << 20, f"memory grew by {grown >> 20} MiB"
 
 
@@ -274,10 +274,10 @@ def test_stalled_subscriber_uses_bounded_memory(robustmq, token):
     with RawNatsClient(robustmq.address("nats")) as stalled, RawNatsClient(robustmq.address("nats")) as publisher:
         stalled.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         stalled.send(f"SUB stuck.{token} 1\r\n").ping()
-        before = robustmq.rss_bytes()
+        before = robustmq.anonymous_bytes()
         block = b"x" * 500_000
         for _ in range(600):
             publisher.send(b"PUB stuck.%s %d\r\n" % (token.encode(), len(block)) + block + b"\r\n")
         publisher.ping()
-        grown = robustmq.rss_bytes() - before
+        grown = robustmq.anonymous_bytes() - before
         assert grown < 128 << 20, f"{grown >> 20} MiB for one slow reader of 300 MB"

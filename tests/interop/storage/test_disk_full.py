@@ -418,7 +418,7 @@ def low_memory(tmp_path):
 
 
 def test_transient_messages_stay_within_memory_budget(low_memory):
-    before = low_memory.rss_bytes()
+    before = low_memory.anonymous_bytes()
     connection = connect(low_memory.address("amqp"))
     channel = connection.channel()
     channel.confirm_delivery()
@@ -429,7 +429,7 @@ def test_transient_messages_stay_within_memory_budget(low_memory):
             channel.basic_publish("", "q", BODY)
             accepted += 1
     assert 50 <= accepted <= 500, accepted
-    grown = low_memory.rss_bytes() - before
+    grown = low_memory.anonymous_bytes() - before
     assert grown < 96 << 20, f"{grown} bytes"
     budget = metric(low_memory, "robust_memory_budget_bytes")
     assert budget == 48 << 20

@@ -159,12 +159,12 @@ def test_replay_applies_backpressure_to_stalled_client(broker, token):
     with Client(address) as publisher, Client(address) as reader:
         for _ in range(400):
             publisher.publish(f"orders/{token}", body, 1)
-        before = broker.rss_bytes()
+        before = broker.anonymous_bytes()
         reader.paho.loop_stop()
         # The client has stopped reading its socket, so it sees the SUBACK later.
         reader.paho.subscribe(f"$stream/orders@first/orders/{token}", 0)
         let_time_pass(1, "without backpressure, the server would buffer 20 MB in this time")
-        assert broker.rss_bytes() - before < 10_000_000
+        assert broker.anonymous_bytes() - before < 10_000_000
         reader.paho.loop_start()
         assert len(reader.take(400)) == 400
 
