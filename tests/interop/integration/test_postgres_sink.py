@@ -44,9 +44,9 @@ def send_numbers(server, values):
     send(server, [("out/a", value) for value in values])
 
 
-def wait_for_numbers(database, schema, expected):
+def wait_for_numbers(database, schema, expected, order="id"):
     wait_until(lambda: database.count(f"{schema}.numbers") >= len(expected), "the rows arrive", 30)
-    assert [row["n"] for row in database.rows(f"SELECT n FROM {schema}.numbers ORDER BY id")] == list(expected)
+    assert [row["n"] for row in database.rows(f"SELECT n FROM {schema}.numbers ORDER BY {order}")] == list(expected)
 
 
 def test_fields_are_converted_to_the_types_of_their_columns_over_tls(configured, database, schema, authority):
@@ -95,7 +95,8 @@ def test_table_that_refuses_every_row_gets_each_once_after_its_repair(configured
     server.kill_and_restart()
     wait_for_alarms(server, "rule_failing")
     database.execute(f"ALTER TABLE {schema}.numbers DROP CONSTRAINT small")
-    wait_for_numbers(database, schema, range(count))
+    # If the repair comes during a retry, later rows overtake those that were just refused.
+    wait_for_numbers(database, schema, range(count), order="n")
     wait_for_alarms(server)
     assert records(server, "dead-letter") == []
 
