@@ -106,7 +106,7 @@ async fn alter_all(
         }
         resources.push(Resource { kind, name, changes, error });
     }
-    let mut streams = cx.streams(Some(streams), false).await.into_iter();
+    let mut streams = cx.streams(streams, false).await.into_iter();
     for at in lookup_indexes {
         let resource = &mut resources[at];
         let changed = found(streams.next()).and_then(|status| {
@@ -185,7 +185,10 @@ fn alter_request(stream: StreamRef, retention: Retention, dry_run: bool) -> Requ
 
 /// Gives the brokers' new defaults to the topics that inherit them.
 async fn apply_defaults(cx: &TaskContext) -> Result<(), ConfigError> {
-    let mut streams = cx.streams(None, false).await;
+    let mut streams = cx.all_streams(false).await.map_err(|error| {
+        let text = format!("the defaults were stored, but not applied: {error}; retry later");
+        (ErrorCode::KafkaStorageError, text)
+    })?;
     streams.retain(|status| {
         status.retention.rules.as_ref().is_some_and(|rules| rules.inherits_defaults)
     });

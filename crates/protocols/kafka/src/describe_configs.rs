@@ -57,7 +57,7 @@ pub(crate) async fn describe(
         };
         results[at] = result_of(&request, at, configs);
     }
-    let mut streams = cx.streams(Some(streams), false).await.into_iter();
+    let mut streams = cx.streams(streams, false).await.into_iter();
     for at in topics {
         results[at] = result_of(&request, at, topic_configs(streams.next(), cx.node()));
     }
@@ -93,7 +93,9 @@ fn topic_configs(status: Option<StreamStatus>, node: &Node) -> Configs {
 pub(crate) fn found(status: Option<StreamStatus>) -> Result<StreamStatus, ConfigError> {
     match status {
         Some(StreamStatus { error: Some(error), requested, .. }) => {
-            Err((error::code(&error, &requested), "topic not found or not accessible".to_owned()))
+            let text = error::message(&error)
+                .unwrap_or_else(|| "topic not found or not accessible".to_owned());
+            Err((error::code(&error, &requested), text))
         }
         Some(status) => Ok(status),
         None => Err((

@@ -9,7 +9,8 @@ use kafka_codec::messages::{DescribeTopicPartitionsRequest, DescribeTopicPartiti
 use kafka_codec::{ErrorCode, Uuid};
 
 use crate::error;
-use crate::metadata::{is_topic_name, text, topic_operations};
+use crate::handler::RequestStatus;
+use crate::metadata::{describe, is_topic_name, text, topic_operations};
 use crate::placement::Placement;
 use crate::task::TaskContext;
 
@@ -19,7 +20,7 @@ const PAGE_MAX: u32 = 2000;
 pub(crate) async fn handle(
     request: DescribeTopicPartitionsRequest,
     cx: TaskContext,
-) -> DescribeTopicPartitionsResponse {
+) -> RequestStatus {
     // The topic name and partition at which this page starts.
     let from = request.cursor.map_or((Bytes::new(), 0), |cursor| {
         let partition = u32::try_from(cursor.partition_index).unwrap_or_default();
@@ -34,7 +35,10 @@ pub(crate) async fn handle(
     names.retain(|name| *name >= from.0);
     let (valid, invalid): (Vec<_>, _) = names.into_iter().partition(|name| is_topic_name(name));
     let requested = (!lists_all).then(|| valid.into_iter().map(StreamRef::Name).collect());
-    let mut streams = cx.streams(requested, lists_all).await;
+    let mut streams = match describe(requested, false, &cx).await {
+        Ok(streams) => streams,
+        Err(close) => return RequestStatus::Close(close),
+    };
     let placement = Placement::of(&cx.peer);
     streams.sort_by(|a, b| a.name.cmp(&b.name));
     let mut response = DescribeTopicPartitionsResponse::default();
@@ -63,7 +67,7 @@ pub(crate) async fn handle(
             break;
         }
     }
-    response
+    response.into()
 }
 
 /// Returns the name under which the stream was requested, even if the stream does not exist.

@@ -1,6 +1,6 @@
 //! Metadata.
 
-use broker_api::{RequestError, StreamRef, StreamStatus};
+use broker_api::{Close, RequestError, StreamRef, StreamStatus};
 use bytes::Bytes;
 use hashbrown::HashSet;
 use kafka_codec::messages::metadata_request::MetadataRequestTopic;
@@ -10,6 +10,7 @@ use kafka_codec::messages::metadata_response::{
 use kafka_codec::messages::{MetadataRequest, MetadataResponse};
 use kafka_codec::{ErrorCode, Text, Uuid};
 
+use crate::handler::RequestStatus;
 use crate::placement::Placement;
 use crate::task::TaskContext;
 use crate::{cluster, error};
@@ -31,7 +32,7 @@ pub(crate) const LEADER_EPOCH: i32 = 0;
 /// The maximum length of a topic name.
 const NAME_BYTES_MAX: usize = 249;
 
-pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> MetadataResponse {
+pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> RequestStatus {
     let mut invalid = Vec::new();
     // Versions up to 3 lack this field, so only the node's configuration decides.
     let allowed = cx.version() < 4 || request.allow_auto_topic_creation;
@@ -42,10 +43,11 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Metadat
         Some(topics) if topics.is_empty() && cx.version() == 0 => None,
         Some(topics) => Some(requested_streams(topics, &mut invalid)),
     };
-    // A list of all topics includes the stored subjects.
     let lists_all = requested.is_none();
-    let create = create || lists_all;
-    let streams = cx.streams(requested, create).await;
+    let streams = match describe(requested, create, &cx).await {
+        Ok(streams) => streams,
+        Err(close) => return RequestStatus::Close(close),
+    };
     let placement = Placement::of(&cx.peer);
     // The stream of a stream queue can have a name that Kafka clients cannot use.
     let mut topics: Vec<_> = streams
@@ -60,7 +62,7 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Metadat
         port: broker.port,
         rack: broker.rack.as_deref().map(Text::from),
     });
-    MetadataResponse {
+    RequestStatus::respond(MetadataResponse {
         brokers: brokers.collect(),
         cluster_id: Some(Text::from(cx.node().cluster_id.as_str())),
         controller_id: placement.controller(),
@@ -69,6 +71,21 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Metadat
             request.include_cluster_authorized_operations,
         ),
         ..Default::default()
+    })
+}
+
+/// Describes the requested topics, or all with `None`. A response cannot say that the list of all
+/// topics is unavailable, so the connection closes instead, which makes the client ask again.
+pub(crate) async fn describe(
+    requested: Option<Vec<StreamRef>>,
+    create: bool,
+    cx: &TaskContext,
+) -> Result<Vec<StreamStatus>, Close> {
+    let close =
+        |error: RequestError| Close::Rejected(format!("failed to list the topics: {error}"));
+    match requested {
+        Some(streams) => Ok(cx.streams(streams, create).await),
+        None => cx.all_streams(true).await.map_err(close),
     }
 }
 

@@ -4,7 +4,7 @@
 //! offsets. The handler translates IDs to names, sends a version 9 request to the coordinator and
 //! translates the result back.
 
-use broker_api::{Reply, Request, StreamRef};
+use broker_api::{Reply, Request, RequestError, StreamRef};
 use hashbrown::HashMap;
 use kafka_codec::messages::offset_fetch_request::OffsetFetchRequestTopics;
 use kafka_codec::messages::offset_fetch_response::{
@@ -23,18 +23,37 @@ pub(crate) const LAST_BY_NAME: i16 = 9;
 
 type TopicNames = HashMap<Uuid, Text>;
 
-/// Executes topic lookups, and returns the names by topic ID.
-async fn find_names(lookups: Vec<Request>, cx: &TaskContext) -> TopicNames {
-    let replies = cx.calls.call_all(lookups).await;
-    let streams = |reply| if let Reply::Streams(streams) = reply { streams } else { Vec::new() };
-    let known = replies.into_iter().flat_map(streams).filter(|stream| stream.error.is_none());
-    known.map(|stream| (Uuid(stream.id), text(&stream.name))).collect()
+/// Executes topic lookups, and returns the names by topic ID, or `None` if it is unknown whether a
+/// topic exists.
+async fn find_names(lookups: Vec<Request>, cx: &TaskContext) -> Option<TopicNames> {
+    let mut names = TopicNames::new();
+    for reply in cx.calls.call_all(lookups).await {
+        let Reply::Streams(streams) = reply else { return None };
+        if streams.iter().any(|stream| stream.error == Some(RequestError::ShardUnavailable)) {
+            return None;
+        }
+        let known = streams.iter().filter(|stream| stream.error.is_none());
+        names.extend(known.map(|stream| (Uuid(stream.id), text(&stream.name))));
+    }
+    Some(names)
 }
 
 pub(crate) async fn fetch(request: OffsetFetchRequest, cx: &TaskContext) -> OffsetFetchResponse {
+    let groups = fetch_groups(&request, cx).await.unwrap_or_else(|| {
+        let failure = || Reply::Error(RequestError::ShardUnavailable);
+        request.groups.iter().map(|group| group_result(&group.group_id, failure())).collect()
+    });
+    OffsetFetchResponse { groups, ..Default::default() }
+}
+
+/// Returns the result of each group, or `None` if a lookup of topics has failed.
+async fn fetch_groups(
+    request: &OffsetFetchRequest,
+    cx: &TaskContext,
+) -> Option<Vec<OffsetFetchResponseGroup>> {
     let topics = request.groups.iter().filter_map(|group| group.topics.as_ref()).flatten();
     let lookups = look_up(topics.map(|topic| StreamRef::Id(topic.topic_id.0)));
-    let mut names = find_names(lookups, cx).await;
+    let mut names = find_names(lookups, cx).await?;
     let (mut pending, mut groups) = (Vec::new(), Vec::new());
     for group in &request.groups {
         let mut one = group.clone();
@@ -60,7 +79,7 @@ pub(crate) async fn fetch(request: OffsetFetchRequest, cx: &TaskContext) -> Offs
         request.groups.iter().zip(&groups).filter(|(requested, _)| requested.topics.is_none());
     let lookups =
         look_up(all.flat_map(|(_, group)| &group.topics).map(|topic| by_name(&topic.name)));
-    names.extend(find_names(lookups, cx).await);
+    names.extend(find_names(lookups, cx).await?);
     let ids: HashMap<&Text, Uuid> = names.iter().map(|(id, name)| (name, *id)).collect();
     for (requested, group) in request.groups.iter().zip(&mut groups) {
         let mut fetched = std::mem::take(&mut group.topics).into_iter();
@@ -72,7 +91,7 @@ pub(crate) async fn fetch(request: OffsetFetchRequest, cx: &TaskContext) -> Offs
             }
         };
     }
-    OffsetFetchResponse { groups, ..Default::default() }
+    Some(groups)
 }
 
 /// Returns the coordinator's result for a group, with topic names.

@@ -82,7 +82,7 @@ pub(crate) fn describe(request: &DescribeQuorumRequest, cx: &RequestContext<'_>)
 pub(crate) async fn elect(request: ElectLeadersRequest, cx: TaskContext) -> ElectLeadersResponse {
     let topics = request.topic_partitions.unwrap_or_default();
     let streams = topics.iter().map(|topic| StreamRef::Name(topic.topic.bytes().clone())).collect();
-    let mut streams = cx.streams(Some(streams), false).await.into_iter();
+    let mut streams = cx.streams(streams, false).await.into_iter();
     let results = topics.into_iter().map(|asked| {
         let count = found(streams.next()).map(|status| status.partitions);
         let results = asked.partitions.iter().map(|&partition_id| {

@@ -34,7 +34,7 @@ pub(crate) async fn alter(
 ) -> AlterPartitionReassignmentsResponse {
     let names =
         request.topics.iter().map(|topic| StreamRef::Name(topic.name.bytes().clone())).collect();
-    let mut streams = cx.streams(Some(names), false).await.into_iter();
+    let mut streams = cx.streams(names, false).await.into_iter();
     let mut responses = Vec::new();
     for topic in request.topics {
         let (stream, mut partitions) = (found(streams.next()), Vec::new());

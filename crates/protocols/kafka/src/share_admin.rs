@@ -108,7 +108,11 @@ pub(crate) async fn describe(
                     partition.error_code = code_of(&reply, &topic.topic_name);
                 }
             }
-            topic.partitions.retain(|partition| !lists_all || partition.start_offset >= 0);
+            topic.partitions.retain(|partition| {
+                let is_unavailable =
+                    partition.error_code == ErrorCode::NotLeaderOrFollower.number();
+                !lists_all || partition.start_offset >= 0 || is_unavailable
+            });
         }
         group.topics.retain(|topic| !lists_all || !topic.partitions.is_empty());
     }

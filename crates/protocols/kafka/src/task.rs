@@ -4,11 +4,13 @@
 use std::task::Poll;
 
 use broker_api::{
-    Calls, Node, Peer, Reply, ReplyFuture, Request, RequestId, ServiceRequest, StreamRef,
-    StreamRequest, StreamStatus, Task,
+    Calls, Node, Peer, Reply, ReplyFuture, Request, RequestError, RequestId, Retention,
+    ServiceRequest, StreamRef, StreamRequest, StreamStatus, Task,
 };
+use bytes::Bytes;
 use kafka_codec::{ApiKey, RequestHeader};
 
+use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 
 /// The number of broker requests that [`TaskContext::call_each`] has in flight. Each takes about 1 KiB.
@@ -42,17 +44,33 @@ impl TaskContext {
         }
     }
 
-    /// Describes streams, or all with `None`. The result is empty if the request fails as a whole.
-    pub(crate) async fn streams(
-        &self,
-        streams: Option<Vec<StreamRef>>,
-        create: bool,
-    ) -> Vec<StreamStatus> {
-        if streams.as_ref().is_some_and(Vec::is_empty) {
+    /// Describes streams. If the request fails as a whole, each of them has its error.
+    pub(crate) async fn streams(&self, streams: Vec<StreamRef>, create: bool) -> Vec<StreamStatus> {
+        if streams.is_empty() {
             return Vec::new();
         }
-        let reply = self.call(StreamRequest::Describe { streams, create }).await;
-        if let Reply::Streams(streams) = reply { streams } else { Vec::new() }
+        let request = StreamRequest::Describe { streams: Some(streams.clone()), create };
+        described(self.call(request).await).unwrap_or_else(|error| {
+            let failed = |requested| StreamStatus {
+                requested,
+                name: Bytes::new(),
+                id: [0; 16],
+                partitions: 0,
+                shards: Vec::new(),
+                internal: false,
+                retention: Retention::default(),
+                error: Some(error.clone()),
+            };
+            streams.into_iter().map(failed).collect()
+        })
+    }
+
+    /// Describes all streams, and optionally the stored subjects as topics of their own.
+    pub(crate) async fn all_streams(
+        &self,
+        with_subjects: bool,
+    ) -> Result<Vec<StreamStatus>, RequestError> {
+        described(self.call(StreamRequest::Describe { streams: None, create: with_subjects }).await)
     }
 
     /// Returns the API version of the request.
@@ -64,6 +82,10 @@ impl TaskContext {
     pub(crate) fn node(&self) -> &Node {
         &self.peer.node
     }
+}
+
+fn described(reply: Reply) -> Result<Vec<StreamStatus>, RequestError> {
+    if let Reply::Streams(streams) = reply { Ok(streams) } else { Err(error::from_reply(reply)) }
 }
 
 #[derive(Debug)]

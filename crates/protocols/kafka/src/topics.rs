@@ -173,7 +173,7 @@ pub(crate) async fn delete(request: DeleteTopicsRequest, cx: TaskContext) -> Del
         }
     }
     // The response contains both the names and the IDs of the topics.
-    let streams = cx.streams(Some(requested.clone()), false).await;
+    let streams = cx.streams(requested.clone(), false).await;
     let (mut responses, mut pending) = (Vec::new(), Vec::new());
     for (at, requested) in requested.iter().enumerate() {
         let mut response = match requested {

@@ -191,13 +191,25 @@ fn every_advertised_version_gets_a_well_formed_response() {
                 let request = request(api, version, seed);
                 let silent = matches!(&request, AnyRequest::Produce(produce) if produce.acks == 0);
                 let mut outcome = client.send(request, version);
-                let mut step = seed << 8;
+                let (mut step, mut lacks_list) = (seed << 8, false);
                 while outcome.is_ok() && !client.requests.is_empty() {
                     let (token, submitted) = client.requests.remove(0);
                     step += 1;
                     if let Some(token) = token {
-                        outcome = client.reply(token, broker(&submitted, step));
+                        let reply = broker(&submitted, step);
+                        lacks_list = matches!(
+                            (&submitted, &reply),
+                            (
+                                Request::Stream(StreamRequest::Describe { streams: None, .. }),
+                                Reply::Error(_)
+                            )
+                        );
+                        outcome = client.reply(token, reply);
                     }
+                }
+                if lacks_list && matches!(api, ApiKey::Metadata | ApiKey::DescribeTopicPartitions) {
+                    assert!(matches!(outcome, Err(Close::Rejected(_))));
+                    continue;
                 }
                 if silent {
                     assert!(client.received.is_empty());

@@ -463,3 +463,13 @@ fn repeated_group_causes_one_command() {
         assert_eq!(client.requests.len(), 1, "version {version}");
     }
 }
+
+#[test]
+fn offset_fetch_with_a_failed_lookup_is_retriable() {
+    let unknown = StreamStatus { error: Some(RequestError::ShardUnavailable), ..gone("a") };
+    for reply in [Reply::Error(RequestError::ShardUnavailable), Reply::Streams(vec![unknown])] {
+        let (_, response) = TestClient::new().exchange(offset_fetch(Some(&["a"])), 10, reply);
+        let AnyResponse::OffsetFetch(response) = response else { panic!("{response:?}") };
+        assert_eq!(response.groups[0].error_code, ErrorCode::CoordinatorNotAvailable.number());
+    }
+}

@@ -417,3 +417,25 @@ fn describe_topic_partitions_reports_unknown_topics() {
     let AnyResponse::DescribeTopicPartitions(response) = response else { panic!() };
     assert_eq!((response.topics.len(), response.topics[0].error_code), (1, 3));
 }
+
+#[test]
+fn failed_lookup_gives_each_topic_a_retriable_error() {
+    let failure = || Reply::Error(RequestError::ShardUnavailable);
+    let (_, response) = TestClient::new().exchange(metadata_request(&["a", "b"]), 12, failure());
+    let codes: Vec<_> = metadata(response).topics.iter().map(|topic| topic.error_code).collect();
+    assert_eq!(codes, [ErrorCode::LeaderNotAvailable.number(); 2]);
+
+    let delete = DeleteTopicsRequest { topic_names: vec!["a".into()], ..Default::default() };
+    let (_, response) = TestClient::new().exchange(delete, 5, failure());
+    let AnyResponse::DeleteTopics(response) = response else { panic!("{response:?}") };
+    assert_eq!(response.responses[0].error_code, ErrorCode::NotLeaderOrFollower.number());
+}
+
+#[test]
+fn failed_list_of_all_topics_closes_the_connection() {
+    let mut client = TestClient::new();
+    client.send(MetadataRequest { topics: None, ..Default::default() }, 12).unwrap();
+    let (token, _) = client.take_request();
+    assert!(client.reply(token, Reply::Error(RequestError::ShardUnavailable)).is_err());
+    assert!(client.received.is_empty());
+}
