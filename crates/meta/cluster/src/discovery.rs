@@ -95,6 +95,10 @@ async fn probe(state: Arc<NodeState>, address: String) {
                 if last_error != error.to_string() {
                     last_error = error.to_string();
                     tracing::warn!(address, "cannot reach a node of the cluster: {error}");
+                    // An election ends before the last report of a crashed leader is too old.
+                    if error.kind() == io::ErrorKind::ConnectionRefused {
+                        lock(&state.registry).expire(&address, Instant::now());
+                    }
                 }
             }
         }

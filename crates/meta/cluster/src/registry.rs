@@ -82,6 +82,14 @@ impl Registry {
         }
     }
 
+    /// Makes the node at an address offline until its next report.
+    pub(crate) fn expire(&mut self, address: &str, now: Instant) {
+        let Some(expired) = now.checked_sub(self.offline_after) else { return };
+        for (at, _) in self.reports.values_mut().filter(|(_, it)| it.node.address == address) {
+            *at = expired.min(*at);
+        }
+    }
+
     /// Returns the reports of the nodes that are online.
     pub(crate) fn online(&self, now: Instant) -> impl Iterator<Item = &Report> {
         let recent = self.reports.values().filter(move |(at, _)| now - *at < self.offline_after);
@@ -349,6 +357,19 @@ mod tests {
         // The node copies the shard to a new disk.
         view.members.push(ShardMember { is_voter: false, ..voter });
         assert!(!is_lost(&mut view, 121, 8) && !is_lost(&mut view, 900, 8));
+    }
+
+    #[test]
+    fn expired_node_is_offline_until_its_next_report() {
+        let now = Instant::now();
+        let mut registry = Registry::new(Duration::from_secs(2), now);
+        assert_eq!(registry.record(report("a", "one:1"), now), Ok(()));
+        assert_eq!(registry.record(report("b", "two:1"), now), Ok(()));
+        registry.expire("one:1", now);
+        let online: Vec<_> = registry.nodes(None, now).iter().map(|node| node.is_online).collect();
+        assert_eq!(online, [false, true]);
+        assert_eq!(registry.record(report("a", "one:1"), now), Ok(()));
+        assert_eq!(registry.online(now).count(), 2);
     }
 
     #[test]
