@@ -61,7 +61,11 @@ impl ShardRouter {
         mut outgoing: OutgoingRequest,
     ) {
         let Some(connection) = self.connections.get_mut(conn) else { return };
-        if matches!(outgoing.waiter, Waiter::None) && !connection.unflushed.contains(&shard) {
+        // The session of a Kafka producer with `acks=0` waits for the reply, but its client does not.
+        let needs_flush = matches!(outgoing.waiter, Waiter::None)
+            || (matches!(outgoing.request, Request::Write(_))
+                && is_unacknowledged(&outgoing.request));
+        if needs_flush && !connection.unflushed.contains(&shard) {
             connection.unflushed.push(shard);
         }
         let Some(path) = self.paths.get(shard) else {
@@ -343,7 +347,12 @@ impl ShardRouter {
         while let Some(retry) = self.retries.pop_front_if(|retry| retry.at <= now) {
             let DelayedRetry { conn, shard, mut outgoing, .. } = retry;
             self.end_wait(cx, conn, &mut outgoing);
-            let Some(connection) = self.connections.get_mut(conn) else { continue };
+            let Some(connection) = self.connections.get_mut(conn) else {
+                if is_unacknowledged(&outgoing.request) {
+                    self.reject(cx, shard.unwrap_or_default(), conn, outgoing);
+                }
+                continue;
+            };
             connection.retries -= 1;
             match shard {
                 Some(shard) => self.send(cx, shard, conn, outgoing),

@@ -267,6 +267,32 @@ fn returned_publish_of_a_closed_connection_reaches_its_partition() {
     assert!(fixture.router.connections.get(fixture.conn).is_none());
 }
 
+/// Sends an append as for `acks=0` and closes its connection. Shard 1 then returns it for `to`.
+fn return_last_append(to: u16) -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.place(&[1]);
+    let Request::Write(WriteRequest::Append(stored)) = append(0, 1) else { panic!() };
+    let routed = Append { ack_level: AckLevel::Routed, ..stored };
+    fixture.request(Some(1), Request::Write(WriteRequest::Append(routed)));
+    fixture.router.disconnect(fixture.now, fixture.conn, &mut fixture.worker);
+    let (id, last) = fixture.sent(1).remove(0);
+    fixture.reply(1, id, Reply::Moved(Some(ShardId(to)), last.into()));
+    fixture
+}
+
+#[test]
+fn returned_append_of_a_closed_connection_reaches_its_partition() {
+    assert!(matches!(return_last_append(2).only(2).1, Request::Write(_)));
+}
+
+#[test]
+fn delayed_append_of_a_removed_connection_is_counted() {
+    let mut fixture = return_last_append(SHARDS);
+    fixture.router.remove_closed(fixture.now, &mut fixture.worker);
+    fixture.advance(100);
+    assert_eq!(fixture.router.dropped_messages, 1);
+}
+
 #[test]
 fn publish_does_not_overtake_one_that_has_moved() {
     let mut fixture = Fixture::new();
