@@ -190,5 +190,8 @@ fn balancer_spreads_only_plain_topics_without_receivers() {
         cluster.start_balancer();
         cluster.advance_seconds(8);
         assert_eq!(logs(&cluster) > before, moves, "{case:?}");
+        let reply = cluster.request(HOME, conn(4), move_to(OLD));
+        assert!(matches!(reply, Some(Reply::Done)), "{case:?}: {reply:?}");
+        assert!(logs(&cluster) > before, "a manual move has no effect: {case:?}");
     }
 }
