@@ -14,8 +14,19 @@
 
 use std::collections::VecDeque;
 
-use broker_api::ConnId;
+use broker_api::{ConnId, PublishStage};
 use hashbrown::HashMap;
+
+use crate::context::sink::ReplyTo;
+
+/// Something that waits until all messages of a publisher were delivered or have failed.
+#[derive(Debug)]
+pub(crate) enum Successor {
+    /// The next connection of the session with this name.
+    Session(Box<[u8]>),
+    /// A `ShardRequest::AwaitPublishes`.
+    Stage(ReplyTo, Box<PublishStage>),
+}
 
 /// Identifies a write in flight. It returns to the publisher's worker after the delivery.
 #[derive(Clone, Copy, Debug)]
@@ -104,14 +115,13 @@ impl<T> PublishOrder<T> {
         Some(message)
     }
 
-    /// Records that the next connection of the named session waits for this publisher's messages.
-    pub(crate) fn add_successor(&mut self, conn: ConnId, session: Box<[u8]>) {
-        self.publishers.entry(conn).or_default().successors.push(session);
+    /// Records that a successor waits for this publisher's messages.
+    pub(crate) fn add_successor(&mut self, conn: ConnId, successor: Successor) {
+        self.publishers.entry(conn).or_default().successors.push(successor);
     }
 
-    /// Removes a publisher whose messages were all delivered, and returns the names of the sessions
-    /// that wait for it.
-    pub(crate) fn remove_if_done(&mut self, conn: ConnId) -> Vec<Box<[u8]>> {
+    /// Removes a publisher whose messages were all delivered, and returns its successors.
+    pub(crate) fn remove_if_done(&mut self, conn: ConnId) -> Vec<Successor> {
         if self
             .publishers
             .get(&conn)
@@ -135,7 +145,7 @@ struct Publisher<T> {
     ordered_writes: u32,
     /// The messages since the last ordered write, each with its size in bytes.
     held: VecDeque<(T, usize)>,
-    successors: Vec<Box<[u8]>>,
+    successors: Vec<Successor>,
 }
 
 impl<T> Default for Publisher<T> {

@@ -143,6 +143,26 @@ fn delivery_of_publishes_is_confirmed_after_an_outage_of_their_partition() {
 }
 
 #[test]
+fn storage_of_publishes_is_confirmed_only_after_their_results() {
+    for is_full in [false, true] {
+        let mut relay = Relay::new();
+        let (engine, host) = (&relay.engines[PARTITION], &mut relay.cluster.kernels[PARTITION]);
+        let publish = Publish { block_when_full: true, ..message("t", "first", AtLeastOnce) };
+        engine.hold_writes(true);
+        host.start(conn(2), Request::Publish(publish));
+        let id = host.start(conn(2), ShardRequest::AwaitPublishes(PublishStage::Stored));
+        engine.set_full(is_full);
+        engine.release_all();
+        let result = host.withhold_event("PendingWrite");
+        host.run_until_idle();
+        assert!(!host.sink.replies.contains_key(&id));
+        host.release_event(result);
+        host.run_until_idle();
+        assert_eq!(matches!(host.sink.replies[&id], Reply::Done), !is_full);
+    }
+}
+
+#[test]
 fn forwarding_is_confirmed_only_when_the_partition_has_the_publishes() {
     let mut relay = Relay::new();
     let partition = PartitionRef { stream: name("t"), partition: 0 };

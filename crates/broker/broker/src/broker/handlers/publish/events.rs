@@ -6,6 +6,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::context::{Context, EventContext};
 use crate::event::OrderEvent;
 use crate::publish::fan_out::LogCommit;
+use crate::publish::order::Successor;
 use crate::publish::write::{PendingRecord, PendingWrite, WriteEffect};
 use crate::request_context::RequestContext;
 
@@ -88,7 +89,7 @@ impl BrokerHandle {
             OrderEvent::PublishWills { conn, session, wills } => {
                 cx.requester = Some(conn);
                 wills.into_iter().for_each(|will| self.publish_will(cx, will));
-                self.order.add_successor(conn, session);
+                self.order.add_successor(conn, Successor::Session(session));
                 self.continue_release(cx, conn);
             }
         }

@@ -14,8 +14,9 @@ use crate::broker::handlers::session::will::has_will;
 use crate::context::EventContext;
 use crate::context::sink::ReplyTo;
 use crate::event::{OrderEvent, TimerEvent};
-use crate::publish::order::WriteTicket;
+use crate::publish::order::{Successor, WriteTicket};
 use crate::publish::pending::PendingPublish;
+use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
 use crate::routing::router::{Route, count_receivers};
 
@@ -115,11 +116,18 @@ impl BrokerHandle {
             released += 1;
         }
         self.limit_publisher(cx, conn);
-        for session in self.order.remove_if_done(conn) {
+        for successor in self.order.remove_if_done(conn) {
             cx.sink.flush();
-            let wills = self.broker.lock().sessions.end_drain(cx, &session);
-            if !wills.is_empty() {
-                cx.post(self.worker, OrderEvent::PublishWills { conn, session, wills });
+            match successor {
+                Successor::Stage(reply_to, stage) => {
+                    cx.post(self.worker, RelayEvent::PublishesStored(reply_to, stage));
+                }
+                Successor::Session(session) => {
+                    let wills = self.broker.lock().sessions.end_drain(cx, &session);
+                    if !wills.is_empty() {
+                        cx.post(self.worker, OrderEvent::PublishWills { conn, session, wills });
+                    }
+                }
             }
         }
         released == limit && self.order.must_hold(conn)
@@ -161,7 +169,7 @@ impl BrokerHandle {
         state.session_handler().attach_session(cx, reply_to, attach);
         state.sessions.defer_wills(&name);
         drop(state);
-        self.order.add_successor(reply_to.conn, name);
+        self.order.add_successor(reply_to.conn, Successor::Session(name));
         self.continue_release(cx, reply_to.conn);
     }
 
@@ -187,7 +195,7 @@ impl BrokerHandle {
         state.session_handler().detach_session(cx, reply_to, detach);
         state.sessions.defer_wills(&name);
         drop(state);
-        self.order.add_successor(conn, name);
+        self.order.add_successor(conn, Successor::Session(name));
         self.continue_release(cx, conn);
     }
 

@@ -10,6 +10,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
+use crate::publish::order::Successor;
 use crate::publish::pending_relay::RelayEvent;
 use crate::request_context::RequestContext;
 use crate::sharding::moves::ParkedRequest;
@@ -44,7 +45,13 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         stage: &PublishStage,
     ) {
-        let (state, conn) = (&mut *self.broker.lock(), reply_to.conn);
+        let conn = reply_to.conn;
+        // A failed write blocks its publishes only when the worker of its log has seen the result.
+        if self.order.is_pending(conn) {
+            let successor = Successor::Stage(reply_to, Box::new(stage.clone()));
+            return self.order.add_successor(conn, successor);
+        }
+        let state = &mut *self.broker.lock();
         match stage {
             PublishStage::Stored | PublishStage::Forwarded(_) if state.blocked.contains(conn) => {
                 return cx.reject(reply_to, RequestError::ResourceExhausted);
