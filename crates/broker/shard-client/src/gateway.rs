@@ -165,6 +165,11 @@ impl Gateway {
         (self.leader.epoch().is_some() || is_linked) && self.resumption.handover_step().is_none()
     }
 
+    /// Returns `true` if a write of a connection is held for the next brokers.
+    pub(crate) fn holds_write(&self, conn: ConnId) -> bool {
+        self.resumption.holds_write(conn)
+    }
+
     /// Returns `true` if no more requests must be read from clients or executed for now.
     pub fn is_congested(&self) -> bool {
         self.uplink.as_ref().map_or_else(|| self.leader.is_congested(), Uplink::is_congested)

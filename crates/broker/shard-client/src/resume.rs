@@ -245,6 +245,10 @@ impl Resumption {
         Some(self.connections.get(&conn)?.generation.is_some_and(|own| own != self.generation))
     }
 
+    pub(crate) fn holds_write(&self, conn: ConnId) -> bool {
+        self.connections.get(&conn).is_some_and(|connection| connection.holds_write())
+    }
+
     /// Makes a connection whose brokers are gone wait for the next ones, or closes it.
     pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, host: &mut dyn Host) {
         let (handed_over, mut requeues_lost, mut in_flight) = (self.handed_over, false, 0);

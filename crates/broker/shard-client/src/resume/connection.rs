@@ -259,6 +259,10 @@ impl ResumableConnection {
         self.sent.iter().any(|sent| sent.is_prompt)
     }
 
+    pub(super) fn holds_write(&self) -> bool {
+        self.held.iter().any(|held| broker::is_routed_write(&held.request))
+    }
+
     /// Returns `true` if a client waits for a held request.
     pub(super) fn is_urgent(&self) -> bool {
         self.held.iter().any(|held| is_urgent(held.id, &held.request))

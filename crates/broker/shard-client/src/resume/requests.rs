@@ -72,7 +72,9 @@ impl Recovery {
             Request::Shard(shard_request)
                 if matches!(
                     **shard_request,
-                    ShardRequest::Adopt(_) | ShardRequest::AwaitPublishes(_)
+                    ShardRequest::Adopt(_)
+                        | ShardRequest::AwaitPublishes(_)
+                        | ShardRequest::Barrier
                 ) =>
             {
                 copy(request).map_or(Self::Close, repeat)

@@ -1,6 +1,6 @@
 //! The state of a connection in the router.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
@@ -193,6 +193,10 @@ pub(super) struct Connection {
     pub(super) returned: VecDeque<Returned>,
     /// The version of the placements from which on requests have gone to the home for lack of one.
     pub(super) unplaced_since: Option<u64>,
+    /// The home has been unavailable since a time at which it had no write of the connection.
+    pub(super) is_home_drained: bool,
+    /// The shards for which requests have waited since `waiting_bytes` was last zero.
+    pub(super) waits_for: BTreeSet<ShardId>,
     /// The shards that have got requests without a reply since the session's last barrier.
     pub(super) unflushed: Vec<ShardId>,
     /// The subscriptions that can get the output of shared consumers.
@@ -234,6 +238,8 @@ impl Connection {
             move_barriers: 0,
             returned: VecDeque::new(),
             unplaced_since: None,
+            is_home_drained: true,
+            waits_for: BTreeSet::new(),
             unflushed: Vec::new(),
             subscriptions: BTreeMap::new(),
             subscribing: VecDeque::new(),

@@ -272,15 +272,21 @@ impl ShardRouter {
             return;
         }
         cx.host.notice(conn, Notice::Interrupted);
+        // A barrier stays behind the writes that the next leader will get.
+        let has_writes = connection.waits_for.contains(&shard)
+            || self.paths.get(shard).is_some_and(|path| path.gateway.holds_write(conn));
+        connection.is_home_drained = !has_writes;
         let can_end =
             |number: &u64| connection.gathers.get(number).is_some_and(|gather| gather.can_end());
         let ended: Vec<u64> = connection.gathers.keys().copied().filter(can_end).collect();
         let need_not_wait = |pending: &PendingRequest| {
+            let waiter = &pending.waiter;
+            let is_barrier =
+                matches!(waiter, Waiter::Hold(HoldReason::Barrier | HoldReason::Move(_)));
             pending.shard == shard
-                && (matches!(
-                    pending.waiter,
-                    Waiter::Any(..) | Waiter::Hold(HoldReason::Barrier | HoldReason::Move(_))
-                ) || matches!(pending.waiter, Waiter::Part(gather_number, _) if ended.contains(&gather_number)))
+                && ((is_barrier && !has_writes)
+                    || matches!(waiter, Waiter::Any(..))
+                    || matches!(waiter, Waiter::Part(number, _) if ended.contains(number)))
         };
         for pending in connection.take_pending_if(need_not_wait) {
             self.fail(cx, conn, pending, false);

@@ -162,6 +162,11 @@ impl ShardPaths {
         self.get(shard).is_some_and(|path| path.gateway.is_available())
     }
 
+    /// Returns `true` if a request of a connection waits for a shard. It searches all that do.
+    pub(super) fn has_waiting(&self, shard: ShardId, conn: ConnId) -> bool {
+        self.get(shard).is_some_and(|path| path.waiting.iter().rev().any(|it| it.conn == conn))
+    }
+
     /// Returns an available shard, preferably one that this node leads.
     pub(super) fn any_available(&self) -> Option<ShardId> {
         let available = self.paths.iter().filter(|path| path.gateway.is_available());

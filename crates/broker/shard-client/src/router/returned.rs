@@ -30,10 +30,11 @@ impl ShardRouter {
     }
 
     fn send_move_barriers(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        let Some(connection) = self.connections.get_mut(conn) else { return };
-        let mut hosts: Vec<_> = connection.attachments.iter().map(|it| it.shard).collect();
+        let Some(connection) = self.connections.get(conn) else { return };
+        let mut hosts: Vec<_> = self.shards().collect();
         let others = [ShardId::META, connection.home()];
-        hosts.retain(|shard| !others.contains(shard) && self.paths.is_available(*shard));
+        hosts.retain(|shard| !others.contains(shard) && self.can_return(*shard, conn, connection));
+        let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.move_barriers = hosts.len();
         for shard in hosts {
             let barrier = ShardRequest::Barrier.into();

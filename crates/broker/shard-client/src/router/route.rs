@@ -1,5 +1,8 @@
 //! Chooses the shard of each request, and keeps a connection's order while its placements change.
 //!
+//! A write takes a new way only when no earlier write can come back from the old one. A shard that
+//! is unavailable can still return writes, so [`ShardRouter::can_return`] decides that.
+//!
 //! A request without a known placement goes to the home, which returns it if its partition is
 //! elsewhere. A later request must not overtake it when the placement arrives. So the first request
 //! that uses a newer placement waits for a barrier on the home. So does a publish that could
@@ -12,7 +15,7 @@ use broker_api::{
 use model::record::Address;
 
 use super::ShardRouter;
-use super::connection::{ConnectionKind, HoldReason, OutgoingRequest, Waiter};
+use super::connection::{Connection, ConnectionKind, HoldReason, OutgoingRequest, Waiter};
 use super::path::Context;
 use crate::destination::{copy_for_any, is_report};
 use crate::placements::KnownPlacement;
@@ -72,23 +75,33 @@ impl ShardRouter {
         }
     }
 
+    /// Returns `true` if a shard, or its next leader, can still return a write of a connection.
+    pub(super) fn can_return(&self, shard: ShardId, conn: ConnId, connection: &Connection) -> bool {
+        let is_drained = shard == connection.home()
+            && connection.is_home_drained
+            && !self.paths.is_available(shard);
+        let is_waiting =
+            || connection.waits_for.contains(&shard) && self.paths.has_waiting(shard, conn);
+        !is_drained && (connection.is_attached(shard) || is_waiting())
+    }
+
     #[inline]
     fn find_route(&self, conn: ConnId, request: &Request) -> Option<Route> {
         let connection = self.connections.get(conn)?;
         let destination = request.destination(connection.routing.publishes_directly);
-        let tenant = connection.tenant();
+        let (home, tenant) = (connection.home(), connection.tenant());
         // The home must learn the publisher of a message, to keep it from its own subscriptions.
         let passes_home = connection.has_no_local
             && connection.kind != ConnectionKind::Proxy
             && broker::is_routed_write(request)
-            && self.paths.is_available(connection.home());
+            && (self.paths.is_available(home) || self.can_return(home, conn, connection));
         let route = |placed: &KnownPlacement, shard: Option<ShardId>| {
             let shard = shard.filter(|_| !passes_home)?;
             let former = placed.former.iter().find(|&&(former, version)| {
                 let mut attachments = connection.attachments.iter();
                 former != shard
-                    && attachments.any(|it| it.shard == former && it.barrier_version < version)
-                    && self.paths.is_available(former)
+                    && !attachments.any(|it| it.shard == former && it.barrier_version >= version)
+                    && self.can_return(former, conn, connection)
             });
             Some(former.map_or(Route::Placed(shard, placed.version), |(former, _)| {
                 Route::AfterMove(*former)
@@ -100,7 +113,7 @@ impl ShardRouter {
             Destination::Meta => Route::Shard(ShardId::META, false),
             Destination::Home
             | Destination::Receiver
-            | Destination::Address(Address::Queue(_), _) => Route::Shard(connection.home(), true),
+            | Destination::Address(Address::Queue(_), _) => Route::Shard(home, true),
             Destination::Any { .. } => Route::Any,
             Destination::Monitoring { .. } => Route::Monitoring,
             Destination::Several(_) => Route::Several,
@@ -139,6 +152,9 @@ impl ShardRouter {
         let version = self.placements.version();
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let home = connection.home();
+        if connection.is_home_drained && self.paths.is_available(home) {
+            connection.is_home_drained = false;
+        }
         match route {
             Route::Shard(shard, is_essential) => {
                 outgoing.is_essential = is_essential;
@@ -146,8 +162,12 @@ impl ShardRouter {
             }
             Route::Placed(shard, placed_at) => {
                 let can_overtake = connection.unplaced_since.is_some_and(|at| at < placed_at)
-                    || connection.precedes_subscription(&outgoing.request);
-                if can_overtake && shard != home && self.paths.is_available(home) {
+                    || (connection.precedes_subscription(&outgoing.request)
+                        && self.paths.is_available(home));
+                if can_overtake
+                    && shard != home
+                    && self.connections.get(conn).is_some_and(|it| self.can_return(home, conn, it))
+                {
                     return self.hold(cx, conn, HoldReason::Barrier, outgoing);
                 }
                 self.send(cx, shard, conn, outgoing);

@@ -83,6 +83,7 @@ impl ShardRouter {
         if is_first && is_lost && !outgoing.is_essential {
             return self.reject(cx, shard, conn, outgoing);
         }
+        connection.waits_for.insert(shard);
         self.begin_wait(cx, conn, &mut outgoing);
         if let Some(path) = self.paths.get_mut(shard) {
             path.waiting.push_back(WaitingRequest { conn, outgoing, since: now });
@@ -121,7 +122,10 @@ impl ShardRouter {
                 && (connection.routing.publishes_directly || has_session)
                 && matches!(
                     waiter,
-                    Waiter::Session(_) | Waiter::Repeated(_) | Waiter::Hold(HoldReason::Relay)
+                    Waiter::Session(_)
+                        | Waiter::Repeated(_)
+                        | Waiter::Move
+                        | Waiter::Hold(HoldReason::Relay | HoldReason::Move(_))
                 );
             let copy = is_repeatable.then(|| repeatable_copy(&request, has_session)).flatten();
             let pending = PendingRequest { id, shard, waiter, hops, is_query, is_essential, copy };
@@ -261,6 +265,8 @@ impl ShardRouter {
         conn: ConnId,
         mut repeated: Vec<OutgoingRequest>,
     ) {
+        let Some(connection) = self.connections.get_mut(conn) else { return };
+        connection.waits_for.insert(shard);
         repeated.iter_mut().for_each(|outgoing| self.begin_wait(cx, conn, outgoing));
         let Some(path) = self.paths.get_mut(shard) else { return };
         let since = cx.now.instant;
@@ -279,12 +285,13 @@ impl ShardRouter {
         to: Option<ShardId>,
         mut outgoing: OutgoingRequest,
     ) {
-        let Some(connection) = self.connections.get(conn) else { return };
         self.stats.moved += 1;
         if self.is_returned_message(from, conn, &outgoing.request) {
             return self.hold_returned(cx, conn, outgoing);
         }
+        let Some(connection) = self.connections.get_mut(conn) else { return };
         let shard = to.unwrap_or(connection.home());
+        connection.is_home_drained &= to.is_some() || !broker::is_routed_write(&outgoing.request);
         outgoing.is_authorized = to.is_some();
         if can_be_split(&outgoing.request) {
             // Its partitions can be on several shards, so it waits for their placement.
@@ -387,6 +394,9 @@ impl ShardRouter {
         self.waiting_bytes -= bytes;
         if let Some(connection) = self.connections.get_mut(conn) {
             connection.waiting_bytes -= bytes;
+            if connection.waiting_bytes == 0 {
+                connection.waits_for.clear();
+            }
         }
         self.update_suspension(cx, conn);
     }

@@ -1,5 +1,6 @@
 //! A router whose shards are scripted at the other end of their shard connections.
 
+mod order;
 mod session;
 
 use std::sync::Arc;
