@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import re
+import time
 from urllib.parse import parse_qsl, urlsplit
 
 import httpx2
@@ -15,7 +16,7 @@ from mcp.shared.auth import AuthorizationCodeResult, OAuthClientInformationFull,
 from test_agent_gateway import post
 
 from harness.agents import AgentClient
-from harness.oidc import Browser, Provider, new_key
+from harness.oidc import Browser, Handler, Provider, new_key
 from harness.server import HOST, run_cli
 from harness.servers import start_server
 
@@ -76,6 +77,8 @@ def test_agent_is_a_tool_whose_question_can_be_answered(robustmq, token, agent):
 def protected(request, tmp_path_factory):
     """A server with the public address BASE, and its identity provider."""
     with Provider() as provider:
+        # Keys that cannot verify a signature must not hide the one that can.
+        provider.documents["/keys"]["keys"][:0] = [{"kid": 7}, {"kty": "RSA", "use": "enc", "n": "AQAB", "e": "AQAB"}]
         jwt = f'[jwt]\nissuer = "{provider.url}"\njwks = "{provider.url}/keys"\naudience = "robustmq"\n'
         jwt += 'roles_claim = "groups"\nroles = ["operators -> admin"]\n'
         more = jwt if request.param == "jwt" else provider.config
@@ -201,6 +204,17 @@ def test_invalid_token_is_referred_to_the_metadata(protected):
     metadata = {"resource": f"{BASE}/mcp", "authorization_servers": [provider.url], "scopes_supported": ["groups"]}
     for path in (f"{METADATA}/mcp", f"{METADATA}/mq/mcp"):
         assert json.loads(server.http(path)[1]) == metadata
+
+
+def test_forged_tokens_do_not_flood_a_failing_provider(tmp_path, monkeypatch):
+    requests = []
+    monkeypatch.setattr(Handler, "do_GET", lambda handler: requests.append(handler.path))
+    with Provider() as provider:
+        more = f'{provider.config}[agents]\nmcp_url = "https://mq.example/mcp"\n'
+        with contextlib.closing(start_server(tmp_path, more=more)) as server:
+            headers, began = bearer(provider.access_token("any", new_key())), time.monotonic()
+            assert {post(server, "mcp", {"method": "ping"}, headers).getresponse().status for _ in range(20)} == {503}
+            assert 1 <= len(requests) <= 1 + time.monotonic() - began
 
 
 @pytest.mark.parametrize(

@@ -101,11 +101,19 @@ def test_claims_select_the_name_and_the_tenant(provider, tmp_path):
 def test_unsafe_metadata_is_refused_until_it_is_corrected(provider, tmp_path, monkeypatch):
     unsafe = {"issuer": "https://other.example", "authorization_endpoint": "javascript:1", "jwks_uri": "/etc/keys"}
     with closing(Server(tmp_path, more=provider.config)) as server:
+
+        def begin():
+            return Browser(server).request("POST", "login/oidc")[0]
+
+        def is_refused():
+            assert begin() == 503
+            return value in server.log()
+
         for key, value in unsafe.items():
             monkeypatch.setitem(provider.metadata, key, value)
-            assert Browser(server).request("POST", "login/oidc")[0] == 503
-            assert value in server.log()
+            wait_until(is_refused, "the server reads the unsafe metadata")
             monkeypatch.undo()
+        wait_until(lambda: begin() == 200, "the server reads the corrected metadata")
         assert Browser(server).sign_on(provider)[0] == 200
 
 

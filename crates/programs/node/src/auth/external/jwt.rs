@@ -11,7 +11,7 @@ use jsonwebtoken::jwk::{Jwk, JwkSet, KeyAlgorithm, PublicKeyUse};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey};
 use model::json_memory::check_keys;
 use model::log_throttle::LogThrottle;
-use serde::Deserialize as _;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::claims::{self, ClaimError, ClaimMapping, Claims};
@@ -307,14 +307,22 @@ pub(super) fn reject(claims: &Claims, reason: &str) -> JwtError {
 
 impl JwksSource {
     fn get(&self, until: Instant) -> Result<JwkSet, String> {
+        #[derive(Deserialize)]
+        struct Document {
+            keys: Vec<Value>,
+        }
         let (origin, text) = match self {
             Self::Http(client) => ("the response", client.get(None, until)?),
             Self::File(path) => {
                 (&**path, std::fs::read(path).map_err(|error| format!("{path}: {error}"))?)
             }
         };
-        serde_json::from_slice(&text)
-            .map_err(|error| format!("{origin} is not a valid JWKS: {error}"))
+        let Document { keys } = serde_json::from_slice(&text)
+            .map_err(|error| format!("{origin} is not a valid JWKS: {error}"))?;
+        // Unreadable keys are ignored (RFC 7517 §5). An encryption key can have a signing key's id.
+        let keys = keys.into_iter().filter_map(|key| Jwk::deserialize(key).ok());
+        let can_sign = |key: &Jwk| key.common.public_key_use != Some(PublicKeyUse::Encryption);
+        Ok(JwkSet { keys: keys.filter(can_sign).collect() })
     }
 }
 

@@ -1,8 +1,8 @@
 //! A client of an OpenID provider, for the authorization code flow (OpenID Connect Core 1.0 §3.1)
 //! with PKCE (RFC 7636). Its requests block the calling thread.
 
-use std::sync::OnceLock;
-use std::time::Instant;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use admin_api::OidcCallback;
 use base64::Engine as _;
@@ -27,6 +27,8 @@ use crate::auth::unix_ms;
 const CALLBACK_PATH: &str = "/login/callback";
 /// Limits the threads that wait for the discovery document, which other backends need too.
 static DISCOVERIES: Semaphore = Semaphore::const_new(32);
+/// The pause after a failed discovery, which anyone can cause without credentials.
+const DISCOVERY_PAUSE: Duration = Duration::from_secs(1);
 
 /// One login of a browser. The server keeps no state for it.
 pub struct OidcFlow {
@@ -111,6 +113,7 @@ pub(in crate::auth) struct OidcClient {
     discovery: HttpClient,
     /// Set by the first login, so that the server starts while the provider is down.
     provider: OnceLock<Provider>,
+    failed_discovery: Mutex<Option<(Instant, String)>>,
 }
 
 impl OidcClient {
@@ -145,6 +148,7 @@ impl OidcClient {
             redirect_urls: redirect_urls.map_err(invalid("oidc.redirect_urls"))?,
             discovery: HttpClient::new(("oidc.issuer", &url), ("oidc.ca_file", &config.ca_file))?,
             provider: OnceLock::new(),
+            failed_discovery: Mutex::default(),
         }))
     }
 
@@ -232,8 +236,17 @@ impl OidcClient {
         if let Some(provider) = self.provider.get() {
             return Ok(provider);
         }
+        let failure = || self.failed_discovery.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, reason)) =
+            failure().clone().filter(|(at, _)| at.elapsed() < DISCOVERY_PAUSE)
+        {
+            return Err(OidcError::Provider(reason));
+        }
         let _permit = DISCOVERIES.try_acquire().map_err(|_| OidcError::Busy)?;
-        let provider = self.discover(until).map_err(OidcError::Provider)?;
+        let provider = self.discover(until).map_err(|reason| {
+            *failure() = Some((Instant::now(), reason.clone()));
+            OidcError::Provider(reason)
+        })?;
         Ok(self.provider.get_or_init(|| provider))
     }
 
