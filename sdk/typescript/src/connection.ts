@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { InvalidArgumentError, InvalidSubjectError, type MsgHdrs, type NatsConnection } from "@nats-io/transport-node";
 import { ConnectionClosed, hasCode, RequestError } from "./errors.js";
 import { parse, stringify } from "./json.js";
+import { chunkHeaders } from "./values.js";
 
 export const PREFIX = "$mq9.AI.";
 export const LONG_POLL_MS = 5000;
@@ -77,7 +78,8 @@ export class Connection {
   async request<Reply>(subject: string, body: object, options: RequestOptions = {}): Promise<Reply> {
     const { waitMs = 0, retryForMs = this.retryForMs, signal } = options;
     const payload = body instanceof Uint8Array ? body : stringify(body);
-    const attempt = () => this.#attempt(subject, payload, waitMs + REQUEST_TIMEOUT_MS, options.headers);
+    const headers = options.headers ?? chunkHeaders(subject, payload);
+    const attempt = () => this.#attempt(subject, payload, waitMs + REQUEST_TIMEOUT_MS, headers);
     let deadline: number | undefined;
     for (let delayMs = RETRY_DELAY_MIN_MS; ; delayMs = Math.min(2 * delayMs, RETRY_DELAY_MAX_MS)) {
       signal?.throwIfAborted();

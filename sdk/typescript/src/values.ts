@@ -1,5 +1,6 @@
 /** Stores the large parts of a value in chunks, and reads them again. The reference of the agent API has the format. */
 
+import { headers, type MsgHdrs } from "@nats-io/transport-node";
 import type { Connection, RequestOptions } from "./connection.js";
 import { RequestError } from "./errors.js";
 import { ExactNumber, parse, stringify } from "./json.js";
@@ -30,6 +31,22 @@ const encode = (value: unknown) => stringify([value]).slice(1, -1);
 /** Text that looks like a reference must go into a chunk. In a request, it would share the chunks that it names. */
 export const ANY_REFERENCE = /\$mq9\.(?:text|items|fields)\./;
 const fits = (text: string, room: number) => Buffer.byteLength(text) <= room && !ANY_REFERENCE.test(text);
+
+/** The requests that can have large values. */
+const VALUE_SUBJECT = /^API\.(?:AGENT\.INVOKE|TASK|PIPELINE\.RUN|RUN)\b/;
+/** Their fields that pass through `store`, and therefore have no other references than those that it has made. */
+const STORED_FIELDS = ["input", "task", "metadata", "output", "question", "error", "result"];
+const REFERENCE_IDS = /(?<=\$mq9\.(?:text|items|fields)\.)(?:[0-9a-f]{24})+(?=\$)/g;
+
+/** Returns the header that lists the chunks which a request passes on. */
+export function chunkHeaders(subject: string, payload: string | Uint8Array): MsgHdrs | undefined {
+  if (!VALUE_SUBJECT.test(subject) || typeof payload !== "string" || !ANY_REFERENCE.test(payload)) return undefined;
+  const body = JSON.parse(payload);
+  const ids = JSON.stringify(STORED_FIELDS.map((name) => body[name])).match(REFERENCE_IDS);
+  const listed = headers();
+  listed.set("mq9-chunks", ids?.join("") ?? "");
+  return listed;
+}
 
 export class Values {
   constructor(

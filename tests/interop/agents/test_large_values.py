@@ -111,7 +111,10 @@ def chunk(text):
 
 
 def put(client, text):
-    return client.ok("API.CHUNK.PUT", chunk(text))["id"]
+    """Stores a chunk, and lists it in the client's further requests."""
+    id = client.ok("API.CHUNK.PUT", chunk(text))["id"]
+    client.headers = {"mq9-chunks": (client.headers or {}).get("mq9-chunks", "") + id}
+    return id
 
 
 def test_chunk_has_the_permissions_of_its_task(tmp_path):
@@ -132,6 +135,7 @@ def test_chunk_has_the_permissions_of_its_task(tmp_path):
         assert bob.code(f"API.CHUNK.GET.{id}") == 403
         ada.submit("a", f"$mq9.text.{id}$")
         assert bob.ok(f"API.CHUNK.GET.{id}")["data"] == chunk("secret")["data"]
+        eve.headers = ada.headers
         for field in ("input", "task", "metadata"):
             assert eve.code("API.AGENT.INVOKE.a", {field: f"$mq9.text.{id}$", "wait": False}) == 400
         escaped = json.dumps({"input": f"$mq9.text.{id}$", "wait": False}).replace("$", "\\u0024")
@@ -140,6 +144,53 @@ def test_chunk_has_the_permissions_of_its_task(tmp_path):
         assert "is not available" in eve.call("API.PIPELINE.CREATE", workflow)["error"]
         assert eve.code(f"API.CHUNK.GET.{id}") == joe.code("API.CHUNK.PUT", chunk("spam")) == 403
         assert Api(server, "eve", "passphrase").request("GET", "streams/mq9.values/records")[0] == 403
+
+        # The caller hides the reference from the server, and the worker decodes and echoes it.
+        bob.answer("agent.a", output=f"$mq9.text.{id}$")
+        eve.submit("a", f"$mq9.text.{id}$"[::-1])
+        task = bob.take("agent.a")
+        code = bob.code(task["reply_to"], {"output": task["input"][::-1]})
+        assert (eve.code(f"API.CHUNK.GET.{id}"), code) == (403, 400)
+
+
+def test_request_passes_on_only_the_chunks_that_it_lists(robustmq, token):
+    with AgentClient(robustmq) as client:
+        mailbox = client.register(token)["mailbox"]
+        client.ok("API.PIPELINE.CREATE", {"name": token, "steps": [{"agent": token}]})
+        text = f"$mq9.text.{put(client, 'secret')}$"
+        client.headers = {"mq9-chunks": "0" * 24}
+        client.submit(token)
+        reply_to = client.take(mailbox)["reply_to"]
+        for request in (
+            *((reply_to, {field: text}) for field in ("partial", "question", "error", "output")),
+            (reply_to, {"step": "a", "result": text}),
+            (f"API.AGENT.INVOKE.{token}", {"input": text, "wait": False}),
+            (f"API.PIPELINE.RUN.{token}", {"input": text, "wait": False}),
+        ):
+            assert "mq9-chunks" in client.call(*request)["error"], request
+    assert Api(robustmq).request("POST", "agent-tasks", {"agent": token, "input": text})[0] == 400
+    call = {"name": f"agent-{token}", "arguments": {"input": text}}
+    assert "mq9-chunks" in str(post(robustmq, "/mcp", "tools/call", call))
+
+
+def test_mcp_inserts_values_into_tasks_but_not_into_mail(configured):
+    server = configured('[agents]\nmcp_tools = ["mq9_*"]\n')
+
+    def call(tool, **arguments):
+        return str(post(server, "/mcp", "tools/call", {"name": tool, "arguments": arguments}))
+
+    with AgentClient(server) as client:
+        client.register("a")
+        text = f"$mq9.text.{put(client, 'secret')}$"
+        task = client.submit("a", text)
+        client.take("agent.a")
+        client.ok("MAILBOX.CREATE", {"name": "inbox"})
+        forged = {"reply_to": f"$mq9.AI.API.TASK.REPLY.{task}.0", "input": text}
+        call("mq9_send_message", mail_address="inbox", payload=json.dumps(forged))
+        assert client.take("inbox") == forged
+    assert "secret" in call("mq9_fetch_messages", mail_address="agent.a")
+    for result in (call("mq9_fetch_messages", mail_address="inbox"), call("mq9_get_task", task_id=text)):
+        assert text in result and "secret" not in result
 
 
 def test_chunks_have_limits(configured):

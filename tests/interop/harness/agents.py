@@ -13,6 +13,8 @@ from .waiting import TIMEOUT
 class AgentClient:
     """Runs a nats-py connection on a background thread. Subjects are relative to `$mq9.AI.`."""
 
+    headers = None
+
     def __init__(self, server, **options):
         self.loop = asyncio.new_event_loop()
         self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
@@ -29,7 +31,7 @@ class AgentClient:
         async def request():
             payload = (body or b"") if isinstance(body, bytes | None) else json.dumps(body).encode()
             full = "$mq9.AI." + subject.removeprefix("$mq9.AI.")
-            return json.loads((await self.nats.request(full, payload, timeout=3 * TIMEOUT)).data)
+            return json.loads((await self.nats.request(full, payload, timeout=3 * TIMEOUT, headers=self.headers)).data)
 
         return self._submit(request())
 

@@ -9,7 +9,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use mq9::agents::{CHUNK_BYTES, Content, Reference, Values};
+use mq9::agents::{CHUNK_BYTES, ChunkId, Content, Reference, Values};
 use service::Caller;
 
 use crate::session::{ResponseCharge, Session};
@@ -69,6 +69,8 @@ struct OpenValue {
 pub struct RequestBody {
     /// The JSON so far, without the stored content.
     pub json: Vec<u8>,
+    /// The chunks of that content. The request cannot pass on any others.
+    pub chunks: Vec<ChunkId>,
     endpoint: Endpoint,
     position: Position,
     open: Option<OpenValue>,
@@ -78,8 +80,8 @@ pub struct RequestBody {
 impl RequestBody {
     /// Creates an empty body.
     pub fn new(endpoint: Endpoint) -> Self {
-        let (json, position) = Default::default();
-        Self { json, endpoint, position, open: None, is_after_file_key: false }
+        let (json, chunks, position) = Default::default();
+        Self { json, chunks, endpoint, position, open: None, is_after_file_key: false }
     }
 
     /// Adds a part. The references do not depend on the sizes of the parts, so a retry gets the same.
@@ -113,6 +115,7 @@ impl RequestBody {
                     self.endpoint == Endpoint::A2a && self.json[*start..] == *b"file";
                 if !stored.chunks.is_empty() {
                     self.json.extend_from_slice(stored.to_string().as_bytes());
+                    self.chunks.append(&mut stored.chunks);
                 }
                 self.open = None;
             }
@@ -181,9 +184,16 @@ impl ValueReader {
         parts.chain(stream::iter([Ok(json.slice(end..))])).boxed()
     }
 
-    /// Restores a string of the request that no task will keep.
-    pub(crate) async fn restore(&self, text: &str) -> mq9::Result<String> {
-        let json = Body::from_stream(self.expand(&Bytes::from(RawJson::of(text).to_string())));
+    /// Restores a string of the request that no task will keep. A reference that the client has
+    /// written remains text.
+    pub(crate) async fn restore(session: &Session, text: String) -> mq9::Result<String> {
+        let is_stored = |id| session.tenant.agents.shares(id);
+        if !Reference::find_all(text.as_bytes()).flat_map(|(_, found)| found.chunks).all(is_stored)
+        {
+            return Ok(text);
+        }
+        let json = Bytes::from(RawJson::of(&text).to_string());
+        let json = Body::from_stream(Self::new(session).expand(&json));
         let json = axum::body::to_bytes(json, RESTORED_BYTES_MAX).await.unwrap_or_default();
         serde_json::from_slice(&json).map_err(|_| {
             let text = format!("cannot read the text, which can have {RESTORED_BYTES_MAX} bytes");

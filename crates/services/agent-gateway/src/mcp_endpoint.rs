@@ -38,6 +38,7 @@ use rmcp::{ErrorData, RoleServer, ServerHandler};
 use self::exact::{Call, ExactResult};
 use self::results::ToolResult;
 use crate::heartbeat::{self, Framing};
+use crate::large_values::escape_references;
 use crate::session::{ResponseCharge, Session};
 use crate::stats::{Counted, Stats};
 
@@ -149,6 +150,10 @@ impl ServerHandler for Handler {
         let (kind, result) = self.run_tool(&context).await;
         let result = result.inspect_err(|_| self.stats.count(kind, false))?;
         let (mut json, mut is_ok) = (RawJson::of(&result), !result.is_error());
+        if matches!(kind, Counted::BuiltinTool) && !(is_ok && builtin::returns_tasks(&request.name))
+        {
+            json = escape_references(&json);
+        }
         if let Err(error) = self.memory.reserve_for(&json) {
             let message = format!("the tool has run, but its result is omitted: {error}");
             (json, is_ok) = (RawJson::of(&ToolResult::error(&message)), false);

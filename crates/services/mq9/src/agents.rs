@@ -98,6 +98,7 @@ pub struct Agents {
     workflows: Arc<Workflows>,
     runs: Arc<Runs>,
     values: Arc<Values>,
+    shared_chunks: Vec<ChunkId>,
 }
 
 impl Agents {
@@ -125,6 +126,7 @@ impl Agents {
             discovery: Arc::new(Discovery::new(env.clone(), registry.clone())),
             webhooks: Arc::new(Webhooks::new(env.clone(), tasks.clone())),
             workflows: Arc::new(Workflows::new(env.clone())),
+            shared_chunks: Vec::new(),
             values: Arc::new(Values::new(env.clone(), tasks.clone(), runs.clone())),
             runs,
             env,
@@ -223,6 +225,22 @@ impl Agents {
         AgentStats { agents: agents as u64, online: online as u64, tasks, runs }
     }
 
+    /// Returns a handle for one request, whose sender means to pass on these chunks.
+    #[must_use]
+    pub fn sharing(&self, mut chunks: Vec<ChunkId>) -> Self {
+        chunks.sort_unstable();
+        Self { shared_chunks: chunks, ..self.clone() }
+    }
+
+    /// Returns `true` if a chunk was given to [`Self::sharing`].
+    pub fn shares(&self, id: ChunkId) -> bool {
+        self.shared_chunks.binary_search(&id).is_ok()
+    }
+
+    fn admit(&self, caller: &Caller, request: &impl serde::Serialize) -> Result<()> {
+        self.values.admit(caller, request, &|id| self.shares(id))
+    }
+
     /// Completes a change even if the caller disconnects, and records it in the audit log.
     async fn audited<T: Send + 'static>(
         &self,
@@ -237,7 +255,7 @@ impl Agents {
     }
 
     async fn put(&self, caller: &Caller, noun: &str, new: Registration) -> Result<()> {
-        self.values.admit(caller, &new)?;
+        self.admit(caller, &new)?;
         let (registry, own) = (self.registry.clone(), caller.clone());
         let action = format!("register {noun} {}", new.name);
         self.audited(caller, action, async move { registry.register(&own, new).await }).await
@@ -377,7 +395,7 @@ impl Agents {
     /// Fails if the target does not exist, if the caller cannot invoke it, if the input is invalid,
     /// or at a limit.
     pub async fn invoke(&self, caller: &Caller, invocation: Invocation) -> Result<TaskHandle> {
-        self.values.admit(caller, &invocation)?;
+        self.admit(caller, &invocation)?;
         let (tasks, caller) = (self.tasks.clone(), caller.clone());
         self.env.complete(async move { tasks.invoke(&caller, invocation).await }).await
     }
@@ -405,7 +423,7 @@ impl Agents {
         answer: TaskAnswer,
     ) -> Result<TaskHandle> {
         self.tasks.open(caller, Action::Alter, id).await?;
-        self.values.admit(caller, &answer)?;
+        self.admit(caller, &answer)?;
         let mut handle = self.watch(caller, id).await?;
         handle.skip_partials();
         self.tasks.answer(id, answer).await?;
@@ -422,9 +440,20 @@ impl Agents {
         let rest = reply_to.strip_prefix(REPLY_PREFIX);
         let rest =
             rest.ok_or_else(|| invalid("reply_to must be the subject in the task's message"))?;
+        self.take_reply(caller, rest, reply).await.map(drop)
+    }
+
+    /// Takes a reply to the subject that ends with `rest`, and returns the result of a saved step.
+    async fn take_reply(
+        &self,
+        caller: &Caller,
+        rest: &str,
+        reply: AgentReply,
+    ) -> Result<Option<RawJson>> {
         let (id, token) = rest.split_once('.').unwrap_or((rest, ""));
-        self.values.admit(caller, &reply)?;
-        self.tasks.reply(caller, id, token, reply).await.map(drop)
+        let is_intended = |chunk| self.shares(chunk) || self.values.belongs_to(id, chunk);
+        self.values.admit(caller, &reply, &is_intended)?;
+        self.tasks.reply(caller, id, token, reply).await
     }
 
     /// Returns a page of the tasks that the caller can read.
@@ -471,7 +500,7 @@ impl Agents {
     ///
     /// Fails if the definition is invalid, if the caller lacks a permission, or at a limit.
     pub async fn put_workflow(&self, caller: &Caller, new: Workflow) -> Result<Workflow> {
-        self.values.admit(caller, &new)?;
+        self.admit(caller, &new)?;
         let (workflows, own) = (self.workflows.clone(), caller.clone());
         let action = format!("save workflow {}", new.name);
         self.audited(caller, action, async move { workflows.put(&own, new).await }).await
@@ -515,7 +544,7 @@ impl Agents {
         new: NewWorkflowRun,
     ) -> Result<WorkflowRun> {
         let definition = self.workflows.find(caller, Action::Publish, workflow)?;
-        self.values.admit(caller, &(&definition, &new))?;
+        self.admit(caller, &(&definition, &new))?;
         let (runs, caller) = (self.runs.clone(), caller.clone());
         self.env.complete(async move { runs.start(&caller, definition, new).await }).await
     }
@@ -550,7 +579,7 @@ impl Agents {
         id: &str,
         answer: RunInput,
     ) -> Result<WorkflowRun> {
-        self.values.admit(caller, &answer)?;
+        self.admit(caller, &answer)?;
         self.runs.answer(caller, id, answer).await
     }
 

@@ -27,6 +27,9 @@ QUICK_MEMBERS = 10_000
 
 TEXT, ITEMS, FIELDS = (re.compile(rf"\$mq9\.{kind}\.((?:[0-9a-f]{{24}})+)\$") for kind in ("text", "items", "fields"))
 ANY_REFERENCE = re.compile(rb"\$mq9\.(?:text|items|fields)\.")
+REFERENCE_IDS = re.compile(ANY_REFERENCE.pattern + rb"((?:[0-9a-f]{24})+)\$")
+# The fields of requests that pass through `store`, and therefore have no other references than those that it has made.
+STORED_FIELDS = ("input", "task", "metadata", "output", "question", "error", "result")
 
 Request = Callable[[str, Any], Awaitable[Any]]
 
@@ -53,6 +56,12 @@ async def store(request: Request, value: Any, limit: int = INLINE_BYTES) -> Any:
     if len(text) > VALUE_BYTES_MAX:
         raise RequestError(400, f"the value has {len(text)} bytes as JSON, but the limit is {VALUE_BYTES_MAX}")
     return value if _fits(text, limit) else await _shrink(request, value, limit // 2, text)
+
+
+def chunk_headers(body: Mapping[str, Any]) -> dict[str, str] | None:
+    """Returns the header that lists the chunks which a request passes on."""
+    ids = b"".join(REFERENCE_IDS.findall(_json.encode([body.get(name) for name in STORED_FIELDS])))
+    return {"mq9-chunks": ids.decode()} if ids else None
 
 
 async def _shrink(request: Request, value: Any, room: int, text: bytes | None = None) -> Any:

@@ -107,7 +107,7 @@ async fn open(cx: ApiContext, status: &Arc<ServerStatus>) -> ApiResult<(Session,
 /// Reads the body of a call. Its large values are stored while they arrive.
 async fn read_body(
     view: Arc<CallerView>,
-    session: &Session,
+    session: &mut Session,
     limits: &RequestLimits,
     endpoint: Endpoint,
     body: Body,
@@ -144,6 +144,7 @@ async fn read_body(
     limits.release_body(charged);
     limits.reserve(parsed_bytes(&request.json).saturating_mul(HANDLER_COPIES))?;
     check_keys(&request.json).map_err(|error| HttpError::invalid(error.to_string()))?;
+    session.tenant.agents = session.tenant.agents.sharing(request.chunks);
     Ok(Bytes::copy_from_slice(&request.json))
 }
 
@@ -156,8 +157,8 @@ async fn mcp(
 ) -> ApiResult<Response> {
     let tools = cx.services()?.config.at_startup().agents.tools_at(head.uri.path());
     let tools = tools.ok_or_else(|| HttpError::not_found("MCP endpoint", head.uri.path()))?;
-    let (session, view) = open(cx, &status).await?;
-    let body = Box::pin(read_body(view, &session, &limits, Endpoint::Mcp, body)).await?;
+    let (mut session, view) = open(cx, &status).await?;
+    let body = Box::pin(read_body(view, &mut session, &limits, Endpoint::Mcp, body)).await?;
     limits.release_body(SMALL_BODY_CHARGE);
     Ok(status.gateway.mcp(session, tools, head, body).await?)
 }
@@ -201,8 +202,8 @@ async fn a2a(
     head: Parts,
     body: Body,
 ) -> ApiResult<Response> {
-    let (session, view) = open(cx, &status).await?;
-    let body = Box::pin(read_body(view, &session, &limits, Endpoint::A2a, body)).await?;
+    let (mut session, view) = open(cx, &status).await?;
+    let body = Box::pin(read_body(view, &mut session, &limits, Endpoint::A2a, body)).await?;
     limits.release_body(SMALL_BODY_CHARGE);
     let response = status.gateway.a2a(session, &agent, head, body).await?;
     // A response that still waits for the agent does not hold the body.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use admin_api::{AgentQuery, NewAgentTask, PageQuery, RawJson, TaskAnswer};
+use admin_api::{AgentQuery, NewAgentTask, PageQuery, RawJson, RawObject, TaskAnswer};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures_util::future::BoxFuture;
@@ -21,7 +21,7 @@ use super::arguments::{
     FetchMessages, GetTask, InvokeAgent, ListMailboxes, ListPage, QueryMailbox, RegisterAgent,
     RegisterTool, ReplyTask, SendMessage, Unregister,
 };
-use crate::large_values::ValueReader;
+use crate::large_values::{ValueReader, escape_references, has_references};
 use crate::session::{Listing, Session};
 
 /// The default and the maximum time for which a call waits for a task, in milliseconds.
@@ -116,6 +116,13 @@ pub(super) fn find(name: &str) -> Option<&'static Builtin> {
     BUILTINS.iter().find(|tool| tool.name == name)
 }
 
+/// Returns `true` if the result of a tool can have the large values of tasks. In other results, a
+/// reference is a text that any user may have written.
+pub(super) fn returns_tasks(name: &str) -> bool {
+    name.ends_with("_task")
+        || matches!(name, "mq9_invoke_agent" | "mq9_fetch_messages" | "mq9_query_mailbox")
+}
+
 /// Returns the definitions of the tools that an endpoint offers.
 pub(super) fn definitions(handler: &Handler) -> Vec<RawJson> {
     let define = |tool: &Builtin| {
@@ -163,7 +170,7 @@ async fn send_message(
     arguments: SendMessage,
 ) -> Result<RawJson> {
     let SendMessage { mail_address, payload, priority, key, tags, delay, ttl } = arguments;
-    let payload = ValueReader::new(session).restore(&payload).await?;
+    let payload = ValueReader::restore(session, payload).await?;
     let priority = priority.as_deref().map_or(Some(Priority::default()), Priority::parse);
     let message = NewMessage {
         payload: payload.into(),
@@ -190,7 +197,7 @@ fn parse_start(text: &str) -> Option<Start> {
 }
 
 /// Converts messages. A payload that is not text is returned as `payload_base64`.
-fn messages_json(messages: &[Message]) -> RawJson {
+fn messages_json(session: &Session, messages: &[Message]) -> RawJson {
     let convert = |message: &Message| {
         let mut json = json!({
             "msg_id": message.id,
@@ -204,9 +211,12 @@ fn messages_json(messages: &[Message]) -> RawJson {
             Ok(text) if !text.contains('\0') => json["payload"] = text.into(),
             Ok(_) | Err(_) => json["payload_base64"] = BASE64.encode(&message.payload).into(),
         }
-        json
+        let has_other = has_references(&json!([message.sender, message.key, message.tags]).into());
+        let is_task = session.tenant.agents.values().is_task_message(&message.payload);
+        if is_task && !has_other { RawJson::from(json) } else { escape_references(&json.into()) }
     };
-    json!({ "messages": messages.iter().map(convert).collect::<Vec<_>>() }).into()
+    let messages: Vec<RawJson> = messages.iter().map(convert).collect();
+    RawJson::of(&RawObject::from([("messages".to_owned(), RawJson::of(&messages))]))
 }
 
 async fn fetch_messages(
@@ -225,7 +235,7 @@ async fn fetch_messages(
         lease: lease_ms.map(Duration::from_millis),
     };
     let fetched = session.tenant.mailboxes.fetch(&session.caller, &mail_address, fetch).await?;
-    Ok(messages_json(&fetched))
+    Ok(messages_json(session, &fetched))
 }
 
 async fn ack_message(Handler { session, .. }: &Handler, arguments: AckMessage) -> Result<RawJson> {
@@ -242,7 +252,10 @@ async fn query_mailbox(
     let QueryMailbox { mail_address, key, tags, since, limit } = arguments;
     let since_ms = since.map(|seconds| seconds.saturating_mul(1000));
     let query = Query { key, tags, since_ms, limit, ..Query::default() };
-    Ok(messages_json(&session.tenant.mailboxes.query(&session.caller, &mail_address, query).await?))
+    Ok(messages_json(
+        session,
+        &session.tenant.mailboxes.query(&session.caller, &mail_address, query).await?,
+    ))
 }
 
 async fn delete_message(

@@ -23,6 +23,11 @@ impl ChunkId {
         let digits = str::from_utf8(digits).ok().filter(|digits| digits.len() == ID_DIGITS)?;
         u128::from_str_radix(digits, 16).ok().map(Self)
     }
+
+    /// Parses ids that follow each other without a separator.
+    pub(super) fn parse_all(ids: &str) -> Option<Vec<Self>> {
+        ids.as_bytes().chunks(ID_DIGITS).map(Self::parse).collect()
+    }
 }
 
 impl fmt::Display for ChunkId {
@@ -63,9 +68,8 @@ impl Reference {
                 ("fields", ids) => (Content::Fields, ids),
                 _ => return None,
             };
-            let chunks = ids.as_bytes().chunks(ID_DIGITS).map(ChunkId::parse);
             let end = start + PREFIX.len() + inner.len() + 1;
-            Some((start..end, Self { content, chunks: chunks.collect::<Option<_>>()? }))
+            Some((start..end, Self { content, chunks: ChunkId::parse_all(ids)? }))
         })
     }
 }

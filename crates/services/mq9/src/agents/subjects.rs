@@ -20,7 +20,8 @@ use service::{Caller, MemoryCharge};
 use super::environment::{check_length, invalid, lock};
 use super::registration::agent_name;
 use super::tasks::{RESPONSE_BYTES, VALUE_BYTES_MAX};
-use super::{AgentReply, Agents, CHUNK_BYTES, ChunkId, Invocation, Target, TaskHandle};
+use super::values::CHUNKS_HEADER;
+use super::{Agents, CHUNK_BYTES, ChunkId, Invocation, Target, TaskHandle};
 use crate::error::{Error, ErrorKind, Result};
 use crate::json::page;
 
@@ -110,6 +111,10 @@ pub(crate) async fn call(
     let parsed = parsed_bytes(record.value.as_deref().unwrap_or_default());
     let charge = Mutex::new(agents.env.reserve(parsed.saturating_mul(HANDLER_COPIES))?);
     let call = Call { agents, caller, operation, record, charge };
+    let chunks = ChunkId::parse_all(&call.header(CHUNKS_HEADER).unwrap_or_default());
+    let chunks = chunks.ok_or_else(|| invalid(format!("{CHUNKS_HEADER} must have only ids")))?;
+    lock(&call.charge).try_add(size_of_val(&chunks[..]))?;
+    let call = Call { agents: &agents.sharing(chunks), ..call };
     let mut tokens = operation.splitn(4, '.');
     let [api, kind, verb, name] = std::array::from_fn(|_| tokens.next().unwrap_or_default());
     let mut reply = match kind {
@@ -311,10 +316,7 @@ impl Call<'_> {
         let Self { agents, caller, .. } = *self;
         match (verb, id.is_empty()) {
             ("REPLY", false) => {
-                let (id, token) = id.split_once('.').unwrap_or((id, ""));
-                let reply: AgentReply = self.body()?;
-                agents.values.admit(caller, &reply)?;
-                let saved = agents.tasks.reply(caller, id, token, reply).await?;
+                let saved = agents.take_reply(caller, id, self.body()?).await?;
                 Ok(saved.into_iter().map(|result| ("result".to_owned(), result)).collect())
             }
             ("CANCEL", false) => agents.cancel(caller, id).await.map(object),

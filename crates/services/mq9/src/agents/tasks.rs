@@ -47,7 +47,7 @@ impl Tasks {
         lock(&self.table.active).len()
     }
 
-    fn active(&self, id: &str) -> Option<Arc<ActiveTask>> {
+    pub(super) fn active(&self, id: &str) -> Option<Arc<ActiveTask>> {
         lock(&self.table.active).get(id).cloned()
     }
 

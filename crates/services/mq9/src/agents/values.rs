@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use model::record::Record;
 use security::ResourceKind;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use service::{Caller, now_ms};
 use tokio::sync::Notify;
 
@@ -20,6 +20,7 @@ use super::idempotency::{derive_id, hash_id};
 use super::reference::{ChunkId, Reference, unescape};
 use super::runs::Runs;
 use super::store::Store;
+use super::stored_task::REPLY_PREFIX;
 use super::tasks::Tasks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::stream::InternalStream;
@@ -37,6 +38,8 @@ const SEARCHES: u32 = 20;
 const REMOVAL_BATCH: usize = 64;
 /// The percentage of a tenant's memory that the index of one user's chunks can use.
 const USER_SHARE: u64 = 10;
+/// The NATS header that lists the chunks which a request passes on.
+pub(super) const CHUNKS_HEADER: &str = "mq9-chunks";
 const STREAM: &str = "values";
 
 /// The large values of a tenant.
@@ -139,6 +142,28 @@ impl Values {
         })
     }
 
+    /// Returns `true` if a task or one of its saved steps refers to a chunk.
+    pub(super) fn belongs_to(&self, task: &str, id: ChunkId) -> bool {
+        let is_of_task = |key: &String| key.split('/').nth(1) == Some(task);
+        let index = self.env.store.chunks();
+        index.chunks.get(&id).is_some_and(|chunk| chunk.holders.iter().any(is_of_task))
+    }
+
+    /// Returns `true` if a message has the secret reply subject of a task, and refers only to the
+    /// chunks of that task. Any sender can write references into other messages.
+    pub fn is_task_message(&self, payload: &[u8]) -> bool {
+        #[derive(Deserialize)]
+        struct Message {
+            reply_to: String,
+        }
+        let Ok(Message { reply_to }) = serde_json::from_slice(payload) else { return false };
+        let rest = reply_to.strip_prefix(REPLY_PREFIX).unwrap_or_default();
+        let (task, token) = rest.split_once('.').unwrap_or_default();
+        let mut chunks = Reference::find_all(payload).flat_map(|(_, found)| found.chunks);
+        self.tasks.active(task).is_some_and(|active| active.token().has_secret_of(token))
+            && chunks.all(|id| self.belongs_to(task, id))
+    }
+
     /// Reads a chunk.
     ///
     /// # Errors
@@ -160,9 +185,23 @@ impl Values {
     }
 
     /// Checks that the caller may pass on the references in a request, and delays their deletion.
-    pub(super) fn admit(&self, caller: &Caller, request: &impl Serialize) -> Result<()> {
+    ///
+    /// The right to read a chunk is not enough, because a worker has it for the tasks of all its
+    /// callers, and may copy a text that one of them has chosen.
+    pub(super) fn admit(
+        &self,
+        caller: &Caller,
+        request: &impl Serialize,
+        is_intended: &dyn Fn(ChunkId) -> bool,
+    ) -> Result<()> {
         let (json, mut bytes) = (unescape(RawJson::of(request).get()), 0);
         for id in Reference::find_all(json.as_bytes()).flat_map(|(_, found)| found.chunks) {
+            if !is_intended(id) {
+                return Err(invalid(format!(
+                    "the request has a reference to chunk {id}; remove that text, or list the \
+                     chunk in the NATS header {CHUNKS_HEADER} to share its content"
+                )));
+            }
             let can_read = self.can_read(caller, id);
             let mut index = self.env.store.chunks();
             let chunk = index.chunks.get_mut(&id).filter(|chunk| can_read && chunk.is_stored);
