@@ -148,6 +148,17 @@ def test_members_keep_their_partitions_after_a_crash(own_server, token, protocol
         group.receive(b"before", b"before", b"after")
 
 
+def test_mixed_group_is_stable_after_a_change_that_does_not_affect_its_classic_member(robustmq, token):
+    new_topic(robustmq, token, 2)
+    with ConsumerGroup(robustmq, token) as group:
+        group.add("classic")
+        group.add()
+        group.settle(1, 1)
+        group.add()
+        wait_until(lambda: group.poll() and group.describe()["members"] == 3, "the third member has joined")
+        wait_until(lambda: group.poll() and group.describe()["state"] == "Stable", "the group is stable")
+
+
 def share_group(server, name, configs=None):
     new_topic(server, name)
     defaults = {"share.auto.offset.reset": "earliest", "share.heartbeat.interval.ms": "100"}

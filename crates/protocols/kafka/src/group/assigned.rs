@@ -79,7 +79,10 @@ impl AssignedMember {
 
     /// Returns `true` if the member has exactly its target assignment.
     fn is_reconciled(&self, epoch: i32) -> bool {
-        self.epoch == epoch && self.revoking.is_empty() && self.assigned.len() == self.target.len()
+        // A classic member gets a new epoch only by rejoining, which it does if its target changes.
+        let is_current = self.epoch == epoch
+            || (self.classic.is_some() && self.assigned.keys().eq(&self.target));
+        is_current && self.revoking.is_empty() && self.assigned.len() == self.target.len()
     }
 }
 
