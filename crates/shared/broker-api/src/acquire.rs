@@ -5,8 +5,7 @@ use bytes::Bytes;
 use crate::AckOutcome;
 
 /// A request for the available records of a consumer that has no filters. It does not wait.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Acquire {
     /// Maximum number of records.
     pub records: u32,
@@ -22,8 +21,7 @@ pub struct Acquire {
 }
 
 /// Consecutive offsets of one delivery. Some of them can have no record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct AcquiredRange {
     /// The first offset.
     pub first: u64,
@@ -34,8 +32,7 @@ pub struct AcquiredRange {
 }
 
 /// The reply to an [`Acquire`] request.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Acquired {
     /// The batches that contain the records. They can also contain other records.
     pub batches: Vec<Bytes>,
@@ -46,8 +43,7 @@ pub struct Acquired {
 }
 
 /// The settlement of acquired records.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct RangeOutcome {
     /// The records, and their delivery.
     pub range: AcquiredRange,

@@ -8,8 +8,7 @@ pub const ATOMIC_MESSAGES_MAX: usize = 1_000_000;
 /// Publishes messages to any addresses, and settles deliveries of queues, with one durable write.
 ///
 /// If the request fails, no message is delivered and the deliveries remain unsettled.
-#[derive(Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, Default, wire::Wire)]
 pub struct AtomicPublish {
     /// The messages in order: at most [`ATOMIC_MESSAGES_MAX`], with at most
     /// [`model::limits::TRANSACTION_BYTES_MAX`] bytes unless there is only one. They cannot be
@@ -25,8 +24,7 @@ pub struct AtomicPublish {
 }
 
 /// The result of an [`AtomicPublish`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct AtomicPublished {
     /// The indexes of the messages that matched no subscriber or queue, in ascending order.
     pub unmatched: Vec<usize>,

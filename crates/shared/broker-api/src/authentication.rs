@@ -7,15 +7,13 @@ use bytes::Bytes;
 use security::{Identity, LoginMethods};
 
 /// Secret bytes, which `Debug` does not print.
-#[derive(Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Default, PartialEq, Eq, wire::Wire)]
 pub struct Secret(pub Bytes);
 
 model::opaque_debug!(Secret);
 
 /// A request to authenticate the connection.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct Authenticate {
     /// The credentials that the client presented.
     pub credentials: Credentials,
@@ -33,8 +31,7 @@ impl Authenticate {
 }
 
 /// The credentials that a client presents.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum Credentials {
     /// No credentials. A client certificate can still identify the client.
     None,
@@ -71,8 +68,7 @@ pub enum Credentials {
 }
 
 /// A NATS user JWT with the proof that the client has its key.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct UserJwt {
     /// The encoded JWT.
     pub jwt: Secret,
@@ -85,8 +81,7 @@ pub struct UserJwt {
 }
 
 /// The kind of connection on which a NATS user JWT is presented.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ConnectionType {
     /// `true` for a leaf node, and `false` for a client.
     pub is_leaf_node: bool,
@@ -96,8 +91,7 @@ pub struct ConnectionType {
 
 /// A login that one leader has verified, and that the next one accepts without the credentials
 /// unless the user has been removed, banned or replaced meanwhile (ADR 88).
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct VerifiedLogin {
     /// The identity.
     pub identity: Identity,
@@ -116,8 +110,7 @@ impl Credentials {
 }
 
 /// Transport facts about a connection. The driver supplies them, so a session cannot forge them.
-#[derive(Clone, Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, wire::Wire)]
 pub struct PeerInfo {
     /// The peer address, or `None` if the connection is already closed.
     pub remote: Option<SocketAddr>,
@@ -139,8 +132,7 @@ pub struct ListenerRules {
 }
 
 /// The names in a client's certificate.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Certificate {
     /// The common name (CN) of the certificate's subject.
     pub common_name: Option<String>,
@@ -151,8 +143,7 @@ pub struct Certificate {
 }
 
 /// The result of a successful authentication.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Authenticated {
     /// The user's name.
     pub user: Bytes,

@@ -1,8 +1,7 @@
 //! What a session reports about the channels of its connection, for monitoring.
 
 /// The channels of a connection.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ChannelDetails {
     /// The negotiated heartbeat interval in seconds, or 0.
     pub heartbeat_secs: u16,
@@ -14,8 +13,7 @@ pub struct ChannelDetails {
 }
 
 /// One channel.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ChannelStats {
     /// The channel number.
     pub number: u16,
@@ -34,8 +32,7 @@ pub struct ChannelStats {
 }
 
 /// One consumer of a queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ConsumerStats {
     /// The number in [`crate::Consume`].
     pub number: u32,

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 /// A report about the client of a connection. Only the driver sends it, and it has no reply.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum ClientReport {
     /// The handshake is complete. The report is repeated after [`crate::Notice::ReportClient`].
     Connected(Box<ConnectionReport>),
@@ -16,8 +15,7 @@ pub enum ClientReport {
 }
 
 /// The content of [`ClientReport::Connected`].
-#[derive(Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, Default, wire::Wire)]
 pub struct ConnectionReport {
     /// A random number that identifies the connection, also after a failover.
     pub id: u64,
@@ -34,8 +32,7 @@ pub struct ConnectionReport {
 }
 
 /// What a session knows about its client after the handshake.
-#[derive(Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, Default, wire::Wire)]
 pub struct ClientDescription {
     /// The name that the client has given itself, or empty. A session's name takes its place.
     pub name: String,
@@ -51,8 +48,7 @@ impl ClientDescription {
 }
 
 /// The options with which a client has attached to its session.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct SessionOptions {
     /// The version of the protocol.
     pub version: u8,
@@ -65,8 +61,7 @@ pub struct SessionOptions {
 }
 
 /// The reason why a connection has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum DisconnectReason {
     /// The client has ended the connection with the message that its protocol has for that.
     Normal,

@@ -26,8 +26,7 @@ pub const fn is_delivered_alone(delivery: u32, limit: u32) -> bool {
 }
 
 /// The full name of a consumer.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, wire::Wire)]
 pub struct ConsumerName {
     /// The name of the stream in dotted form.
     pub stream: Bytes,
@@ -38,8 +37,7 @@ pub struct ConsumerName {
 }
 
 /// A request for a shared consumer. It fails with `NotFound` if the partition does not exist.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ConsumerRequest {
     /// The consumer. A listing ignores [`ConsumerName::name`].
     pub consumer: ConsumerName,
@@ -48,8 +46,7 @@ pub struct ConsumerRequest {
 }
 
 /// An operation on a shared consumer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum ConsumerOperation {
     /// Creates or updates the consumer. Reply: `Consumers` with one entry, once it is durable.
     Put(Box<ConsumerConfig>, PutMode),
@@ -102,8 +99,7 @@ pub enum ConsumerOperation {
 }
 
 /// The position of a consumer and its unsettled records.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ConsumerState {
     /// The first offset that was not delivered.
     pub next: u64,
@@ -120,8 +116,7 @@ pub struct ConsumerState {
 }
 
 /// A record that a consumer has delivered and that is not settled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct UnsettledRecord {
     /// The offset.
     pub offset: u64,
@@ -134,8 +129,7 @@ pub struct UnsettledRecord {
 }
 
 /// Selects whether a put can create a consumer and whether it can change one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum PutMode {
     /// Fails with `Exists` if the consumer exists with another configuration.
     Create,
@@ -146,8 +140,7 @@ pub enum PutMode {
 }
 
 /// The settings of a shared consumer. Durations use the engine clock.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ConsumerConfig {
     /// The subjects to deliver, at most [`CONSUMER_FILTERS_MAX`]. If empty, all are delivered.
     pub filters: Vec<Filter>,
@@ -196,8 +189,7 @@ pub struct ConsumerConfig {
 }
 
 /// The first record of a new consumer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum ConsumerStart {
     /// The oldest record.
     #[default]
@@ -215,8 +207,7 @@ pub enum ConsumerStart {
 }
 
 /// The acknowledgements that a consumer expects.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum AckPolicy {
     /// A record counts as acknowledged when it is delivered.
     None,
@@ -228,8 +219,7 @@ pub enum AckPolicy {
 }
 
 /// The way in which a consumer finds the receiver of a record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum DeliveryMode {
     /// Records answer pull requests.
     Pull(PullConfig),
@@ -254,8 +244,7 @@ impl Default for DeliveryMode {
 }
 
 /// The limits on the pull requests of a consumer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct PullConfig {
     /// Maximum number of waiting requests, from 1 to [`WAITING_PULLS_MAX`].
     pub max_waiting: u32,
@@ -285,8 +274,7 @@ impl Default for PullConfig {
 }
 
 /// The rule that chooses the pull request for a record (NATS ADR-42).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum PullSelection {
     /// The requests take turns.
     RoundRobin,
@@ -301,8 +289,7 @@ pub enum PullSelection {
 }
 
 /// A subject to which a consumer sends its output.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Inbox {
     /// The exchange.
     pub exchange: Exchange,
@@ -311,8 +298,7 @@ pub struct Inbox {
 }
 
 /// The settings of push delivery.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct PushConfig {
     /// The destination. Only a subscription without wildcards starts the delivery.
     pub to: Inbox,
@@ -325,8 +311,7 @@ pub struct PushConfig {
 }
 
 /// A request for records.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct PullRequest {
     /// The destination. The request is discarded when it has no subscriber.
     pub to: Inbox,
@@ -381,8 +366,7 @@ impl PullRequest {
 }
 
 /// The settlement of one record. Any connection that can use the consumer can send it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Acknowledgement {
     /// The offset of the record.
     pub offset: u64,
@@ -393,8 +377,7 @@ pub struct Acknowledgement {
 }
 
 /// The outcome of a delivery of a shared consumer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum AckOutcome {
     /// The record was processed.
     Processed,
@@ -407,8 +390,7 @@ pub enum AckOutcome {
 }
 
 /// The reply that describes consumers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ConsumerPage {
     /// The number of consumers on all pages.
     pub total: usize,
@@ -417,8 +399,7 @@ pub struct ConsumerPage {
 }
 
 /// The configuration and the state of a consumer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ConsumerStatus {
     /// The name.
     pub consumer: ConsumerName,
@@ -449,8 +430,7 @@ pub struct ConsumerStatus {
 }
 
 /// A point in the deliveries of a consumer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ConsumerProgress {
     /// The number of deliveries before the point, including redeliveries.
     pub sequence: u64,
@@ -461,8 +441,7 @@ pub struct ConsumerProgress {
 }
 
 /// Marks a message as the output of a consumer. The address of the message is the [`Inbox`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ConsumerEnvelope {
     /// The consumer.
     pub consumer: ConsumerName,
@@ -473,8 +452,7 @@ pub struct ConsumerEnvelope {
 }
 
 /// One message from a consumer to its receiver.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum ConsumerOutput {
     /// A record of the stream.
     Record(ConsumedRecord),
@@ -501,8 +479,7 @@ pub enum ConsumerOutput {
 }
 
 /// The details of one delivery of a record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ConsumedRecord {
     /// The subject under which the record is stored.
     pub subject: Subject,
@@ -523,8 +500,7 @@ pub struct ConsumedRecord {
 }
 
 /// The reason why a pull request has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum PullEnd {
     /// Its time has passed.
     Expired,
@@ -580,8 +556,7 @@ pub enum AdvisoryKind {
 }
 
 /// The reason why an operation on a consumer was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum ConsumerError {
     /// The partition exists, but the consumer does not.
     NotFound,
@@ -614,8 +589,7 @@ pub enum ConsumerError {
 }
 
 /// A setting that an update cannot change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum FixedSetting {
     /// [`ConsumerConfig::start`].
     Start,

@@ -9,8 +9,8 @@ use model::subject::Subject;
 use crate::ConnId;
 
 /// One message, shared by all its receivers.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Debug, wire::Wire)]
+#[wire(inline)]
 pub struct Message {
     /// The address that the message was published to.
     pub address: Address,
@@ -92,7 +92,6 @@ impl FrameCache {
 }
 
 /// The cache is local to a node, so it is never sent.
-#[cfg(feature = "wire")]
 impl wire::Wire for FrameCache {
     fn encode(&self, out: &mut wire::Encoder) {
         out.fields(&[]);
@@ -113,8 +112,8 @@ impl wire::Wire for FrameCache {
 
 /// Identifies a delivery for settlement. It is opaque to sessions and, for durable sessions, stable
 /// across restarts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
+#[wire(inline)]
 pub struct DeliveryTag {
     /// The log or queue.
     pub source: u64,
@@ -136,8 +135,8 @@ impl DeliveryTag {
 
 /// The subscriptions or consumers that a delivery is for, identified by the numbers that the
 /// session chose.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+#[wire(inline)]
 pub enum Matched {
     /// A single subscription or consumer.
     One(u32),
@@ -157,8 +156,7 @@ impl Matched {
 }
 
 /// One message for one connection.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct Delivery {
     /// The message.
     pub message: Arc<Message>,
@@ -209,8 +207,7 @@ impl Delivery {
 ///
 /// A session that cannot buffer a delivery remembers only its [`Message::position`], and requests
 /// the message when the client has caught up (ADR 42).
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Reread {
     /// The log.
     pub source: u64,
@@ -219,8 +216,7 @@ pub struct Reread {
 }
 
 /// The reply to a [`Reread`] request. It can cover only the first of the requested offsets.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct RereadBatch {
     /// The number of requested offsets that this reply covers.
     pub covered: usize,

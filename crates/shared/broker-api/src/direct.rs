@@ -12,8 +12,7 @@ use crate::{ConnId, Matched, ShardNotice, ShardRequest};
 pub const DIRECT_SUBJECTS_MAX: usize = 256;
 
 /// An I/O worker of a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, wire::Wire)]
 pub struct WorkerAddress {
     /// The name of its node.
     pub node: String,
@@ -22,8 +21,7 @@ pub struct WorkerAddress {
 }
 
 /// Identifies a direct route in the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct DirectRouteId {
     /// The worker of the publisher.
     pub source: WorkerAddress,
@@ -32,8 +30,7 @@ pub struct DirectRouteId {
 }
 
 /// The traffic of a direct route since its last report.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct DirectTraffic {
     /// The number of published messages.
     pub messages: usize,
@@ -46,8 +43,7 @@ pub struct DirectTraffic {
 }
 
 /// The subscribers of one subject. Each is named by its position among the route's receivers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct DirectTargets {
     /// The receivers of every message, each with its matching subscriptions.
     pub subscribers: Vec<(u16, Matched)>,
@@ -56,8 +52,7 @@ pub struct DirectTargets {
 }
 
 /// The home's permission to use a direct route.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct DirectGrant {
     /// The number of receiving connections. The route can be used when all of them have joined.
     pub receivers: u16,
@@ -70,8 +65,7 @@ pub struct DirectGrant {
 }
 
 /// The home's request that a connection join a direct route.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct DirectInvitation {
     /// The route.
     pub route: DirectRouteId,
@@ -84,8 +78,7 @@ pub struct DirectInvitation {
 }
 
 /// A request about a direct route. It has no reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum DirectRequest {
     /// Asks for a route for these subjects of the shared exchange. The home answers with
     /// [`DirectNotice::Granted`] or [`DirectNotice::Revoked`].
@@ -99,8 +92,7 @@ pub enum DirectRequest {
 }
 
 /// A notice about a direct route.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum DirectNotice {
     /// The publisher can use its route with this number.
     Granted(u32, DirectGrant),

@@ -13,8 +13,7 @@ pub const EXCHANGE_HEADER: &str = "x-exchange";
 pub const ROUTING_KEY_HEADER: &str = "x-routing-key";
 
 /// The routing options of an exchange.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ExchangeOptions {
     /// The exchange that gets the messages that match no binding. It need not exist.
     pub alternate: Option<Exchange>,
@@ -27,8 +26,7 @@ pub struct ExchangeOptions {
 
 /// The value by which an exchange selects one binding. Equal values select the same destination, and
 /// each destination gets a share of the values in proportion to [`crate::Binding::weight`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Selector {
     /// The subject.
     Subject,

@@ -37,7 +37,6 @@ impl Handover {
     }
 }
 
-#[cfg(feature = "wire")]
 impl wire::Wire for Handover {
     fn encode(&self, out: &mut wire::Encoder) {
         out.fields(&[("state", &self.state), ("messages", &self.messages)]);

@@ -5,8 +5,7 @@ use model::filter::Filter;
 use model::record::Exchange;
 
 /// An operation of a link.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum LeafLinkRequest {
     /// Makes the connection a link, which receives [`crate::Notice::Interest`] from now on. An
     /// earlier link with the same user and name gets [`crate::Notice::SessionTakenOver`]. A link
@@ -21,8 +20,7 @@ pub enum LeafLinkRequest {
 }
 
 /// The settings of a new link.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct OpenLeafLink {
     /// The name that the other server has announced.
     pub name: Bytes,
@@ -41,8 +39,7 @@ pub struct OpenLeafLink {
 }
 
 /// A subscription of the other server.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct LeafLinkSubscribe {
     /// The subscription number, as in [`crate::Subscribe::number`].
     pub number: u32,
@@ -58,8 +55,7 @@ pub struct LeafLinkSubscribe {
 }
 
 /// The reply to [`LeafLinkRequest::Open`].
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct LeafLinkOpened {
     /// The tenant's name, which is empty for the default tenant.
     pub tenant: String,
@@ -74,8 +70,7 @@ pub struct LeafLinkOpened {
 /// The demand for the subjects of a filter, summed over all subscriptions, bindings and streams.
 ///
 /// A link learns only of filters to which it may publish, and not of its own subscriptions.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Interest {
     /// The filter, which is one of [`Filter::portable`].
     pub filter: Filter,
@@ -86,8 +81,7 @@ pub struct Interest {
 }
 
 /// Changes of the interest since [`LeafLinkOpened`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct InterestChanges {
     /// The position among the link's notices, from 0. Notices from different workers can overtake
     /// each other, so the link must restore their order.

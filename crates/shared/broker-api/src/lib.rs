@@ -9,7 +9,7 @@
 //!                         '-- Input::Reply / Deliveries / Notice <------------------'
 //! ```
 //!
-//! Requests, replies, deliveries and notices are plain data. With the feature `wire` they implement
+//! Requests, replies, deliveries and notices are plain data. They implement
 //! `wire::Wire`, so every type inside them must derive it (ADR 45).
 //!
 //! This crate contains no sockets, files, threads, clocks or protocol packets.
@@ -38,7 +38,6 @@ mod request;
 mod request_group;
 mod resource_policy;
 mod retention;
-#[cfg(feature = "wire")]
 mod round_trip;
 mod rules;
 mod schedule;
@@ -120,7 +119,6 @@ pub use retention::{
     Cleanup, Compaction, DELETE_RETENTION_MS, Durability, MIN_DIRTY_PERCENT, PER_SUBJECT_MAX,
     Retention,
 };
-#[cfg(feature = "wire")]
 pub use round_trip::{RoundTripCounts, RoundTrips};
 pub use rules::{Compression, RecordRules, SchemaRegistry, TopicDefaults};
 pub use schedule::{Schedule, ScheduleRecord, ScheduleSubjects};

@@ -5,8 +5,7 @@ use bytes::Bytes;
 use crate::ConnId;
 
 /// A client that receives the messages of a group, a queue or a shared consumer.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Member {
     /// The connection that it has used last, which can be closed.
     pub conn: Option<ConnId>,

@@ -72,8 +72,7 @@ pub struct EventCount {
     pub recent: u64,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 struct Counter {
     total: u64,
     /// The number of the latest interval with an event.
@@ -98,8 +97,7 @@ impl Counter {
 }
 
 /// The counters of one resource. It allocates nothing before the first event.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct MessageMeter(Vec<Counter>);
 
 impl MessageMeter {

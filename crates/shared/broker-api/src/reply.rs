@@ -14,8 +14,7 @@ use crate::{
 };
 
 /// The reply to a [`crate::Request`].
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum Reply {
     /// The request succeeded and has no result.
     Done,
@@ -106,8 +105,7 @@ pub enum Reply {
 ///
 /// Most variants do not identify the resource. The caller knows it from the request and should add
 /// it to any message that a user sees.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum RequestError {
     /// The resource does not exist.
     NotFound,
@@ -227,8 +225,8 @@ impl fmt::Display for RequestError {
 }
 
 /// The result of a successful publish.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
+#[wire(inline)]
 pub struct Published {
     /// The number of matching subscriptions, durable sessions and queues. The default stream is not
     /// counted.
@@ -238,8 +236,7 @@ pub struct Published {
 }
 
 /// The result of a successful append.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Appended {
     /// The offset of the first record of the batch.
     pub base_offset: u64,
@@ -252,8 +249,7 @@ pub struct Appended {
 }
 
 /// The result of reading one partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ReadOutcome {
     /// The stream.
     pub stream: StreamRef,
@@ -283,8 +279,7 @@ impl ReadOutcome {
 }
 
 /// The result of an offset lookup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Located {
     /// The offset.
     pub offset: u64,
@@ -293,8 +288,7 @@ pub struct Located {
 }
 
 /// The state of a session that a connection has attached to.
-#[derive(Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, Default, wire::Wire)]
 pub struct SessionAttached {
     /// `true` if the session already existed (MQTT Session Present).
     pub present: bool,
@@ -312,8 +306,7 @@ pub struct SessionAttached {
 }
 
 /// A subscription restored from a durable session.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct DurableSubscription {
     /// The subscription number.
     pub number: u32,
@@ -326,8 +319,7 @@ pub struct DurableSubscription {
 }
 
 /// The resource that a declaration created or found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Declared {
     /// A stream that was created or altered.
     Stream(Box<StreamStatus>),
@@ -338,8 +330,7 @@ pub enum Declared {
 }
 
 /// A stream or view as clients see it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct StreamStatus {
     /// The reference from the request, or the name when all streams are listed.
     pub requested: StreamRef,
@@ -360,8 +351,7 @@ pub struct StreamStatus {
 }
 
 /// The result of purging a partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct StreamPurged {
     /// The number of records removed.
     pub records: u64,
@@ -370,8 +360,7 @@ pub struct StreamPurged {
 }
 
 /// The current status of a queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct QueueStatus {
     /// The declaration.
     pub declaration: QueueDeclaration,
@@ -382,16 +371,14 @@ pub struct QueueStatus {
 }
 
 /// The current status of an exchange.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ExchangeStatus {
     /// The declaration.
     pub declaration: ExchangeDeclaration,
 }
 
 /// One message, pulled from a queue.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct Pulled {
     /// The delivery. Its `matched` list is empty.
     pub delivery: Delivery,

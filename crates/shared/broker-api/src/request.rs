@@ -8,8 +8,8 @@ use crate::{DeliveryTag, Durability, Handover, Retention};
 use crate::{StreamOptions, StreamWrite};
 
 /// The point at which a publish is acknowledged. It never lowers the durability of the stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
+#[wire(inline)]
 pub enum AckLevel {
     /// After routing. The reply reports the number of matches.
     #[default]
@@ -23,8 +23,7 @@ pub enum AckLevel {
 }
 
 /// How the broker counts a message that reaches no queue, subscriber or stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Unroutable {
     /// The message is not counted, because a subject without subscribers is normal in its protocol.
     Ignored,
@@ -35,8 +34,8 @@ pub enum Unroutable {
 }
 
 /// A request to publish one message to an exchange or a queue.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Debug, wire::Wire)]
+#[wire(inline)]
 pub struct Publish {
     /// The destination.
     pub to: Address,
@@ -124,8 +123,7 @@ impl Publish {
 }
 
 /// The options of a [`Publish`] that few messages have.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct PublishExtras {
     /// The names and values that header bindings are matched against, in a normalized form defined
     /// by the publishing protocol.
@@ -159,8 +157,7 @@ static NO_EXTRAS: PublishExtras = PublishExtras {
 };
 
 /// A pointer to [`PublishExtras`], which needs no allocation for the defaults.
-#[derive(Clone, Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, wire::Wire)]
 pub struct BoxedExtras(Option<Box<PublishExtras>>);
 
 impl BoxedExtras {
@@ -211,8 +208,7 @@ impl std::ops::Deref for BoxedExtras {
 }
 
 /// A stream or view, by name or by id.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, wire::Wire)]
 pub enum StreamRef {
     /// The name in dotted form.
     Name(Bytes),
@@ -221,8 +217,7 @@ pub enum StreamRef {
 }
 
 /// A request to append a record batch (format v2) exactly as its producer built it.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct Append {
     /// The stream.
     pub stream: StreamRef,
@@ -237,8 +232,7 @@ pub struct Append {
 }
 
 /// A read over several partitions.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct Read {
     /// The partitions to read. Earlier items take precedence when `max_bytes` is reached.
     pub items: Vec<ReadItem>,
@@ -263,8 +257,7 @@ impl Read {
 }
 
 /// One partition to read.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct ReadItem {
     /// The stream or view.
     pub stream: StreamRef,
@@ -279,8 +272,7 @@ pub struct ReadItem {
 }
 
 /// A logical position in a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Position {
     /// The first offset.
     Earliest,
@@ -299,8 +291,7 @@ pub enum Position {
 }
 
 /// A request to subscribe to the subjects that match a filter.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct Subscribe {
     /// The subscription number, chosen by the session. It replaces any subscription with the same
     /// number.
@@ -347,8 +338,7 @@ impl Subscribe {
 }
 
 /// A group of subscriptions across which messages are load-balanced.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum SubscriptionGroup {
     /// All subscriptions with this name, regardless of their filters (a NATS queue group). No
     /// messages are stored for them.
@@ -361,8 +351,7 @@ pub enum SubscriptionGroup {
 }
 
 /// Selects whether a new subscription receives retained messages (MQTT Retain Handling).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum SendRetained {
     /// Do not send retained messages.
     Never,
@@ -373,8 +362,7 @@ pub enum SendRetained {
 }
 
 /// The expiry of a session that has no connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Expiry {
     /// The session expires this many milliseconds after detaching. With 0 it is not durable and
     /// ends with the connection.
@@ -391,8 +379,7 @@ impl Expiry {
 }
 
 /// A request to attach to a session. A previous connection receives `Notice::SessionTakenOver`.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct AttachSession {
     /// The session name (a client id). A protocol with several kinds of sessions adds a prefix.
     pub name: Bytes,
@@ -409,8 +396,7 @@ pub struct AttachSession {
 }
 
 /// The stored right of one connection to keep its session across a failover (ADR 88).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum SessionClaim {
     /// Asks for a claim, which arrives in [`crate::SessionAttached::claim`].
     New,
@@ -421,8 +407,7 @@ pub enum SessionClaim {
 }
 
 /// A request to detach from the attached session.
-#[derive(Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, Default, wire::Wire)]
 pub struct DetachSession {
     /// A new expiry, if it changed.
     pub expiry: Option<Expiry>,
@@ -437,8 +422,7 @@ pub struct DetachSession {
 
 /// A message that the broker publishes when a connection ends without discarding it, also if the
 /// server has crashed (ADR 47). Attaching the session again within the delay cancels it.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct Will {
     /// The will delay in milliseconds. The will is published earlier if the session expires first.
     pub delay_ms: u64,
@@ -448,8 +432,7 @@ pub struct Will {
 }
 
 /// An update of the key-value state of a session.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct PutSessionState {
     /// The keys and their new values. `None` removes a key.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
@@ -469,8 +452,8 @@ impl PutSessionState {
 }
 
 /// The outcome of a delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
+#[wire(inline)]
 pub enum Settlement {
     /// The message was processed.
     Ack,
@@ -486,8 +469,8 @@ pub enum Settlement {
 }
 
 /// Settles deliveries of this connection.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Debug, wire::Wire)]
+#[wire(inline)]
 pub struct Settle {
     /// The deliveries to settle.
     pub tags: Vec<DeliveryTag>,
@@ -496,8 +479,7 @@ pub struct Settle {
 }
 
 /// A resource to create.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub enum Declare {
     /// An exchange.
     Exchange(ExchangeDeclaration),
@@ -507,8 +489,7 @@ pub enum Declare {
 
 /// The declaration of a filter view, which presents the stored records of the matching subjects as a
 /// stream (ADR 74). It has one partition for each log that can store such records.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ViewDeclaration {
     /// The name, which no stream or view may have.
     pub name: Bytes,
@@ -517,8 +498,7 @@ pub struct ViewDeclaration {
 }
 
 /// A request to raise the number of partitions of a stream that captures a single subject.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct AddPartitions {
     /// The stream.
     pub stream: StreamRef,
@@ -529,8 +509,7 @@ pub struct AddPartitions {
 }
 
 /// The declaration of a stream: a partitioned log that captures subjects.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct StreamDeclaration {
     /// The name in dotted form.
     pub name: Bytes,
@@ -550,8 +529,7 @@ pub struct StreamDeclaration {
 }
 
 /// A request to change the settings of a stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Alter {
     /// The stream.
     pub stream: StreamRef,
@@ -566,8 +544,7 @@ pub struct Alter {
 }
 
 /// The declaration of an exchange.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ExchangeDeclaration {
     /// The name.
     pub name: Bytes,
@@ -597,8 +574,7 @@ impl ExchangeDeclaration {
 }
 
 /// The declaration of a queue.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct QueueDeclaration {
     /// The name.
     pub name: Bytes,
@@ -646,8 +622,7 @@ impl QueueDeclaration {
 }
 
 /// The limits and dead-letter settings of a queue. Times use the engine clock.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct QueueOptions {
     /// The message TTL. An expired message is removed when it reaches the head of its priority
     /// level.
@@ -692,8 +667,7 @@ pub struct QueueOptions {
 }
 
 /// The behavior of a queue at its length limit (RabbitMQ's `x-overflow`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum Overflow {
     /// The message at the head of the queue is dead-lettered.
     #[default]
@@ -706,8 +680,7 @@ pub enum Overflow {
 }
 
 /// The destination of dead letters.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum DeadLetter {
     /// A fixed address.
     To(Address),
@@ -723,8 +696,7 @@ pub enum DeadLetter {
 }
 
 /// A request to remove records from a partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct PurgeStream {
     /// The stream or view.
     pub stream: StreamRef,
@@ -735,8 +707,7 @@ pub struct PurgeStream {
 }
 
 /// Selects the records that a purge removes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum PurgeSelector {
     /// All records below this offset, or all current records for `None`.
     Below(Option<u64>),
@@ -761,8 +732,7 @@ pub enum PurgeSelector {
 pub const OFFSETS_MAX: usize = 10_000;
 
 /// An exchange or queues to delete.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Delete {
     /// An exchange and its bindings.
     Exchange {
@@ -785,8 +755,7 @@ pub enum Delete {
 }
 
 /// The destination of a binding.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
 pub enum BindTarget {
     /// A queue.
     Queue(Bytes),
@@ -795,8 +764,7 @@ pub enum BindTarget {
 }
 
 /// A binding from an exchange to a queue or to another exchange.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Binding {
     /// The source exchange.
     pub source: Exchange,
@@ -816,8 +784,7 @@ pub struct Binding {
 }
 
 /// A condition on [`PublishExtras::routing_headers`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct HeaderMatch {
     /// Selects whether all headers or any header must match.
     pub mode: HeaderMatchMode,
@@ -826,8 +793,7 @@ pub struct HeaderMatch {
 }
 
 /// The number of headers that must match.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum HeaderMatchMode {
     /// All of them.
     All,
@@ -836,8 +802,7 @@ pub enum HeaderMatchMode {
 }
 
 /// A consumer of a queue.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct Consume {
     /// The consumer number, chosen by the session.
     pub number: u32,
@@ -854,8 +819,7 @@ pub struct Consume {
 }
 
 /// A request to take one message from a queue.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct Pull {
     /// The queue.
     pub queue: Bytes,
@@ -864,8 +828,7 @@ pub struct Pull {
 }
 
 /// A command for a [`crate::Coordinator`].
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub struct CoordinatorCommand {
     /// The name of the coordinator.
     pub coordinator: Bytes,
@@ -878,8 +841,7 @@ pub struct CoordinatorCommand {
 }
 
 /// The kind of access that a coordinator command needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Operation {
     /// Participates in the object, for example by joining a group.
     Use,

@@ -14,8 +14,8 @@ use crate::{
 
 /// A request from a session to the broker. If it has a request id, it receives exactly one
 /// [`crate::Reply`].
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Debug, wire::Wire)]
+#[wire(inline)]
 pub enum Request {
     /// Publishes one message. Reply: `Published` or `Error`.
     Publish(Publish),
@@ -43,8 +43,7 @@ pub enum Request {
 const _: () = assert!(size_of::<Request>() <= 240);
 
 /// A request that changes the records of partitions, or prepares such a change.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum WriteRequest {
     /// Publishes a server-generated event. The client needs no permission for it.
     PublishSystem(Publish),
@@ -68,8 +67,7 @@ pub enum WriteRequest {
 }
 
 /// A request that reads partitions and changes nothing.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum ReadRequest {
     /// Reads batches from partitions, with optional long polling. Reply: `Read`.
     Batches(Read),
@@ -93,8 +91,7 @@ pub enum ReadRequest {
 }
 
 /// A request that defines or describes streams and views.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum StreamRequest {
     /// Creates a stream. Reply: `Declared` or `Error`.
     Declare(Box<StreamDeclaration>),
@@ -120,8 +117,7 @@ pub enum StreamRequest {
 }
 
 /// A request for the session, the subscriptions or the deliveries of the connection.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum SessionRequest {
     /// Attaches the connection to a named session. Reply: `SessionAttached`, after the previous
     /// connection has detached.
@@ -153,8 +149,7 @@ pub enum SessionRequest {
 }
 
 /// A request for queues, their consumers, exchanges or bindings.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum QueueRequest {
     /// Creates an exchange or a queue. Reply: `Declared` or `Error`.
     Declare(Declare),
@@ -189,8 +184,7 @@ pub enum QueueRequest {
 }
 
 /// A request for the login of the connection, or for users and roles.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum AccessRequest {
     /// Authenticates the connection. Reply: `Authenticated`, `Challenge` (another step follows) or
     /// `Error`.
@@ -204,8 +198,7 @@ pub enum AccessRequest {
 }
 
 /// A request that a coordinator or a service answers.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum ServiceRequest {
     /// Sends a command to a [`crate::Coordinator`]. Reply: `Coordinator`.
     Coordinator(CoordinatorCommand),

@@ -8,8 +8,7 @@ pub const DELETE_RETENTION_MS: u64 = 86_400_000;
 pub const MIN_DIRTY_PERCENT: u8 = 50;
 
 /// The retention settings of a stream. The default keeps all records.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Retention {
     /// Maximum age of a record in milliseconds, on the engine clock.
     pub max_age_ms: Option<u64>,
@@ -47,8 +46,7 @@ pub struct Retention {
 }
 
 /// The point at which an append is acknowledged, which determines the data that a crash can lose.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, wire::Wire)]
 pub enum Durability {
     /// Acknowledged immediately. Records are lost on restart, even if sessions or queues have not
     /// consumed them.
@@ -73,8 +71,7 @@ impl Durability {
 }
 
 /// The cleanup policy of a stream (Kafka's `cleanup.policy`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum Cleanup {
     /// Records are deleted by age, size and count.
     #[default]
@@ -99,8 +96,7 @@ impl Cleanup {
 }
 
 /// The key compaction settings. `None` selects the default.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Compaction {
     /// The time for which a tombstone is kept after compaction has passed it, in milliseconds.
     pub delete_retention_ms: Option<u64>,

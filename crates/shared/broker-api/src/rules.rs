@@ -5,8 +5,7 @@ use std::any::Any;
 use bytes::Bytes;
 
 /// The rules that a stream applies to a record before it stores it (ADR 73).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct RecordRules {
     /// The codec in which a client's batch is stored. `None` keeps the client's codec.
     pub compression: Option<Compression>,
@@ -52,8 +51,7 @@ impl RecordRules {
 }
 
 /// The compression codec of a stored batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Compression {
     /// No compression.
     Uncompressed,

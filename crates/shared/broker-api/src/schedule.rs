@@ -8,8 +8,7 @@ use model::subject::Subject;
 use crate::Publish;
 
 /// The subjects that a published schedule refers to. Its stream must capture them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ScheduleSubjects {
     /// The subject that the record writes to. The publisher needs permission to publish to it.
     pub target: Subject,

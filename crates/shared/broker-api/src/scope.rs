@@ -8,8 +8,7 @@ use security::{Action, Decision, Permissions, ResourceKind};
 
 /// The subjects that a client can receive, as the allow and deny patterns of its grants. Subject
 /// filters could not express patterns such as `sensor-*`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Scope(pub Arc<Permissions>);
 
 impl Scope {

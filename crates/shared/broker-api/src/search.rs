@@ -9,8 +9,7 @@ use model::record::Header;
 use crate::Message;
 
 /// The conditions of a search. A record must meet all that are set.
-#[derive(Clone, Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, wire::Wire)]
 pub struct RecordFilter {
     /// The subjects.
     pub subject: Option<Filter>,
@@ -29,8 +28,7 @@ pub struct RecordFilter {
 }
 
 /// One step of a search in one partition.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct SearchRequest {
     /// The conditions.
     pub filter: RecordFilter,
@@ -43,8 +41,7 @@ pub struct SearchRequest {
 }
 
 /// The result of a [`SearchRequest`].
-#[derive(Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, Default, wire::Wire)]
 pub struct SearchPage {
     /// The matches in offset order.
     pub matches: Vec<(u64, Arc<Message>)>,
@@ -59,8 +56,7 @@ pub struct SearchPage {
 }
 
 /// The state of a record in one consumer. Those that need attention sort first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, wire::Wire)]
 pub enum RecordState {
     /// The record was delivered and is not acknowledged.
     Unacked,
@@ -79,8 +75,7 @@ pub enum RecordState {
 }
 
 /// The progress of one consumer with a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct RecordStatus {
     /// The state.
     pub state: RecordState,

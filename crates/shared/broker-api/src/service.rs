@@ -4,8 +4,7 @@ use bytes::Bytes;
 use model::record::Record;
 
 /// A call to a service. The broker adds the caller's identity, and the service authorizes the call.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ServiceCall {
     /// The name of the service.
     pub service: Bytes,

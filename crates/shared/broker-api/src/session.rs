@@ -81,8 +81,7 @@ pub trait Session: Send {
 }
 
 /// What a session knows about its client.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct SessionStats {
     /// The number that the session announced to the client as the connection's id.
     pub id: u64,
@@ -127,8 +126,7 @@ pub enum Input<'a> {
 }
 
 /// An unsolicited event for a session.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Notice {
     /// Another connection attached to this session. The session must detach and then close.
     SessionTakenOver,
@@ -190,8 +188,7 @@ pub enum SlowReceiver {
 
 /// The way in which the connections of a protocol use data shards. Requests that name a partition
 /// always go to its shard.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ShardRouting {
     /// `true` if a publish needs no state of the tenant's home, so that it can go straight to the
     /// partition that stores it.
@@ -209,8 +206,7 @@ pub struct ShardRouting {
 
 /// Correlates a request with its reply. The session chooses it, and it must be unique among the
 /// session's requests in flight.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
 pub struct RequestId(pub u64);
 
 impl RequestId {
@@ -219,8 +215,8 @@ impl RequestId {
 }
 
 /// Identifies a connection within this server process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, wire::Wire)]
+#[wire(inline)]
 pub struct ConnId {
     /// The I/O worker that owns the connection.
     pub worker: u16,

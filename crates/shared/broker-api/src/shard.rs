@@ -11,8 +11,7 @@ use model::subject::Subject;
 use security::Identity;
 
 /// Identifies a shard: a Raft group with its log, and a kernel on its leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, wire::Wire)]
 pub struct ShardId(pub u16);
 
 impl ShardId {
@@ -54,8 +53,7 @@ pub struct ShardReplica {
 }
 
 /// The shards of a stream or view whose partitions are not all at its tenant's home.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct StreamPlacement {
     /// The name.
     pub name: Bytes,
@@ -98,8 +96,7 @@ impl StreamPlacement {
 }
 
 /// Starts or cancels the move of a partition to another data shard (ADR 148).
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct MovePartition {
     /// The name of the stream.
     pub stream: Bytes,
@@ -110,8 +107,7 @@ pub struct MovePartition {
 }
 
 /// A move that has not ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct MoveStatus {
     /// The name of the stream.
     pub stream: Bytes,
@@ -144,8 +140,7 @@ pub fn partition_hash(bytes: &[u8]) -> u64 {
 }
 
 /// A change of the placements of a tenant.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum PlacementChange {
     /// Adds a placement. It replaces one with the same id or name.
     Put(StreamPlacement),
@@ -157,8 +152,7 @@ pub enum PlacementChange {
 }
 
 /// The tenant and the identity of a connection, with which another kernel can serve it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Login {
     /// The tenant's number. The default tenant has 0.
     pub tenant: u32,
@@ -179,8 +173,7 @@ pub struct Login {
 }
 
 /// A request of a router. The kernel trusts it, so no session may send one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum ShardRequest {
     /// Makes the connection one end of the shard channel between two kernels. Reply: `Done`, or
     /// `Error(Fenced)` if the kernel knows a newer epoch of the initiator.
@@ -225,8 +218,7 @@ pub enum ShardRequest {
 }
 
 /// A point on the way of a session's messages between its home and their partitions (ADR 94).
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum PublishStage {
     /// The shard that has got the messages has committed or returned them.
     Stored,
@@ -237,8 +229,7 @@ pub enum PublishStage {
 }
 
 /// A notice for a router.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum ShardNotice {
     /// A message for the other end of the shard channel.
     Pipe(Bytes),

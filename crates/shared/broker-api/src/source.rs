@@ -24,8 +24,7 @@ pub const REFRESH_SOURCES: &str = "refresh";
 pub const FIND_MIRROR: &str = "find-mirror";
 
 /// The origins of a stream.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct StreamSources {
     /// The origins, at most [`SOURCES_MAX`].
     pub sources: Vec<StreamSource>,
@@ -46,8 +45,7 @@ pub struct StreamSources {
 }
 
 /// The kind of resource from which records have come into a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, wire::Wire)]
 pub enum OriginKind {
     /// A stream.
     Stream,
@@ -58,8 +56,7 @@ pub enum OriginKind {
 }
 
 /// One origin of a stream.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct StreamSource {
     /// The name of the origin in dotted form. It does not have to exist.
     pub stream: Bytes,

@@ -21,8 +21,7 @@ pub const DELETED_RANGES_MAX: usize = 1_024;
 pub const LAST_PER_SUBJECT_MAX: usize = 1_024;
 
 /// The settings of a stream other than its limits. They apply to every protocol.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct StreamOptions {
     /// The effect of acknowledgements by shared consumers on the records. It cannot be changed.
     pub consumption: Consumption,
@@ -80,8 +79,7 @@ pub struct StreamOptions {
 }
 
 /// The rule by which a stream publishes each record again after its commit, at most once.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Republish {
     /// Selects the stored subjects, and gives the subjects to publish to.
     pub transform: SubjectTransform,
@@ -109,8 +107,7 @@ pub struct RecordOrigin<'a> {
 }
 
 /// The effect of acknowledgements by shared consumers on the records of a stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum Consumption {
     /// Only the limits remove records.
     #[default]
@@ -122,8 +119,7 @@ pub enum Consumption {
 }
 
 /// The handling of messages that have an expiry time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum MessageTtl {
     /// An expired record stays in the stream, and subscribers skip it.
     #[default]
@@ -135,8 +131,7 @@ pub enum MessageTtl {
 }
 
 /// The empty records that tell readers that a subject's last record has expired by its TTL or age.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct DeleteMarkers {
     /// The TTL of a marker in milliseconds.
     pub ttl_ms: u64,
@@ -151,8 +146,7 @@ pub struct DeleteMarkers {
 ///
 /// The conditions are evaluated when the offset is assigned, after all earlier writes, committed or
 /// not. A duplicate is acknowledged without evaluating them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct StreamWrite {
     /// The id by which duplicates are detected within [`StreamOptions::dedup_window_ms`].
     pub message_id: Option<Bytes>,
@@ -184,8 +178,7 @@ pub struct StreamWrite {
 }
 
 /// The older records that a new record replaces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Rollup {
     /// The records with the same subject.
     Subject,
@@ -194,8 +187,8 @@ pub enum Rollup {
 }
 
 /// The position of a published message in the stream that has captured it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+#[wire(inline)]
 pub struct Stored {
     /// The name of the stream.
     pub stream: Bytes,
@@ -216,8 +209,7 @@ pub struct Stored {
 }
 
 /// The rule of a stream that a request has violated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum StreamViolation {
     /// See [`StreamOptions::sealed`].
     Sealed,
@@ -312,8 +304,7 @@ impl fmt::Display for StreamViolation {
 }
 
 /// A request for the settings and contents of partitions. Views are not included.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct InspectStreams {
     /// The partitions.
     pub selector: StreamSelector,
@@ -322,8 +313,7 @@ pub struct InspectStreams {
 }
 
 /// Selects partitions of streams.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum StreamSelector {
     /// One partition of a stream.
     One(StreamRef, u32),
@@ -340,8 +330,7 @@ pub enum StreamSelector {
 }
 
 /// The information that [`InspectStreams`] collects.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum StreamDetail {
     /// The declarations, and the offsets and sizes that are known without reading.
     Bounds,
@@ -365,8 +354,7 @@ pub enum StreamDetail {
 }
 
 /// The reply to [`InspectStreams`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct StreamPage {
     /// The number of partitions on all pages.
     pub total: u64,
@@ -377,8 +365,7 @@ pub struct StreamPage {
 }
 
 /// The resources that a set of partitions uses.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct StreamUsage {
     /// The bytes in streams with [`crate::Durability::Memory`].
     pub memory_bytes: u64,
@@ -395,8 +382,7 @@ pub struct StreamUsage {
 }
 
 /// One partition of a stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct StreamDetails {
     /// The current definition of the stream.
     pub declaration: StreamDeclaration,
@@ -412,8 +398,7 @@ pub struct StreamDetails {
 
 /// The records of a partition. The fields from `first_timestamp_ms` on are empty unless
 /// [`StreamDetail::Contents`] asks for them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct PartitionContents {
     /// The offset of the first record, or `end` if there is none.
     pub first: u64,
@@ -459,8 +444,7 @@ pub struct PartitionContents {
 }
 
 /// A request for individual records of a partition's own log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct GetRecords {
     /// The stream.
     pub stream: StreamRef,
@@ -478,8 +462,7 @@ pub struct GetRecords {
 }
 
 /// Selects the records of a [`GetRecords`] request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum RecordSelector {
     /// The record at an offset.
     Offset(u64),
@@ -499,8 +482,7 @@ pub enum RecordSelector {
 }
 
 /// A position in a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum RecordBound {
     /// An offset.
     Offset(u64),
@@ -509,8 +491,7 @@ pub enum RecordBound {
 }
 
 /// The reply to [`GetRecords`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct FoundRecords {
     /// The records in offset order.
     pub records: Vec<FoundRecord>,
@@ -521,8 +502,7 @@ pub struct FoundRecords {
 }
 
 /// A record with its position.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct FoundRecord {
     /// The offset.
     pub offset: u64,

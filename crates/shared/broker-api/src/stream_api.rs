@@ -8,8 +8,7 @@ use model::record::Address;
 use crate::GetRecords;
 
 /// A step of a call. The address is the subject that the client has sent the call to.
-#[derive(Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, wire::Wire)]
 pub enum ApiCall {
     /// Admits a call. Reply: `Done`, `Error(PermissionDenied)` if a deny grant forbids the address,
     /// or `Error(Reserved)` if the tenant is one of [`StreamLimits::disabled_tenants`].
@@ -65,8 +64,7 @@ impl StreamLimits {
 }
 
 /// The calls of a tenant since the server started, and the lower of its limits and its quotas.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ApiAccount {
     /// The number of completed calls.
     pub calls: u64,

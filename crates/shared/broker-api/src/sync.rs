@@ -49,8 +49,7 @@ pub fn is_buffered_copy(record: &Record) -> bool {
 }
 
 /// Identifies the subscribers that have received a message and may reply to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Responders {
     /// A hash of the matching subscriptions.
     pub subscribers: u32,

@@ -15,8 +15,7 @@ use model::filter::Filter;
 use crate::{Message, StreamRef};
 
 /// A request for the matching messages of a stream or view, starting at a position.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Tail {
     /// The subscription number, chosen by the session. It replaces any subscription with the same
     /// number. [`crate::SessionRequest::Unsubscribe`] cancels a pending request, which then receives
@@ -34,8 +33,7 @@ pub struct Tail {
 }
 
 /// The position at which tailing starts or resumes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum StartPosition {
     /// The first visible message.
     First,
@@ -61,8 +59,7 @@ impl StartPosition {
 }
 
 /// A position in a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct PartitionOffset {
     /// The partition.
     pub partition: u32,
@@ -71,8 +68,7 @@ pub struct PartitionOffset {
 }
 
 /// The reply to a [`Tail`] request.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct TailBatch {
     /// The subscription number from the request.
     pub number: u32,

@@ -1,8 +1,7 @@
 //! The settings that a tenant stores for itself (ADR 128).
 
 /// The type of a queue. A protocol converts it to [`crate::QueueOptions`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum QueueType {
     /// A durable queue of this type stores persistent messages.
     #[default]

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 
 /// Selects the records that a read returns.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum Isolation {
     /// The committed records before the first open transaction, and the markers of transactions.
     #[default]
@@ -14,8 +13,7 @@ pub enum Isolation {
 }
 
 /// The transaction that an [`crate::Append`] belongs to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct AppendTransaction {
     /// The name of the coordinator. If it rejects the batch, the reply is `Coordinator`.
     pub coordinator: Bytes,
@@ -57,8 +55,7 @@ pub struct TransactionEnd {
 }
 
 /// The state of an idempotent or transactional producer in one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ProducerDetails {
     /// The producer's id.
     pub id: i64,

@@ -17,8 +17,7 @@ pub const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
 pub const CHECKPOINT_KEY_BYTES_MAX: usize = 1 << 10;
 
 /// One partition of a stream.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, wire::Wire)]
 pub struct PartitionRef {
     /// The stream. It cannot be a view.
     pub stream: StreamRef,
@@ -28,8 +27,7 @@ pub struct PartitionRef {
 
 /// A request to store records and a checkpoint in one partition: all of them, or none. The reply
 /// follows the fsync, unless the stream is in memory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct WriteRecords {
     /// The partition, and the way in which the records reach it.
     pub target: WriteTarget,
@@ -40,8 +38,7 @@ pub struct WriteRecords {
 }
 
 /// The destination of a [`WriteRecords`] request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub enum WriteTarget {
     /// The records are authorized, routed and delivered like publishes. Their subjects must have
     /// the same target partition, which is in the default stream if no stream captures them.
@@ -62,8 +59,7 @@ pub enum WriteTarget {
 }
 
 /// The origin of copied records. It decides which permissions their writer needs (ADR 110).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum CopyOrigin {
     /// The writer supplies them, as in a restore. It must be able to publish to the stream and to
     /// their subjects.
@@ -76,8 +72,7 @@ pub enum CopyOrigin {
 }
 
 /// One record of a [`WriteRecords`] request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct NewRecord {
     /// The subject.
     pub to: Address,
@@ -107,8 +102,7 @@ impl NewRecord {
 /// A checkpoint is deleted with its stream and is not affected by purges. In a memory stream it is
 /// lost at a restart, like the records. While one change is in flight, another one of the same key
 /// fails with [`crate::StreamViolation::WrongCheckpoint`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Checkpoint {
     /// The key.
     pub key: Bytes,
@@ -125,8 +119,7 @@ pub struct Checkpoint {
 }
 
 /// The reply to [`WriteRecords`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Written {
     /// The partition.
     pub partition: TargetPartition,
@@ -137,8 +130,7 @@ pub struct Written {
 }
 
 /// The position of a written record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct WrittenRecord {
     /// The offset.
     pub offset: u64,
@@ -147,8 +139,7 @@ pub struct WrittenRecord {
 }
 
 /// A request for a checkpoint. It needs permission to publish to the stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct ReadCheckpoint {
     /// The partition.
     pub partition: PartitionRef,
@@ -159,8 +150,7 @@ pub struct ReadCheckpoint {
 }
 
 /// The committed state of a checkpoint.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct StoredCheckpoint {
     /// The value.
     pub value: Bytes,
@@ -172,8 +162,7 @@ pub struct StoredCheckpoint {
 
 /// A request for the partition in which [`WriteTarget::Publish`] stores a subject. It needs
 /// permission to publish to the subject.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct FindPartition {
     /// The subject.
     pub to: Address,
@@ -182,8 +171,7 @@ pub struct FindPartition {
 }
 
 /// A partition that stores records.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct TargetPartition {
     /// The name of the stream.
     pub name: Bytes,

@@ -9,9 +9,8 @@
 pub const SOURCE_HEADER: &str = "Nats-Stream-Source";
 
 /// The protocol, and therefore the encoding, of a raw property block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
 #[repr(u8)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum SourceProtocol {
     /// MQTT 5.0 PUBLISH properties.
     Mqtt = 1,

@@ -25,7 +25,6 @@
 pub mod budget;
 pub mod counter;
 mod debug;
-#[cfg(feature = "wire")]
 mod encoding;
 mod escape;
 pub mod fields;

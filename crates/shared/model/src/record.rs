@@ -15,8 +15,7 @@ use crate::subject::Subject;
 /// one.
 ///
 /// A named exchange is isolated: messages reach it only through its name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
 pub struct Exchange(Option<Arc<str>>);
 
 impl Exchange {
@@ -47,8 +46,8 @@ impl Exchange {
 }
 
 /// The destination of a published message.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, wire::Wire)]
+#[wire(inline)]
 pub enum Address {
     /// A subject in an exchange. The message is routed to all matching subscribers.
     Subject(Exchange, Subject),
@@ -74,8 +73,8 @@ impl Address {
 }
 
 /// The delivery guarantee that the publisher requested. A delivery never has a stronger guarantee.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
+#[wire(inline)]
 pub enum DeliveryGuarantee {
     /// Delivered only to connected subscribers (MQTT QoS 0, core NATS, AMQP transient).
     #[default]
@@ -87,8 +86,7 @@ pub enum DeliveryGuarantee {
 }
 
 /// A message header. Names can repeat, and a null value differs from an empty one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Header {
     /// The name, with its original case.
     pub name: Bytes,
@@ -97,8 +95,8 @@ pub struct Header {
 }
 
 /// A message as it is stored and delivered.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
+#[wire(inline)]
 pub struct Record {
     /// The key given by the publisher, if its protocol has one.
     pub key: Option<Bytes>,
@@ -208,8 +206,8 @@ impl Record {
 }
 
 /// The properties that the field map carries between protocols; all are optional.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire), wire(inline))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
+#[wire(inline)]
 pub struct Properties {
     /// MIME type of the payload.
     pub content_type: Option<Bytes>,
@@ -254,8 +252,7 @@ pub struct Properties {
 }
 
 /// The client that has published a message.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Sender {
     /// The client id, or the name of the connection in a protocol without client ids. It can be empty.
     pub client: Bytes,
@@ -270,8 +267,7 @@ impl Sender {
 }
 
 /// The routing that another server has already done for a message (ADR 57).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Forwarded {
     /// Identifies that server or its cluster, to which the message must not return.
     pub origin: u64,
@@ -293,8 +289,7 @@ pub const DEATHS_MAX: usize = 256;
 
 /// The time-to-live of a message in queues. It uses the engine clock, so unlike
 /// [`Properties::expires_at_ms`] it is not affected by changes of the wall clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct QueueTtl {
     /// The arrival time on the engine clock, in milliseconds.
     pub since_ms: i64,
@@ -303,9 +298,8 @@ pub struct QueueTtl {
 }
 
 /// The reason for which a queue dead-lettered a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, wire::Wire)]
 #[repr(u8)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum DeadLetterReason {
     /// A consumer rejected the message.
     Rejected = 1,
@@ -327,8 +321,7 @@ impl DeadLetterReason {
 }
 
 /// One entry of the dead-letter history, as in RabbitMQ's `x-death` header.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Death {
     /// The queue that dead-lettered the message.
     pub queue: Bytes,
@@ -347,8 +340,7 @@ pub struct Death {
 }
 
 /// Message properties in the encoding of the publisher's protocol.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct RawProperties {
     /// The protocol that encoded the block.
     pub protocol: crate::fields::SourceProtocol,

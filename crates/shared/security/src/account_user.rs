@@ -4,8 +4,7 @@
 ///
 /// Such a user has only what its JWT allows. Reply inboxes and the subjects of APIs need an allow
 /// grant like all other subjects, and the role `*` adds only its denies.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct AccountUser {
     /// The public key of the account.
     pub account: String,
@@ -34,8 +33,7 @@ pub struct AccountUser {
 }
 
 /// The permission to publish to the reply subject of a received message (`allow_responses`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct ResponsePermission {
     /// Maximum number of responses to one request.
     pub max_messages: Option<u64>,
@@ -44,8 +42,7 @@ pub struct ResponsePermission {
 }
 
 /// A permission to subscribe that names a queue group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct QueuePermission {
     /// Allows or denies consuming the subjects.
     pub subjects: crate::Grant,

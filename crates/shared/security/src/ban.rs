@@ -148,8 +148,7 @@ pub struct Ban {
 }
 
 /// The reason why a ban is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, Error, wire::Wire)]
 pub enum BanError {
     /// The target is not of the form `KIND:NAME`.
     #[error("invalid ban target: expected user:NAME, client:NAME or address:ADDRESS[/BITS]")]

@@ -11,8 +11,7 @@ use crate::{
 };
 
 /// The user, role or tenant that a grant or quota applies to.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, wire::Wire)]
 pub enum Grantee {
     /// A role.
     Role(String),
@@ -52,8 +51,7 @@ impl fmt::Display for Grantee {
 }
 
 /// A change to the users, roles or quotas.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub enum Change {
     /// Adds or replaces a user.
     PutUser(User),
@@ -85,8 +83,7 @@ pub enum Change {
 }
 
 /// The reason why a change was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, Error, wire::Wire)]
 pub enum ChangeError {
     /// The described object does not exist.
     #[error("{0} not found")]

@@ -34,8 +34,7 @@ const CHOSEN: &str = "$argon2id$";
 const GENERATED: &str = "$generated$";
 
 /// A SCRAM mechanism.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, wire::Wire)]
 pub enum Mechanism {
     /// SCRAM-SHA-256 (RFC 7677).
     #[serde(rename = "SCRAM-SHA-256")]
@@ -108,9 +107,8 @@ mod base64_bytes {
 }
 
 /// A stored credential of a user.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, wire::Wire)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub enum Credential {
     /// A password, stored as an argon2id hash in PHC format or as an imported hash, or the digest
     /// of a generated secret.

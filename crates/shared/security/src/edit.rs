@@ -8,8 +8,7 @@ use crate::user::CREDENTIALS_MAX;
 use crate::{Credential, Grant, User};
 
 /// A partial update of a user.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub enum Edit {
     /// Sets the user's permissions, creating the user if necessary. Passwords and tokens are kept.
     Permissions {

@@ -23,8 +23,7 @@ pub enum Effect {
 }
 
 /// An action on a resource.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
 #[repr(u8)]
 pub enum Action {
     /// Publish messages to the resource.
@@ -78,8 +77,7 @@ impl FromStr for Action {
 }
 
 /// A set of actions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, wire::Wire)]
 pub struct Actions(u8);
 
 impl Actions {
@@ -394,7 +392,6 @@ impl TryFrom<String> for Grant {
     }
 }
 
-#[cfg(feature = "wire")]
 impl wire::Wire for Grant {
     fn encode(&self, out: &mut wire::Encoder) {
         out.text(&self.to_string());

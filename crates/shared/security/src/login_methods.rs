@@ -39,8 +39,7 @@ const NAMES: [&str; 9] = [
 ];
 
 /// A set of login methods. The default contains all.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, wire::Wire)]
 pub struct LoginMethods {
     bits: u16,
 }

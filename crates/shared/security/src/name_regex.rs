@@ -250,7 +250,6 @@ impl Hash for NameRegex {
     }
 }
 
-#[cfg(feature = "wire")]
 impl wire::Wire for NameRegex {
     fn encode(&self, out: &mut wire::Encoder) {
         out.text(self.as_str());

@@ -301,8 +301,7 @@ fn is_valid_substitution(id: &[u8]) -> bool {
 }
 
 /// A pattern with its variables and separator bound, ready for matching.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub(crate) struct Glob {
     /// The literal prefix of every match.
     prefix: Box<[u8]>,
@@ -317,8 +316,7 @@ pub(crate) struct Glob {
     unless_key: Option<NameRegex>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 enum Atom {
     Byte(u8),
     Run,

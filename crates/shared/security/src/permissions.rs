@@ -91,8 +91,7 @@ struct KeyRule {
     spared: Option<NameRegex>,
 }
 
-#[derive(Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, Default, PartialEq, Eq, wire::Wire)]
 struct KindRules {
     /// A bit set of the actions that are allowed for every name and denied for none.
     unrestricted: u8,
@@ -102,8 +101,7 @@ struct KindRules {
     deny: Vec<Rule>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Debug, PartialEq, Eq, wire::Wire)]
 struct Rule {
     grant: Grant,
     /// The actions of the grant, and those that it implies.
@@ -268,7 +266,6 @@ impl<'a> PermissionsBuilder<'a> {
     }
 }
 
-#[cfg(feature = "wire")]
 impl wire::Wire for Permissions {
     fn encode(&self, out: &mut wire::Encoder) {
         out.list(&self.kinds);

@@ -28,8 +28,7 @@ const DELETED_USERS_MAX: usize = 10_000;
 const RECENT_CHANGES_MAX: usize = 1024;
 
 /// The identity of a client after authentication.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Identity {
     /// The user name, or empty for an anonymous client.
     pub user: Arc<str>,
@@ -87,8 +86,7 @@ impl Identity {
 }
 
 /// The reason why the policy rejected a change.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, Error, wire::Wire)]
 pub enum AccessPolicyError {
     /// The `admin` role cannot be changed.
     #[error("the built-in role admin cannot be changed")]
@@ -545,7 +543,6 @@ impl AccessPolicy {
 
 /// The encoding lists the users, roles and quotas. Decoding builds the indexes again. Deleted users
 /// are left out, because only kernels need them, and these read the stored rows.
-#[cfg(feature = "wire")]
 impl wire::Wire for AccessPolicy {
     fn encode(&self, out: &mut wire::Encoder) {
         let users: Vec<_> = self.users.values().cloned().collect();

@@ -6,9 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// Resource and rate limits. `None` leaves a limit unset at this level. In a tenant's quota, the
 /// per-user limits apply to all its users combined.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, wire::Wire)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Quota {
     /// Maximum number of concurrent connections per user.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,8 +48,7 @@ pub struct Quota {
 }
 
 /// A quota whose rates apply to a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct RateLimit {
     /// Identifies the user or tenant whose connections share the rates. With `None`, the connection
     /// has them alone.

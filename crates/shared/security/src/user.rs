@@ -15,9 +15,8 @@ const ROLES_MAX: usize = 64;
 pub(crate) const CREDENTIALS_MAX: usize = 16;
 
 /// A named list of grants.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, wire::Wire)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct Role {
     /// The role name.
     pub name: String,
@@ -27,9 +26,8 @@ pub struct Role {
 }
 
 /// A built-in user account.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, wire::Wire)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
 pub struct User {
     /// The user name.
     pub name: String,
@@ -55,8 +53,7 @@ fn default_enabled() -> bool {
 }
 
 /// The reason why a user or role is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, PartialEq, Eq, Error, wire::Wire)]
 pub enum UserError {
     /// The name is empty, too long or reserved, or contains control characters.
     #[error(

@@ -3,7 +3,7 @@
 //! A type gets it with one line, and its fields and variants need nothing:
 //!
 //! ```text
-//! #[cfg_attr(feature = "wire", derive(wire::Wire))]
+//! #[derive(wire::Wire)]
 //! ```
 //!
 //! The encoding is a subset of CBOR (RFC 8949), without tags, floats and indefinite lengths:

@@ -2,8 +2,7 @@
 
 /// The batches of one log in one data file, from `base` to `last`. Any gap between them contains no
 /// visible record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Extent {
     /// Offset of the first record.
     pub base: u64,

@@ -23,8 +23,7 @@ pub struct PartRequest {
 }
 
 /// The records in a range of offsets.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub struct LogPart {
     /// The range. The offsets between its batches have no records.
     pub offsets: Range<u64>,
@@ -62,8 +61,7 @@ impl LogPart {
 }
 
 /// Records in objects that two engines share.
-#[derive(Clone, Debug, Default)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, wire::Wire)]
 pub struct EvictedRecords {
     /// The entries for the index of the log.
     pub extents: Vec<Extent>,
@@ -89,8 +87,7 @@ impl EvictedRecords {
 }
 
 /// A batch with one record per offset.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub(crate) struct CopiedBatch {
     /// Record batch v2 with its base offset in place.
     pub(crate) bytes: Bytes,
@@ -101,8 +98,7 @@ pub(crate) struct CopiedBatch {
 }
 
 /// The state of a log that its records do not determine.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "wire", derive(wire::Wire))]
+#[derive(Clone, Debug, wire::Wire)]
 pub(crate) struct CopiedState {
     /// The encoded producers, open transactions and message ids.
     pub(crate) writers: Bytes,

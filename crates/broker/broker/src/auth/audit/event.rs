@@ -23,8 +23,7 @@ const DENIAL_BYTES_MAX: usize = 256;
 const TEXT_BYTES_MAX: usize = 2048;
 
 /// The kind of an audit event. Each has its own limits, and its own partition of the audit stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "cluster", derive(wire::Wire))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub enum AuditKind {
     /// An administrative change.
     #[default]
@@ -57,8 +56,7 @@ impl AuditKind {
 }
 
 /// An entry of the audit log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "cluster", derive(wire::Wire))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct AuditEvent {
     /// The sequence number, which only increases.
     pub number: u64,
