@@ -208,7 +208,7 @@ impl Presence {
         let restored_until = is_cluster.then(|| now + RETURN_GRACE);
         let mut state = State { restored_until, ..State::default() };
         let rows = TableScanner::new(engine, table::PRESENCE).flatten();
-        for client in rows.filter_map(|(key, value)| row::decode(&key, value)) {
+        for client in rows.filter_map(|(_, row)| catalog::row::decode::<KnownClient>(row).ok()) {
             state.restored.push(client.connection);
             state.insert(Entry::new(client, true));
         }

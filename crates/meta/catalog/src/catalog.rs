@@ -1,5 +1,4 @@
-//! The catalog of named resources, the commands that change it, and the row formats of streams
-//! and views.
+//! The catalog of named resources, and the commands that change it.
 
 mod stream_row;
 
@@ -8,9 +7,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use broker_api::{
-    BindTarget, Binding, Cleanup, Compaction, Durability, ExchangeDeclaration, RequestError,
-    Retention, STREAM_METADATA_BYTES_MAX, ShardId, StreamDeclaration, StreamOptions,
-    is_site_buffer,
+    BindTarget, Binding, Durability, ExchangeDeclaration, RequestError, Retention,
+    STREAM_METADATA_BYTES_MAX, ShardId, StreamDeclaration, StreamOptions, is_site_buffer,
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
@@ -22,14 +20,11 @@ use model::subject::Subject;
 use model::tree::SubjectTree;
 
 pub use self::stream_row::StreamRow;
-use crate::exchange::{read_binding, read_exchange, target_parts, write_binding, write_exchange};
 use crate::memory::{binding_memory, exchange_memory, options_memory, stream_memory, view_memory};
 use crate::moves::PartitionMoves;
-use crate::queue::{Queue, is_queue_stream, read_queue, write_queue};
-use crate::record_rules::{read_rules, write_rules};
-use crate::row::{DecodeError, Reader, Writer};
+use crate::queue::{Queue, is_queue_stream};
+use crate::row::{self, DecodeError, Reader, Writer};
 use crate::stream_index::PrefixIndex;
-use crate::stream_options::{Extension, read_extension, write_extension};
 
 /// Maximum number of partitions of a view over a filter.
 pub const VIEW_PARTITIONS_MAX: u32 = 1024;
@@ -41,7 +36,7 @@ const COPIED_FILTERS_MAX: usize = 4_096;
 const FIRST_OFFSET_MAX: u64 = 1 << 62;
 
 /// A named, partitioned log that stores the messages of the subjects it captures.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct Stream {
     /// The stream name.
     pub name: Bytes,
@@ -88,7 +83,7 @@ impl Stream {
 
     /// Returns the stream's row in the catalog.
     pub fn row(&self) -> RowChange {
-        (key(kind::STREAM, &self.name), Some(write_stream(self)))
+        (key(kind::STREAM, &self.name), Some(row::encode(self)))
     }
 
     /// Returns `true` if the stream captures a subject that `filter` matches and that is not private.
@@ -116,7 +111,7 @@ impl Stream {
 /// The log that contains the older records of a stream that was promoted from a view.
 ///
 /// If the stream captures several subjects, each view records its own predecessor log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct PredecessorLog {
     /// The log id.
     pub log: u64,
@@ -125,7 +120,7 @@ pub struct PredecessorLog {
 }
 
 /// One subject of a stream, which can be read as if it were a stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct View {
     /// The view name.
     pub name: Bytes,
@@ -202,18 +197,16 @@ impl Catalog {
     pub fn restore(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let mut row = Reader::new(value)?;
         match key.first().copied() {
-            Some(kind::STREAM) => self.insert_stream(read_stream(&mut row)?),
-            Some(kind::VIEW) => self.insert_view(read_view(&mut row)?),
-            Some(kind::FILTER_VIEW) => {
-                self.add_filter_view(read_stream(&mut row)?, &mut Vec::new())
-            }
-            Some(kind::EXCHANGE) => self.insert_exchange(read_exchange(&mut row)?),
+            Some(kind::STREAM) => self.insert_stream(row.value()?),
+            Some(kind::VIEW) => self.insert_view(row.value()?),
+            Some(kind::FILTER_VIEW) => self.add_filter_view(row.value()?, &mut Vec::new()),
+            Some(kind::EXCHANGE) => self.insert_exchange(row.value()?),
             Some(kind::QUEUE) => {
-                let queue = read_queue(&mut row)?;
+                let queue: Queue = row.value()?;
                 self.queues.insert(queue.declaration.name.clone(), queue);
             }
             Some(kind::BINDING) => {
-                self.bind(read_binding(&mut row)?, &mut Vec::new());
+                self.bind(row.value()?, &mut Vec::new());
             }
             Some(kind::NEXT_LOG) => self.next_log = row.number()?,
             _ => return Err(DecodeError),
@@ -446,7 +439,7 @@ impl Catalog {
     /// Adds or replaces a filter view.
     pub fn add_filter_view(&mut self, view: Stream, changes: &mut Vec<RowChange>) {
         self.remove_filter_view(&view.name, &mut Vec::new());
-        changes.push((key(kind::FILTER_VIEW, &view.name), Some(write_stream(&view))));
+        changes.push((key(kind::FILTER_VIEW, &view.name), Some(row::encode(&view))));
         self.memory += view.memory();
         self.by_id.insert(view.id, view.name.clone());
         self.filter_views.insert(view.name.clone(), view);
@@ -557,7 +550,7 @@ impl Catalog {
 
     /// Adds a view.
     pub fn add_view(&mut self, view: View, changes: &mut Vec<RowChange>) {
-        changes.push((view_key(&view.name), Some(write_view(&view))));
+        changes.push((view_key(&view.name), Some(row::encode(&view))));
         self.insert_view(view);
     }
 
@@ -574,7 +567,7 @@ impl Catalog {
     /// Adds an exchange. Only a durable exchange that is not predeclared gets a row.
     pub fn add_exchange(&mut self, exchange: ExchangeDeclaration, changes: &mut Vec<RowChange>) {
         if exchange.durable && !exchange.builtin {
-            changes.push((key(kind::EXCHANGE, &exchange.name), Some(write_exchange(&exchange))));
+            changes.push((key(kind::EXCHANGE, &exchange.name), Some(row::encode(&exchange))));
         }
         self.insert_exchange(exchange);
     }
@@ -601,7 +594,7 @@ impl Catalog {
     /// Adds a queue. Only a durable queue gets a row.
     pub fn add_queue(&mut self, queue: Queue, changes: &mut Vec<RowChange>) {
         if queue.declaration.durable {
-            changes.push((key(kind::QUEUE, &queue.declaration.name), Some(write_queue(&queue))));
+            changes.push((key(kind::QUEUE, &queue.declaration.name), Some(row::encode(&queue))));
         }
         self.queues.insert(queue.declaration.name.clone(), queue);
     }
@@ -684,7 +677,7 @@ impl Catalog {
         }
         let binding = self.bindings.entry(id).or_insert(binding);
         if binding.durable {
-            changes.push((binding_key(binding), Some(write_binding(binding))));
+            changes.push((binding_key(binding), Some(row::encode(&*binding))));
         }
         is_new
     }
@@ -766,7 +759,10 @@ pub fn view_key(name: &[u8]) -> Bytes {
 }
 
 fn binding_key(binding: &Binding) -> Bytes {
-    let (tag, target) = target_parts(&binding.target);
+    let (tag, target) = match &binding.target {
+        BindTarget::Queue(name) => (b'q', name),
+        BindTarget::Exchange(name) => (b'x', name),
+    };
     let row = Writer::default()
         .bytes(binding.source.name().unwrap_or_default().as_bytes())
         .bytes(&[tag])
@@ -774,156 +770,6 @@ fn binding_key(binding: &Binding) -> Bytes {
         .bytes(&binding.identity)
         .finish();
     key(kind::BINDING, &row)
-}
-
-fn write_view(view: &View) -> Bytes {
-    let row = Writer::default().bytes(&view.name).bytes(&view.id);
-    row.bytes(view.subject.as_bytes()).number(view.log).finish()
-}
-
-fn read_view(row: &mut Reader) -> Result<View, DecodeError> {
-    Ok(View {
-        name: row.bytes()?,
-        id: row.bytes()?[..].try_into().map_err(|_| DecodeError)?,
-        subject: Subject::from_canonical(row.bytes()?).map_err(|_| DecodeError)?,
-        log: row.number()?,
-    })
-}
-
-fn write_stream(stream: &Stream) -> Bytes {
-    let asynchronous = stream.durability == Durability::Async;
-    let volatile = stream.durability == Durability::Memory;
-    let has_moves = !stream.moves.all().is_empty();
-    let mut row = Writer::default()
-        .bytes(&stream.name)
-        .bytes(&stream.id)
-        .flags(&[stream.internal, asynchronous, volatile, !stream.shards.is_empty(), has_moves])
-        .bytes(&write_extension(&stream.options, stream.created_ms, &stream.former_filters))
-        .optional_number(stream.retention.max_age_ms)
-        .optional_number(stream.retention.max_bytes)
-        .bytes(&write_retention(&stream.retention))
-        .optional_number(stream.predecessor.map(|p| p.log))
-        .optional_number(stream.predecessor.map(|p| p.end_offset))
-        .number(stream.logs.len() as u64);
-    for log in &stream.logs {
-        row = row.number(*log);
-    }
-    for shard in &stream.shards {
-        row = row.number(shard.0.into());
-    }
-    if has_moves {
-        row = row.bytes(&stream.moves.encode());
-    }
-    for filter in &stream.filters {
-        row = row.bytes(&filter.to_bytes());
-    }
-    row.finish()
-}
-
-fn read_stream(row: &mut Reader) -> Result<Stream, DecodeError> {
-    let name = row.bytes()?;
-    let id = row.bytes()?[..].try_into().map_err(|_| DecodeError)?;
-    let [internal, asynchronous, volatile, is_spread, has_moves] = row.flags()?;
-    let Extension { options, created_ms, former_filters } = read_extension(row.bytes()?)?;
-    let durability = match (asynchronous, volatile) {
-        (false, false) => Durability::Durable,
-        (true, false) => Durability::Async,
-        (false, true) => Durability::Memory,
-        (true, true) => return Err(DecodeError),
-    };
-    let (max_age_ms, max_bytes) = (row.optional_number()?, row.optional_number()?);
-    let retention = Retention { max_age_ms, max_bytes, ..read_retention(row.bytes()?)? };
-    let (log, end_offset) = (row.optional_number()?, row.optional_number()?);
-    let predecessor =
-        log.zip(end_offset).map(|(log, end_offset)| PredecessorLog { log, end_offset });
-    let logs: Vec<u64> = (0..row.number()?).map(|_| row.number()).collect::<Result<_, _>>()?;
-    let shard = |_| u16::try_from(row.number()?).map(ShardId).map_err(|_| DecodeError);
-    let shards = logs.iter().filter(|_| is_spread).map(shard).collect::<Result<_, _>>()?;
-    let moves =
-        if has_moves { PartitionMoves::decode(row.bytes()?)? } else { PartitionMoves::default() };
-    let mut filters = Vec::new();
-    while !row.is_done() {
-        filters.push(Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError)?);
-    }
-    Ok(Stream {
-        name,
-        id,
-        filters,
-        logs,
-        shards,
-        moves,
-        internal,
-        retention,
-        durability,
-        predecessor,
-        options: Arc::new(options),
-        created_ms,
-        former_filters,
-    })
-}
-
-/// Encodes the retention settings except age and size, which are earlier fields of the row.
-fn write_retention(retention: &Retention) -> Bytes {
-    let cleanup = match retention.cleanup {
-        Cleanup::Delete => 0,
-        Cleanup::Compact => 1,
-        Cleanup::Both => 2,
-    };
-    let Compaction { delete_retention_ms, min_lag_ms, max_lag_ms, min_dirty_percent } =
-        retention.compaction;
-    Writer::default()
-        .optional_number(retention.max_records)
-        .optional_number(retention.max_per_subject.map(u64::from))
-        .flags(&[retention.discard_new, retention.interest_based])
-        .number(cleanup)
-        .optional_number(delete_retention_ms)
-        .optional_number(min_lag_ms)
-        .optional_number(min_dirty_percent.map(u64::from))
-        .optional_number(max_lag_ms)
-        .optional_number(retention.max_message_bytes.map(u64::from))
-        .optional_number(retention.max_pinned_bytes)
-        .optional_number(retention.max_pinned_age_ms)
-        .optional_number(retention.local_max_age_ms)
-        .optional_number(retention.local_max_bytes)
-        .bytes(&write_rules(retention.rules.as_deref()))
-        .finish()
-}
-
-fn read_retention(row: Bytes) -> Result<Retention, DecodeError> {
-    fn small<T: TryFrom<u64>>(number: Option<u64>) -> Result<Option<T>, DecodeError> {
-        number.map(|number| T::try_from(number).map_err(|_| DecodeError)).transpose()
-    }
-    let row = &mut Reader::new(row)?;
-    let max_records = row.optional_number()?;
-    let max_per_subject = small(row.optional_number()?)?;
-    let [discard_new, interest_based] = row.flags()?;
-    let cleanup = match row.number()? {
-        0 => Cleanup::Delete,
-        1 => Cleanup::Compact,
-        2 => Cleanup::Both,
-        _ => return Err(DecodeError),
-    };
-    let compaction = Compaction {
-        delete_retention_ms: row.optional_number()?,
-        min_lag_ms: row.optional_number()?,
-        min_dirty_percent: small(row.optional_number()?)?,
-        max_lag_ms: row.optional_number()?,
-    };
-    Ok(Retention {
-        max_records,
-        max_per_subject,
-        discard_new,
-        interest_based,
-        cleanup,
-        compaction,
-        max_message_bytes: small(row.optional_number()?)?,
-        max_pinned_bytes: row.optional_number()?,
-        max_pinned_age_ms: row.optional_number()?,
-        local_max_age_ms: row.optional_number()?,
-        local_max_bytes: row.optional_number()?,
-        rules: read_rules(row.bytes()?)?,
-        ..Retention::default()
-    })
 }
 
 #[cfg(test)]

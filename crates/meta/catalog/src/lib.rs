@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! row       the encoding of table rows
-//! queue     the row format of queues and their options
+//! queue     queues, and the subjects of stream queues
 //! catalog   all resources, and the commands that change them
 //! ```
 //!
@@ -11,21 +11,15 @@
 //! replicated. The crate uses no clock, randomness or I/O, and does no routing.
 
 mod catalog;
-mod exchange;
 pub mod memory;
 mod moves;
 mod queue;
-mod record_rules;
 pub mod row;
 mod stream_index;
-mod stream_options;
-mod stream_sources;
 
 pub use catalog::{
     Catalog, NAME_BYTES_MAX, PredecessorLog, RowChange, Stream, StreamRow, VIEW_PARTITIONS_MAX,
     View, check_options, is_stream_name, view_key,
 };
 pub use moves::{MovePhase, PartitionMove, PartitionMoves};
-pub use queue::{
-    Queue, is_queue_stream, queue_of_subject, queue_subject, read_destination, write_destination,
-};
+pub use queue::{Queue, is_queue_stream, queue_of_subject, queue_subject};

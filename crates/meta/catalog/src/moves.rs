@@ -1,12 +1,9 @@
 //! The moves of a stream's partitions between shards (ADR 148).
 
 use broker_api::ShardId;
-use bytes::Bytes;
-
-use crate::row::{DecodeError, Reader, Writer};
 
 /// The stage of a move.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum MovePhase {
     /// The copy follows the original, which serves the clients.
     Copying,
@@ -17,7 +14,7 @@ pub enum MovePhase {
 }
 
 /// The move of one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub struct PartitionMove {
     /// The log id of the partition, which never changes.
     pub log: u64,
@@ -32,7 +29,7 @@ pub struct PartitionMove {
 }
 
 /// The last completed move and the current move of each partition of a stream.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct PartitionMoves(Box<[PartitionMove]>);
 
 impl PartitionMove {
@@ -72,30 +69,5 @@ impl PartitionMoves {
         let others = self.0.iter().filter(|other| other.log != log).copied();
         self.0 = others.chain(moves).collect();
         self.0.sort_by_key(PartitionMove::key);
-    }
-
-    pub(crate) fn encode(&self) -> Bytes {
-        let write = |row: Writer, one: &PartitionMove| {
-            let flags =
-                [one.phase == MovePhase::Sealed, one.phase == MovePhase::Done, one.is_manual];
-            row.number(one.log).number(one.copy).number(one.to.0.into()).flags(&flags)
-        };
-        self.0.iter().fold(Writer::default(), write).finish()
-    }
-
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let (mut row, mut all) = (Reader::new(bytes)?, Vec::new());
-        while !row.is_done() {
-            let (log, copy) = (row.number()?, row.number()?);
-            let to = ShardId(row.number()?.try_into().map_err(|_| DecodeError)?);
-            let [is_sealed, is_done, is_manual] = row.flags()?;
-            let phase = match (is_sealed, is_done) {
-                (false, false) => MovePhase::Copying,
-                (true, false) => MovePhase::Sealed,
-                (_, true) => MovePhase::Done,
-            };
-            all.push(PartitionMove { log, copy, to, phase, is_manual });
-        }
-        Ok(Self(all.into()))
     }
 }

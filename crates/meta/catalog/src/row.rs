@@ -4,9 +4,13 @@
 //! row   = [version: u8 = 1] field*
 //! field = [length: u32 LE][bytes]     numbers are 8 bytes LE, flags one byte
 //! ```
+//!
+//! A declaration or a configuration is one field in the encoding of [`wire`] (ADR 45). The names of
+//! its fields and variants are therefore part of the stored format.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
+use wire::Wire;
 
 const VERSION: u8 = 1;
 
@@ -14,6 +18,20 @@ const VERSION: u8 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("failed to decode a stored row: it is corrupt or was written by a newer version")]
 pub struct DecodeError;
+
+/// Encodes a row whose only field is `value`.
+pub fn encode(value: &dyn Wire) -> Bytes {
+    Writer::default().value(value).finish()
+}
+
+/// Reverses [`encode`].
+///
+/// # Errors
+///
+/// Returns [`DecodeError`] if the row is malformed or has another version.
+pub fn decode<T: Wire>(row: Bytes) -> Result<T, DecodeError> {
+    Reader::new(row)?.value()
+}
 
 /// Encodes one row.
 #[derive(Debug)]
@@ -38,6 +56,12 @@ impl Writer {
         self.0.put_u32_le(u32::try_from(bytes.len()).expect("a field is shorter than 4 GiB"));
         self.0.put_slice(bytes);
         self
+    }
+
+    /// Appends a structured value.
+    #[must_use]
+    pub fn value(self, value: &dyn Wire) -> Self {
+        self.bytes(&wire::encode(value))
     }
 
     /// Appends a number.
@@ -105,6 +129,15 @@ impl Reader {
             return Err(DecodeError);
         }
         Ok(self.0.split_to(length))
+    }
+
+    /// Reads the next field as a structured value.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if the field is missing or is not a valid value of the type.
+    pub fn value<T: Wire>(&mut self) -> Result<T, DecodeError> {
+        wire::decode(&self.bytes()?).map_err(|_| DecodeError)
     }
 
     /// Reads the next field as a number.

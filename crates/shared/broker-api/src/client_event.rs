@@ -152,7 +152,7 @@ pub struct ClientEvent {
 }
 
 /// A client as the broker knows it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct KnownClient {
     /// See [`ConnectionReport::id`].
     pub connection: u64,

@@ -30,7 +30,7 @@ impl QueueType {
 }
 
 /// The settings of a tenant.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct TenantSettings {
     /// A text for operators.
     pub description: String,

@@ -1,4 +1,4 @@
-//! The encoding of the broker API for links between nodes (ADR 45).
+//! The encoding of the broker API for links between nodes and for stored declarations (ADR 45).
 //!
 //! A type gets it with one line, and its fields and variants need nothing:
 //!

@@ -6,15 +6,9 @@
 //! consumer_state   [log][id][page]    unsettled records, and their keys if they are ordered
 //! ```
 
-use broker_api::{
-    AckPolicy, ConsumerConfig, ConsumerName, ConsumerStart, DeliveryMode, Inbox, Isolation,
-    PullConfig, PullSelection, PushConfig,
-};
+use broker_api::{ConsumerConfig, ConsumerName};
 use bytes::{BufMut, Bytes};
 use catalog::row::{DecodeError, Reader, Writer};
-use model::filter::Filter;
-use model::record::Exchange;
-use model::subject::Subject;
 use storage::{CursorState, LogId, Op};
 
 use super::consumer::Consumer;
@@ -43,7 +37,7 @@ pub(super) fn config_op(id: ConsumerId, consumer: &Consumer) -> Op {
     let row = Writer::default()
         .number(id.0)
         .bytes(&consumer.name.stream)
-        .number(u64::from(consumer.name.partition))
+        .value(&consumer.name.partition)
         .number(consumer.created_ms.cast_unsigned())
         .bytes(
             &consumer
@@ -52,7 +46,7 @@ pub(super) fn config_op(id: ConsumerId, consumer: &Consumer) -> Op {
                 .map(|creator| creator.encode_with_client())
                 .unwrap_or_default(),
         );
-    let value = write_config(row, &consumer.config).finish();
+    let value = row.value(&consumer.config).finish();
     Op::Put { table: table::CONSUMERS, key: config_key(consumer), value }
 }
 
@@ -103,11 +97,11 @@ pub(super) fn read_consumer(
     let log = LogId(u64::from_be_bytes(*key.first_chunk().ok_or(DecodeError)?));
     let mut row = Reader::new(row)?;
     let (id, stream) = (ConsumerId(row.number()?), row.bytes()?);
-    let name = ConsumerName { stream, partition: narrow(row.number()?)?, name: key.slice(8..) };
+    let name = ConsumerName { stream, partition: row.value()?, name: key.slice(8..) };
     let created_ms = row.number()?.cast_signed();
     let creator = Some(row.bytes()?).filter(|creator| !creator.is_empty());
     let creator = creator.map(|row| Principal::decode(row).ok_or(DecodeError)).transpose()?;
-    let config = read_config(&mut row)?;
+    let config: ConsumerConfig = row.value()?;
     let mut consumer =
         Consumer::new(name, log, config, ReadPosition::default(), created_ms, clock_ms);
     consumer.creator = creator.map(Into::into);
@@ -130,166 +124,4 @@ pub(super) fn read_state(
     consumer.sequence = row.number()?;
     (consumer.ack_floor.sequence, consumer.ack_floor.offset) = (row.number()?, row.number()?);
     Ok(())
-}
-
-fn write_config(row: Writer, config: &ConsumerConfig) -> Writer {
-    let (start, argument) = match config.start {
-        ConsumerStart::First => (0, None),
-        ConsumerStart::New => (1, None),
-        ConsumerStart::Last => (2, None),
-        ConsumerStart::LastPerSubject => (3, None),
-        ConsumerStart::Offset(offset) => (4, Some(offset)),
-        ConsumerStart::Time(time_ms) => (5, Some(time_ms.cast_unsigned())),
-    };
-    let ack_policy = match config.ack_policy {
-        AckPolicy::None => 0,
-        AckPolicy::All => 1,
-        AckPolicy::Explicit => 2,
-    };
-    let row = write_list(row, &config.filters, |row, filter| row.bytes(&filter.to_bytes()));
-    let row = write_list(row, &config.ack_wait_ms, |row, ms| row.number(*ms))
-        .bytes(&[start, ack_policy, config.sample_percent])
-        .optional_number(argument)
-        .optional_number(config.max_deliveries.map(u64::from))
-        .optional_number(config.max_pending.map(u64::from))
-        .optional_number(config.inactive_ms)
-        .optional_number(config.paused_until_ms.map(i64::cast_unsigned))
-        .optional_number(config.max_rate)
-        .bytes(&config.metadata)
-        .flags(&[
-            config.headers_only,
-            config.original_pace,
-            matches!(config.mode, DeliveryMode::Push(_)),
-            config.is_ordered_by_key,
-            config.needs_single_partition,
-            config.isolation.is_some(),
-            config.isolation == Some(Isolation::Uncommitted),
-            !config.is_stored,
-        ]);
-    match &config.mode {
-        DeliveryMode::Pull(pull) => {
-            let (selection, pin_ms) = match pull.selection {
-                PullSelection::RoundRobin => (0, None),
-                PullSelection::Overflow => (1, None),
-                PullSelection::Pinned(ms) => (2, Some(ms)),
-                PullSelection::Prioritized => (3, None),
-            };
-            write_list(row.bytes(&[selection]), &pull.groups, |row, group| row.bytes(group))
-                .optional_number(pin_ms)
-                .number(u64::from(pull.max_waiting))
-                .optional_number(pull.max_records)
-                .optional_number(pull.max_bytes)
-                .optional_number(pull.max_wait_ms)
-        }
-        DeliveryMode::Push(push) => row
-            .bytes(push.to.exchange.name().unwrap_or_default().as_bytes())
-            .bytes(push.to.subject.as_bytes())
-            .bytes(push.group.as_deref().unwrap_or_default())
-            .flags(&[push.flow_control])
-            .optional_number(push.heartbeat_ms),
-    }
-}
-
-fn read_config(row: &mut Reader) -> Result<ConsumerConfig, DecodeError> {
-    let filters = read_list(row, |row| Filter::from_bytes(&row.bytes()?).map_err(|_| DecodeError))?;
-    let ack_wait_ms = read_list(row, Reader::number)?;
-    let [start, ack_policy, sample_percent] = row.bytes()?[..] else { return Err(DecodeError) };
-    let start = match (start, row.optional_number()?) {
-        (0, None) => ConsumerStart::First,
-        (1, None) => ConsumerStart::New,
-        (2, None) => ConsumerStart::Last,
-        (3, None) => ConsumerStart::LastPerSubject,
-        (4, Some(offset)) => ConsumerStart::Offset(offset),
-        (5, Some(time_ms)) => ConsumerStart::Time(time_ms.cast_signed()),
-        _ => return Err(DecodeError),
-    };
-    let policies = [AckPolicy::None, AckPolicy::All, AckPolicy::Explicit];
-    let ack_policy = *policies.get(usize::from(ack_policy)).ok_or(DecodeError)?;
-    let max_deliveries = row.optional_number()?.map(narrow).transpose()?;
-    let max_pending = row.optional_number()?.map(narrow).transpose()?;
-    let inactive_ms = row.optional_number()?;
-    let paused_until_ms = row.optional_number()?.map(u64::cast_signed);
-    let (max_rate, metadata) = (row.optional_number()?, row.bytes()?);
-    let [
-        headers_only,
-        original_pace,
-        is_push,
-        is_ordered_by_key,
-        needs_single_partition,
-        has_isolation,
-        is_uncommitted,
-        is_in_memory,
-    ] = row.flags()?;
-    let isolation = if is_uncommitted { Isolation::Uncommitted } else { Isolation::Committed };
-    let mode = match is_push {
-        true => DeliveryMode::Push(read_push(row)?),
-        false => DeliveryMode::Pull(read_pull(row)?),
-    };
-    Ok(ConsumerConfig {
-        filters,
-        start,
-        ack_policy,
-        ack_wait_ms,
-        max_deliveries,
-        max_pending,
-        is_ordered_by_key,
-        isolation: has_isolation.then_some(isolation),
-        mode,
-        max_rate,
-        original_pace,
-        sample_percent,
-        headers_only,
-        is_stored: !is_in_memory,
-        needs_single_partition,
-        inactive_ms,
-        paused_until_ms,
-        metadata,
-    })
-}
-
-fn read_pull(row: &mut Reader) -> Result<PullConfig, DecodeError> {
-    let (selection, groups) = (row.bytes()?, read_list(row, Reader::bytes)?);
-    let selection = match (&selection[..], row.optional_number()?) {
-        ([0], None) => PullSelection::RoundRobin,
-        ([1], None) => PullSelection::Overflow,
-        ([2], Some(ms)) => PullSelection::Pinned(ms),
-        ([3], None) => PullSelection::Prioritized,
-        _ => return Err(DecodeError),
-    };
-    Ok(PullConfig {
-        selection,
-        groups,
-        max_waiting: narrow(row.number()?)?,
-        max_records: row.optional_number()?,
-        max_bytes: row.optional_number()?,
-        max_wait_ms: row.optional_number()?,
-    })
-}
-
-fn read_push(row: &mut Reader) -> Result<PushConfig, DecodeError> {
-    let exchange = match std::str::from_utf8(&row.bytes()?).map_err(|_| DecodeError)? {
-        "" => Exchange::SHARED,
-        name => Exchange::named(name),
-    };
-    let subject = Subject::from_canonical(row.bytes()?).map_err(|_| DecodeError)?;
-    let group = Some(row.bytes()?).filter(|group| !group.is_empty());
-    let ([flow_control], heartbeat_ms) = (row.flags()?, row.optional_number()?);
-    Ok(PushConfig { to: Inbox { exchange, subject }, group, flow_control, heartbeat_ms })
-}
-
-fn write_list<T>(row: Writer, items: &[T], write: impl Fn(Writer, &T) -> Writer) -> Writer {
-    items.iter().fold(row.number(items.len() as u64), write)
-}
-
-fn read_list<T>(
-    row: &mut Reader,
-    read: impl Fn(&mut Reader) -> Result<T, DecodeError>,
-) -> Result<Vec<T>, DecodeError> {
-    let mut items = (0..row.number()?).map(|_| read(row)).collect::<Result<Vec<_>, _>>()?;
-    items.shrink_to_fit();
-    Ok(items)
-}
-
-fn narrow(number: u64) -> Result<u32, DecodeError> {
-    number.try_into().map_err(|_| DecodeError)
 }

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use broker_api::DeadLetter;
 use bytes::Bytes;
 use catalog::row::{Reader, Writer};
-use catalog::{read_destination, write_destination};
 use model::record::DeadLetterReason;
 use storage::{Op, WriteMode};
 
@@ -40,7 +39,7 @@ struct DeletedQueue {
 impl DeletedQueue {
     fn decode(row: Bytes) -> Option<Self> {
         let mut row = Reader::new(row).ok()?;
-        let (name, to) = (row.bytes().ok()?, read_destination(&mut row).ok()??);
+        let (name, to) = (row.bytes().ok()?, row.value::<Option<DeadLetter>>().ok()??);
         let (creators, mut runs) = (DeadLetterCreators::read(&mut row)?.into(), Vec::new());
         while !row.is_done() {
             let reason = DeadLetterReason::from_byte(*row.bytes().ok()?.first()?)?;
@@ -94,7 +93,7 @@ impl Queues {
         }
         let declaration = &queue.declaration;
         let row = Writer::default().bytes(&declaration.name);
-        let row = write_destination(row, declaration.options().dead_letter.as_ref());
+        let row = row.value(&declaration.options().dead_letter);
         let row = queue.creators.clone().unwrap_or_default().write(row);
         let row = runs.into_iter().fold(row, |row, (reason, run)| {
             row.bytes(&[reason as u8]).number(run.start).number(run.end)

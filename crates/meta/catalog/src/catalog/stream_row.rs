@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::{Catalog, Stream, View, key, kind, read_stream, read_view, write_stream, write_view};
-use crate::row::{DecodeError, Reader};
+use super::{Catalog, Stream, View, key, kind};
+use crate::row::{self, DecodeError};
 
 /// A stream or a view, as a row of the catalog describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,11 +29,10 @@ impl StreamRow {
     ///
     /// Returns [`DecodeError`] if the row is malformed or has another kind.
     pub fn decode(key: &[u8], value: Bytes) -> Result<Self, DecodeError> {
-        let row = &mut Reader::new(value)?;
         match key.first().copied() {
-            Some(kind::STREAM) => read_stream(row).map(Self::Stream),
-            Some(kind::VIEW) => read_view(row).map(Self::View),
-            Some(kind::FILTER_VIEW) => read_stream(row).map(Self::FilterView),
+            Some(kind::STREAM) => row::decode(value).map(Self::Stream),
+            Some(kind::VIEW) => row::decode(value).map(Self::View),
+            Some(kind::FILTER_VIEW) => row::decode(value).map(Self::FilterView),
             _ => Err(DecodeError),
         }
     }
@@ -75,8 +74,8 @@ impl StreamRow {
     /// Returns the value of the row.
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::Stream(stream) | Self::FilterView(stream) => write_stream(stream),
-            Self::View(view) => write_view(view),
+            Self::Stream(stream) | Self::FilterView(stream) => row::encode(stream),
+            Self::View(view) => row::encode(view),
         }
     }
 

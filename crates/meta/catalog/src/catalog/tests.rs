@@ -1,5 +1,11 @@
 //! Tests of the row format of streams.
 
+use broker_api::{
+    Cleanup, Compaction, Compression, ConsumerStart, OriginKind, RecordRules, StreamSource,
+    StreamSources,
+};
+use model::transform::SubjectTransform;
+
 use super::*;
 
 fn stream(retention: Retention) -> Stream {
@@ -21,7 +27,7 @@ fn stream(retention: Retention) -> Stream {
 }
 
 fn read(row: Bytes) -> Result<Stream, DecodeError> {
-    read_stream(&mut Reader::new(row)?)
+    row::decode(row)
 }
 
 #[test]
@@ -45,7 +51,7 @@ fn stream_row_round_trips_all_options() {
         compress: true,
         copied_filters: vec![Filter::nats(b"c.*").unwrap()],
         republish: Some(Box::new(broker_api::Republish {
-            transform: model::transform::SubjectTransform::parse("", "r.>").unwrap(),
+            transform: SubjectTransform::parse("", "r.>").unwrap(),
             headers_only: true,
         })),
         private_exchange: Some(Exchange::named("private")),
@@ -60,7 +66,7 @@ fn stream_row_round_trips_all_options() {
         former_filters: plain.filters.clone(),
         ..plain
     };
-    assert_eq!(read(write_stream(&written)), Ok(written));
+    assert_eq!(read(row::encode(&written)), Ok(written));
 }
 
 #[test]
@@ -90,13 +96,60 @@ fn stream_row_round_trips_all_settings() {
         let mut written = stream(retention);
         for durability in [Durability::Memory, Durability::Async, Durability::Durable] {
             written.durability = durability;
-            assert_eq!(read(write_stream(&written)), Ok(written.clone()));
+            assert_eq!(read(row::encode(&written)), Ok(written.clone()));
         }
-        let row = write_stream(&written);
+        let row = row::encode(&written);
         for length in 0..row.len() {
-            // Decoding a truncated row must not panic. It succeeds if the cut is between
-            // filters.
-            let _ = read(row.slice(..length));
+            assert_eq!(read(row.slice(..length)), Err(DecodeError));
         }
     }
+}
+
+#[test]
+fn record_rules_round_trip() {
+    let full = RecordRules {
+        compression: Some(Compression::Lz4),
+        uses_append_time: true,
+        max_past_ms: Some(1),
+        erase_within_ms: Some(3),
+        producer_expiration_ms: Some(4),
+        spared_ms: Some(5),
+        spared_bytes: Some(6),
+        max_future_ms: Some(0),
+        min_in_sync_replicas: Some(2),
+        schema: Some("orders-value".to_owned()),
+        inherits_defaults: true,
+        settings: Bytes::from_static(b"text"),
+    };
+    for rules in [None, Some(RecordRules::default()), Some(full)] {
+        let written = stream(Retention { rules: rules.map(Arc::new), ..Retention::default() });
+        assert_eq!(read(row::encode(&written)), Ok(written));
+    }
+}
+
+#[test]
+fn sources_round_trip() {
+    let subject = |text: &'static str| Subject::from_canonical(text.into()).unwrap();
+    let filter = Filter::nats(b"a.*").unwrap();
+    let full = StreamSource {
+        stream: "A".into(),
+        partition: Some(2),
+        start: ConsumerStart::Time(-5),
+        filters: vec![filter.clone()],
+        transforms: vec![SubjectTransform::parse("a.*", "b.{{wildcard(1)}}").unwrap()],
+        api_prefix: Some(subject("$JS/hub/API")),
+        deliver_prefix: Some(subject("d")),
+        consumer: Some(("C".into(), subject("e"))),
+        creator: "user".into(),
+    };
+    let plain = StreamSource { start: ConsumerStart::Offset(0), ..StreamSource::default() };
+    let sources = StreamSources {
+        sources: vec![full, plain],
+        is_mirror: false,
+        serves_origin: true,
+        has_private_copies: true,
+        former_origins: vec![("a".into(), OriginKind::Queue), ("b".into(), OriginKind::Exchange)],
+        renamed_filters: vec![filter],
+    };
+    assert_eq!(row::decode::<StreamSources>(row::encode(&sources)), Ok(sources));
 }

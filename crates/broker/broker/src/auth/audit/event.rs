@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! key = [number: u64 BE]
-//! row = [first time][last time][count][kind][tenant id][tenant][user][client][address][action][details]
+//! row = [event]
 //! ```
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catalog::row::{Reader, Writer};
+use catalog::row;
 use security::Identity;
 use storage::Op;
 
@@ -123,45 +123,12 @@ impl AuditEvent {
     }
 
     pub(crate) fn row(&self) -> Op {
-        let address = self.address.map_or_else(String::new, |address| address.to_string());
-        let value = Writer::default()
-            .number(self.unix_ms.cast_unsigned())
-            .number(self.until_ms.cast_unsigned())
-            .number(self.count)
-            .number(self.kind as u64)
-            .number(self.tenant_id.into())
-            .bytes(self.tenant.as_bytes())
-            .bytes(self.user.as_bytes())
-            .bytes(self.client.as_bytes())
-            .bytes(address.as_bytes())
-            .bytes(self.action.as_bytes())
-            .bytes(self.details.as_bytes())
-            .finish();
-        Op::Put { table: table::AUDIT, key: event_key(self.number), value }
+        Op::Put { table: table::AUDIT, key: event_key(self.number), value: row::encode(self) }
     }
 
     pub(super) fn read(key: &[u8], value: Bytes) -> Option<Self> {
-        let mut row = Reader::new(value).ok()?;
-        let mut number = || row.number().ok();
-        let (unix_ms, until_ms) = (number()?.cast_signed(), number()?.cast_signed());
-        let count = number()?;
-        let kind = *AuditKind::ALL.get(usize::try_from(number()?).ok()?)?;
-        let tenant_id = u32::try_from(number()?).ok()?;
-        let mut text = || Some(String::from_utf8_lossy(&row.bytes().ok()?).into_owned());
-        Some(Self {
-            number: u64::from_be_bytes(key.try_into().ok()?),
-            unix_ms,
-            until_ms,
-            count,
-            kind,
-            tenant: text()?,
-            tenant_id,
-            user: text()?,
-            client: text()?,
-            address: text()?.parse().ok(),
-            action: text()?,
-            details: text()?,
-        })
+        let number = u64::from_be_bytes(key.try_into().ok()?);
+        Some(Self { number, ..row::decode(value).ok()? })
     }
 
     /// Returns the payload of the published event, which has the same fields as in the admin API.
