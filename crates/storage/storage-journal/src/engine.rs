@@ -14,8 +14,8 @@ use model::subject::Subject;
 use storage::state::query::Search;
 use storage::{
     Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, Health,
-    IndexMemory, LoadTask, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy,
-    StoredBatch, SubjectSpan, SubmitError, Table, WriteBatch,
+    IndexMemory, Isolation, LoadTask, LogId, Offset, ProducerStatus, ReadError, ReadLimits,
+    Reference, RetentionPolicy, StoredBatch, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 
 use crate::file_set::{FilePins, FileSet};
@@ -337,34 +337,6 @@ impl Engine for JournalEngine {
         }
     }
 
-    fn read(
-        &self,
-        log: LogId,
-        from: Offset,
-        limits: ReadLimits,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.read_state.reader(log).query().read(log, from, limits)
-    }
-
-    fn read_part(
-        &self,
-        log: LogId,
-        offsets: Range<Offset>,
-        limits: ReadLimits,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.read_state.reader(log).query().read_part(log, offsets, limits)
-    }
-
-    fn read_isolated(
-        &self,
-        log: LogId,
-        from: Offset,
-        max_bytes: usize,
-        isolation: storage::Isolation,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.read_state.reader(log).query().read_isolated(log, from, max_bytes, isolation)
-    }
-
     fn export(
         &self,
         log: LogId,
@@ -378,71 +350,6 @@ impl Engine for JournalEngine {
 
     fn adopt(&self, log: LogId, part: &mut storage::LogPart) -> Result<bool, ReadError> {
         Ok(sharing::adopt(&self.read_state, self, log, part)?)
-    }
-
-    fn producers(&self, log: LogId) -> Vec<storage::ProducerStatus> {
-        self.read_state.state().producers(log)
-    }
-
-    fn bounds(&self, log: LogId) -> Option<Bounds> {
-        self.read_state.state().bounds(log)
-    }
-
-    fn seek_isolated(
-        &self,
-        log: LogId,
-        timestamp_ms: i64,
-        isolation: storage::Isolation,
-    ) -> Result<Option<(Offset, i64)>, ReadError> {
-        self.read_state.reader(log).query().seek(log, timestamp_ms, isolation)
-    }
-
-    fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
-        self.read_state.reader(log).query().last(log, filter)
-    }
-
-    fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError> {
-        self.read_state.reader(log).query().next(log, filter, from)
-    }
-
-    fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError> {
-        self.read_state.reader(log).query().count(log, &Search { filter, range, limit: usize::MAX })
-    }
-
-    fn offsets(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        range: Range<Offset>,
-        limit: usize,
-    ) -> Result<Vec<Offset>, ReadError> {
-        self.read_state.reader(log).query().offsets(log, &Search { filter, range, limit })
-    }
-
-    fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
-        self.read_state.reader(log).query().subject(log, subject)
-    }
-
-    fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
-        self.read_state.reader(log).query().subject_count(log)
-    }
-
-    fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
-        self.read_state.reader(log).query().note_purged(log, subject, range);
-    }
-
-    fn subjects(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        after: Option<&Subject>,
-        limit: usize,
-    ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
-        self.read_state.reader(log).query().subjects(log, filter, after, limit)
-    }
-
-    fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
-        self.read_state.reader(log).query().appended_since(log, clock_ms)
     }
 
     fn clock_ms(&self) -> i64 {
@@ -480,36 +387,8 @@ impl Engine for JournalEngine {
         crate::uploader::purge_lost(&self.read_state, self, log, below)
     }
 
-    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        self.read_state.state().deleted(log, range, limit)
-    }
-
-    fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        self.read_state.state().excluded(log, range, limit)
-    }
-
     fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<storage::Op>, usize) {
         self.read_state.state().power_loss_ops(boot_id)
-    }
-
-    fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
-        self.read_state.state().retention(log)
-    }
-
-    fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        self.read_state.state().get(table, key)
-    }
-
-    fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
-        self.read_state.state().scan(table, from, limit)
-    }
-
-    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
-        self.read_state.state().cursors(from, limit)
-    }
-
-    fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
-        self.read_state.state().refs(queue, from, limit)
     }
 
     fn pending_bytes(&self) -> u64 {
@@ -565,6 +444,12 @@ impl Engine for JournalEngine {
         if let Err(error) = self.read_state.quarantine.save(self.vfs.as_ref()) {
             tracing::error!(%error, "failed to save the list of damage; the log has its entries");
         }
+    }
+
+    storage::delegate::state_queries! {
+        |self, log|
+        state: self.read_state.state(),
+        query: self.read_state.reader(log).query(),
     }
 }
 

@@ -15,8 +15,8 @@ use storage::state::memory_metric;
 use storage::state::query::Search;
 use storage::{
     Bounds, ClockFault, CommitCallback, CursorState, Engine, EngineStats, Health, IndexMemory,
-    LoadTask, LogId, Offset, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
-    StoredBytes, SubjectSpan, Table, WriteBatch,
+    Isolation, LoadTask, LogId, Offset, ProducerStatus, ReadError, ReadLimits, Reference,
+    RetentionPolicy, StoredBatch, StoredBytes, SubjectSpan, Table, WriteBatch,
 };
 use storage_journal::Options;
 use storage_journal::parts::{EngineClock, ReaderThreads};
@@ -73,99 +73,6 @@ impl Engine for RocksDbEngine {
         self.readers.submit(task);
     }
 
-    fn read(
-        &self,
-        log: LogId,
-        from: Offset,
-        limits: ReadLimits,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.shared.query().read(log, from, limits)
-    }
-
-    fn read_part(
-        &self,
-        log: LogId,
-        offsets: Range<Offset>,
-        limits: ReadLimits,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.shared.query().read_part(log, offsets, limits)
-    }
-
-    fn read_isolated(
-        &self,
-        log: LogId,
-        from: Offset,
-        max_bytes: usize,
-        isolation: storage::Isolation,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.shared.query().read_isolated(log, from, max_bytes, isolation)
-    }
-
-    fn producers(&self, log: LogId) -> Vec<storage::ProducerStatus> {
-        self.shared.state().producers(log)
-    }
-
-    fn bounds(&self, log: LogId) -> Option<Bounds> {
-        self.shared.state().bounds(log)
-    }
-
-    fn seek_isolated(
-        &self,
-        log: LogId,
-        timestamp_ms: i64,
-        isolation: storage::Isolation,
-    ) -> Result<Option<(Offset, i64)>, ReadError> {
-        self.shared.query().seek(log, timestamp_ms, isolation)
-    }
-
-    fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
-        self.shared.query().last(log, filter)
-    }
-
-    fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError> {
-        self.shared.query().next(log, filter, from)
-    }
-
-    fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError> {
-        self.shared.query().count(log, &Search { filter, range, limit: usize::MAX })
-    }
-
-    fn offsets(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        range: Range<Offset>,
-        limit: usize,
-    ) -> Result<Vec<Offset>, ReadError> {
-        self.shared.query().offsets(log, &Search { filter, range, limit })
-    }
-
-    fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
-        self.shared.query().subject(log, subject)
-    }
-
-    fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
-        self.shared.query().subject_count(log)
-    }
-
-    fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
-        self.shared.query().note_purged(log, subject, range);
-    }
-
-    fn subjects(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        after: Option<&Subject>,
-        limit: usize,
-    ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
-        self.shared.query().subjects(log, filter, after, limit)
-    }
-
-    fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
-        self.shared.query().appended_since(log, clock_ms)
-    }
-
     fn clock_ms(&self) -> i64 {
         self.shared.clock.now().engine_ms
     }
@@ -182,36 +89,8 @@ impl Engine for RocksDbEngine {
         self.shared.clock.accept();
     }
 
-    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        self.shared.state().deleted(log, range, limit)
-    }
-
-    fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        self.shared.state().excluded(log, range, limit)
-    }
-
     fn power_loss_ops(&self, boot_id: Option<Bytes>) -> (Vec<storage::Op>, usize) {
         self.shared.state().power_loss_ops(boot_id)
-    }
-
-    fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
-        self.shared.state().retention(log)
-    }
-
-    fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        self.shared.state().get(table, key)
-    }
-
-    fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
-        self.shared.state().scan(table, from, limit)
-    }
-
-    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
-        self.shared.state().cursors(from, limit)
-    }
-
-    fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
-        self.shared.state().refs(queue, from, limit)
     }
 
     fn pending_bytes(&self) -> u64 {
@@ -250,6 +129,12 @@ impl Engine for RocksDbEngine {
         if writer.take().is_some_and(|writer| writer.join().is_err()) {
             tracing::error!("RocksDB writer thread panicked");
         }
+    }
+
+    storage::delegate::state_queries! {
+        |self, log|
+        state: self.shared.state(),
+        query: self.shared.query(),
     }
 }
 

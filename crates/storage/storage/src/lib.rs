@@ -21,6 +21,7 @@
 
 mod blocking;
 mod conditions;
+pub mod delegate;
 mod downloads;
 pub mod engine;
 mod epochs;

@@ -126,133 +126,12 @@ impl Engine for MemoryEngine {
         callback(committed);
     }
 
-    fn read(
-        &self,
-        log: LogId,
-        from: Offset,
-        limits: ReadLimits,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.query().read(log, from, limits)
-    }
-
-    fn read_part(
-        &self,
-        log: LogId,
-        offsets: Range<Offset>,
-        limits: ReadLimits,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.query().read_part(log, offsets, limits)
-    }
-
-    fn read_isolated(
-        &self,
-        log: LogId,
-        from: Offset,
-        max_bytes: usize,
-        isolation: Isolation,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.query().read_isolated(log, from, max_bytes, isolation)
-    }
-
     fn export(&self, log: LogId, request: &PartRequest) -> Result<LogPart, ReadError> {
         self.query().export(log, request, self.clock_ms())
     }
 
-    fn producers(&self, log: LogId) -> Vec<ProducerStatus> {
-        self.state().producers(log)
-    }
-
-    fn bounds(&self, log: LogId) -> Option<Bounds> {
-        self.state().bounds(log)
-    }
-
-    fn seek_isolated(
-        &self,
-        log: LogId,
-        timestamp_ms: i64,
-        isolation: Isolation,
-    ) -> Result<Option<(Offset, i64)>, ReadError> {
-        self.query().seek(log, timestamp_ms, isolation)
-    }
-
-    fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
-        self.query().last(log, filter)
-    }
-
-    fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError> {
-        self.query().next(log, filter, from)
-    }
-
-    fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError> {
-        self.query().count(log, &Search { filter, range, limit: usize::MAX })
-    }
-
-    fn offsets(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        range: Range<Offset>,
-        limit: usize,
-    ) -> Result<Vec<Offset>, ReadError> {
-        self.query().offsets(log, &Search { filter, range, limit })
-    }
-
-    fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
-        self.query().subject(log, subject)
-    }
-
-    fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
-        self.query().subject_count(log)
-    }
-
-    fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
-        self.query().note_purged(log, subject, range);
-    }
-
-    fn subjects(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        after: Option<&Subject>,
-        limit: usize,
-    ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
-        self.query().subjects(log, filter, after, limit)
-    }
-
-    fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
-        self.query().appended_since(log, clock_ms)
-    }
-
     fn clock_ms(&self) -> i64 {
         (self.clock)()
-    }
-
-    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        self.state().deleted(log, range, limit)
-    }
-
-    fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        self.state().excluded(log, range, limit)
-    }
-
-    fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
-        self.state().retention(log)
-    }
-
-    fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        self.state().get(table, key)
-    }
-
-    fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
-        self.state().scan(table, from, limit)
-    }
-
-    fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
-        self.state().cursors(from, limit)
-    }
-
-    fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
-        self.state().refs(queue, from, limit)
     }
 
     fn pending_bytes(&self) -> u64 {
@@ -282,6 +161,12 @@ impl Engine for MemoryEngine {
 
     fn close(&self) {
         self.committer.lock().unwrap_or_else(PoisonError::into_inner).closed = true;
+    }
+
+    crate::delegate::state_queries! {
+        |self, log|
+        state: self.state(),
+        query: self.query(),
     }
 }
 

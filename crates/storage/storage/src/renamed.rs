@@ -13,6 +13,7 @@ use hashbrown::HashMap;
 use model::filter::Filter;
 use model::subject::Subject;
 
+use crate::delegate::{delegate, delegate_log_methods};
 use crate::engine::{
     Bounds, ClockFault, CommitCallback, CursorState, Damage, Engine, EngineStats, IndexMemory,
     LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
@@ -61,18 +62,10 @@ pub struct RenamingEngine {
     pub aliases: Arc<LogAliases>,
 }
 
-/// Implements methods by calling the inner engine. With `of_log`, their first argument is a log.
-macro_rules! delegate {
-    (of_log $(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
-        fn $name(&self, log: LogId, $($argument: $type),*) $(-> $result)? {
-            self.inner.$name(self.aliases.stored(log), $($argument),*)
-        }
-    )*};
-    ($(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
-        fn $name(&self, $($argument: $type),*) $(-> $result)? {
-            self.inner.$name($($argument),*)
-        }
-    )*};
+impl RenamingEngine {
+    fn log(&self, log: LogId) -> LogId {
+        self.aliases.stored(log)
+    }
 }
 
 impl Engine for RenamingEngine {
@@ -125,38 +118,11 @@ impl Engine for RenamingEngine {
         all
     }
 
+    delegate_log_methods!();
+
     delegate! {
         of_log
-        fn read(from: Offset, limits: ReadLimits) -> Result<Vec<StoredBatch>, ReadError>;
-        fn read_part(offsets: Range<Offset>, limits: ReadLimits) -> Result<Vec<StoredBatch>, ReadError>;
-        fn read_isolated(from: Offset, max_bytes: usize, isolation: Isolation)
-            -> Result<Vec<StoredBatch>, ReadError>;
-        fn export(request: &PartRequest) -> Result<LogPart, ReadError>;
-        fn adopt(part: &mut LogPart) -> Result<bool, ReadError>;
-        fn producers() -> Vec<ProducerStatus>;
-        fn bounds() -> Option<Bounds>;
-        fn seek_isolated(timestamp_ms: i64, isolation: Isolation)
-            -> Result<Option<(Offset, i64)>, ReadError>;
-        fn last(filter: &Filter) -> Result<Option<Offset>, ReadError>;
-        fn next(filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError>;
-        fn count(filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError>;
-        fn offsets(filter: &Filter, range: Range<Offset>, limit: usize) -> Result<Vec<Offset>, ReadError>;
-        fn subject(subject: &Subject) -> Result<Option<SubjectSpan>, ReadError>;
-        fn subjects(filter: &Filter, after: Option<&Subject>, limit: usize)
-            -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
-        fn subject_count() -> Result<u64, ReadError>;
-        fn note_purged(subject: &Subject, range: Range<Offset>);
-        fn appended_since(clock_ms: i64) -> Result<Offset, ReadError>;
         fn shared_log() -> LogId;
-        fn purge_lost(below: Offset) -> Result<u64, SubmitError>;
-        fn epochs() -> Vec<(u64, Offset)>;
-        fn repair_losses() -> Vec<Range<Offset>>;
-        fn gap_mark() -> u64;
-        fn purged_end() -> Offset;
-        fn skipped_offsets() -> Vec<Range<Offset>>;
-        fn deleted(range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
-        fn excluded(range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
-        fn retention() -> Option<RetentionPolicy>;
     }
 
     delegate! {

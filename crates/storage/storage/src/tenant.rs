@@ -16,6 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use model::filter::Filter;
 use model::subject::Subject;
 
+use crate::delegate::{delegate, delegate_log_methods};
 use crate::engine::{
     Bounds, CommitCallback, Committed, CursorState, Damage, Engine, EngineStats, IndexMemory,
     LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
@@ -31,7 +32,7 @@ const CURSOR: u8 = b't';
 /// An [`Engine`] that prefixes log ids, row keys and cursor names with a tenant number.
 #[derive(Clone, Debug)]
 pub struct TenantEngine {
-    engine: Arc<dyn Engine>,
+    inner: Arc<dyn Engine>,
     number: u32,
 }
 
@@ -50,7 +51,7 @@ impl TenantEngine {
             "a tenant number must be from 1 to {}",
             Self::MAX
         );
-        Self { engine, number }
+        Self { inner: engine, number }
     }
 
     /// Permanently deletes up to `max` each of the tenant's rows, cursors and logs with ids below
@@ -59,7 +60,7 @@ impl TenantEngine {
     ///
     /// The callback receives the result of the write.
     pub fn clear(&self, logs: u64, max: usize, callback: CommitCallback) -> bool {
-        let rows = self.engine.scan(ROWS, &self.number.to_be_bytes(), max);
+        let rows = self.inner.scan(ROWS, &self.number.to_be_bytes(), max);
         let own = |key: &Bytes| key.starts_with(&self.number.to_be_bytes());
         let mut ops: Vec<Op> = rows
             .into_iter()
@@ -69,11 +70,11 @@ impl TenantEngine {
         for (name, log, _) in self.cursors(b"", max) {
             ops.push(self.to_engine_op(Op::Cursor { name, log, state: None }));
         }
-        let exists = |log: &LogId| self.engine.bounds(*log).is_some();
+        let exists = |log: &LogId| self.inner.bounds(*log).is_some();
         let logs = (0..logs).map(|log| self.log(LogId(log))).filter(exists);
         ops.extend(logs.take(max).map(Op::DropLog));
         let finished = ops.len() < max;
-        self.engine.submit(WriteBatch { ops, mode: crate::engine::WriteMode::Durable }, callback);
+        self.inner.submit(WriteBatch { ops, mode: crate::engine::WriteMode::Durable }, callback);
         finished
     }
 
@@ -158,124 +159,15 @@ fn to_tenant_result(result: Result<Committed, SubmitError>) -> Result<Committed,
 impl Engine for TenantEngine {
     fn submit(&self, WriteBatch { ops, mode }: WriteBatch, callback: CommitCallback) {
         let ops = ops.into_iter().map(|op| self.to_engine_op(op)).collect();
-        self.engine.submit(
+        self.inner.submit(
             WriteBatch { ops, mode },
             Box::new(|result| callback(to_tenant_result(result))),
         );
     }
 
-    fn load(&self, task: LoadTask) {
-        self.engine.load(task);
-    }
-
-    fn read(
-        &self,
-        log: LogId,
-        from: Offset,
-        limits: ReadLimits,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.engine.read(self.log(log), from, limits)
-    }
-
-    fn read_part(
-        &self,
-        log: LogId,
-        offsets: Range<Offset>,
-        limits: ReadLimits,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.engine.read_part(self.log(log), offsets, limits)
-    }
-
-    fn read_isolated(
-        &self,
-        log: LogId,
-        from: Offset,
-        max_bytes: usize,
-        isolation: Isolation,
-    ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.engine.read_isolated(self.log(log), from, max_bytes, isolation)
-    }
-
-    fn export(&self, log: LogId, request: &PartRequest) -> Result<LogPart, ReadError> {
-        self.engine.export(self.log(log), request)
-    }
-
-    fn adopt(&self, log: LogId, part: &mut LogPart) -> Result<bool, ReadError> {
-        self.engine.adopt(self.log(log), part)
-    }
-
-    fn producers(&self, log: LogId) -> Vec<ProducerStatus> {
-        self.engine.producers(self.log(log))
-    }
-
-    fn bounds(&self, log: LogId) -> Option<Bounds> {
-        self.engine.bounds(self.log(log))
-    }
-
-    fn seek_isolated(
-        &self,
-        log: LogId,
-        timestamp_ms: i64,
-        isolation: Isolation,
-    ) -> Result<Option<(Offset, i64)>, ReadError> {
-        self.engine.seek_isolated(self.log(log), timestamp_ms, isolation)
-    }
-
-    fn last(&self, log: LogId, filter: &Filter) -> Result<Option<Offset>, ReadError> {
-        self.engine.last(self.log(log), filter)
-    }
-
-    fn next(&self, log: LogId, filter: &Filter, from: Offset) -> Result<Option<Offset>, ReadError> {
-        self.engine.next(self.log(log), filter, from)
-    }
-
-    fn count(&self, log: LogId, filter: &Filter, range: Range<Offset>) -> Result<u64, ReadError> {
-        self.engine.count(self.log(log), filter, range)
-    }
-
-    fn offsets(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        range: Range<Offset>,
-        limit: usize,
-    ) -> Result<Vec<Offset>, ReadError> {
-        self.engine.offsets(self.log(log), filter, range, limit)
-    }
-
-    fn subject(&self, log: LogId, subject: &Subject) -> Result<Option<SubjectSpan>, ReadError> {
-        self.engine.subject(self.log(log), subject)
-    }
-
-    fn subject_count(&self, log: LogId) -> Result<u64, ReadError> {
-        self.engine.subject_count(self.log(log))
-    }
-
-    fn note_purged(&self, log: LogId, subject: &Subject, range: Range<Offset>) {
-        self.engine.note_purged(self.log(log), subject, range);
-    }
-
-    fn subjects(
-        &self,
-        log: LogId,
-        filter: &Filter,
-        after: Option<&Subject>,
-        limit: usize,
-    ) -> Result<Vec<(Subject, SubjectSpan)>, ReadError> {
-        self.engine.subjects(self.log(log), filter, after, limit)
-    }
-
-    fn appended_since(&self, log: LogId, clock_ms: i64) -> Result<Offset, ReadError> {
-        self.engine.appended_since(self.log(log), clock_ms)
-    }
-
-    fn clock_ms(&self) -> i64 {
-        self.engine.clock_ms()
-    }
-
     /// Returns the damage to the tenant's logs, and the damage that belongs to no log.
     fn damage(&self) -> Vec<Damage> {
-        let mut all = self.engine.damage();
+        let mut all = self.inner.damage();
         all.retain_mut(|damage| {
             let Some(lost) = &mut damage.lost else { return true };
             let is_own = lost.log.0 >> LOG_BITS == u64::from(self.number);
@@ -286,72 +178,36 @@ impl Engine for TenantEngine {
     }
 
     fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
-        let all = self.engine.lost_offsets().into_iter();
+        let all = self.inner.lost_offsets().into_iter();
         let own = all.filter(|(log, _)| tenant_of_log(*log) == self.number);
         own.map(|(log, offsets)| (Self::own_log(log), offsets)).collect()
-    }
-
-    fn purge_lost(&self, log: LogId, below: Offset) -> Result<u64, SubmitError> {
-        self.engine.purge_lost(self.log(log), below)
     }
 
     fn shared_log(&self, log: LogId) -> LogId {
         self.log(log)
     }
 
-    fn epochs(&self, log: LogId) -> Vec<(u64, Offset)> {
-        self.engine.epochs(self.log(log))
-    }
-
-    fn repair_losses(&self, log: LogId) -> Vec<Range<Offset>> {
-        self.engine.repair_losses(self.log(log))
-    }
-
-    fn purged_end(&self, log: LogId) -> Offset {
-        self.engine.purged_end(self.log(log))
-    }
-
-    fn gap_mark(&self, log: LogId) -> u64 {
-        self.engine.gap_mark(self.log(log))
-    }
-
-    fn skipped_offsets(&self, log: LogId) -> Vec<Range<Offset>> {
-        self.engine.skipped_offsets(self.log(log))
-    }
-
-    fn deleted(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        self.engine.deleted(self.log(log), range, limit)
-    }
-
-    fn excluded(&self, log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>> {
-        self.engine.excluded(self.log(log), range, limit)
-    }
-
-    fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
-        self.engine.retention(self.log(log))
-    }
-
     fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        self.engine.get(ROWS, &self.key(table, key))
+        self.inner.get(ROWS, &self.key(table, key))
     }
 
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
         let (prefix, from) = (self.key(table, b""), self.key(table, from));
-        let scan = |limit| self.engine.scan(ROWS, &from, limit);
+        let scan = |limit| self.inner.scan(ROWS, &from, limit);
         let own = scan_while(limit, scan, |(key, _)| key.starts_with(&prefix));
         own.into_iter().map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
     }
 
     fn cursors(&self, from: &[u8], limit: usize) -> Vec<(Bytes, LogId, CursorState)> {
         let (prefix, from) = (self.cursor(b""), self.cursor(from));
-        let scan = |limit| self.engine.cursors(&from, limit);
+        let scan = |limit| self.inner.cursors(&from, limit);
         let own = scan_while(limit, scan, |(name, ..)| name.starts_with(&prefix)).into_iter();
         own.map(|(name, log, state)| (name.slice(prefix.len()..), Self::own_log(log), state))
             .collect()
     }
 
     fn refs(&self, queue: LogId, from: u64, limit: usize) -> Vec<Reference> {
-        let mut refs = self.engine.refs(self.log(queue), from, limit);
+        let mut refs = self.inner.refs(self.log(queue), from, limit);
         for reference in &mut refs {
             reference.log = Self::own_log(reference.log);
         }
@@ -360,22 +216,29 @@ impl Engine for TenantEngine {
 
     /// Returns the statistics of the whole shared engine.
     fn stats(&self) -> EngineStats {
-        self.engine.stats()
+        self.inner.stats()
     }
 
     /// Returns the pending bytes of the whole shared engine.
     fn pending_bytes(&self) -> u64 {
-        self.engine.pending_bytes()
+        self.inner.pending_bytes()
     }
 
     fn index_memory(&self, tenant: u32) -> IndexMemory {
         debug_assert_eq!(tenant, 0, "tenants are not nested");
-        self.engine.index_memory(self.number)
+        self.inner.index_memory(self.number)
     }
 
     /// Closes the whole shared engine.
     fn close(&self) {
-        self.engine.close();
+        self.inner.close();
+    }
+
+    delegate_log_methods!();
+
+    delegate! {
+        fn load(task: LoadTask);
+        fn clock_ms() -> i64;
     }
 }
 
