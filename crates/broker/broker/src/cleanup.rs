@@ -19,14 +19,8 @@ const STEPS: usize = 2_048;
 pub(crate) const RESOURCE_STEPS: usize = 8;
 
 /// The steps that the current request, event or disconnect can still take.
-#[derive(Debug)]
-pub(crate) struct WorkBudget(usize);
-
-impl Default for WorkBudget {
-    fn default() -> Self {
-        Self(STEPS)
-    }
-}
+#[derive(Debug, smart_default::SmartDefault)]
+pub(crate) struct WorkBudget(#[default(STEPS)] usize);
 
 impl WorkBudget {
     /// Takes `steps` from the budget. Returns `false` if it was already used up.

@@ -150,8 +150,9 @@ pub struct MonitorSources {
 }
 
 /// The latest samples and the alarms.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub struct HealthMonitor {
+    #[default(Instant::now())]
     began: Instant,
     /// The alarms.
     pub alarms: Alarms,
@@ -168,25 +169,6 @@ pub struct HealthMonitor {
     is_full_since_start: AtomicBool,
     /// Milliseconds for which the WAL writer has had pending writes without committing one.
     stalled: AtomicU64,
-}
-
-impl Default for HealthMonitor {
-    fn default() -> Self {
-        Self {
-            began: Instant::now(),
-            alarms: Alarms::default(),
-            thresholds: Mutex::default(),
-            kernel: Mutex::default(),
-            all_tenants: Mutex::default(),
-            delays: Mutex::default(),
-            disk_free: AtomicU64::new(0),
-            disk_size: AtomicU64::new(0),
-            disk_threshold: AtomicU64::new(0),
-            open_files: AtomicU64::new(0),
-            is_full_since_start: AtomicBool::new(false),
-            stalled: AtomicU64::new(0),
-        }
-    }
 }
 
 impl HealthMonitor {

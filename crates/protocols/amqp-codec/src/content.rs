@@ -23,8 +23,8 @@ pub struct ContentHeader {
 }
 
 /// A raw property block, known to be well-formed.
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Properties(Bytes);
+#[derive(Clone, PartialEq, Eq, Hash, smart_default::SmartDefault)]
+pub struct Properties(#[default(Bytes::from_static(&[0, 0]))] Bytes);
 
 impl std::fmt::Debug for Properties {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -38,12 +38,6 @@ impl std::ops::Deref for Properties {
     #[inline]
     fn deref(&self) -> &[u8] {
         &self.0
-    }
-}
-
-impl Default for Properties {
-    fn default() -> Self {
-        Self(Bytes::from_static(&[0, 0]))
     }
 }
 

@@ -55,16 +55,11 @@ pub enum Frame {
 }
 
 /// The limits for incoming frames.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Limits {
     /// The negotiated maximum frame size in bytes, including the overhead.
+    #[default(131_072)]
     pub frame_max: u32,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self { frame_max: 131_072 }
-    }
 }
 
 /// Removes the next frame from `buffer`. Returns `None` if the frame is incomplete.

@@ -39,17 +39,12 @@ pub(crate) const SOURCE_GROUP: i8 = 8;
 /// The values that are set on one resource, by config name.
 pub(crate) type Values = BTreeMap<String, String>;
 
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct StoredSettings {
+    #[default(Node::default().into())]
     pub(crate) node: CurrentNode,
     /// The values by resource type and name. The brokers share the resource with the empty name.
     pub(crate) resources: BTreeMap<(i8, String), Values>,
-}
-
-impl Default for StoredSettings {
-    fn default() -> Self {
-        Self { node: Node::default().into(), resources: BTreeMap::new() }
-    }
 }
 
 impl StoredSettings {

@@ -12,18 +12,13 @@ use nkeys::KeyPair;
 use crate::rules::SubjectRules;
 
 /// The settings of all links of a server.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
 pub struct Settings {
     /// `true` if accepted links exchange nothing with other links.
     pub isolate: bool,
     /// The time between two pings. A link that is silent for three intervals is closed.
+    #[default(Duration::from_secs(10))]
     pub ping_interval: Duration,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self { isolate: false, ping_interval: Duration::from_secs(10) }
-    }
 }
 
 /// The settings of the link to one hub.

@@ -76,27 +76,20 @@ impl PacketType {
 }
 
 /// Decoder limits. Each one bounds memory that the peer controls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Limits {
     /// The largest packet, fixed header included: the Maximum Packet Size of MQTT 5.
+    #[default(1024 * 1024 + 64 * 1024)]
     pub packet_bytes_max: u32,
     /// The largest CONNECT. It has a separate limit because the client is not authenticated yet.
+    #[default(64 * 1024)]
     pub connect_bytes_max: u32,
     /// User properties in one packet (and in its will).
+    #[default(1024)]
     pub user_properties_max: u16,
     /// Filters in one SUBSCRIBE or UNSUBSCRIBE, and reason codes in its acknowledgement.
+    #[default(8192)]
     pub filters_max: u16,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            packet_bytes_max: 1024 * 1024 + 64 * 1024,
-            connect_bytes_max: 64 * 1024,
-            user_properties_max: 1024,
-            filters_max: 8192,
-        }
-    }
 }
 
 /// The fixed header of a complete packet at the front of a buffer.

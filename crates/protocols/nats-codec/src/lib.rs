@@ -44,11 +44,13 @@ pub use handshake::{Connect, ConnectText, Info};
 pub use op::{ClientOp, Message, Publish, ServerOp, Subscribe, Unsubscribe};
 
 /// The limits that a decoder enforces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Limits {
     /// The maximum size of the arguments on a control line.
+    #[default(Self::CONTROL_LINE)]
     pub control_line_max: usize,
     /// The maximum combined size of headers and payload, which INFO announces as `max_payload`.
+    #[default(Self::PAYLOAD)]
     pub payload_max: usize,
 }
 
@@ -62,12 +64,6 @@ impl Limits {
     #[must_use]
     pub fn for_client() -> Self {
         Self { control_line_max: 256 * 1024, payload_max: 64 * 1024 * 1024 }
-    }
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self { control_line_max: Self::CONTROL_LINE, payload_max: Self::PAYLOAD }
     }
 }
 

@@ -52,16 +52,11 @@ use crate::session::NatsSession;
 pub use crate::user_limits::UserLimits;
 
 /// The NATS protocol, for the server's registry.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub struct Nats {
     /// The exchange for NATS subjects that start with `$`. Other protocols cannot reach it.
+    #[default(Exchange::named("nats"))]
     private: Exchange,
-}
-
-impl Default for Nats {
-    fn default() -> Self {
-        Self { private: Exchange::named("nats") }
-    }
 }
 
 impl Protocol for Nats {

@@ -14,11 +14,12 @@ use model::subject::Subject;
 /// IDs are never reused, so a delivery that was in flight when its subscription ended is dropped.
 /// Each subscription has two IDs: an even one for its subject, and the next odd one for the private
 /// exchange, which a leading wildcard also matches.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct Subscriptions {
     by_number: HashMap<u32, Subscription, RandomState>,
     by_sid: HashMap<Bytes, u32, RandomState>,
     /// The subscriptions without a queue group, indexed by filter.
+    #[default(FilterIndex::seeded(RandomState::default().hash_one(0)))]
     by_filter: FilterIndex<u32>,
     next: u32,
     /// The total length of the sids.
@@ -26,20 +27,6 @@ pub(crate) struct Subscriptions {
     /// A subscription has named a subject below `$JS`.
     #[cfg(feature = "jetstream")]
     observes_jetstream: bool,
-}
-
-impl Default for Subscriptions {
-    fn default() -> Self {
-        Self {
-            by_number: HashMap::default(),
-            by_sid: HashMap::default(),
-            by_filter: FilterIndex::seeded(RandomState::default().hash_one(0)),
-            next: 0,
-            sid_bytes: 0,
-            #[cfg(feature = "jetstream")]
-            observes_jetstream: false,
-        }
-    }
 }
 
 /// One subscription.

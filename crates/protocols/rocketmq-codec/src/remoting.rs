@@ -32,17 +32,12 @@ const LANGUAGES: [&str; 14] = [
 const OTHER_LANGUAGE: u8 = 7;
 
 /// The library that has written a frame. The default describes this server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Library {
     language: u8,
     /// The number of its release.
+    #[default(VERSION)]
     pub version: u16,
-}
-
-impl Default for Library {
-    fn default() -> Self {
-        Self { language: 0, version: VERSION }
-    }
 }
 
 impl Library {

@@ -34,13 +34,8 @@ const CACHE_ENTRY_BYTES: usize = 1024;
 const SIGNATURES_MAX: usize = 4;
 
 /// A map whose entries expire.
+#[derive(smart_default::SmartDefault)]
 pub(crate) struct ExpiringMap<K, V>(HashMap<K, (V, Instant, Charge)>);
-
-impl<K, V> Default for ExpiringMap<K, V> {
-    fn default() -> Self {
-        Self(HashMap::new())
-    }
-}
 
 impl<K: Hash + Eq, V> ExpiringMap<K, V> {
     pub(crate) fn get<Q>(&self, now: Now, key: &Q) -> Option<&V>

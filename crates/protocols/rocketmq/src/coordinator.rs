@@ -85,6 +85,7 @@ fn transaction_key(id: u64) -> Bytes {
     key(&[TRANSACTION, &id.to_be_bytes()])
 }
 
+#[derive(smart_default::SmartDefault)]
 pub(crate) struct GroupCoordinator {
     rows: Rows,
     clients: Clients,
@@ -101,25 +102,8 @@ pub(crate) struct GroupCoordinator {
     open_counts: BTreeMap<String, usize>,
     /// The time of the last call, which relates Unix times to deadlines.
     now: Option<Now>,
+    #[default(usize::MAX)]
     available_memory: usize,
-}
-
-impl Default for GroupCoordinator {
-    fn default() -> Self {
-        Self {
-            rows: Rows::default(),
-            clients: Clients::default(),
-            locks: Locks::default(),
-            rates: Rates::default(),
-            replies: Replies::default(),
-            transactions: BTreeMap::new(),
-            due: BTreeSet::new(),
-            parked: BTreeSet::new(),
-            open_counts: BTreeMap::new(),
-            now: None,
-            available_memory: usize::MAX,
-        }
-    }
 }
 
 impl GroupCoordinator {

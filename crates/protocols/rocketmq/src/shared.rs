@@ -35,30 +35,21 @@ const COUNTERS: [(&str, &str); 8] = [
 ];
 
 /// The settings of both protocols. The defaults are those of Apache RocketMQ.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub struct Settings {
     /// The `host:port` that the name server returns, unless it is empty.
     pub advertised_address: String,
     /// The VIP ports, each with the port that it belongs to.
     pub vip_ports: Vec<(u16, u16)>,
     /// Maximum size of a body in bytes, as its producer has sent it.
+    #[default(4 << 20)]
     pub max_body_bytes: usize,
     /// The longest delay that a gRPC producer can ask for, in milliseconds.
+    #[default(86_400_000)]
     pub max_grpc_delay_ms: u64,
     /// The longest delay that a classic producer can ask for, in milliseconds.
+    #[default(3 * 86_400_000)]
     pub max_remoting_delay_ms: u64,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            advertised_address: String::new(),
-            vip_ports: Vec::new(),
-            max_body_bytes: 4 << 20,
-            max_grpc_delay_ms: 86_400_000,
-            max_remoting_delay_ms: 3 * 86_400_000,
-        }
-    }
 }
 
 /// The settings and counters that all sessions of a process share.

@@ -16,9 +16,9 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use broker_api::{
-    Action, AddPartitions, ApiCall, Durability, InspectStreams, Position, ReadRequest, RecordRules,
-    Reply, Request, RequestError, Retention, StreamDeclaration, StreamDetail, StreamOptions,
-    StreamRef, StreamRequest, StreamSelector,
+    Action, AddPartitions, ApiCall, InspectStreams, Position, ReadRequest, RecordRules, Reply,
+    Request, RequestError, Retention, StreamDeclaration, StreamDetail, StreamRef, StreamRequest,
+    StreamSelector,
 };
 use bytes::Bytes;
 use model::render::stream_name;
@@ -265,15 +265,12 @@ pub(crate) async fn settings(
 async fn declare(client: &Client, name: &str, queues: u32) -> Result<bool> {
     let declaration = StreamDeclaration {
         name: stream_of(name)?.0,
-        filters: Vec::new(),
         partitions: queues,
         retention: Retention {
             rules: Some(RecordRules::inherited().into()),
             ..Retention::default()
         },
-        durability: Durability::default(),
-        options: StreamOptions::default(),
-        dry_run: false,
+        ..StreamDeclaration::default()
     };
     match client.call(Request::Stream(StreamRequest::Declare(Box::new(declaration)))).await {
         Ok(_) => Ok(true),

@@ -219,9 +219,10 @@ pub enum AckPolicy {
 }
 
 /// The way in which a consumer finds the receiver of a record.
-#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire, smart_default::SmartDefault)]
 pub enum DeliveryMode {
     /// Records answer pull requests.
+    #[default]
     Pull(PullConfig),
     /// Records go to a subject while it has a subscriber.
     Push(PushConfig),
@@ -237,16 +238,11 @@ impl ConsumerConfig {
     }
 }
 
-impl Default for DeliveryMode {
-    fn default() -> Self {
-        Self::Pull(PullConfig::default())
-    }
-}
-
 /// The limits on the pull requests of a consumer.
-#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire, smart_default::SmartDefault)]
 pub struct PullConfig {
     /// Maximum number of waiting requests, from 1 to [`WAITING_PULLS_MAX`].
+    #[default(512)]
     pub max_waiting: u32,
     /// Maximum of [`PullRequest::records`].
     pub max_records: Option<u64>,
@@ -255,22 +251,10 @@ pub struct PullConfig {
     /// Maximum of [`PullRequest::wait_ms`].
     pub max_wait_ms: Option<u64>,
     /// The rule that chooses among the waiting requests.
+    #[default(PullSelection::RoundRobin)]
     pub selection: PullSelection,
     /// If not empty, each request must name one of these groups.
     pub groups: Vec<Bytes>,
-}
-
-impl Default for PullConfig {
-    fn default() -> Self {
-        Self {
-            max_waiting: 512,
-            max_records: None,
-            max_bytes: None,
-            max_wait_ms: None,
-            selection: PullSelection::RoundRobin,
-            groups: Vec::new(),
-        }
-    }
 }
 
 /// The rule that chooses the pull request for a record (NATS ADR-42).

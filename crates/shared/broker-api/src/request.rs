@@ -509,7 +509,7 @@ pub struct AddPartitions {
 }
 
 /// The declaration of a stream: a partitioned log that captures subjects.
-#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire, Default)]
 pub struct StreamDeclaration {
     /// The name in dotted form.
     pub name: Bytes,

@@ -86,28 +86,20 @@ pub trait SchemaRegistry: Any + Send + Sync {
 }
 
 /// The node's settings for streams that inherit defaults, and for consumer groups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct TopicDefaults {
     /// Maximum age of a record in a stream that inherits defaults, in milliseconds.
+    #[default(Some(7 * 86_400_000))]
     pub retention_ms: Option<u64>,
     /// Maximum number of stored subjects that a listing presents as views.
+    #[default(1_000)]
     pub max_listed_subjects: usize,
     /// The time for which a new group waits for more members, in milliseconds.
     pub initial_rebalance_delay_ms: u64,
     /// The lowest session timeout that a group member can ask for, in milliseconds.
+    #[default(6_000)]
     pub min_session_timeout_ms: u64,
     /// The highest session timeout that a group member can ask for, in milliseconds.
+    #[default(1_800_000)]
     pub max_session_timeout_ms: u64,
-}
-
-impl Default for TopicDefaults {
-    fn default() -> Self {
-        Self {
-            retention_ms: Some(7 * 86_400_000),
-            max_listed_subjects: 1_000,
-            initial_rebalance_delay_ms: 0,
-            min_session_timeout_ms: 6_000,
-            max_session_timeout_ms: 1_800_000,
-        }
-    }
 }

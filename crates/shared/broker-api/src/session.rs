@@ -264,21 +264,25 @@ pub enum Close {
 }
 
 /// The server identity and settings that sessions need.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct Node {
     /// The name that the operator gave the node.
+    #[default("robustmq-1".to_owned())]
     pub name: String,
     /// The cluster's id: 22 characters, random, persistent.
     pub cluster_id: String,
     /// The name that the operator gave the cluster, or empty.
     pub configured_cluster_name: String,
     /// The product's version.
+    #[default("0.0.0")]
     pub version: &'static str,
     /// The message and connection limits.
     pub limits: Limits,
     /// The number of partitions of a stream that is created without a partition count.
+    #[default(1)]
     pub default_partitions: u32,
     /// `true` if referring to an unknown stream can create it.
+    #[default(true)]
     pub auto_create_streams: bool,
     /// The defaults of streams and consumer groups.
     pub topic_defaults: crate::TopicDefaults,
@@ -300,10 +304,13 @@ pub struct Node {
     /// Topic rewriting and client event settings.
     pub clients: ClientRules,
     /// The time for which a NATS listener with TLS waits for a handshake before its greeting.
+    #[default(Duration::from_millis(50))]
     pub tls_first_timeout: Duration,
     /// `true` if NATS clients can send and receive headers.
+    #[default(true)]
     pub allows_headers: bool,
     /// `true` if sessions serve their protocol's stream API.
+    #[default(true)]
     pub stream_api: bool,
     /// The name under which clients of connected servers reach this server's stream API.
     pub domain: Option<String>,
@@ -339,34 +346,6 @@ impl Node {
         let counts = topology.shards.iter().map(|shard| shard.replicas.len());
         // A shard that has not reported yet lists no replicas.
         counts.filter(|count| *count > 0).min().unwrap_or(1)
-    }
-}
-
-impl Default for Node {
-    fn default() -> Self {
-        Self {
-            name: "robustmq-1".to_owned(),
-            cluster_id: String::new(),
-            configured_cluster_name: String::new(),
-            version: "0.0.0",
-            limits: Limits::default(),
-            default_partitions: 1,
-            auto_create_streams: true,
-            topic_defaults: crate::TopicDefaults::default(),
-            advertised_address: None,
-            tls_advertised_address: None,
-            listeners: std::collections::BTreeMap::new(),
-            accepts_user_jwts: false,
-            server_reference: None,
-            auto_subscribe: Vec::new(),
-            clients: ClientRules::default(),
-            tls_first_timeout: Duration::from_millis(50),
-            allows_headers: true,
-            stream_api: true,
-            domain: None,
-            stream_limits: crate::StreamLimits::default(),
-            topology: crate::CurrentTopology::default(),
-        }
     }
 }
 

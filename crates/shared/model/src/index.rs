@@ -312,19 +312,15 @@ impl<'a> Token<'a> {
 }
 
 /// One level of a trie. Invariant: only a root can be empty.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 struct Node<T> {
+    #[default(Children::List(Vec::new()))]
     children: Children<T>,
     one: Option<Box<Self>>,
     any: Option<Box<Self>>,
     /// The items of the filter that ends at this node.
+    #[default(SmallSet::None)]
     items: SmallSet<T>,
-}
-
-impl<T> Default for Node<T> {
-    fn default() -> Self {
-        Self { children: Children::List(Vec::new()), one: None, any: None, items: SmallSet::None }
-    }
 }
 
 impl<T> Node<T> {

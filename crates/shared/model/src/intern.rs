@@ -8,14 +8,8 @@ const RECENT_MAX: usize = 16;
 
 /// The most recently used values. A value that has left the list stays valid, but a new equal one
 /// gets its own allocation.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct Interner<T>(VecDeque<Arc<T>>);
-
-impl<T> Default for Interner<T> {
-    fn default() -> Self {
-        Self(VecDeque::new())
-    }
-}
 
 impl<T> Interner<T> {
     /// Replaces `value` by a remembered one for which `is_same` holds, or else remembers it.

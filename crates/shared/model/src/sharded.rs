@@ -13,16 +13,10 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 pub const SHARD_ENTRIES: usize = 1_024;
 
 /// A table whose caller supplies the hashes, like [`HashTable`].
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub struct ShardedTable<T> {
     shards: Vec<HashTable<T>>,
     len: usize,
-}
-
-impl<T> Default for ShardedTable<T> {
-    fn default() -> Self {
-        Self { shards: Vec::new(), len: 0 }
-    }
 }
 
 impl<T> ShardedTable<T> {

@@ -25,15 +25,9 @@ use crate::subject::{INBOX, Subject, Tokens, is_inbox, is_private};
 const VISIT_BYTES: usize = 512;
 
 /// A map from [`Subject`] to `V`, in the order of tokens.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct SubjectTree<V> {
     map: BTreeMap<OrderedSubject, V>,
-}
-
-impl<V> Default for SubjectTree<V> {
-    fn default() -> Self {
-        Self { map: BTreeMap::new() }
-    }
 }
 
 impl<V> SubjectTree<V> {

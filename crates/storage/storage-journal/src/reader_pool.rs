@@ -23,8 +23,10 @@ const THREADS_MAX: usize = 16;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A queue of tasks, and the threads that run them in the order of their arrival.
+#[derive(smart_default::SmartDefault)]
 pub(crate) struct ReaderPool {
     state: Mutex<PoolState>,
+    #[default(IDLE_TIMEOUT)]
     idle_timeout: Duration,
 }
 
@@ -38,12 +40,6 @@ struct PoolState {
     sleeping: Vec<Arc<Condvar>>,
     /// The number of tasks since startup.
     submitted: u64,
-}
-
-impl Default for ReaderPool {
-    fn default() -> Self {
-        Self { state: Mutex::default(), idle_timeout: IDLE_TIMEOUT }
-    }
 }
 
 impl ReaderPool {

@@ -28,48 +28,38 @@ use crate::objects::{ObjectError, ObjectInfo, ObjectStore};
 const READ_FAULT_DURATION: Duration = Duration::from_secs(300);
 
 /// The settings of the object tier. The server derives them from its `[tier]` section.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
 pub struct TierOptions {
     /// The age from which uploaded records leave the disk, unless their log has its own limit.
+    #[default(Some(86_400_000))]
     pub local_max_age_ms: Option<u64>,
     /// The bytes of a log that stay on the disk, unless it has its own limit.
     pub local_max_bytes: Option<u64>,
     /// The usage of the disk above which the oldest uploaded records leave it in any case.
+    #[default(70)]
     pub max_disk_percent: u64,
     /// The size at which an object is complete.
+    #[default(16 << 20)]
     pub object_bytes: u64,
     /// The number of objects that are uploaded at the same time.
+    #[default(4)]
     pub upload_concurrency: usize,
     /// The size of the cache for objects.
+    #[default(64 << 20)]
     pub cache_bytes: u64,
     /// The time between the removal of an object's last reference and its deletion.
+    #[default(Duration::from_secs(3_600))]
     pub delete_delay: Duration,
     /// The time within which a record is uploaded, unless its local retention is shorter.
+    #[default(300_000)]
     pub upload_within_ms: u64,
     /// The time within which a deleted record leaves the store. `None` selects 25 deletion delays.
     pub erase_within_ms: Option<u64>,
     /// The time after a failed request before it is repeated.
+    #[default(Duration::from_secs(1))]
     pub retry_interval: Duration,
     /// The name of the directory in the store, if the data has none yet. It must be random.
     pub new_namespace: u128,
-}
-
-impl Default for TierOptions {
-    fn default() -> Self {
-        Self {
-            local_max_age_ms: Some(86_400_000),
-            local_max_bytes: None,
-            max_disk_percent: 70,
-            object_bytes: 16 << 20,
-            upload_concurrency: 4,
-            cache_bytes: 64 << 20,
-            delete_delay: Duration::from_secs(3_600),
-            upload_within_ms: 300_000,
-            erase_within_ms: None,
-            retry_interval: Duration::from_secs(1),
-            new_namespace: 0,
-        }
-    }
 }
 
 /// Offsets of a log that are in data files and not yet in the object tier.

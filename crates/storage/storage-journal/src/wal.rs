@@ -64,18 +64,14 @@ pub struct Clocks {
 }
 
 /// The sizes of the WAL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct WalOptions {
     /// The size at which a new segment is started.
+    #[default(64 << 20)]
     pub segment_bytes: u64,
     /// The number of free segments to keep ready, in addition to two reserved ones.
+    #[default(3)]
     pub preallocated_segments: usize,
-}
-
-impl Default for WalOptions {
-    fn default() -> Self {
-        Self { segment_bytes: 64 << 20, preallocated_segments: 3 }
-    }
 }
 
 /// Free segments may use at most 1/`POOL_SHARE` of the disk.

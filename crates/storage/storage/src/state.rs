@@ -118,7 +118,7 @@ impl Location for Bytes {
 }
 
 /// The committed state of an engine. `P` is its type of batch [`Location`].
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub struct State<P> {
     logs: LogTable<P>,
     tables: BTreeMap<Box<str>, TableRows>,
@@ -152,35 +152,10 @@ pub struct State<P> {
     checkpoint_lsn: u64,
 }
 
-impl<P: Location> Default for State<P> {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl<P: Location> State<P> {
     /// Creates an empty state.
     pub fn new() -> Self {
-        Self {
-            logs: LogTable::new(),
-            tables: BTreeMap::new(),
-            cursors: Cursors::default(),
-            segments: BTreeMap::new(),
-            segment_bytes: BTreeMap::new(),
-            timed_work: TimedWork::default(),
-            files: HashMap::new(),
-            dead_files: Vec::new(),
-            touched_files: HashSet::new(),
-            unresolved_logs: BTreeSet::new(),
-            held_subjects: HashMap::new(),
-            interrupted_logs: Vec::new(),
-            dirty: Dirty::default(),
-            usage: MemoryUsage::default(),
-            volatile: <_>::default(),
-            policies: model::intern::Interner::default(),
-            applied: 0,
-            checkpoint_lsn: 0,
-        }
+        Self::default()
     }
 
     /// Finishes loading a checkpoint that includes all effects up to the LSN `known`.

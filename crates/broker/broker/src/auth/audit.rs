@@ -43,20 +43,16 @@ const OTHERS_PERCENT: u64 = 1;
 const AGGREGATED_ACTION: &str = "many other requests";
 
 /// The settings of the audit log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct AuditOptions {
     /// Maximum number of events of each kind.
+    #[default(100_000)]
     pub max_events: u64,
     /// Maximum age of an event in milliseconds.
+    #[default(90 * 86_400_000)]
     pub max_age_ms: u64,
     /// `true` to record the successful logins of protocol clients.
     pub client_logins: bool,
-}
-
-impl Default for AuditOptions {
-    fn default() -> Self {
-        Self { max_events: 100_000, max_age_ms: 90 * 86_400_000, client_logins: false }
-    }
 }
 
 impl AuditOptions {

@@ -96,20 +96,15 @@ pub(super) fn check_pull(config: &PullConfig, request: &PullRequest) -> Result<(
 }
 
 /// The waiting pull requests, in the order in which they are served.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(super) struct PullQueue {
     waiting: VecDeque<WaitingPull>,
     /// No request expires or needs a heartbeat before this engine time.
+    #[default(NEVER)]
     due_ms: i64,
     /// The number of requests that do not wait.
     no_wait: usize,
     memory: usize,
-}
-
-impl Default for PullQueue {
-    fn default() -> Self {
-        Self { waiting: VecDeque::new(), due_ms: NEVER, no_wait: 0, memory: 0 }
-    }
 }
 
 impl PullQueue {
@@ -225,18 +220,13 @@ impl DeliveryThrottle {
 /// Limits the bytes that a push consumer has sent and its subscriber has not processed.
 ///
 /// A request is sent when half of the window is used, and its answer frees the bytes before it.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(super) struct FlowWindow {
+    #[default(WINDOW_MIN)]
     size: u64,
     unconfirmed: u64,
     /// The id of the unanswered request, and the bytes that it confirms.
     request: Option<(u64, u64)>,
-}
-
-impl Default for FlowWindow {
-    fn default() -> Self {
-        Self { size: WINDOW_MIN, unconfirmed: 0, request: None }
-    }
 }
 
 impl FlowWindow {

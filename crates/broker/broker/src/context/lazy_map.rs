@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 /// An ordered map that becomes a [`BTreeMap`] with its second entry.
 ///
 /// Values are boxed, because a `BTreeMap` node reserves space for eleven entries.
-#[derive(Debug)]
-pub(crate) struct LazyMap<K, V>(Entries<K, V>);
+#[derive(Debug, smart_default::SmartDefault)]
+pub(crate) struct LazyMap<K, V>(#[default(Entries::None)] Entries<K, V>);
 
 #[derive(Debug)]
 enum Entries<K, V> {
@@ -124,12 +124,6 @@ impl<K: Copy + Ord, V> LazyMap<K, V> {
 
     pub(crate) fn contains_key(&self, key: &K) -> bool {
         self.get(key).is_some()
-    }
-}
-
-impl<K, V> Default for LazyMap<K, V> {
-    fn default() -> Self {
-        Self(Entries::None)
     }
 }
 

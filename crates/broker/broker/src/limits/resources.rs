@@ -42,7 +42,7 @@ const HEALTH_FULL: u8 = 1;
 const HEALTH_POISONED: u8 = 2;
 
 /// The current state of disk, memory and quota capacity.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ResourceMonitor {
     budget: Arc<MemoryAccount>,
     /// The last known [`Health`] of the engine.
@@ -75,22 +75,7 @@ pub(crate) struct ResourceMonitor {
 
 impl ResourceMonitor {
     pub(crate) fn new(budget: Arc<MemoryAccount>) -> Self {
-        Self {
-            budget,
-            health: AtomicU8::new(HEALTH_GOOD),
-            healthy_checks: AtomicU8::new(0),
-            reported_full: AtomicBool::new(false),
-            low_memory: AtomicBool::new(false),
-            over_quota: AtomicBool::new(false),
-            over_disk_share: AtomicBool::new(false),
-            owner_over_quota: AtomicBool::new(false),
-            subjects_full: AtomicBool::new(false),
-            memory_streams_full: AtomicBool::new(false),
-            session_state_full: AtomicBool::new(false),
-            publishing_blocked: AtomicBool::new(false),
-            next_sequence: AtomicU64::new(0),
-            overloaded_workers: AtomicU64::new(0),
-        }
+        Self { budget, health: AtomicU8::new(HEALTH_GOOD), ..Self::default() }
     }
 
     /// Returns the error for a publish that needs storage, or `None` if storing is possible.

@@ -39,7 +39,7 @@ pub(crate) struct WriteTicket {
 }
 
 /// The publishers of one worker that have writes in flight or held messages.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct PublishOrder<T> {
     publishers: HashMap<ConnId, Publisher<T>>,
     bytes: usize,
@@ -133,23 +133,11 @@ impl<T> PublishOrder<T> {
     }
 }
 
-impl<T> Default for PublishOrder<T> {
-    fn default() -> Self {
-        Self { publishers: HashMap::new(), bytes: 0, unreported: Vec::new() }
-    }
-}
-
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 struct Publisher<T> {
     writes: u32,
     ordered_writes: u32,
     /// The messages since the last ordered write, each with its size in bytes.
     held: VecDeque<(T, usize)>,
     successors: Vec<Successor>,
-}
-
-impl<T> Default for Publisher<T> {
-    fn default() -> Self {
-        Self { writes: 0, ordered_writes: 0, held: VecDeque::new(), successors: Vec::new() }
-    }
 }

@@ -37,7 +37,7 @@ pub(crate) struct SlotId {
 }
 
 /// The reorder buffers of all publishers with messages in flight.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct ReorderBuffers<T> {
     map: HashMap<Publisher, ReorderBuffer<T>>,
     ready_bytes: usize,
@@ -89,12 +89,6 @@ impl<T> ReorderBuffers<T> {
             self.map.remove(&publisher);
         }
         Some(messages)
-    }
-}
-
-impl<T> Default for ReorderBuffers<T> {
-    fn default() -> Self {
-        Self { map: HashMap::new(), ready_bytes: 0 }
     }
 }
 

@@ -42,21 +42,17 @@ const EXPIRE_MAX: usize = 10_000;
 pub(crate) const WITHOUT_ROW: u64 = u64::MAX;
 
 /// Limits on retained messages. Beyond them, new messages are not retained.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct RetainedLimits {
     /// Maximum number of retained messages.
+    #[default(10_000_000)]
     pub max_messages: usize,
     /// Maximum total size in bytes, including subjects. A third of the memory budget is a second
     /// limit.
+    #[default(4 << 30)]
     pub max_bytes: usize,
     /// Maximum age in milliseconds of messages that have no expiry of their own.
     pub max_age_ms: Option<u64>,
-}
-
-impl Default for RetainedLimits {
-    fn default() -> Self {
-        Self { max_messages: 10_000_000, max_bytes: 4 << 30, max_age_ms: None }
-    }
 }
 
 #[derive(Debug)]

@@ -54,19 +54,13 @@ fn decode(value: Bytes) -> Option<Capture> {
 }
 
 /// The captures of a tenant, by the name of their rule. The limit on rules bounds their number.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct Captures {
     by_rule: BTreeMap<Arc<str>, Capture>,
     index: FilterIndex<Arc<str>>,
     /// A capture lease that never ends.
+    #[default(Arc::new(AtomicI64::new(i64::MAX)))]
     lease: Arc<AtomicI64>,
-}
-
-impl Default for Captures {
-    fn default() -> Self {
-        let lease = Arc::new(AtomicI64::new(i64::MAX));
-        Self { by_rule: BTreeMap::new(), index: FilterIndex::default(), lease }
-    }
 }
 
 impl Captures {

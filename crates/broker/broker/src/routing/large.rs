@@ -15,14 +15,8 @@ use super::router::{GroupMember, LiveMode, Route, RouteBuilder, RouteTarget};
 use crate::context::ids::{QueueId, SessionId};
 
 /// The number of subscriptions per slice. A route with more than two slices is large.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SliceSize(pub(crate) usize);
-
-impl Default for SliceSize {
-    fn default() -> Self {
-        Self(1_024)
-    }
-}
+#[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
+pub(crate) struct SliceSize(#[default(1_024)] pub(crate) usize);
 
 /// The receiver of a subscription. Connections sort by slot, so that a slice covers all workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

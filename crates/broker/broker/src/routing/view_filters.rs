@@ -7,17 +7,12 @@ use catalog::Stream;
 use model::index::FilterIndex;
 use model::subject::Subject;
 
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(super) struct ViewFilters {
     /// The id of each view, by its filter. The catalog accounts for the memory.
     index: FilterIndex<[u8; 16]>,
+    #[default(Arc::new(AtomicI64::new(i64::MAX)))]
     lease: Arc<AtomicI64>,
-}
-
-impl Default for ViewFilters {
-    fn default() -> Self {
-        Self { index: FilterIndex::default(), lease: Arc::new(AtomicI64::new(i64::MAX)) }
-    }
 }
 
 impl ViewFilters {

@@ -6,20 +6,16 @@ use thiserror::Error;
 use super::{Field, NotUtf8, Nullable};
 
 /// Limits on the memory that a peer can consume with one frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Limits {
     /// The maximum frame size, excluding the length prefix (Kafka's `socket.request.max.bytes`).
+    #[default(100 * 1024 * 1024)]
     pub frame_bytes: usize,
     /// The maximum memory for the decoded array elements of one message. The frame size alone is
     /// not a sufficient bound, because one byte on the wire can decode to an element of a hundred
     /// bytes.
+    #[default(32 * 1024 * 1024)]
     pub element_bytes: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self { frame_bytes: 100 * 1024 * 1024, element_bytes: 32 * 1024 * 1024 }
-    }
 }
 
 /// The input violates the protocol, and the connection must be closed.

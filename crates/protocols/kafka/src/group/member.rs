@@ -32,7 +32,7 @@ pub(super) enum ParkedRequest {
 }
 
 /// A member of a group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Member {
     /// `group.instance.id` of a static member (KIP-345).
     pub(super) instance: Option<Text>,
@@ -58,15 +58,9 @@ impl Member {
         let mut member = Self {
             instance: request.group_instance_id.as_ref().map(Text::detached),
             client: join.client.detached(),
-            session_timeout: Duration::ZERO,
-            rebalance_timeout: Duration::ZERO,
-            protocols: Vec::new(),
-            assignment: Bytes::new(),
-            parked: None,
             is_new: true,
-            knows_id: false,
             synced: true,
-            session: Timer::default(),
+            ..Self::default()
         };
         member.update(join);
         member

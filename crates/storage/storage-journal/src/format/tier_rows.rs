@@ -233,7 +233,7 @@ pub(crate) fn epoch_of(object: u64) -> u32 {
 }
 
 /// An object that has been committed and not deleted.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ObjectRow {
     /// The id. Without a link, it is the file id of the pack, and later objects have higher ids.
     pub id: u64,
@@ -286,15 +286,7 @@ impl ObjectRow {
 
     /// Returns the row that schedules the deletion of an object whose upload was not committed.
     pub(crate) fn orphan(id: u64, delete_at_ms: i64) -> Self {
-        Self {
-            id,
-            link: None,
-            length: 0,
-            stale_since_ms: None,
-            delete_at_ms: Some(delete_at_ms),
-            is_rewritten: false,
-            extents: Vec::new(),
-        }
+        Self { id, delete_at_ms: Some(delete_at_ms), ..Self::default() }
     }
 
     /// Reads the row of an object that is in use.

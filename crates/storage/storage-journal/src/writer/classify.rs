@@ -92,15 +92,10 @@ impl WriteClass {
 const SLOTS: usize = 2048;
 
 /// The conflict keys of the queued data writes, as counts per hash slot.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct ConflictSet {
+    #[default(Box::new([0; SLOTS]))]
     counts: Box<[u32; SLOTS]>,
-}
-
-impl Default for ConflictSet {
-    fn default() -> Self {
-        Self { counts: Box::new([0; SLOTS]) }
-    }
 }
 
 /// A piece of state whose final value depends on the order of two writes.

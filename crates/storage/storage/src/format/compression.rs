@@ -39,18 +39,14 @@ impl Codec {
 }
 
 /// Limits on the decompressed size.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct DecodeLimits {
     /// Maximum output size in bytes.
+    #[default(64 << 20)]
     pub bytes: usize,
     /// Maximum ratio of output to input size. It does not apply to the first MiB of output.
+    #[default(1024)]
     pub ratio: usize,
-}
-
-impl Default for DecodeLimits {
-    fn default() -> Self {
-        Self { bytes: 64 << 20, ratio: 1024 }
-    }
 }
 
 impl DecodeLimits {

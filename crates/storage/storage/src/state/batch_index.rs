@@ -15,8 +15,8 @@ use super::wal_batches::{WalBatch, WalBatches};
 use crate::engine::Offset;
 
 /// Maps the offsets of one log to extents and WAL batches.
-#[derive(Debug)]
-pub(super) struct BatchIndex<P>(Repr<P>);
+#[derive(Debug, smart_default::SmartDefault)]
+pub(super) struct BatchIndex<P>(#[default(Repr::Empty)] Repr<P>);
 
 #[derive(Debug)]
 enum Repr<P> {
@@ -83,12 +83,6 @@ impl<'a, P> BatchView<'a, P> {
     /// Returns the index of the record at `offset` within the batch.
     pub(super) fn index(&self, offset: Offset) -> usize {
         usize::try_from(offset.saturating_sub(self.base)).unwrap_or(usize::MAX)
-    }
-}
-
-impl<P> Default for BatchIndex<P> {
-    fn default() -> Self {
-        Self(Repr::Empty)
     }
 }
 

@@ -17,7 +17,7 @@ use crate::engine::LogId;
 const CHUNK: usize = 512;
 
 /// A memory-efficient map from [`LogId`] to log state.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(super) struct LogTable<P> {
     slots: HashTable<u32>,
     chunks: Chunks<P>,
@@ -26,7 +26,7 @@ pub(super) struct LogTable<P> {
     hasher: DefaultHashBuilder,
 }
 
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 struct Chunks<P>(Vec<Vec<Option<Log<P>>>>);
 
 impl<P> Chunks<P> {
@@ -52,11 +52,6 @@ impl<P> Chunks<P> {
 }
 
 impl<P: Location> LogTable<P> {
-    pub(super) fn new() -> Self {
-        let (slots, chunks) = (HashTable::new(), Chunks(Vec::new()));
-        Self { slots, chunks, free: Vec::new(), hasher: DefaultHashBuilder::default() }
-    }
-
     pub(super) fn len(&self) -> usize {
         self.slots.len()
     }
@@ -130,7 +125,7 @@ mod tests {
 
     #[test]
     fn log_table_finds_logs_and_reuses_slots() {
-        let mut logs = LogTable::<Bytes>::new();
+        let mut logs = LogTable::<Bytes>::default();
         let ids = || (0..1000_u64).map(|n| LogId(n * n));
         for _ in 0..2 {
             for id in ids() {

@@ -48,16 +48,10 @@ impl<P> WalBatch<P> {
 }
 
 /// The unflushed batches of one log, in offset order.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(super) struct WalBatches<P> {
     batches: VecDeque<WalBatch<P>>,
     gaps: usize,
-}
-
-impl<P> Default for WalBatches<P> {
-    fn default() -> Self {
-        Self { batches: VecDeque::new(), gaps: 0 }
-    }
 }
 
 impl<P> WalBatches<P> {

@@ -118,12 +118,9 @@ impl QueueHandler<'_> {
         }
         let declaration = QueueDeclaration {
             name: name.clone(),
-            durable: false,
             exclusive: true,
             auto_delete: true,
-            arguments: Bytes::new(),
-            options: None,
-            default_type: None,
+            ..QueueDeclaration::default()
         };
         Reply::Queue(broker_api::QueueStatus { declaration, ready: 0, consumers: 1 })
     }

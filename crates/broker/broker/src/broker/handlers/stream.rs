@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    Alter, Declared, Durability, PurgeSelector, PurgeStream, RecordRules, Reply, RequestError,
-    Retention, StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
+    Alter, Declared, PurgeSelector, PurgeStream, RecordRules, Reply, RequestError, Retention,
+    StreamDeclaration, StreamOptions, StreamRef, StreamStatus,
 };
 use bytes::Bytes;
 use catalog::memory::{options_memory, stream_memory, view_memory};
@@ -287,12 +287,8 @@ impl StreamHandler<'_> {
         }
         let declaration = StreamDeclaration {
             name: Bytes::copy_from_slice(name),
-            filters: Vec::new(),
-            partitions: 0,
             retention: inherited_retention(),
-            durability: Durability::default(),
-            options: StreamOptions::default(),
-            dry_run: false,
+            ..StreamDeclaration::default()
         };
         self.create_stream(cx, &declaration, ops).map(StreamOrView::Stream)
     }
@@ -394,15 +390,12 @@ impl StreamHandler<'_> {
             id: random_id(self.random),
             filters,
             logs,
-            internal: false,
             retention,
             durability: declaration.durability,
             predecessor,
             options: options.into(),
             created_ms: cx.now.unix_ms,
-            former_filters: Vec::new(),
-            moves: catalog::PartitionMoves::default(),
-            shards: Vec::new(),
+            ..Stream::default()
         };
         if let Some(conn) = cx.requester {
             cx.record_change(conn, "create stream", &stream.name, || {

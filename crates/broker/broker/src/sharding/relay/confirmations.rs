@@ -49,16 +49,10 @@ pub(crate) enum Confirmation<T> {
 }
 
 /// The connections that wait for relays. `T` continues a request after the wait.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct Confirmations<T> {
     waiters: BTreeMap<ConnId, Waiter<T>>,
     bytes: usize,
-}
-
-impl<T> Default for Confirmations<T> {
-    fn default() -> Self {
-        Self { waiters: BTreeMap::new(), bytes: 0 }
-    }
 }
 
 impl<T> Confirmations<T> {

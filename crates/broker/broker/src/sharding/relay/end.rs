@@ -48,7 +48,7 @@ pub(crate) enum StartState {
 }
 
 /// One end of a relay.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RelayEnd {
     /// The shard of the other end.
     pub(crate) peer: ShardId,
@@ -130,32 +130,10 @@ impl RelayEnd {
         let starting = StartState::Starting { skips_backlog: false, sent_on: None };
         Self {
             peer,
-            rules: None,
-            subject: None,
-            position: 0,
             is_kept: true,
-            sends_on: None,
-            sending: None,
-            is_peer_full: false,
-            marks: VecDeque::new(),
-            stored_floor: None,
-            unconfirmed_start: None,
-            interruption: None,
-            swept_position: 0,
-            waiting_sweeps: 0,
-            received: 0,
-            is_receiving: false,
-            is_writing: false,
-            is_in_doubt: false,
-            parked: None,
             demand,
-            lower_sweeps: 0,
-            drain: None,
-            next_drain: None,
-            last_drain: 0,
-            withheld_end: 0,
-            drain_end: None,
             start: if demand == Demand::None { StartState::Stopped } else { starting },
+            ..Self::default()
         }
     }
 

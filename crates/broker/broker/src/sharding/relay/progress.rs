@@ -35,20 +35,14 @@ struct LogProgress {
 }
 
 /// The progress of all relay logs of a tenant.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct ForwardProgress {
     logs: Mutex<HashMap<LogId, LogProgress>>,
     held: AtomicUsize,
     /// The number of logs with a rejection.
     rejecting: AtomicUsize,
+    #[default(BACKLOG_BYTES_MAX.into())]
     pub(crate) backlog_bytes_max: AtomicU64,
-}
-
-impl Default for ForwardProgress {
-    fn default() -> Self {
-        let (logs, held, rejecting) = Default::default();
-        Self { logs, held, rejecting, backlog_bytes_max: BACKLOG_BYTES_MAX.into() }
-    }
 }
 
 impl ForwardProgress {

@@ -272,15 +272,12 @@ impl StreamHandler<'_> {
             default.map(|stream| stream.retention.max_age_ms.unwrap_or(i64::MAX.unsigned_abs()));
         let declaration = StreamDeclaration {
             name,
-            filters: Vec::new(),
             partitions: 1,
             retention: broker_api::Retention {
                 max_age_ms,
                 ..crate::broker::handlers::stream::inherited_retention()
             },
-            durability: Durability::default(),
-            options: broker_api::StreamOptions::default(),
-            dry_run: false,
+            ..StreamDeclaration::default()
         };
         let mut ops = Vec::new();
         let stream = self.create_stream(cx, &declaration, &mut ops)?;

@@ -48,15 +48,8 @@ impl SessionHandler<'_> {
         }
         // A queue that is deleted with its members does not count towards its creator's quota.
         let is_permanent = !is_deleted_when_unused(name);
-        let declaration = QueueDeclaration {
-            name: name.clone(),
-            durable: true,
-            exclusive: false,
-            auto_delete: false,
-            arguments: Bytes::new(),
-            options: None,
-            default_type: None,
-        };
+        let declaration =
+            QueueDeclaration { name: name.clone(), durable: true, ..QueueDeclaration::default() };
         let binding = Binding {
             source: exchange.clone(),
             target: BindTarget::Queue(name.clone()),
