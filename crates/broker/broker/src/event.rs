@@ -72,26 +72,45 @@ impl BrokerEvent {
 }
 
 /// The content of a [`BrokerEvent`].
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) enum EventKind {
+    #[from]
     Auth(AuthEvent),
+    #[from]
     Limit(LimitEvent),
+    #[from]
     Deadline(DeadlineEvent),
+    #[from]
     Scheduler(SchedulerEvent),
+    #[from]
     Stream(StreamEvent),
+    #[from]
     Queue(QueueEvent),
+    #[from]
     Session(SessionEvent),
+    #[from]
     Consumer(ConsumerEvent),
+    #[from]
     Retained(RetainedEvent),
+    #[from]
     Coordinator(CoordinatorEvent),
+    #[from]
     Archive(ArchiveEvent),
+    #[from]
     Pin(PinEvent),
+    #[from]
     Presence(PresenceEvent),
+    #[from]
     Relay(RelayEvent),
+    #[from]
     Move(MoveEvent),
+    #[from]
     Order(OrderEvent),
+    #[from]
     Broadcast(BroadcastEvent),
+    #[from]
     Cleanup(CleanupEvent),
+    #[from]
     Shard(ShardEvent),
     /// The relays have brought the records that precede a request, so it can remove its bindings.
     Unbind(ReplyTo, Unbinding),
@@ -204,14 +223,21 @@ pub(crate) enum BroadcastEvent {
 }
 
 /// A timer of a component, or of periodic maintenance.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) enum TimerEvent {
+    #[from]
     Deadline(DeadlineTimer),
+    #[from]
     Scheduler(SchedulerTimer),
+    #[from]
     Stream(StreamTimer),
+    #[from]
     Queue(QueueTimer),
+    #[from]
     Consumer(ConsumerTimer),
+    #[from]
     Coordinator(CoordinatorTimer),
+    #[from]
     Pin(PinTimer),
     /// A delayed attach continues on the worker of its connection.
     Attach(Box<(ReplyTo, AttachSession)>),
@@ -221,49 +247,4 @@ pub(crate) enum TimerEvent {
     Sweep,
     /// The sweep over the sessions continues.
     SweepSessions,
-}
-
-/// Implements `From` for each type that a variant of `$outer` wraps.
-macro_rules! wrap {
-    ($outer:ident: $($variant:ident($inner:ident)),* $(,)?) => {$(
-        impl From<$inner> for $outer {
-            fn from(inner: $inner) -> Self {
-                Self::$variant(inner)
-            }
-        }
-    )*};
-}
-
-wrap! {
-    EventKind:
-    Auth(AuthEvent),
-    Limit(LimitEvent),
-    Deadline(DeadlineEvent),
-    Scheduler(SchedulerEvent),
-    Stream(StreamEvent),
-    Queue(QueueEvent),
-    Session(SessionEvent),
-    Consumer(ConsumerEvent),
-    Retained(RetainedEvent),
-    Coordinator(CoordinatorEvent),
-    Archive(ArchiveEvent),
-    Pin(PinEvent),
-    Presence(PresenceEvent),
-    Relay(RelayEvent),
-    Move(MoveEvent),
-    Order(OrderEvent),
-    Broadcast(BroadcastEvent),
-    Cleanup(CleanupEvent),
-    Shard(ShardEvent),
-}
-
-wrap! {
-    TimerEvent:
-    Deadline(DeadlineTimer),
-    Scheduler(SchedulerTimer),
-    Stream(StreamTimer),
-    Queue(QueueTimer),
-    Consumer(ConsumerTimer),
-    Coordinator(CoordinatorTimer),
-    Pin(PinTimer),
 }

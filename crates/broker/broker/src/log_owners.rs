@@ -12,25 +12,14 @@ use crate::context::tables::{OpenError, each_row, table};
 pub const CATALOG_TABLE: Table = table::CATALOG;
 
 /// The resource that a log belongs to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum LogOwner {
     /// A partition of a stream.
+    #[display("stream {} partition {_1}", String::from_utf8_lossy(_0))]
     Stream(Bytes, usize),
     /// A queue.
+    #[display("queue {}", String::from_utf8_lossy(_0).escape_debug())]
     Queue(Bytes),
-}
-
-impl std::fmt::Display for LogOwner {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Stream(name, partition) => {
-                write!(f, "stream {} partition {partition}", String::from_utf8_lossy(name))
-            }
-            Self::Queue(name) => {
-                write!(f, "queue {}", String::from_utf8_lossy(name).escape_debug())
-            }
-        }
-    }
 }
 
 pub(crate) fn load_catalog(engine: &dyn Engine) -> Result<Catalog, OpenError> {

@@ -180,18 +180,15 @@ pub enum LocalEvent {
 }
 
 /// The reason why a request of a local client failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display, derive_more::From)]
 pub enum CallError {
     /// The broker rejected the request.
+    #[display("{_0}")]
+    #[from]
     Rejected(RequestError),
     /// The reply did not arrive in time.
+    #[display("the broker did not reply in time")]
     Timeout,
-}
-
-impl From<RequestError> for CallError {
-    fn from(error: RequestError) -> Self {
-        Self::Rejected(error)
-    }
 }
 
 /// One in-process client. Dropping it disconnects it from the broker.
@@ -216,15 +213,6 @@ impl Future for PendingReply {
             Ok(reply) => Ok(reply),
             Err(_) => Err(RequestError::UnknownOutcome),
         })
-    }
-}
-
-impl std::fmt::Display for CallError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Rejected(error) => error.fmt(f),
-            Self::Timeout => f.write_str("the broker did not reply in time"),
-        }
     }
 }
 

@@ -72,7 +72,7 @@ pub(crate) enum ProxyCommand {
 }
 
 /// The state and the counters of the shard connections of a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Add)]
 pub struct ShardConnectionStats {
     /// The number of shard connections now, in either direction.
     pub shard_conns: u64,
@@ -108,32 +108,6 @@ pub struct ShardConnectionStats {
     pub direct_routes_opened: u64,
     /// The number of messages that were published on them.
     pub direct_messages: u64,
-}
-
-impl std::ops::Add for ShardConnectionStats {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self {
-            shard_conns: self.shard_conns + other.shard_conns,
-            remote_connections: self.remote_connections + other.remote_connections,
-            waiting_connections: self.waiting_connections + other.waiting_connections,
-            shard_conns_opened: self.shard_conns_opened + other.shard_conns_opened,
-            shard_conns_lost: self.shard_conns_lost + other.shard_conns_lost,
-            bytes_sent: self.bytes_sent + other.bytes_sent,
-            bytes_received: self.bytes_received + other.bytes_received,
-            messages_sent: self.messages_sent + other.messages_sent,
-            deliveries_sent: self.deliveries_sent + other.deliveries_sent,
-            confirms: self.confirms + other.confirms,
-            expired_connections: self.expired_connections + other.expired_connections,
-            failover: self.failover + other.failover,
-            moved_requests: self.moved_requests + other.moved_requests,
-            unavailable_requests: self.unavailable_requests + other.unavailable_requests,
-            direct_routes_requested: self.direct_routes_requested + other.direct_routes_requested,
-            direct_routes_opened: self.direct_routes_opened + other.direct_routes_opened,
-            direct_messages: self.direct_messages + other.direct_messages,
-        }
-    }
 }
 
 /// The state of one worker at the end of its last iteration.

@@ -23,14 +23,9 @@ pub struct ContentHeader {
 }
 
 /// A raw property block, known to be well-formed.
-#[derive(Clone, PartialEq, Eq, Hash, smart_default::SmartDefault)]
+#[derive(Clone, PartialEq, Eq, Hash, smart_default::SmartDefault, derive_more::Debug)]
+#[debug("{:?}", self.view())]
 pub struct Properties(#[default(Bytes::from_static(&[0, 0]))] Bytes);
-
-impl std::fmt::Debug for Properties {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.view().fmt(f)
-    }
-}
 
 impl std::ops::Deref for Properties {
     type Target = [u8];

@@ -7,7 +7,8 @@ use std::fmt;
 use bytes::Bytes;
 
 /// A string of at most 255 bytes that shares the read buffer's memory.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("{_0:?}")]
 pub struct ShortStr(Bytes);
 
 impl ShortStr {
@@ -66,12 +67,6 @@ impl ShortStr {
 
     pub(crate) const fn trusted(bytes: Bytes) -> Self {
         Self(bytes)
-    }
-}
-
-impl fmt::Debug for ShortStr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
     }
 }
 

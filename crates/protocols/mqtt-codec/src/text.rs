@@ -11,11 +11,13 @@ use bytes::Bytes;
 pub const FIELD_BYTES_MAX: usize = u16::MAX as usize;
 
 /// A UTF-8 Encoded String (MQTT 5.0 §1.5.4).
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("{:?}", self.as_str())]
 pub struct MqttString(Bytes);
 
 /// Binary Data (MQTT 5.0 §1.5.6).
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("{_0:?}")]
 pub struct Binary(Bytes);
 
 /// The bytes are not a valid field.
@@ -175,21 +177,9 @@ impl Binary {
     }
 }
 
-impl fmt::Debug for MqttString {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self.as_str(), f)
-    }
-}
-
 impl fmt::Display for MqttString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
-    }
-}
-
-impl fmt::Debug for Binary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
     }
 }
 

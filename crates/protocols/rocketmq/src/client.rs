@@ -2,7 +2,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -97,7 +96,9 @@ struct Login {
 }
 
 /// The state that the tasks of one connection share.
+#[derive(derive_more::Deref)]
 pub(crate) struct Client {
+    #[deref]
     connection: Connection,
     login: Mutex<Login>,
     /// These two locks are fair, so requests that wait for a lookup keep their order.
@@ -113,14 +114,6 @@ pub(crate) struct Client {
     pub(crate) was_interrupted: OnceLock<()>,
     /// Set once a task waits for the coordinator's events.
     pub(crate) polls_events: OnceLock<()>,
-}
-
-impl Deref for Client {
-    type Target = Connection;
-
-    fn deref(&self) -> &Connection {
-        &self.connection
-    }
 }
 
 impl Broker for Client {

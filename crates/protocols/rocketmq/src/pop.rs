@@ -46,18 +46,13 @@ pub(crate) struct PopGroup {
 }
 
 /// Identifies a delivery. It grants nothing, because the broker authorizes each acknowledgement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{queue}-{offset}-{expires_ms}")]
 pub(crate) struct Receipt {
     pub(crate) queue: u32,
     pub(crate) offset: u64,
     /// The Unix time in milliseconds at which the message is visible again, or 0 if it is renewed.
     pub(crate) expires_ms: i64,
-}
-
-impl std::fmt::Display for Receipt {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{}-{}", self.queue, self.offset, self.expires_ms)
-    }
 }
 
 impl Receipt {

@@ -5,8 +5,6 @@
 //! request, or the fixed subject of a push consumer. The live subscribers of that subject receive
 //! it as a [`crate::Delivery`] whose message has a [`ConsumerEnvelope`].
 
-use std::fmt;
-
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
@@ -540,35 +538,49 @@ pub enum AdvisoryKind {
 }
 
 /// The reason why an operation on a consumer was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire, derive_more::Display)]
 pub enum ConsumerError {
     /// The partition exists, but the consumer does not.
+    #[display("consumer not found")]
     NotFound,
     /// The stream has reached its limit of consumers.
+    #[display("the stream has reached its limit of consumers; delete unused ones")]
     TooMany,
     /// An update changes a setting that is fixed at creation.
+    #[display("the setting cannot be changed; create a new consumer")]
     Immutable(FixedSetting),
     /// The consumer of a work queue must acknowledge each record.
+    #[display("a consumer of a work queue must acknowledge each record")]
     WorkQueueAckPolicy,
     /// The consumer of a work queue must start at the first record.
+    #[display("a consumer of a work queue must start at the first record")]
     WorkQueueStart,
     /// Another consumer of the work queue receives some of the same subjects.
+    #[display("the consumers of a work queue must have distinct subjects")]
     WorkQueueOverlap,
     /// A push consumer got a pull request.
+    #[display("the consumer pushes its records and accepts no pull requests")]
     NotPull,
     /// The consumer has its maximum number of waiting pull requests.
+    #[display("the consumer has too many waiting pull requests")]
     TooManyWaiting,
     /// The pull request exceeds this [`PullConfig::max_records`].
+    #[display("the pull request exceeds a limit of the consumer")]
     PullRecords(u64),
     /// The pull request exceeds this [`PullConfig::max_bytes`].
+    #[display("the pull request exceeds a limit of the consumer")]
     PullBytes(u64),
     /// The pull request exceeds this [`PullConfig::max_wait_ms`].
+    #[display("the pull request exceeds a limit of the consumer")]
     PullWait(u64),
     /// The request does not name one of [`PullConfig::groups`].
+    #[display("the consumer has no such priority group")]
     UnknownGroup,
     /// The pull request has an option of another [`PullSelection`].
+    #[display("the pull request does not fit the consumer's priority policy")]
     WrongSelection,
     /// The pin of the pull request is not the current one.
+    #[display("another client is pinned")]
     PinMismatch,
 }
 
@@ -589,27 +601,6 @@ pub enum FixedSetting {
     Heartbeat,
     /// [`PushConfig::flow_control`].
     FlowControl,
-}
-
-impl fmt::Display for ConsumerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotFound => "consumer not found",
-            Self::TooMany => "the stream has reached its limit of consumers; delete unused ones",
-            Self::Immutable(_) => "the setting cannot be changed; create a new consumer",
-            Self::WorkQueueAckPolicy => "a consumer of a work queue must acknowledge each record",
-            Self::WorkQueueStart => "a consumer of a work queue must start at the first record",
-            Self::WorkQueueOverlap => "the consumers of a work queue must have distinct subjects",
-            Self::NotPull => "the consumer pushes its records and accepts no pull requests",
-            Self::TooManyWaiting => "the consumer has too many waiting pull requests",
-            Self::PullRecords(_) | Self::PullBytes(_) | Self::PullWait(_) => {
-                "the pull request exceeds a limit of the consumer"
-            }
-            Self::UnknownGroup => "the consumer has no such priority group",
-            Self::WrongSelection => "the pull request does not fit the consumer's priority policy",
-            Self::PinMismatch => "another client is pinned",
-        })
-    }
 }
 
 impl From<ConsumerError> for crate::RequestError {

@@ -1,7 +1,5 @@
 //! The replies of the broker API.
 
-use std::fmt;
-
 use bytes::Bytes;
 use model::filter::Filter;
 
@@ -105,123 +103,104 @@ pub enum Reply {
 ///
 /// Most variants do not identify the resource. The caller knows it from the request and should add
 /// it to any message that a user sees.
-#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire, derive_more::Display)]
 pub enum RequestError {
     /// The resource does not exist.
+    #[display("resource not found")]
     NotFound,
     /// The resource already exists.
+    #[display("resource already exists")]
     Exists,
     /// The queue exists with different arguments. Contains the existing declaration.
+    #[display("resource already exists with different arguments")]
     DifferentQueue(Box<QueueDeclaration>),
     /// The exchange exists with different arguments. Contains the existing declaration.
+    #[display("resource already exists with different arguments")]
     DifferentExchange(Box<ExchangeDeclaration>),
     /// The name is invalid.
+    #[display("invalid name: use at most 249 letters, digits, '.', '_' or '-'")]
     InvalidName,
     /// The filters overlap with those of another stream. Contains that stream's name.
+    #[display("filters overlap with those of stream {:?}", String::from_utf8_lossy(_0))]
     Overlap(Bytes),
     /// The resource is exclusive to another connection.
+    #[display("resource is exclusive to another connection")]
     Locked,
     /// The resource is in use, for example by an exclusive consumer.
+    #[display("resource is in use")]
     InUse,
     /// The queue still contains messages.
+    #[display("queue is not empty")]
     NotEmpty,
     /// The resource or its name is reserved for the server, so clients cannot create, change,
     /// delete or publish to it.
+    #[display("resource is reserved")]
     Reserved,
     /// The message is too large. Contains the limit in bytes.
+    #[display("message exceeds the size limit of {_0} bytes")]
     TooLarge(usize),
     /// A limit was reached. Contains its name, for which [`model::reached_limits`] has the setting.
+    #[display("{}", model::reached_limits::describe(_0))]
     Limit(&'static str),
     /// The offset is outside the log.
+    #[display("offset out of range")]
     OutOfRange,
     /// The checksum or framing of the batch is invalid.
+    #[display("record batch is corrupt")]
     Corrupt,
     /// The batch contains an invalid record or one that clients must not send. Contains the reason.
+    #[display("{_0}")]
     InvalidRecord(&'static str),
     /// A batch for a compacted stream has records without a key. Contains their positions in the
     /// batch.
+    #[display("a record for a compacted stream must have a key")]
     MissingKeys(Vec<u32>),
     /// The batch's format or codec is not supported.
+    #[display("unsupported record batch format")]
     UnsupportedFormat,
     /// The producer's sequence has a gap.
+    #[display("producer sequence number is out of order")]
     OutOfOrder,
     /// A newer epoch of this producer exists.
+    #[display("producer is fenced by a newer epoch")]
     Fenced,
     /// The partition count or another numeric setting is out of range.
+    #[display("invalid value: the partition count or a limit is out of range")]
     InvalidNumber,
     /// Disk space or memory is exhausted. The request can be retried later.
+    #[display("insufficient disk space or memory; retry later")]
     ResourceExhausted,
     /// The streams of the resource's owner have reached the storage quota. A retry may not help.
+    #[display("storage quota exceeded; delete data, shorten the retention or raise the quota")]
     OverQuota,
     /// A read failed, the node has stopped leading, or an fsync failed, so that storage is read-only
     /// until the server restarts.
+    #[display(
+        "storage is unavailable; retry if the leader has changed, and otherwise see the \
+         alarms of the server"
+    )]
     StorageUnavailable,
     /// The client lacks the required permission.
+    #[display("permission denied")]
     PermissionDenied,
     /// A shared consumer rejects the operation.
+    #[display("{_0}")]
     Consumer(crate::ConsumerError),
     /// A mandatory publish matched no subscriber or queue.
+    #[display("no matching subscribers")]
     Unmatched,
     /// The request violates a rule of the stream, or a condition of the write has failed.
+    #[display("{_0}")]
     Stream(StreamViolation),
     /// The request may or may not have taken effect, for example because an fsync failed after the
     /// write. A session must report neither success nor rejection, and must not send the request
     /// again (ADR 45).
+    #[display("the outcome of the request is unknown: it may or may not have taken effect")]
     UnknownOutcome,
     /// The shard that must execute the request cannot be reached. The request had no effect and can
     /// be retried.
+    #[display("the shard that has the data is unavailable; retry later")]
     ShardUnavailable,
-}
-
-impl fmt::Display for RequestError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = match self {
-            Self::NotFound => "resource not found",
-            Self::Exists => "resource already exists",
-            Self::DifferentQueue(_) | Self::DifferentExchange(_) => {
-                "resource already exists with different arguments"
-            }
-            Self::InvalidName => "invalid name: use at most 249 letters, digits, '.', '_' or '-'",
-            Self::Overlap(other) => {
-                let other = String::from_utf8_lossy(other);
-                return write!(f, "filters overlap with those of stream {other:?}");
-            }
-            Self::Locked => "resource is exclusive to another connection",
-            Self::InUse => "resource is in use",
-            Self::NotEmpty => "queue is not empty",
-            Self::Reserved => "resource is reserved",
-            Self::TooLarge(limit) => {
-                return write!(f, "message exceeds the size limit of {limit} bytes");
-            }
-            Self::Limit(what) => return f.write_str(&model::reached_limits::describe(what)),
-            Self::OutOfRange => "offset out of range",
-            Self::Corrupt => "record batch is corrupt",
-            Self::InvalidRecord(why) => why,
-            Self::MissingKeys(_) => "a record for a compacted stream must have a key",
-            Self::UnsupportedFormat => "unsupported record batch format",
-            Self::OutOfOrder => "producer sequence number is out of order",
-            Self::Fenced => "producer is fenced by a newer epoch",
-            Self::InvalidNumber => "invalid value: the partition count or a limit is out of range",
-            Self::ResourceExhausted => "insufficient disk space or memory; retry later",
-            Self::OverQuota => {
-                "storage quota exceeded; delete data, shorten the retention or raise the \
-                     quota"
-            }
-            Self::StorageUnavailable => {
-                "storage is unavailable; retry if the leader has changed, and otherwise see the \
-                 alarms of the server"
-            }
-            Self::PermissionDenied => "permission denied",
-            Self::Stream(violation) => return violation.fmt(f),
-            Self::Consumer(error) => return error.fmt(f),
-            Self::Unmatched => "no matching subscribers",
-            Self::ShardUnavailable => "the shard that has the data is unavailable; retry later",
-            Self::UnknownOutcome => {
-                "the outcome of the request is unknown: it may or may not have taken effect"
-            }
-        };
-        f.write_str(text)
-    }
 }
 
 /// The result of a successful publish.

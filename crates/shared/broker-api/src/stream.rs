@@ -1,6 +1,5 @@
 //! The options of a stream, conditional writes to it, and queries of its contents (ADR 51).
 
-use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -209,98 +208,89 @@ pub struct Stored {
 }
 
 /// The rule of a stream that a request has violated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire, derive_more::Display)]
 pub enum StreamViolation {
     /// See [`StreamOptions::sealed`].
+    #[display("the stream is sealed")]
     Sealed,
     /// See [`StreamOptions::deny_delete`].
+    #[display("the stream does not allow deleting messages")]
     DeleteDenied,
     /// See [`StreamOptions::deny_purge`].
+    #[display("the stream does not allow purging")]
     PurgeDenied,
     /// See [`StreamOptions::allow_rollup`].
+    #[display("the stream does not allow rollups")]
     RollupDenied,
     /// See [`StreamOptions::allow_direct`].
+    #[display("the stream does not allow direct reads")]
     DirectDenied,
     /// See [`MessageTtl::Reject`].
+    #[display("the stream does not allow a TTL per message")]
     TtlDenied,
     /// See [`StreamOptions::allow_schedules`].
+    #[display("the stream does not allow schedules")]
     SchedulesDenied,
     /// The stream does not capture [`crate::ScheduleSubjects::target`].
+    #[display("the stream does not capture the target of the schedule")]
     ScheduleTarget,
     /// The stream does not capture [`crate::ScheduleSubjects::source`].
+    #[display("the stream does not capture the source of the schedule")]
     ScheduleSource,
     /// See [`StreamOptions::discard_new_per_subject`].
+    #[display("the subject has reached the stream's limit per subject")]
     SubjectLimit,
     /// See [`StreamWrite::is_invalid`].
+    #[display("the message has an option that streams do not support")]
     InvalidWrite,
     /// See [`StreamWrite::expected_stream`].
+    #[display("another stream than the expected one captures the subject")]
     WrongStream,
     /// `expected_end` or `expected_subject_end` differs. Contains the actual value.
+    #[display("the last record is not the expected one")]
     WrongEnd(u64),
     /// See [`StreamWrite::expected_last_id`].
+    #[display("the last record does not have the expected message id")]
     WrongLastId,
     /// See [`StreamWrite::reject_duplicate`].
+    #[display("the stream already has a record with this message id")]
     Duplicate,
     /// [`StreamWrite::is_counter`] differs from [`StreamOptions::counter`].
+    #[display("a counter stream, and no other, accepts only increments")]
     CounterMismatch,
     /// The checkpoint does not have the expected version, or another write of it is in flight.
+    #[display("another writer has changed the checkpoint; read it again")]
     WrongCheckpoint,
     /// The sources would copy records into the stream that it already gets.
+    #[display("detected cycle: the stream would copy records twice")]
     SourceCycle,
     /// The change undoes `deny_delete` or `deny_purge`, or turns a work queue into another kind
     /// of stream or the reverse.
+    #[display("work-queue retention and the deny options are permanent")]
     PermanentOption,
     /// The filters cannot be changed, because the stream has several partitions or records in
     /// another log, or because a new filter matches the subject of a view.
+    #[display(
+        "the subjects cannot be changed, because the stream has several partitions or \
+         because some of the subjects are also read as topics; create a new stream"
+    )]
     PermanentFilters,
     /// The stream is partitioned by subject, or is read as one sequence through another protocol.
+    #[display(
+        "partitions can be added only to a stream that captures one subject, has no views \
+         and no retention by interest, and was not created through the JetStream API; \
+         create a new stream"
+    )]
     PermanentPartitions,
     /// See [`crate::RecordRules::max_past_ms`] and [`crate::RecordRules::max_future_ms`].
+    #[display("a timestamp is too far from the server's time for this stream")]
     Timestamp,
     /// See [`crate::RecordRules::min_in_sync_replicas`].
+    #[display("fewer replicas are in sync than the stream requires")]
     TooFewReplicas,
     /// A batch is not transactional, but its producer has an open transaction in the partition.
+    #[display("the batch is not transactional, but its producer has an open transaction")]
     OpenTransaction,
-}
-
-impl fmt::Display for StreamViolation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Sealed => "the stream is sealed",
-            Self::DeleteDenied => "the stream does not allow deleting messages",
-            Self::PurgeDenied => "the stream does not allow purging",
-            Self::RollupDenied => "the stream does not allow rollups",
-            Self::DirectDenied => "the stream does not allow direct reads",
-            Self::TtlDenied => "the stream does not allow a TTL per message",
-            Self::SchedulesDenied => "the stream does not allow schedules",
-            Self::ScheduleTarget => "the stream does not capture the target of the schedule",
-            Self::ScheduleSource => "the stream does not capture the source of the schedule",
-            Self::SubjectLimit => "the subject has reached the stream's limit per subject",
-            Self::InvalidWrite => "the message has an option that streams do not support",
-            Self::WrongStream => "another stream than the expected one captures the subject",
-            Self::WrongEnd(_) => "the last record is not the expected one",
-            Self::WrongLastId => "the last record does not have the expected message id",
-            Self::Duplicate => "the stream already has a record with this message id",
-            Self::CounterMismatch => "a counter stream, and no other, accepts only increments",
-            Self::WrongCheckpoint => "another writer has changed the checkpoint; read it again",
-            Self::SourceCycle => "detected cycle: the stream would copy records twice",
-            Self::PermanentOption => "work-queue retention and the deny options are permanent",
-            Self::PermanentPartitions => {
-                "partitions can be added only to a stream that captures one subject, has no views \
-                 and no retention by interest, and was not created through the JetStream API; \
-                 create a new stream"
-            }
-            Self::Timestamp => "a timestamp is too far from the server's time for this stream",
-            Self::TooFewReplicas => "fewer replicas are in sync than the stream requires",
-            Self::OpenTransaction => {
-                "the batch is not transactional, but its producer has an open transaction"
-            }
-            Self::PermanentFilters => {
-                "the subjects cannot be changed, because the stream has several partitions or \
-                 because some of the subjects are also read as topics; create a new stream"
-            }
-        })
-    }
 }
 
 /// A request for the settings and contents of partitions. Views are not included.

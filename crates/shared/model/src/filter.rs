@@ -40,7 +40,8 @@ pub enum WildcardScope {
 }
 
 /// A pattern over subjects. Clones share the bytes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("Filter({:?}, {scope:?})", String::from_utf8_lossy(text))]
 pub struct Filter {
     /// Invariant: passes `check_text`; every level is `+`, `#`, or contains neither character.
     text: Bytes,
@@ -606,11 +607,5 @@ impl Filter {
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&String::from_utf8_lossy(&self.text))
-    }
-}
-
-impl fmt::Debug for Filter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Filter({:?}, {:?})", String::from_utf8_lossy(&self.text), self.scope)
     }
 }

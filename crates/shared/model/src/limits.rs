@@ -1,7 +1,5 @@
 //! Limits that all protocols share.
 
-use std::fmt;
-
 /// The highest value of [`Limits::max_message_bytes`].
 pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
@@ -136,18 +134,13 @@ impl Limits {
 pub const STREAM_SIZE_SETTING: &str = "max_message_bytes of the stream";
 
 /// A size limit and the setting that determines it. It is displayed as both.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{setting} ({bytes} bytes)")]
 pub struct SizeLimit {
     /// The limit in bytes.
     pub bytes: usize,
     /// The name of the setting.
     pub setting: &'static str,
-}
-
-impl fmt::Display for SizeLimit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({} bytes)", self.setting, self.bytes)
-    }
 }
 
 #[cfg(test)]

@@ -106,7 +106,8 @@ pub enum SubjectError {
 /// An address within an exchange: a list of tokens in canonical form. Clones share the bytes.
 ///
 /// Equality, ordering and hashing use the canonical bytes.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("Subject({:?})", String::from_utf8_lossy(_0))]
 pub struct Subject(Bytes);
 
 impl Subject {
@@ -233,12 +234,6 @@ pub(crate) fn is_inbox(canonical: &[u8]) -> bool {
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&String::from_utf8_lossy(&self.0))
-    }
-}
-
-impl fmt::Debug for Subject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Subject({:?})", String::from_utf8_lossy(&self.0))
     }
 }
 

@@ -11,13 +11,16 @@ use crate::{
 };
 
 /// The user, role or tenant that a grant or quota applies to.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, wire::Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, wire::Wire, derive_more::Display)]
 pub enum Grantee {
     /// A role.
+    #[display("role {_0}")]
     Role(String),
     /// A tenant, which can have a quota but no grants.
+    #[display("tenant {_0}")]
     Tenant(String),
     /// A user.
+    #[display("user {_0}")]
     User(String),
 }
 
@@ -37,16 +40,6 @@ impl Grantee {
     /// Returns the id that [`Grantee::parse`] accepts. Grantees are ordered like their ids.
     pub fn id(&self) -> String {
         self.to_string().replacen(' ', ":", 1)
-    }
-}
-
-impl fmt::Display for Grantee {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::User(name) => write!(f, "user {name}"),
-            Self::Role(name) => write!(f, "role {name}"),
-            Self::Tenant(name) => write!(f, "tenant {name}"),
-        }
     }
 }
 

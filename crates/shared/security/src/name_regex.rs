@@ -4,7 +4,6 @@
 #[cfg(feature = "lookaround")]
 mod lookaround;
 
-use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -24,7 +23,8 @@ const CAPTURES_MAX: usize = 4;
 /// A regular expression that matches anywhere in a name, unless it is anchored. The empty expression
 /// matches nothing. Only [`NameRegex::parse_policy`] supports other lookarounds than a leading
 /// `^(?!...)`.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("{:?}", self.as_str())]
 pub struct NameRegex(Arc<Compiled>);
 
 #[derive(Default)]
@@ -228,12 +228,6 @@ fn split_lookahead(text: &str) -> Option<(&str, &str)> {
         end = end.or((depth == 0).then_some(at));
     }
     end.map(|end| (&body[..end], &body[end + 1..]))
-}
-
-impl fmt::Debug for NameRegex {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.as_str().fmt(f)
-    }
 }
 
 impl PartialEq for NameRegex {

@@ -14,7 +14,6 @@
 //! wildcards are [`Symbol`]s that only a wildcard of the pattern can absorb. Matching simulates an
 //! NFA, so it takes O(pattern × name) time.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -29,8 +28,9 @@ const TEXT_MAX: usize = 1024;
 const SHORT: usize = 128;
 
 /// A parsed glob pattern. The separator and the variables are bound later.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
+#[display("{text}")]
 pub struct Pattern {
     text: String,
     pieces: Vec<Piece>,
@@ -138,12 +138,6 @@ impl FromStr for Pattern {
             rest = &rest[taken..];
         }
         Ok(Self { text: text.to_owned(), pieces, regex: None })
-    }
-}
-
-impl fmt::Display for Pattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }
 

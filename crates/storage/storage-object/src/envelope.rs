@@ -11,7 +11,6 @@
 //! nonce are zero, and the tag starts with the CRC-32C of the name, that data and the content.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::ops::Range;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -57,17 +56,12 @@ impl MasterKey {
 }
 
 /// The encryption keys of a store. The default encrypts nothing.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Keys")]
 pub struct Keys {
     current: Option<MasterKey>,
     previous: Vec<MasterKey>,
     allows_unencrypted: bool,
-}
-
-impl fmt::Debug for Keys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Keys")
-    }
 }
 
 impl Keys {

@@ -1,7 +1,6 @@
 //! The [`ObjectStore`] of the journal on the `object_store` crate. Each store has one thread.
 
 use std::error::Error;
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,7 +34,8 @@ type Backend = Arc<dyn object_store::ObjectStore>;
 
 /// The settings of a store. Missing values come from the usual variables of the provider, such as
 /// `AWS_REGION`, or from the identity of the machine.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("StoreOptions")]
 pub struct StoreOptions {
     /// The URL of a service that is not the provider's own.
     pub endpoint: Option<String>,
@@ -51,12 +51,6 @@ pub struct StoreOptions {
     pub request_timeout: Duration,
     /// The encryption keys.
     pub keys: Keys,
-}
-
-impl fmt::Debug for StoreOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StoreOptions")
-    }
 }
 
 /// The requests of a store since it was opened. A repeated attempt is not counted again.
@@ -83,6 +77,8 @@ fn add(counter: &AtomicU64, count: usize) {
 }
 
 /// A prefix in a bucket, or a directory.
+#[derive(derive_more::Debug)]
+#[debug("RemoteStore({url:?})")]
 pub struct RemoteStore {
     url: String,
     backend: Backend,
@@ -91,12 +87,6 @@ pub struct RemoteStore {
     runtime: Handle,
     /// Dropping this ends the thread.
     _stop: oneshot::Sender<()>,
-}
-
-impl fmt::Debug for RemoteStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("RemoteStore").field(&self.url).finish()
-    }
 }
 
 impl RemoteStore {

@@ -4,7 +4,6 @@
 //! writes require. A checkpoint replaces the groups with the rows that they have changed.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
@@ -122,11 +121,7 @@ impl WriteQueue {
     }
 }
 
-impl fmt::Debug for WriteQueue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WriteQueue").field("bytes", &self.bytes).finish_non_exhaustive()
-    }
-}
+model::opaque_debug!(WriteQueue, bytes);
 
 /// Commits the queued writes.
 pub(crate) struct Writer {

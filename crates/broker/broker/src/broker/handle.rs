@@ -18,17 +18,9 @@ use crate::routing::cache::RouteCache;
 use crate::sharding::moves::ParkedRequest;
 
 /// A reference to the broker whose count only one worker changes.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 #[repr(align(64))]
 pub(crate) struct LocalBroker(pub(crate) Arc<Broker>);
-
-impl std::ops::Deref for LocalBroker {
-    type Target = Arc<Broker>;
-
-    fn deref(&self) -> &Arc<Broker> {
-        &self.0
-    }
-}
 
 /// One worker's handle to the broker, with its route and permission caches.
 #[derive(Debug)]

@@ -1,6 +1,5 @@
 //! The settings with which a broker is opened.
 
-use std::fmt;
 use std::sync::Arc;
 
 use broker_api::{
@@ -93,10 +92,4 @@ pub struct BrokerOptions {
     pub now: Now,
 }
 
-impl fmt::Debug for BrokerOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Options")
-            .field("default_stream", &self.default_stream)
-            .finish_non_exhaustive()
-    }
-}
+model::opaque_debug!(BrokerOptions, default_stream);

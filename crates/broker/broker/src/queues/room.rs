@@ -15,7 +15,7 @@ use super::{Queue, Queues};
 use crate::context::ids::QueueId;
 
 /// The messages that are about to enter a queue.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, derive_more::AddAssign)]
 pub(crate) struct QueueGrowth {
     messages: u64,
     payload_bytes: u64,
@@ -28,14 +28,6 @@ impl QueueGrowth {
         let entry = QueueEntry::transient(message.clone(), 0);
         let transient_bytes = if is_transient { entry.cost() as u64 } else { 0 };
         Self { messages: 1, payload_bytes: entry.bytes(), transient_bytes }
-    }
-}
-
-impl std::ops::AddAssign for QueueGrowth {
-    fn add_assign(&mut self, other: Self) {
-        self.messages += other.messages;
-        self.payload_bytes += other.payload_bytes;
-        self.transient_bytes += other.transient_bytes;
     }
 }
 

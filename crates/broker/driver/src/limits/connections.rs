@@ -1,6 +1,5 @@
 //! Connection limits, in total and per port.
 
-use std::fmt;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
@@ -22,7 +21,8 @@ pub struct Admission {
 }
 
 /// The connection limit of one port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{port}={connections}")]
 pub struct PortLimit {
     /// The port.
     pub port: u16,
@@ -37,12 +37,6 @@ impl FromStr for PortLimit {
         let (port, connections) = text.split_once('=').ok_or(())?;
         let (port, connections) = (port.trim().parse(), connections.trim().parse());
         Ok(Self { port: port.map_err(drop)?, connections: connections.map_err(drop)? })
-    }
-}
-
-impl fmt::Display for PortLimit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}={}", self.port, self.connections)
     }
 }
 

@@ -22,7 +22,6 @@ mod context;
 mod export;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
@@ -56,7 +55,8 @@ const SERVER: u8 = 2;
 const PRODUCER: u8 = 4;
 
 /// The URL of an OTLP/HTTP collector.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{url}")]
 pub struct Endpoint {
     url: String,
     /// The file with the CA certificates of an HTTPS collector, or empty for those of the system.
@@ -76,12 +76,6 @@ impl Endpoint {
         let plain = url.bytes().all(|byte| byte.is_ascii_graphic());
         let url = format!("{scheme}://{authority}{path}");
         (good && plain).then(|| Self { url, ca_file: ca_file.to_owned() })
-    }
-}
-
-impl fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.url)
     }
 }
 

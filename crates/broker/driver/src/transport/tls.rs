@@ -106,26 +106,16 @@ pub(crate) struct ReadOutcome {
 }
 
 /// The reason why a read failed.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) enum TlsReadError {
     /// A socket error.
+    #[from]
     Socket(io::Error),
     /// The peer sent invalid TLS data.
+    #[from]
     Peer(Error),
     /// The TLS library panicked.
     Panicked,
-}
-
-impl From<io::Error> for TlsReadError {
-    fn from(error: io::Error) -> Self {
-        Self::Socket(error)
-    }
-}
-
-impl From<Error> for TlsReadError {
-    fn from(error: Error) -> Self {
-        Self::Peer(error)
-    }
 }
 
 /// The TLS state of a connection.

@@ -1,11 +1,10 @@
 //! Floating-point numbers, which only the quota APIs use.
 
-use std::fmt;
-
 use super::{DecodeError, Field, Reader, Writer};
 
 /// A 64-bit floating-point number, stored as its bits so that it can implement `Eq`.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, derive_more::Debug)]
+#[debug("{:?}", f64::from(*self))]
 pub struct Double(u64);
 
 impl From<f64> for Double {
@@ -17,12 +16,6 @@ impl From<f64> for Double {
 impl From<Double> for f64 {
     fn from(Double(bits): Double) -> Self {
         Self::from_bits(bits)
-    }
-}
-
-impl fmt::Debug for Double {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f64::from(*self).fmt(f)
     }
 }
 

@@ -8,7 +8,8 @@ use thiserror::Error;
 
 /// A UTF-8 string that shares the memory of the frame from which it was read. Cloning does not copy
 /// the text.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("{:?}", self.as_str())]
 pub struct Text(Bytes);
 
 /// The bytes are not valid UTF-8.
@@ -103,12 +104,6 @@ impl PartialEq<&str> for Text {
     }
 }
 
-impl fmt::Debug for Text {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.as_str().fmt(f)
-    }
-}
-
 impl fmt::Display for Text {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.as_str().fmt(f)
@@ -116,18 +111,13 @@ impl fmt::Display for Text {
 }
 
 /// A 16-byte ID, such as a topic ID. All zeros means no ID.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("{:032x}", u128::from_be_bytes(self.0))]
 pub struct Uuid(pub [u8; 16]);
 
 impl Uuid {
     /// The null ID.
     pub const ZERO: Self = Self([0; 16]);
-}
-
-impl fmt::Debug for Uuid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", u128::from_be_bytes(self.0))
-    }
 }
 
 #[cfg(test)]

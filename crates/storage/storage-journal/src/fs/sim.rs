@@ -16,7 +16,6 @@
 //! - A read-only, emptied or removed directory.
 //! - Garbage in free files and in newly allocated sectors whose writes were lost.
 
-use std::ops::Sub;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 mod chunks;
@@ -52,7 +51,7 @@ pub enum Fault {
 }
 
 /// Operation counters of the simulated disk.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Sub)]
 pub struct Counts {
     /// Calls of `pwrite`.
     pub writes: u64,
@@ -84,27 +83,6 @@ impl Counts {
     /// Returns the number of file and directory syncs.
     pub fn all_syncs(&self) -> u64 {
         self.syncs + self.dir_syncs
-    }
-}
-
-impl Sub for Counts {
-    type Output = Self;
-
-    fn sub(self, before: Self) -> Self {
-        Self {
-            writes: self.writes - before.writes,
-            bytes_written: self.bytes_written - before.bytes_written,
-            reads: self.reads - before.reads,
-            bytes_read: self.bytes_read - before.bytes_read,
-            syncs: self.syncs - before.syncs,
-            dir_syncs: self.dir_syncs - before.dir_syncs,
-            creates: self.creates - before.creates,
-            renames: self.renames - before.renames,
-            removes: self.removes - before.removes,
-            full: self.full - before.full,
-            failures: self.failures - before.failures,
-            deaths: self.deaths - before.deaths,
-        }
     }
 }
 
