@@ -511,8 +511,8 @@ fn memory(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result 
     let budget = &services.budget;
     out.gauge("memory_budget_bytes", "Size of the memory budget.", budget.limit())?;
     let mut family = out.gauges("memory_used_bytes", "Accounted memory usage, by class.")?;
-    for (class, name) in MemoryClass::ALL {
-        family.sample(&[("class", name)], budget.used_by(class))?;
+    for &class in MemoryClass::ALL {
+        family.sample(&[("class", class.name())], budget.used_by(class))?;
     }
     let help = "Accounted memory of long-lived state, such as subscriptions, sessions and queues.";
     out.gauge("memory_long_lived_bytes", help, budget.long_lived_used())?;
@@ -593,8 +593,8 @@ fn monitor(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result
         family.sample(&[("task", delay.job)], delay.delay_ms / 1_000)?;
     }
     let mut family = out.gauges("alarm", "1 while the alarm is active.")?;
-    for (kind, name) in AlarmKind::ALL {
-        family.sample(&[("alarm", name)], monitor.alarms.is_raised(kind))?;
+    for &kind in AlarmKind::ALL {
+        family.sample(&[("alarm", kind.name())], monitor.alarms.is_raised(kind))?;
     }
     Ok(())
 }

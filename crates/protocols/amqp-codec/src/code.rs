@@ -1,11 +1,15 @@
 //! Reply codes (AMQP 0-9-1 §1.2, "Constants") and the names with which RabbitMQ prefixes reply
 //! texts.
 
+use strum::IntoStaticStr;
+
 /// The reason why a message was returned or a channel or connection was closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, IntoStaticStr)]
 #[repr(u16)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum ReplyCode {
     /// The operation succeeded.
+    #[strum(serialize = "OK")]
     Success = 200,
     /// A mandatory message could not be routed to any queue.
     NoRoute = 312,
@@ -46,25 +50,8 @@ impl ReplyCode {
     }
 
     /// Returns the name that precedes the dash in a reply text.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Success => "OK",
-            Self::NoRoute => "NO_ROUTE",
-            Self::ConnectionForced => "CONNECTION_FORCED",
-            Self::AccessRefused => "ACCESS_REFUSED",
-            Self::NotFound => "NOT_FOUND",
-            Self::ResourceLocked => "RESOURCE_LOCKED",
-            Self::PreconditionFailed => "PRECONDITION_FAILED",
-            Self::FrameError => "FRAME_ERROR",
-            Self::SyntaxError => "SYNTAX_ERROR",
-            Self::CommandInvalid => "COMMAND_INVALID",
-            Self::ChannelError => "CHANNEL_ERROR",
-            Self::UnexpectedFrame => "UNEXPECTED_FRAME",
-            Self::ResourceError => "RESOURCE_ERROR",
-            Self::NotAllowed => "NOT_ALLOWED",
-            Self::NotImplemented => "NOT_IMPLEMENTED",
-            Self::InternalError => "INTERNAL_ERROR",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Returns `true` if the code closes the connection, and `false` if it closes at most the

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use strum::IntoStaticStr;
 
 /// A report about the client of a connection. Only the driver sends it, and it has no reply.
 #[derive(Debug, wire::Wire)]
@@ -61,15 +62,19 @@ pub struct SessionOptions {
 }
 
 /// The reason why a connection has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum DisconnectReason {
     /// The client has ended the connection with the message that its protocol has for that.
     Normal,
     /// The socket was closed or has failed.
+    #[strum(serialize = "tcp_closed")]
     SocketClosed,
     /// The client was silent for too long.
+    #[strum(serialize = "keepalive_timeout")]
     Timeout,
     /// Another connection has taken the session over.
+    #[strum(serialize = "takenover")]
     TakenOver,
     /// An administrator, a ban or a limit has ended the connection.
     Kicked,
@@ -88,23 +93,13 @@ pub enum DisconnectReason {
 impl DisconnectReason {
     /// Returns the name in events. It is that of EMQX, where EMQX has this reason.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Normal => "normal",
-            Self::SocketClosed => "tcp_closed",
-            Self::Timeout => "keepalive_timeout",
-            Self::TakenOver => "takenover",
-            Self::Kicked => "kicked",
-            Self::ProtocolError => "protocol_error",
-            Self::SlowConsumer => "slow_consumer",
-            Self::MemoryLimit => "memory_limit",
-            Self::ServerShutdown => "server_shutdown",
-            Self::ServerFailure => "server_failure",
-        }
+        self.into()
     }
 }
 
 /// The kinds of client events, which are enabled separately.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ClientEventKind {
     /// See [`ClientChange::Connected`].
     Connected,
@@ -130,13 +125,7 @@ impl ClientEventKind {
 
     /// Returns the name in the configuration, which is also the last level of the subject.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Connected => "connected",
-            Self::Disconnected => "disconnected",
-            Self::Subscribed => "subscribed",
-            Self::Unsubscribed => "unsubscribed",
-            Self::SessionExpired => "session_expired",
-        }
+        self.into()
     }
 }
 

@@ -3,11 +3,14 @@
 //! Time is divided into fixed intervals. A counter starts the next interval with its first event in
 //! it, so rates need no timer, and an idle resource costs no work.
 
+use strum::{IntoStaticStr, VariantArray};
+
 /// The length of the intervals over which rates are measured, in milliseconds.
 pub const METER_INTERVAL_MS: u64 = 5_000;
 
 /// An event that a [`MessageMeter`] counts. The order is part of the messages between nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum MessageEvent {
     /// A message was published, or has entered a queue.
     Publish,
@@ -36,22 +39,6 @@ pub enum MessageEvent {
 }
 
 impl MessageEvent {
-    /// All events in the order of their declaration, with their names in the admin API.
-    const ALL: [(Self, &'static str); 12] = [
-        (Self::Publish, "publish"),
-        (Self::PublishOut, "publish_out"),
-        (Self::Deliver, "deliver"),
-        (Self::DeliverNoAck, "deliver_no_ack"),
-        (Self::Ack, "ack"),
-        (Self::Redeliver, "redeliver"),
-        (Self::Get, "get"),
-        (Self::GetNoAck, "get_no_ack"),
-        (Self::GetEmpty, "get_empty"),
-        (Self::Confirm, "confirm"),
-        (Self::ReturnUnroutable, "return_unroutable"),
-        (Self::DropUnroutable, "drop_unroutable"),
-    ];
-
     /// Returns the event of a delivery to a consumer.
     pub const fn deliver(needs_ack: bool) -> Self {
         if needs_ack { Self::Deliver } else { Self::DeliverNoAck }
@@ -102,7 +89,7 @@ pub struct MessageMeter(Vec<Counter>);
 
 impl MessageMeter {
     /// The largest size of the counters on the heap, in bytes.
-    pub const HEAP_BYTES: usize = MessageEvent::ALL.len() * size_of::<Counter>();
+    pub const HEAP_BYTES: usize = MessageEvent::VARIANTS.len() * size_of::<Counter>();
 
     /// Counts events that happen at `unix_ms`.
     #[inline]
@@ -135,10 +122,11 @@ impl MessageMeter {
 
     /// Returns the names and the readings of the events that have happened at least once.
     pub fn read(&self, unix_ms: i64) -> impl Iterator<Item = (&'static str, EventCount)> {
-        let used = self.0.iter().copied().zip(MessageEvent::ALL).filter(|(it, _)| it.total > 0);
-        used.map(move |(mut counter, (_, name))| {
+        let used =
+            self.0.iter().copied().zip(MessageEvent::VARIANTS).filter(|(it, _)| it.total > 0);
+        used.map(move |(mut counter, event)| {
             counter.advance(unix_ms);
-            (name, EventCount { total: counter.total, recent: counter.previous.into() })
+            (event.into(), EventCount { total: counter.total, recent: counter.previous.into() })
         })
     }
 }
@@ -174,7 +162,8 @@ mod tests {
 
     #[test]
     fn meter_names_each_event() {
-        for (event, name) in MessageEvent::ALL {
+        for &event in MessageEvent::VARIANTS {
+            let name: &str = event.into();
             let mut meter = MessageMeter::default();
             meter.add(0, event, 1);
             assert_eq!(meter.read(0).map(|(name, _)| name).collect::<Vec<_>>(), [name]);

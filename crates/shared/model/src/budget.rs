@@ -13,6 +13,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use strum::{IntoStaticStr, VariantArray};
+
 /// Returns the approximate heap memory of a byte string of this length, including the rounding of
 /// the allocator and the reference count of shared bytes.
 pub const fn heap_bytes(length: usize) -> usize {
@@ -26,7 +28,8 @@ pub const fn slot_bytes<T>() -> usize {
 }
 
 /// The purpose for which memory is used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum MemoryClass {
     /// Connections: session state, read buffers and unsent output.
     Connections,
@@ -57,26 +60,18 @@ pub enum MemoryClass {
 }
 
 impl MemoryClass {
-    /// All classes with their metric label values.
-    pub const ALL: [(Self, &'static str); 13] = [
-        (Self::Connections, "connections"),
-        (Self::Inbound, "inbound"),
-        (Self::WriteQueue, "write_queue"),
-        (Self::TailCache, "tail_cache"),
-        (Self::IndexCache, "index_cache"),
-        (Self::Routing, "routing"),
-        (Self::Cursors, "cursors"),
-        (Self::Queues, "queues"),
-        (Self::State, "state"),
-        (Self::Retained, "retained"),
-        (Self::Services, "services"),
-        (Self::History, "history"),
-        (Self::Commits, "commits"),
-    ];
+    /// All classes, in the order of their discriminants.
+    pub const ALL: &[Self] = Self::VARIANTS;
+
+    /// Returns the label of the class in metrics.
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
 }
 
 /// Memory pressure, derived from the used share of the budget.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum PressureLevel {
     /// Below 70 %: no restrictions.
     #[default]
@@ -104,14 +99,8 @@ impl PressureLevel {
     }
 
     /// Returns the name used in logs and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Normal => "normal",
-            Self::ShrinkCaches => "shrink_caches",
-            Self::DropTransient => "drop_transient",
-            Self::RejectPublishes => "reject_publishes",
-            Self::ShedConnections => "shed_connections",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -313,7 +302,7 @@ impl Deref for MemoryAccount {
 
 impl Drop for MemoryAccount {
     fn drop(&mut self) {
-        for (class, _) in MemoryClass::ALL {
+        for &class in MemoryClass::ALL {
             self.set_long_lived(class, 0);
             self.adjust(class, self.usage_of(class), 0);
         }
@@ -326,8 +315,8 @@ mod tests {
 
     #[test]
     fn class_discriminants_match_label_order() {
-        for (index, (class, name)) in MemoryClass::ALL.into_iter().enumerate() {
-            assert_eq!(class as usize, index, "{name}");
+        for (index, &class) in MemoryClass::ALL.iter().enumerate() {
+            assert_eq!(class as usize, index, "{class:?}");
         }
     }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 use thiserror::Error;
 
 use crate::{IpNet, NameRegex, Pattern, PatternError};
@@ -23,8 +24,9 @@ pub enum Effect {
 }
 
 /// An action on a resource.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire, IntoStaticStr)]
 #[repr(u8)]
+#[strum(serialize_all = "snake_case")]
 pub enum Action {
     /// Publish messages to the resource.
     Publish,
@@ -54,16 +56,8 @@ impl Action {
     ];
 
     /// Returns the name used in grants.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Publish => "publish",
-            Self::Consume => "consume",
-            Self::Create => "create",
-            Self::Delete => "delete",
-            Self::Alter => "alter",
-            Self::Describe => "describe",
-            Self::Purge => "purge",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -113,8 +107,9 @@ impl Actions {
 }
 
 /// The kind of resource that a grant applies to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr)]
 #[repr(u8)]
+#[strum(serialize_all = "snake_case")]
 pub enum ResourceKind {
     /// A subject, written in MQTT syntax.
     Subject,
@@ -157,20 +152,8 @@ impl ResourceKind {
     ];
 
     /// Returns the name used in grants.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Subject => "subject",
-            Self::Stream => "stream",
-            Self::Queue => "queue",
-            Self::Exchange => "exchange",
-            Self::Group => "group",
-            Self::Session => "session",
-            Self::Admin => "admin",
-            Self::Mailbox => "mailbox",
-            Self::Agent => "agent",
-            Self::Schema => "schema",
-            Self::TransactionalId => "transactional_id",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 
     /// Returns the separator between the tokens of this kind's names.

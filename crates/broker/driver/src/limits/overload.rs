@@ -24,7 +24,8 @@ use model::budget::{MemoryBudget, MemoryClass, PressureLevel};
 const IDLE: Duration = Duration::from_millis(1);
 
 /// The degree of overload. Each level also sheds the work that the lower levels shed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
+#[repr(u8)]
 pub(crate) enum OverloadLevel {
     #[default]
     Normal,
@@ -59,17 +60,6 @@ impl OverloadLevel {
             | PressureLevel::ShrinkCaches
             | PressureLevel::DropTransient
             | PressureLevel::RejectPublishes => Self::Normal,
-        }
-    }
-
-    const fn from_u8(number: u8) -> Self {
-        match number {
-            0 => Self::Normal,
-            1 => Self::Handshakes,
-            2 => Self::Connections,
-            3 => Self::Retained,
-            4 => Self::Transient,
-            _ => Self::Reading,
         }
     }
 }
@@ -112,7 +102,7 @@ impl WorkerLoads {
     /// Returns the highest level, because a new connection may be assigned to any worker.
     pub(crate) fn highest(&self) -> OverloadLevel {
         let highest = self.0.iter().map(|slot| slot.load(Ordering::Relaxed)).max();
-        OverloadLevel::from_u8(highest.unwrap_or(0))
+        OverloadLevel::from_repr(highest.unwrap_or(0)).unwrap_or(OverloadLevel::Reading)
     }
 }
 
@@ -127,7 +117,7 @@ mod tests {
         let lengths = [99, 100, 200, 400, 800, 1600].map(Duration::from_millis);
         assert_eq!(lengths.map(OverloadLevel::of), order);
         assert!(order.is_sorted());
-        assert_eq!(order.map(|load| OverloadLevel::from_u8(load as u8)), order);
+        assert_eq!(order.map(|load| OverloadLevel::from_repr(load as u8)), order.map(Some));
     }
 
     #[test]

@@ -8,6 +8,8 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use strum::{IntoStaticStr, VariantArray};
+
 /// The fraction of the threshold below which a sample counts towards clearing an alarm.
 const CLEAR_RATIO: f64 = 0.9;
 /// Number of consecutive low samples that clear an alarm.
@@ -16,7 +18,8 @@ const CLEAR_SAMPLES: u32 = 3;
 const HISTORY: usize = 256;
 
 /// The condition that an alarm reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum AlarmKind {
     /// The disk of the data directory is nearly full.
     DiskSpace,
@@ -75,36 +78,8 @@ pub enum AlarmKind {
 }
 
 impl AlarmKind {
-    /// All kinds with their names, indexed by discriminant.
-    pub const ALL: [(Self, &'static str); 27] = [
-        (Self::DiskSpace, "disk_space"),
-        (Self::Memory, "memory"),
-        (Self::SlowSyncs, "slow_syncs"),
-        (Self::StoragePoisoned, "storage_poisoned"),
-        (Self::Certificate, "certificate"),
-        (Self::OpenFiles, "open_files"),
-        (Self::Backlog, "backlog"),
-        (Self::StorageDamage, "storage_damage"),
-        (Self::Clock, "clock"),
-        (Self::BackgroundDelay, "background_delay"),
-        (Self::SessionDrops, "session_drops"),
-        (Self::ObjectTier, "object_tier"),
-        (Self::QuorumLost, "quorum_lost"),
-        (Self::NodeOffline, "node_offline"),
-        (Self::ReplicaLag, "replica_lag"),
-        (Self::ReplicaFault, "replica_fault"),
-        (Self::ShardLeader, "shard_leader"),
-        (Self::DiscardedWrites, "discarded_writes"),
-        (Self::RelayBacklog, "relay_backlog"),
-        (Self::MoveStalled, "move_stalled"),
-        (Self::SyncDrops, "sync_drops"),
-        (Self::DuplicateSite, "duplicate_site"),
-        (Self::SiteSilent, "site_silent"),
-        (Self::UnknownGaps, "unknown_gaps"),
-        (Self::RuleFailing, "rule_failing"),
-        (Self::RuleDeadLetters, "rule_dead_letters"),
-        (Self::RuleBacklog, "rule_backlog"),
-    ];
+    /// All kinds, in the order of their discriminants.
+    pub const ALL: &[Self] = Self::VARIANTS;
 
     /// Returns `true` if the alarm reports a state and not a measurement. Such an alarm needs no
     /// hysteresis, and its message is kept up to date.
@@ -135,8 +110,8 @@ impl AlarmKind {
     }
 
     /// Returns the name that the metrics, the log and the API use.
-    pub const fn name(self) -> &'static str {
-        Self::ALL[self as usize].1
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -258,8 +233,8 @@ mod tests {
 
     #[test]
     fn kind_table_is_indexed_by_discriminant() {
-        for (slot, (kind, name)) in AlarmKind::ALL.into_iter().enumerate() {
-            assert_eq!((kind as usize, kind.name()), (slot, name));
+        for (slot, &kind) in AlarmKind::ALL.iter().enumerate() {
+            assert_eq!(kind as usize, slot);
         }
     }
 

@@ -47,7 +47,7 @@ fn traffic(services: &Services, protocol: &str, totals: &Totals) -> ProtocolTraf
 
 /// Returns the kinds of the active alarms.
 fn alarms(metrics: &Recording) -> Vec<String> {
-    let kinds = AlarmKind::ALL.iter().map(|(_, name)| *name);
+    let kinds = AlarmKind::ALL.iter().map(|kind| kind.name());
     kinds.filter(|name| metrics.count("alarm", &[("alarm", name)]) > 0).map(str::to_owned).collect()
 }
 

@@ -25,7 +25,7 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
     let stats = services.storage.stats();
     let used = MemoryClass::ALL
         .iter()
-        .map(|(class, name)| ((*name).to_owned(), services.budget.used_by(*class)));
+        .map(|class| (class.name().to_owned(), services.budget.used_by(*class)));
     Ok(Json(Storage {
         health: health_name(&stats.health).to_owned(),
         disk_bytes: stats.disk_bytes,
