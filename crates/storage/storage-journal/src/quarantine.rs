@@ -4,9 +4,7 @@
 //! replaced by a rename, and is saved before any damaged data is removed.
 //!
 //! ```text
-//! damage.report   [crc: u32][entries: u32](entry)*              crc32c over the rest of the file
-//! entry           [file: bytes][reason: bytes][detected: i64]
-//!                 [lost: u8][log: u64][start: u64][end: u64]    0 none, 1 certain, 2 possible
+//! damage.report   [crc: u32][list of damage, encoded by `wire`]   crc32c over the rest of the file
 //! ```
 //!
 //! A damaged file that is no longer needed is renamed to `<name>.damaged` instead of being deleted.
@@ -19,11 +17,11 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use bytes::{BufMut, Bytes};
-use storage::{Damage, LogId, LostOffsets};
+use bytes::Bytes;
+use storage::{Damage, LostOffsets};
 
 use crate::files::{FileId, data_file};
-use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length};
+use crate::format::codec::EntryError;
 use crate::format::frame::{put, u32_at};
 use crate::fs::vfs::{self, Vfs};
 
@@ -138,7 +136,7 @@ impl Quarantine {
         if !self.is_unsaved.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
-        let bytes = encode(&lock(&self.entries));
+        let bytes = encode(&*lock(&self.entries));
         let written = write(vfs, self.name(), &bytes);
         written.inspect_err(|_| self.is_unsaved.store(true, Ordering::Release))
     }
@@ -196,22 +194,9 @@ fn write(vfs: &dyn Vfs, name: &str, bytes: &[u8]) -> io::Result<()> {
     vfs.fsync_dir("")
 }
 
-fn encode(entries: &[Damage]) -> Vec<u8> {
+fn encode(entries: &dyn wire::Wire) -> Vec<u8> {
     let mut out = vec![0; 4];
-    put_length(&mut out, entries.len());
-    for damage in entries {
-        put_bytes(&mut out, damage.file.as_bytes());
-        put_bytes(&mut out, damage.reason.as_bytes());
-        out.put_i64_le(damage.detected_ms);
-        let (kind, numbers) = match &damage.lost {
-            None => (0, [0; 3]),
-            Some(LostOffsets { log, offsets, is_certain }) => {
-                (if *is_certain { 1 } else { 2 }, [log.0, offsets.start, offsets.end])
-            }
-        };
-        out.put_u8(kind);
-        numbers.into_iter().for_each(|number| out.put_u64_le(number));
-    }
+    wire::encode_into(entries, &mut out);
     let crc = crc32c::crc32c(out.get(4..).unwrap_or_default());
     put(&mut out, 0, &crc.to_le_bytes());
     out
@@ -221,13 +206,5 @@ fn decode(bytes: Bytes) -> Result<Vec<Damage>, EntryError> {
     if u32_at(&bytes, 0) != Some(crc32c::crc32c(bytes.get(4..).unwrap_or_default())) {
         return Err(EntryError("checksum"));
     }
-    let mut fields = FieldReader { rest: bytes.slice(4..), field: "damage" };
-    fields.list(41, |fields| {
-        let file = String::from_utf8_lossy(&fields.bytes()?).into_owned();
-        let reason = String::from_utf8_lossy(&fields.bytes()?).into_owned();
-        let (detected_ms, kind) = (fields.i64()?, fields.u8()?);
-        let (log, offsets) = (LogId(fields.u64()?), fields.u64()?..fields.u64()?);
-        let lost = (kind > 0).then_some(LostOffsets { log, offsets, is_certain: kind == 1 });
-        Ok(Damage { file, reason, lost, detected_ms })
-    })
+    wire::decode(&bytes.slice(4..)).map_err(|_| EntryError("damage"))
 }

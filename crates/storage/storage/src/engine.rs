@@ -38,7 +38,7 @@ use crate::unknown_gaps::{self, GapRow};
 
 /// Identifies a log, the unit of ordering. The caller assigns ids and must not reuse the id of a
 /// dropped log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, wire::Wire)]
 pub struct LogId(pub u64);
 
 /// A position in a log. Offsets increase strictly and are never reused, in any [`WriteMode`].

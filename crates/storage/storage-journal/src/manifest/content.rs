@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Buf;
+
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, WrittenFile};
-use crate::format::frame::{u32_at, u64_at};
 use crate::manifest::layout::BODY_BYTES_MAX;
 
 /// The complete state that the manifest describes.
@@ -210,30 +211,30 @@ impl Edit {
     }
 
     /// Decodes a body. Returns `None` if it is truncated or has an unknown field.
-    pub(super) fn decode(body: &[u8]) -> Option<Self> {
+    pub(super) fn decode(mut body: &[u8]) -> Option<Self> {
         let mut edit = Self::default();
-        let mut body = BodyReader { bytes: body, at: 0 };
-        while body.at < body.bytes.len() {
-            match body.u8()? {
-                BOOT => edit.boot = Some(body.u32()?),
-                LSN => edit.lsn = Some(body.u64()?),
-                WAL_OLDEST => edit.wal_oldest = Some(body.u64()?),
+        while !body.is_empty() {
+            match body.try_get_u8().ok()? {
+                BOOT => edit.boot = Some(body.try_get_u32_le().ok()?),
+                LSN => edit.lsn = Some(body.try_get_u64_le().ok()?),
+                WAL_OLDEST => edit.wal_oldest = Some(body.try_get_u64_le().ok()?),
                 STATE => {
                     let mut state = Vec::new();
-                    for _ in 0..body.u32()? {
-                        state.push(StateFile { id: FileId(body.u64()?), bytes: body.u64()? });
+                    for _ in 0..body.try_get_u32_le().ok()? {
+                        let id = FileId(body.try_get_u64_le().ok()?);
+                        state.push(StateFile { id, bytes: body.try_get_u64_le().ok()? });
                     }
                     edit.state = Some(state);
                 }
                 ADDED => {
-                    for _ in 0..body.u32()? {
-                        let (id, data_file) = body.data_file()?;
+                    for _ in 0..body.try_get_u32_le().ok()? {
+                        let (id, data_file) = read_data_file(&mut body)?;
                         edit.add_files.insert(id, data_file);
                     }
                 }
                 REMOVED => {
-                    for _ in 0..body.u32()? {
-                        edit.remove_files.push(FileId(body.u64()?));
+                    for _ in 0..body.try_get_u32_le().ok()? {
+                        edit.remove_files.push(FileId(body.try_get_u64_le().ok()?));
                     }
                 }
                 _ => return None,
@@ -249,42 +250,17 @@ fn list(out: &mut Vec<u8>, tag: u8, count: usize) {
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-/// Reads the fields of an edit body in order.
-struct BodyReader<'a> {
-    bytes: &'a [u8],
-    at: usize,
-}
-
-impl BodyReader<'_> {
-    fn u8(&mut self) -> Option<u8> {
-        let byte = *self.bytes.get(self.at)?;
-        self.at += 1;
-        Some(byte)
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        let number = u32_at(self.bytes, self.at)?;
-        self.at += 4;
-        Some(number)
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        let number = u64_at(self.bytes, self.at)?;
-        self.at += 8;
-        Some(number)
-    }
-
-    fn data_file(&mut self) -> Option<(FileId, DataFileMeta)> {
-        let id = FileId(self.u64()?);
-        let (kind, base) = (self.u8()?, self.u64()?);
-        let kind = match (kind, base) {
-            (PACK, 0) => DataFileKind::Pack,
-            (ADOPTED, 0) => DataFileKind::Adopted,
-            (DEDICATED, base) => DataFileKind::Dedicated { base },
-            (_, _) => return None,
-        };
-        Some((id, DataFileMeta { kind, bytes: self.u64()? }))
-    }
+/// Reads the entry of a data file from the start of `body`.
+fn read_data_file(body: &mut &[u8]) -> Option<(FileId, DataFileMeta)> {
+    let id = FileId(body.try_get_u64_le().ok()?);
+    let (kind, base) = (body.try_get_u8().ok()?, body.try_get_u64_le().ok()?);
+    let kind = match (kind, base) {
+        (PACK, 0) => DataFileKind::Pack,
+        (ADOPTED, 0) => DataFileKind::Adopted,
+        (DEDICATED, base) => DataFileKind::Dedicated { base },
+        (_, _) => return None,
+    };
+    Some((id, DataFileMeta { kind, bytes: body.try_get_u64_le().ok()? }))
 }
 
 #[cfg(test)]

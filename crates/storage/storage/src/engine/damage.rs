@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::{LogId, Offset};
 
 /// Damage that the engine has found in one of its files and has quarantined (ADR 40).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Damage {
     /// The name of the file in the data directory.
     pub file: String,
@@ -18,7 +18,7 @@ pub struct Damage {
 }
 
 /// The offsets of lost records. They are never assigned again.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct LostOffsets {
     /// The log.
     pub log: LogId,
