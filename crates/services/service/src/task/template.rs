@@ -53,13 +53,6 @@ impl SubjectTemplate {
         self.levels.iter().any(|level| level == GROUP)
     }
 
-    /// Returns a filter that matches all results, unless the levels before a placeholder form none.
-    pub fn covering_filter(&self) -> Option<Filter> {
-        let levels = self.levels.iter().map(String::as_str);
-        let fixed = levels.take_while(|level| ![SUBJECT, GROUP].contains(level));
-        Filter::mqtt(&fixed.chain(["#"]).collect::<Vec<_>>().join("/").into()).ok()
-    }
-
     /// Returns a filter in the MQTT spelling that matches all results, if `input` matches the values of
     /// `{subject}`.
     pub(crate) fn pattern(&self, input: Option<&Filter>) -> String {
