@@ -32,7 +32,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["service", "agent-search", "cluster", "rabbitmq-management"],
     &["mirror", "imports", "pipeline", "connectors", "mq9"],
     &["agent-gateway", "config", "allocator"],
-    &["node"],
+    &["node", "admin-macros"],
     &["admin-http"],
     &["server", "cli", "simulation"],
 ];

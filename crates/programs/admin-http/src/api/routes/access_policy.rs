@@ -1,6 +1,7 @@
 //! `/access-checks`, and the functions that commit changes of users, roles, quotas and bans.
 
 use admin_api::{AccessCheck, Code, Verdict};
+use admin_macros::route;
 use axum::Json;
 use broker::{Actor, Broker, Change, ChangeError};
 use driver::read_clocks;
@@ -60,12 +61,7 @@ pub(super) async fn commit_change<T: Send + 'static>(
 }
 
 /// Checks whether a user has a permission, and returns the deciding grant.
-#[utoipa::path(
-    post,
-    path = "/access-checks",
-    request_body = AccessCheck,
-    responses((status = 200, body = admin_api::AccessCheckResult))
-)]
+#[route(post, "/access-checks")]
 async fn check(
     cx: ApiContext,
     Body(request): Body<AccessCheck>,

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use admin_api::{
-    Agent, AgentMatches, AgentQuery, AgentTask, AgentTaskFilter, NewAgentTask, Page, PageQuery,
-    RawJson, TaskAnswer, TaskQuery, Tool, WaitQuery,
+    Agent, AgentMatches, AgentQuery, AgentTask, AgentTaskFilter, NewAgentTask, Page, RawJson,
+    TaskAnswer, TaskQuery, Tool, WaitQuery,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
@@ -89,12 +90,7 @@ pub(super) fn wait_of(query: WaitQuery) -> ApiResult<Duration> {
 }
 
 /// Lists the agents that the caller can describe, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/agents",
-    params(PageQuery),
-    responses((status = 200, body = Page<Agent>))
-)]
+#[route(get, "/agents")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Agent>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
@@ -103,36 +99,21 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Registers or updates an agent from an A2A agent card or the simple form.
-#[utoipa::path(
-    post,
-    path = "/agents",
-    request_body = RawJson,
-    responses((status = 200, body = Agent))
-)]
+#[route(post, "/agents")]
 async fn register(cx: ApiContext, Body(document): Body<RawJson>) -> ApiResult<Json<Agent>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.register(&caller, document).await)
 }
 
 /// Returns an agent.
-#[utoipa::path(
-    get,
-    path = "/agents/{name}",
-    params(("name" = String, Path, description = "The name.")),
-    responses((status = 200, body = Agent))
-)]
+#[route(get, "/agents/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Agent>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.agent(&caller, &name).await)
 }
 
 /// Deregisters an agent. Its queued tasks fail, and its mailbox stays.
-#[utoipa::path(
-    delete,
-    path = "/agents/{name}",
-    params(("name" = String, Path, description = "The name.")),
-    responses((status = 204, description = "It was removed."))
-)]
+#[route(delete, "/agents/{name}")]
 async fn deregister(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.deregister(&caller, &name);
@@ -140,12 +121,7 @@ async fn deregister(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Statu
 }
 
 /// Searches agents by capability, by words or by meaning.
-#[utoipa::path(
-    get,
-    path = "/agent-search",
-    params(AgentQuery),
-    responses((status = 200, body = AgentMatches))
-)]
+#[route(get, "/agent-search")]
 async fn search(
     cx: ApiContext,
     PlainQuery(query): PlainQuery<AgentQuery>,
@@ -155,12 +131,7 @@ async fn search(
 }
 
 /// Lists the tools that the caller can describe, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/agent-tools",
-    params(PageQuery),
-    responses((status = 200, body = Page<Tool>))
-)]
+#[route(get, "/agent-tools")]
 async fn list_tools(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Tool>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
@@ -169,24 +140,14 @@ async fn list_tools(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<J
 }
 
 /// Registers or updates a tool.
-#[utoipa::path(
-    post,
-    path = "/agent-tools",
-    request_body = RawJson,
-    responses((status = 200, body = Tool))
-)]
+#[route(post, "/agent-tools")]
 async fn register_tool(cx: ApiContext, Body(document): Body<RawJson>) -> ApiResult<Json<Tool>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.register_tool(&caller, document).await)
 }
 
 /// Deregisters a tool. Its queued tasks fail, and its mailbox stays.
-#[utoipa::path(
-    delete,
-    path = "/agent-tools/{name}",
-    params(("name" = String, Path, description = "The name.")),
-    responses((status = 204, description = "It was removed."))
-)]
+#[route(delete, "/agent-tools/{name}")]
 async fn deregister_tool(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.deregister_tool(&caller, &name);
@@ -195,12 +156,7 @@ async fn deregister_tool(cx: ApiContext, Path(name): Path<String>) -> ApiResult<
 
 /// Lists the tasks that the caller can read, newest first. `match` applies to the name of the agent,
 /// tool or capability. A page has at most 100 tasks.
-#[utoipa::path(
-    get,
-    path = "/agent-tasks",
-    params(PageQuery, AgentTaskFilter),
-    responses((status = 200, body = Page<AgentTask>))
-)]
+#[route(get, "/agent-tasks")]
 async fn list_tasks(
     cx: ApiContext,
     request: ListQuery<AgentTaskFilter>,
@@ -230,12 +186,7 @@ async fn list_tasks(
 
 /// Invokes an agent or a tool. The response does not wait for the result. The headers
 /// `Idempotency-Key` and `traceparent` can replace those fields.
-#[utoipa::path(
-    post,
-    path = "/agent-tasks",
-    request_body = NewAgentTask,
-    responses((status = 200, body = AgentTask))
-)]
+#[route(post, "/agent-tasks")]
 async fn invoke(
     cx: ApiContext,
     headers: HeaderMap,
@@ -249,12 +200,7 @@ async fn invoke(
 }
 
 /// Returns a task with its input, its history and its result.
-#[utoipa::path(
-    get,
-    path = "/agent-tasks/{id}",
-    params(("id" = String, Path, description = "The id."), WaitQuery),
-    responses((status = 200, body = AgentTask))
-)]
+#[route(get, "/agent-tasks/{id}")]
 async fn show_task(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -268,25 +214,14 @@ async fn show_task(
 }
 
 /// Cancels a task and removes it from the agent's mailbox.
-#[utoipa::path(
-    post,
-    path = "/agent-tasks/{id}/cancel",
-    params(("id" = String, Path, description = "The id.")),
-    responses((status = 200, body = AgentTask))
-)]
+#[route(post, "/agent-tasks/{id}/cancel")]
 async fn cancel_task(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<AgentTask>> {
     let (agents, caller) = open(&cx).await?;
     audited(&cx, format!("cancel task {id}"), agents.cancel(&caller, &id)).await
 }
 
 /// Answers the question of a task's agent. The response does not wait for the result.
-#[utoipa::path(
-    post,
-    path = "/agent-tasks/{id}/input",
-    params(("id" = String, Path, description = "The id.")),
-    request_body = TaskAnswer,
-    responses((status = 200, body = AgentTask))
-)]
+#[route(post, "/agent-tasks/{id}/input")]
 async fn answer_task(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -298,12 +233,7 @@ async fn answer_task(
 }
 
 /// Starts a new task with the target and the input of one that has ended.
-#[utoipa::path(
-    post,
-    path = "/agent-tasks/{id}/retry",
-    params(("id" = String, Path, description = "The id.")),
-    responses((status = 200, body = AgentTask))
-)]
+#[route(post, "/agent-tasks/{id}/retry")]
 async fn retry_task(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<AgentTask>> {
     let (agents, caller) = open(&cx).await?;
     let retried = audited(&cx, format!("retry task {id}"), agents.retry(&caller, &id));

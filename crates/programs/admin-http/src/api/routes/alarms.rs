@@ -1,6 +1,7 @@
 //! `/alarms`: active and recently cleared alarms.
 
-use admin_api::{Alarm, AlarmFilter, Page, PageQuery};
+use admin_api::{Alarm, AlarmFilter, Page};
+use admin_macros::route;
 use axum::Json;
 
 use super::{ApiContext, ApiResult, Routes, routes};
@@ -13,12 +14,7 @@ pub(super) fn routes() -> Routes {
 
 /// Lists the active alarms and the last 256 cleared ones, newest first. `match` applies to the
 /// kind.
-#[utoipa::path(
-    get,
-    path = "/alarms",
-    params(PageQuery, AlarmFilter),
-    responses((status = 200, body = Page<Alarm>))
-)]
+#[route(get, "/alarms")]
 async fn list(cx: ApiContext, request: ListQuery<AlarmFilter>) -> ApiResult<Json<Page<Alarm>>> {
     let alarms = cx.require_describe("alarms")?.monitor.alarms.all();
     let paginator = Paginator::of(request.page)?;

@@ -1,6 +1,7 @@
 //! `/audit`: the audit log.
 
-use admin_api::{AuditEvent, AuditFilter, Page, PageQuery};
+use admin_api::{AuditEvent, AuditFilter, Page};
+use admin_macros::route;
 use axum::Json;
 
 use super::{ApiContext, ApiResult, Routes, routes};
@@ -16,12 +17,7 @@ pub(super) fn routes() -> Routes {
 
 /// Lists changes, reads of messages, logins and denials, oldest first unless `reverse` is set. `match`
 /// applies to the action. A request in a named tenant gets only the events of that tenant.
-#[utoipa::path(
-    get,
-    path = "/audit",
-    params(PageQuery, AuditFilter),
-    responses((status = 200, body = Page<AuditEvent>))
-)]
+#[route(get, "/audit")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<AuditFilter>,

@@ -1,6 +1,7 @@
 //! `/bans`: users, clients and addresses that cannot connect, regardless of their grants.
 
-use admin_api::{Ban, Code, NewBan, Page, PageQuery};
+use admin_api::{Ban, Code, NewBan, Page};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -28,12 +29,7 @@ fn read(id: &str) -> ApiResult<BanTarget> {
 }
 
 /// Lists the active bans, ordered by id.
-#[utoipa::path(
-    get,
-    path = "/bans",
-    params(PageQuery),
-    responses((status = 200, body = Page<Ban>))
-)]
+#[route(get, "/bans")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Ban>>> {
     let bans = cx.require_describe(AREA)?.broker.bans();
     let now = read_clocks().unix_ms;
@@ -43,13 +39,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Creates or replaces a ban, and disconnects the matching clients.
-#[utoipa::path(
-    put,
-    path = "/bans/{id}",
-    params(("id" = String, Path, description = "`user:NAME`, `client:NAME` or `address:ADDRESS`.")),
-    request_body = NewBan,
-    responses((status = 200, body = Ban))
-)]
+#[route(put, "/bans/{id}", id = "`user:NAME`, `client:NAME` or `address:ADDRESS`.")]
 async fn put(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -71,12 +61,7 @@ async fn put(
 }
 
 /// Deletes a ban.
-#[utoipa::path(
-    delete,
-    path = "/bans/{id}",
-    params(("id" = String, Path, description = "The ban's id.")),
-    responses((status = 204, description = "The ban was deleted."))
-)]
+#[route(delete, "/bans/{id}")]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     let who = read(&id)?;

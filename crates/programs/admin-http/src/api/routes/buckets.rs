@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use admin_api::{Bucket, BucketSpec, Page, PageQuery, StoredObject, UploadQuery};
+use admin_api::{Bucket, BucketSpec, Page, StoredObject, UploadQuery};
+use admin_macros::route;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
@@ -82,12 +83,7 @@ fn find(cx: &ApiContext, bucket: &BucketName) -> ApiResult<Bucket> {
 }
 
 /// Lists the buckets that the caller can see, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/buckets",
-    params(PageQuery),
-    responses((status = 200, body = Page<Bucket>))
-)]
+#[route(get, "/buckets")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Bucket>>> {
     let (paginator, prefix) = (Paginator::of(request.page)?, STREAM_PREFIX.as_bytes());
     let scan = |after: &[u8], limit| {
@@ -103,24 +99,13 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Returns a bucket.
-#[utoipa::path(
-    get,
-    path = "/buckets/{bucket}",
-    params(("bucket" = String, Path, description = "The bucket's name.")),
-    responses((status = 200, body = Bucket))
-)]
+#[route(get, "/buckets/{bucket}")]
 async fn show(cx: ApiContext, Path(bucket): Path<String>) -> ApiResult<Json<Bucket>> {
     find(&cx, &bucket_name(&bucket)?).map(Json)
 }
 
 /// Creates a bucket. To change its limits later, change those of its stream.
-#[utoipa::path(
-    put,
-    path = "/buckets/{bucket}",
-    params(("bucket" = String, Path, description = "The bucket's name.")),
-    request_body = BucketSpec,
-    responses((status = 201, body = Bucket))
-)]
+#[route(put, "/buckets/{bucket}", status = 201)]
 async fn create(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -136,12 +121,7 @@ async fn create(
 }
 
 /// Deletes a bucket with all its objects.
-#[utoipa::path(
-    delete,
-    path = "/buckets/{bucket}",
-    params(("bucket" = String, Path, description = "The bucket's name.")),
-    responses((status = 204, description = "The bucket was deleted."))
-)]
+#[route(delete, "/buckets/{bucket}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let delete = Request::Stream(StreamRequest::Delete(bucket_name(&name)?.stream_ref()));
     cx.request(delete).await.map_err(|error| error.for_resource("bucket", &name))?;
@@ -149,12 +129,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 }
 
 /// Lists the objects of a bucket, ordered by the time of their last change.
-#[utoipa::path(
-    get,
-    path = "/buckets/{bucket}/objects",
-    params(("bucket" = String, Path, description = "The bucket's name."), PageQuery),
-    responses((status = 200, body = Page<StoredObject>))
-)]
+#[route(get, "/buckets/{bucket}/objects", body = Page<StoredObject>)]
 async fn list_objects(
     cx: ApiContext,
     Path(bucket): Path<String>,
@@ -191,13 +166,9 @@ async fn list_objects(
 
 /// Downloads an object, or the object that it links to. The headers `Range` (one range of bytes)
 /// and `If-Range` select a part.
-#[utoipa::path(
+#[route(
     get,
-    path = "/buckets/{bucket}/objects/{name}",
-    params(
-        ("bucket" = String, Path, description = "The bucket's name."),
-        ("name" = String, Path, description = "The object's name.")
-    ),
+    "/buckets/{bucket}/objects/{name}",
     responses(
         (status = 200, description = "The object.", content_type = "application/octet-stream"),
         (status = 206, description = "The range.", content_type = "application/octet-stream")
@@ -215,16 +186,10 @@ async fn get_object(
 
 /// Uploads an object of any size, and replaces an object of the same name. The response is sent
 /// once the object is stored with the durability of its bucket.
-#[utoipa::path(
+#[route(
     put,
-    path = "/buckets/{bucket}/objects/{name}",
-    params(
-        ("bucket" = String, Path, description = "The bucket's name."),
-        ("name" = String, Path, description = "The object's name."),
-        UploadQuery
-    ),
-    request_body(content_type = "application/octet-stream"),
-    responses((status = 200, body = StoredObject))
+    "/buckets/{bucket}/objects/{name}",
+    request_body(content_type = "application/octet-stream")
 )]
 async fn put_object(
     cx: ApiContext,
@@ -240,15 +205,7 @@ async fn put_object(
 }
 
 /// Deletes an object.
-#[utoipa::path(
-    delete,
-    path = "/buckets/{bucket}/objects/{name}",
-    params(
-        ("bucket" = String, Path, description = "The bucket's name."),
-        ("name" = String, Path, description = "The object's name.")
-    ),
-    responses((status = 204, description = "The object was deleted."))
-)]
+#[route(delete, "/buckets/{bucket}/objects/{name}")]
 async fn remove_object(cx: ApiContext, Path(path): Path<ObjectPath>) -> ApiResult<StatusCode> {
     let (store, name) = path.open(cx)?;
     store.delete(&name).await?;

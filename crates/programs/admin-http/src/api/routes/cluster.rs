@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use admin_api::{Cluster, ClusterDrainQuery, ClusterJoin, ClusterReplace, ClusterTransfer, Code};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::{DefaultBodyLimit, FromRequestParts, Path, State};
 use axum::http::StatusCode;
@@ -36,7 +37,7 @@ pub(super) fn routes() -> Routes {
 
 /// Returns the cluster as this node sees it, also without a quorum. Like all requests under
 /// `/cluster`, it accepts the header `Cluster-Secret` instead of credentials.
-#[utoipa::path(get, path = "/cluster", responses((status = 200, body = Cluster)))]
+#[route(get, "/cluster")]
 async fn show(
     State(status): State<Arc<ServerStatus>>,
     mut parts: Parts,
@@ -80,7 +81,7 @@ async fn execute(
 }
 
 /// Founds a cluster on this node, with the data that it has. A local caller needs no credentials.
-#[utoipa::path(post, path = "/cluster/init", responses((status = 204)))]
+#[route(post, "/cluster/init")]
 async fn initialize(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -90,12 +91,7 @@ async fn initialize(
 }
 
 /// Makes this node join the cluster of another node. A local caller needs no credentials.
-#[utoipa::path(
-    post,
-    path = "/cluster/join",
-    request_body = ClusterJoin,
-    responses((status = 204))
-)]
+#[route(post, "/cluster/join")]
 async fn join(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -107,12 +103,7 @@ async fn join(
 
 /// Moves the clients, the leaders and the data shards away from a node. It becomes not ready. The
 /// request first waits until the node can be stopped without losing a quorum.
-#[utoipa::path(
-    post,
-    path = "/cluster/nodes/{name}/drain",
-    params(("name" = String, Path, description = "The node's name."), ClusterDrainQuery),
-    responses((status = 204))
-)]
+#[route(post, "/cluster/nodes/{name}/drain")]
 async fn drain(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -124,12 +115,7 @@ async fn drain(
 }
 
 /// Ends the draining of a node.
-#[utoipa::path(
-    post,
-    path = "/cluster/nodes/{name}/resume",
-    params(("name" = String, Path, description = "The node's name.")),
-    responses((status = 204))
-)]
+#[route(post, "/cluster/nodes/{name}/resume")]
 async fn resume(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -140,12 +126,7 @@ async fn resume(
 }
 
 /// Moves the data shards away from a node, and removes it from the cluster.
-#[utoipa::path(
-    delete,
-    path = "/cluster/nodes/{name}",
-    params(("name" = String, Path, description = "The node's name.")),
-    responses((status = 204))
-)]
+#[route(delete, "/cluster/nodes/{name}")]
 async fn remove(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -156,13 +137,7 @@ async fn remove(
 }
 
 /// Replaces a node with one that has joined.
-#[utoipa::path(
-    post,
-    path = "/cluster/nodes/{name}/replace",
-    params(("name" = String, Path, description = "The node's name.")),
-    request_body = ClusterReplace,
-    responses((status = 204))
-)]
+#[route(post, "/cluster/nodes/{name}/replace")]
 async fn replace(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -174,16 +149,16 @@ async fn replace(
 }
 
 /// Adds a data shard, and waits until it is active. During a removal, it keeps that shard instead.
-#[utoipa::path(post, path = "/cluster/shards", responses((status = 204)))]
+#[route(post, "/cluster/shards")]
 async fn add_shard(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<StatusCode> {
     execute(&status, parts, "add shard".to_owned(), Operation::AddShard).await
 }
 
 /// Moves the partitions away from a data shard, and deletes it.
-#[utoipa::path(
-    delete, path = "/cluster/shards/{shard}",
-    params(("shard" = u16, Path, description = "The shard's id.")),
-    responses((status = 204))
+#[route(
+    delete,
+    "/cluster/shards/{shard}",
+    params(("shard" = u16, Path, description = "The shard's id."))
 )]
 async fn remove_shard(
     State(status): State<Arc<ServerStatus>>,
@@ -195,12 +170,7 @@ async fn remove_shard(
 }
 
 /// Makes another node the leader of a shard.
-#[utoipa::path(
-    post,
-    path = "/cluster/transfer-leader",
-    request_body = ClusterTransfer,
-    responses((status = 204))
-)]
+#[route(post, "/cluster/transfer-leader")]
 async fn transfer_leader(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,

@@ -1,8 +1,7 @@
 //! `/config`: the configuration of the running server and its history.
 
-use admin_api::{
-    Code, ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues, Page, PageQuery,
-};
+use admin_api::{Code, ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues, Page};
+use admin_macros::route;
 use axum::Json;
 use driver::read_clocks;
 
@@ -24,12 +23,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists all configuration keys, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/config",
-    params(PageQuery),
-    responses((status = 200, body = Page<ConfigKey>))
-)]
+#[route(get, "/config")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<ConfigKey>>> {
     let manager = &cx.require_describe(AREA)?.config;
     let paginator = Paginator::of(request.page)?;
@@ -86,12 +80,7 @@ fn view(change: HistoryEntry) -> ConfigChange {
 
 /// Changes dynamic keys. The values take effect immediately and override the configuration file,
 /// also after a restart. Returns the latest change.
-#[utoipa::path(
-    patch,
-    path = "/config",
-    request_body = ConfigValues,
-    responses((status = 200, body = Vec<ConfigChange>))
-)]
+#[route(patch, "/config")]
 async fn change(
     cx: ApiContext,
     Body(ConfigValues(values)): Body<ConfigValues>,
@@ -105,7 +94,7 @@ async fn change(
 
 /// Reloads the configuration file and the certificates, like SIGHUP. An invalid file changes
 /// nothing.
-#[utoipa::path(post, path = "/config/reload", responses((status = 200, body = ConfigReload)))]
+#[route(post, "/config/reload")]
 async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
     let manager = cx.require_alter(AREA)?.config.clone();
     let audited = cx.begin_server_audit("reload configuration".to_owned())?;
@@ -119,12 +108,7 @@ async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
 
 /// Lists the last 1,000 changes made through the API, oldest first. `match` applies to the changed
 /// keys.
-#[utoipa::path(
-    get,
-    path = "/config/history",
-    params(PageQuery),
-    responses((status = 200, body = Page<ConfigChange>))
-)]
+#[route(get, "/config/history")]
 async fn history(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -138,12 +122,7 @@ async fn history(
 }
 
 /// Rolls the configuration back to an earlier change, as a new change. Returns the latest change.
-#[utoipa::path(
-    post,
-    path = "/config/rollback",
-    request_body = ConfigRollback,
-    responses((status = 200, body = Vec<ConfigChange>))
-)]
+#[route(post, "/config/rollback")]
 async fn roll_back(
     cx: ApiContext,
     Body(ConfigRollback { to }): Body<ConfigRollback>,

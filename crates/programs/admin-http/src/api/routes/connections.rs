@@ -11,9 +11,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use admin_api::{
-    Channel, ChannelConsumer, Channels, Connection, ConnectionFilter, ConnectionPart, PageQuery,
-    SortQuery, SortedPage,
+    Channel, ChannelConsumer, Channels, Connection, ConnectionFilter, ConnectionPart, SortQuery,
+    SortedPage,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -108,12 +109,7 @@ impl<'a> ConnectionScan<'a> {
 
 /// Lists the open connections of all tenants, or of the selected tenant. `match` applies to the
 /// client id.
-#[utoipa::path(
-    get,
-    path = "/connections",
-    params(PageQuery, SortQuery, ConnectionFilter),
-    responses((status = 200, body = SortedPage<Connection>))
-)]
+#[route(get, "/connections")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<ConnectionFilter, SortQuery>,
@@ -241,12 +237,7 @@ async fn scan_page(
 }
 
 /// Returns a connection, with its channels if it has any.
-#[utoipa::path(
-    get,
-    path = "/connections/{id}",
-    params(("id" = String, Path, description = "The connection's id.")),
-    responses((status = 200, body = Connection))
-)]
+#[route(get, "/connections/{id}")]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Connection>> {
     let services = cx.require_describe(AREA)?;
     let own = read_id_on(&id).filter(|(shard, _)| *shard == services.tenants.shard());
@@ -283,12 +274,7 @@ pub(super) async fn find(
 }
 
 /// Disconnects a client. To prevent it from reconnecting, disable its user or ban it.
-#[utoipa::path(
-    delete,
-    path = "/connections/{id}",
-    params(("id" = String, Path, description = "The connection's id.")),
-    responses((status = 204, description = "The connection is being closed."))
-)]
+#[route(delete, "/connections/{id}", description = "The connection is being closed.")]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let services = cx.require_alter(AREA)?;
     let none = || HttpError::not_found("connection", &id);

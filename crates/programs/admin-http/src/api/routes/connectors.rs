@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use admin_api::{
-    ConnectorTest, ConnectorTestResult, Page, PageQuery, PutStreamTask, StreamTaskStatus,
-};
+use admin_api::{ConnectorTest, ConnectorTestResult, Page, PutStreamTask, StreamTaskStatus};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -33,12 +32,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the connectors, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/connectors",
-    params(PageQuery),
-    responses((status = 200, body = Page<StreamTaskStatus>))
-)]
+#[route(get, "/connectors")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -48,48 +42,28 @@ async fn list(
 }
 
 /// Returns the status and the definition of a connector.
-#[utoipa::path(
-    get,
-    path = "/connectors/{name}",
-    params(("name" = String, Path, description = "The connector's name.")),
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(get, "/connectors/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_describe(AREA)?;
     Ok(rules::status(&*rules::find(&cx, KIND, &name).await?).await)
 }
 
 /// Deletes a connector that was created at run time, with its position.
-#[utoipa::path(
-    delete,
-    path = "/connectors/{name}",
-    params(("name" = String, Path, description = "The connector's name.")),
-    responses((status = 204, description = "The connector was deleted."))
-)]
+#[route(delete, "/connectors/{name}")]
 async fn delete(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(DEFINITIONS)?;
     rules::delete(&cx, KIND, &name).await
 }
 
 /// Pauses a connector until it is resumed, also across restarts.
-#[utoipa::path(
-    post,
-    path = "/connectors/{name}/pause",
-    params(("name" = String, Path, description = "The connector's name.")),
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(post, "/connectors/{name}/pause")]
 async fn pause(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, true).await
 }
 
 /// Resumes a connector at its stored position.
-#[utoipa::path(
-    post,
-    path = "/connectors/{name}/resume",
-    params(("name" = String, Path, description = "The connector's name.")),
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(post, "/connectors/{name}/resume")]
 async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, false).await
@@ -97,25 +71,14 @@ async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stre
 
 /// Starts to give a connector those of its dead letters that no earlier replay has covered. No other
 /// subscriber gets them.
-#[utoipa::path(
-    post,
-    path = "/connectors/{name}/replay",
-    params(("name" = String, Path, description = "The connector's name.")),
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(post, "/connectors/{name}/replay")]
 async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(DEFINITIONS)?;
     rules::replay(&cx, KIND, &name).await
 }
 
 /// Creates or replaces a connector, which then has the caller's permissions. A change keeps the position.
-#[utoipa::path(
-    put,
-    path = "/connectors/{name}",
-    params(("name" = String, Path, description = "The connector's name.")),
-    request_body = PutStreamTask,
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(put, "/connectors/{name}")]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -142,12 +105,10 @@ async fn read_definition(
 
 /// Validates a connector, connects to its remote system, and returns what a sink would send for recent
 /// messages. No message is sent or received.
-#[utoipa::path(
+#[route(
     post,
-    path = "/connectors/{name}/test",
-    params(("name" = String, Path, description = "The connector's name. With a definition, the connector need not exist.")),
-    request_body = ConnectorTest,
-    responses((status = 200, body = ConnectorTestResult))
+    "/connectors/{name}/test",
+    name = "The connector's name. With a definition, the connector need not exist."
 )]
 async fn test(
     cx: ApiContext,

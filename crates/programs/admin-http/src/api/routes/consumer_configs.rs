@@ -1,6 +1,7 @@
 //! `/consumers/{stream}/{name}/config`: creates and changes JetStream consumers.
 
 use admin_api::{Code, ConsumerQuery, ConsumerSettings};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use serde_json::{Value, json};
@@ -39,16 +40,7 @@ async fn put(
 }
 
 /// Returns the configuration of a JetStream consumer.
-#[utoipa::path(
-    get,
-    path = "/consumers/{stream}/{name}/config",
-    params(
-        ("stream" = String, Path, description = "The stream's name."),
-        ("name" = String, Path, description = "The consumer's name."),
-        ConsumerQuery
-    ),
-    responses((status = 200, body = ConsumerSettings))
-)]
+#[route(get, "/consumers/{stream}/{name}/config")]
 async fn show(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
@@ -60,17 +52,7 @@ async fn show(
 
 /// Creates a durable JetStream consumer, by default with the `ack_policy` `explicit`. An existing
 /// consumer is left unchanged if its configuration is equal, and is a conflict otherwise.
-#[utoipa::path(
-    put,
-    path = "/consumers/{stream}/{name}/config",
-    params(
-        ("stream" = String, Path, description = "The stream's name."),
-        ("name" = String, Path, description = "The consumer's name."),
-        ConsumerQuery
-    ),
-    request_body = ConsumerSettings,
-    responses((status = 200, body = ConsumerSettings))
-)]
+#[route(put, "/consumers/{stream}/{name}/config")]
 async fn create(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
@@ -99,17 +81,7 @@ async fn create(
 
 /// Changes fields of the configuration of a JetStream consumer, which keeps its position. `null`
 /// restores the default of a field. The start, the acknowledgement policy and the mode are permanent.
-#[utoipa::path(
-    patch,
-    path = "/consumers/{stream}/{name}/config",
-    params(
-        ("stream" = String, Path, description = "The stream's name."),
-        ("name" = String, Path, description = "The consumer's name."),
-        ConsumerQuery
-    ),
-    request_body = ConsumerSettings,
-    responses((status = 200, body = ConsumerSettings))
-)]
+#[route(patch, "/consumers/{stream}/{name}/config")]
 async fn update(
     cx: ApiContext,
     Path(names): Path<(String, String)>,

@@ -1,6 +1,7 @@
 //! `/consumers`: shared consumers, such as those of JetStream.
 
-use admin_api::{Code, Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery, Page, PageQuery};
+use admin_api::{Code, Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery, Page};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -220,12 +221,7 @@ pub(in crate::api) async fn page(
 
 /// Lists the JetStream consumers that the caller can see, ordered by stream, partition and name.
 /// `match` applies to the consumer's name.
-#[utoipa::path(
-    get,
-    path = "/consumers",
-    params(PageQuery, ConsumerFilter),
-    responses((status = 200, body = Page<Consumer>))
-)]
+#[route(get, "/consumers")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<ConsumerFilter>,
@@ -235,16 +231,7 @@ async fn list(
 }
 
 /// Returns a shared consumer with its pending and unacknowledged counts.
-#[utoipa::path(
-    get,
-    path = "/consumers/{stream}/{name}",
-    params(
-        ("stream" = String, Path, description = "The stream's name."),
-        ("name" = String, Path, description = "The consumer's name."),
-        ConsumerQuery
-    ),
-    responses((status = 200, body = Consumer))
-)]
+#[route(get, "/consumers/{stream}/{name}")]
 async fn show(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
@@ -258,17 +245,7 @@ async fn show(
 }
 
 /// Stops the deliveries of a shared consumer. Acknowledgements are still accepted.
-#[utoipa::path(
-    post,
-    path = "/consumers/{stream}/{name}/pause",
-    params(
-        ("stream" = String, Path, description = "The stream's name."),
-        ("name" = String, Path, description = "The consumer's name."),
-        ConsumerQuery
-    ),
-    request_body = ConsumerPause,
-    responses((status = 200, body = Consumer))
-)]
+#[route(post, "/consumers/{stream}/{name}/pause")]
 async fn pause(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
@@ -284,16 +261,7 @@ async fn pause(
 }
 
 /// Ends the pause of a shared consumer.
-#[utoipa::path(
-    post,
-    path = "/consumers/{stream}/{name}/resume",
-    params(
-        ("stream" = String, Path, description = "The stream's name."),
-        ("name" = String, Path, description = "The consumer's name."),
-        ConsumerQuery
-    ),
-    responses((status = 200, body = Consumer))
-)]
+#[route(post, "/consumers/{stream}/{name}/resume")]
 async fn resume(
     cx: ApiContext,
     Path(names): Path<(String, String)>,
@@ -311,16 +279,7 @@ async fn resume(
 }
 
 /// Deletes a shared consumer with its position.
-#[utoipa::path(
-    delete,
-    path = "/consumers/{stream}/{name}",
-    params(
-        ("stream" = String, Path, description = "The stream's name."),
-        ("name" = String, Path, description = "The consumer's name."),
-        ConsumerQuery
-    ),
-    responses((status = 204, description = "The consumer was deleted."))
-)]
+#[route(delete, "/consumers/{stream}/{name}")]
 async fn remove(
     cx: ApiContext,
     Path(names): Path<(String, String)>,

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use admin_api::{DailyUsage, DayRange, Page, PageQuery};
+use admin_api::{DailyUsage, DayRange, Page};
+use admin_macros::route;
 use axum::Json;
 use broker::Tenants;
 use node::cluster::messages::{AdminRequest, UsageRange};
@@ -62,12 +63,7 @@ pub(crate) fn daily_usage_of(tenants: &Tenants, range: &UsageRange) -> Vec<Daily
 
 /// Lists the usage of each tenant per day, ordered by day and name. It includes deleted tenants and the
 /// current day. With a `Tenant` header, only that tenant is listed.
-#[utoipa::path(
-    get,
-    path = "/usage/daily",
-    params(PageQuery, DayRange),
-    responses((status = 200, body = Page<DailyUsage>))
-)]
+#[route(get, "/usage/daily")]
 async fn list(cx: ApiContext, request: ListQuery<DayRange>) -> ApiResult<Json<Page<DailyUsage>>> {
     let tenants = cx.require_describe("usage")?.tenants.clone();
     let pattern = request.page.query.pattern.clone();

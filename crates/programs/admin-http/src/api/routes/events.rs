@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin_api::{Event, EventQuery, RATE, RATE_MAX};
+use admin_macros::route;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::response::Response;
@@ -44,12 +45,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Streams events over a WebSocket as JSON frames.
-#[utoipa::path(
-    get,
-    path = "/events",
-    params(EventQuery),
-    responses((status = 101, description = "Each frame is an `Event`.", body = Event))
-)]
+#[route(get, "/events", status = 101, description = "Each frame is an `Event`.", body = Event)]
 async fn events(
     mut cx: ApiContext,
     PlainQuery(request): PlainQuery<EventQuery>,

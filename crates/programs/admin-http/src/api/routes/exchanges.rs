@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 #[cfg(feature = "standard")]
 use admin_api::ExchangeSpec;
-use admin_api::{Binding, BindingFilter, BindingSpec, Exchange, PageQuery, SortQuery, SortedPage};
+use admin_api::{Binding, BindingFilter, BindingSpec, Exchange, SortQuery, SortedPage};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -77,12 +78,7 @@ fn view(cx: &ApiContext, exchange: &ExchangeDeclaration) -> Exchange {
 }
 
 /// Lists the exchanges that the caller can see, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/exchanges",
-    params(PageQuery, SortQuery),
-    responses((status = 200, body = SortedPage<Exchange>))
-)]
+#[route(get, "/exchanges")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
@@ -97,12 +93,7 @@ async fn list(
 }
 
 /// Returns an exchange.
-#[utoipa::path(
-    get,
-    path = "/exchanges/{name}",
-    params(("name" = String, Path, description = "The exchange's name.")),
-    responses((status = 200, body = Exchange))
-)]
+#[route(get, "/exchanges/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchange>> {
     describe(&cx, &name).await.map(Json)
 }
@@ -110,13 +101,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Exchan
 /// Creates an exchange. An existing exchange is left unchanged if its settings are equal, and is a
 /// conflict otherwise.
 #[cfg(feature = "standard")]
-#[utoipa::path(
-    put,
-    path = "/exchanges/{name}",
-    params(("name" = String, Path, description = "The exchange's name.")),
-    request_body = ExchangeSpec,
-    responses((status = 200, body = Exchange))
-)]
+#[route(put, "/exchanges/{name}")]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -138,12 +123,7 @@ async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Exchange> {
 }
 
 /// Deletes an exchange and its bindings.
-#[utoipa::path(
-    delete,
-    path = "/exchanges/{name}",
-    params(("name" = String, Path, description = "The exchange's name.")),
-    responses((status = 204, description = "The exchange was deleted."))
-)]
+#[route(delete, "/exchanges/{name}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let destroy =
         Delete::Exchange { name: Bytes::copy_from_slice(name.as_bytes()), if_unused: false };
@@ -153,12 +133,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 }
 
 /// Lists the bindings, ordered by destination, with bindings to queues first.
-#[utoipa::path(
-    get,
-    path = "/bindings",
-    params(PageQuery, SortQuery, BindingFilter),
-    responses((status = 200, body = SortedPage<Binding>))
-)]
+#[route(get, "/bindings")]
 async fn bindings(
     cx: ApiContext,
     request: ListQuery<BindingFilter, SortQuery>,
@@ -194,12 +169,7 @@ async fn bindings(
 
 /// Binds a queue to a filter, so that it receives the matching messages of all protocols, or binds a
 /// queue or an exchange to a source exchange.
-#[utoipa::path(
-    post,
-    path = "/bindings",
-    request_body = BindingSpec,
-    responses((status = 201, body = Binding))
-)]
+#[route(post, "/bindings", status = 201)]
 async fn bind(
     cx: ApiContext,
     Body(to): Body<BindingSpec>,
@@ -235,12 +205,7 @@ async fn bind(
 }
 
 /// Deletes a binding.
-#[utoipa::path(
-    delete,
-    path = "/bindings/{id}",
-    params(("id" = String, Path, description = "The binding's id.")),
-    responses((status = 204, description = "The binding was deleted."))
-)]
+#[route(delete, "/bindings/{id}")]
 async fn unbind(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let key = parse_id(&id)?;
     let found = cx.with_handle(|handle, conn| handle.binding(conn, &key));

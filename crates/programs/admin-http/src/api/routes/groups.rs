@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use admin_api::{Code, ConsumerKind, Group, GroupOffset, Page, PageQuery};
+use admin_api::{Code, ConsumerKind, Group, GroupOffset, Page};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -57,12 +58,7 @@ pub(super) async fn call_coordinator<T>(
 }
 
 /// Lists the consumer groups, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/groups",
-    params(PageQuery),
-    responses((status = 200, body = Page<Group>))
-)]
+#[route(get, "/groups")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Group>>> {
     page(&cx, &Paginator::of(request.page)?).await.map(Json)
 }
@@ -93,12 +89,7 @@ pub(super) fn is_hidden(error: &HttpError) -> bool {
 }
 
 /// Returns a consumer group and its committed offsets.
-#[utoipa::path(
-    get,
-    path = "/groups/{name}",
-    params(("name" = String, Path, description = "The group's name.")),
-    responses((status = 200, body = Group))
-)]
+#[route(get, "/groups/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Group>> {
     let group = describe(&cx, group_admin()?, &name).await?;
     let kind = if group.kind == "share" { ConsumerKind::ShareGroup } else { ConsumerKind::Group };
@@ -200,12 +191,7 @@ impl BoundsCache {
 }
 
 /// Deletes a group that has no members, with its committed offsets.
-#[utoipa::path(
-    delete,
-    path = "/groups/{name}",
-    params(("name" = String, Path, description = "The group's name.")),
-    responses((status = 204, description = "The group was deleted."))
-)]
+#[route(delete, "/groups/{name}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let admin = group_admin()?;
     let deleted =

@@ -5,6 +5,7 @@
 use std::ops::ControlFlow;
 
 use admin_api::{Code, ConsumerKind, ConsumerRef, History};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use broker::{Backlog, BacklogScope, ConsumerKey};
@@ -57,19 +58,14 @@ async fn refresh_totals(cx: &ApiContext) -> ApiResult<&HistoryStore> {
 }
 
 /// Returns the last hour of the server or of the whole cluster, and of the traffic of each protocol.
-#[utoipa::path(get, path = "/overview/history", responses((status = 200, body = History)))]
+#[route(get, "/overview/history")]
 async fn of_server(cx: ApiContext) -> ApiResult<Json<History>> {
     refresh_totals(&cx).await?;
     read(&cx, Kind::Server, &Key::new(&[]))
 }
 
 /// Returns the last hour of a node. That of a node that does not answer ends with its last answer.
-#[utoipa::path(
-    get,
-    path = "/nodes/{name}/history",
-    params(("name" = String, Path, description = "The node's name, as in the overview.")),
-    responses((status = 200, body = History))
-)]
+#[route(get, "/nodes/{name}/history", name = "The node's name, as in the overview.")]
 async fn of_node(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     let key = Key::new(&[name.as_bytes()]);
     if !refresh_totals(&cx).await?.contains(Kind::Node, &key) {
@@ -79,13 +75,7 @@ async fn of_node(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<His
 }
 
 /// Returns the last hour of a stream.
-#[utoipa::path(
-    get,
-    path = "/streams/{name}/history",
-    tag = "streams",
-    params(("name" = String, Path, description = "The stream's name.")),
-    responses((status = 200, body = History))
-)]
+#[route(get, "/streams/{name}/history", tag = "streams")]
 async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     let stream = streams::find(&cx, &name)?;
     if stream.durability.is_none() {
@@ -96,26 +86,14 @@ async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<H
 }
 
 /// Returns the last hour of a queue.
-#[utoipa::path(
-    get,
-    path = "/queues/{name}/history",
-    tag = "queues",
-    params(("name" = String, Path, description = "The queue's name.")),
-    responses((status = 200, body = History))
-)]
+#[route(get, "/queues/{name}/history", tag = "queues")]
 async fn of_queue(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     queues::describe(&cx, &name).await?;
     read(&cx, Kind::Queue, &Key::in_tenant(cx.broker().tenant_id(), &queue_key(&name)))
 }
 
 /// Returns the last hour of a consumer of any protocol. The caller must see all streams that it reads.
-#[utoipa::path(
-    get,
-    path = "/lag/history",
-    tag = "consumers",
-    params(ConsumerRef),
-    responses((status = 200, body = History))
-)]
+#[route(get, "/lag/history", tag = "consumers")]
 async fn of_consumer(
     cx: ApiContext,
     PlainQuery(consumer): PlainQuery<ConsumerRef>,
@@ -167,12 +145,11 @@ fn find_backlog(cx: &ApiContext, key: &ConsumerKey, viewer: Option<ConnId>) -> O
 }
 
 /// Returns the last hour of an open connection.
-#[utoipa::path(
+#[route(
     get,
-    path = "/connections/{id}/history",
+    "/connections/{id}/history",
     tag = "connections",
-    params(("id" = String, Path, description = "The connection's id, as in the list of connections.")),
-    responses((status = 200, body = History))
+    id = "The connection's id, as in the list of connections."
 )]
 async fn of_connection(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<History>> {
     let services = cx.require_describe("connections")?;
@@ -183,13 +160,7 @@ async fn of_connection(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json
 }
 
 /// Returns the last hour of a site.
-#[utoipa::path(
-    get,
-    path = "/sites/{name}/history",
-    tag = "edge",
-    params(("name" = String, Path, description = "The site's name.")),
-    responses((status = 200, body = History))
-)]
+#[route(get, "/sites/{name}/history", tag = "edge")]
 async fn of_site(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     sites::find(&cx, &name).await?;
     read(&cx, Kind::Site, &Key::in_tenant(cx.broker().tenant_id(), name.as_bytes()))

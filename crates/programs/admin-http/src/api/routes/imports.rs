@@ -1,6 +1,7 @@
 //! `/exports` and `/imports`: the subjects that cross between tenants (ADR 130).
 
-use admin_api::{Page, PageQuery, TenantExport, TenantImport};
+use admin_api::{Page, TenantExport, TenantImport};
+use admin_macros::route;
 use axum::Json;
 
 use super::{ApiContext, ApiResult, Routes, routes};
@@ -15,12 +16,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the subjects that tenants export, ordered by tenant. `match` applies to the subject.
-#[utoipa::path(
-    get,
-    path = "/exports",
-    params(PageQuery),
-    responses((status = 200, body = Page<TenantExport>))
-)]
+#[route(get, "/exports")]
 async fn list_exports(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -40,12 +36,7 @@ async fn list_exports(
 }
 
 /// Lists the subjects that tenants import, ordered by tenant and name. `match` applies to the name.
-#[utoipa::path(
-    get,
-    path = "/imports",
-    params(PageQuery),
-    responses((status = 200, body = Page<TenantImport>))
-)]
+#[route(get, "/imports")]
 async fn list_imports(
     cx: ApiContext,
     request: ListQuery<NoFilter>,

@@ -2,8 +2,9 @@
 
 use admin_api::{
     KvBucket, KvBucketSpec, KvDeleteQuery, KvEntry, KvOperation, KvPut, KvRevisionQuery,
-    KvRevisions, KvWritten, LIMIT, LIMIT_MAX, Page, PageQuery,
+    KvRevisions, KvWritten, LIMIT, LIMIT_MAX, Page,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -68,12 +69,7 @@ fn find(cx: &ApiContext, bucket: &Bucket) -> ApiResult<KvBucket> {
 }
 
 /// Lists the key-value buckets that the caller can see, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/kv",
-    params(PageQuery),
-    responses((status = 200, body = Page<KvBucket>))
-)]
+#[route(get, "/kv")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<KvBucket>>> {
     let (paginator, prefix) = (Paginator::of(request.page)?, STREAM_PREFIX.as_bytes());
     let scan = |after: &[u8], limit| {
@@ -89,25 +85,14 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Returns a key-value bucket.
-#[utoipa::path(
-    get,
-    path = "/kv/{bucket}",
-    params(("bucket" = String, Path, description = "The bucket's name.")),
-    responses((status = 200, body = KvBucket))
-)]
+#[route(get, "/kv/{bucket}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<KvBucket>> {
     find(&cx, &bucket_named(&name)?).map(Json)
 }
 
 /// Creates a key-value bucket. An existing one is left unchanged if its settings are equal, and is a
 /// conflict otherwise. To change its limits later, change those of its stream.
-#[utoipa::path(
-    put,
-    path = "/kv/{bucket}",
-    params(("bucket" = String, Path, description = "The bucket's name.")),
-    request_body = KvBucketSpec,
-    responses((status = 200, body = KvBucket))
-)]
+#[route(put, "/kv/{bucket}")]
 async fn create(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -131,12 +116,7 @@ fn label(bucket: &Bucket) -> String {
 }
 
 /// Deletes a key-value bucket with all its keys.
-#[utoipa::path(
-    delete,
-    path = "/kv/{bucket}",
-    params(("bucket" = String, Path, description = "The bucket's name.")),
-    responses((status = 204, description = "The bucket was deleted."))
-)]
+#[route(delete, "/kv/{bucket}", description = "The bucket was deleted.")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let bucket = bucket_named(&name)?;
     let subject = format!("STREAM.DELETE.{}", bucket.stream());
@@ -164,12 +144,7 @@ async fn subjects_after(
 }
 
 /// Lists the keys that have a value, ordered by key.
-#[utoipa::path(
-    get,
-    path = "/kv/{bucket}/keys",
-    params(("bucket" = String, Path, description = "The bucket's name."), PageQuery),
-    responses((status = 200, body = Page<KvEntry>))
-)]
+#[route(get, "/kv/{bucket}/keys", body = Page<KvEntry>)]
 async fn list_keys(
     cx: ApiContext,
     Path(bucket): Path<String>,
@@ -214,15 +189,7 @@ async fn list_keys(
 }
 
 /// Returns the current value of a key with its revision.
-#[utoipa::path(
-    get,
-    path = "/kv/{bucket}/keys/{key}",
-    params(
-        ("bucket" = String, Path, description = "The bucket's name."),
-        ("key" = String, Path, description = "The key.")
-    ),
-    responses((status = 200, body = KvEntry))
-)]
+#[route(get, "/kv/{bucket}/keys/{key}", key = "The key.")]
 async fn get_key(
     cx: ApiContext,
     Path((bucket, key)): Path<(String, String)>,
@@ -234,16 +201,7 @@ async fn get_key(
 }
 
 /// Sets the value of a key. With `revision`, a change by another client in the meantime is a conflict.
-#[utoipa::path(
-    put,
-    path = "/kv/{bucket}/keys/{key}",
-    params(
-        ("bucket" = String, Path, description = "The bucket's name."),
-        ("key" = String, Path, description = "The key.")
-    ),
-    request_body = KvPut,
-    responses((status = 200, body = KvWritten))
-)]
+#[route(put, "/kv/{bucket}/keys/{key}", key = "The key.")]
 async fn put_key(
     cx: ApiContext,
     Path((bucket, key)): Path<(String, String)>,
@@ -259,16 +217,7 @@ async fn put_key(
 }
 
 /// Deletes a key. The deletion is a revision of its own, which watchers receive.
-#[utoipa::path(
-    delete,
-    path = "/kv/{bucket}/keys/{key}",
-    params(
-        ("bucket" = String, Path, description = "The bucket's name."),
-        ("key" = String, Path, description = "The key."),
-        KvDeleteQuery
-    ),
-    responses((status = 200, body = KvWritten))
-)]
+#[route(delete, "/kv/{bucket}/keys/{key}", key = "The key.")]
 async fn remove_key(
     cx: ApiContext,
     Path((bucket, key)): Path<(String, String)>,
@@ -282,12 +231,7 @@ async fn remove_key(
 
 /// Lists the stored revisions of keys, oldest first. With one `key`, this is its history. To watch
 /// for changes, repeat the request with `wait`, and with `next` as `from`.
-#[utoipa::path(
-    get,
-    path = "/kv/{bucket}/revisions",
-    params(("bucket" = String, Path, description = "The bucket's name."), KvRevisionQuery),
-    responses((status = 200, body = KvRevisions))
-)]
+#[route(get, "/kv/{bucket}/revisions", body = KvRevisions)]
 async fn list_revisions(
     cx: ApiContext,
     Path(bucket): Path<String>,

@@ -3,9 +3,8 @@
 use std::cmp::Reverse;
 use std::ops::ControlFlow;
 
-use admin_api::{
-    ConsumerKind, ConsumerLag, ConsumerLags, ConsumerRef, LIMIT_MAX, LagFilter, PageQuery,
-};
+use admin_api::{ConsumerKind, ConsumerLag, ConsumerLags, ConsumerRef, LIMIT_MAX, LagFilter};
+use admin_macros::route;
 use axum::Json;
 use broker::{Backlog, BacklogScope, ConsumerKey, Ranking};
 use bytes::Bytes;
@@ -37,12 +36,7 @@ pub(in crate::api) fn ref_of(key: &ConsumerKey) -> Option<ConsumerRef> {
 
 /// Lists the groups, JetStream consumers, queues, shared subscriptions and sessions that the caller can
 /// see, highest lag first. `match` applies to the name.
-#[utoipa::path(
-    get,
-    path = "/lag",
-    params(PageQuery, LagFilter),
-    responses((status = 200, body = ConsumerLags))
-)]
+#[route(get, "/lag")]
 async fn list(cx: ApiContext, request: ListQuery<LagFilter>) -> ApiResult<Json<ConsumerLags>> {
     let paginator = Paginator::of(request.page)?;
     if request.filter.kind == Some(ConsumerKind::Session) {

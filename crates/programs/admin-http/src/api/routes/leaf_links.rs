@@ -1,6 +1,7 @@
 //! `/links`: the links to leaf nodes and hubs.
 
-use admin_api::{Link, Page, PageQuery};
+use admin_api::{Link, Page};
+use admin_macros::route;
 use axum::Json;
 
 use super::{ApiContext, ApiResult, Routes, routes};
@@ -14,12 +15,7 @@ pub(super) fn routes() -> Routes {
 
 /// Lists the leaf node links and the configured hubs that are not connected, ordered by name.
 /// `match` applies to the name.
-#[utoipa::path(
-    get,
-    path = "/links",
-    params(PageQuery),
-    responses((status = 200, body = Page<Link>))
-)]
+#[route(get, "/links")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Link>>> {
     cx.require_describe("connections")?;
     let after = request.page.query.after.clone().unwrap_or_default();

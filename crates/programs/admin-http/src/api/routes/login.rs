@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use admin_api::{Code, Login, LoginStatus};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -46,7 +47,7 @@ fn view(
 }
 
 /// Returns the caller's login session, if it has one. No authentication is required.
-#[utoipa::path(get, path = "/login", responses((status = 200, body = LoginStatus)))]
+#[route(get, "/login")]
 async fn show(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -62,12 +63,7 @@ async fn show(
 }
 
 /// Starts a login session and sets its cookie. Failed attempts are throttled as in all protocols.
-#[utoipa::path(
-    post,
-    path = "/login",
-    request_body = Login,
-    responses((status = 200, body = LoginStatus))
-)]
+#[route(post, "/login", body = LoginStatus)]
 async fn log_in(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,
@@ -116,11 +112,7 @@ pub(super) async fn start_session(
 }
 
 /// Ends the caller's login session, with its event streams, and deletes the cookie.
-#[utoipa::path(
-    delete,
-    path = "/login",
-    responses((status = 204, description = "The caller is logged out."))
-)]
+#[route(delete, "/login", description = "The caller is logged out.")]
 async fn log_out(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<Response> {
     let (services, peer) = admit(&status, &parts)?;
     if let Some(session) = find_session(&status, peer, &parts.headers) {

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use admin_api::{
     Code, Content, Failure, FailureKind, Header, Mailbox, MailboxMessage, MailboxMessageQuery,
-    MailboxMessages, MailboxSpec, NewMailboxMessage, Page, PageQuery, RepublishMail, Republished,
+    MailboxMessages, MailboxSpec, NewMailboxMessage, Page, RepublishMail, Republished,
     SentMailboxMessage,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -106,12 +107,7 @@ fn deleted(cx: &ApiContext, result: mq9::Result<()>) -> ApiResult<StatusCode> {
 }
 
 /// Lists the mailboxes that the caller can describe, ordered by address. A page has at most 1,000.
-#[utoipa::path(
-    get,
-    path = "/mailboxes",
-    params(PageQuery),
-    responses((status = 200, body = Page<Mailbox>))
-)]
+#[route(get, "/mailboxes")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Mailbox>>> {
     let paginator = Paginator::of(request.page)?;
     let (mailboxes, caller) = open(&cx).await?;
@@ -125,12 +121,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Creates a mailbox that belongs to the caller.
-#[utoipa::path(
-    post,
-    path = "/mailboxes",
-    request_body = MailboxSpec,
-    responses((status = 201, body = Mailbox))
-)]
+#[route(post, "/mailboxes", status = 201)]
 async fn create(
     cx: ApiContext,
     Body(spec): Body<MailboxSpec>,
@@ -154,24 +145,14 @@ async fn create(
 }
 
 /// Returns a mailbox with its groups.
-#[utoipa::path(
-    get,
-    path = "/mailboxes/{address}",
-    params(("address" = String, Path, description = "The address of the mailbox.")),
-    responses((status = 200, body = Mailbox))
-)]
+#[route(get, "/mailboxes/{address}")]
 async fn show(cx: ApiContext, Path(address): Path<String>) -> ApiResult<Json<Mailbox>> {
     let (mailboxes, caller) = open(&cx).await?;
     mailboxes.describe(&caller, &address).map(Json).map_err(|error| failed(&cx, error))
 }
 
 /// Deletes a mailbox with its messages and groups.
-#[utoipa::path(
-    delete,
-    path = "/mailboxes/{address}",
-    params(("address" = String, Path, description = "The address of the mailbox.")),
-    responses((status = 204, description = "The mailbox was deleted."))
-)]
+#[route(delete, "/mailboxes/{address}")]
 async fn remove(cx: ApiContext, Path(address): Path<String>) -> ApiResult<StatusCode> {
     let (mailboxes, caller) = open(&cx).await?;
     deleted(&cx, mailboxes.delete(&caller, &address).await)
@@ -204,12 +185,7 @@ fn view(message: Message) -> MailboxMessage {
 }
 
 /// Returns the oldest matching messages of a mailbox. It does not affect any group.
-#[utoipa::path(
-    get,
-    path = "/mailboxes/{address}/messages",
-    params(("address" = String, Path, description = "The address of the mailbox."), MailboxMessageQuery),
-    responses((status = 200, body = MailboxMessages))
-)]
+#[route(get, "/mailboxes/{address}/messages", body = MailboxMessages)]
 async fn messages(
     cx: ApiContext,
     Path(address): Path<String>,
@@ -225,13 +201,7 @@ async fn messages(
 }
 
 /// Sends a message to a mailbox. The response follows when the message is durable.
-#[utoipa::path(
-    post,
-    path = "/mailboxes/{address}/messages",
-    params(("address" = String, Path, description = "The address of the mailbox.")),
-    request_body = NewMailboxMessage,
-    responses((status = 200, body = SentMailboxMessage))
-)]
+#[route(post, "/mailboxes/{address}/messages")]
 async fn send(
     cx: ApiContext,
     Path(address): Path<String>,
@@ -255,13 +225,7 @@ async fn send(
 
 /// Moves dead letters among the first 1,000 messages back to their mailboxes, with the caller as
 /// their sender. A message is removed only after its copy is stored.
-#[utoipa::path(
-    post,
-    path = "/mailboxes/{address}/republish",
-    params(("address" = String, Path, description = "The address of the mailbox.")),
-    request_body = RepublishMail,
-    responses((status = 200, body = Republished))
-)]
+#[route(post, "/mailboxes/{address}/republish")]
 async fn republish(
     cx: ApiContext,
     Path(address): Path<String>,
@@ -311,14 +275,13 @@ async fn republish(
 }
 
 /// Deletes a message of a mailbox.
-#[utoipa::path(
+#[route(
     delete,
-    path = "/mailboxes/{address}/messages/{id}",
+    "/mailboxes/{address}/messages/{id}",
     params(
         ("address" = String, Path, description = "The address of the mailbox."),
         ("id" = u64, Path, description = "The message id.")
-    ),
-    responses((status = 204, description = "The message was deleted."))
+    )
 )]
 async fn remove_message(
     cx: ApiContext,
@@ -334,15 +297,7 @@ async fn remove_message(
 }
 
 /// Deletes a group of a mailbox with its position and its leases.
-#[utoipa::path(
-    delete,
-    path = "/mailboxes/{address}/groups/{group}",
-    params(
-        ("address" = String, Path, description = "The address of the mailbox."),
-        ("group" = String, Path, description = "The name of the group.")
-    ),
-    responses((status = 204, description = "The group was deleted."))
-)]
+#[route(delete, "/mailboxes/{address}/groups/{group}")]
 async fn remove_group(
     cx: ApiContext,
     Path((address, group)): Path<(String, String)>,

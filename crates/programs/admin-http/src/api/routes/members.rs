@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::{Assignment, Connection, ConsumerKind, ConsumerRef, Member, MemberQuery, Members};
+use admin_macros::route;
 use axum::Json;
 use broker::{ConsumerKey, MemberScope, Membership};
 use broker_api::{ConnId, ShardId};
@@ -29,12 +30,7 @@ pub(super) fn routes() -> Routes {
 
 /// Lists the members of a consumer, or the memberships of a connection. The list is empty if the caller
 /// cannot describe the consumer.
-#[utoipa::path(
-    get,
-    path = "/members",
-    params(MemberQuery),
-    responses((status = 200, body = Members))
-)]
+#[route(get, "/members")]
 async fn list(
     cx: ApiContext,
     PlainQuery(query): PlainQuery<MemberQuery>,

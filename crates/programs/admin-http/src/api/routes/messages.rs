@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use admin_api::{Code, Message, Publish, Published, RequestQuery, SubscribeQuery};
+use admin_macros::route;
 use axum::Json;
 use axum::response::Response;
 use broker_api::{
@@ -29,12 +30,7 @@ pub(super) fn routes() -> Routes {
 
 /// Publishes a message. The response is sent once the message is stored with the durability of its
 /// stream.
-#[utoipa::path(
-    post,
-    path = "/messages",
-    request_body = Publish,
-    responses((status = 200, body = Published))
-)]
+#[route(post, "/messages")]
 async fn publish(cx: ApiContext, Body(request): Body<Publish>) -> ApiResult<Json<Published>> {
     send(&cx, request, None).await.map(Json)
 }
@@ -82,13 +78,7 @@ async fn send(
 
 /// Publishes a message with a new inbox as its reply address, and returns the first reply. The
 /// responder can use NATS, MQTT 5 or AMQP.
-#[utoipa::path(
-    post,
-    path = "/messages/request",
-    params(RequestQuery),
-    request_body = Publish,
-    responses((status = 200, body = Message))
-)]
+#[route(post, "/messages/request")]
 async fn request_reply(
     cx: ApiContext,
     PlainQuery(query): PlainQuery<RequestQuery>,
@@ -142,12 +132,7 @@ async fn subscribe(cx: &ApiContext, filter: Filter, send_retained: SendRetained)
 
 /// Subscribes to a filter and streams one line of JSON per message until the caller disconnects.
 /// Empty lines are heartbeats.
-#[utoipa::path(
-    get,
-    path = "/messages",
-    params(SubscribeQuery),
-    responses((status = 200, body = Message, content_type = "application/x-ndjson"))
-)]
+#[route(get, "/messages", body = Message, content_type = "application/x-ndjson")]
 async fn listen(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<SubscribeQuery>,

@@ -1,6 +1,7 @@
 //! Starts and lists the moves of partitions between shards.
 
-use admin_api::{Page, PageQuery, PartitionMove, StreamMove};
+use admin_api::{Page, PartitionMove, StreamMove};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -17,11 +18,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the moving partitions of the streams that the caller can see.
-#[utoipa::path(
-    get, path = "/moves",
-    params(PageQuery),
-    responses((status = 200, body = Page<PartitionMove>))
-)]
+#[route(get, "/moves")]
 async fn list_moves(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -47,12 +44,7 @@ async fn list_moves(
 }
 
 /// Starts to move a partition to another shard, while its clients keep working.
-#[utoipa::path(
-    post, path = "/streams/{name}/move",
-    params(("name" = String, Path, description = "The stream's name.")),
-    request_body = StreamMove,
-    responses((status = 204))
-)]
+#[route(post, "/streams/{name}/move")]
 async fn move_partition(
     cx: ApiContext,
     Path(name): Path<String>,

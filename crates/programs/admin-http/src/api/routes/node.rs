@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use admin_api::{Version, WhoAmI};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::State;
 
@@ -14,7 +15,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Returns the server's version. No authentication is required.
-#[utoipa::path(get, path = "/version", responses((status = 200, body = Version)))]
+#[route(get, "/version")]
 async fn version(State(status): State<Arc<ServerStatus>>) -> Json<Version> {
     Json(Version {
         name: "robust-server".to_owned(),
@@ -27,7 +28,7 @@ async fn version(State(status): State<Arc<ServerStatus>>) -> Json<Version> {
 }
 
 /// Returns the caller's identity, roles and grants.
-#[utoipa::path(get, path = "/whoami", responses((status = 200, body = WhoAmI)))]
+#[route(get, "/whoami")]
 async fn who_am_i(cx: ApiContext) -> ApiResult<Json<WhoAmI>> {
     Ok(Json(cx.describe()))
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use admin_api::{Code, ConsumerKind, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use broker_api::{
@@ -41,13 +42,7 @@ enum OffsetStore {
 
 /// Resets the offsets of a group, or previews the reset. The members of a Kafka group must be stopped.
 /// Those of a RocketMQ group and of a JetStream consumer continue at the new offsets.
-#[utoipa::path(
-    post,
-    path = "/groups/{name}/reset-offsets",
-    params(("name" = String, Path, description = "The name of the group or consumer.")),
-    request_body = ResetOffsets,
-    responses((status = 200, body = ResetOffsetsResult))
-)]
+#[route(post, "/groups/{name}/reset-offsets", name = "The name of the group or consumer.")]
 async fn reset_offsets(
     cx: ApiContext,
     Path(name): Path<String>,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use admin_api::{NodeOverview, Overview, ProtocolTraffic};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::State;
 use driver::read_clocks;
@@ -82,7 +83,7 @@ fn node_overview((name, answer): (&String, &Result<NodeMetrics, String>)) -> Nod
 
 /// Returns the load and health of the server or of the whole cluster, and the traffic of each
 /// protocol.
-#[utoipa::path(get, path = "/overview", responses((status = 200, body = Overview)))]
+#[route(get, "/overview")]
 async fn show(
     State(status): State<Arc<ServerStatus>>,
     cx: ApiContext,

@@ -4,6 +4,7 @@
 //! As in RabbitMQ, a change is therefore a policy. This one matches only the name of its resource.
 
 use admin_api::{AppliedPolicies, Code, PolicyChanges};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use broker_api::{Declare, QueueRequest, Reply, Request, ResourcePolicy};
@@ -100,13 +101,7 @@ async fn edit(
 
 /// Changes the settings of a queue through a policy that matches only this queue. A change that its
 /// arguments or an operator policy would override is a conflict.
-#[utoipa::path(
-    patch,
-    path = "/queues/{name}/policy",
-    params(("name" = String, Path, description = "The queue's name.")),
-    request_body = PolicyChanges,
-    responses((status = 200, body = AppliedPolicies))
-)]
+#[route(patch, "/queues/{name}/policy")]
 async fn change_queue(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -123,13 +118,7 @@ async fn change_queue(
 }
 
 /// Changes the alternate exchange of an exchange through a policy that matches only this exchange.
-#[utoipa::path(
-    patch,
-    path = "/exchanges/{name}/policy",
-    params(("name" = String, Path, description = "The exchange's name.")),
-    request_body = PolicyChanges,
-    responses((status = 200, body = AppliedPolicies))
-)]
+#[route(patch, "/exchanges/{name}/policy")]
 async fn change_exchange(
     cx: ApiContext,
     Path(name): Path<String>,

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use admin_api::{
-    Page, PageQuery, PipelineSample, PipelineTest, PipelineTestResult, PutStreamTask,
-    StreamTaskStatus,
+    Page, PipelineSample, PipelineTest, PipelineTestResult, PutStreamTask, StreamTaskStatus,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -37,12 +37,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the pipelines, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/pipelines",
-    params(PageQuery),
-    responses((status = 200, body = Page<StreamTaskStatus>))
-)]
+#[route(get, "/pipelines")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -52,48 +47,28 @@ async fn list(
 }
 
 /// Returns the status and the definition of a pipeline.
-#[utoipa::path(
-    get,
-    path = "/pipelines/{name}",
-    params(("name" = String, Path, description = "The pipeline's name.")),
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(get, "/pipelines/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_describe(AREA)?;
     Ok(rules::status(&*rules::find(&cx, KIND, &name).await?).await)
 }
 
 /// Deletes a pipeline that was created at run time, with its position.
-#[utoipa::path(
-    delete,
-    path = "/pipelines/{name}",
-    params(("name" = String, Path, description = "The pipeline's name.")),
-    responses((status = 204, description = "The pipeline was deleted."))
-)]
+#[route(delete, "/pipelines/{name}")]
 async fn delete(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     rules::delete(&cx, KIND, &name).await
 }
 
 /// Pauses a pipeline until it is resumed, also across restarts.
-#[utoipa::path(
-    post,
-    path = "/pipelines/{name}/pause",
-    params(("name" = String, Path, description = "The pipeline's name.")),
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(post, "/pipelines/{name}/pause")]
 async fn pause(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, true).await
 }
 
 /// Resumes a pipeline at its stored position.
-#[utoipa::path(
-    post,
-    path = "/pipelines/{name}/resume",
-    params(("name" = String, Path, description = "The pipeline's name.")),
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(post, "/pipelines/{name}/resume")]
 async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::set_paused(&cx, KIND, &name, false).await
@@ -101,25 +76,14 @@ async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stre
 
 /// Starts to give a pipeline those of its dead letters that no earlier replay has covered. No other
 /// subscriber gets them.
-#[utoipa::path(
-    post,
-    path = "/pipelines/{name}/replay",
-    params(("name" = String, Path, description = "The pipeline's name.")),
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(post, "/pipelines/{name}/replay")]
 async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(AREA)?;
     rules::replay(&cx, KIND, &name).await
 }
 
 /// Creates or replaces a pipeline, which then has the caller's permissions. A change keeps the position.
-#[utoipa::path(
-    put,
-    path = "/pipelines/{name}",
-    params(("name" = String, Path, description = "The pipeline's name.")),
-    request_body = PutStreamTask,
-    responses((status = 200, body = StreamTaskStatus))
-)]
+#[route(put, "/pipelines/{name}")]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -150,12 +114,10 @@ pub(in crate::api) fn authorize_test(cx: &ApiContext) -> ApiResult<()> {
 }
 
 /// Runs a pipeline on sample records and recent messages, and returns its output. Nothing is published.
-#[utoipa::path(
+#[route(
     post,
-    path = "/pipelines/{name}/test",
-    params(("name" = String, Path, description = "The pipeline's name. With a definition, the pipeline need not exist.")),
-    request_body = PipelineTest,
-    responses((status = 200, body = PipelineTestResult))
+    "/pipelines/{name}/test",
+    name = "The pipeline's name. With a definition, the pipeline need not exist."
 )]
 async fn test(
     cx: ApiContext,

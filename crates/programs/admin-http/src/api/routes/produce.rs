@@ -6,6 +6,7 @@ use std::time::Instant;
 use admin_api::{
     Code, Produce, ProduceRecord, Produced, ProducedRecord, RepublishRecords, RepublishedRecords,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use broker::StreamSummary;
@@ -114,13 +115,7 @@ async fn place(
 
 /// Writes records to the partitions of a stream. They are also delivered to the subscribers and
 /// queues of their subjects. The response is sent once all are stored.
-#[utoipa::path(
-    post,
-    path = "/streams/{name}/records",
-    params(("name" = String, Path, description = "The stream's name.")),
-    request_body = Produce,
-    responses((status = 200, body = Produced))
-)]
+#[route(post, "/streams/{name}/records")]
 async fn produce(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -202,13 +197,7 @@ async fn send_again(cx: &ApiContext, message: &Message, to: Option<&Subject>) ->
 
 /// Sends the dead letters of RocketMQ groups, pipelines and connectors to their origin again. They
 /// remain in this stream, so a repeated request sends them twice.
-#[utoipa::path(
-    post,
-    path = "/streams/{name}/republish",
-    params(("name" = String, Path, description = "The stream's name.")),
-    request_body = RepublishRecords,
-    responses((status = 200, body = RepublishedRecords))
-)]
+#[route(post, "/streams/{name}/republish")]
 async fn republish(
     cx: ApiContext,
     Path(name): Path<String>,

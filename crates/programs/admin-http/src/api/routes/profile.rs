@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use admin_api::{Code, PROFILE_SECONDS, PROFILE_SECONDS_MAX, Profile, ProfileQuery, Stack};
+use admin_macros::route;
 use axum::response::Response;
 use pprof::{ProfilerGuard, Report};
 use tokio::time::{sleep, timeout};
@@ -24,12 +25,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Samples CPU usage and returns the profile as one line of JSON. Empty lines are heartbeats.
-#[utoipa::path(
-    get,
-    path = "/profile",
-    params(ProfileQuery),
-    responses((status = 200, body = Profile, content_type = "application/x-ndjson"))
-)]
+#[route(get, "/profile", body = Profile, content_type = "application/x-ndjson")]
 async fn profile(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<ProfileQuery>,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use admin_api::{QueueMessage, QueueMessages, Republish, Republished, Search};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::response::Response;
@@ -183,13 +184,7 @@ async fn find(mut step: Step<'_>, cursor: Option<[u64; 3]>) -> ApiResult<QueueMe
 
 /// Executes one step of a search in the ready messages of a queue, which does not count as a delivery.
 /// Repeat the request with `after` until `next` is `null`, also if a step finds nothing.
-#[utoipa::path(
-    post,
-    path = "/queues/{name}/search",
-    params(("name" = String, Path, description = "The queue's name.")),
-    request_body = Search,
-    responses((status = 200, body = QueueMessages))
-)]
+#[route(post, "/queues/{name}/search", body = QueueMessages)]
 async fn search(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -208,13 +203,7 @@ async fn search(
 /// Moves dead letters back to the queues in which they failed, or moves messages to another queue.
 /// They keep their original exchange and routing key. A message is removed only after its copy is
 /// stored, so a crash can duplicate it but not lose it.
-#[utoipa::path(
-    post,
-    path = "/queues/{name}/republish",
-    params(("name" = String, Path, description = "The queue's name.")),
-    request_body = Republish,
-    responses((status = 200, body = Republished))
-)]
+#[route(post, "/queues/{name}/republish")]
 async fn republish(
     cx: ApiContext,
     Path(name): Path<String>,

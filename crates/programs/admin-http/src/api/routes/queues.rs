@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use admin_api::{
-    DeadLetterTarget, DeleteQueueQuery, Discard, PageQuery, Purged, Queue, QueueSpec, SortQuery,
-    SortedPage,
+    DeadLetterTarget, DeleteQueueQuery, Discard, Purged, Queue, QueueSpec, SortQuery, SortedPage,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -91,12 +91,7 @@ fn dead_letter_target(to: &DeadLetter) -> DeadLetterTarget {
 }
 
 /// Lists the queues that the caller can see, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/queues",
-    params(PageQuery, SortQuery),
-    responses((status = 200, body = SortedPage<Queue>))
-)]
+#[route(get, "/queues")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
@@ -113,12 +108,7 @@ async fn list(
 }
 
 /// Returns a queue.
-#[utoipa::path(
-    get,
-    path = "/queues/{name}",
-    params(("name" = String, Path, description = "The queue's name.")),
-    responses((status = 200, body = Queue))
-)]
+#[route(get, "/queues/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Queue>> {
     let mut queue = describe(&cx, &name).await?;
     if queue.consumers > 0 || queue.unacked > 0 {
@@ -142,13 +132,7 @@ pub(super) async fn describe(cx: &ApiContext, name: &str) -> ApiResult<Queue> {
 
 /// Creates a queue. An existing queue is left unchanged if its settings are equal, and is a
 /// conflict otherwise.
-#[utoipa::path(
-    put,
-    path = "/queues/{name}",
-    params(("name" = String, Path, description = "The queue's name.")),
-    request_body = QueueSpec,
-    responses((status = 200, body = Queue))
-)]
+#[route(put, "/queues/{name}")]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -223,12 +207,7 @@ async fn declare(
 }
 
 /// Deletes a queue and its messages.
-#[utoipa::path(
-    delete,
-    path = "/queues/{name}",
-    params(("name" = String, Path, description = "The queue's name."), DeleteQueueQuery),
-    responses((status = 204, description = "The queue was deleted."))
-)]
+#[route(delete, "/queues/{name}")]
 async fn remove(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -242,12 +221,7 @@ async fn remove(
 }
 
 /// Removes all ready messages from a queue.
-#[utoipa::path(
-    post,
-    path = "/queues/{name}/purge",
-    params(("name" = String, Path, description = "The queue's name.")),
-    responses((status = 200, body = Purged))
-)]
+#[route(post, "/queues/{name}/purge")]
 async fn purge(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Purged>> {
     let purged = cx.request(Request::Queue(QueueRequest::Purge(queue_key(&name)))).await;
     let Reply::Purged(removed) = purged.map_err(|error| error.for_resource("queue", &name))? else {

@@ -1,6 +1,7 @@
 //! `/quotas`: limits of a user, role or tenant that override the configured defaults.
 
-use admin_api::{Page, PageQuery, Quota, QuotaLimits};
+use admin_api::{Page, Quota, QuotaLimits};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -63,12 +64,7 @@ fn view(grantee: &Grantee, quota: security::Quota) -> Quota {
 }
 
 /// Lists the quotas that override the defaults, ordered by id.
-#[utoipa::path(
-    get,
-    path = "/quotas",
-    params(PageQuery),
-    responses((status = 200, body = Page<Quota>))
-)]
+#[route(get, "/quotas")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Quota>>> {
     let policy = cx.describe_policy(AREA)?;
     let quotas = policy.quotas().map(|(grantee, quota)| view(grantee, *quota));
@@ -76,12 +72,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Returns a quota. Its limits are empty if none are set.
-#[utoipa::path(
-    get,
-    path = "/quotas/{id}",
-    params(("id" = String, Path, description = "`user:NAME`, `role:NAME` or `tenant:NAME`.")),
-    responses((status = 200, body = Quota))
-)]
+#[route(get, "/quotas/{id}", id = "`user:NAME`, `role:NAME` or `tenant:NAME`.")]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Quota>> {
     let policy = cx.describe_policy(AREA)?;
     let grantee = read(&id)?;
@@ -89,13 +80,7 @@ async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Quota>> 
 }
 
 /// Replaces all limits of a quota. The change also applies to connected clients.
-#[utoipa::path(
-    put,
-    path = "/quotas/{id}",
-    params(("id" = String, Path, description = "`user:NAME`, `role:NAME` or `tenant:NAME`.")),
-    request_body = QuotaLimits,
-    responses((status = 200, body = Quota))
-)]
+#[route(put, "/quotas/{id}", id = "`user:NAME`, `role:NAME` or `tenant:NAME`.")]
 async fn put(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -118,12 +103,7 @@ async fn put(
 }
 
 /// Deletes a quota, so that the defaults apply.
-#[utoipa::path(
-    delete,
-    path = "/quotas/{id}",
-    params(("id" = String, Path, description = "`user:NAME`, `role:NAME` or `tenant:NAME`.")),
-    responses((status = 204, description = "The quota was deleted."))
-)]
+#[route(delete, "/quotas/{id}", id = "`user:NAME`, `role:NAME` or `tenant:NAME`.")]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     change(&cx, Change::PutQuota(read(&id)?, security::Quota::default())).await?;

@@ -1,6 +1,7 @@
 //! `/streams/{name}/records/{offset}/consumers`: the consumers of one record (ADR 136).
 
 use admin_api::{Code, RecordConsumer, RecordConsumers, RecordConsumersQuery};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use broker::RecordQuery;
@@ -19,15 +20,14 @@ pub(super) fn routes() -> Routes {
 /// Lists the groups, queues, consumers and sessions whose subscriptions match a record, each with
 /// the state of the record. The caller must be able to consume the record, and sees only the consumers that
 /// it can describe.
-#[utoipa::path(
+#[route(
     get,
-    path = "/streams/{name}/records/{offset}/consumers",
+    "/streams/{name}/records/{offset}/consumers",
     params(
         ("name" = String, Path, description = "The stream's name."),
         ("offset" = u64, Path, description = "The record's offset."),
         RecordConsumersQuery
-    ),
-    responses((status = 200, body = RecordConsumers))
+    )
 )]
 async fn list(
     cx: ApiContext,

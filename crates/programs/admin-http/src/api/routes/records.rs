@@ -1,6 +1,7 @@
 //! `/streams/{name}/records`: reads records by offset, by time or from the end.
 
 use admin_api::{LIMIT, LIMIT_MAX, RecordQuery, Records};
+use admin_macros::route;
 use axum::extract::Path;
 use axum::response::Response;
 use broker_api::{Position, Read, ReadItem, ReadRequest, Reply, Request};
@@ -20,12 +21,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Reads records from one partition of a stream or view.
-#[utoipa::path(
-    get,
-    path = "/streams/{name}/records",
-    params(("name" = String, Path, description = "The stream's name."), RecordQuery),
-    responses((status = 200, body = Records))
-)]
+#[route(get, "/streams/{name}/records", body = Records)]
 async fn list(
     cx: ApiContext,
     Path(name): Path<String>,

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::{AppliedPolicies, Code, Page, PageQuery, Policy, PolicySpec};
+use admin_api::{AppliedPolicies, Code, Page, Policy, PolicySpec};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -94,12 +95,7 @@ pub(super) fn applied(cx: &ApiContext, declared: &Declare) -> AppliedPolicies {
 }
 
 /// Lists the policies and operator policies, ordered by id.
-#[utoipa::path(
-    get,
-    path = "/policies",
-    params(PageQuery),
-    responses((status = 200, body = Page<Policy>))
-)]
+#[route(get, "/policies")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Policy>>> {
     require(&cx, Action::Describe, AREA)?;
     let mut all: Vec<_> = cx.broker().resource_policies().iter().map(|it| view(it)).collect();
@@ -108,15 +104,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Returns a policy.
-#[utoipa::path(
-    get,
-    path = "/policies/{kind}/{name}",
-    params(
-        ("kind" = String, Path, description = "`user` or `operator`."),
-        ("name" = String, Path, description = "The policy's name."),
-    ),
-    responses((status = 200, body = Policy))
-)]
+#[route(get, "/policies/{kind}/{name}", kind = "`user` or `operator`.")]
 async fn show(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,
@@ -128,16 +116,7 @@ async fn show(
 }
 
 /// Creates or replaces a policy. The response is sent once it applies to all queues and exchanges.
-#[utoipa::path(
-    put,
-    path = "/policies/{kind}/{name}",
-    params(
-        ("kind" = String, Path, description = "`user` or `operator`."),
-        ("name" = String, Path, description = "The policy's name."),
-    ),
-    request_body = PolicySpec,
-    responses((status = 200, body = Policy))
-)]
+#[route(put, "/policies/{kind}/{name}", kind = "`user` or `operator`.")]
 async fn put(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,
@@ -163,15 +142,7 @@ async fn put(
 }
 
 /// Deletes a policy. Its queues and exchanges get their declared settings, or those of another policy.
-#[utoipa::path(
-    delete,
-    path = "/policies/{kind}/{name}",
-    params(
-        ("kind" = String, Path, description = "`user` or `operator`."),
-        ("name" = String, Path, description = "The policy's name."),
-    ),
-    responses((status = 204, description = "The policy was deleted."))
-)]
+#[route(delete, "/policies/{kind}/{name}", kind = "`user` or `operator`.")]
 async fn remove(
     cx: ApiContext,
     Path((kind, name)): Path<(String, String)>,

@@ -1,6 +1,7 @@
 //! `/rocketmq/groups`: the consumer groups of RocketMQ clients.
 
-use admin_api::{Code, ConsumerKind, Page, PageQuery, RocketMqGroup, RocketMqGroupSpec};
+use admin_api::{Code, ConsumerKind, Page, RocketMqGroup, RocketMqGroupSpec};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -78,12 +79,7 @@ pub(super) async fn apply_subscriptions(
 }
 
 /// Lists the RocketMQ consumer groups, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/rocketmq/groups",
-    params(PageQuery),
-    responses((status = 200, body = Page<RocketMqGroup>))
-)]
+#[route(get, "/rocketmq/groups")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -104,12 +100,7 @@ async fn list(
 }
 
 /// Returns a RocketMQ consumer group and its position in each queue.
-#[utoipa::path(
-    get,
-    path = "/rocketmq/groups/{name}",
-    params(("name" = String, Path, description = "The group's name.")),
-    responses((status = 200, body = RocketMqGroup))
-)]
+#[route(get, "/rocketmq/groups/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<RocketMqGroup>> {
     let group = groups::describe(&cx, &name).await.map_err(|error| failed(&cx, error))?;
     let clients = super::members::of_group(&cx, ConsumerKind::RocketmqGroup, &name).await?;
@@ -117,13 +108,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Rocket
 }
 
 /// Creates a RocketMQ consumer group or changes its settings.
-#[utoipa::path(
-    put,
-    path = "/rocketmq/groups/{name}",
-    params(("name" = String, Path, description = "The group's name.")),
-    request_body = RocketMqGroupSpec,
-    responses((status = 200, body = RocketMqGroup))
-)]
+#[route(put, "/rocketmq/groups/{name}")]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -135,12 +120,7 @@ async fn put(
 }
 
 /// Deletes a RocketMQ consumer group that has no members, with its positions.
-#[utoipa::path(
-    delete,
-    path = "/rocketmq/groups/{name}",
-    params(("name" = String, Path, description = "The group's name.")),
-    responses((status = 204, description = "The group was deleted."))
-)]
+#[route(delete, "/rocketmq/groups/{name}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let result = groups::delete(&cx, &name).await;
     result.map(|()| StatusCode::NO_CONTENT).map_err(|error| failed(&cx, error))

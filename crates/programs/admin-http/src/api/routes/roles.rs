@@ -1,6 +1,7 @@
 //! `/roles`: named sets of grants.
 
-use admin_api::{Code, Page, PageQuery, Role, RoleSpec};
+use admin_api::{Code, Page, Role, RoleSpec};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -23,12 +24,7 @@ fn view(role: &security::Role) -> Role {
 }
 
 /// Lists the roles, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/roles",
-    params(PageQuery),
-    responses((status = 200, body = Page<Role>))
-)]
+#[route(get, "/roles")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Role>>> {
     let roles = cx.describe_policy(AREA)?.roles();
     let page = Paginator::of(request.page)?.page(roles.iter(), |role| &role.name);
@@ -36,12 +32,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Returns a role.
-#[utoipa::path(
-    get,
-    path = "/roles/{name}",
-    params(("name" = String, Path, description = "The role's name.")),
-    responses((status = 200, body = Role))
-)]
+#[route(get, "/roles/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Role>> {
     let policy = cx.describe_policy(AREA)?;
     let role = policy.role(&name).ok_or_else(|| HttpError::not_found("role", &name))?;
@@ -49,13 +40,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Role>>
 }
 
 /// Creates or replaces a role. The change also applies to connected clients.
-#[utoipa::path(
-    put,
-    path = "/roles/{name}",
-    params(("name" = String, Path, description = "The role's name.")),
-    request_body = RoleSpec,
-    responses((status = 200, body = Role))
-)]
+#[route(put, "/roles/{name}")]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -70,12 +55,7 @@ async fn put(
 }
 
 /// Deletes a role that no user has. Deleting `anonymous` restores its default grants.
-#[utoipa::path(
-    delete,
-    path = "/roles/{name}",
-    params(("name" = String, Path, description = "The role's name.")),
-    responses((status = 204, description = "The role was deleted."))
-)]
+#[route(delete, "/roles/{name}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     let policy = cx.visible_policy();

@@ -1,9 +1,10 @@
 //! `/schemas`: the subjects of the schema registry, as a translation to its own API.
 
 use admin_api::{
-    Code, NewSchema, Page, PageQuery, SchemaDiff, SchemaDiffQuery, SchemaQuery, SchemaSettings,
-    SchemaSubject, SchemaVersion,
+    Code, NewSchema, Page, SchemaDiff, SchemaDiffQuery, SchemaQuery, SchemaSettings, SchemaSubject,
+    SchemaVersion,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{Method, StatusCode};
@@ -70,12 +71,7 @@ async fn version_of(cx: &ApiContext, name: String, found: &Value) -> ApiResult<S
 }
 
 /// Lists the subjects that the caller can describe, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/schemas",
-    params(PageQuery),
-    responses((status = 200, body = Page<SchemaSubject>))
-)]
+#[route(get, "/schemas")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -96,12 +92,7 @@ async fn list(
 }
 
 /// Returns a version of a subject.
-#[utoipa::path(
-    get,
-    path = "/schemas/{name}",
-    params(("name" = String, Path, description = "The subject's name."), SchemaQuery),
-    responses((status = 200, body = SchemaVersion))
-)]
+#[route(get, "/schemas/{name}", name = "The subject's name.")]
 async fn show(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -118,12 +109,7 @@ async fn find(cx: &ApiContext, name: &str, version: Option<u32>) -> ApiResult<Sc
 }
 
 /// Compares two versions of a subject line by line.
-#[utoipa::path(
-    get,
-    path = "/schemas/{name}/diff",
-    params(("name" = String, Path, description = "The subject's name."), SchemaDiffQuery),
-    responses((status = 200, body = SchemaDiff))
-)]
+#[route(get, "/schemas/{name}/diff", name = "The subject's name.", body = SchemaDiff)]
 async fn compare(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -142,13 +128,7 @@ async fn compare(
 }
 
 /// Registers a schema as the next version of a subject, unless the subject already has it.
-#[utoipa::path(
-    post,
-    path = "/schemas/{name}",
-    params(("name" = String, Path, description = "The subject's name.")),
-    request_body = NewSchema,
-    responses((status = 200, body = SchemaVersion))
-)]
+#[route(post, "/schemas/{name}", name = "The subject's name.")]
 async fn register(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -161,12 +141,11 @@ async fn register(
 }
 
 /// Changes the settings of a subject.
-#[utoipa::path(
+#[route(
     patch,
-    path = "/schemas/{name}",
-    params(("name" = String, Path, description = "The subject's name.")),
-    request_body = SchemaSettings,
-    responses((status = 204, description = "The settings were changed."))
+    "/schemas/{name}",
+    name = "The subject's name.",
+    description = "The settings were changed."
 )]
 async fn configure(
     cx: ApiContext,
@@ -178,11 +157,11 @@ async fn configure(
 }
 
 /// Deletes a subject or one version. The schemas stay available by id, for stored records.
-#[utoipa::path(
+#[route(
     delete,
-    path = "/schemas/{name}",
-    params(("name" = String, Path, description = "The subject's name."), SchemaQuery),
-    responses((status = 204, description = "The versions were deleted."))
+    "/schemas/{name}",
+    name = "The subject's name.",
+    description = "The versions were deleted."
 )]
 async fn remove(
     cx: ApiContext,

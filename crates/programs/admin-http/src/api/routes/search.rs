@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use admin_api::{LIMIT, SEARCH_LIMIT_MAX, Search, SearchMatch, SearchProgress, SearchResults};
+use admin_macros::route;
 use axum::extract::Path;
 use axum::response::Response;
 use broker_api::{Message, RecordFilter, RequestError, SearchPage, SearchRequest};
@@ -286,13 +287,7 @@ pub(super) fn authorize(cx: &ApiContext, name: &str, request: &Search) -> ApiRes
 /// Executes one step of a search in a stream or view, which reads for less than half a second. Repeat
 /// the request with `after` until `next` is `null`, also if a step finds nothing. The search reads the
 /// committed records from the oldest on, up to the end that each partition has when it is first read.
-#[utoipa::path(
-    post,
-    path = "/streams/{name}/search",
-    params(("name" = String, Path, description = "The stream's name.")),
-    request_body = Search,
-    responses((status = 200, body = SearchResults))
-)]
+#[route(post, "/streams/{name}/search", body = SearchResults)]
 async fn search(
     cx: ApiContext,
     Path(name): Path<String>,

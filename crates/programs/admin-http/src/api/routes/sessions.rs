@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use admin_api::{PageQuery, Session, SessionFilter, SortQuery, SortedPage};
+use admin_api::{Session, SessionFilter, SortQuery, SortedPage};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -25,12 +26,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the sessions, ordered by id. `match` applies to the client id.
-#[utoipa::path(
-    get,
-    path = "/sessions",
-    params(PageQuery, SortQuery, SessionFilter),
-    responses((status = 200, body = SortedPage<Session>))
-)]
+#[route(get, "/sessions")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<SessionFilter, SortQuery>,
@@ -136,11 +132,11 @@ fn page(
 }
 
 /// Deletes a session and its pending messages, and disconnects its client.
-#[utoipa::path(
+#[route(
     delete,
-    path = "/sessions/{id}",
+    "/sessions/{id}",
     params(("id" = u64, Path, description = "The session's id.")),
-    responses((status = 204, description = "The session was deleted, or is deleted when its connection has closed."))
+    description = "The session was deleted, or is deleted when its connection has closed."
 )]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;

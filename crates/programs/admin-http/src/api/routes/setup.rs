@@ -1,6 +1,7 @@
 //! `/setup`: creates the first user on a running server.
 
 use admin_api::{Code, FirstUser, User};
+use admin_macros::route;
 use axum::Json;
 use axum::http::StatusCode;
 use broker::Change;
@@ -18,12 +19,7 @@ pub(super) fn routes() -> Routes {
 /// Creates the first user, with the role `admin`. The request needs no credentials, but it must
 /// come from the server's machine, and no user may exist. Afterwards, every request of the admin
 /// API needs credentials.
-#[utoipa::path(
-    post,
-    path = "/setup",
-    request_body = FirstUser,
-    responses((status = 201, body = User))
-)]
+#[route(post, "/setup", status = 201)]
 async fn create(
     cx: ApiContext,
     Body(FirstUser { user, password }): Body<FirstUser>,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use admin_api::{Code, LoginStatus, OidcCallback, OidcRedirect};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::State;
 use axum::http::request::Parts;
@@ -29,7 +30,7 @@ pub(super) fn routes() -> Routes {
 
 /// Begins a single sign-on: sets a cookie, and returns the login page of the OpenID provider. The
 /// `Origin` header selects one of `oidc.redirect_urls`. No authentication is required.
-#[utoipa::path(post, path = "/login/oidc", responses((status = 200, body = OidcRedirect)))]
+#[route(post, "/login/oidc", body = OidcRedirect)]
 async fn begin(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<Response> {
     let (services, peer) = admit(&status, &parts)?;
     let secret = random_secret().map_err(|_| HttpError::unexpected_reply())?;
@@ -41,12 +42,7 @@ async fn begin(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResu
 }
 
 /// Completes a single sign-on with the provider's response, and starts a login session.
-#[utoipa::path(
-    post,
-    path = "/login/oidc/callback",
-    request_body = OidcCallback,
-    responses((status = 200, body = LoginStatus))
-)]
+#[route(post, "/login/oidc/callback", body = LoginStatus)]
 async fn finish(
     State(status): State<Arc<ServerStatus>>,
     parts: Parts,

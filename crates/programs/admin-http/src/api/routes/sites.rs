@@ -1,8 +1,7 @@
 //! `/sites`: the sites that synchronize with this hub, and this server itself if it is a site.
 
-use admin_api::{
-    Code, Page, PageQuery, PutSiteGroup, Site, SiteFilter, SiteGroup, SortQuery, SortedPage,
-};
+use admin_api::{Code, Page, PutSiteGroup, Site, SiteFilter, SiteGroup, SortQuery, SortedPage};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -53,12 +52,7 @@ async fn all(cx: &ApiContext) -> ApiResult<Vec<Site>> {
 }
 
 /// Lists the sites. `sort=-state` begins with the offline and the failing ones.
-#[utoipa::path(
-    get,
-    path = "/sites",
-    params(PageQuery, SortQuery, SiteFilter),
-    responses((status = 200, body = SortedPage<Site>))
-)]
+#[route(get, "/sites")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<SiteFilter, SortQuery>,
@@ -77,12 +71,7 @@ async fn list(
 }
 
 /// Returns a site.
-#[utoipa::path(
-    get,
-    path = "/sites/{name}",
-    params(("name" = String, Path, description = "The site's name.")),
-    responses((status = 200, body = Site))
-)]
+#[route(get, "/sites/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Site>> {
     find(&cx, &name).await.map(Json)
 }
@@ -93,12 +82,7 @@ pub(super) async fn find(cx: &ApiContext, name: &str) -> ApiResult<Site> {
 }
 
 /// Makes the hub forget an offline site and its position. The site's records stay.
-#[utoipa::path(
-    delete,
-    path = "/sites/{name}",
-    params(("name" = String, Path, description = "The site's name.")),
-    responses((status = 204, description = "The site was deleted."))
-)]
+#[route(delete, "/sites/{name}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let hub = &cx.require_alter(AREA)?.running.replication.hub;
     hub.remove(cx.broker().tenant(), &name).await.map_err(|error| match error {
@@ -112,12 +96,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 }
 
 /// Lists the groups of sites with their settings.
-#[utoipa::path(
-    get,
-    path = "/site-groups",
-    params(PageQuery),
-    responses((status = 200, body = Page<SiteGroup>))
-)]
+#[route(get, "/site-groups")]
 async fn groups(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<SiteGroup>>> {
     let hub = &cx.require_describe(AREA)?.running.replication.hub;
     let groups = hub.groups(cx.broker().tenant()).await.map_err(|error| unavailable(&error))?;
@@ -125,13 +104,7 @@ async fn groups(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<
 }
 
 /// Replaces the settings of a group of sites. An offline site gets them when it returns.
-#[utoipa::path(
-    put,
-    path = "/site-groups/{name}",
-    params(("name" = String, Path, description = "The group's name.")),
-    request_body = PutSiteGroup,
-    responses((status = 204, description = "The settings were stored."))
-)]
+#[route(put, "/site-groups/{name}", description = "The settings were stored.")]
 async fn put_group(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -146,12 +119,7 @@ async fn put_group(
 }
 
 /// Deletes a group. Its sites get the settings of another matching group, or those of their own files.
-#[utoipa::path(
-    delete,
-    path = "/site-groups/{name}",
-    params(("name" = String, Path, description = "The group's name.")),
-    responses((status = 204, description = "The group was deleted."))
-)]
+#[route(delete, "/site-groups/{name}")]
 async fn delete_group(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     change_group(&cx, name, None).await
 }

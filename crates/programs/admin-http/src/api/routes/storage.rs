@@ -1,6 +1,7 @@
 //! `/storage`: statistics of the storage engine and the memory budget, damage, and the clock.
 
-use admin_api::{Code, Damage, Page, PageQuery, Storage};
+use admin_api::{Code, Damage, Page, Storage};
+use admin_macros::route;
 use axum::Json;
 use axum::http::StatusCode;
 use model::budget::MemoryClass;
@@ -19,7 +20,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Returns the health and statistics of the storage engine.
-#[utoipa::path(get, path = "/storage", responses((status = 200, body = Storage)))]
+#[route(get, "/storage")]
 async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
     let services = cx.require_describe("storage")?;
     let stats = services.storage.stats();
@@ -68,12 +69,7 @@ pub(super) fn health_name(health: &Health) -> &'static str {
 }
 
 /// Lists the damage that has been found and not cleared, oldest first. `match` applies to the file.
-#[utoipa::path(
-    get,
-    path = "/storage/damage",
-    params(PageQuery),
-    responses((status = 200, body = Page<Damage>))
-)]
+#[route(get, "/storage/damage")]
 async fn list_damage(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -106,11 +102,7 @@ async fn list_damage(
 
 /// Empties the list of damage, which clears the `storage_damage` alarm, and deletes the quarantined
 /// files.
-#[utoipa::path(
-    delete,
-    path = "/storage/damage",
-    responses((status = 204, description = "The list is empty."))
-)]
+#[route(delete, "/storage/damage", description = "The list is empty.")]
 async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
     let engine = cx.require_alter("storage")?.engine.clone();
     let cleared = tokio::task::spawn_blocking(move || engine.clear_damage()).await;
@@ -124,11 +116,7 @@ async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
 
 /// Accepts an implausible system clock before its grace period ends, which clears the `clock`
 /// alarm. Messages and committed offsets that have expired by that clock are then deleted.
-#[utoipa::path(
-    post,
-    path = "/storage/clock/accept",
-    responses((status = 204, description = "The server uses the system clock."))
-)]
+#[route(post, "/storage/clock/accept", description = "The server uses the system clock.")]
 async fn accept_clock(cx: ApiContext) -> ApiResult<StatusCode> {
     cx.require_alter("storage")?.engine.accept_clock();
     cx.audit_server("accept the system clock".to_owned())?;

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use admin_api::{DiskUsage, LargestSubjects, Search, SubjectSize};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use storage::Bounds;
@@ -36,7 +37,7 @@ fn replicas(cx: &ApiContext, totals: &Totals) -> f64 {
 }
 
 /// Divides the size of the storage files by their contents.
-#[utoipa::path(get, path = "/storage/usage", responses((status = 200, body = DiskUsage)))]
+#[route(get, "/storage/usage")]
 async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
     let totals = totals::current(cx.status(), cx.require_describe("storage")?).await;
     let (mut streams, mut queues, mut pinned) = (0, 0, 0);
@@ -84,13 +85,7 @@ fn ranges(partitions: &[Bounds]) -> Vec<(u32, (u64, u64))> {
 
 /// Returns the largest subjects of a stream, from evenly spaced samples of its records. It requires the
 /// permission to consume the stream.
-#[utoipa::path(
-    get,
-    path = "/streams/{name}/subjects",
-    tag = "streams",
-    params(("name" = String, Path, description = "The stream's name.")),
-    responses((status = 200, body = LargestSubjects))
-)]
+#[route(get, "/streams/{name}/subjects", tag = "streams")]
 async fn subjects(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<LargestSubjects>> {
     let request = Search { limit: Some(SAMPLE_RECORDS), ..Search::default() };
     authorize(&cx, &name, &request)?;

@@ -3,9 +3,10 @@
 use std::ops::RangeInclusive;
 
 use admin_api::{
-    Cleanup, Code, Discard, Durability, PageQuery, Partition, Purged, Retention, RetentionPolicy,
-    SortQuery, SortedPage, Stream, StreamPurge, StreamSpec, ViewSpec,
+    Cleanup, Code, Discard, Durability, Partition, Purged, Retention, RetentionPolicy, SortQuery,
+    SortedPage, Stream, StreamPurge, StreamSpec, ViewSpec,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -37,12 +38,7 @@ pub(super) fn named(name: &str) -> StreamRef {
 }
 
 /// Lists the streams and views that the caller can see, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/streams",
-    params(PageQuery, SortQuery),
-    responses((status = 200, body = SortedPage<Stream>))
-)]
+#[route(get, "/streams")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<NoFilter, SortQuery>,
@@ -76,12 +72,7 @@ const FIELDS: Fields<Stream> = Fields {
 };
 
 /// Returns a stream or view with its partitions.
-#[utoipa::path(
-    get,
-    path = "/streams/{name}",
-    params(("name" = String, Path, description = "The stream's name.")),
-    responses((status = 200, body = Stream))
-)]
+#[route(get, "/streams/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stream>> {
     find(&cx, &name).map(|stream| Json(view(&stream, true)))
 }
@@ -153,13 +144,7 @@ pub(super) fn check_message_size(cx: &ApiContext, bytes: Option<u64>) -> ApiResu
 }
 
 /// Creates a stream.
-#[utoipa::path(
-    put,
-    path = "/streams/{name}",
-    params(("name" = String, Path, description = "The stream's name.")),
-    request_body = StreamSpec,
-    responses((status = 201, body = Stream))
-)]
+#[route(put, "/streams/{name}", status = 201)]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -189,13 +174,7 @@ async fn put(
 
 /// Creates a view that presents the stored records of the subjects of a filter as a stream. It is
 /// listed, read and deleted like a stream.
-#[utoipa::path(
-    put,
-    path = "/views/{name}",
-    params(("name" = String, Path, description = "The view's name.")),
-    request_body = ViewSpec,
-    responses((status = 201, body = Stream))
-)]
+#[route(put, "/views/{name}", status = 201)]
 async fn put_view(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -209,13 +188,7 @@ async fn put_view(
 
 /// Changes the retention settings of a stream. Omitted fields are unchanged, and `null` removes a
 /// limit.
-#[utoipa::path(
-    patch,
-    path = "/streams/{name}",
-    params(("name" = String, Path, description = "The stream's name.")),
-    request_body = Retention,
-    responses((status = 200, body = Stream))
-)]
+#[route(patch, "/streams/{name}", request_body = Retention)]
 async fn patch(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -246,12 +219,7 @@ async fn patch(
 }
 
 /// Deletes a stream and its records.
-#[utoipa::path(
-    delete,
-    path = "/streams/{name}",
-    params(("name" = String, Path, description = "The stream's name.")),
-    responses((status = 204, description = "The stream was deleted."))
-)]
+#[route(delete, "/streams/{name}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let deleted = cx.request(Request::Stream(StreamRequest::Delete(named(&name)))).await;
     deleted.map_err(|error| error.for_resource("stream", &name))?;
@@ -260,13 +228,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 
 /// Permanently deletes records of a stream. Without `filter`, queues and sessions also give up the
 /// records in lost objects, if the caller has the grant `allow alter admin storage`.
-#[utoipa::path(
-    post,
-    path = "/streams/{name}/purge",
-    params(("name" = String, Path, description = "The stream's name.")),
-    request_body = StreamPurge,
-    responses((status = 200, body = Purged))
-)]
+#[route(post, "/streams/{name}/purge")]
 async fn purge(
     cx: ApiContext,
     Path(name): Path<String>,

@@ -4,6 +4,7 @@
 use admin_api::{
     LIMIT, SubjectDetail, SubjectName, SubjectQuery, SubjectRecordQuery, SubjectRecords,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::response::Response;
 use broker_api::RequestError;
@@ -58,12 +59,7 @@ fn names(services: &Services, subject: &Subject) -> Vec<SubjectName> {
 
 /// Returns the name of a subject in each protocol, and where its messages are stored. The subject
 /// need not have any messages.
-#[utoipa::path(
-    get,
-    path = "/subject",
-    params(SubjectQuery),
-    responses((status = 200, body = SubjectDetail))
-)]
+#[route(get, "/subject")]
 async fn show(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<SubjectQuery>,
@@ -90,12 +86,7 @@ async fn show(
 }
 
 /// Reads the records of one subject from one partition, by offset, by time or from the end.
-#[utoipa::path(
-    get,
-    path = "/subject/records",
-    params(SubjectRecordQuery),
-    responses((status = 200, body = SubjectRecords))
-)]
+#[route(get, "/subject/records", body = SubjectRecords)]
 async fn records(
     cx: ApiContext,
     PlainQuery(request): PlainQuery<SubjectRecordQuery>,

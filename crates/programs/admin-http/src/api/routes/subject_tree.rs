@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use admin_api::{LatestValue, Page, PageQuery, SubjectNode, SubjectTreeFilter};
+use admin_api::{LatestValue, Page, SubjectNode, SubjectTreeFilter};
+use admin_macros::route;
 use axum::Json;
 use broker_api::Message;
 use bytes::Bytes;
@@ -39,12 +40,7 @@ pub(super) fn routes() -> Routes {
 /// Lists the children of a node in the tree of the subjects that have stored records or a retained
 /// message. Subjects that the caller cannot subscribe to are left out. `match` applies to the
 /// level, and a page has at most 1,000 nodes.
-#[utoipa::path(
-    get,
-    path = "/subject-tree",
-    params(PageQuery, SubjectTreeFilter),
-    responses((status = 200, body = Page<SubjectNode>))
-)]
+#[route(get, "/subject-tree")]
 async fn children(
     cx: ApiContext,
     request: ListQuery<SubjectTreeFilter>,

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use admin_api::{Message, Page, PageQuery, Subject, SubjectFilter};
+use admin_api::{Message, Page, Subject, SubjectFilter};
+use admin_macros::route;
 use axum::Json;
 use axum::response::Response;
 use broker::{Fields, Page as BrokerPage};
@@ -91,12 +92,7 @@ fn scan_page(cx: &ApiContext, paginator: &Paginator, filter: &Filter) -> ApiResu
 }
 
 /// Lists the subjects that have visible records, in order, with one item per partition.
-#[utoipa::path(
-    get,
-    path = "/subjects",
-    params(PageQuery, SubjectFilter),
-    responses((status = 200, body = Page<Subject>))
-)]
+#[route(get, "/subjects")]
 async fn subjects(
     cx: ApiContext,
     request: ListQuery<SubjectFilter>,
@@ -107,13 +103,7 @@ async fn subjects(
 }
 
 /// Lists the retained messages, ordered by subject.
-#[utoipa::path(
-    get,
-    path = "/retained",
-    tag = "messages",
-    params(PageQuery, SubjectFilter),
-    responses((status = 200, body = Page<Message>))
-)]
+#[route(get, "/retained", tag = "messages", body = Page<Message>)]
 async fn retained(cx: ApiContext, request: ListQuery<SubjectFilter>) -> ApiResult<Response> {
     let mut paginator = Paginator::of(request.page)?;
     let filter = requested_filter(&request.filter)?;

@@ -1,6 +1,7 @@
 //! `/subscriptions`: those of connections first, then the durable ones of sessions.
 
-use admin_api::{Page, PageQuery, Subscription, SubscriptionFilter};
+use admin_api::{Page, Subscription, SubscriptionFilter};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -126,12 +127,7 @@ impl PageBuilder<'_> {
 }
 
 /// Lists the subscriptions. `match` applies to the text of the filter.
-#[utoipa::path(
-    get,
-    path = "/subscriptions",
-    params(PageQuery, SubscriptionFilter),
-    responses((status = 200, body = Page<Subscription>))
-)]
+#[route(get, "/subscriptions")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<SubscriptionFilter>,
@@ -187,12 +183,7 @@ async fn list(
 
 /// Deletes a durable subscription and its pending messages. Other subscriptions end only with their
 /// connection.
-#[utoipa::path(
-    delete,
-    path = "/subscriptions/{id}",
-    params(("id" = String, Path, description = "The subscription's id, its `/` written as `%2F`.")),
-    responses((status = 204, description = "The subscription was deleted."))
-)]
+#[route(delete, "/subscriptions/{id}", id = "The subscription's id, its `/` written as `%2F`.")]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     let none = || HttpError::not_found("subscription", &id);

@@ -3,6 +3,7 @@
 use admin_api::{
     EventCount, MessageStats, QueueType, TenantSettings, TenantTraffic, UnroutableKey,
 };
+use admin_macros::route;
 use axum::Json;
 use broker_api::MessageMeter;
 use model::record::Address;
@@ -47,7 +48,7 @@ pub(super) fn unroutable_keys(cx: &ApiContext) -> Vec<UnroutableKey> {
 }
 
 /// Returns the settings of the selected tenant.
-#[utoipa::path(get, path = "/tenant/settings", responses((status = 200, body = TenantSettings)))]
+#[route(get, "/tenant/settings")]
 async fn settings(cx: ApiContext) -> Json<TenantSettings> {
     let broker_api::TenantSettings { description, tags, default_queue_type } =
         cx.broker().settings();
@@ -60,12 +61,7 @@ async fn settings(cx: ApiContext) -> Json<TenantSettings> {
 }
 
 /// Replaces the settings of the selected tenant. Existing queues keep their types.
-#[utoipa::path(
-    put,
-    path = "/tenant/settings",
-    request_body = TenantSettings,
-    responses((status = 200, body = TenantSettings))
-)]
+#[route(put, "/tenant/settings")]
 async fn put_settings(
     cx: ApiContext,
     Body(to): Body<TenantSettings>,
@@ -94,12 +90,7 @@ async fn put_settings(
 
 /// Returns the number of messages in the queues of the selected tenant, and the counts of their
 /// publishes and deliveries.
-#[utoipa::path(
-    get,
-    path = "/tenant/traffic",
-    tag = "queues",
-    responses((status = 200, body = TenantTraffic))
-)]
+#[route(get, "/tenant/traffic", tag = "queues")]
 async fn traffic(cx: ApiContext) -> ApiResult<Json<TenantTraffic>> {
     cx.require_describe("metrics")?;
     let (depths, meters) = (cx.broker().queue_depths(0), cx.broker().meters());

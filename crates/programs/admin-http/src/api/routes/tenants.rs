@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use admin_api::{Code, Page, PageQuery, Tenant, TenantQuery};
+use admin_api::{Code, Page, Tenant, TenantQuery};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -29,12 +30,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the tenants, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/tenants",
-    params(PageQuery),
-    responses((status = 200, body = Page<Tenant>))
-)]
+#[route(get, "/tenants")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Tenant>>> {
     let tenants = &cx.require_describe(AREA)?.tenants;
     let paginator = Paginator::of(request.page)?;
@@ -112,12 +108,7 @@ async fn change(
 }
 
 /// Creates a tenant if it does not exist.
-#[utoipa::path(
-    put,
-    path = "/tenants/{name}",
-    params(("name" = String, Path, description = "The tenant's name."), TenantQuery),
-    responses((status = 200, body = Tenant))
-)]
+#[route(put, "/tenants/{name}")]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -153,12 +144,7 @@ async fn put(
 }
 
 /// Deletes a tenant that has no users, with all its data, and closes its connections.
-#[utoipa::path(
-    delete,
-    path = "/tenants/{name}",
-    params(("name" = String, Path, description = "The tenant's name.")),
-    responses((status = 204, description = "The tenant was deleted."))
-)]
+#[route(delete, "/tenants/{name}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (grantee, removed) = (Grantee::Tenant(name.clone()), name.clone());
     let rules = cx.services()?.running.rules.clone();

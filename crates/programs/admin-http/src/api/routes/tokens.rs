@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use admin_api::{Code, CreatedToken, NewToken, Page, PageQuery, Token};
+use admin_api::{Code, CreatedToken, NewToken, Page, Token};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -39,12 +40,7 @@ fn view(user: &str, credential: &Credential) -> Option<Token> {
 }
 
 /// Lists the caller's tokens, or all tokens by user if the caller can describe users.
-#[utoipa::path(
-    get,
-    path = "/tokens",
-    params(PageQuery),
-    responses((status = 200, body = Page<Token>))
-)]
+#[route(get, "/tokens")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Token>>> {
     let policy = cx.services()?.broker.policy();
     let paginator = Paginator::of(request.page)?;
@@ -69,12 +65,7 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Creates a token for the caller. The request must be authenticated with a password.
-#[utoipa::path(
-    post,
-    path = "/tokens",
-    request_body = NewToken,
-    responses((status = 201, body = CreatedToken))
-)]
+#[route(post, "/tokens", status = 201)]
 async fn create(
     cx: ApiContext,
     Body(request): Body<NewToken>,
@@ -118,12 +109,7 @@ async fn create(
 }
 
 /// Deletes a token. Deleting another user's token requires the permission to alter users.
-#[utoipa::path(
-    delete,
-    path = "/tokens/{id}",
-    params(("id" = String, Path, description = "The token's id.")),
-    responses((status = 204, description = "The token was deleted."))
-)]
+#[route(delete, "/tokens/{id}")]
 async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let policy = cx.services()?.broker.policy();
     let find = |user: &Arc<security::User>| {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::{TRACE_SECONDS, TRACE_SECONDS_MAX, TraceEvent, TraceQuery};
+use admin_macros::route;
 use axum::response::Response;
 use broker_api::{Notice, ShardId};
 use bytes::Bytes;
@@ -26,12 +27,7 @@ pub(super) fn routes() -> Routes {
 
 /// Traces a client or a filter. Streams one line of JSON per request, error and delivery until the
 /// time is over or the caller disconnects. Empty lines are heartbeats. Payloads are omitted.
-#[utoipa::path(
-    get,
-    path = "/trace",
-    params(TraceQuery),
-    responses((status = 200, body = TraceEvent, content_type = "application/x-ndjson"))
-)]
+#[route(get, "/trace", body = TraceEvent, content_type = "application/x-ndjson")]
 async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> ApiResult<Response> {
     let services = cx.require_describe(AREA)?;
     cx.reserve_events()?;

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::{Code, Page, PageQuery, Transaction, TransactionPartition};
+use admin_api::{Code, Page, Transaction, TransactionPartition};
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use broker_api::{CoordinatorCommand, Reply, Request, ServiceRequest, TransactionStatus};
@@ -75,12 +76,7 @@ fn view(status: TransactionStatus) -> Transaction {
 }
 
 /// Lists the transactional ids and their latest transactions, ordered by id.
-#[utoipa::path(
-    get,
-    path = "/transactions",
-    params(PageQuery),
-    responses((status = 200, body = Page<Transaction>))
-)]
+#[route(get, "/transactions")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Transaction>>> {
     let paginator = Paginator::of(request.page)?;
     let all = call_coordinator(&cx, group_admin()?.describe_transactions("")).await?;
@@ -88,23 +84,13 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
 }
 
 /// Returns a transactional id, its latest transaction and the partitions of that transaction.
-#[utoipa::path(
-    get,
-    path = "/transactions/{id}",
-    params(("id" = String, Path, description = "The transactional id.")),
-    responses((status = 200, body = Transaction))
-)]
+#[route(get, "/transactions/{id}", id = "The transactional id.")]
 async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Transaction>> {
     call_for_one(&cx, group_admin()?.describe_transactions(&id)).await.map(Json)
 }
 
 /// Aborts an open transaction. Its producer cannot commit it afterwards.
-#[utoipa::path(
-    post,
-    path = "/transactions/{id}/abort",
-    params(("id" = String, Path, description = "The transactional id.")),
-    responses((status = 200, body = Transaction))
-)]
+#[route(post, "/transactions/{id}/abort", id = "The transactional id.")]
 async fn abort(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Transaction>> {
     call_for_one(&cx, group_admin()?.abort_transaction(&id)).await.map(Json)
 }

@@ -1,6 +1,7 @@
 //! `/usage`: the traffic and the stored bytes of each tenant.
 
-use admin_api::{Page, PageQuery, TenantUsage};
+use admin_api::{Page, TenantUsage};
+use admin_macros::route;
 use axum::Json;
 #[cfg(feature = "standard")]
 use node::cluster::messages::{AdminRequest, receive};
@@ -16,12 +17,7 @@ pub(super) fn routes() -> Routes {
 
 /// Lists the traffic and the stored bytes of each tenant, ordered by name. The default tenant has
 /// an empty name. With a `Tenant` header, only that tenant is listed.
-#[utoipa::path(
-    get,
-    path = "/usage",
-    params(PageQuery),
-    responses((status = 200, body = Page<TenantUsage>))
-)]
+#[route(get, "/usage")]
 async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<TenantUsage>>> {
     cx.require_describe("usage")?;
     let (paginator, all) = (Paginator::of(request.page)?, of_all_tenants(&cx).await?);

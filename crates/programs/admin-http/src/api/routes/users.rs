@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use admin_api::{
     CreatedAccessKey, CreatedUsers, GeneratedSecret, GrantChanges, NewPassword, NewPasswordHash,
-    NewUser, NewUserResult, NewUsers, PageQuery, SortQuery, SortedPage, User, UserFilter,
-    UserOptions, UserSpec,
+    NewUser, NewUserResult, NewUsers, SortQuery, SortedPage, User, UserFilter, UserOptions,
+    UserSpec,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -59,12 +60,7 @@ fn access_key_of(credential: &Credential) -> Option<String> {
 }
 
 /// Lists the users, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/users",
-    params(PageQuery, SortQuery, UserFilter),
-    responses((status = 200, body = SortedPage<User>))
-)]
+#[route(get, "/users")]
 async fn list(
     cx: ApiContext,
     request: ListQuery<UserFilter, SortQuery>,
@@ -88,12 +84,7 @@ async fn list(
 }
 
 /// Returns a user.
-#[utoipa::path(
-    get,
-    path = "/users/{name}",
-    params(("name" = String, Path, description = "The user's name.")),
-    responses((status = 200, body = User))
-)]
+#[route(get, "/users/{name}")]
 async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<User>> {
     let policy = cx.describe_policy(AREA)?;
     let user = policy.user(&name).ok_or_else(|| HttpError::not_found("user", &name))?;
@@ -102,13 +93,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<User>>
 
 /// Creates or replaces a user, keeping its password and tokens. The change also applies to
 /// connected clients.
-#[utoipa::path(
-    put,
-    path = "/users/{name}",
-    params(("name" = String, Path, description = "The user's name."), UserOptions),
-    request_body = UserSpec,
-    responses((status = 200, body = User))
-)]
+#[route(put, "/users/{name}")]
 async fn put(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -156,12 +141,7 @@ fn check_membership(
 }
 
 /// Creates many users in one write. Existing users are skipped, so the request can be repeated.
-#[utoipa::path(
-    post,
-    path = "/users",
-    request_body = NewUsers,
-    responses((status = 200, body = CreatedUsers))
-)]
+#[route(post, "/users")]
 async fn create_many(
     cx: ApiContext,
     Body(NewUsers { tenant, roles, mut users }): Body<NewUsers>,
@@ -235,12 +215,7 @@ fn new_secret() -> ApiResult<String> {
 }
 
 /// Deletes a user and closes its connections.
-#[utoipa::path(
-    delete,
-    path = "/users/{name}",
-    params(("name" = String, Path, description = "The user's name.")),
-    responses((status = 204, description = "The user was deleted."))
-)]
+#[route(delete, "/users/{name}")]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
     change(&cx, Change::RemoveUser(name)).await?;
@@ -248,13 +223,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 }
 
 /// Replaces a user's password for all protocols.
-#[utoipa::path(
-    put,
-    path = "/users/{name}/password",
-    params(("name" = String, Path, description = "The user's name.")),
-    request_body = NewPassword,
-    responses((status = 204, description = "The password was set."))
-)]
+#[route(put, "/users/{name}/password", description = "The password was set.")]
 async fn set_password(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -272,12 +241,7 @@ async fn set_password(
 
 /// Replaces a user's password with a generated secret, which is verified quickly and is never
 /// throttled. Only this response contains the secret.
-#[utoipa::path(
-    post,
-    path = "/users/{name}/secret",
-    params(("name" = String, Path, description = "The user's name.")),
-    responses((status = 201, body = GeneratedSecret))
-)]
+#[route(post, "/users/{name}/secret", status = 201)]
 async fn generate_secret(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -289,13 +253,7 @@ async fn generate_secret(
 
 /// Replaces a user's password with a hash from another system, which the server replaces after the
 /// first login. SCRAM works from then on. An empty hash removes the password.
-#[utoipa::path(
-    put,
-    path = "/users/{name}/password-hash",
-    params(("name" = String, Path, description = "The user's name.")),
-    request_body = NewPasswordHash,
-    responses((status = 204, description = "The password was set."))
-)]
+#[route(put, "/users/{name}/password-hash", description = "The password was set.")]
 async fn set_password_hash(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -311,13 +269,7 @@ async fn set_password_hash(
 }
 
 /// Removes and adds grants of a user in one step. The other grants are kept.
-#[utoipa::path(
-    post,
-    path = "/users/{name}/grants",
-    params(("name" = String, Path, description = "The user's name.")),
-    request_body = GrantChanges,
-    responses((status = 204, description = "The grants were changed."))
-)]
+#[route(post, "/users/{name}/grants", description = "The grants were changed.")]
 async fn change_grants(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -330,12 +282,7 @@ async fn change_grants(
 }
 
 /// Creates an access key for a user. Only this response contains the secret.
-#[utoipa::path(
-    post,
-    path = "/users/{name}/access-keys",
-    params(("name" = String, Path, description = "The user's name.")),
-    responses((status = 201, body = CreatedAccessKey))
-)]
+#[route(post, "/users/{name}/access-keys", status = 201)]
 async fn create_access_key(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -353,15 +300,7 @@ async fn create_access_key(
 }
 
 /// Deletes an access key and closes the connections that have used it.
-#[utoipa::path(
-    delete,
-    path = "/users/{name}/access-keys/{key}",
-    params(
-        ("name" = String, Path, description = "The user's name."),
-        ("key" = String, Path, description = "The name of the access key.")
-    ),
-    responses((status = 204, description = "The access key was deleted."))
-)]
+#[route(delete, "/users/{name}/access-keys/{key}", key = "The name of the access key.")]
 async fn remove_access_key(
     cx: ApiContext,
     Path((name, key)): Path<(String, String)>,

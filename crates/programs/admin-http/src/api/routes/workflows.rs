@@ -2,9 +2,10 @@
 //! authorizes every operation.
 
 use admin_api::{
-    NewWorkflowRun, Page, PageQuery, RunFilter, RunInput, RunRetry, RunStepData, WaitQuery,
-    Workflow, WorkflowRun,
+    NewWorkflowRun, Page, RunFilter, RunInput, RunRetry, RunStepData, WaitQuery, Workflow,
+    WorkflowRun,
 };
+use admin_macros::route;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
@@ -27,12 +28,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the workflows that the caller can describe, ordered by name.
-#[utoipa::path(
-    get,
-    path = "/agent-workflows",
-    params(PageQuery),
-    responses((status = 200, body = Page<Workflow>))
-)]
+#[route(get, "/agent-workflows")]
 async fn list_workflows(
     cx: ApiContext,
     request: ListQuery<NoFilter>,
@@ -43,36 +39,21 @@ async fn list_workflows(
 }
 
 /// Creates or replaces a workflow.
-#[utoipa::path(
-    post,
-    path = "/agent-workflows",
-    request_body = Workflow,
-    responses((status = 200, body = Workflow))
-)]
+#[route(post, "/agent-workflows")]
 async fn put_workflow(cx: ApiContext, Body(new): Body<Workflow>) -> ApiResult<Json<Workflow>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.put_workflow(&caller, new).await)
 }
 
 /// Returns a workflow.
-#[utoipa::path(
-    get,
-    path = "/agent-workflows/{name}",
-    params(("name" = String, Path, description = "The name.")),
-    responses((status = 200, body = Workflow))
-)]
+#[route(get, "/agent-workflows/{name}")]
 async fn show_workflow(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Workflow>> {
     let (agents, caller) = open(&cx).await?;
     respond(&cx, agents.workflow(&caller, &name))
 }
 
 /// Deletes a workflow. Its runs continue.
-#[utoipa::path(
-    delete,
-    path = "/agent-workflows/{name}",
-    params(("name" = String, Path, description = "The name.")),
-    responses((status = 204, description = "It was removed."))
-)]
+#[route(delete, "/agent-workflows/{name}")]
 async fn delete_workflow(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let (agents, caller) = open(&cx).await?;
     let removal = agents.delete_workflow(&caller, &name);
@@ -81,13 +62,7 @@ async fn delete_workflow(cx: ApiContext, Path(name): Path<String>) -> ApiResult<
 
 /// Starts a run, whose steps have the caller's permissions. The headers `Idempotency-Key` and
 /// `traceparent` can replace those fields.
-#[utoipa::path(
-    post,
-    path = "/agent-workflows/{name}/runs",
-    params(("name" = String, Path, description = "The name.")),
-    request_body = NewWorkflowRun,
-    responses((status = 200, body = WorkflowRun))
-)]
+#[route(post, "/agent-workflows/{name}/runs")]
 async fn start_run(
     cx: ApiContext,
     Path(name): Path<String>,
@@ -101,12 +76,7 @@ async fn start_run(
 }
 
 /// Lists the runs that the caller can read, newest first. `match` applies to the workflow's name.
-#[utoipa::path(
-    get,
-    path = "/agent-runs",
-    params(PageQuery, RunFilter),
-    responses((status = 200, body = Page<WorkflowRun>))
-)]
+#[route(get, "/agent-runs")]
 async fn list_runs(
     cx: ApiContext,
     request: ListQuery<RunFilter>,
@@ -122,12 +92,7 @@ async fn list_runs(
 }
 
 /// Returns a run with its steps, its input and its output.
-#[utoipa::path(
-    get,
-    path = "/agent-runs/{id}",
-    params(("id" = String, Path, description = "The id."), WaitQuery),
-    responses((status = 200, body = WorkflowRun))
-)]
+#[route(get, "/agent-runs/{id}")]
 async fn show_run(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -138,27 +103,14 @@ async fn show_run(
 }
 
 /// Cancels a run and its current tasks.
-#[utoipa::path(
-    post,
-    path = "/agent-runs/{id}/cancel",
-    params(("id" = String, Path, description = "The id.")),
-    responses((status = 200, body = WorkflowRun))
-)]
+#[route(post, "/agent-runs/{id}/cancel")]
 async fn cancel_run(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<WorkflowRun>> {
     let (agents, caller) = open(&cx).await?;
     audited(&cx, format!("cancel run {id}"), agents.cancel_run(&caller, &id)).await
 }
 
 /// Returns the input and the output of a step.
-#[utoipa::path(
-    get,
-    path = "/agent-runs/{id}/steps/{step}",
-    params(
-        ("id" = String, Path, description = "The id of the run."),
-        ("step" = String, Path, description = "The name of the step.")
-    ),
-    responses((status = 200, body = RunStepData))
-)]
+#[route(get, "/agent-runs/{id}/steps/{step}")]
 async fn show_step(
     cx: ApiContext,
     Path((id, step)): Path<(String, String)>,
@@ -168,13 +120,7 @@ async fn show_step(
 }
 
 /// Answers the question of a step, or of the step's agent.
-#[utoipa::path(
-    post,
-    path = "/agent-runs/{id}/input",
-    params(("id" = String, Path, description = "The id.")),
-    request_body = RunInput,
-    responses((status = 200, body = WorkflowRun))
-)]
+#[route(post, "/agent-runs/{id}/input")]
 async fn answer_run(
     cx: ApiContext,
     Path(id): Path<String>,
@@ -186,13 +132,7 @@ async fn answer_run(
 }
 
 /// Starts a new run that keeps the completed steps of an unsuccessful one.
-#[utoipa::path(
-    post,
-    path = "/agent-runs/{id}/retry",
-    params(("id" = String, Path, description = "The id.")),
-    request_body = RunRetry,
-    responses((status = 200, body = WorkflowRun))
-)]
+#[route(post, "/agent-runs/{id}/retry")]
 async fn retry_run(
     cx: ApiContext,
     Path(id): Path<String>,
