@@ -38,7 +38,7 @@ impl<S: Send + Sync, T: DeserializeOwned + 'static> FromRequest<S> for Body<T> {
 /// The query of a list request: pagination and resource-specific filters. `S` is
 /// [`admin_api::SortQuery`] for a list that can be sorted.
 #[derive(Debug)]
-pub(super) struct ListQuery<F, S = NoFilter> {
+pub(super) struct ListQuery<F = NoFilter, S = NoFilter> {
     pub(super) page: PageRequest,
     pub(super) filter: F,
     pub(super) order: S,

@@ -41,6 +41,7 @@ pub(super) mod overview;
 #[cfg(feature = "standard")]
 mod own_policies;
 pub(super) mod pipelines;
+mod prelude;
 mod produce;
 #[cfg(feature = "standard")]
 mod profile;
@@ -99,6 +100,21 @@ macro_rules! routes {
     }};
 }
 use routes;
+
+/// Defines the function `routes` of a module from its handlers, with an optional layer around them.
+macro_rules! define_routes {
+    ($($(#[$condition:meta])? $handler:ident),+ $(,)? $(; $layer:expr)?) => {
+        pub(super) fn routes() -> $crate::api::routes::Routes {
+            let all = $crate::api::routes::Routes::new();
+            $(
+                $(#[$condition])?
+                let all = all.routes($crate::api::routes::routes!($handler));
+            )+
+            all$(.layer($layer))?
+        }
+    };
+}
+use define_routes;
 
 /// The OpenAPI tag of a module's operations, and the function that returns its routes.
 type Resource = (&'static str, fn() -> Routes);

@@ -1,20 +1,15 @@
 //! `/access-checks`, and the functions that commit changes of users, roles, quotas and bans.
 
-use admin_api::{AccessCheck, Code, Verdict};
-use admin_macros::route;
-use axum::Json;
+use admin_api::{AccessCheck, Verdict};
 use broker::{Actor, Broker, Change, ChangeError};
 use driver::read_clocks;
 use security::{Grant, Identity, ResourceKind};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{filter, spelled};
-use crate::api::extract::Body;
 use config::spelling;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(check))
-}
+define_routes!(check);
 
 /// Formats grants as text.
 pub(super) fn texts_of(grants: &[Grant]) -> Vec<String> {

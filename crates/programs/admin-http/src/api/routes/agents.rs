@@ -4,20 +4,16 @@
 use std::time::Duration;
 
 use admin_api::{
-    Agent, AgentMatches, AgentQuery, AgentTask, AgentTaskFilter, NewAgentTask, Page, RawJson,
-    TaskAnswer, TaskQuery, Tool, WaitQuery,
+    Agent, AgentMatches, AgentQuery, AgentTask, AgentTaskFilter, NewAgentTask, RawJson, TaskAnswer,
+    TaskQuery, Tool, WaitQuery,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 use mq9::agents::Agents;
 use service::Caller;
 
 use super::mailboxes::failed;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
-use crate::api::pagination::{PageRequest, Paginator};
+use super::prelude::*;
+use crate::api::pagination::PageRequest;
 
 /// The longest wait for the end of a task or run, in milliseconds.
 const WAIT_MS_MAX: u64 = 5_000;
@@ -26,19 +22,22 @@ const PAGE_MAX: usize = 1_000;
 /// Maximum number of tasks on a page.
 const TASKS_MAX: usize = 100;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list, register))
-        .routes(routes!(show, deregister))
-        .routes(routes!(search))
-        .routes(routes!(list_tools, register_tool))
-        .routes(routes!(deregister_tool))
-        .routes(routes!(list_tasks, invoke))
-        .routes(routes!(show_task))
-        .routes(routes!(cancel_task))
-        .routes(routes!(answer_task))
-        .routes(routes!(retry_task))
-}
+define_routes!(
+    list,
+    register,
+    show,
+    deregister,
+    search,
+    list_tools,
+    register_tool,
+    deregister_tool,
+    list_tasks,
+    invoke,
+    show_task,
+    cancel_task,
+    answer_task,
+    retry_task
+);
 
 /// Returns the agents of the selected tenant, and the caller.
 pub(super) async fn open(cx: &ApiContext) -> ApiResult<(Agents, Caller)> {
@@ -91,7 +90,7 @@ pub(super) fn wait_of(query: WaitQuery) -> ApiResult<Duration> {
 
 /// Lists the agents that the caller can describe, ordered by name.
 #[route(get, "/agents")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Agent>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Agent>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
     let found = agents.list(&caller, &paginator.after, |name| paginator.matches(name));
@@ -132,7 +131,7 @@ async fn search(
 
 /// Lists the tools that the caller can describe, ordered by name.
 #[route(get, "/agent-tools")]
-async fn list_tools(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Tool>>> {
+async fn list_tools(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Tool>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
     let tools = agents.tools(&caller, &paginator.after, |name| paginator.matches(name));

@@ -1,16 +1,10 @@
 //! `/alarms`: active and recently cleared alarms.
 
-use admin_api::{Alarm, AlarmFilter, Page};
-use admin_macros::route;
-use axum::Json;
+use admin_api::{Alarm, AlarmFilter};
 
-use super::{ApiContext, ApiResult, Routes, routes};
-use crate::api::extract::ListQuery;
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 /// Lists the active alarms and the last 256 cleared ones, newest first. `match` applies to the
 /// kind.

@@ -1,19 +1,13 @@
 //! `/audit`: the audit log.
 
-use admin_api::{AuditEvent, AuditFilter, Page};
-use admin_macros::route;
-use axum::Json;
+use admin_api::{AuditEvent, AuditFilter};
 
-use super::{ApiContext, ApiResult, Routes, routes};
-use crate::api::extract::ListQuery;
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 
 /// Number of events that are read at a time.
 const STEP: usize = 1000;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 /// Lists changes, reads of messages, logins and denials, oldest first unless `reverse` is set. `match`
 /// applies to the action. A request in a named tenant gets only the events of that tenant.

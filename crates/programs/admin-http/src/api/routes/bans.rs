@@ -1,24 +1,16 @@
 //! `/bans`: users, clients and addresses that cannot connect, regardless of their grants.
 
-use admin_api::{Ban, Code, NewBan, Page};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{Ban, NewBan};
 use broker::BanTarget;
 use driver::read_clocks;
 
 use super::access_policy::commit_change;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 
 /// The area of `admin` grants.
 const AREA: &str = "bans";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(put, remove))
-}
+define_routes!(list, put, remove);
 
 fn view(ban: &broker::Ban) -> Ban {
     Ban { id: ban.who.to_string(), until_ms: ban.until_ms, reason: ban.reason.clone() }
@@ -30,7 +22,7 @@ fn read(id: &str) -> ApiResult<BanTarget> {
 
 /// Lists the active bans, ordered by id.
 #[route(get, "/bans")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Ban>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Ban>>> {
     let bans = cx.require_describe(AREA)?.broker.bans();
     let now = read_clocks().unix_ms;
     let mut all: Vec<Ban> = bans.iter().filter(|ban| ban.is_active(now)).map(view).collect();

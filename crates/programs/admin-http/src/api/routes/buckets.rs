@@ -2,39 +2,28 @@
 
 use std::sync::Arc;
 
-use admin_api::{Bucket, BucketSpec, Page, StoredObject, UploadQuery};
-use admin_macros::route;
-use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
-use axum::{Extension, Json, Router};
+use admin_api::{Bucket, BucketSpec, StoredObject, UploadQuery};
+use axum::http::HeaderMap;
+use axum::{Extension, Router};
 use broker::{Fields, Page as BrokerPage, StreamSummary};
 use broker_api::{RecordBound, RecordSelector, Request, StreamRequest};
 use serde::Deserialize;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::ServerStatus;
 use crate::api::ROOT;
 use crate::api::RequestLimits;
 use crate::api::encoding::text;
-use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
 use crate::api::objects::download;
 use crate::api::objects::store::{ObjectStore, bucket_name};
 use crate::api::objects::upload::Upload;
-use crate::api::pagination::Paginator;
 use crate::erased_handler::erased;
 use node::registry::protocols::objects::{BucketName, STREAM_PREFIX};
 
 /// The number of metadata records per read.
 const LIST_BATCH: u32 = 256;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, create, remove))
-        .routes(routes!(list_objects))
-        .routes(routes!(get_object, put_object, remove_object))
-}
+define_routes!(list, show, create, remove, list_objects, get_object, put_object, remove_object);
 
 /// Returns the route for object names with unescaped slashes, which OpenAPI cannot describe.
 pub(in crate::api) fn nested_names() -> Router<Arc<ServerStatus>> {
@@ -84,7 +73,7 @@ fn find(cx: &ApiContext, bucket: &BucketName) -> ApiResult<Bucket> {
 
 /// Lists the buckets that the caller can see, ordered by name.
 #[route(get, "/buckets")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Bucket>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Bucket>>> {
     let (paginator, prefix) = (Paginator::of(request.page)?, STREAM_PREFIX.as_bytes());
     let scan = |after: &[u8], limit| {
         let after = [prefix, after].concat();
@@ -133,7 +122,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 async fn list_objects(
     cx: ApiContext,
     Path(bucket): Path<String>,
-    request: ListQuery<NoFilter>,
+    request: ListQuery,
 ) -> ApiResult<Response> {
     let (paginator, store) = (Paginator::of(request.page)?, ObjectStore::new(cx, &bucket)?);
     let filter = store.bucket.meta_filter().ok_or_else(HttpError::unexpected_reply)?;

@@ -3,37 +3,24 @@
 
 use std::sync::Arc;
 
-use admin_api::{Cluster, ClusterDrainQuery, ClusterJoin, ClusterReplace, ClusterTransfer, Code};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::{DefaultBodyLimit, FromRequestParts, Path, State};
-use axum::http::StatusCode;
+use admin_api::{Cluster, ClusterDrainQuery, ClusterJoin, ClusterReplace, ClusterTransfer};
+use axum::extract::{DefaultBodyLimit, FromRequestParts};
 use axum::http::request::Parts;
 use cluster::{Operation, OperationError};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::ServerStatus;
 use crate::api::cluster_access::{AREA, authorize_change, authorize_read};
-use crate::api::extract::{Body, PlainQuery};
 use node::cluster::view::describe;
 
 /// Maximum size of a request, which is read before the caller is authenticated.
 const BODY_BYTES_MAX: usize = 4096;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(show))
-        .routes(routes!(initialize))
-        .routes(routes!(join))
-        .routes(routes!(drain))
-        .routes(routes!(resume))
-        .routes(routes!(remove))
-        .routes(routes!(replace))
-        .routes(routes!(add_shard))
-        .routes(routes!(remove_shard))
-        .routes(routes!(transfer_leader))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-}
+define_routes!(
+    show, initialize, join, drain, resume, remove, replace, add_shard, remove_shard,
+    transfer_leader;
+    DefaultBodyLimit::max(BODY_BYTES_MAX)
+);
 
 /// Returns the cluster as this node sees it, also without a quorum. Like all requests under
 /// `/cluster`, it accepts the header `Cluster-Secret` instead of credentials.

@@ -1,30 +1,20 @@
 //! `/config`: the configuration of the running server and its history.
 
-use admin_api::{Code, ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues, Page};
-use admin_macros::route;
-use axum::Json;
+use admin_api::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues};
 use driver::read_clocks;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use config::{HistoryEntry, ReloadMode, ValueSource};
 use node::reload::{ChangeError, ConfigManager, ReloadResult};
 
 /// The area of `admin` grants.
 const AREA: &str = "config";
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list, change))
-        .routes(routes!(reload))
-        .routes(routes!(history))
-        .routes(routes!(roll_back))
-}
+define_routes!(list, change, reload, history, roll_back);
 
 /// Lists all configuration keys, ordered by name.
 #[route(get, "/config")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<ConfigKey>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<ConfigKey>>> {
     let manager = &cx.require_describe(AREA)?.config;
     let paginator = Paginator::of(request.page)?;
     let mut keys = manager.entries();
@@ -109,10 +99,7 @@ async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
 /// Lists the last 1,000 changes made through the API, oldest first. `match` applies to the changed
 /// keys.
 #[route(get, "/config/history")]
-async fn history(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<ConfigChange>>> {
+async fn history(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<ConfigChange>>> {
     let manager = &cx.require_describe(AREA)?.config;
     let paginator = Paginator::of(request.page)?;
     let after = paginator.number_after()?;

@@ -14,26 +14,18 @@ use admin_api::{
     Channel, ChannelConsumer, Channels, Connection, ConnectionFilter, ConnectionPart, SortQuery,
     SortedPage,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
 use broker::{ClientInfo, Fields, PerTenant};
 use broker_api::{ConnId, ShardId};
 use driver::ConnectionSnapshot;
 use node::registry::protocols::public_name;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::Services;
-use crate::api::extract::ListQuery;
-use crate::api::pagination::Paginator;
 
 /// The area of `admin` grants.
 const AREA: &str = "connections";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, remove))
-}
+define_routes!(list, show, remove);
 
 /// Formats a connection id.
 pub(super) fn id_of(conn: ConnId) -> String {

@@ -2,18 +2,13 @@
 
 use std::sync::Arc;
 
-use admin_api::{ConnectorTest, ConnectorTestResult, Page, PutStreamTask, StreamTaskStatus};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{ConnectorTest, ConnectorTestResult, PutStreamTask, StreamTaskStatus};
 use config::RuleText;
 use node::registry::rules::{Compiled, RuleKey, RuleKind};
 use service::task::InputRecord;
 
+use super::prelude::*;
 use super::rules::{self, SAMPLES_MAX};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
 
 /// The area of `admin` grants for the status, and for pausing.
 const AREA: &str = "connectors";
@@ -21,22 +16,11 @@ const AREA: &str = "connectors";
 const DEFINITIONS: &str = "connector-definitions";
 const KIND: RuleKind = RuleKind::Connector;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, put, delete))
-        .routes(routes!(pause))
-        .routes(routes!(resume))
-        .routes(routes!(replay))
-        .routes(routes!(test))
-}
+define_routes!(list, show, put, delete, pause, resume, replay, test);
 
 /// Lists the connectors, ordered by name.
 #[route(get, "/connectors")]
-async fn list(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<StreamTaskStatus>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<StreamTaskStatus>>> {
     cx.require_describe(AREA)?;
     rules::list(&cx, KIND, request).await
 }

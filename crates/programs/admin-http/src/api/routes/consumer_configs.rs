@@ -1,23 +1,17 @@
 //! `/consumers/{stream}/{name}/config`: creates and changes JetStream consumers.
 
-use admin_api::{Code, ConsumerQuery, ConsumerSettings};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
+use admin_api::{ConsumerQuery, ConsumerSettings};
 use serde_json::{Value, json};
 
 use super::consumers::name_of;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::text;
-use crate::api::extract::{Body, PlainQuery};
 use crate::api::jetstream::JetStreamConsumer;
 
 /// The two ways to give the filters, of which a configuration can have only one.
 const FILTER_FIELDS: [&str; 2] = ["filter_subject", "filter_subjects"];
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(show, create, update))
-}
+define_routes!(show, create, update);
 
 /// Returns the configuration in the description of a consumer.
 fn settings_of(mut info: Value) -> ApiResult<ConsumerSettings> {

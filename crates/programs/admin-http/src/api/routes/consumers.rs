@@ -1,10 +1,6 @@
 //! `/consumers`: shared consumers, such as those of JetStream.
 
-use admin_api::{Code, Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery, Page};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery};
 use broker::{ConsumerKey, StreamSummary};
 use broker_api::{
     ConsumerError, ConsumerName, ConsumerOperation, ConsumerPage, ConsumerRequest, ConsumerStatus,
@@ -14,23 +10,15 @@ use bytes::Bytes;
 use driver::read_clocks;
 use node::registry::protocols::is_jetstream_consumer;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{Spelling, text};
-use crate::api::extract::{Body, ListQuery, PlainQuery};
-use crate::api::pagination::Paginator;
 
 /// The length of a pause without an end: 100 years, which JetStream's durations can still express.
 const PAUSE_MS_MAX: u64 = 100 * 365 * 86_400_000;
 /// The number of streams that are examined while the broker's lock is held.
 const STREAMS_PER_STEP: usize = 250;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, remove))
-        .routes(routes!(pause))
-        .routes(routes!(resume))
-}
+define_routes!(list, show, remove, pause, resume);
 
 /// Runs an operation. The page is empty if the operation has no result.
 pub(in crate::api) async fn operate(

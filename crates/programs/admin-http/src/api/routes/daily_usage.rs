@@ -2,25 +2,19 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use admin_api::{DailyUsage, DayRange, Page};
-use admin_macros::route;
-use axum::Json;
+use admin_api::{DailyUsage, DayRange};
 use broker::Tenants;
 use node::cluster::messages::{AdminRequest, UsageRange};
 
+use super::prelude::*;
 use super::usage::ask_data_shards;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::ListQuery;
-use crate::api::pagination::Paginator;
 
 const DAY_SECONDS: u64 = 86_400;
 
 /// Maximum number of rows per page, so that the answer of a shard fits in one message.
 const PAGE_ROWS_MAX: usize = 1_000;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 fn parse_day(text: &str) -> ApiResult<u32> {
     let time = humantime::parse_rfc3339(&format!("{text}T00:00:00Z")).ok();

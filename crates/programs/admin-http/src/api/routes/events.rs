@@ -7,10 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin_api::{Event, EventQuery, RATE, RATE_MAX};
-use admin_macros::route;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
-use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use broker_api::{Delivery, Notice, Request, SessionRequest, ShardId, Subscribe};
@@ -22,9 +20,8 @@ use node::registry::protocols::public_name;
 use tokio::time::MissedTickBehavior;
 
 use super::connections::id_of;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{content_type_of, filter, headers_of, spelled, to_content};
-use crate::api::extract::PlainQuery;
 use crate::metrics::broker_metric_name;
 use crate::metrics::totals::{self, Totals};
 
@@ -40,9 +37,7 @@ const PROTOCOL: &str = "robustmq.events";
 /// Seconds between pings, which keep both sides from timing out.
 const PING_EVERY: u64 = 10;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(events))
-}
+define_routes!(events);
 
 /// Streams events over a WebSocket as JSON frames.
 #[route(get, "/events", status = 101, description = "Each frame is an `Event`.", body = Event)]

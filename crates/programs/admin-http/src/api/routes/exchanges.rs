@@ -6,10 +6,6 @@ use std::sync::Arc;
 #[cfg(feature = "standard")]
 use admin_api::ExchangeSpec;
 use admin_api::{Binding, BindingFilter, BindingSpec, Exchange, SortQuery, SortedPage};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use broker::{Fields, Page as BrokerPage};
@@ -19,21 +15,23 @@ use broker_api::{
 use bytes::{Buf, BufMut, Bytes};
 use model::filter::{Filter, WildcardScope};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 #[cfg(feature = "standard")]
 use crate::api::declarations;
 use crate::api::encoding::{Spelling, binding_filter, queue_key, queue_name, text};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::{Paginator, meter_figure};
+use crate::api::pagination::meter_figure;
 use node::registry::protocols;
 
-pub(super) fn routes() -> Routes {
+define_routes!(
+    list,
+    show,
     #[cfg(feature = "standard")]
-    let routes = Routes::new().routes(routes!(show, put, remove));
-    #[cfg(not(feature = "standard"))]
-    let routes = Routes::new().routes(routes!(show, remove));
-    routes.routes(routes!(list)).routes(routes!(bindings, bind)).routes(routes!(unbind))
-}
+    put,
+    remove,
+    bindings,
+    bind,
+    unbind
+);
 
 const FIELDS: Fields<(MessageMeter, ExchangeDeclaration)> = Fields {
     name: |(_, exchange)| String::from_utf8_lossy(&exchange.name),

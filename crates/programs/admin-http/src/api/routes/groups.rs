@@ -3,11 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use admin_api::{Code, ConsumerKind, Group, GroupOffset, Page};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{ConsumerKind, Group, GroupOffset};
 use broker::Lag;
 use broker_api::{
     ConsumerName, ConsumerOperation, CoordinatorCommand, GroupAdmin, GroupPosition, Reply, Request,
@@ -18,15 +14,11 @@ use storage::{Bounds, NonBlocking};
 
 use super::consumers::operate;
 use super::members;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::text;
-use crate::api::extract::{ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
 use node::registry::protocols;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, remove))
-}
+define_routes!(list, show, remove);
 
 /// Returns the group administration of the protocol that has consumer groups.
 pub(super) fn group_admin() -> ApiResult<&'static dyn GroupAdmin> {
@@ -59,7 +51,7 @@ pub(super) async fn call_coordinator<T>(
 
 /// Lists the consumer groups, ordered by name.
 #[route(get, "/groups")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Group>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Group>>> {
     page(&cx, &Paginator::of(request.page)?).await.map(Json)
 }
 

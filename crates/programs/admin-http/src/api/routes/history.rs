@@ -4,33 +4,20 @@
 
 use std::ops::ControlFlow;
 
-use admin_api::{Code, ConsumerKind, ConsumerRef, History};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
+use admin_api::{ConsumerKind, ConsumerRef, History};
 use broker::{Backlog, BacklogScope, ConsumerKey};
 use broker_api::ConnId;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use super::{connections, lag, queues, sites, streams};
 use crate::api::HistoryStore;
 use crate::api::encoding::queue_key;
-use crate::api::extract::PlainQuery;
 use crate::api::history::Key;
 use crate::api::history::figures::Kind;
 use crate::api::history::sampler::sample_totals;
 use crate::api::subject_scan::run_blocking;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(of_server))
-        .routes(routes!(of_node))
-        .routes(routes!(of_stream))
-        .routes(routes!(of_queue))
-        .routes(routes!(of_consumer))
-        .routes(routes!(of_connection))
-        .routes(routes!(of_site))
-}
+define_routes!(of_server, of_node, of_stream, of_queue, of_consumer, of_connection, of_site);
 
 fn store(cx: &ApiContext) -> ApiResult<&HistoryStore> {
     cx.status().history.get().ok_or_else(|| {

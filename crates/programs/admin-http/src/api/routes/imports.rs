@@ -1,26 +1,17 @@
 //! `/exports` and `/imports`: the subjects that cross between tenants (ADR 130).
 
-use admin_api::{Page, TenantExport, TenantImport};
-use admin_macros::route;
-use axum::Json;
+use admin_api::{TenantExport, TenantImport};
 
-use super::{ApiContext, ApiResult, Routes, routes};
-use crate::api::extract::{ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 
 /// The area of `admin` grants.
 const AREA: &str = "tenants";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list_exports)).routes(routes!(list_imports))
-}
+define_routes!(list_exports, list_imports);
 
 /// Lists the subjects that tenants export, ordered by tenant. `match` applies to the subject.
 #[route(get, "/exports")]
-async fn list_exports(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<TenantExport>>> {
+async fn list_exports(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<TenantExport>>> {
     cx.require_describe(AREA)?;
     let after = request.page.query.after.clone().unwrap_or_default();
     let paginator = Paginator::of(request.page)?;
@@ -37,10 +28,7 @@ async fn list_exports(
 
 /// Lists the subjects that tenants import, ordered by tenant and name. `match` applies to the name.
 #[route(get, "/imports")]
-async fn list_imports(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<TenantImport>>> {
+async fn list_imports(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<TenantImport>>> {
     cx.require_describe(AREA)?;
     let after = request.page.query.after.clone().unwrap_or_default();
     let paginator = Paginator::of(request.page)?;

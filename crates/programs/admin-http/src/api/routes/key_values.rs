@@ -2,13 +2,8 @@
 
 use admin_api::{
     KvBucket, KvBucketSpec, KvDeleteQuery, KvEntry, KvOperation, KvPut, KvRevisionQuery,
-    KvRevisions, KvWritten, LIMIT, LIMIT_MAX, Page,
+    KvRevisions, KvWritten, LIMIT, LIMIT_MAX,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
-use axum::response::Response;
 use broker::{Fields, Page as BrokerPage, StreamSummary};
 use broker_api::{Durability, RecordBound, RecordSelector};
 use bytes::Bytes;
@@ -16,12 +11,10 @@ use model::filter::Filter;
 use model::subject::Subject;
 use serde_json::Value;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{from_content, text};
-use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
 use crate::api::jetstream;
 use crate::api::key_value::{KeyValueStore, bucket_named, entry, invalid_key};
-use crate::api::pagination::Paginator;
 use node::registry::protocols::key_value::{
     Bucket, BucketSettings, HISTORY_MAX, Operation, STREAM_PREFIX, is_valid_key,
 };
@@ -35,14 +28,7 @@ const READ_COST: usize = 8;
 /// Maximum long-poll time in milliseconds, slightly less than the timeout of broker requests.
 const WAIT_MS_MAX: u64 = 18_000;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, create, remove))
-        .routes(routes!(list_keys))
-        .routes(routes!(get_key, put_key, remove_key))
-        .routes(routes!(list_revisions))
-}
+define_routes!(list, show, create, remove, list_keys, get_key, put_key, remove_key, list_revisions);
 
 /// Describes a stream as a bucket, if it has the name of one.
 fn view(summary: &StreamSummary) -> Option<KvBucket> {
@@ -70,7 +56,7 @@ fn find(cx: &ApiContext, bucket: &Bucket) -> ApiResult<KvBucket> {
 
 /// Lists the key-value buckets that the caller can see, ordered by name.
 #[route(get, "/kv")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<KvBucket>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<KvBucket>>> {
     let (paginator, prefix) = (Paginator::of(request.page)?, STREAM_PREFIX.as_bytes());
     let scan = |after: &[u8], limit| {
         let after = [prefix, after].concat();
@@ -148,7 +134,7 @@ async fn subjects_after(
 async fn list_keys(
     cx: ApiContext,
     Path(bucket): Path<String>,
-    request: ListQuery<NoFilter>,
+    request: ListQuery,
 ) -> ApiResult<Response> {
     let (paginator, store) =
         (Paginator::of(request.page)?, KeyValueStore::open(cx, &bucket).await?);

@@ -4,20 +4,14 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 
 use admin_api::{ConsumerKind, ConsumerLag, ConsumerLags, ConsumerRef, LIMIT_MAX, LagFilter};
-use admin_macros::route;
-use axum::Json;
 use broker::{Backlog, BacklogScope, ConsumerKey, Ranking};
 use bytes::Bytes;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::text;
-use crate::api::extract::ListQuery;
-use crate::api::pagination::Paginator;
 use crate::api::subject_scan::run_blocking;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 /// Converts the identity of a consumer in the API to that in the broker.
 pub(in crate::api) fn key_of(consumer: &ConsumerRef) -> ConsumerKey {

@@ -1,22 +1,16 @@
 //! `/links`: the links to leaf nodes and hubs.
 
-use admin_api::{Link, Page};
-use admin_macros::route;
-use axum::Json;
+use admin_api::Link;
 
-use super::{ApiContext, ApiResult, Routes, routes};
-use crate::api::extract::{ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use node::registry::leaf_links::describe;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 /// Lists the leaf node links and the configured hubs that are not connected, ordered by name.
 /// `match` applies to the name.
 #[route(get, "/links")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Link>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Link>>> {
     cx.require_describe("connections")?;
     let after = request.page.query.after.clone().unwrap_or_default();
     let paginator = Paginator::of(request.page)?;

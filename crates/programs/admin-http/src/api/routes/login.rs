@@ -2,27 +2,20 @@
 
 use std::sync::Arc;
 
-use admin_api::{Code, Login, LoginStatus};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::State;
-use axum::http::StatusCode;
+use admin_api::{Login, LoginStatus};
 use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use broker_api::{Credentials, Secret};
 use driver::read_clocks;
 use security::{AccessPolicy, Identity, LoginMethod};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::browser::{SESSION_COOKIE, find_session, use_session};
 use crate::api::context::{admit, anonymous_identity, authenticate};
-use crate::api::extract::Body;
 use crate::login_sessions::LoginSession;
 use crate::{Peer, ServerStatus, Services};
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(show, log_in, log_out))
-}
+define_routes!(show, log_in, log_out);
 
 fn view(
     services: &Services,

@@ -3,37 +3,22 @@
 use std::time::{Duration, Instant};
 
 use admin_api::{
-    Code, Content, Failure, FailureKind, Header, Mailbox, MailboxMessage, MailboxMessageQuery,
-    MailboxMessages, MailboxSpec, NewMailboxMessage, Page, RepublishMail, Republished,
+    Content, Failure, FailureKind, Header, Mailbox, MailboxMessage, MailboxMessageQuery,
+    MailboxMessages, MailboxSpec, NewMailboxMessage, RepublishMail, Republished,
     SentMailboxMessage,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
-use axum::response::Response;
 use mq9::ErrorKind;
 use mq9::mailbox::{MailboxQuery, Mailboxes, Message, NewMailbox, NewMessage, Query};
 use security::Action;
 use service::Caller;
 
+use super::prelude::*;
 use super::queue_messages::{
     PULL_MAX, REPUBLISH_DEFAULT, REPUBLISH_TIME, after_republishing, checked_limit, republish_turn,
 };
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{from_content, to_content};
-use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
-use crate::api::pagination::Paginator;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list, create))
-        .routes(routes!(show, remove))
-        .routes(routes!(messages, send))
-        .routes(routes!(remove_message))
-        .routes(routes!(republish))
-        .routes(routes!(remove_group))
-}
+define_routes!(list, create, show, remove, messages, send, remove_message, republish, remove_group);
 
 /// Converts an error of the mq9 service.
 pub(in crate::api) fn failed(cx: &ApiContext, error: mq9::Error) -> HttpError {
@@ -108,7 +93,7 @@ fn deleted(cx: &ApiContext, result: mq9::Result<()>) -> ApiResult<StatusCode> {
 
 /// Lists the mailboxes that the caller can describe, ordered by address. A page has at most 1,000.
 #[route(get, "/mailboxes")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Mailbox>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Mailbox>>> {
     let paginator = Paginator::of(request.page)?;
     let (mailboxes, caller) = open(&cx).await?;
     let (after, limit) = (Some(paginator.after.clone()), u32::try_from(paginator.limit).ok());

@@ -7,8 +7,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::{Assignment, Connection, ConsumerKind, ConsumerRef, Member, MemberQuery, Members};
-use admin_macros::route;
-use axum::Json;
 use broker::{ConsumerKey, MemberScope, Membership};
 use broker_api::{ConnId, ShardId};
 use driver::ConnectionSnapshot;
@@ -17,16 +15,13 @@ use driver::ConnectionSnapshot;
 use super::connections::home;
 use super::connections::{self, read_id_on};
 use super::lag::{key_of, ref_of};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::text;
-use crate::api::extract::PlainQuery;
 
 /// The area of `admin` grants. A member reveals what the list of connections does.
 const AREA: &str = "connections";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 /// Lists the members of a consumer, or the memberships of a connection. The list is empty if the caller
 /// cannot describe the consumer.

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use admin_api::{Code, Message, Publish, Published, RequestQuery, SubscribeQuery};
-use admin_macros::route;
-use axum::Json;
-use axum::response::Response;
+use admin_api::{Message, Publish, Published, RequestQuery, SubscribeQuery};
 use broker_api::{
     AckLevel, Notice, Reply, Request, RequestError, SendRetained, SessionRequest, Subscribe,
 };
@@ -14,9 +11,8 @@ use driver::LocalEvent;
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{filter, from_content, from_headers, message, queue_key, subject};
-use crate::api::extract::{Body, PlainQuery};
 use crate::api::ndjson;
 
 /// The default time in milliseconds for which a request waits for its reply.
@@ -24,9 +20,7 @@ const REPLY_WAIT_MS: u64 = 5_000;
 /// The longest such time, which is below the timeout of the connection.
 const REPLY_WAIT_MS_MAX: u64 = 18_000;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(publish, listen)).routes(routes!(request_reply))
-}
+define_routes!(publish, listen, request_reply);
 
 /// Publishes a message. The response is sent once the message is stored with the durability of its
 /// stream.

@@ -1,28 +1,17 @@
 //! Starts and lists the moves of partitions between shards.
 
-use admin_api::{Page, PartitionMove, StreamMove};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{PartitionMove, StreamMove};
 use broker_api::{MovePartition, MoveStatus, Reply, Request, ShardId, StreamRequest};
 
+use super::prelude::*;
 use super::streams::partition_error;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::text;
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list_moves)).routes(routes!(move_partition))
-}
+define_routes!(list_moves, move_partition);
 
 /// Lists the moving partitions of the streams that the caller can see.
 #[route(get, "/moves")]
-async fn list_moves(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<PartitionMove>>> {
+async fn list_moves(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<PartitionMove>>> {
     cx.require_describe("cluster")?;
     let Reply::Moves(moves) = cx.request(Request::Stream(StreamRequest::ListMoves)).await? else {
         return Err(HttpError::unexpected_reply());

@@ -3,16 +3,11 @@
 use std::sync::Arc;
 
 use admin_api::{Version, WhoAmI};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::State;
 
-use super::{ApiContext, ApiResult, Routes, routes};
+use super::prelude::*;
 use crate::ServerStatus;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(version)).routes(routes!(who_am_i))
-}
+define_routes!(version, who_am_i);
 
 /// Returns the server's version. No authentication is required.
 #[route(get, "/version")]

@@ -5,10 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use admin_api::{Code, ConsumerKind, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
+use admin_api::{ConsumerKind, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
 use broker_api::{
     ConsumerName, ConsumerOperation, ConsumerState, GroupPosition, Position, Read, ReadRequest,
     Reply, Request, StreamRef,
@@ -18,15 +15,12 @@ use serde_json::json;
 
 use super::consumers::operate;
 use super::groups::{BoundsCache, call_coordinator, describe, group_admin, is_hidden};
+use super::prelude::*;
 use super::records::locate;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::text;
-use crate::api::extract::Body;
 use crate::api::jetstream::JetStreamConsumer;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(reset_offsets))
-}
+define_routes!(reset_offsets);
 
 /// The place where a group keeps its positions.
 enum OffsetStore {

@@ -3,14 +3,11 @@
 use std::sync::Arc;
 
 use admin_api::{NodeOverview, Overview, ProtocolTraffic};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::State;
 use driver::read_clocks;
 use storage::Health;
 
+use super::prelude::*;
 use super::storage::health_name;
-use super::{ApiContext, ApiResult, Routes, routes};
 use crate::metrics::Recording;
 use crate::metrics::nodes::{LOCAL_PROTOCOL, NodeMetrics};
 use crate::metrics::totals::{self, Totals};
@@ -24,9 +21,7 @@ const FROM_STREAMS: &[&str] = &["deliveries_from_streams_total", "read_records_t
 const FROM_QUEUES: &[&str] =
     &["deliveries_from_queues_total", "pulled_total", "pulls_manual_ack_total"];
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(show))
-}
+define_routes!(show);
 
 fn traffic(services: &Services, protocol: &str, totals: &Totals) -> ProtocolTraffic {
     let all = services.protocols.iter().copied().chain([LOCAL_PROTOCOL]);

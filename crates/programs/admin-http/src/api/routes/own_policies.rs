@@ -3,22 +3,16 @@
 //! The arguments of a declaration are permanent, because clients declare a resource again with them.
 //! As in RabbitMQ, a change is therefore a policy. This one matches only the name of its resource.
 
-use admin_api::{AppliedPolicies, Code, PolicyChanges};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
+use admin_api::{AppliedPolicies, PolicyChanges};
 use broker_api::{Declare, QueueRequest, Reply, Request, ResourcePolicy};
 use security::{Action, NameRegex};
 use sha2::{Digest as _, Sha256};
 
+use super::prelude::*;
 use super::resource_policies::{AREA, applied, change, require, setting};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::Body;
 use node::registry::protocols;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(change_queue)).routes(routes!(change_exchange))
-}
+define_routes!(change_queue, change_exchange);
 
 /// Returns the name of a resource's own policy. A hash stands for a name that no policy can have.
 fn policy_name(kind: &str, name: &str) -> String {

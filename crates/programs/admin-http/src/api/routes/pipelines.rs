@@ -3,12 +3,8 @@
 use std::sync::Arc;
 
 use admin_api::{
-    Page, PipelineSample, PipelineTest, PipelineTestResult, PutStreamTask, StreamTaskStatus,
+    PipelineSample, PipelineTest, PipelineTestResult, PutStreamTask, StreamTaskStatus,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
 use config::{RuleText, spelling};
 use model::record::{Header, Record, Sender};
 use node::os::sandbox::SandboxSlot;
@@ -16,9 +12,8 @@ use node::registry::rules::RuleKind;
 use serde::{Deserialize, Serialize};
 use service::task::InputRecord;
 
+use super::prelude::*;
 use super::rules::{self, SAMPLES_MAX};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::sandbox;
 use crate::api::search_expression::Candidate;
 
@@ -26,22 +21,11 @@ use crate::api::search_expression::Candidate;
 const AREA: &str = "pipelines";
 const KIND: RuleKind = RuleKind::Pipeline;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, put, delete))
-        .routes(routes!(pause))
-        .routes(routes!(resume))
-        .routes(routes!(replay))
-        .routes(routes!(test))
-}
+define_routes!(list, show, put, delete, pause, resume, replay, test);
 
 /// Lists the pipelines, ordered by name.
 #[route(get, "/pipelines")]
-async fn list(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<StreamTaskStatus>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<StreamTaskStatus>>> {
     cx.require_describe(AREA)?;
     rules::list(&cx, KIND, request).await
 }

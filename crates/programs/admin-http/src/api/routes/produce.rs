@@ -4,11 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use admin_api::{
-    Code, Produce, ProduceRecord, Produced, ProducedRecord, RepublishRecords, RepublishedRecords,
+    Produce, ProduceRecord, Produced, ProducedRecord, RepublishRecords, RepublishedRecords,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
 use broker::StreamSummary;
 use broker_api::{
     FindPartition, Message, NewRecord, PartitionRef, Reply, Request, StreamRef, TargetPartition,
@@ -17,20 +14,17 @@ use broker_api::{
 use model::record::{Address, DeliveryGuarantee, Record};
 use model::subject::Subject;
 
+use super::prelude::*;
 use super::queue_messages::{PULL_MAX, REPUBLISH_TIME, after_republishing, republish_turn};
 use super::records::open_partition;
 use super::streams::find;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::dead_letters::StoredLetter;
 use crate::api::encoding::{Spelling, from_content, from_headers, spelled, subject, text};
-use crate::api::extract::Body;
 
 /// Maximum number of records that one request produces.
 const PRODUCE_RECORDS_MAX: usize = 1_000;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(produce)).routes(routes!(republish))
-}
+define_routes!(produce, republish);
 
 /// Returns the subject of a stream that captures only one.
 fn only_subject(stream: &StreamSummary) -> Option<Subject> {

@@ -7,22 +7,17 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use admin_api::{Code, PROFILE_SECONDS, PROFILE_SECONDS_MAX, Profile, ProfileQuery, Stack};
-use admin_macros::route;
-use axum::response::Response;
+use admin_api::{PROFILE_SECONDS, PROFILE_SECONDS_MAX, Profile, ProfileQuery, Stack};
 use pprof::{ProfilerGuard, Report};
 use tokio::time::{sleep, timeout};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::PlainQuery;
+use super::prelude::*;
 use crate::api::ndjson;
 
 /// Samples per second of CPU time. The value avoids lockstep with periodic work.
 const RATE: i32 = 99;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(profile))
-}
+define_routes!(profile);
 
 /// Samples CPU usage and returns the profile as one line of JSON. Empty lines are heartbeats.
 #[route(get, "/profile", body = Profile, content_type = "application/x-ndjson")]

@@ -8,10 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use admin_api::{QueueMessage, QueueMessages, Republish, Republished, Search};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::response::Response;
 use broker::QueuePage;
 use broker_api::{
     AckLevel, DeliveryTag, Message, Overflow, Pull, QueueRequest, Reply, Request, RequestError,
@@ -22,13 +18,12 @@ use model::record::{Address, Record};
 use node::os::user_semaphore::UserSemaphore;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
+use super::prelude::*;
 use super::search::{STEP_TIME, Step, denied};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::dead_letters::{deaths, failed_at, history};
 use crate::api::encoding::{
     Spelling, content_type_of, headers_of, properties_of, queue_key, queue_name, to_content,
 };
-use crate::api::extract::Body;
 
 /// The default number of messages that are republished.
 pub(super) const REPUBLISH_DEFAULT: u32 = 100;
@@ -37,9 +32,7 @@ pub(super) const PULL_MAX: u32 = 1_000;
 /// Time after which no further message is republished, well below the timeout of the connection.
 pub(super) const REPUBLISH_TIME: Duration = Duration::from_secs(8);
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(search)).routes(routes!(republish))
-}
+define_routes!(search, republish);
 
 /// The messages that a request has pulled from a queue.
 struct PulledMessages<'a> {

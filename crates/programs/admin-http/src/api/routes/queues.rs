@@ -5,25 +5,18 @@ use std::sync::Arc;
 use admin_api::{
     DeadLetterTarget, DeleteQueueQuery, Discard, Purged, Queue, QueueSpec, SortQuery, SortedPage,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
 use broker::{ConsumerKey, Fields, Page as BrokerPage, QueueSummary};
 use broker_api::{
     DeadLetter, Declare, Delete, Overflow, QueueOptions, QueueRequest, Reply, Request,
 };
 use model::record::{Address, Exchange};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{Spelling, queue_key, queue_name};
-use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
-use crate::api::pagination::{Paginator, meter_figure};
+use crate::api::pagination::meter_figure;
 use node::registry::protocols;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, put, remove)).routes(routes!(purge))
-}
+define_routes!(list, show, put, remove, purge);
 
 fn view(cx: &ApiContext, queue: &QueueSummary) -> Queue {
     let declaration = &queue.status.declaration;

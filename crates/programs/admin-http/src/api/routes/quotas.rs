@@ -1,24 +1,16 @@
 //! `/quotas`: limits of a user, role or tenant that override the configured defaults.
 
-use admin_api::{Page, Quota, QuotaLimits};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{Quota, QuotaLimits};
 use broker::Change;
 use security::Grantee;
 
 use super::access_policy::change;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 
 /// The area of `admin` grants.
 const AREA: &str = "quotas";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, put, remove))
-}
+define_routes!(list, show, put, remove);
 
 fn read(id: &str) -> ApiResult<Grantee> {
     let form = || HttpError::invalid("a quota id must be user:NAME, role:NAME or tenant:NAME");
@@ -65,7 +57,7 @@ fn view(grantee: &Grantee, quota: security::Quota) -> Quota {
 
 /// Lists the quotas that override the defaults, ordered by id.
 #[route(get, "/quotas")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Quota>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Quota>>> {
     let policy = cx.describe_policy(AREA)?;
     let quotas = policy.quotas().map(|(grantee, quota)| view(grantee, *quota));
     Ok(Json(Paginator::of(request.page)?.page(quotas, |quota| &quota.id)))

@@ -1,21 +1,15 @@
 //! `/streams/{name}/records/{offset}/consumers`: the consumers of one record (ADR 136).
 
-use admin_api::{Code, RecordConsumer, RecordConsumers, RecordConsumersQuery};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
+use admin_api::{RecordConsumer, RecordConsumers, RecordConsumersQuery};
 use broker::RecordQuery;
 use broker_api::{RecordState, RequestError};
 
 use super::lag::ref_of;
+use super::prelude::*;
 use super::search::{ScanPermit, read_error};
 use super::streams::{find, named};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::PlainQuery;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 /// Lists the groups, queues, consumers and sessions whose subscriptions match a record, each with
 /// the state of the record. The caller must be able to consume the record, and sees only the consumers that

@@ -1,24 +1,18 @@
 //! `/streams/{name}/records`: reads records by offset, by time or from the end.
 
 use admin_api::{LIMIT, LIMIT_MAX, RecordQuery, Records};
-use admin_macros::route;
-use axum::extract::Path;
-use axum::response::Response;
 use broker_api::{Position, Read, ReadItem, ReadRequest, Reply, Request};
 
+use super::prelude::*;
 use super::streams::{find, named, partition_error};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{Spelling, record_in};
-use crate::api::extract::PlainQuery;
 
 /// Number of records that are returned by default.
 const LAST: u32 = 10;
 /// Maximum long-poll time in milliseconds, slightly less than the timeout of broker requests.
 const WAIT_MAX: u64 = 18_000;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 /// Reads records from one partition of a stream or view.
 #[route(get, "/streams/{name}/records", body = Records)]

@@ -2,28 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::{AppliedPolicies, Code, Page, Policy, PolicySpec};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{AppliedPolicies, Policy, PolicySpec};
 use broker_api::{Declare, PolicyDefinition, PolicyValue, ResourcePolicy};
 use security::Action;
 use serde_json::Value;
 
 use super::access_policy::commit_change;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use node::registry::protocols;
 
 /// The areas of `admin` grants. Operator policies can be read like the others.
 pub(super) const AREA: &str = "policies";
 const OPERATOR_AREA: &str = "policies.operator";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, put, remove))
-}
+define_routes!(list, show, put, remove);
 
 pub(super) fn require(cx: &ApiContext, action: Action, area: &str) -> ApiResult<()> {
     if area == OPERATOR_AREA {
@@ -96,7 +88,7 @@ pub(super) fn applied(cx: &ApiContext, declared: &Declare) -> AppliedPolicies {
 
 /// Lists the policies and operator policies, ordered by id.
 #[route(get, "/policies")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Policy>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Policy>>> {
     require(&cx, Action::Describe, AREA)?;
     let mut all: Vec<_> = cx.broker().resource_policies().iter().map(|it| view(it)).collect();
     all.sort_unstable_by(|one, other| one.id.cmp(&other.id));

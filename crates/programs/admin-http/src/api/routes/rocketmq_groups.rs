@@ -1,21 +1,13 @@
 //! `/rocketmq/groups`: the consumer groups of RocketMQ clients.
 
-use admin_api::{Code, ConsumerKind, Page, RocketMqGroup, RocketMqGroupSpec};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{ConsumerKind, RocketMqGroup, RocketMqGroupSpec};
 use broker_api::{GroupPosition, Reply, Request, RequestError};
 use driver::CallError;
 use rocketmq::{Broker, Error, ErrorKind, groups};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, put, remove))
-}
+define_routes!(list, show, put, remove);
 
 /// The broker, as the caller of an HTTP request reaches it.
 impl Broker for ApiContext {
@@ -80,10 +72,7 @@ pub(super) async fn apply_subscriptions(
 
 /// Lists the RocketMQ consumer groups, ordered by name.
 #[route(get, "/rocketmq/groups")]
-async fn list(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<RocketMqGroup>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<RocketMqGroup>>> {
     let paginator = Paginator::of(request.page)?;
     let names = groups::list(&cx).await.map_err(|error| failed(&cx, error))?;
     let Page { items: names, next } = paginator.page(names.into_iter(), |name| name);

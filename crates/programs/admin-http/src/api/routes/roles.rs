@@ -1,23 +1,15 @@
 //! `/roles`: named sets of grants.
 
-use admin_api::{Code, Page, Role, RoleSpec};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{Role, RoleSpec};
 use broker::Change;
 
 use super::access_policy::{change, grants_of, texts_of};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 
 /// The area of `admin` grants.
 const AREA: &str = "roles";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show, put, remove))
-}
+define_routes!(list, show, put, remove);
 
 fn view(role: &security::Role) -> Role {
     Role { name: role.name.clone(), grants: texts_of(&role.grants) }
@@ -25,7 +17,7 @@ fn view(role: &security::Role) -> Role {
 
 /// Lists the roles, ordered by name.
 #[route(get, "/roles")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Role>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Role>>> {
     let roles = cx.describe_policy(AREA)?.roles();
     let page = Paginator::of(request.page)?.page(roles.iter(), |role| &role.name);
     Ok(Json(page.map(|role| view(role))))

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use admin_api::{Code, Page, StreamTaskStatus};
-use axum::Json;
-use axum::http::StatusCode;
+use admin_api::StreamTaskStatus;
 use broker_api::{Message, StreamStatus};
 use config::RuleText;
 use model::filter::Filter;
@@ -14,10 +12,8 @@ use service::task::{
 };
 use service::{Caller, LocalClient};
 
+use super::prelude::*;
 use super::search::ScanPermit;
-use super::{ApiContext, ApiResult, HttpError};
-use crate::api::extract::{ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
 
 /// Maximum number of records in a test.
 pub(super) const SAMPLES_MAX: usize = 1_000;
@@ -59,7 +55,7 @@ pub(super) async fn status(rule: &Rule) -> Json<StreamTaskStatus> {
 pub(super) async fn list(
     cx: &ApiContext,
     kind: RuleKind,
-    request: ListQuery<NoFilter>,
+    request: ListQuery,
 ) -> ApiResult<Json<Page<StreamTaskStatus>>> {
     let all = visible(cx, kind).await?;
     let page = Paginator::of(request.page)?.page(all.into_iter(), |rule| &rule.key.name);

@@ -1,30 +1,19 @@
 //! `/schemas`: the subjects of the schema registry, as a translation to its own API.
 
 use admin_api::{
-    Code, NewSchema, Page, SchemaDiff, SchemaDiffQuery, SchemaQuery, SchemaSettings, SchemaSubject,
+    NewSchema, SchemaDiff, SchemaDiffQuery, SchemaQuery, SchemaSettings, SchemaSubject,
     SchemaVersion,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::{Method, StatusCode};
-use axum::response::Response;
+use axum::http::Method;
 use schema_registry::ApiError;
 use security::Action;
 use serde_json::{Value, json};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use crate::api::schema_text;
 use crate::api::schemas::{RegistryCall, allows, open, run, status_of};
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, register, configure, remove))
-        .routes(routes!(compare))
-}
+define_routes!(list, show, register, configure, remove, compare);
 
 /// Calls the registry at `/{resource}/{subject}{rest}`.
 async fn call(
@@ -72,10 +61,7 @@ async fn version_of(cx: &ApiContext, name: String, found: &Value) -> ApiResult<S
 
 /// Lists the subjects that the caller can describe, ordered by name.
 #[route(get, "/schemas")]
-async fn list(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<SchemaSubject>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<SchemaSubject>>> {
     let (registry, permissions) = open(&cx).ok_or_else(HttpError::unexpected_reply)?;
     let state = registry.snapshot();
     let visible =

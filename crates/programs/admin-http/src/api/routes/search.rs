@@ -14,19 +14,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use admin_api::{LIMIT, SEARCH_LIMIT_MAX, Search, SearchMatch, SearchProgress, SearchResults};
-use admin_macros::route;
-use axum::extract::Path;
-use axum::response::Response;
 use broker_api::{Message, RecordFilter, RequestError, SearchPage, SearchRequest};
 use bytes::Bytes;
 use node::os::user_semaphore::UserSemaphore;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
+use super::prelude::*;
 use super::records::with_decoded;
 use super::streams::{find, named, partition_error};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::encoding::{Spelling, filter, from_content, from_headers, record_in};
-use crate::api::extract::Body;
 use crate::api::search_expression::{Evaluator, Verdicts};
 
 /// The time, and the memory of the matches in bytes, at which a step ends.
@@ -45,9 +41,7 @@ static USERS: UserSemaphore = UserSemaphore::new(1);
 /// The number of records that the searches through this node have examined.
 pub(crate) static SCANNED: AtomicU64 = AtomicU64::new(0);
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(search))
-}
+define_routes!(search);
 
 /// The right to scan logs. A blocking thread keeps a clone, because it outlives a canceled request.
 pub(super) struct ScanPermit {

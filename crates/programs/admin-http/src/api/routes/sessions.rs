@@ -3,17 +3,11 @@
 use std::time::{Duration, Instant};
 
 use admin_api::{Session, SessionFilter, SortQuery, SortedPage};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
 use broker::{Broker, Fields, Lag, PageSpec, Pager, SessionStatus, SortOrder};
 use broker_api::{Expiry, ShardId};
 
 use super::connections::id_on;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::ListQuery;
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use crate::api::subject_scan::run_blocking;
 
 /// The area of `admin` grants, which sessions share with connections.
@@ -21,9 +15,7 @@ const AREA: &str = "connections";
 /// The time after which the sorting of sessions gets no further budget to count their lag.
 const COUNTING_TIME: Duration = Duration::from_secs(10);
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(remove))
-}
+define_routes!(list, remove);
 
 /// Lists the sessions, ordered by id. `match` applies to the client id.
 #[route(get, "/sessions")]

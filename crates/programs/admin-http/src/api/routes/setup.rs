@@ -1,20 +1,14 @@
 //! `/setup`: creates the first user on a running server.
 
-use admin_api::{Code, FirstUser, User};
-use admin_macros::route;
-use axum::Json;
-use axum::http::StatusCode;
+use admin_api::{FirstUser, User};
 use broker::Change;
 use security::{ADMIN, AccessPolicyError};
 
 use super::access_policy::change;
+use super::prelude::*;
 use super::users::{hash_password, view};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::Body;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(create))
-}
+define_routes!(create);
 
 /// Creates the first user, with the role `admin`. The request needs no credentials, but it must
 /// come from the server's machine, and no user may exist. Afterwards, every request of the admin

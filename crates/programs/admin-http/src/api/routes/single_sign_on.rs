@@ -2,20 +2,16 @@
 
 use std::sync::Arc;
 
-use admin_api::{Code, LoginStatus, OidcCallback, OidcRedirect};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::State;
+use admin_api::{LoginStatus, OidcCallback, OidcRedirect};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
-use axum::response::{AppendHeaders, IntoResponse, Response};
+use axum::response::{AppendHeaders, IntoResponse};
 use node::auth::{OidcError, OidcFlow, SingleSignOn};
 
 use super::login::start_session;
-use super::{ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::browser::Cookie;
 use crate::api::context::admit;
-use crate::api::extract::Body;
 use crate::login_sessions::random_secret;
 use crate::{Peer, ServerStatus, Services};
 
@@ -24,9 +20,7 @@ const FLOW_COOKIE: Cookie = Cookie { purpose: "oidc", max_age_seconds: Some(600)
 /// Maximum length of that cookie and of the origin, which wait in a queue.
 const FLOW_VALUE_BYTES_MAX: usize = 512;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(begin)).routes(routes!(finish))
-}
+define_routes!(begin, finish);
 
 /// Begins a single sign-on: sets a cookie, and returns the login page of the OpenID provider. The
 /// `Origin` header selects one of `oidc.redirect_urls`. No authentication is required.

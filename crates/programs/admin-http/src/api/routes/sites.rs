@@ -1,17 +1,11 @@
 //! `/sites`: the sites that synchronize with this hub, and this server itself if it is a site.
 
-use admin_api::{Code, Page, PutSiteGroup, Site, SiteFilter, SiteGroup, SortQuery, SortedPage};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{PutSiteGroup, Site, SiteFilter, SiteGroup, SortQuery, SortedPage};
 use broker::Fields;
 use config::ManagedSettings;
 use mirror::{CopyError, GroupError, RemoveError};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use crate::api::sandbox;
 
 /// The area of `admin` grants.
@@ -28,13 +22,7 @@ const FIELDS: Fields<Site> = Fields {
     bytes: |_| 0,
 };
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, remove))
-        .routes(routes!(groups))
-        .routes(routes!(put_group, delete_group))
-}
+define_routes!(list, show, remove, groups, put_group, delete_group);
 
 fn unavailable(error: &CopyError) -> HttpError {
     HttpError::new(Code::Unavailable, format!("the state of the sites is unavailable: {error}"))
@@ -97,7 +85,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 
 /// Lists the groups of sites with their settings.
 #[route(get, "/site-groups")]
-async fn groups(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<SiteGroup>>> {
+async fn groups(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<SiteGroup>>> {
     let hub = &cx.require_describe(AREA)?.running.replication.hub;
     let groups = hub.groups(cx.broker().tenant()).await.map_err(|error| unavailable(&error))?;
     Ok(Json(Paginator::of(request.page)?.page(groups.into_iter(), |group| &group.name)))

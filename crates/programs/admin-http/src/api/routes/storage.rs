@@ -1,23 +1,13 @@
 //! `/storage`: statistics of the storage engine and the memory budget, damage, and the clock.
 
-use admin_api::{Code, Damage, Page, Storage};
-use admin_macros::route;
-use axum::Json;
-use axum::http::StatusCode;
+use admin_api::{Damage, Storage};
 use model::budget::MemoryClass;
 use storage::Health;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use node::monitor::damage_owners;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(show))
-        .routes(routes!(list_damage, clear_damage))
-        .routes(routes!(accept_clock))
-}
+define_routes!(show, list_damage, clear_damage, accept_clock);
 
 /// Returns the health and statistics of the storage engine.
 #[route(get, "/storage")]
@@ -70,10 +60,7 @@ pub(super) fn health_name(health: &Health) -> &'static str {
 
 /// Lists the damage that has been found and not cleared, oldest first. `match` applies to the file.
 #[route(get, "/storage/damage")]
-async fn list_damage(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<Damage>>> {
+async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Damage>>> {
     let services = cx.require_describe("storage")?;
     let paginator = Paginator::of(request.page)?;
     let after = paginator.number_after()?;

@@ -4,13 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use admin_api::{DiskUsage, LargestSubjects, Search, SubjectSize};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
 use storage::Bounds;
 
+use super::prelude::*;
 use super::search::{Step, authorize};
-use super::{ApiContext, ApiResult, Routes, routes};
 use crate::api::encoding::Spelling;
 use crate::metrics::totals::{self, Totals};
 
@@ -19,9 +16,7 @@ const SAMPLES_MAX: usize = 128;
 const SAMPLE_RECORDS: u32 = 256;
 const SUBJECTS_MAX: usize = 20;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(disk)).routes(routes!(subjects))
-}
+define_routes!(disk, subjects);
 
 /// Returns the mean number of replicas of a data shard on the nodes that have answered.
 #[cfg_attr(not(feature = "standard"), expect(unused_variables, reason = "the build has no shards"))]

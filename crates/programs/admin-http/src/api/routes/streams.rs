@@ -3,13 +3,9 @@
 use std::ops::RangeInclusive;
 
 use admin_api::{
-    Cleanup, Code, Discard, Durability, Partition, Purged, Retention, RetentionPolicy, SortQuery,
+    Cleanup, Discard, Durability, Partition, Purged, Retention, RetentionPolicy, SortQuery,
     SortedPage, Stream, StreamPurge, StreamSpec, ViewSpec,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
 use broker::{Fields, LogOwner, Page as BrokerPage, StreamSummary};
 use broker_api::{
     Alter, Compaction, PER_SUBJECT_MAX, PurgeSelector, PurgeStream, RecordRules, Reply, Request,
@@ -19,18 +15,10 @@ use bytes::Bytes;
 use model::limits::PARTITIONS_MAX;
 use serde_json::{Map, Value};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{Spelling, filter, text};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(show, put, patch, remove))
-        .routes(routes!(purge))
-        .routes(routes!(put_view))
-}
+define_routes!(list, show, put, patch, remove, purge, put_view);
 
 /// Returns a reference to a stream by name.
 pub(super) fn named(name: &str) -> StreamRef {

@@ -4,20 +4,16 @@
 use admin_api::{
     LIMIT, SubjectDetail, SubjectName, SubjectQuery, SubjectRecordQuery, SubjectRecords,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::response::Response;
 use broker_api::RequestError;
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 
+use super::prelude::*;
 use super::records::with_decoded;
 use super::subject_tree::PARTITIONS_COMPARED;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::Services;
 use crate::api::encoding::{message, record, spelled, subject, text};
-use crate::api::extract::PlainQuery;
 use crate::api::subject_scan::{StoredSubject, SubjectData, SubjectScan, run_blocking};
 use node::registry::protocols;
 
@@ -26,9 +22,7 @@ const COUNT_MAX: usize = 10_000;
 /// Maximum number of records per page.
 const RECORDS_MAX: u32 = 1_000;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(show)).routes(routes!(records))
-}
+define_routes!(show, records);
 
 /// Finds the messages of a subject. Fails unless the caller can subscribe to it.
 fn find<'a>(cx: &'a ApiContext, subject: &Subject) -> ApiResult<(SubjectScan<'a>, SubjectData)> {

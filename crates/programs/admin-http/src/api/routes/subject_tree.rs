@@ -5,19 +5,16 @@
 
 use std::sync::Arc;
 
-use admin_api::{LatestValue, Page, SubjectNode, SubjectTreeFilter};
-use admin_macros::route;
-use axum::Json;
+use admin_api::{LatestValue, SubjectNode, SubjectTreeFilter};
 use broker_api::Message;
 use bytes::Bytes;
 use model::filter::{Filter, WildcardScope};
 use model::subject::Subject;
 use model::tree::subtree_end;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{spelled, subject, text, to_content};
-use crate::api::extract::ListQuery;
-use crate::api::pagination::{Paginator, ScanBudget};
+use crate::api::pagination::ScanBudget;
 use crate::api::subject_scan::{SubjectData, SubjectScan, run_blocking};
 
 /// Maximum number of nodes per page.
@@ -33,9 +30,7 @@ pub(super) const PARTITIONS_COMPARED: usize = 64;
 /// The cost of reading a record, in scanned subjects.
 const READ_COST: usize = 50;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(children))
-}
+define_routes!(children);
 
 /// Lists the children of a node in the tree of the subjects that have stored records or a retained
 /// message. Subjects that the caller cannot subscribe to are left out. `match` applies to the

@@ -2,25 +2,18 @@
 
 use std::sync::Arc;
 
-use admin_api::{Message, Page, Subject, SubjectFilter};
-use admin_macros::route;
-use axum::Json;
-use axum::response::Response;
+use admin_api::{Message, Subject, SubjectFilter};
 use broker::{Fields, Page as BrokerPage};
 use bytes::Bytes;
 use driver::read_clocks;
 use model::filter::{Filter, WildcardScope};
 use storage::LogId;
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::{filter, message, spelled, subject, text};
-use crate::api::extract::ListQuery;
-use crate::api::pagination::Paginator;
 use crate::api::subject_scan::{SubjectScan, run_blocking};
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(subjects)).routes(routes!(retained))
-}
+define_routes!(subjects, retained);
 
 /// Returns the requested filter, which matches everything by default.
 fn requested_filter(request: &SubjectFilter) -> ApiResult<Filter> {

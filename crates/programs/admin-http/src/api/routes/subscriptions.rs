@@ -1,29 +1,21 @@
 //! `/subscriptions`: those of connections first, then the durable ones of sessions.
 
-use admin_api::{Page, Subscription, SubscriptionFilter};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{Subscription, SubscriptionFilter};
 use broker::{Broker, SubscriptionStatus};
 use broker_api::{ConnId, ShardId};
 use model::filter::Filter;
 use model::record::Exchange;
 
 use super::connections::{self, ConnectionScan, client_infos, id_of, id_on, read_id, read_id_on};
+use super::prelude::*;
 use super::sessions::ids_scanned;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::Services;
 use crate::api::encoding::{Spelling, text};
-use crate::api::extract::ListQuery;
-use crate::api::pagination::Paginator;
 
 /// The area of `admin` grants.
 const AREA: &str = "connections";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(remove))
-}
+define_routes!(list, remove);
 
 /// The owner of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,25 +3,20 @@
 use admin_api::{
     EventCount, MessageStats, QueueType, TenantSettings, TenantTraffic, UnroutableKey,
 };
-use admin_macros::route;
-use axum::Json;
 use broker_api::MessageMeter;
 use model::record::Address;
 use node::registry::protocols::SHARED_EXCHANGE;
 
 use super::access_policy::commit_change;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::text;
-use crate::api::extract::Body;
 
 /// Maximum number of tags of a tenant.
 const TAGS_MAX: usize = 64;
 /// Maximum total size of the description and the tags of a tenant in bytes.
 const TEXT_BYTES_MAX: usize = 4_096;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(settings, put_settings)).routes(routes!(traffic))
-}
+define_routes!(settings, put_settings, traffic);
 
 /// Reads the counters of a resource.
 pub(super) fn message_stats(meter: &MessageMeter) -> MessageStats {

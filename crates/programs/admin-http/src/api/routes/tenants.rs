@@ -2,20 +2,15 @@
 
 use std::time::Duration;
 
-use admin_api::{Code, Page, Tenant, TenantQuery};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{Tenant, TenantQuery};
 use broker::{Change, TenantError, Tenants};
 use broker_api::ShardId;
 use driver::read_clocks;
 use security::{Edit, Grantee, Quota};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, access_policy, routes};
+use super::access_policy;
+use super::prelude::*;
 use crate::Services;
-use crate::api::extract::{ListQuery, NoFilter, PlainQuery};
-use crate::api::pagination::Paginator;
 use node::registry::services::is_configured_for;
 
 /// The area of `admin` grants; a tenant is `tenants.NAME`.
@@ -25,13 +20,11 @@ const AREA: &str = "tenants";
 /// by the next change of a tenant or at the next start.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(put, remove))
-}
+define_routes!(list, put, remove);
 
 /// Lists the tenants, ordered by name.
 #[route(get, "/tenants")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Tenant>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Tenant>>> {
     let tenants = &cx.require_describe(AREA)?.tenants;
     let paginator = Paginator::of(request.page)?;
     let names = tenants.names(&paginator.after, usize::MAX);

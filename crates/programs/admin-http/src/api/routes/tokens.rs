@@ -2,26 +2,18 @@
 
 use std::sync::Arc;
 
-use admin_api::{Code, CreatedToken, NewToken, Page, Token};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
+use admin_api::{CreatedToken, NewToken, Token};
 use broker::Change;
 use driver::read_clocks;
 use security::{Credential, Edit};
 
 use super::access_policy::change;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 
 /// Number of bytes of a token's digest that form its id.
 const ID_BYTES: usize = 8;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list, create)).routes(routes!(remove))
-}
+define_routes!(list, create, remove);
 
 fn id_of(digest: &[u8]) -> String {
     hex::encode(&digest[..digest.len().min(ID_BYTES)])
@@ -41,7 +33,7 @@ fn view(user: &str, credential: &Credential) -> Option<Token> {
 
 /// Lists the caller's tokens, or all tokens by user if the caller can describe users.
 #[route(get, "/tokens")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Token>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Token>>> {
     let policy = cx.services()?.broker.policy();
     let paginator = Paginator::of(request.page)?;
     let key = |token: &Token| format!("{}/{}", token.user, token.id);

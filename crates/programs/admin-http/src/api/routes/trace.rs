@@ -4,8 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::{TRACE_SECONDS, TRACE_SECONDS_MAX, TraceEvent, TraceQuery};
-use admin_macros::route;
-use axum::response::Response;
 use broker_api::{Notice, ShardId};
 use bytes::Bytes;
 use driver::{LocalEvent, TraceFilter, read_clocks};
@@ -13,17 +11,14 @@ use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::connections::{ConnectionScan, client_infos, id_on};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::filter;
-use crate::api::extract::PlainQuery;
 use crate::api::ndjson;
 
 /// The area of `admin` grants.
 const AREA: &str = "trace";
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(trace))
-}
+define_routes!(trace);
 
 /// Traces a client or a filter. Streams one line of JSON per request, error and delivery until the
 /// time is over or the caller disconnects. Empty lines are heartbeats. Payloads are omitted.

@@ -2,21 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::{Code, Page, Transaction, TransactionPartition};
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
+use admin_api::{Transaction, TransactionPartition};
 use broker_api::{CoordinatorCommand, Reply, Request, ServiceRequest, TransactionStatus};
 
 use super::groups::group_admin;
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
+use super::prelude::*;
 use crate::api::encoding::text;
-use crate::api::extract::{ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list)).routes(routes!(show)).routes(routes!(abort))
-}
+define_routes!(list, show, abort);
 
 /// Sends a command whose reply describes transactions.
 async fn call_coordinator(
@@ -77,7 +70,7 @@ fn view(status: TransactionStatus) -> Transaction {
 
 /// Lists the transactional ids and their latest transactions, ordered by id.
 #[route(get, "/transactions")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<Transaction>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Transaction>>> {
     let paginator = Paginator::of(request.page)?;
     let all = call_coordinator(&cx, group_admin()?.describe_transactions("")).await?;
     Ok(Json(paginator.page(all.into_iter().map(view), |transaction| &transaction.id)))

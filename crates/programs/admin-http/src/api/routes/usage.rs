@@ -1,24 +1,18 @@
 //! `/usage`: the traffic and the stored bytes of each tenant.
 
-use admin_api::{Page, TenantUsage};
-use admin_macros::route;
-use axum::Json;
+use admin_api::TenantUsage;
 #[cfg(feature = "standard")]
 use node::cluster::messages::{AdminRequest, receive};
 
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{ListQuery, NoFilter};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use crate::usage;
 
-pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(list))
-}
+define_routes!(list);
 
 /// Lists the traffic and the stored bytes of each tenant, ordered by name. The default tenant has
 /// an empty name. With a `Tenant` header, only that tenant is listed.
 #[route(get, "/usage")]
-async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Page<TenantUsage>>> {
+async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<TenantUsage>>> {
     cx.require_describe("usage")?;
     let (paginator, all) = (Paginator::of(request.page)?, of_all_tenants(&cx).await?);
     // The prefix keeps the position of the default tenant apart from the start of the list.
@@ -58,7 +52,7 @@ pub(super) async fn ask_data_shards<T: serde::de::DeserializeOwned>(
         };
         all.extend(ask.await.map_err(|error| {
             let text = format!("failed to read the usage of shard {id}: {error}");
-            HttpError::new(admin_api::Code::Unavailable, text)
+            HttpError::new(Code::Unavailable, text)
         })?);
     }
     Ok(all)

@@ -7,17 +7,11 @@ use admin_api::{
     NewUser, NewUserResult, NewUsers, SortQuery, SortedPage, User, UserFilter, UserOptions,
     UserSpec,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::StatusCode;
 use broker::{Change, Fields, Page as BrokerPage};
 use security::{AccessPolicy, Credential, CredentialError, Edit};
 
 use super::access_policy::{change, commit_change, grants_of, texts_of};
-use super::{ApiContext, ApiResult, HttpError, Routes, routes};
-use crate::api::extract::{Body, ListQuery, PlainQuery};
-use crate::api::pagination::Paginator;
+use super::prelude::*;
 use node::auth;
 
 /// The area of `admin` grants.
@@ -26,17 +20,19 @@ const AREA: &str = "users";
 /// Maximum number of users that one request creates.
 const NEW_USERS_MAX: usize = 1000;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list, create_many))
-        .routes(routes!(show, put, remove))
-        .routes(routes!(set_password))
-        .routes(routes!(generate_secret))
-        .routes(routes!(set_password_hash))
-        .routes(routes!(change_grants))
-        .routes(routes!(create_access_key))
-        .routes(routes!(remove_access_key))
-}
+define_routes!(
+    list,
+    create_many,
+    show,
+    put,
+    remove,
+    set_password,
+    generate_secret,
+    set_password_hash,
+    change_grants,
+    create_access_key,
+    remove_access_key
+);
 
 pub(super) fn view(user: &security::User) -> User {
     User {

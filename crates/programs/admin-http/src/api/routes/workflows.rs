@@ -2,37 +2,30 @@
 //! authorizes every operation.
 
 use admin_api::{
-    NewWorkflowRun, Page, RunFilter, RunInput, RunRetry, RunStepData, WaitQuery, Workflow,
-    WorkflowRun,
+    NewWorkflowRun, RunFilter, RunInput, RunRetry, RunStepData, WaitQuery, Workflow, WorkflowRun,
 };
-use admin_macros::route;
-use axum::Json;
-use axum::extract::Path;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 
 use super::agents::{audited, fill_from_headers, open, paginator, respond, wait_of};
-use super::{ApiContext, ApiResult, Routes, routes};
-use crate::api::extract::{Body, ListQuery, NoFilter, PlainQuery};
+use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_workflows, put_workflow))
-        .routes(routes!(show_workflow, delete_workflow))
-        .routes(routes!(start_run))
-        .routes(routes!(list_runs))
-        .routes(routes!(show_run))
-        .routes(routes!(show_step))
-        .routes(routes!(answer_run))
-        .routes(routes!(cancel_run))
-        .routes(routes!(retry_run))
-}
+define_routes!(
+    list_workflows,
+    put_workflow,
+    show_workflow,
+    delete_workflow,
+    start_run,
+    list_runs,
+    show_run,
+    show_step,
+    answer_run,
+    cancel_run,
+    retry_run
+);
 
 /// Lists the workflows that the caller can describe, ordered by name.
 #[route(get, "/agent-workflows")]
-async fn list_workflows(
-    cx: ApiContext,
-    request: ListQuery<NoFilter>,
-) -> ApiResult<Json<Page<Workflow>>> {
+async fn list_workflows(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Workflow>>> {
     let (agents, caller) = open(&cx).await?;
     let paginator = paginator(request.page)?;
     Ok(Json(paginator.page(agents.workflows(&caller).into_iter(), |found| &found.name)))
