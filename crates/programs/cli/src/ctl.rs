@@ -41,7 +41,7 @@ use commands::{
     access, backup, ban, cert, config, connection, context, debug, docs, doctor, group, login,
     mailbox, message, queue, quota, record, server, storage, stream, subject, tenant, top,
 };
-use error::CliError;
+use error::{CliError, CliResult};
 use http::Resource;
 use options::Options;
 use output::printer::Printer;
@@ -286,7 +286,7 @@ pub fn main() -> ExitCode {
 }
 
 impl LocalCommand {
-    fn run(self, options: &Options) -> Result<(), CliError> {
+    fn run(self, options: &Options) -> CliResult {
         match self {
             Self::Setup(setup) => setup.run(options),
             Self::Login(login) => login.run(options),
@@ -306,7 +306,7 @@ impl LocalCommand {
 }
 
 impl RemoteCommand {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::Version => server::version(cx),
             Self::Status => server::status(cx),

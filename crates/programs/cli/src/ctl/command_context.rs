@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 use ureq::http::Method;
 
-use super::error::{CliError, ErrorClass};
+use super::error::{CliError, CliResult, ErrorClass};
 use super::http::{Client, Resource};
 use super::options::Options;
 use super::output::printer::Printer;
@@ -50,7 +50,7 @@ const PAGE_SIZE: usize = 1000;
 
 impl CommandContext {
     /// Creates the context from the global options.
-    pub(crate) fn new(options: &Options) -> Result<Self, CliError> {
+    pub(crate) fn new(options: &Options) -> CliResult<Self> {
         Ok(Self {
             api: options.client()?,
             printer: Printer::new(options.output, options.watch.is_some()),
@@ -60,10 +60,7 @@ impl CommandContext {
     }
 
     /// Calls `run` once, or repeatedly with `--watch` until it fails or the process is interrupted.
-    pub(crate) fn repeat(
-        &self,
-        run: impl Fn(&Self) -> Result<(), CliError>,
-    ) -> Result<(), CliError> {
+    pub(crate) fn repeat(&self, run: impl Fn(&Self) -> CliResult) -> CliResult {
         let Some(interval) = self.watch else { return run(self) };
         loop {
             self.printer.clear_before_next_write();
@@ -78,7 +75,7 @@ impl CommandContext {
         resource: &Resource,
         part: &ListArgs,
         columns: &[Column],
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         self.list_formatted(resource, part, columns, |_| ())
     }
 
@@ -89,7 +86,7 @@ impl CommandContext {
         part: &ListArgs,
         columns: &[Column],
         show: impl FnMut(&mut Value),
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         let mut part = part.clone();
         let title = part.sort.as_ref().map(|name| name.replace('_', " ").to_uppercase());
         if let Some(column) = columns.iter().find(|column| Some(column.title()) == title) {
@@ -113,7 +110,7 @@ impl CommandContext {
         &self,
         resource: &Resource,
         part: &ListArgs,
-    ) -> Result<(Vec<Value>, Option<String>), CliError> {
+    ) -> CliResult<(Vec<Value>, Option<String>)> {
         let mut items = Vec::new();
         let mut next = part.after.clone();
         let sign = if part.ascending { "" } else { "-" };
@@ -139,7 +136,7 @@ impl CommandContext {
     }
 
     /// Fetches one object and prints it.
-    pub(crate) fn show(&self, resource: &Resource) -> Result<(), CliError> {
+    pub(crate) fn show(&self, resource: &Resource) -> CliResult {
         self.printer.one(&self.api.get(resource)?)
     }
 
@@ -151,7 +148,7 @@ impl CommandContext {
         kind: &str,
         column: Column,
         key: &str,
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         let mut part = ListArgs { limit: PAGE_SIZE, ..ListArgs::default() };
         loop {
             let (items, next) = self.items(list, &part)?;
@@ -174,7 +171,7 @@ impl CommandContext {
         resource: &Resource,
         field: &str,
         columns: &[Column],
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         self.show_with_lists(resource, &[(field, columns)])
     }
 
@@ -183,7 +180,7 @@ impl CommandContext {
         &self,
         resource: &Resource,
         lists: &[(&str, &[Column])],
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         self.print_with_lists(self.api.get(resource)?, lists)
     }
 
@@ -192,7 +189,7 @@ impl CommandContext {
         &self,
         mut item: Value,
         lists: &[(&str, &[Column])],
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         if !self.printer.is_table() {
             return self.printer.one(&item);
         }
@@ -210,12 +207,7 @@ impl CommandContext {
     }
 
     /// Sends a purge request and prints the number of removed items. `object` is a singular noun.
-    pub(crate) fn purge(
-        &self,
-        resource: &Resource,
-        body: &Value,
-        object: &str,
-    ) -> Result<(), CliError> {
+    pub(crate) fn purge(&self, resource: &Resource, body: &Value, object: &str) -> CliResult {
         let response = self.api.send(Method::POST, resource, Some(body))?;
         if self.printer.is_structured() {
             return self.printer.one(&response);
@@ -237,13 +229,13 @@ impl CommandContext {
         resource: &Resource,
         body: Option<&impl Serialize>,
         done: &str,
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         self.api.send(method, resource, body)?;
         self.printer.done(done)
     }
 
     /// Fails with a conflict if the resource exists, so that a `create` command overwrites nothing.
-    pub(crate) fn ensure_absent(&self, resource: &Resource, object: &str) -> Result<(), CliError> {
+    pub(crate) fn ensure_absent(&self, resource: &Resource, object: &str) -> CliResult {
         match self.api.get(resource) {
             Ok(_) => Err(CliError::new(ErrorClass::Conflict, format!("{object} already exists"))
                 .hint("use `set` instead of `create` to change it")),
@@ -253,13 +245,13 @@ impl CommandContext {
     }
 
     /// Asks for confirmation, deletes a resource and reports it.
-    pub(crate) fn delete(&self, resource: &Resource, object: &str) -> Result<(), CliError> {
+    pub(crate) fn delete(&self, resource: &Resource, object: &str) -> CliResult {
         self.confirm(&format!("delete {object}"))?;
         self.change(Method::DELETE, resource, None::<&()>, &format!("deleted {object}"))
     }
 
     /// Asks for confirmation on a terminal. Without a terminal, `--yes` is required.
-    pub(crate) fn confirm(&self, object: &str) -> Result<(), CliError> {
+    pub(crate) fn confirm(&self, object: &str) -> CliResult {
         if self.assume_yes {
             return Ok(());
         }

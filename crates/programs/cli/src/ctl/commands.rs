@@ -26,6 +26,7 @@ pub(super) mod message;
 pub(super) mod object;
 pub(super) mod pipeline;
 pub(super) mod policy;
+mod prelude;
 pub(super) mod profile;
 pub(super) mod queue;
 pub(super) mod quota;

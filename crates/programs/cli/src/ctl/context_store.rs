@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::error::{CliError, ErrorClass};
+use super::error::{CliError, CliResult, ErrorClass};
 use super::secret::Secret;
 
 /// A server and its saved login.
@@ -48,14 +48,14 @@ pub(crate) struct ContextStore {
 
 impl ContextStore {
     /// Reads the file. A missing file yields an empty store.
-    pub(crate) fn load() -> Result<Self, CliError> {
+    pub(crate) fn load() -> CliResult<Self> {
         match path() {
             Some(path) => Self::load_from(&path),
             None => Ok(Self::default()),
         }
     }
 
-    fn load_from(path: &Path) -> Result<Self, CliError> {
+    fn load_from(path: &Path) -> CliResult<Self> {
         let name = path.display();
         let mode = match fs::metadata(path) {
             Ok(metadata) => metadata.mode(),
@@ -77,7 +77,7 @@ impl ContextStore {
     }
 
     /// Replaces the file.
-    pub(crate) fn save(&self) -> Result<(), CliError> {
+    pub(crate) fn save(&self) -> CliResult {
         let path = path().ok_or_else(|| {
             CliError::new(ErrorClass::Failed, "cannot save contexts: HOME is not set")
                 .hint("set ROBUST_CONFIG to a file path")
@@ -107,7 +107,7 @@ impl ContextStore {
     }
 
     /// Returns the named context, or the current one if `name` is `None`.
-    pub(crate) fn select(&self, name: Option<&str>) -> Result<Option<&Context>, CliError> {
+    pub(crate) fn select(&self, name: Option<&str>) -> CliResult<Option<&Context>> {
         let Some(name) = name.or(self.current.as_deref()) else { return Ok(None) };
         match self.by_name.get(name) {
             Some(context) => Ok(Some(context)),

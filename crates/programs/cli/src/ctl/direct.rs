@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use ureq::http::Uri;
 
 use super::command_context::CommandContext;
-use super::error::{CliError, ErrorClass};
+use super::error::{CliError, CliResult, ErrorClass};
 use super::http::is_certificate_error;
 use super::secret::Secret;
 use crate::clients::credentials::Credentials;
@@ -43,7 +43,7 @@ impl Endpoint {
         protocol: Protocol,
         address: Option<&str>,
         cx: &CommandContext,
-    ) -> Result<Self, CliError> {
+    ) -> CliResult<Self> {
         let server: Uri = cx.api.url().parse().unwrap_or_default();
         let address = address.or(server.host()).unwrap_or("127.0.0.1");
         let (is_encrypted, address) = match address.split_once("://") {
@@ -78,7 +78,7 @@ impl Endpoint {
     }
 
     /// Publishes one message and waits for the server's acknowledgement.
-    pub(crate) fn publish(&self, subject: &str, payload: &[u8]) -> Result<(), CliError> {
+    pub(crate) fn publish(&self, subject: &str, payload: &[u8]) -> CliResult {
         if subject.split(['/', '.']).any(is_wildcard) {
             return Err(CliError::usage(format!(
                 "invalid subject {subject:?}: wildcards are allowed only in filters"
@@ -102,8 +102,8 @@ impl Endpoint {
     pub(crate) fn subscribe(
         &self,
         filter: &str,
-        on_message: &mut dyn FnMut(&[u8]) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
+        on_message: &mut dyn FnMut(&[u8]) -> CliResult<bool>,
+    ) -> CliResult {
         let (topic, scope) = parse_filter(filter)?;
         let topic = client_topic(self.protocol, filter, &topic)?;
         if (self.protocol, scope) == (Protocol::Kafka, SubscriptionScope::Subtree) {
@@ -128,7 +128,7 @@ impl Endpoint {
         outcome.map(|_| ())
     }
 
-    fn open(&self, role: &Role) -> Result<ProtocolClient, CliError> {
+    fn open(&self, role: &Role) -> CliResult<ProtocolClient> {
         let socket = TcpStream::connect_timeout(&self.target.address, self.timeout)
             .map_err(|error| self.failed(&error))?;
         socket.set_read_timeout(Some(self.timeout)).map_err(|error| self.failed(&error))?;
@@ -169,7 +169,7 @@ fn is_wildcard(level: &str) -> bool {
 
 /// Converts a topic in the MQTT spelling of the admin API to the `/`-separated form that the client
 /// of `protocol` takes. `given` is the text that the user wrote.
-fn client_topic(protocol: Protocol, given: &str, topic: &str) -> Result<String, CliError> {
+fn client_topic(protocol: Protocol, given: &str, topic: &str) -> CliResult<String> {
     let topic = topic.replace("%2E", ".").replace("%2A", "*").replace("%3E", ">");
     // Any other escape sequence depends on the spelling and the protocol.
     let is_verbatim = protocol == Protocol::Mqtt && given.contains('/') && !topic.contains("%25");
@@ -192,7 +192,7 @@ fn client_topic(protocol: Protocol, given: &str, topic: &str) -> Result<String, 
 /// Splits a filter in MQTT or NATS spelling into a `/`-separated topic and a scope.
 ///
 /// The protocol clients support only a trailing multi-level wildcard.
-fn parse_filter(filter: &str) -> Result<(String, SubscriptionScope), CliError> {
+fn parse_filter(filter: &str) -> CliResult<(String, SubscriptionScope)> {
     let (separator, suffix) = if filter.contains('/') { ('/', "/#") } else { ('.', ".>") };
     let (topic, scope) = match filter.strip_suffix(suffix) {
         Some(topic) => (topic, SubscriptionScope::Subtree),
@@ -206,16 +206,12 @@ fn parse_filter(filter: &str) -> Result<(String, SubscriptionScope), CliError> {
 }
 
 impl ProtocolClient {
-    fn send(&mut self, endpoint: &Endpoint, out: &[u8]) -> Result<(), CliError> {
+    fn send(&mut self, endpoint: &Endpoint, out: &[u8]) -> CliResult {
         self.stream.write_all(out).map_err(|error| endpoint.failed(&error))
     }
 
     /// Reads from the socket once, reports the events to `sink` and sends any responses.
-    fn receive(
-        &mut self,
-        endpoint: &Endpoint,
-        sink: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(), CliError> {
+    fn receive(&mut self, endpoint: &Endpoint, sink: &mut dyn FnMut(Event<'_>)) -> CliResult {
         let mut chunk = [0; 16 * 1024];
         match self.stream.read(&mut chunk) {
             Ok(0) => return Err(endpoint.failed(&io::Error::other("closed by the server"))),

@@ -4,6 +4,9 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
+/// The result of a command or of one of its steps.
+pub(crate) type CliResult<T = ()> = Result<T, CliError>;
+
 /// The class of an error. The discriminant is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorClass {

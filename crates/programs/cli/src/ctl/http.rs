@@ -14,7 +14,7 @@ use serde_json::Value;
 use ureq::http::{Method, Request, Uri, header, request};
 use ureq::{AsSendBody, BodyReader, SendBody};
 
-use super::error::{CliError, ErrorClass};
+use super::error::{CliError, CliResult, ErrorClass};
 use super::secret::Secret;
 
 /// Maximum size of a response body.
@@ -101,10 +101,7 @@ pub(crate) struct Client {
 
 impl Client {
     /// Creates a client without connecting.
-    pub(crate) fn new(
-        mut server: Server,
-        credentials: Option<Credentials>,
-    ) -> Result<Self, CliError> {
+    pub(crate) fn new(mut server: Server, credentials: Option<Credentials>) -> CliResult<Self> {
         server.url.truncate(server.url.trim_end_matches('/').len());
         check_address(&server.url)?;
         let roots = CaCertificates::load(server.ca.clone().unwrap_or_default())
@@ -145,7 +142,7 @@ impl Client {
     }
 
     /// Returns the server's time from the `Date` header, or `None` if the header is missing.
-    pub(crate) fn server_time(&self) -> Result<Option<SystemTime>, CliError> {
+    pub(crate) fn server_time(&self) -> CliResult<Option<SystemTime>> {
         let request = self.request(Method::GET, &Resource::page("/health/live"));
         let request = request.body(()).map_err(invalid_request)?;
         let response = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
@@ -154,12 +151,12 @@ impl Client {
     }
 
     /// Sends a GET request and returns the JSON response.
-    pub(crate) fn get(&self, resource: &Resource) -> Result<Value, CliError> {
+    pub(crate) fn get(&self, resource: &Resource) -> CliResult<Value> {
         self.send(Method::GET, resource, None::<&()>)
     }
 
     /// Sends a GET request and returns the status and body, even for an error status.
-    pub(crate) fn page(&self, resource: &Resource) -> Result<(u16, String), CliError> {
+    pub(crate) fn page(&self, resource: &Resource) -> CliResult<(u16, String)> {
         self.exchange(Method::GET, resource, Vec::new())
     }
 
@@ -169,7 +166,7 @@ impl Client {
         method: Method,
         resource: &Resource,
         body: Option<&impl Serialize>,
-    ) -> Result<Value, CliError> {
+    ) -> CliResult<Value> {
         let (status, text) = self.send_json(method, resource, body)?;
         self.parse_response(status, &text)
     }
@@ -180,7 +177,7 @@ impl Client {
         method: Method,
         resource: &Resource,
         body: Option<&impl Serialize>,
-    ) -> Result<admin_api::RawObject, CliError> {
+    ) -> CliResult<admin_api::RawObject> {
         let (status, text) = self.send_json(method, resource, body)?;
         if !(200..300).contains(&status) {
             return Err(error_from_response(status, &text));
@@ -193,7 +190,7 @@ impl Client {
         method: Method,
         resource: &Resource,
         body: Option<&impl Serialize>,
-    ) -> Result<(u16, String), CliError> {
+    ) -> CliResult<(u16, String)> {
         self.check_method(&method)?;
         let body = match body {
             Some(body) => serde_json::to_vec(body)
@@ -204,11 +201,7 @@ impl Client {
     }
 
     /// Sends a PUT request with a body of any size, and returns the JSON response.
-    pub(crate) fn upload(
-        &self,
-        resource: &Resource,
-        content: &mut dyn Read,
-    ) -> Result<Value, CliError> {
+    pub(crate) fn upload(&self, resource: &Resource, content: &mut dyn Read) -> CliResult<Value> {
         self.check_method(&Method::PUT)?;
         // The server can then reject the request before the body is sent.
         let request = self.request(Method::PUT, resource).header(header::EXPECT, "100-continue");
@@ -224,7 +217,7 @@ impl Client {
         &self,
         resource: &Resource,
         range: Option<&str>,
-    ) -> Result<BodyReader<'static>, CliError> {
+    ) -> CliResult<BodyReader<'static>> {
         let mut request = self.request(Method::GET, resource);
         if let Some(range) = range {
             request = request.header(header::RANGE, range);
@@ -240,10 +233,7 @@ impl Client {
     }
 
     /// Sends a request without a limit on its total time, and returns the status and the body.
-    fn stream(
-        &self,
-        request: Request<impl AsSendBody>,
-    ) -> Result<(u16, BodyReader<'static>), CliError> {
+    fn stream(&self, request: Request<impl AsSendBody>) -> CliResult<(u16, BodyReader<'static>)> {
         let request = self
             .agent
             .configure_request(request)
@@ -257,14 +247,14 @@ impl Client {
         Ok((status, response.into_body().into_with_config().limit(u64::MAX).reader()))
     }
 
-    fn check_method(&self, method: &Method) -> Result<(), CliError> {
+    fn check_method(&self, method: &Method) -> CliResult {
         if self.server.read_only && method != Method::GET {
             return Err(CliError::usage("--watch cannot be used with commands that make changes"));
         }
         Ok(())
     }
 
-    fn parse_response(&self, status: u16, text: &str) -> Result<Value, CliError> {
+    fn parse_response(&self, status: u16, text: &str) -> CliResult<Value> {
         if !(200..300).contains(&status) {
             return Err(error_from_response(status, text));
         }
@@ -284,8 +274,8 @@ impl Client {
     pub(crate) fn lines(
         &self,
         resource: &Resource,
-        on_line: &mut dyn FnMut(Value) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
+        on_line: &mut dyn FnMut(Value) -> CliResult<bool>,
+    ) -> CliResult {
         let body = self.download(resource, None)?;
         for line in BufReader::new(body).lines() {
             let line = line.map_err(|error| self.unreachable(&error.into()))?;
@@ -328,7 +318,7 @@ impl Client {
         method: Method,
         resource: &Resource,
         body: Vec<u8>,
-    ) -> Result<(u16, String), CliError> {
+    ) -> CliResult<(u16, String)> {
         let request = self.request(method, resource);
         let response = if body.is_empty() {
             self.agent.run(request.body(()).map_err(invalid_request)?)
@@ -420,7 +410,7 @@ fn error_from_response(status: u16, text: &str) -> CliError {
     }
 }
 
-fn check_address(url: &str) -> Result<(), CliError> {
+fn check_address(url: &str) -> CliResult {
     let wrong = |why: &str| {
         Err(CliError::usage(format!("invalid server URL: {why}"))
             .hint("use a URL such as http://127.0.0.1:8088"))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::context_store::{Context, ContextStore};
-use super::error::CliError;
+use super::error::{CliError, CliResult};
 use super::http::{Client, Credentials, Server};
 use super::output::printer::OutputFormat;
 use super::secret::Secret;
@@ -60,7 +60,7 @@ impl Options {
     ///
     /// A saved token is sent only to the server that issued it: with `--url`, only a context with
     /// the same URL is used.
-    pub(crate) fn client(&self) -> Result<Client, CliError> {
+    pub(crate) fn client(&self) -> CliResult<Client> {
         let contexts = ContextStore::load();
         let contexts = if self.url.is_some() { contexts.unwrap_or_default() } else { contexts? };
         let context = match &self.url {
@@ -77,7 +77,7 @@ impl Options {
         &self,
         context: Option<&Context>,
         credentials: Option<Credentials>,
-    ) -> Result<Client, CliError> {
+    ) -> CliResult<Client> {
         let known = context.map(|context| context.url.as_str());
         let server = Server {
             url: self.url.as_deref().or(known).unwrap_or(DEFAULT_URL).to_owned(),
@@ -91,7 +91,7 @@ impl Options {
 }
 
 /// Reads `ROBUST_TOKEN`, or else `ROBUST_USER` and `ROBUST_PASSWORD`.
-fn from_environment() -> Result<Option<Credentials>, CliError> {
+fn from_environment() -> CliResult<Option<Credentials>> {
     if let Some(token) = Secret::from_environment("ROBUST_TOKEN") {
         return Ok(Some(Credentials::Token { token }));
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use admin_api::NODE_LABEL;
 
 use super::command_context::CommandContext;
-use super::error::{CliError, ErrorClass};
+use super::error::{CliError, CliResult, ErrorClass};
 use super::http::Resource;
 
 /// One sample line: `name{labels} value`.
@@ -41,16 +41,16 @@ pub(crate) struct MetricsSnapshot(String);
 
 impl MetricsSnapshot {
     /// Fetches the metrics from the server.
-    pub(crate) fn fetch(cx: &CommandContext) -> Result<Self, CliError> {
+    pub(crate) fn fetch(cx: &CommandContext) -> CliResult<Self> {
         Self::fetch_page(cx, "/metrics")
     }
 
     /// Fetches the metrics of all nodes of the server's cluster, or those of a single node.
-    pub(crate) fn fetch_cluster(cx: &CommandContext) -> Result<Self, CliError> {
+    pub(crate) fn fetch_cluster(cx: &CommandContext) -> CliResult<Self> {
         Self::fetch_page(cx, "/metrics?scope=cluster")
     }
 
-    fn fetch_page(cx: &CommandContext, path: &str) -> Result<Self, CliError> {
+    fn fetch_page(cx: &CommandContext, path: &str) -> CliResult<Self> {
         let (status, page) = cx.api.page(&Resource::page(path))?;
         if status != 200 {
             let text = format!("failed to fetch {}/metrics: HTTP {status}", cx.api.url());

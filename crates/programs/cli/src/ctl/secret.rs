@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use super::error::{CliError, ErrorClass};
+use super::error::{CliError, CliResult, ErrorClass};
 
 /// A string that `Debug` does not reveal.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub(crate) struct PasswordSource {
 
 impl PasswordSource {
     /// Reads the password of `user` from the options, from `ROBUST_PASSWORD`, or from a prompt.
-    pub(crate) fn read_existing(&self, user: &str) -> Result<Secret, CliError> {
+    pub(crate) fn read_existing(&self, user: &str) -> CliResult<Secret> {
         match self.read_from_options()? {
             Some(password) => Ok(password),
             None => match Secret::from_environment("ROBUST_PASSWORD") {
@@ -62,7 +62,7 @@ impl PasswordSource {
     }
 
     /// Reads a new password for `user` from the options, or prompts for it twice.
-    pub(crate) fn read_new(&self, user: &str) -> Result<Secret, CliError> {
+    pub(crate) fn read_new(&self, user: &str) -> CliResult<Secret> {
         if let Some(password) = self.read_from_options()? {
             return Ok(password);
         }
@@ -74,7 +74,7 @@ impl PasswordSource {
     }
 
     /// Reads the password from standard input or a file. Returns `None` if neither option is set.
-    pub(crate) fn read_from_options(&self) -> Result<Option<Secret>, CliError> {
+    pub(crate) fn read_from_options(&self) -> CliResult<Option<Secret>> {
         if self.password_stdin {
             return first_line(io::stdin().lock(), "standard input").map(Some);
         }
@@ -88,7 +88,7 @@ impl PasswordSource {
 /// Maximum length of a password in bytes.
 const BYTES_MAX: u64 = 4096;
 
-fn first_line(source: impl BufRead, name: &str) -> Result<Secret, CliError> {
+fn first_line(source: impl BufRead, name: &str) -> CliResult<Secret> {
     let mut line = String::new();
     io::Read::take(source, BYTES_MAX)
         .read_line(&mut line)
@@ -102,7 +102,7 @@ fn first_line(source: impl BufRead, name: &str) -> Result<Secret, CliError> {
     Ok(Secret(password.to_owned()))
 }
 
-fn prompt(question: &str) -> Result<Secret, CliError> {
+fn prompt(question: &str) -> CliResult<Secret> {
     if !io::stdin().is_terminal() {
         return Err(CliError::new(
             ErrorClass::Usage,

@@ -2,14 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use ureq::http::Method;
-
+use super::prelude::*;
 use super::user_import::ImportArgs;
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
 use crate::ctl::output::table::{Column, text, time};
 use crate::ctl::secret::PasswordSource;
 
@@ -205,7 +199,7 @@ const TOKENS: &[Column] =
 
 impl TokenCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(part) => cx.list(&Resource::new(["tokens"]), part, TOKENS),
             Self::Delete { id } => {
@@ -217,7 +211,7 @@ impl TokenCommand {
 
 impl UserCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["users", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["users"]), part, USERS),
@@ -271,7 +265,7 @@ fn create_user(
     settings: &UserSettings,
     password: &PasswordSource,
     adopt: bool,
-) -> Result<(), CliError> {
+) -> CliResult {
     let user = Resource::new(["users", name]);
     cx.ensure_absent(&user, &format!("user {name}"))?;
     // Read the password first, so that an unreadable one leaves no user behind.
@@ -291,7 +285,7 @@ fn create_user(
 
 impl RoleCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["roles", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["roles"]), part, ROLES),
@@ -365,7 +359,7 @@ impl GrantArgs {
         collection: &str,
         kept: &[&str],
         adds: bool,
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         let grant = self.grant.join(" ");
         let resource = Resource::new([collection, &self.name]);
         let current = cx.api.get(&resource)?;
@@ -391,7 +385,7 @@ impl GrantArgs {
 
 impl CanIArgs {
     /// Runs the check. A denial exits with the code of a failed check.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let Self { user, action, kind, name, client } = self;
         let body =
             json!({ "user": user, "client": client, "action": action, "kind": kind, "name": name });

@@ -5,13 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use admin_api::{RawJson, RawObject, RunStep};
-use clap::{Args, Subcommand};
-use serde_json::Value;
-use ureq::http::Method;
 
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, count, escape, span, text, time};
 
 /// The time for which one request waits for a result, in milliseconds.
@@ -348,7 +343,7 @@ const RUN: Work = Work { list: "agent-runs", id_field: "run_id", table: ("steps"
 
 impl AgentCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(part) => cx.list(&Resource::new(["agents"]), part, AGENTS),
             Self::Show { name } => cx.show(&Resource::new(["agents", name])),
@@ -380,7 +375,7 @@ impl AgentCommand {
 }
 
 impl TaskCommand {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List { part, state, run, conversation } => {
                 let list = Resource::new([TASK.list])
@@ -401,7 +396,7 @@ impl TaskCommand {
 }
 
 impl RunCommand {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List { part, state } => {
                 cx.list(&Resource::new([RUN.list]).with("state", state.as_ref()), part, RUNS)
@@ -427,7 +422,7 @@ impl RunCommand {
 }
 
 impl ToolCommand {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(part) => cx.list(&Resource::new(["agent-tools"]), part, TOOLS),
             Self::Register { file } => save(cx, "agent-tools", file, "registered tool"),
@@ -440,7 +435,7 @@ impl ToolCommand {
 }
 
 impl WorkflowCommand {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["agent-workflows", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["agent-workflows"]), part, WORKFLOWS),
@@ -467,7 +462,7 @@ impl WorkArgs {
         fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
 
-    fn invoke(&self, cx: &CommandContext, fields: &[(&str, &String)]) -> Result<(), CliError> {
+    fn invoke(&self, cx: &CommandContext, fields: &[(&str, &String)]) -> CliResult {
         let mut body = self.body();
         body.extend(fields.iter().map(|&(name, value)| (name.to_owned(), RawJson::of(value))));
         TASK.post(cx, &Resource::new([TASK.list]), &body, self.wait)
@@ -475,7 +470,7 @@ impl WorkArgs {
 }
 
 impl Work {
-    fn show(self, cx: &CommandContext, id: &str) -> Result<(), CliError> {
+    fn show(self, cx: &CommandContext, id: &str) -> CliResult {
         print(cx, &get(cx, &Resource::new([self.list, id]))?, &[self.table])
     }
 
@@ -487,7 +482,7 @@ impl Work {
         to: &Resource,
         body: &RawObject,
         wait: WaitArgs,
-    ) -> Result<(), CliError> {
+    ) -> CliResult {
         let field = |work: &RawObject, name: &str| work.get(name)?.parse::<String>();
         let is_running = |work: &RawObject| {
             matches!(field(work, "state").as_deref(), Some("queued" | "working"))
@@ -502,11 +497,11 @@ impl Work {
         field(&work, "reason").map_or(Ok(()), |why| Err(CliError::new(ErrorClass::Failed, why)))
     }
 
-    fn retry(self, cx: &CommandContext, id: &str, wait: WaitArgs) -> Result<(), CliError> {
+    fn retry(self, cx: &CommandContext, id: &str, wait: WaitArgs) -> CliResult {
         self.post(cx, &Resource::new([self.list, id, "retry"]), &RawObject::new(), wait)
     }
 
-    fn cancel(self, cx: &CommandContext, id: &str) -> Result<(), CliError> {
+    fn cancel(self, cx: &CommandContext, id: &str) -> CliResult {
         let at = Resource::new([self.list, id, "cancel"]);
         cx.change(Method::POST, &at, None::<&()>, &format!("canceled {id}"))
     }
@@ -528,16 +523,12 @@ fn json_or_text(text: &str) -> RawJson {
     text.parse().unwrap_or_else(|_| RawJson::of(text))
 }
 
-fn get(cx: &CommandContext, at: &Resource) -> Result<RawObject, CliError> {
+fn get(cx: &CommandContext, at: &Resource) -> CliResult<RawObject> {
     cx.api.send_exact(Method::GET, at, None::<&()>)
 }
 
 /// Prints an object without rounding the numbers in the values of users.
-fn print(
-    cx: &CommandContext,
-    item: &RawObject,
-    tables: &[(&str, &[Column])],
-) -> Result<(), CliError> {
+fn print(cx: &CommandContext, item: &RawObject, tables: &[(&str, &[Column])]) -> CliResult {
     match cx.printer.is_structured() {
         true => cx.printer.exact(item),
         false => cx.print_with_lists(for_table(item), tables),
@@ -559,7 +550,7 @@ fn for_table(item: &RawObject) -> Value {
 }
 
 /// Posts the JSON document in a file.
-fn save(cx: &CommandContext, list: &str, file: &Path, done: &str) -> Result<(), CliError> {
+fn save(cx: &CommandContext, list: &str, file: &Path, done: &str) -> CliResult {
     let failed = format!("failed to read {}", file.display());
     let text = match file == Path::new("-") {
         true => io::read_to_string(io::stdin()),

@@ -2,13 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
-use serde_json::json;
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, text, time};
 
 /// Subcommands of `ban`.
@@ -41,7 +35,7 @@ const BANS: &[Column] = &[text("id"), time("until_ms"), text("reason")];
 
 impl BanCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |id: &str| Resource::new(["bans", id]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["bans"]), part, BANS),

@@ -2,13 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use clap::Subcommand;
-use serde_json::{Value, json};
-use ureq::http::Method;
-
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, bytes, count, span, text};
 
 /// The time for which a change is awaited without `--timeout`. It can include copying replicas.
@@ -116,7 +110,7 @@ impl ClusterCommand {
     }
 
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let post = |path: &[&str], body: Value, done: &str| {
             let resource = Resource::new(["cluster"].iter().chain(path).copied());
             wait(cx, || cx.change(Method::POST, &resource, Some(&body), done))
@@ -174,7 +168,7 @@ impl ClusterCommand {
 }
 
 /// Repeats a step while it is pending, until the timeout. It prints each new reason.
-fn wait(cx: &CommandContext, step: impl Fn() -> Result<(), CliError>) -> Result<(), CliError> {
+fn wait(cx: &CommandContext, step: impl Fn() -> CliResult) -> CliResult {
     let (began, mut reason) = (Instant::now(), String::new());
     loop {
         match step() {
@@ -193,7 +187,7 @@ fn wait(cx: &CommandContext, step: impl Fn() -> Result<(), CliError>) -> Result<
 }
 
 /// Is pending until the server of a new cluster serves clients.
-fn check_available(cx: &CommandContext) -> Result<(), CliError> {
+fn check_available(cx: &CommandContext) -> CliResult {
     let (status, body) = cx.api.page(&Resource::page("/health/available"))?;
     if status == 200 {
         return Ok(());
@@ -207,7 +201,7 @@ fn check_available(cx: &CommandContext) -> Result<(), CliError> {
 }
 
 /// Prints the cluster, followed by the tables of its nodes and its data shards.
-fn show_status(cx: &CommandContext, status: &Resource) -> Result<(), CliError> {
+fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
     let mut cluster = cx.api.get(status)?;
     if !cx.printer.is_table() {
         return cx.printer.one(&cluster);

@@ -2,13 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use clap::Subcommand;
-use serde_json::{Value, json};
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, text, time};
 
 /// Subcommands of `config`.
@@ -53,7 +47,7 @@ fn assignment(text: &str) -> Result<(String, String), String> {
 
 impl ConfigCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(part) => cx.list(&Resource::new(["config"]), part, KEYS),
             Self::Set { values } => {
@@ -80,7 +74,7 @@ impl ConfigCommand {
     }
 }
 
-fn change(cx: &CommandContext, values: BTreeMap<&String, Option<&String>>) -> Result<(), CliError> {
+fn change(cx: &CommandContext, values: BTreeMap<&String, Option<&String>>) -> CliResult {
     cx.change(Method::PATCH, &Resource::new(["config"]), Some(&values), "updated the configuration")
 }
 

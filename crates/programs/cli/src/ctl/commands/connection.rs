@@ -2,11 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use clap::{Args, Subcommand};
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, bytes, count, escape, instant, span, text, time};
 use crate::ctl::units;
 
@@ -142,7 +138,7 @@ pub(crate) struct TraceArgs {
 
 impl TraceArgs {
     /// Prints trace events until the duration has elapsed.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let resource = Resource::new(["trace"])
             .with("client", self.client.as_ref())
             .with("filter", self.filter.as_ref())
@@ -214,7 +210,7 @@ const EVENTS: &[Column] = &[
 
 impl ConnectionCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List { protocol, user, address, min_pending_bytes, part } => {
                 let resource = Resource::new(["connections"])
@@ -234,7 +230,7 @@ impl ConnectionCommand {
 
 impl SessionCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List { user, connected, min_lag, min_unacked, slowest, part } => {
                 let resource = Resource::new(["sessions"])
@@ -257,7 +253,7 @@ impl SessionCommand {
 
 impl SubscriptionCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List { connection, session, part } => {
                 let resource = Resource::new(["subscriptions"])
@@ -274,7 +270,7 @@ impl SubscriptionCommand {
 
 impl AuditArgs {
     /// Prints the matching audit events.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let resource = Resource::new(["audit"])
             .with("user", self.user.as_ref())
             .with("result", self.result.as_ref())

@@ -2,14 +2,8 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use serde_json::json;
-use ureq::http::Method;
-
 use super::consumer_config::{PermanentSettings, Settings};
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, count, text, time};
 use crate::ctl::units;
 
@@ -100,7 +94,7 @@ impl ConsumerArgs {
 
 impl ConsumerCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List { stream, part } => {
                 let resource = Resource::new(["consumers"]).with("stream", stream.as_ref());

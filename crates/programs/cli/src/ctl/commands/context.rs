@@ -1,10 +1,7 @@
 //! `robust-ctl context`: manages saved servers and logins.
 
-use clap::Subcommand;
-use serde_json::json;
-
+use super::prelude::*;
 use crate::ctl::context_store::{Context, ContextStore, context_not_found};
-use crate::ctl::error::CliError;
 use crate::ctl::options::Options;
 use crate::ctl::output::printer::Printer;
 use crate::ctl::output::table::{Column, text};
@@ -40,7 +37,7 @@ const COLUMNS: &[Column] =
     &[text("name"), text("url"), text("user"), text("logged_in"), text("current")];
 
 /// Runs the subcommand without contacting a server.
-pub(crate) fn run(command: ContextCommand, options: &Options) -> Result<(), CliError> {
+pub(crate) fn run(command: ContextCommand, options: &Options) -> CliResult {
     let printer = Printer::new(options.output, false);
     let mut contexts = ContextStore::load()?;
     let done = match command {

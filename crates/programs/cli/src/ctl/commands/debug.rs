@@ -4,15 +4,11 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use clap::Subcommand;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use serde_json::{Value, json};
 
+use super::prelude::*;
 use super::profile::ProfileArgs;
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
 
 /// Subcommands of `debug`.
 #[derive(Clone, Debug, Subcommand)]
@@ -57,7 +53,7 @@ type Archive = tar::Builder<GzEncoder<File>>;
 
 impl DebugCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let (file, logs) = match self {
             Self::Profile(profile) => return profile.run(cx),
             Self::Bundle { file, logs } => (file, logs),
@@ -68,7 +64,7 @@ impl DebugCommand {
                 std::fs::read(path).map_err(|error| CliError::local(path.display(), error))?;
             Ok((path, bytes))
         });
-        let logs = logs.by_ref().collect::<Result<Vec<_>, CliError>>()?;
+        let logs = logs.by_ref().collect::<CliResult<Vec<_>>>()?;
         let archive = File::create_new(file).map_err(failed)?;
         let mut archive = tar::Builder::new(GzEncoder::new(archive, Compression::default()));
         let mut missing = 0;

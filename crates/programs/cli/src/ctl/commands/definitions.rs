@@ -3,13 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use admin_api::{DEFINITION_SECTIONS, ImportReport};
-use clap::Subcommand;
-use serde_json::{Value, json};
-use ureq::http::Method;
 
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, text};
 
 /// The number of objects per request, which keeps it within the limits on size and time.
@@ -37,7 +32,7 @@ const PROBLEMS: &[Column] =
 
 impl DefinitionsCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::Import { file, vhost } => print_report(cx, &import(cx, file, vhost.as_deref())?),
             Self::Export => {
@@ -47,7 +42,7 @@ impl DefinitionsCommand {
     }
 }
 
-fn import(cx: &CommandContext, file: &Path, vhost: Option<&str>) -> Result<ImportReport, CliError> {
+fn import(cx: &CommandContext, file: &Path, vhost: Option<&str>) -> CliResult<ImportReport> {
     let context = format!("failed to read {}", file.display());
     let bytes = std::fs::read(file).map_err(|error| CliError::local(&context, error))?;
     let sections: serde_json::Map<String, Value> =
@@ -87,7 +82,7 @@ fn import(cx: &CommandContext, file: &Path, vhost: Option<&str>) -> Result<Impor
     Ok(report)
 }
 
-fn print_report(cx: &CommandContext, report: &ImportReport) -> Result<(), CliError> {
+fn print_report(cx: &CommandContext, report: &ImportReport) -> CliResult {
     if cx.printer.is_structured() {
         cx.printer.one(&json!(report))?;
     } else {

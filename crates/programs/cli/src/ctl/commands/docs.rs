@@ -7,7 +7,7 @@ use clap::builder::StyledStr;
 use clap::{Arg, Args, Command};
 use clap_complete::Shell;
 
-use crate::ctl::error::{CliError, EXIT_CODES};
+use crate::ctl::error::{CliError, CliResult, EXIT_CODES};
 use crate::ctl::output::printer::OutputFormat;
 use crate::ctl::output::printer::Printer;
 
@@ -29,7 +29,7 @@ pub(crate) struct ManArgs {
 
 impl CompletionArgs {
     /// Prints the completion script.
-    pub(crate) fn run(self, mut program: Command) -> Result<(), CliError> {
+    pub(crate) fn run(self, mut program: Command) -> CliResult {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut program, PROGRAM, &mut script);
         Printer::new(OutputFormat::Table, false).raw(&script)
@@ -38,7 +38,7 @@ impl CompletionArgs {
 
 impl ManArgs {
     /// Prints the main page, or writes all pages to the directory.
-    pub(crate) fn run(self, command: Command) -> Result<(), CliError> {
+    pub(crate) fn run(self, command: Command) -> CliResult {
         if let Some(directory) = self.directory {
             return std::fs::create_dir_all(&directory)
                 .and_then(|()| clap_mangen::generate_to(command, &directory))
@@ -53,7 +53,7 @@ impl ManArgs {
 }
 
 /// Prints the reference page.
-pub(crate) fn reference(program: Command) -> Result<(), CliError> {
+pub(crate) fn reference(program: Command) -> CliResult {
     Printer::new(OutputFormat::Table, false).raw(reference_page(program).as_bytes())
 }
 

@@ -3,11 +3,7 @@
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
-use serde_json::{Value, json};
-
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, size, text};
 use crate::ctl::prometheus::MetricsSnapshot;
 
@@ -54,7 +50,7 @@ impl Finding {
 }
 
 /// Runs all checks and prints the findings. Fails if any check finds a problem.
-pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
+pub(crate) fn run(cx: &CommandContext) -> CliResult {
     let mut findings = vec![version(cx)?, readiness(cx)?, address(cx)];
     findings.extend(cx.api.server_time()?.map(clock));
     let metrics = MetricsSnapshot::fetch_cluster(cx)?;
@@ -106,7 +102,7 @@ fn answers(answered: usize, missing: &[String]) -> Finding {
     }
 }
 
-fn version(cx: &CommandContext) -> Result<Finding, CliError> {
+fn version(cx: &CommandContext) -> CliResult<Finding> {
     let server = cx.api.get(&Resource::new(["version"]))?;
     let server = server.get("version").and_then(Value::as_str).unwrap_or("?");
     let own = env!("CARGO_PKG_VERSION");
@@ -119,7 +115,7 @@ fn version(cx: &CommandContext) -> Result<Finding, CliError> {
     })
 }
 
-fn readiness(cx: &CommandContext) -> Result<Finding, CliError> {
+fn readiness(cx: &CommandContext) -> CliResult<Finding> {
     let (status, health) = cx.api.page(&Resource::page("/health/ready"))?;
     let health: Value = serde_json::from_str(&health).unwrap_or_default();
     let field = |name| health.get(name).and_then(Value::as_str).unwrap_or_default();

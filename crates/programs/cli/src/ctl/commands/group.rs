@@ -1,12 +1,8 @@
 //! `robust-ctl group`: consumer groups and their offsets.
 
-use clap::{ArgGroup, Args, Subcommand};
-use serde_json::{Value, json};
-use ureq::http::Method;
+use clap::ArgGroup;
 
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, count, text};
 use crate::ctl::units;
 
@@ -77,7 +73,7 @@ const CHANGES: &[Column] = &[text("stream"), text("partition"), count("from"), c
 
 impl GroupCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["groups", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["groups"]), part, GROUPS),
@@ -101,7 +97,7 @@ impl ResetOffsetsArgs {
         }
     }
 
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         let resource = Resource::new(["groups", &self.name, "reset-offsets"]);
         let send = |dry_run| {
             let (stream, partition) = (&self.stream, self.partition);

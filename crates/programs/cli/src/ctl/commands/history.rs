@@ -3,13 +3,10 @@
 use std::time::Duration;
 
 use admin_api::History;
-use clap::{Args, Subcommand};
-use serde_json::{Map, Value};
+use serde_json::Map;
 
 use super::lag::KINDS;
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, bytes, count, time};
 use crate::ctl::units;
 
@@ -133,7 +130,7 @@ impl Target {
 
 impl HistoryArgs {
     /// Prints one row for each sample, oldest first.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let History { times_ms, mut series, .. } =
             serde_json::from_value(cx.api.get(&self.of.resource())?)
                 .map_err(|error| CliError::local("invalid response", error))?;

@@ -2,14 +2,8 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use ureq::http::Method;
-
+use super::prelude::*;
 use super::record::items;
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
 use crate::ctl::output::payload::{PayloadArgs, PayloadFormat, bytes_of, content};
 use crate::ctl::output::table::{Column, bytes, count, escape, instant, span, text, time};
 use crate::ctl::units;
@@ -149,7 +143,7 @@ fn revisions(bucket: &str, key: Option<&String>, from: Option<u64>) -> Resource 
 
 impl KvCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |bucket: &str| Resource::new(["kv", bucket]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["kv"]), part, BUCKETS),
@@ -203,7 +197,7 @@ impl KeyArgs {
         Resource::new(["kv", &self.bucket, "keys", &self.key])
     }
 
-    fn print_history(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn print_history(&self, cx: &CommandContext) -> CliResult {
         let (mut all, mut from) = (Vec::new(), None);
         loop {
             let mut page = cx.api.get(&revisions(&self.bucket, Some(&self.key), from))?;
@@ -221,7 +215,7 @@ impl KeyArgs {
 }
 
 impl WatchArgs {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         let mut from = self.from;
         if from.is_none() {
             let bucket = cx.api.get(&Resource::new(["kv", &self.bucket]))?;

@@ -1,11 +1,6 @@
 //! `robust-ctl lag` and `members`: the consumers of all protocols, and their clients.
 
-use clap::Args;
-use serde_json::Value;
-
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, count, text};
 
 /// The kinds of consumers, as the admin API names them.
@@ -93,7 +88,7 @@ const MEMBERSHIPS: &[Column] = &[
 
 impl LagArgs {
     /// Prints the consumers, highest lag first.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let resource = Resource::new(["lag"])
             .with("kind", self.kind.as_ref())
             .with("stream", self.stream.as_ref())
@@ -106,7 +101,7 @@ impl LagArgs {
 
 impl MembersArgs {
     /// Prints the members of a consumer, or the memberships of a connection.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let resource = Resource::new(["members"])
             .with("kind", self.kind.as_ref())
             .with("name", self.name.as_ref())
@@ -117,7 +112,7 @@ impl MembersArgs {
     }
 }
 
-fn print(cx: &CommandContext, resource: &Resource, columns: &[Column]) -> Result<(), CliError> {
+fn print(cx: &CommandContext, resource: &Resource, columns: &[Column]) -> CliResult {
     let mut page = cx.api.get(resource)?;
     let mut items =
         page.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default();
@@ -142,7 +137,7 @@ pub(crate) fn show_with_members(
     cx: &CommandContext,
     resource: &Resource,
     lists: &[(&str, &[Column])],
-) -> Result<(), CliError> {
+) -> CliResult {
     let mut item = cx.api.get(resource)?;
     if cx.printer.is_table() {
         mark_upper_bound(&mut item);

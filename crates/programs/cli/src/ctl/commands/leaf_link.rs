@@ -1,10 +1,6 @@
 //! `robust-ctl link`.
 
-use clap::Subcommand;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, bytes, count, text, time};
 
 const LINKS: &[Column] = &[
@@ -36,7 +32,7 @@ pub(crate) enum LinkCommand {
 
 impl LinkCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let Self::List(part) = self;
         cx.list(&Resource::new(["links"]), part, LINKS)
     }

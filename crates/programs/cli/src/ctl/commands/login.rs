@@ -2,13 +2,9 @@
 
 use std::time::Duration;
 
-use clap::Args;
-use serde_json::{Value, json};
-use ureq::http::Method;
-
+use super::prelude::*;
 use crate::ctl::context_store::{Context, ContextStore, context_not_found};
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::{Credentials, Resource};
+use crate::ctl::http::Credentials;
 use crate::ctl::options::Options;
 use crate::ctl::output::printer::Printer;
 use crate::ctl::secret::{PasswordSource, Secret};
@@ -53,7 +49,7 @@ const TOKEN_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 impl SetupArgs {
     /// Creates the first user and logs in as that user.
-    pub(crate) fn run(self, options: &Options) -> Result<(), CliError> {
+    pub(crate) fn run(self, options: &Options) -> CliResult {
         let Self { user, password: source } = self;
         let contexts = ContextStore::load()?;
         let name = options.context.as_ref().or(contexts.current.as_ref());
@@ -76,13 +72,13 @@ impl SetupArgs {
 
 impl LoginArgs {
     /// Reads the password and logs in.
-    pub(crate) fn run(self, options: &Options) -> Result<(), CliError> {
+    pub(crate) fn run(self, options: &Options) -> CliResult {
         let password = self.password.read_existing(&self.user)?;
         self.log_in(options, password)
     }
 
     /// Requests a token from the server and saves it.
-    fn log_in(self, options: &Options, password: Secret) -> Result<(), CliError> {
+    fn log_in(self, options: &Options, password: Secret) -> CliResult {
         let mut contexts = ContextStore::load()?;
         let name = self
             .name
@@ -114,7 +110,7 @@ impl LoginArgs {
 
 impl LogoutArgs {
     /// Removes the saved token and revokes it on the server.
-    pub(crate) fn run(self, options: &Options) -> Result<(), CliError> {
+    pub(crate) fn run(self, options: &Options) -> CliResult {
         let mut contexts = ContextStore::load()?;
         let name = self.name.or_else(|| options.context.clone()).or(contexts.current.clone());
         let name =
@@ -130,7 +126,7 @@ impl LogoutArgs {
 }
 
 /// Revokes a token on the server that issued it, ignoring `--url`.
-fn delete(options: &Options, context: &Context, token: Secret, id: &str) -> Result<(), CliError> {
+fn delete(options: &Options, context: &Context, token: Secret, id: &str) -> CliResult {
     let options = Options { url: None, ..options.clone() };
     let client = options.client_of(Some(context), Some(Credentials::Token { token }))?;
     match client.send(Method::DELETE, &Resource::new(["tokens", id]), None::<&()>) {

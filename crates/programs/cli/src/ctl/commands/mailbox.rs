@@ -2,13 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::payload::{PayloadArgs, PayloadFormat, content};
 use crate::ctl::output::table::{Column, bytes, count, text, time};
 use crate::ctl::units;
@@ -149,7 +143,7 @@ const MESSAGES: &[Column] = &[
 
 impl MailboxCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(part) => cx.list(&Resource::new(["mailboxes"]), part, MAILBOXES),
             Self::Show { address } => cx.show(&Resource::new(["mailboxes", address])),
@@ -178,7 +172,7 @@ impl MailboxCommand {
 }
 
 /// Prints a response in a structured format, or else a summary.
-fn report(cx: &CommandContext, response: &Value, summary: &str) -> Result<(), CliError> {
+fn report(cx: &CommandContext, response: &Value, summary: &str) -> CliResult {
     match cx.printer.is_structured() {
         true => cx.printer.one(response),
         false => cx.printer.done(summary),
@@ -186,7 +180,7 @@ fn report(cx: &CommandContext, response: &Value, summary: &str) -> Result<(), Cl
 }
 
 impl CreateArgs {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         let body = json!({
             "name": self.address,
             "ttl_ms": self.ttl.as_ref().map(|ttl| ttl.as_u64().unwrap_or(0)),
@@ -202,7 +196,7 @@ impl CreateArgs {
 }
 
 impl SendArgs {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         let Some(payload) = self.body.read()? else {
             return Err(CliError::local("--null", "a mailbox does not store null payloads"));
         };
@@ -225,7 +219,7 @@ impl SendArgs {
 }
 
 impl PeekArgs {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         let messages = Resource::new(["mailboxes", &self.address, "messages"])
             .with("from", self.from)
             .with("key", self.key.as_ref())

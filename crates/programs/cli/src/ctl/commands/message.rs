@@ -2,15 +2,9 @@
 
 use std::time::Duration;
 
-use clap::Args;
-use serde_json::{Value, json};
-use ureq::http::Method;
-
+use super::prelude::*;
 use crate::clients::target::Protocol;
-use crate::ctl::command_context::CommandContext;
 use crate::ctl::direct::Endpoint;
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
 use crate::ctl::output::payload::{PayloadArgs, PayloadFormat, content};
 use crate::ctl::units;
 
@@ -61,7 +55,7 @@ pub(super) fn headers_json(headers: &[(String, String)]) -> Vec<Value> {
 
 impl PublishArgs {
     /// Publishes the message.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let payload = self.payload.read()?;
         if let Some(protocol) = self.protocol {
             let endpoint = Endpoint::new(protocol, self.address.as_deref(), cx)?;
@@ -113,7 +107,7 @@ impl RequestArgs {
     }
 
     /// Sends the request and prints the reply.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let body = json!({
             if self.queue { "queue" } else { "subject" }: self.to,
             "value": self.payload.read()?.map(content),
@@ -156,7 +150,7 @@ pub(crate) struct TailArgs {
 
 impl TailArgs {
     /// Prints messages until `--count` is reached or the process is interrupted.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let mut left = self.count.unwrap_or(u64::MAX);
         if let Some(protocol) = self.protocol {
             let endpoint = Endpoint::new(protocol, self.address.as_deref(), cx)?;

@@ -5,13 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Subcommand;
-use serde_json::json;
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::printer::output_failed;
 use crate::ctl::output::table::{Column, bytes, span, text, time};
 use crate::ctl::units;
@@ -116,7 +110,7 @@ fn byte_range(text: &str) -> Result<String, String> {
 
 impl BucketCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["buckets", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["buckets"]), part, BUCKETS),
@@ -133,7 +127,7 @@ impl BucketCommand {
 
 impl ObjectCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |bucket: &str, name: &str| Resource::new(["buckets", bucket, "objects", name]);
         match self {
             Self::List { bucket, part } => {

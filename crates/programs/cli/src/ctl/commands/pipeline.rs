@@ -3,13 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, count, span, text};
 
 const PIPELINES: &[Column] = &[
@@ -145,7 +139,7 @@ pub(crate) struct TestArgs {
 
 impl PipelineCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::Rule(command) => command.run(cx, "pipeline", PIPELINES),
             Self::Test(test) => test.run(cx),
@@ -155,7 +149,7 @@ impl PipelineCommand {
 
 impl ConnectorCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let (name, config, recent) = match self {
             Self::Rule(command) => return command.run(cx, "connector", CONNECTORS),
             Self::Test { name, config, recent } => (name, config.as_deref(), recent),
@@ -179,7 +173,7 @@ impl ConnectorCommand {
 
 impl RuleCommand {
     /// Runs the subcommand. `noun` is `pipeline` or `connector`.
-    fn run(&self, cx: &CommandContext, noun: &str, columns: &[Column]) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext, noun: &str, columns: &[Column]) -> CliResult {
         let all = &format!("{noun}s")[..];
         let put = |DefinitionArgs { name, config }: &DefinitionArgs, create_only: bool| {
             let body = json!({ "definition": definition(config, noun, name)?, "create_only": create_only });
@@ -225,7 +219,7 @@ impl RuleCommand {
 
 /// Returns the table of a pipeline or connector. The rest of the file is not sent, because it can have
 /// secrets.
-fn definition(path: &Path, noun: &str, name: &str) -> Result<String, CliError> {
+fn definition(path: &Path, noun: &str, name: &str) -> CliResult<String> {
     let file = path.display();
     let config: toml::Table = read(path)?
         .parse()
@@ -247,7 +241,7 @@ fn records_of(result: &Value) -> &[Value] {
 }
 
 impl TestArgs {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         let config = self.config.as_deref();
         let definition = config.map(|path| definition(path, "pipeline", &self.name)).transpose()?;
         let mut body = json!({ "definition": definition, "records": [] });
@@ -271,7 +265,7 @@ impl TestArgs {
         cx.printer.note(&format!("{samples} samples, {filtered} filtered, {dropped} dropped"))
     }
 
-    fn sample(&self, number: usize, line: &str) -> Result<Value, CliError> {
+    fn sample(&self, number: usize, line: &str) -> CliResult<Value> {
         if let Some(subject) = &self.subject {
             return Ok(json!({ "subject": subject, "payload": line }));
         }
@@ -289,7 +283,7 @@ impl TestArgs {
     }
 }
 
-fn read(path: &Path) -> Result<String, CliError> {
+fn read(path: &Path) -> CliResult<String> {
     if path == Path::new(STANDARD_INPUT) {
         return io::read_to_string(io::stdin())
             .map_err(|error| CliError::local("failed to read standard input", error));

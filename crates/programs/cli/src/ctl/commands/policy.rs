@@ -1,12 +1,8 @@
 //! `robust-ctl policy`: the policies and operator policies of queues and exchanges.
 
-use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
-use ureq::http::Method;
+use serde_json::Map;
 
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, text};
 
 /// Subcommands of `policy`. `--tenant` selects the virtual host.
@@ -62,7 +58,7 @@ pub(super) fn setting(text: &str) -> Result<(String, Value), String> {
 
 impl PolicyCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |id: &PolicyId| {
             Resource::new(["policies", if id.operator { "operator" } else { "user" }, &id.name])
         };

@@ -5,12 +5,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
-use serde_json::{Value, json};
-
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, text};
 use crate::ctl::units;
 
@@ -35,7 +30,7 @@ type Stack<'a> = (u64, Vec<&'a str>);
 
 impl ProfileArgs {
     /// Records the profile and prints the busiest functions.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let seconds = self.duration.as_secs().max(1);
         let resource = Resource::new(["profile"]).with("seconds", Some(seconds));
         let mut profile = Value::Null;

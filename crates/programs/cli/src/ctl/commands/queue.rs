@@ -1,15 +1,11 @@
 //! `robust-ctl queue`, `exchange` and `binding`.
 
-use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
-use ureq::http::Method;
+use serde_json::Map;
 
 use super::policy::setting;
+use super::prelude::*;
 use super::record::flatten_ids;
 use super::search::SearchArgs;
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
 use crate::ctl::output::payload::PayloadFormat;
 use crate::ctl::output::table::{Column, bytes, count, span, text, time};
 use crate::ctl::units::{json_field, size, time_limit};
@@ -119,7 +115,7 @@ pub(crate) struct SetArgs {
 
 impl SetArgs {
     /// Changes a `queue` or an `exchange`.
-    fn run(&self, cx: &CommandContext, kind: &str) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext, kind: &str) -> CliResult {
         let (name, mut body) = (&self.name, object(&self.settings));
         body.extend(self.unset.iter().map(|key| (key.clone(), Value::Null)));
         let resource = Resource::new([format!("{kind}s").as_str(), name, "policy"]);
@@ -158,7 +154,7 @@ pub(crate) struct NewExchange {
 }
 
 impl NewExchange {
-    fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    fn run(&self, cx: &CommandContext) -> CliResult {
         let (name, at) = (&self.name, Resource::new(["exchanges", &self.name]));
         let body = json!({
             "kind": self.kind,
@@ -318,7 +314,7 @@ fn print_messages(
     cx: &CommandContext,
     mut messages: Vec<Value>,
     format: PayloadFormat,
-) -> Result<(), CliError> {
+) -> CliResult {
     if !cx.printer.is_structured() {
         for message in &mut messages {
             message["value"] = json!(format.show(&message["value"]));
@@ -331,7 +327,7 @@ fn print_messages(
 
 impl QueueCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["queues", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["queues"]), part, QUEUES),
@@ -377,7 +373,7 @@ impl QueueCommand {
 
 impl ExchangeCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["exchanges", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["exchanges"]), part, EXCHANGES),
@@ -398,7 +394,7 @@ impl ExchangeCommand {
 
 impl BindingCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let all = Resource::new(["bindings"]);
         match self {
             Self::List { queue, source, part } => {

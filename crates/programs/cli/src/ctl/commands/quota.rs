@@ -1,12 +1,8 @@
 //! `robust-ctl quota`: overrides the default limits for a user, role or tenant.
 
-use clap::{Args, Subcommand};
-use serde_json::{Map, Value};
-use ureq::http::Method;
+use serde_json::Map;
 
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, text};
 use crate::ctl::units::{count_limit, size_limit};
 
@@ -109,7 +105,7 @@ impl QuotaLimits {
 
 impl QuotaCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |id: &str| Resource::new(["quotas", id]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["quotas"]), part, QUOTAS),

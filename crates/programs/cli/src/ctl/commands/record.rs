@@ -2,12 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Args;
-use serde_json::Value;
-
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::payload::PayloadFormat;
 use crate::ctl::output::table::{Column, text, time};
 use crate::ctl::units;
@@ -62,7 +57,7 @@ const WAIT: Duration = Duration::from_secs(15);
 
 impl RecordsArgs {
     /// Prints the records.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |offset| {
             Resource::new(["streams", &self.stream, "records"])
                 .with("partition", Some(self.partition))
@@ -97,7 +92,7 @@ pub(super) fn print_records(
     cx: &CommandContext,
     items: &[Value],
     format: PayloadFormat,
-) -> Result<(), CliError> {
+) -> CliResult {
     if cx.printer.is_structured() {
         return cx.printer.list(items, COLUMNS);
     }

@@ -2,13 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
-use serde_json::json;
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, count, text};
 
 /// Subcommands of `rocketmq-group`.
@@ -59,7 +53,7 @@ const POSITIONS: &[Column] = &[
 
 impl GroupCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["rocketmq", "groups", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["rocketmq", "groups"]), part, GROUPS),

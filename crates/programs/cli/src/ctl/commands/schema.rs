@@ -3,13 +3,8 @@
 use std::path::PathBuf;
 
 use anstyle::{AnsiColor, Style};
-use clap::Subcommand;
-use serde_json::{Value, json};
-use ureq::http::Method;
 
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, count, escape, text};
 
 /// Subcommands of `schema`.
@@ -93,7 +88,7 @@ fn marked(compared: &Value) -> String {
 
 impl SchemaCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(part) => cx.list(&Resource::new(["schemas"]), part, SUBJECTS),
             Self::Show { name, number } => {

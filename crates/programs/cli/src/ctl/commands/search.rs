@@ -3,14 +3,9 @@
 use std::io::{self, IsTerminal, Write};
 
 use admin_api::{Content, Header, SEARCH_LIMIT_MAX, Search};
-use clap::Args;
-use serde_json::{Value, json};
-use ureq::http::Method;
 
+use super::prelude::*;
 use super::record::{flatten_ids, items};
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
 use crate::ctl::output::payload::PayloadFormat;
 use crate::ctl::output::table::{Column, count, text, time};
 use crate::ctl::units;
@@ -99,12 +94,7 @@ impl SearchArgs {
     }
 
     /// Adds the steps of the search to `totals`. Returns `true` if it is complete.
-    fn search(
-        &self,
-        cx: &CommandContext,
-        list: &str,
-        totals: &mut Totals,
-    ) -> Result<bool, CliError> {
+    fn search(&self, cx: &CommandContext, list: &str, totals: &mut Totals) -> CliResult<bool> {
         let resource = Resource::new([list, &self.name, "search"]);
         let (mut request, mut wanted) = (self.request(), self.limit);
         while wanted > 0 {
@@ -131,7 +121,7 @@ impl SearchArgs {
     }
 
     /// Searches a stream, and prints the matches ordered by time.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         self.run_in(cx, "streams", &|mut matches| {
             matches.sort_by_key(|record| record["time_ms"].as_i64());
             if !cx.printer.is_structured() {
@@ -146,8 +136,8 @@ impl SearchArgs {
         &self,
         cx: &CommandContext,
         list: &str,
-        print: &dyn Fn(Vec<Value>) -> Result<(), CliError>,
-    ) -> Result<(), CliError> {
+        print: &dyn Fn(Vec<Value>) -> CliResult,
+    ) -> CliResult {
         let mut totals = Totals::default();
         let result = self.search(cx, list, &mut totals);
         show_progress("");
@@ -207,7 +197,7 @@ pub(crate) struct ConsumedByArgs {
 
 impl ConsumedByArgs {
     /// Prints the consumers with the state of the record in each.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         const COLUMNS: &[Column] =
             &[text("name"), text("kind"), text("state"), count("deliveries")];
         let offset = self.offset.to_string();

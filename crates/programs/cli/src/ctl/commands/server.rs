@@ -1,11 +1,6 @@
 //! `robust-ctl version`, `status`, `overview`, `alarms` and `metrics`.
 
-use clap::Args;
-use serde_json::{Value, json};
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, bytes, count, text, time};
 use crate::ctl::prometheus::MetricsSnapshot;
 
@@ -50,7 +45,7 @@ pub(crate) struct MetricsArgs {
 }
 
 /// Prints the client and server versions.
-pub(crate) fn version(cx: &CommandContext) -> Result<(), CliError> {
+pub(crate) fn version(cx: &CommandContext) -> CliResult {
     let server = cx.api.get(&Resource::new(["version"]))?;
     let own = json!({ "name": "robust-ctl", "version": env!("CARGO_PKG_VERSION") });
     if cx.printer.is_structured() {
@@ -64,7 +59,7 @@ pub(crate) fn version(cx: &CommandContext) -> Result<(), CliError> {
 }
 
 /// Prints the server's status, and fails if the server is not ready.
-pub(crate) fn status(cx: &CommandContext) -> Result<(), CliError> {
+pub(crate) fn status(cx: &CommandContext) -> CliResult {
     let (code, health) = cx.api.page(&Resource::page("/health/ready"))?;
     let health: Value = serde_json::from_str(&health).unwrap_or_default();
     let version = cx.api.get(&Resource::new(["version"]))?;
@@ -94,20 +89,20 @@ pub(crate) fn status(cx: &CommandContext) -> Result<(), CliError> {
 }
 
 /// Prints the load of the server and the traffic of each protocol.
-pub(crate) fn overview(cx: &CommandContext) -> Result<(), CliError> {
+pub(crate) fn overview(cx: &CommandContext) -> CliResult {
     cx.show_with_lists(&Resource::new(["overview"]), &[("protocols", TRAFFIC), ("nodes", NODES)])
 }
 
 impl AlarmsArgs {
     /// Prints the matching alarms.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         cx.list(&Resource::new(["alarms"]).with("raised", self.raised), &self.part, ALARMS)
     }
 }
 
 impl MetricsArgs {
     /// Prints the matching samples.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let metrics = MetricsSnapshot::fetch(cx)?;
         let pattern = self.pattern.as_deref().unwrap_or_default();
         let matching = metrics.samples().filter(|sample| sample.line.contains(pattern));

@@ -2,13 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Subcommand;
-use serde_json::json;
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, count, text, time};
 
 /// Subcommands of `site`.
@@ -80,7 +74,7 @@ const GROUPS: &[Column] = &[text("name"), text("sites"), text("version"), text("
 
 impl SiteCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["sites", name]);
         let group_at = |name: &str| Resource::new(["site-groups", name]);
         match self {

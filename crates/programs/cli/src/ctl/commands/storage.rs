@@ -1,11 +1,6 @@
 //! `robust-ctl disk`, `damage` and `clock`.
 
-use clap::Subcommand;
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, text, time};
 
 const DAMAGE: &[Column] = &[
@@ -36,14 +31,14 @@ pub(crate) enum ClockCommand {
 }
 
 /// Prints the parts of the storage files, followed by their total.
-pub(crate) fn disk(cx: &CommandContext) -> Result<(), CliError> {
+pub(crate) fn disk(cx: &CommandContext) -> CliResult {
     let first = ["stream_bytes", "queue_bytes", "pinned_bytes", "wal_bytes", "reserve_bytes"];
     cx.printer.one_ordered(&cx.api.get(&Resource::new(["storage", "usage"]))?, &first)
 }
 
 impl DamageCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let damage = Resource::new(["storage", "damage"]);
         match self {
             Self::List(part) => cx.list(&damage, part, DAMAGE),
@@ -54,7 +49,7 @@ impl DamageCommand {
 
 impl ClockCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(self, cx: &CommandContext) -> CliResult {
         match self {
             Self::Accept => {
                 cx.confirm("accept the system clock and expire data by it")?;

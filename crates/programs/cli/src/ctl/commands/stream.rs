@@ -1,13 +1,9 @@
 //! `robust-ctl stream`, also known as `robust-ctl topic`.
 
-use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
-use ureq::http::Method;
+use serde_json::Map;
 
+use super::prelude::*;
 use super::topic::{ConsumeArgs, ProduceArgs, RepublishArgs};
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
 use crate::ctl::output::table::{Column, bytes, count, span, text};
 use crate::ctl::units::{count_limit, size_limit, time_limit};
 
@@ -216,7 +212,7 @@ const MOVES: &[Column] = &[
 
 impl StreamCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["streams", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["streams"]), part, COLUMNS),

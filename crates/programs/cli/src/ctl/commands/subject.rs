@@ -1,14 +1,8 @@
 //! `robust-ctl subject` and `retained`.
 
-use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use ureq::http::Method;
-
+use super::prelude::*;
 use super::record::{items, print_records};
-use crate::ctl::command_context::{CommandContext, ListArgs};
 use crate::ctl::direct::mqtt_spelling;
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
 use crate::ctl::output::payload::PayloadFormat;
 use crate::ctl::output::table::{Column, count, text, time};
 use crate::ctl::units;
@@ -107,7 +101,7 @@ impl SubjectSelection {
 
 impl SubjectCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(selection) => {
                 cx.list(&selection.resource("subjects"), &selection.part, SUBJECTS)
@@ -149,7 +143,7 @@ fn flatten_node(node: &mut Value) {
 
 impl RetainedCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List { selection, format } => {
                 let show = |value: &mut Value| {

@@ -1,11 +1,6 @@
 //! `robust-ctl tenant`.
 
-use clap::Subcommand;
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, bytes, count, span, text};
 
 /// Subcommands of `tenant`. `robust-ctl user set --tenant` assigns users to tenants.
@@ -114,7 +109,7 @@ const IMPORTS: &[Column] = &[
 
 impl TenantCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let at = |name: &str| Resource::new(["tenants", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["tenants"]), part, TENANTS),

@@ -11,8 +11,7 @@ use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Cell, Paragraph, Row, Table};
 
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::CliError;
+use super::prelude::*;
 use crate::ctl::output::table::{duration, escape, size};
 use crate::ctl::prometheus::MetricsSnapshot;
 
@@ -37,7 +36,7 @@ struct Dashboard {
 }
 
 /// Shows the dashboard until the user quits.
-pub(crate) fn run(cx: &CommandContext) -> Result<(), CliError> {
+pub(crate) fn run(cx: &CommandContext) -> CliResult {
     if !io::stdout().is_terminal() {
         return Err(CliError::usage("top needs a terminal")
             .hint("use `robust-ctl status --watch` or `robust-ctl metrics` instead"));

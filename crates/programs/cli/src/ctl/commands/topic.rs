@@ -4,15 +4,9 @@ use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader};
 use std::time::Duration;
 
-use clap::Args;
-use serde_json::{Value, json};
-use ureq::http::Method;
-
 use super::message::{header, headers_json};
+use super::prelude::*;
 use super::record::items;
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
 use crate::ctl::output::payload::{PayloadFormat, content};
 use crate::ctl::output::table::instant;
 use crate::ctl::units;
@@ -53,7 +47,7 @@ pub(crate) struct ProduceArgs {
 
 impl ProduceArgs {
     /// Writes the records and prints their positions.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         if !self.values.is_empty() {
             let records: Vec<_> = self.values.iter().map(|it| self.record(it.as_bytes())).collect();
             return records.chunks(BATCH_RECORDS).try_for_each(|batch| self.send(cx, batch));
@@ -99,7 +93,7 @@ impl ProduceArgs {
         })
     }
 
-    fn send(&self, cx: &CommandContext, records: &[Value]) -> Result<(), CliError> {
+    fn send(&self, cx: &CommandContext, records: &[Value]) -> CliResult {
         let resource = Resource::new(["streams", &self.name, "records"]);
         let body = json!({ "records": records });
         let mut response = cx.api.send(Method::POST, &resource, Some(&body))?;
@@ -150,7 +144,7 @@ struct Cursor {
 
 impl ConsumeArgs {
     /// Prints the records of all partitions, merged by their time. No group position changes.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let (mut cursors, mut left) = (Vec::new(), self.limit.unwrap_or(u64::MAX));
         loop {
             self.refresh(cx, &mut cursors)?;
@@ -175,7 +169,7 @@ impl ConsumeArgs {
     }
 
     /// Reads the end of each partition, and adds a cursor for each new one.
-    fn refresh(&self, cx: &CommandContext, cursors: &mut Vec<Cursor>) -> Result<(), CliError> {
+    fn refresh(&self, cx: &CommandContext, cursors: &mut Vec<Cursor>) -> CliResult {
         let stream = cx.api.get(&Resource::new(["streams", &self.name]))?;
         let all = stream["partition_details"].as_array().into_iter().flatten();
         let selected = all.filter(|it| self.partition.is_none_or(|only| it["partition"] == only));
@@ -205,7 +199,7 @@ impl ConsumeArgs {
     }
 
     /// Fetches records until the cursor has one or has reached its end.
-    fn fill(&self, cx: &CommandContext, cursor: &mut Cursor, limit: u64) -> Result<(), CliError> {
+    fn fill(&self, cx: &CommandContext, cursor: &mut Cursor, limit: u64) -> CliResult {
         while cursor.buffered.is_empty() && cursor.next.is_none_or(|next| next < cursor.end) {
             let resource = Resource::new(["streams", &self.name, "records"])
                 .with("partition", Some(cursor.partition))
@@ -255,7 +249,7 @@ pub(crate) struct RepublishArgs {
 
 impl RepublishArgs {
     /// Republishes the range with as many requests as it needs, and prints the totals.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let resource = Resource::new(["streams", &self.name, "republish"]);
         let (mut offset, mut republished, mut skipped) = (self.offset, 0, 0);
         loop {

@@ -1,12 +1,6 @@
 //! `robust-ctl transaction`: the transactions of Kafka producers.
 
-use clap::Subcommand;
-use serde_json::Value;
-use ureq::http::Method;
-
-use crate::ctl::command_context::{CommandContext, ListArgs};
-use crate::ctl::error::CliError;
-use crate::ctl::http::Resource;
+use super::prelude::*;
 use crate::ctl::output::table::{Column, span, text, time};
 
 /// Subcommands of `transaction`.
@@ -40,7 +34,7 @@ const PARTITIONS: &[Column] = &[text("stream"), text("partition")];
 
 impl TransactionCommand {
     /// Runs the subcommand.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         match self {
             Self::List(part) => cx.list(&Resource::new(["transactions"]), part, TRANSACTIONS),
             Self::Show { id } => {

@@ -8,14 +8,10 @@ use std::path::{Path, PathBuf};
 use admin_api::{CreatedUsers, NewUser, NewUserResult, NewUsers};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use clap::Args;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use ureq::http::Method;
 
-use crate::ctl::command_context::CommandContext;
-use crate::ctl::error::{CliError, ErrorClass};
-use crate::ctl::http::Resource;
+use super::prelude::*;
 
 /// The number of users in one request, and that number if the server must compute slow hashes.
 const BATCH_USERS: usize = 1000;
@@ -73,7 +69,7 @@ struct Row {
 
 impl ImportArgs {
     /// Reads the whole file, and then creates its users.
-    pub(crate) fn run(&self, cx: &CommandContext) -> Result<(), CliError> {
+    pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let users = self.read()?;
         let unsaved = |error: io::Error| CliError::local("failed to save the secrets", error);
         let secrets = self.generate_secrets.as_deref().map(open_secrets);
@@ -105,7 +101,7 @@ impl ImportArgs {
         cx.printer.done(&summary)
     }
 
-    fn read(&self) -> Result<Vec<NewUser>, CliError> {
+    fn read(&self) -> CliResult<Vec<NewUser>> {
         let unreadable = |error: csv::Error| CliError::local(self.file.display(), error);
         let mut users = Vec::new();
         for row in csv::Reader::from_path(&self.file).map_err(unreadable)?.deserialize::<Row>() {

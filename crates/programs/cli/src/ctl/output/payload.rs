@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use super::table::{escape, instant};
-use crate::ctl::error::CliError;
+use crate::ctl::error::{CliError, CliResult};
 
 /// The display format of a payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -106,7 +106,7 @@ pub(crate) struct PayloadArgs {
 
 impl PayloadArgs {
     /// Reads the payload. Returns `None` for `--null`.
-    pub(crate) fn read(&self) -> Result<Option<Vec<u8>>, CliError> {
+    pub(crate) fn read(&self) -> CliResult<Option<Vec<u8>>> {
         if self.null {
             return Ok(None);
         }

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use super::table::{self, Column};
-use crate::ctl::error::{CliError, ErrorClass};
+use crate::ctl::error::{CliError, CliResult, ErrorClass};
 
 /// Style of table headers.
 const TITLE: Style = AnsiColor::Cyan.on_default().bold();
@@ -62,7 +62,7 @@ impl Printer {
     }
 
     /// Prints a list.
-    pub(crate) fn list(&self, items: &[Value], columns: &[Column]) -> Result<(), CliError> {
+    pub(crate) fn list(&self, items: &[Value], columns: &[Column]) -> CliResult {
         match self.format {
             OutputFormat::Table | OutputFormat::Wide => {
                 if items.is_empty() {
@@ -90,12 +90,12 @@ impl Printer {
     }
 
     /// Prints one object.
-    pub(crate) fn one(&self, item: &Value) -> Result<(), CliError> {
+    pub(crate) fn one(&self, item: &Value) -> CliResult {
         self.one_ordered(item, &["name", "id"])
     }
 
     /// Prints one object. In a table, the `leading` fields come first, in that order.
-    pub(crate) fn one_ordered(&self, item: &Value, leading: &[&str]) -> Result<(), CliError> {
+    pub(crate) fn one_ordered(&self, item: &Value, leading: &[&str]) -> CliResult {
         match self.format {
             OutputFormat::Table | OutputFormat::Wide => self.text(&table::fields(item, leading)),
             OutputFormat::Json | OutputFormat::Yaml => self.value(item),
@@ -108,7 +108,7 @@ impl Printer {
 
     /// Prints an object for the formats JSON and YAML without changing its values. JSON is also
     /// valid YAML.
-    pub(crate) fn exact(&self, item: &admin_api::RawObject) -> Result<(), CliError> {
+    pub(crate) fn exact(&self, item: &admin_api::RawObject) -> CliResult {
         let text = match self.is_watching {
             true => serde_json::to_string(item).map(|text| text.replace(['\n', '\r'], " ")),
             false => serde_json::to_string_pretty(item),
@@ -119,11 +119,7 @@ impl Printer {
     }
 
     /// Prints one item of a stream of events, as JSON, YAML or the text that `line` returns.
-    pub(crate) fn event(
-        &self,
-        item: &Value,
-        line: impl FnOnce() -> String,
-    ) -> Result<(), CliError> {
+    pub(crate) fn event(&self, item: &Value, line: impl FnOnce() -> String) -> CliResult {
         match self.format {
             OutputFormat::Json => self.raw(format!("{item}\n").as_bytes()),
             OutputFormat::Yaml => self.value(item),
@@ -134,7 +130,7 @@ impl Printer {
     }
 
     /// Prints a confirmation, in the table formats only.
-    pub(crate) fn done(&self, message: &str) -> Result<(), CliError> {
+    pub(crate) fn done(&self, message: &str) -> CliResult {
         match self.format {
             OutputFormat::Table | OutputFormat::Wide => {
                 self.text(&format!("{}\n", table::escape(message)))
@@ -146,14 +142,14 @@ impl Printer {
     }
 
     /// Prints a note to standard error.
-    pub(crate) fn note(&self, message: &str) -> Result<(), CliError> {
+    pub(crate) fn note(&self, message: &str) -> CliResult {
         // A closed standard error must not fail the command.
         let _ = writeln!(anstream::stderr(), "{}", table::escape(message));
         Ok(())
     }
 
     /// Writes text, removing color codes if the output is not a terminal.
-    pub(crate) fn text(&self, text: &str) -> Result<(), CliError> {
+    pub(crate) fn text(&self, text: &str) -> CliResult {
         let mut output = anstream::stdout().lock();
         let mut write = || {
             if self.is_stale.take() {
@@ -167,7 +163,7 @@ impl Printer {
     }
 
     /// Writes a stored value. It is unchanged, except on a terminal, which it must not control.
-    pub(crate) fn value_bytes(&self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(crate) fn value_bytes(&self, bytes: &[u8]) -> CliResult {
         if !io::stdout().is_terminal() {
             return self.raw(bytes);
         }
@@ -176,13 +172,13 @@ impl Printer {
     }
 
     /// Writes bytes unchanged.
-    pub(crate) fn raw(&self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(crate) fn raw(&self, bytes: &[u8]) -> CliResult {
         let mut output = io::stdout().lock();
         let written = output.write_all(bytes).and_then(|()| output.flush());
         written.map_err(|error| output_failed(&error))
     }
 
-    fn value(&self, value: &Value) -> Result<(), CliError> {
+    fn value(&self, value: &Value) -> CliResult {
         let text = if self.format == OutputFormat::Yaml {
             serde_saphyr::to_string(value)
                 .map(|text| format!("---\n{}\n", text.trim_end()))
