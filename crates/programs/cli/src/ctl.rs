@@ -41,7 +41,7 @@ use commands::{
     access, backup, ban, cert, config, connection, context, debug, docs, doctor, group, login,
     mailbox, message, queue, quota, record, server, storage, stream, subject, tenant, top,
 };
-use error::{CliError, CliResult};
+use error::CliResult;
 use http::Resource;
 use options::Options;
 use output::printer::Printer;
@@ -293,9 +293,7 @@ impl LocalCommand {
             Self::Logout(logout) => logout.run(options),
             Self::Context(command) => context::run(command, options),
             Self::Cert(command) => {
-                let result = cert::run(&command);
-                let instructions = result
-                    .map_err(|error| CliError::local("failed to generate certificates", error))?;
+                let instructions = cert::run(&command)?;
                 Printer::new(options.output, false).text(&format!("{}\n", instructions.trim_end()))
             }
             Self::Completion(completion) => completion.run(command()),

@@ -5,21 +5,9 @@ use crate::clients::error::ClientError;
 /// The reason why a run failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// A protocol client failed.
+    /// A protocol client, the server or a local operation failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The server closed a connection or did not respond in time.
-    #[error("{0}")]
-    Peer(String),
-    /// A local operation failed, for example on a socket, file or thread.
-    #[error("{context}: {source}")]
-    Io {
-        /// The operation that failed.
-        context: String,
-        /// The operating system's error.
-        #[source]
-        source: std::io::Error,
-    },
     /// An option or a combination of options is invalid.
     #[error("{0}")]
     Options(String),
@@ -31,10 +19,10 @@ pub enum BenchError {
 impl BenchError {
     pub(super) fn io(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
         let context = context.into();
-        move |source| Self::Io { context, source }
+        move |source| ClientError::Io { context, source }.into()
     }
 
     pub(super) fn peer(message: impl Into<String>) -> Self {
-        Self::Peer(message.into())
+        ClientError::Peer(message.into()).into()
     }
 }

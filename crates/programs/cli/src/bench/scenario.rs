@@ -80,6 +80,7 @@ fn bundled_scenarios_dir() -> std::path::PathBuf {
 mod tests {
     use super::super::Scenario;
     use super::{BenchError, ScenarioFile, bundled_scenarios_dir, read};
+    use crate::clients::error::ClientError;
 
     fn file(name: &str, text: &str) -> ScenarioFile {
         let path = std::env::temp_dir().join(format!("{}-{name}.toml", std::process::id()));
@@ -116,7 +117,7 @@ mod tests {
         assert!(error_of("shape", "scenario = \"compare\"\n").contains("shape.toml"));
         assert!(error_of("kind", "scenario = \"pairs\"\n[rate]\nx = 1\n").contains("rate"));
         let missing = ScenarioFile { file: "nothing.toml".into(), options: Vec::new() };
-        assert!(matches!(read(&missing), Err(BenchError::Io { .. })));
+        assert!(matches!(read(&missing), Err(BenchError::Client(ClientError::Io { .. }))));
     }
 
     #[test]

@@ -6,7 +6,7 @@ pub enum ClientError {
     /// The server rejected a request, closed the connection or violated the protocol.
     #[error("{0}")]
     Peer(String),
-    /// A file could not be read, or a host name could not be resolved.
+    /// A local operation failed, for example on a socket, file, thread or host name.
     #[error("{context}: {source}")]
     Io {
         /// The operation that failed.

@@ -48,6 +48,12 @@ pub(crate) struct ListArgs {
 /// Maximum number of items per request.
 const PAGE_SIZE: usize = 1000;
 
+/// Takes the items out of a page.
+pub(crate) fn items_of(page: &mut Value) -> CliResult<Vec<Value>> {
+    let items = page.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take);
+    items.ok_or_else(|| CliError::local("invalid response", "the items field is missing"))
+}
+
 impl CommandContext {
     /// Creates the context from the global options.
     pub(crate) fn new(options: &Options) -> CliResult<Self> {
@@ -123,9 +129,7 @@ impl CommandContext {
                 .with("after", next.as_ref())
                 .with("limit", Some(limit));
             let mut page = self.api.get(&page)?;
-            let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) else {
-                return Err(CliError::local("invalid response", "the items field is missing"));
-            };
+            let more = items_of(&mut page)?;
             // A page can be short because of its size in bytes, or empty because of a filter.
             items.extend(more);
             next = page.get("next").and_then(Value::as_str).map(str::to_owned);
@@ -165,22 +169,8 @@ impl CommandContext {
         }
     }
 
-    /// Like [`Self::show`], but prints the list in `field` as a separate table.
-    pub(crate) fn show_with(
-        &self,
-        resource: &Resource,
-        field: &str,
-        columns: &[Column],
-    ) -> CliResult {
-        self.show_with_lists(resource, &[(field, columns)])
-    }
-
-    /// Like [`Self::show_with`], with a table for each of several fields.
-    pub(crate) fn show_with_lists(
-        &self,
-        resource: &Resource,
-        lists: &[(&str, &[Column])],
-    ) -> CliResult {
+    /// Like [`Self::show`], with a table for each of several fields.
+    pub(crate) fn show_with(&self, resource: &Resource, lists: &[(&str, &[Column])]) -> CliResult {
         self.print_with_lists(self.api.get(resource)?, lists)
     }
 
@@ -209,12 +199,10 @@ impl CommandContext {
     /// Sends a purge request and prints the number of removed items. `object` is a singular noun.
     pub(crate) fn purge(&self, resource: &Resource, body: &Value, object: &str) -> CliResult {
         let response = self.api.send(Method::POST, resource, Some(body))?;
-        if self.printer.is_structured() {
-            return self.printer.one(&response);
-        }
         let removed = response.get("removed").and_then(Value::as_u64).unwrap_or(0);
         let plural = if removed == 1 { "" } else { "s" };
-        self.printer.done(&format!("removed {removed} {object}{plural}"))
+        let done = format!("removed {removed} {object}{plural}");
+        self.printer.outcome(&response, &done)
     }
 
     /// Returns the `--watch` interval, if one was given.

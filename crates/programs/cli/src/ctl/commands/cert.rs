@@ -3,17 +3,19 @@
 //!
 //! The CA key is stored unencrypted, so these certificates are not suitable for production.
 
+use std::fmt::Display;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use clap::{Args, Subcommand};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, date_time_ymd,
 };
+
+use super::prelude::*;
 
 /// Validity period of the certificates.
 const VALIDITY: Duration = Duration::from_secs(365 * 86_400);
@@ -48,35 +50,12 @@ pub(crate) struct DevArgs {
     out: PathBuf,
 }
 
-/// The reason why certificates could not be generated.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum CertError {
-    /// A file or directory could not be accessed.
-    #[error("{path}: {error}")]
-    File {
-        /// The path.
-        path: PathBuf,
-        /// The operating system's error.
-        #[source]
-        error: io::Error,
-    },
-    /// A name or the existing CA is invalid, or key generation failed.
-    #[error("{item}: {error}")]
-    Invalid {
-        /// The name, key or CA.
-        item: String,
-        /// The underlying error.
-        #[source]
-        error: rcgen::Error,
-    },
+fn failed<E: Display>(item: impl Display) -> impl FnOnce(E) -> CliError {
+    move |error| CliError::local(format!("failed to generate certificates: {item}"), error)
 }
 
-fn invalid(item: impl Into<String>) -> impl FnOnce(rcgen::Error) -> CertError {
-    move |error| CertError::Invalid { item: item.into(), error }
-}
-
-fn file(path: &Path) -> impl FnOnce(io::Error) -> CertError {
-    move |error| CertError::File { path: path.to_owned(), error }
+fn file(path: &Path) -> impl FnOnce(io::Error) -> CliError {
+    failed(path.display())
 }
 
 /// Generates the certificates and returns setup instructions.
@@ -84,7 +63,7 @@ fn file(path: &Path) -> impl FnOnce(io::Error) -> CertError {
 /// # Errors
 ///
 /// Fails if a name or the existing CA is invalid, or if a file cannot be written.
-pub(crate) fn run(verb: &CertCommand) -> Result<String, CertError> {
+pub(crate) fn run(verb: &CertCommand) -> CliResult<String> {
     let CertCommand::Dev(DevArgs { names, client, out }) = verb;
     fs::create_dir_all(out).map_err(file(out))?;
     let directory = fs::canonicalize(out).map_err(file(out))?;
@@ -100,10 +79,10 @@ pub(crate) fn run(verb: &CertCommand) -> Result<String, CertError> {
 }
 
 /// Loads the CA in a directory or creates one. The flag is `true` if the CA already existed.
-fn load_or_create_ca(directory: &Path) -> Result<(Issuer<'static, KeyPair>, bool), CertError> {
+fn load_or_create_ca(directory: &Path) -> CliResult<(Issuer<'static, KeyPair>, bool)> {
     let (certificate, key) = (directory.join("ca.pem"), directory.join("ca.key"));
     if certificate.exists() && key.exists() {
-        let damaged = || invalid(format!("the CA in {}", directory.display()));
+        let damaged = || failed::<rcgen::Error>(format!("the CA in {}", directory.display()));
         let pair = fs::read_to_string(&key).map_err(file(&key))?;
         let pair = KeyPair::from_pem(&pair).map_err(damaged())?;
         let text = fs::read_to_string(&certificate).map_err(file(&certificate))?;
@@ -112,15 +91,15 @@ fn load_or_create_ca(directory: &Path) -> Result<(Issuer<'static, KeyPair>, bool
     let mut params = parameters(&[], "RobustMQ development CA")?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let pair = KeyPair::generate().map_err(invalid("key generation"))?;
-    let signed = params.self_signed(&pair).map_err(invalid("the CA certificate"))?;
+    let pair = KeyPair::generate().map_err(failed("key generation"))?;
+    let signed = params.self_signed(&pair).map_err(failed("the CA certificate"))?;
     write(&key, &pair.serialize_pem(), 0o600)?;
     write(&certificate, &signed.pem(), 0o644)?;
     Ok((Issuer::new(params, pair), false))
 }
 
-fn parameters(names: &[String], common: &str) -> Result<CertificateParams, CertError> {
-    let mut params = CertificateParams::new(names).map_err(invalid(names.join(", ")))?;
+fn parameters(names: &[String], common: &str) -> CliResult<CertificateParams> {
+    let mut params = CertificateParams::new(names).map_err(failed(names.join(", ")))?;
     params.distinguished_name.push(DnType::CommonName, common);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(CLOCK_SKEW);
@@ -135,18 +114,18 @@ fn sign(
     mut params: CertificateParams,
     purpose: ExtendedKeyUsagePurpose,
     authority: &Issuer<'_, KeyPair>,
-) -> Result<(), CertError> {
+) -> CliResult {
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![purpose];
-    let pair = KeyPair::generate().map_err(invalid("key generation"))?;
-    let signed = params.signed_by(&pair, authority).map_err(invalid(name))?;
+    let pair = KeyPair::generate().map_err(failed("key generation"))?;
+    let signed = params.signed_by(&pair, authority).map_err(failed(name))?;
     write(&directory.join(format!("{name}.key")), &pair.serialize_pem(), 0o600)?;
     write(&directory.join(format!("{name}.pem")), &signed.pem(), 0o644)
 }
 
 /// Replaces a file atomically.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
+fn write(path: &Path, text: &str, mode: u32) -> CliResult {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".new");
     let unfinished = PathBuf::from(unfinished);
@@ -216,7 +195,7 @@ mod tests {
             let mode = fs::metadata(out.join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{name}");
         }
-        let error = make(&["not a näme"]).unwrap_err().to_string();
+        let error = make(&["not a näme"]).unwrap_err().to_text();
         assert!(error.contains("not a näme"), "{error}");
         fs::remove_dir_all(&out).unwrap();
     }

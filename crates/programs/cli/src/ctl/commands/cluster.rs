@@ -206,20 +206,10 @@ fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
     if !cx.printer.is_table() {
         return cx.printer.one(&cluster);
     }
-    let mut take = |field: &str| match cluster.as_object_mut().and_then(|all| all.remove(field)) {
-        Some(Value::Array(rows)) => rows,
-        Some(_) | None => Vec::new(),
-    };
-    let (nodes, mut shards) = (take("nodes"), take("shards"));
-    shards.iter_mut().for_each(summarize_shard);
-    cx.printer.one(&cluster)?;
-    for (rows, columns) in [(nodes, NODES), (shards, SHARDS)] {
-        if !rows.is_empty() {
-            cx.printer.text("\n")?;
-            cx.printer.list(&rows, columns)?;
-        }
+    if let Some(Value::Array(shards)) = cluster.get_mut("shards") {
+        shards.iter_mut().for_each(summarize_shard);
     }
-    Ok(())
+    cx.print_with_lists(cluster, &[("nodes", NODES), ("shards", SHARDS)])
 }
 
 /// Adds the fields that the table of shards shows.

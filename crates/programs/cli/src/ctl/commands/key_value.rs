@@ -176,10 +176,8 @@ impl KvCommand {
                 let value = content(payload.read()?.ok_or_else(no_value)?);
                 let body = json!({ "value": value, "revision": revision });
                 let written = cx.api.send(Method::PUT, &key.resource(), Some(&body))?;
-                if cx.printer.is_structured() {
-                    return cx.printer.one(&written);
-                }
-                cx.printer.done(&format!("stored revision {} of {}", written["revision"], key.key))
+                let done = format!("stored revision {} of {}", written["revision"], key.key);
+                cx.printer.outcome(&written, &done)
             }
             Self::Delete { key, revision, purge } => {
                 let resource = key.resource().with("revision", *revision);

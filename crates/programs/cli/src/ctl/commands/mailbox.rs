@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::prelude::*;
+use crate::ctl::command_context::items_of;
 use crate::ctl::output::payload::{PayloadArgs, PayloadFormat, content};
 use crate::ctl::output::table::{Column, bytes, count, text, time};
 use crate::ctl::units;
@@ -171,14 +172,6 @@ impl MailboxCommand {
     }
 }
 
-/// Prints a response in a structured format, or else a summary.
-fn report(cx: &CommandContext, response: &Value, summary: &str) -> CliResult {
-    match cx.printer.is_structured() {
-        true => cx.printer.one(response),
-        false => cx.printer.done(summary),
-    }
-}
-
 impl CreateArgs {
     fn run(&self, cx: &CommandContext) -> CliResult {
         let body = json!({
@@ -191,7 +184,7 @@ impl CreateArgs {
         });
         let created = cx.api.send(Method::POST, &Resource::new(["mailboxes"]), Some(&body))?;
         let address = created["address"].as_str().unwrap_or_default();
-        report(cx, &created, &format!("created mailbox {address}"))
+        cx.printer.outcome(&created, &format!("created mailbox {address}"))
     }
 }
 
@@ -214,7 +207,7 @@ impl SendArgs {
         let what = sent["id"]
             .as_u64()
             .map_or("a delayed message".to_owned(), |id| format!("message {id}"));
-        report(cx, &sent, &format!("sent {what} to mailbox {}", self.address))
+        cx.printer.outcome(&sent, &format!("sent {what} to mailbox {}", self.address))
     }
 }
 
@@ -225,11 +218,7 @@ impl PeekArgs {
             .with("key", self.key.as_ref())
             .with("tag", self.tag.as_ref())
             .with("limit", Some(self.limit));
-        let Some(Value::Array(mut items)) =
-            cx.api.get(&messages)?.get_mut("items").map(Value::take)
-        else {
-            return Err(CliError::local("invalid response", "the items field is missing"));
-        };
+        let mut items = items_of(&mut cx.api.get(&messages)?)?;
         if !cx.printer.is_structured() {
             for item in &mut items {
                 item["value"] = json!(self.format.show(&item["value"]));

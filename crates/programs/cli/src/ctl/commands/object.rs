@@ -140,10 +140,8 @@ impl ObjectCommand {
                 };
                 let resource = at(bucket, name).with("description", description.as_ref());
                 let object = cx.api.upload(&resource, &mut *content)?;
-                if cx.printer.is_structured() {
-                    return cx.printer.one(&object);
-                }
-                cx.printer.done(&format!("stored object {name} ({} bytes)", object["bytes"]))
+                let done = format!("stored object {name} ({} bytes)", object["bytes"]);
+                cx.printer.outcome(&object, &done)
             }
             Self::Get { bucket, name, file, range } => {
                 let mut content = cx.api.download(&at(bucket, name), range.as_deref())?;

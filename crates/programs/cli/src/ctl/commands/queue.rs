@@ -377,9 +377,7 @@ impl ExchangeCommand {
         let at = |name: &str| Resource::new(["exchanges", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["exchanges"]), part, EXCHANGES),
-            Self::Show { name } => {
-                cx.show_with_lists(&at(name), &[("unroutable_keys", UNROUTABLE)])
-            }
+            Self::Show { name } => cx.show_with(&at(name), &[("unroutable_keys", UNROUTABLE)]),
             Self::Unroutable => {
                 let traffic = cx.api.get(&Resource::new(["tenant", "traffic"]))?;
                 let keys = traffic["unroutable_keys"].as_array();

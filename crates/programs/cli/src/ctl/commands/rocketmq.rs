@@ -67,10 +67,7 @@ impl GroupCommand {
                 let body =
                     json!({ "fifo": fifo, "max_retries": max_retries, "retry_delays_ms": delays });
                 let group = cx.api.send(Method::PUT, &at(name), Some(&body))?;
-                match cx.printer.is_structured() {
-                    true => cx.printer.one(&group),
-                    false => cx.printer.done(&format!("set group {name}")),
-                }
+                cx.printer.outcome(&group, &format!("set group {name}"))
             }
             Self::Delete { name } => cx.delete(&at(name), &format!("group {name}")),
         }

@@ -126,11 +126,9 @@ impl SchemaCommand {
                 let schema = schema.map_err(|error| CliError::local(file.display(), error))?;
                 let body = json!({ "format": format, "schema": schema });
                 let stored = cx.api.send(Method::POST, &resource(name, None), Some(&body))?;
-                if cx.printer.is_structured() {
-                    return cx.printer.one(&stored);
-                }
                 let (version, id) = (&stored["version"], &stored["id"]);
-                cx.printer.done(&format!("registered version {version} of {name} with id {id}"))
+                let done = format!("registered version {version} of {name} with id {id}");
+                cx.printer.outcome(&stored, &done)
             }
             Self::Set { name, compatibility } => {
                 let (body, done) =

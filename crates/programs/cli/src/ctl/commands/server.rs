@@ -90,7 +90,7 @@ pub(crate) fn status(cx: &CommandContext) -> CliResult {
 
 /// Prints the load of the server and the traffic of each protocol.
 pub(crate) fn overview(cx: &CommandContext) -> CliResult {
-    cx.show_with_lists(&Resource::new(["overview"]), &[("protocols", TRAFFIC), ("nodes", NODES)])
+    cx.show_with(&Resource::new(["overview"]), &[("protocols", TRAFFIC), ("nodes", NODES)])
 }
 
 impl AlarmsArgs {

@@ -89,12 +89,8 @@ impl SiteCommand {
                     CliError::local(format!("failed to read {}", file.display()), error)
                 })?;
                 let body = json!({ "sites": sites, "settings": settings });
-                cx.change(
-                    Method::PUT,
-                    &group_at(group),
-                    Some(&body),
-                    &format!("saved site group {group}"),
-                )
+                let done = format!("saved site group {group}");
+                cx.change(Method::PUT, &group_at(group), Some(&body), &done)
             }
             Self::Groups(part) => cx.list(&Resource::new(["site-groups"]), part, GROUPS),
             Self::DeleteGroup { group } => {

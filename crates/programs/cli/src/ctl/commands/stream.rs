@@ -216,9 +216,9 @@ impl StreamCommand {
         let at = |name: &str| Resource::new(["streams", name]);
         match self {
             Self::List(part) => cx.list(&Resource::new(["streams"]), part, COLUMNS),
-            Self::Show { name } => cx.show_with(&at(name), "partition_details", PARTITIONS),
+            Self::Show { name } => cx.show_with(&at(name), &[("partition_details", PARTITIONS)]),
             Self::Subjects { name } => {
-                cx.show_with(&Resource::new(["streams", name, "subjects"]), "items", SUBJECTS)
+                cx.show_with(&Resource::new(["streams", name, "subjects"]), &[("items", SUBJECTS)])
             }
             Self::Create { name, filters, partitions, durability, limits } => {
                 let body = json!({
@@ -242,22 +242,14 @@ impl StreamCommand {
                     return Err(CliError::usage(format!("no settings given for stream {name}"))
                         .hint("pass at least one setting, such as --max-age 7d"));
                 }
-                cx.change(
-                    Method::PATCH,
-                    &at(name),
-                    Some(&changes),
-                    &format!("updated stream {name}"),
-                )
+                let done = format!("updated stream {name}");
+                cx.change(Method::PATCH, &at(name), Some(&changes), &done)
             }
             Self::Move { name, partition, to } => {
                 let body = json!({ "partition": partition, "shard": to });
                 let done = format!("assigned partition {partition} of stream {name} to shard {to}");
-                cx.change(
-                    Method::POST,
-                    &Resource::new(["streams", name, "move"]),
-                    Some(&body),
-                    &done,
-                )
+                let resource = Resource::new(["streams", name, "move"]);
+                cx.change(Method::POST, &resource, Some(&body), &done)
             }
             Self::Moves(part) => cx.list(&Resource::new(["moves"]), part, MOVES),
             Self::Delete { name } => cx.delete(&at(name), &format!("stream {name}")),

@@ -112,7 +112,7 @@ impl SubjectCommand {
             }
             Self::Show { subject } => {
                 let resource = Resource::new(["subject"]).with("subject", Some(subject));
-                cx.show_with(&resource, "names", NAMES)
+                cx.show_with(&resource, &[("names", NAMES)])
             }
             Self::Records(args) => {
                 let resource = Resource::new(["subject", "records"])

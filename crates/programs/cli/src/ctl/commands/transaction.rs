@@ -38,7 +38,7 @@ impl TransactionCommand {
         match self {
             Self::List(part) => cx.list(&Resource::new(["transactions"]), part, TRANSACTIONS),
             Self::Show { id } => {
-                cx.show_with(&Resource::new(["transactions", id]), "partitions", PARTITIONS)
+                cx.show_with(&Resource::new(["transactions", id]), &[("partitions", PARTITIONS)])
             }
             Self::Abort { id } => {
                 cx.confirm(&format!("abort the transaction of {id}"))?;

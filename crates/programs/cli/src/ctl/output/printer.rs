@@ -141,6 +141,11 @@ impl Printer {
         }
     }
 
+    /// Prints the response to a change as JSON or YAML, or else the confirmation `done`.
+    pub(crate) fn outcome(&self, response: &Value, done: &str) -> CliResult {
+        if self.is_structured() { self.one(response) } else { self.done(done) }
+    }
+
     /// Prints a note to standard error.
     pub(crate) fn note(&self, message: &str) -> CliResult {
         // A closed standard error must not fail the command.
