@@ -40,6 +40,7 @@ use std::path::PathBuf;
 
 use schema::section;
 
+pub use admin_api::{Discard, RetentionPolicy};
 pub use history::{ConfigHistory, HistoryEntry, ValueChange};
 pub use load::{ConfigSources, LoadedConfig, ValueSources, load, reload};
 pub use managed::ManagedSettings;
@@ -89,8 +90,7 @@ pub use tasks::connector_definitions;
 pub use tasks::{RuleText, pipeline_plans};
 pub use validate::ValidatedConfig;
 pub use value::{
-    Addresses, ByteSize, ConfigDuration, ConfigValue, Discard, EngineKind, LogFormat,
-    OptionalLimit, RetentionPolicy,
+    Addresses, ByteSize, ConfigDuration, ConfigValue, EngineKind, LogFormat, OptionalLimit,
 };
 
 /// The properties of a registered protocol that determine the keys of its section.

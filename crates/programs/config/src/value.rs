@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use admin_api::{Discard, RetentionPolicy};
 use broker::BalanceStrategy;
 use broker_api::Durability;
 use toml::de::DeValue;
@@ -23,6 +24,67 @@ pub trait ConfigValue: Sized + PartialEq {
     /// Formats the value as TOML.
     fn to_toml(&self) -> String;
 }
+
+/// Implements [`ConfigValue`] for an enum whose variants are written as words.
+macro_rules! keyword_value {
+    ($kind:ty, $($variant:ident = $word:literal),+) => {
+        impl $crate::ConfigValue for $kind {
+            const EXPECTED: &'static str = $crate::value::alternatives!($($word),+);
+
+            fn from_text(text: &str) -> Option<Self> {
+                match text.trim() {
+                    $($word => Some(Self::$variant),)+
+                    _ => None,
+                }
+            }
+
+            fn to_toml(&self) -> String {
+                match self {
+                    $(Self::$variant => concat!("\"", $word, "\"").to_owned(),)+
+                }
+            }
+        }
+    };
+}
+
+/// Joins words as in `"a", "b" or "c"`.
+macro_rules! alternatives {
+    ($word:literal, $last:literal) => {
+        concat!("\"", $word, "\" or \"", $last, "\"")
+    };
+    ($word:literal, $($rest:literal),+) => {
+        concat!("\"", $word, "\", ", $crate::value::alternatives!($($rest),+))
+    };
+}
+
+/// Implements [`ConfigValue`] for a newtype around a list whose items are parsed from text. The
+/// functions that read and write an item default to `FromStr` and `Display`.
+macro_rules! list_value {
+    ($kind:ty, $expected:literal) => {
+        $crate::value::list_value!($kind, $expected, |item| item.parse().ok(), ToString::to_string);
+    };
+    ($kind:ty, $expected:literal, $read:expr, $write:expr) => {
+        impl $crate::ConfigValue for $kind {
+            const EXPECTED: &'static str = $expected;
+
+            fn from_text(text: &str) -> Option<Self> {
+                let items = Vec::<String>::from_text(text)?;
+                items.iter().map(String::as_str).map($read).collect::<Option<_>>().map(Self)
+            }
+
+            fn from_toml(value: &toml::de::DeValue<'_>) -> Option<Self> {
+                let items = Vec::<String>::from_toml(value)?;
+                items.iter().map(String::as_str).map($read).collect::<Option<_>>().map(Self)
+            }
+
+            fn to_toml(&self) -> String {
+                self.0.iter().map($write).collect::<Vec<String>>().to_toml()
+            }
+        }
+    };
+}
+
+pub(crate) use {alternatives, keyword_value, list_value};
 
 /// A size in bytes, written as `64MiB` or as a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,24 +127,6 @@ pub enum LogFormat {
     /// One JSON object per line, with `timestamp`, `level`, `target`, `message` and the event's
     /// fields.
     Json,
-}
-
-/// Which records a stream discards when it reaches a limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Discard {
-    /// The oldest records are deleted.
-    Old,
-    /// New messages are rejected.
-    New,
-}
-
-/// The conditions under which a stream deletes records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetentionPolicy {
-    /// Only at the age, size and count limits.
-    Limits,
-    /// Also once all durable consumers have acknowledged them.
-    Interest,
 }
 
 const SIZE_UNITS: [(&str, u64); 7] = [
@@ -158,62 +202,34 @@ impl ConfigValue for ConfigDuration {
     }
 }
 
-impl ConfigValue for OptionalLimit<ByteSize> {
-    const EXPECTED: &'static str = "a size such as \"10GiB\", or \"none\"";
+/// Implements [`ConfigValue`] for an [`OptionalLimit`], whose limit `$write` formats.
+macro_rules! optional_value {
+    ($kind:ty, $expected:literal, $write:expr) => {
+        impl ConfigValue for OptionalLimit<$kind> {
+            const EXPECTED: &'static str = concat!($expected, ", or \"none\"");
 
-    fn from_text(text: &str) -> Option<Self> {
-        if text.trim() == "none" {
-            return Some(Self(None));
+            fn from_text(text: &str) -> Option<Self> {
+                if text.trim() == "none" {
+                    return Some(Self(None));
+                }
+                <$kind>::from_text(text).map(|limit| Self(Some(limit)))
+            }
+
+            fn from_toml(value: &DeValue<'_>) -> Option<Self> {
+                let limit = <$kind>::from_toml(value).map(|limit| Self(Some(limit)));
+                limit.or_else(|| Self::from_text(value.as_str()?))
+            }
+
+            fn to_toml(&self) -> String {
+                self.0.map_or_else(|| quoted("none"), $write)
+            }
         }
-        ByteSize::from_text(text).map(|size| Self(Some(size)))
-    }
-
-    fn from_toml(value: &DeValue<'_>) -> Option<Self> {
-        integer(value)
-            .map(|bytes| Self(Some(ByteSize(bytes))))
-            .or_else(|| Self::from_text(value.as_str()?))
-    }
-
-    fn to_toml(&self) -> String {
-        self.0.map_or_else(|| "\"none\"".to_owned(), |size| in_units(size.0, &SIZE_UNITS[..5]))
-    }
+    };
 }
 
-impl ConfigValue for OptionalLimit<ConfigDuration> {
-    const EXPECTED: &'static str = "a duration such as \"7d\", or \"none\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        if text.trim() == "none" {
-            return Some(Self(None));
-        }
-        ConfigDuration::from_text(text).map(|span| Self(Some(span)))
-    }
-
-    fn to_toml(&self) -> String {
-        self.0.map_or_else(|| "\"none\"".to_owned(), |span| span.to_toml())
-    }
-}
-
-impl ConfigValue for OptionalLimit<u32> {
-    const EXPECTED: &'static str = "a whole number, or \"none\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        if text.trim() == "none" {
-            return Some(Self(None));
-        }
-        u32::from_text(text).map(|number| Self(Some(number)))
-    }
-
-    fn from_toml(value: &DeValue<'_>) -> Option<Self> {
-        u32::from_toml(value)
-            .map(|number| Self(Some(number)))
-            .or_else(|| Self::from_text(value.as_str()?))
-    }
-
-    fn to_toml(&self) -> String {
-        self.0.map_or_else(|| "\"none\"".to_owned(), |number| number.to_string())
-    }
-}
+optional_value!(ByteSize, "a size such as \"10GiB\"", |size| in_units(size.0, &SIZE_UNITS[..5]));
+optional_value!(ConfigDuration, "a duration such as \"7d\"", |span| span.to_toml());
+optional_value!(u32, "a whole number", |number| number.to_toml());
 
 impl ConfigValue for u32 {
     const EXPECTED: &'static str = "a whole number";
@@ -271,27 +287,6 @@ impl ConfigValue for PathBuf {
     }
 }
 
-impl ConfigValue for EngineKind {
-    const EXPECTED: &'static str = "\"journal\", \"memory\" or \"rocksdb\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        match text.trim() {
-            "journal" => Some(Self::Journal),
-            "memory" => Some(Self::Memory),
-            "rocksdb" => Some(Self::RocksDb),
-            _ => None,
-        }
-    }
-
-    fn to_toml(&self) -> String {
-        match self {
-            Self::Journal => quoted("journal"),
-            Self::Memory => quoted("memory"),
-            Self::RocksDb => quoted("rocksdb"),
-        }
-    }
-}
-
 impl ConfigValue for f64 {
     const EXPECTED: &'static str = "a fraction from 0 to 1, such as 0.01";
 
@@ -315,75 +310,11 @@ impl ConfigValue for f64 {
     }
 }
 
-impl ConfigValue for LogFormat {
-    const EXPECTED: &'static str = "\"text\" or \"json\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        match text.trim() {
-            "text" => Some(Self::Text),
-            "json" => Some(Self::Json),
-            _ => None,
-        }
-    }
-
-    fn to_toml(&self) -> String {
-        match self {
-            Self::Text => quoted("text"),
-            Self::Json => quoted("json"),
-        }
-    }
-}
-
-impl ConfigValue for Discard {
-    const EXPECTED: &'static str = "\"old\" or \"new\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        match text.trim() {
-            "old" => Some(Self::Old),
-            "new" => Some(Self::New),
-            _ => None,
-        }
-    }
-
-    fn to_toml(&self) -> String {
-        match self {
-            Self::Old => quoted("old"),
-            Self::New => quoted("new"),
-        }
-    }
-}
-
-impl ConfigValue for RetentionPolicy {
-    const EXPECTED: &'static str = "\"limits\" or \"interest\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        match text.trim() {
-            "limits" => Some(Self::Limits),
-            "interest" => Some(Self::Interest),
-            _ => None,
-        }
-    }
-
-    fn to_toml(&self) -> String {
-        match self {
-            Self::Limits => quoted("limits"),
-            Self::Interest => quoted("interest"),
-        }
-    }
-}
-
-impl ConfigValue for Durability {
-    const EXPECTED: &'static str = "\"durable\", \"async\" or \"memory\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        let all = [Self::Durable, Self::Async, Self::Memory];
-        all.into_iter().find(|durability| durability.as_str() == text.trim())
-    }
-
-    fn to_toml(&self) -> String {
-        quoted(self.as_str())
-    }
-}
+keyword_value!(EngineKind, Journal = "journal", Memory = "memory", RocksDb = "rocksdb");
+keyword_value!(LogFormat, Text = "text", Json = "json");
+keyword_value!(Discard, Old = "old", New = "new");
+keyword_value!(RetentionPolicy, Limits = "limits", Interest = "interest");
+keyword_value!(Durability, Durable = "durable", Async = "async", Memory = "memory");
 
 impl ConfigValue for BalanceStrategy {
     const EXPECTED: &'static str = "\"round_robin\", \"random\", \"sticky\", \"hash_client\", \
@@ -435,23 +366,10 @@ impl ConfigValue for Vec<String> {
     }
 }
 
-impl ConfigValue for Addresses {
-    const EXPECTED: &'static str =
-        "a list of IP addresses with ports such as [\"127.0.0.1:1234\", \"[::1]:1234\"]";
-
-    fn from_text(text: &str) -> Option<Self> {
-        list(text).iter().map(|item| item.parse().ok()).collect::<Option<_>>().map(Self)
-    }
-
-    fn from_toml(value: &DeValue<'_>) -> Option<Self> {
-        let items = Vec::<String>::from_toml(value)?;
-        items.iter().map(|item| item.parse().ok()).collect::<Option<_>>().map(Self)
-    }
-
-    fn to_toml(&self) -> String {
-        self.0.iter().map(ToString::to_string).collect::<Vec<_>>().to_toml()
-    }
-}
+list_value!(
+    Addresses,
+    "a list of IP addresses with ports such as [\"127.0.0.1:1234\", \"[::1]:1234\"]"
+);
 
 #[cfg(test)]
 mod tests {

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 
 use driver::PortLimit;
 use security::IpNet;
-use toml::de::DeValue;
 
 use super::protocols;
 use crate::load::LoadedConfig;
 use crate::schema::section;
-use crate::{Addresses, Config, ConfigError, ConfigValue, ProtocolSection};
+use crate::value::list_value;
+use crate::{Addresses, Config, ConfigError, ProtocolSection};
 
 /// The transport that carries a protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,59 +171,31 @@ impl From<Addresses> for Endpoints {
     }
 }
 
-/// Implements `ConfigValue` for a newtype around a list whose items are parsed from text.
-macro_rules! list {
-    ($kind:ty, $expected:literal, $read:expr) => {
-        impl ConfigValue for $kind {
-            const EXPECTED: &'static str = $expected;
-
-            fn from_text(text: &str) -> Option<Self> {
-                Vec::from_text(text)?.iter().map($read).collect::<Option<_>>().map(Self)
-            }
-
-            fn from_toml(value: &DeValue<'_>) -> Option<Self> {
-                Vec::from_toml(value)?.iter().map($read).collect::<Option<_>>().map(Self)
-            }
-
-            fn to_toml(&self) -> String {
-                self.0.iter().map(ToString::to_string).collect::<Vec<_>>().to_toml()
-            }
-        }
-    };
-}
-
-list!(
+list_value!(
     Endpoints,
     "a list of IP addresses with ports, or paths of Unix sockets, such as [\"127.0.0.1:1234\", \
      \"[::1]:1234\", \"unix:/run/robust/here.sock\"]",
-    |item: &String| Endpoint::read(item)
+    Endpoint::read,
+    Endpoint::to_string
 );
 
 /// A list of IP networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(pub Vec<IpNet>);
 
-list!(
-    Networks,
-    "a list of addresses or networks such as [\"10.0.0.5\", \"192.168.0.0/16\"]",
-    |item: &String| item.parse().ok()
-);
+list_value!(Networks, "a list of addresses or networks such as [\"10.0.0.5\", \"192.168.0.0/16\"]");
 
 /// A list of ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ports(pub Vec<u16>);
 
-list!(Ports, "a list of ports such as [\"1883\", \"8883\"]", |item: &String| item.parse().ok());
+list_value!(Ports, "a list of ports such as [\"1883\", \"8883\"]");
 
 /// Connection limits of specific ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortLimits(pub Vec<PortLimit>);
 
-list!(
-    PortLimits,
-    "a list of ports with limits such as [\"1883=10000\", \"8883=500\"]",
-    |item: &String| item.parse().ok()
-);
+list_value!(PortLimits, "a list of ports with limits such as [\"1883=10000\", \"8883=500\"]");
 
 section! {
     /// The keys of `[node]` for proxies and WebSocket.

@@ -1,9 +1,9 @@
 //! `[quota]`, per-port rate limits and `[audit]`.
 
 use broker::{AuditOptions, Quota};
-use toml::de::DeValue;
 
 use crate::schema::section;
+use crate::value::list_value;
 use crate::{ByteSize, Config, ConfigDuration, ConfigValue, OptionalLimit};
 
 section! {
@@ -97,33 +97,17 @@ const RATES: [Rate; 4] = [
     ("bytes_out", |quota| &mut quota.bytes_out),
 ];
 
-impl ConfigValue for PortRates {
-    const EXPECTED: &'static str =
-        "a list of ports with rates such as [\"1883 messages_in=100 bytes_in=1MiB\"]";
+list_value!(
+    PortRates,
+    "a list of ports with rates such as [\"1883 messages_in=100 bytes_in=1MiB\"]",
+    rates_of_port,
+    rates_text
+);
 
-    fn from_text(text: &str) -> Option<Self> {
-        Self::read(&Vec::from_text(text)?)
-    }
-
-    fn from_toml(value: &DeValue<'_>) -> Option<Self> {
-        Self::read(&Vec::from_toml(value)?)
-    }
-
-    fn to_toml(&self) -> String {
-        let item = |(port, mut quota): (u16, Quota)| {
-            let rate =
-                |(name, field): Rate| field(&mut quota).map(|limit| format!("{name}={limit}"));
-            let rates: Vec<String> = RATES.into_iter().filter_map(rate).collect();
-            format!("{port} {}", rates.join(" "))
-        };
-        self.0.iter().copied().map(item).collect::<Vec<_>>().to_toml()
-    }
-}
-
-impl PortRates {
-    fn read(items: &[String]) -> Option<Self> {
-        items.iter().map(|item| rates_of_port(item)).collect::<Option<_>>().map(Self)
-    }
+fn rates_text(&(port, mut quota): &(u16, Quota)) -> String {
+    let rate = |(name, field): Rate| field(&mut quota).map(|limit| format!("{name}={limit}"));
+    let rates: Vec<String> = RATES.into_iter().filter_map(rate).collect();
+    format!("{port} {}", rates.join(" "))
 }
 
 /// Parses `PORT RATE=N RATE=N`. A rate can have the suffix `_per_second`, like the keys of

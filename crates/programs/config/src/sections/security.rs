@@ -4,6 +4,7 @@ use service::AllowedHosts;
 use toml::de::DeValue;
 
 use crate::schema::section;
+use crate::value::{keyword_value, list_value};
 use crate::{Config, ConfigValue, Secret};
 
 section! {
@@ -93,45 +94,13 @@ impl SecurityConfig {
     }
 }
 
-impl ConfigValue for Anonymous {
-    const EXPECTED: &'static str = "\"loopback\" or \"never\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        match text.trim() {
-            "loopback" => Some(Self::Loopback),
-            "never" => Some(Self::Never),
-            _ => None,
-        }
-    }
-
-    fn to_toml(&self) -> String {
-        match self {
-            Self::Loopback => "\"loopback\"".to_owned(),
-            Self::Never => "\"never\"".to_owned(),
-        }
-    }
-}
-
-impl ConfigValue for CertificateUser {
-    const EXPECTED: &'static str = "\"none\", \"common_name\" or \"alternative_name\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        match text.trim() {
-            "none" => Some(Self::None),
-            "common_name" => Some(Self::CommonName),
-            "alternative_name" => Some(Self::AlternativeName),
-            _ => None,
-        }
-    }
-
-    fn to_toml(&self) -> String {
-        match self {
-            Self::None => "\"none\"".to_owned(),
-            Self::CommonName => "\"common_name\"".to_owned(),
-            Self::AlternativeName => "\"alternative_name\"".to_owned(),
-        }
-    }
-}
+keyword_value!(Anonymous, Loopback = "loopback", Never = "never");
+keyword_value!(
+    CertificateUser,
+    None = "none",
+    CommonName = "common_name",
+    AlternativeName = "alternative_name"
+);
 
 impl ConfigValue for AllowedHosts {
     const EXPECTED: &'static str =
@@ -150,28 +119,14 @@ impl ConfigValue for AllowedHosts {
     }
 }
 
-impl ConfigValue for PortTenants {
-    const EXPECTED: &'static str = "a list of ports with tenants such as [\"1884=acme\"]";
+list_value!(
+    PortTenants,
+    "a list of ports with tenants such as [\"1884=acme\"]",
+    tenant_of_port,
+    |(port, name)| format!("{port}={name}")
+);
 
-    fn from_text(text: &str) -> Option<Self> {
-        Self::read(&Vec::from_text(text)?)
-    }
-
-    fn from_toml(value: &DeValue<'_>) -> Option<Self> {
-        Self::read(&Vec::from_toml(value)?)
-    }
-
-    fn to_toml(&self) -> String {
-        self.0.iter().map(|(port, name)| format!("{port}={name}")).collect::<Vec<_>>().to_toml()
-    }
-}
-
-impl PortTenants {
-    fn read(items: &[String]) -> Option<Self> {
-        let pair = |item: &String| {
-            let (port, name) = item.split_once('=')?;
-            Some((port.trim().parse().ok()?, name.trim().to_owned()))
-        };
-        items.iter().map(pair).collect::<Option<_>>().map(Self)
-    }
+fn tenant_of_port(item: &str) -> Option<(u16, String)> {
+    let (port, name) = item.split_once('=')?;
+    Some((port.trim().parse().ok()?, name.trim().to_owned()))
 }

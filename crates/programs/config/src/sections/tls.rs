@@ -2,7 +2,7 @@
 
 use crate::load::LoadedConfig;
 use crate::schema::section;
-use crate::value::ConfigValue;
+use crate::value::keyword_value;
 use crate::{Config, ConfigError, Endpoint, Endpoints, ProtocolSection};
 
 section! {
@@ -49,46 +49,8 @@ pub enum TlsVersion {
     Tls13,
 }
 
-impl ConfigValue for ClientCertificates {
-    const EXPECTED: &'static str = "\"none\", \"optional\" or \"required\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        match text.trim() {
-            "none" => Some(Self::None),
-            "optional" => Some(Self::Optional),
-            "required" => Some(Self::Required),
-            _ => None,
-        }
-    }
-
-    fn to_toml(&self) -> String {
-        let text = match self {
-            Self::None => "none",
-            Self::Optional => "optional",
-            Self::Required => "required",
-        };
-        format!("\"{text}\"")
-    }
-}
-
-impl ConfigValue for TlsVersion {
-    const EXPECTED: &'static str = "\"1.2\" or \"1.3\"";
-
-    fn from_text(text: &str) -> Option<Self> {
-        match text.trim() {
-            "1.2" => Some(Self::Tls12),
-            "1.3" => Some(Self::Tls13),
-            _ => None,
-        }
-    }
-
-    fn to_toml(&self) -> String {
-        match self {
-            Self::Tls12 => "\"1.2\"".to_owned(),
-            Self::Tls13 => "\"1.3\"".to_owned(),
-        }
-    }
-}
+keyword_value!(ClientCertificates, None = "none", Optional = "optional", Required = "required");
+keyword_value!(TlsVersion, Tls12 = "1.2", Tls13 = "1.3");
 
 impl LoadedConfig {
     /// Checks that certificates and keys match in number and exist for all TLS listeners.
