@@ -50,7 +50,7 @@ pub use schema::Key;
 pub use secret::Secret;
 #[cfg(feature = "standard")]
 pub use sections::agents::AgentsConfig;
-pub use sections::alarms::{AlarmsConfig, Thresholds};
+pub use sections::alarms::AlarmsConfig;
 pub use sections::auth::{
     AuthConfig, HttpAuthConfig, JwtConfig, LdapConfig, OidcConfig, OperatorModeConfig,
     PasswordFileConfig,
@@ -184,7 +184,7 @@ section! {
         /// `[[listener]]`.
         pub listener_tables: Vec<Table<ListenerConfig>>,
         /// `[[stream]]`.
-        pub streams: Vec<StreamConfig>,
+        pub streams: Vec<Table<StreamConfig>>,
         /// `[[pipeline]]`.
         pub pipelines: Vec<Table<PipelineConfig>>,
         /// `[[connector]]`.

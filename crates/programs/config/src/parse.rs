@@ -7,13 +7,11 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::load::LoadedConfig;
-use super::schema::{Key, LEADING_KEYS, TRAILING_KEYS, path};
+use super::schema::{Field, Key, LEADING_KEYS, TRAILING_KEYS, path};
 use super::sections::protocols;
 use super::tables::{Table, TableKeys, check_name};
 use super::value::ConfigValue;
-use super::{
-    Config, ConfigError, Endpoints, ProtocolSection, Secret, StreamConfig, Transport, ValueSource,
-};
+use super::{Config, ConfigError, Endpoints, ProtocolSection, Secret, Transport, ValueSource};
 
 /// The text of a file and its name for error messages.
 struct SourceFile<'a> {
@@ -51,7 +49,7 @@ pub(super) fn read(
         let at = key.span().start;
         let word = key.get_ref().as_ref();
         match value.get_ref() {
-            DeValue::Array(_) if word == "stream" => streams(loaded, &source, value)?,
+            _ if word == "stream" => tables(&mut loaded.config.streams, &source, value)?,
             _ if word == "pipeline" => tables(&mut loaded.config.pipelines, &source, value)?,
             _ if word == "connector" => tables(&mut loaded.config.connectors, &source, value)?,
             _ if word == "listener" => tables(&mut loaded.config.listener_tables, &source, value)?,
@@ -64,10 +62,6 @@ pub(super) fn read(
             }
             // A profile also has defaults for sections that this build can omit.
             DeValue::Table(_) if !source.location(at).is_chosen() => {}
-            DeValue::Table(_) if word == "stream" => {
-                let message = "write [[stream]] with double brackets, once for each stream";
-                return Err(source.invalid(at, message.to_owned()));
-            }
             DeValue::Table(_) => {
                 let hint = hint(word, sections_of(sections), |name| format!("[{name}]"));
                 let message = not_built_error(sections, word)
@@ -99,7 +93,7 @@ fn entry(
     let Some(target) = find(sections, section, name) else {
         return Err(source.invalid(at, unknown(sections, section, name)));
     };
-    if !target.read(&mut loaded.config, value.get_ref()) {
+    if !target.field(&mut loaded.config).is_some_and(|field| field.read(value.get_ref())) {
         let found = if target.is_secret() {
             "a value of another type".to_owned()
         } else {
@@ -109,39 +103,6 @@ fn entry(
         return Err(source.invalid(value.span().start, message));
     }
     loaded.origins.insert(path(section, name), source.location(at));
-    Ok(())
-}
-
-fn streams(
-    loaded: &mut LoadedConfig,
-    source: &SourceFile<'_>,
-    value: &Spanned<DeValue<'_>>,
-) -> Result<(), ConfigError> {
-    for item in value.get_ref().as_array().into_iter().flat_map(|array| array.iter()) {
-        let at = item.span().start;
-        let Some(table) = item.get_ref().as_table() else {
-            return Err(source.invalid(
-                at,
-                "write [[stream]] with double brackets, once for each stream".to_owned(),
-            ));
-        };
-        let mut stream = StreamConfig { source: source.location(at), ..StreamConfig::default() };
-        for (key, value) in table {
-            let name = key.get_ref().as_ref();
-            let Some(row) = StreamConfig::KEYS.iter().find(|row| row.name == name) else {
-                let names = StreamConfig::KEYS.iter().map(|row| row.name);
-                let hint = hint(name, names, |name| format!("{name:?}"));
-                let message = format!("unknown key {name:?} in [[stream]]{hint}");
-                return Err(source.invalid(key.span().start, message));
-            };
-            if !row.read(&mut stream, value.get_ref()) {
-                let message = bad_value(&row.path(), row.expected, &found(source, value));
-                return Err(source.invalid(value.span().start, message));
-            }
-            stream.key_sources.push((row.name, source.location(key.span().start)));
-        }
-        loaded.config.streams.push(stream);
-    }
     Ok(())
 }
 
@@ -163,7 +124,9 @@ fn tables<T: TableKeys>(
     for item in value.get_ref().as_array().ok_or_else(not_array)?.iter() {
         let keys = item.get_ref().as_table().ok_or_else(not_array)?;
         let table = table(source, item.span().start, keys)?;
-        check_name(&table, all)?;
+        if T::HAS_PLAIN_NAME {
+            check_name(&table, all)?;
+        }
         all.push(table);
     }
     Ok(())
@@ -187,8 +150,8 @@ fn table<T: TableKeys>(
         Table { values: T::default(), source: source.location(at), key_sources: Vec::new() };
     for (key, value) in keys {
         let (name, at) = (key.get_ref().as_ref(), key.span().start);
-        let Some(row) = T::keys().iter().find(|row| row.name == name) else {
-            let hint = hint(name, T::keys().iter().map(|row| row.name), |name| format!("{name:?}"));
+        let Some(row) = T::ROWS.iter().find(|row| row.name == name) else {
+            let hint = hint(name, T::ROWS.iter().map(|row| row.name), |name| format!("{name:?}"));
             return Err(
                 source.invalid(at, format!("unknown key {name:?} in [[{}]]{hint}", T::NAME))
             );
@@ -234,37 +197,15 @@ impl Target {
         self.expected() == Secret::EXPECTED
     }
 
-    fn read(&self, config: &mut Config, value: &DeValue<'_>) -> bool {
+    fn field<'a>(&self, config: &'a mut Config) -> Option<&'a mut dyn Field> {
         match self {
-            Self::Key(key) => key.read(config, value),
-            Self::Listen(index, transport) => {
-                put(config, *index, *transport, Endpoints::from_toml(value))
-            }
+            Self::Key(key) => Some((key.field_mut)(config)),
+            Self::Listen(index, transport) => Some(&mut config.listen.get_mut(*index)?[*transport]),
         }
     }
 
     pub(super) fn parse(&self, config: &mut Config, text: &str) -> bool {
-        match self {
-            Self::Key(key) => key.parse(config, text),
-            Self::Listen(index, transport) => {
-                put(config, *index, *transport, Endpoints::from_text(text))
-            }
-        }
-    }
-}
-
-fn put(
-    config: &mut Config,
-    index: usize,
-    transport: Transport,
-    endpoints: Option<Endpoints>,
-) -> bool {
-    match (config.listen.get_mut(index), endpoints) {
-        (Some(listeners), Some(endpoints)) => {
-            listeners[transport] = endpoints;
-            true
-        }
-        _ => false,
+        self.field(config).is_some_and(|field| field.parse(text))
     }
 }
 

@@ -116,11 +116,6 @@ impl<T> Key<T> {
         (self.field_mut)(root).read(value)
     }
 
-    /// Stores a value from the environment or a flag. Returns `false` if the value is invalid.
-    pub(crate) fn parse(&self, root: &mut T, text: &str) -> bool {
-        (self.field_mut)(root).parse(text)
-    }
-
     /// Formats the current value as TOML.
     pub(crate) fn show(&self, root: &T) -> String {
         (self.field)(root).show()

@@ -27,7 +27,7 @@ pub fn show(loaded: &LoadedConfig, sections: &[ProtocolSection]) -> String {
         text.push('\n');
         line_with_origin(&mut text, "[[stream]]", &stream.source);
         for key in StreamConfig::KEYS {
-            let _ = writeln!(text, "{} = {}", key.name, key.show(stream));
+            let _ = writeln!(text, "{} = {}", key.name, key.show(&stream.values));
         }
     }
     tables::show(&mut text, &loaded.config.pipelines);
@@ -80,7 +80,7 @@ pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]
     let is_declared = |stream: &&StreamConfig| {
         let is_same =
             |one: &StreamConfig| StreamConfig::KEYS.iter().all(|key| key.is_same(one, stream));
-        config.streams.iter().any(is_same)
+        config.streams.iter().any(|table| is_same(&table.values))
     };
     let keys = all(sections).into_iter().filter(differs).map(|(section, name)| path(section, name));
     let keys = keys.chain(tables::differences(&config.pipelines, &other.pipelines));
@@ -88,7 +88,8 @@ pub fn differences(config: &Config, other: &Config, sections: &[ProtocolSection]
     let keys = keys.chain(tables::differences(&config.exports, &other.exports));
     let keys = keys.chain(tables::differences(&config.imports, &other.imports));
     let keys = keys.chain(tables::differences(&config.listener_tables, &other.listener_tables));
-    let streams = other.streams.iter().filter(|stream| !is_declared(stream));
+    let streams =
+        other.streams.iter().map(|table| &table.values).filter(|stream| !is_declared(stream));
     keys.chain(streams.map(|stream| format!("[[stream]] {}", stream.name))).collect()
 }
 
@@ -110,15 +111,7 @@ pub fn description(sections: &[ProtocolSection], key: &str) -> &'static str {
 
 /// Converts a TOML value to text without quotes. List items are separated by commas.
 fn plain(value: &str) -> String {
-    let text = |value: &toml::Value| match value {
-        toml::Value::String(text) => text.clone(),
-        toml::Value::Integer(_)
-        | toml::Value::Float(_)
-        | toml::Value::Boolean(_)
-        | toml::Value::Datetime(_)
-        | toml::Value::Array(_)
-        | toml::Value::Table(_) => value.to_string(),
-    };
+    let text = |item: &toml::Value| item.as_str().map_or_else(|| item.to_string(), str::to_owned);
     match format!("value = {value}").parse::<toml::Table>().map(|mut table| table.remove("value")) {
         Ok(Some(toml::Value::Array(items))) => items.iter().map(text).collect::<Vec<_>>().join(","),
         Ok(Some(value)) => text(&value),
@@ -152,16 +145,7 @@ pub fn reference(sections: &[ProtocolSection]) -> String {
             );
         }
     }
-    let _ = writeln!(
-        text,
-        "\n## stream\n\n{STREAMS}\n\n| Key | Default | Description |\n|---|---|---|"
-    );
-    let stream = StreamConfig::default();
-    for key in StreamConfig::KEYS {
-        let (name, value, about, expected) =
-            (key.name, key.show(&stream), key.description, key.expected);
-        let _ = writeln!(text, "| `{name}` | `{value}` | {about} Value: {expected}. |");
-    }
+    tables::reference::<StreamConfig>(&mut text);
     tables::reference::<super::PipelineConfig>(&mut text);
     tables::reference::<super::ConnectorConfig>(&mut text);
     tables::reference::<super::ExportConfig>(&mut text);
@@ -173,9 +157,6 @@ pub fn reference(sections: &[ProtocolSection]) -> String {
     }
     text
 }
-
-const STREAMS: &str = "Each `[[stream]]` table declares one stream, which is created at startup if it does not \
-     exist.";
 
 const ABOUT_PROFILES: &str = "`--profile NAME` replaces some of the defaults above. The file, environment variables and \
      flags override the profile.";

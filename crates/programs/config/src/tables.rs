@@ -11,10 +11,11 @@ pub trait TableKeys: Default + 'static {
     /// The introduction on the reference page.
     const ABOUT: &'static str;
     /// `false` if this build does not support these objects.
-    const IS_BUILT: bool;
-
-    /// Returns the keys.
-    fn keys() -> &'static [Key<Self>];
+    const IS_BUILT: bool = true;
+    /// `false` if the names have their own rules, which the parser does not check.
+    const HAS_PLAIN_NAME: bool = true;
+    /// The keys.
+    const ROWS: &'static [Key<Self>];
 
     /// Returns the name of the declared object.
     fn name(&self) -> &str;
@@ -86,7 +87,7 @@ pub(super) fn check_name<T: TableKeys>(
 pub(super) fn show<T: TableKeys>(text: &mut String, tables: &[Table<T>]) {
     for table in tables {
         let _ = writeln!(text, "\n[[{}]]  # {}", T::NAME, table.source);
-        for key in T::keys().iter().filter(|key| table.is_set(key.name)) {
+        for key in T::ROWS.iter().filter(|key| table.is_set(key.name)) {
             let _ = writeln!(text, "{} = {}", key.name, key.show(&table.values));
         }
     }
@@ -95,7 +96,7 @@ pub(super) fn show<T: TableKeys>(text: &mut String, tables: &[Table<T>]) {
 /// Returns the tables that were added, changed or removed, as `[[kind]] name`.
 pub(super) fn differences<T: TableKeys>(old: &[Table<T>], new: &[Table<T>]) -> Vec<String> {
     let is_in = |table: &Table<T>, others: &[Table<T>]| {
-        others.iter().any(|one| T::keys().iter().all(|key| key.is_same(&one.values, &table.values)))
+        others.iter().any(|one| T::ROWS.iter().all(|key| key.is_same(&one.values, &table.values)))
     };
     let changed = old.iter().chain(new).filter(|table| !is_in(table, old) || !is_in(table, new));
     let mut names: Vec<_> =
@@ -110,7 +111,7 @@ pub(super) fn reference<T: TableKeys>(text: &mut String) {
     let (name, about) = (T::NAME, T::ABOUT);
     let _ =
         writeln!(text, "\n## {name}\n\n{about}\n\n| Key | Default | Description |\n|---|---|---|");
-    for key in T::keys() {
+    for key in T::ROWS {
         let (name, value) = (key.name, key.show(&T::default()));
         let _ = writeln!(
             text,

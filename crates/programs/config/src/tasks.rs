@@ -69,7 +69,7 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
     }
     let time_unit_ns = choice(table, "time_unit", &keys.time_unit, &TIME_UNITS)?;
     let drop_late = choice(table, "late", &keys.late, &[("dead_letter", false), ("drop", true)])?;
-    let set = PipelineConfig::keys().iter().filter(|key| table.is_set(key.name));
+    let set = PipelineConfig::KEYS.iter().filter(|key| table.is_set(key.name));
     let definition = Definition {
         source: set.map(|key| format!("{} = {}\n", key.name, key.show(keys))).collect(),
         name: keys.name.clone(),

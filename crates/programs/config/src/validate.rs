@@ -14,7 +14,7 @@ use super::sections::protocols;
 use super::sections::stream::is_stream_name;
 use super::value::{Addresses, OptionalLimit};
 use super::{
-    Config, ConfigError, Discard, Endpoints, ProtocolSection, RetentionPolicy, StreamConfig,
+    Config, ConfigError, Discard, Endpoints, ProtocolSection, RetentionPolicy, StreamConfig, Table,
 };
 use crate::spelling;
 
@@ -298,57 +298,38 @@ impl LoadedConfig {
 
     fn ranges(&self) -> Result<(), ConfigError> {
         let config = &self.config;
+        let Config { limits, catalog, pub_sub, .. } = config;
         let kib: u64 = 1 << 10;
         let mib: u64 = 1 << 20;
         let ranges: &[(&str, u64, RangeInclusive<u64>)] = &[
             ("node.workers", config.node.workers.into(), 0..=64),
-            (MAX_MESSAGE_BYTES, config.limits.max_message_bytes.0, 1..=MESSAGE_BYTES_MAX as u64),
-            (protocols::MAX_RECORD_BYTES, config.catalog.max_message_bytes.0, 1..=8 * mib),
-            (protocols::MAX_PAYLOAD_BYTES, config.pub_sub.max_message_bytes.0, 1..=64 * mib),
-            (
-                protocols::SLOW_CONSUMER_BYTES,
-                config.pub_sub.max_pending_bytes.0,
-                64 * kib..=4096 * mib,
-            ),
-            (protocols::TLS_FIRST_TIMEOUT, config.pub_sub.tls_first_timeout.0, 0..=5_000),
+            (MAX_MESSAGE_BYTES, limits.max_message_bytes.0, 1..=MESSAGE_BYTES_MAX as u64),
+            (protocols::MAX_RECORD_BYTES, catalog.max_message_bytes.0, 1..=8 * mib),
+            (protocols::MAX_PAYLOAD_BYTES, pub_sub.max_message_bytes.0, 1..=64 * mib),
+            (protocols::SLOW_CONSUMER_BYTES, pub_sub.max_pending_bytes.0, 64 * kib..=4096 * mib),
+            (protocols::TLS_FIRST_TIMEOUT, pub_sub.tls_first_timeout.0, 0..=5_000),
             ("http.max_connections", config.http.max_connections.into(), 16..=1_000_000),
-            ("limits.max_headers", config.limits.max_headers.into(), 16..=65_536),
-            ("limits.max_connections", config.limits.max_connections.into(), 1..=4_000_000),
-            (
-                "limits.max_inflight_requests",
-                config.limits.max_inflight_requests.into(),
-                1..=1_000_000,
-            ),
-            ("limits.max_pending_bytes", config.limits.max_pending_bytes.0, 64 * kib..=4096 * mib),
-            ("limits.max_queued_messages", config.limits.max_queued_messages.into(), 1..=1_000_000),
-            ("limits.max_subscriptions", config.limits.max_subscriptions.into(), 1..=10_000_000),
-            (
-                "limits.max_partitions",
-                config.limits.max_partitions.into(),
-                1..=PARTITIONS_MAX.into(),
-            ),
+            ("limits.max_headers", limits.max_headers.into(), 16..=65_536),
+            ("limits.max_connections", limits.max_connections.into(), 1..=4_000_000),
+            ("limits.max_inflight_requests", limits.max_inflight_requests.into(), 1..=1_000_000),
+            ("limits.max_pending_bytes", limits.max_pending_bytes.0, 64 * kib..=4096 * mib),
+            ("limits.max_queued_messages", limits.max_queued_messages.into(), 1..=1_000_000),
+            ("limits.max_subscriptions", limits.max_subscriptions.into(), 1..=10_000_000),
+            ("limits.max_partitions", limits.max_partitions.into(), 1..=PARTITIONS_MAX.into()),
             // Each waits with a request, which counts against `limits.max_inflight_requests`.
             (
                 "limits.max_stream_subscriptions",
-                config.limits.max_stream_subscriptions.into(),
-                0..=(config.limits.max_inflight_requests / 2).max(16).into(),
+                limits.max_stream_subscriptions.into(),
+                0..=(limits.max_inflight_requests / 2).max(16).into(),
             ),
-            (protocols::DEFAULT_PARTITIONS, config.catalog.default_partitions.into(), 1..=1_000),
-            (
-                protocols::MAX_LISTED_SUBJECTS,
-                config.catalog.max_listed_subjects.into(),
-                0..=100_000,
-            ),
-            (
-                protocols::INITIAL_REBALANCE_DELAY,
-                config.catalog.initial_rebalance_delay.0,
-                0..=300_000,
-            ),
-            (protocols::MAX_SESSION_TIMEOUT, config.catalog.max_session_timeout.0, 1..=86_400_000),
+            (protocols::DEFAULT_PARTITIONS, catalog.default_partitions.into(), 1..=1_000),
+            (protocols::MAX_LISTED_SUBJECTS, catalog.max_listed_subjects.into(), 0..=100_000),
+            (protocols::INITIAL_REBALANCE_DELAY, catalog.initial_rebalance_delay.0, 0..=300_000),
+            (protocols::MAX_SESSION_TIMEOUT, catalog.max_session_timeout.0, 1..=86_400_000),
             (
                 protocols::MIN_SESSION_TIMEOUT,
-                config.catalog.min_session_timeout.0,
-                1..=config.catalog.max_session_timeout.0,
+                catalog.min_session_timeout.0,
+                1..=catalog.max_session_timeout.0,
             ),
             ("default_stream.partitions", config.default_stream.partitions.into(), 1..=1_000),
         ];
@@ -446,12 +427,9 @@ fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-fn declaration(stream: &StreamConfig) -> Result<StreamDeclaration, ConfigError> {
-    let invalid = |key: &str, message: String| {
-        let place = stream.key_sources.iter().find(|(name, _)| *name == key);
-        let origin = place.map_or(&stream.source, |(_, place)| place).clone();
-        ConfigError { origin, message: format!("stream.{key}: {message}") }
-    };
+fn declaration(table: &Table<StreamConfig>) -> Result<StreamDeclaration, ConfigError> {
+    let stream = &table.values;
+    let invalid = |key: &str, message: String| table.invalid(key, message);
     if stream.name.is_empty() {
         return Err(invalid("name", "the name is required".to_owned()));
     }

@@ -20,7 +20,7 @@ use storage::{ClockFault, Engine, EngineStats, Health, JobDelay};
 
 use crate::net::tls::{CertificateStore, Expiry};
 use crate::os::process;
-use config::Thresholds;
+use config::AlarmsConfig;
 
 pub use alarms::{Alarm, AlarmKind, AlarmSample, Alarms};
 use damage::DamageSampler;
@@ -144,7 +144,7 @@ pub struct MonitorSources {
     /// The TLS certificates, if any are configured.
     pub certificates: Option<Arc<CertificateStore>>,
     /// The initial alarm thresholds.
-    pub thresholds: Thresholds,
+    pub thresholds: AlarmsConfig,
     /// The longest time for which the WAL writer deliberately collects writes.
     pub write_delay: Duration,
 }
@@ -156,7 +156,7 @@ pub struct HealthMonitor {
     began: Instant,
     /// The alarms.
     pub alarms: Alarms,
-    thresholds: Mutex<Thresholds>,
+    thresholds: Mutex<AlarmsConfig>,
     kernel: Mutex<Option<KernelSources>>,
     /// The tenants of the kernels of all shards.
     all_tenants: Mutex<Vec<Weak<Tenants>>>,
@@ -173,7 +173,7 @@ pub struct HealthMonitor {
 
 impl HealthMonitor {
     /// Replaces the alarm thresholds.
-    pub(crate) fn set_thresholds(&self, thresholds: Thresholds) {
+    pub(crate) fn set_thresholds(&self, thresholds: AlarmsConfig) {
         *self.thresholds.lock().expect("no panic under this lock") = thresholds;
     }
 
@@ -270,7 +270,7 @@ impl HealthMonitor {
 ///
 /// Returns the I/O error if the thread cannot be started.
 pub fn start(monitor: &Arc<HealthMonitor>, sources: MonitorSources) -> io::Result<()> {
-    monitor.set_thresholds(sources.thresholds);
+    monitor.set_thresholds(sources.thresholds.clone());
     let is_full = sources.data_dir.as_deref().and_then(process::disk).is_some_and(is_disk_full);
     monitor.is_full_since_start.store(is_full, Ordering::Relaxed);
     let seen = monitor.clone();
@@ -365,8 +365,11 @@ fn poll(
     damage: &mut DamageSampler,
     monitor: &HealthMonitor,
 ) {
-    let Thresholds { disk_free, backlog, delay, sync, certificate } =
-        *monitor.thresholds.lock().expect("no panic under this lock");
+    let thresholds = monitor.thresholds.lock().expect("no panic under this lock").clone();
+    let (disk_free, backlog) = (thresholds.min_disk_free.0, thresholds.max_backlog.0);
+    let delay = Duration::from_millis(thresholds.max_background_delay.0);
+    let sync = Duration::from_millis(thresholds.max_fsync_latency.0);
+    let certificate = Duration::from_millis(thresholds.certificate_expiry.0);
     let shards = sources.storage.stats_by_shard();
     let (took, stalled) = slowest_writer(progress, &shards, sources.write_delay, Instant::now());
     let stats = shards.into_values().reduce(add_stats).unwrap_or_default();

@@ -399,7 +399,7 @@ impl ConfigManager {
         if let Some(kernel) = &*self.kernel() {
             kernel.tenants.first().set_quota(loaded.config.quota.quota());
         }
-        monitor.set_thresholds(loaded.config.alarms.thresholds());
+        monitor.set_thresholds(loaded.config.alarms.clone());
     }
 }
 

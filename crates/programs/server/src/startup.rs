@@ -306,7 +306,7 @@ impl Process<'_> {
             budget: self.budget.clone(),
             data_dir: has_disk.then(|| config.data_dir.clone()),
             certificates: self.certificates.clone(),
-            thresholds: config.alarms.thresholds(),
+            thresholds: config.alarms.clone(),
             write_delay: Duration::from_millis(
                 config.storage.ack_write_interval.0.max(config.sync.flush_interval.0),
             ),

@@ -1,24 +1,7 @@
 //! `[alarms]`: the thresholds at which alarms are raised.
 
-use std::time::Duration;
-
 use crate::schema::section;
 use crate::{ByteSize, Config, ConfigDuration};
-
-/// The thresholds at which alarms are raised.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Thresholds {
-    /// Minimum free bytes on the disk of the data directory.
-    pub disk_free: u64,
-    /// Maximum pinned bytes of all sessions and queues.
-    pub backlog: u64,
-    /// Maximum delay of a background job.
-    pub delay: Duration,
-    /// Maximum average fsync latency.
-    pub sync: Duration,
-    /// Minimum remaining validity of a certificate.
-    pub certificate: Duration,
-}
 
 section! {
     /// `[alarms]`.
@@ -37,18 +20,5 @@ section! {
         pub max_fsync_latency: ConfigDuration = ConfigDuration(1_000),
         /// Time before a certificate expires at which the `certificate` alarm is raised.
         pub certificate_expiry: ConfigDuration = ConfigDuration(21 * 86_400_000),
-    }
-}
-
-impl AlarmsConfig {
-    /// Converts the section to the thresholds of the health monitor.
-    pub fn thresholds(&self) -> Thresholds {
-        Thresholds {
-            disk_free: self.min_disk_free.0,
-            backlog: self.max_backlog.0,
-            delay: Duration::from_millis(self.max_background_delay.0),
-            sync: Duration::from_millis(self.max_fsync_latency.0),
-            certificate: Duration::from_millis(self.certificate_expiry.0),
-        }
     }
 }

@@ -119,38 +119,12 @@ impl ClusterConfig {
 impl LoadedConfig {
     /// Checks that a single node has no settings in `[cluster]`.
     fn check_unused_cluster(&self) -> Result<(), ConfigError> {
-        let cluster = &self.config.cluster;
         // The output of `config show` contains the defaults, and must be valid.
-        let default = ClusterConfig::default();
-        let changed = [
-            ("cluster.name", cluster.name != default.name),
-            ("cluster.advertise", cluster.advertise != default.advertise),
-            ("cluster.peers", cluster.peers != default.peers),
-            ("cluster.roles", cluster.roles != default.roles),
-            ("cluster.zone", cluster.zone != default.zone),
-            ("cluster.replace_after", cluster.replace_after != default.replace_after),
-            ("cluster.secret", cluster.secret != default.secret),
-            ("cluster.previous_secret", cluster.previous_secret != default.previous_secret),
-            ("cluster.client_host", cluster.client_host != default.client_host),
-            (
-                "cluster.heartbeat_interval",
-                cluster.heartbeat_interval != default.heartbeat_interval,
-            ),
-            ("cluster.election_timeout", cluster.election_timeout != default.election_timeout),
-            (
-                "cluster.retained_log_bytes",
-                cluster.retained_log_bytes != default.retained_log_bytes,
-            ),
-            ("cluster.data_shards", cluster.data_shards != default.data_shards),
-            (
-                "cluster.replication_factor",
-                cluster.replication_factor != default.replication_factor,
-            ),
-            ("cluster.direct_routes", cluster.direct_routes != default.direct_routes),
-        ];
+        let default = Config::default();
+        let mut keys = ClusterConfig::KEYS.iter().filter(|key| key.name != "balance_partitions");
+        let changed = keys.find(|key| !key.is_same(&self.config, &default));
         let message = "has no effect on a single node; set cluster.listen, or remove it";
-        let first = changed.into_iter().find(|(_, is_changed)| *is_changed);
-        first.map_or(Ok(()), |(key, _)| Err(self.invalid(key, message)))
+        changed.map_or(Ok(()), |key| Err(self.invalid(&key.path(), message)))
     }
 
     /// Validates `[cluster]`.

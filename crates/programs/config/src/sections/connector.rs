@@ -121,10 +121,7 @@ impl TableKeys for ConnectorConfig {
         [connector](../guides/data/connectors.md). A change of the file requires a restart; \
         [the admin API](../guides/data/rules.md) takes the same tables without one.";
     const IS_BUILT: bool = cfg!(feature = "standard");
-
-    fn keys() -> &'static [Key<Self>] {
-        Self::KEYS
-    }
+    const ROWS: &'static [Key<Self>] = Self::KEYS;
 
     fn name(&self) -> &str {
         &self.name

@@ -60,11 +60,7 @@ impl TableKeys for ExportConfig {
     const NAME: &'static str = "export";
     const ABOUT: &'static str = "Each `[[export]]` table \
         [offers subjects to other tenants](../guides/clients/nats-imports.md). A change takes effect on reload.";
-    const IS_BUILT: bool = true;
-
-    fn keys() -> &'static [Key<Self>] {
-        Self::KEYS
-    }
+    const ROWS: &'static [Key<Self>] = Self::KEYS;
 
     fn name(&self) -> &str {
         &self.name
@@ -75,11 +71,7 @@ impl TableKeys for ImportConfig {
     const NAME: &'static str = "import";
     const ABOUT: &'static str = "Each `[[import]]` table lets a tenant \
         [use the subjects of an export](../guides/clients/nats-imports.md). A change takes effect on reload.";
-    const IS_BUILT: bool = true;
-
-    fn keys() -> &'static [Key<Self>] {
-        Self::KEYS
-    }
+    const ROWS: &'static [Key<Self>] = Self::KEYS;
 
     fn name(&self) -> &str {
         &self.name

@@ -44,11 +44,7 @@ impl TableKeys for ListenerConfig {
     const ABOUT: &'static str = "Each `[[listener]]` table gives ports \
         [their own settings](../guides/security/devices.md#give-listeners-their-own-settings). An \
         omitted TLS key has its value from `[tls]`.";
-    const IS_BUILT: bool = true;
-
-    fn keys() -> &'static [Key<Self>] {
-        Self::KEYS
-    }
+    const ROWS: &'static [Key<Self>] = Self::KEYS;
 
     fn name(&self) -> &str {
         &self.name

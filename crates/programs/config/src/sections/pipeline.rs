@@ -116,11 +116,7 @@ impl TableKeys for PipelineConfig {
     const ABOUT: &'static str = "Each `[[pipeline]]` table declares one \
         [pipeline](../guides/data/pipelines.md). A change of the file requires a restart; \
         [the admin API](../guides/data/rules.md) takes the same tables without one.";
-    const IS_BUILT: bool = true;
-
-    fn keys() -> &'static [Key<Self>] {
-        Self::KEYS
-    }
+    const ROWS: &'static [Key<Self>] = Self::KEYS;
 
     fn name(&self) -> &str {
         &self.name

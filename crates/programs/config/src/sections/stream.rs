@@ -4,7 +4,7 @@ use broker_api::Durability;
 
 use crate::schema::section;
 use crate::{
-    ByteSize, Config, ConfigDuration, Discard, OptionalLimit, RetentionPolicy, ValueSource,
+    ByteSize, Config, ConfigDuration, Discard, Key, OptionalLimit, RetentionPolicy, TableKeys,
 };
 
 section! {
@@ -82,11 +82,17 @@ section! {
         /// `async`. The value cannot be changed once the stream exists.
         pub durability: Durability = Durability::Durable,
     }
-    other_fields {
-        /// The location of the declaration.
-        pub source: ValueSource,
-        /// The location of each key that is set.
-        pub key_sources: Vec<(&'static str, ValueSource)>,
+}
+
+impl TableKeys for StreamConfig {
+    const NAME: &'static str = "stream";
+    const ABOUT: &'static str = "Each `[[stream]]` table declares one stream, which is created at \
+        startup if it does not exist.";
+    const HAS_PLAIN_NAME: bool = false;
+    const ROWS: &'static [Key<Self>] = Self::KEYS;
+
+    fn name(&self) -> &str {
+        &self.name
     }
 }
 

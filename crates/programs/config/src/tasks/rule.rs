@@ -224,7 +224,7 @@ fn identified<T: TableKeys>(
 
 /// Writes one line for each key, in the order of the reference. Comments are lost, which can have secrets.
 fn write<T: TableKeys>(keys: &toml::Table) -> String {
-    let position = |key: &str| T::keys().iter().position(|known| known.name == key);
+    let position = |key: &str| T::ROWS.iter().position(|known| known.name == key);
     let mut lines: Vec<_> = keys.iter().map(|(key, value)| (position(key), key, value)).collect();
     lines.sort_by_key(|(position, ..)| *position);
     let mut text = String::new();
@@ -239,7 +239,7 @@ fn write<T: TableKeys>(keys: &toml::Table) -> String {
 /// webhook often is, and InfluxDB and its proxies accept passwords and tokens in the query.
 fn hide(key: &str, text: &str) -> Option<String> {
     if key != "url" {
-        let row = ConnectorConfig::keys().iter().find(|row| row.name == key)?;
+        let row = ConnectorConfig::KEYS.iter().find(|row| row.name == key)?;
         return (row.expected == Secret::EXPECTED && !text.is_empty()).then(|| HIDDEN.to_owned());
     }
     let (scheme, rest) = text.split_once("://")?;
