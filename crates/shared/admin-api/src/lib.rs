@@ -94,104 +94,47 @@ mod trace;
 mod transaction;
 mod workflow;
 
-pub use access::{
-    AccessCheck, AccessCheckResult, Ban, CreatedAccessKey, CreatedToken, CreatedUsers, FirstUser,
-    GeneratedSecret, GrantChanges, NewBan, NewPassword, NewPasswordHash, NewToken, NewUser,
-    NewUserResult, NewUsers, Role, RoleSpec, Tenant, TenantQuery, Token, User, UserFilter,
-    UserOptions, UserSpec, Verdict, subject_glob,
-};
-pub use agent::{Agent, AgentMatches, AgentQuery, AgentStatus, SearchMode, Tool, WaitQuery};
-pub use agent_task::{
-    AgentTask, NewAgentTask, TaskAnswer, TaskPage, TaskQuery, TaskState, TaskTurn, TokenUsage,
-    TurnRole,
-};
-pub use alarm::{Alarm, AlarmFilter};
-pub use audit::{AuditEvent, AuditFilter};
-pub use backup::{Backup, BackupOperation, BackupOperationState, NewBackup};
-pub use cluster::{
-    CLUSTER_SECRET_HEADER, Cluster, ClusterDrainQuery, ClusterJoin, ClusterNode, ClusterReplace,
-    ClusterReplica, ClusterShard, ClusterState, ClusterTransfer, NODE_LABEL, ShardReplica,
-};
-pub use config::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigValues};
-pub use connection::{
-    Channel, ChannelConsumer, Channels, Connection, ConnectionFilter, ConnectionPart, Session,
-    SessionFilter, Subscription, SubscriptionFilter,
-};
-pub use consumer::{Consumer, ConsumerFilter, ConsumerPause, ConsumerQuery, ConsumerSettings};
-pub use dead_letter::{Failure, FailureKind, RepublishMail, RepublishRecords, RepublishedRecords};
-pub use error::{ApiError, Code, ErrorResponse};
-pub use event::{Event, EventQuery, RATE, RATE_MAX};
-pub use group::{Group, GroupOffset, OffsetChange, OffsetSpec, ResetOffsets, ResetOffsetsResult};
-pub use history::{History, HistorySeries};
-pub use import::{ImportDrops, ImportState, TenantExport, TenantImport};
-pub use key_value::{
-    KvBucket, KvBucketSpec, KvDeleteQuery, KvEntry, KvOperation, KvPut, KvRevisionQuery,
-    KvRevisions, KvWritten,
-};
-pub use lag::{
-    Assignment, ConsumerKind, ConsumerLag, ConsumerLags, ConsumerRef, LagFilter, Member,
-    MemberQuery, Members,
-};
-pub use leaf_link::Link;
-pub use login::{Login, LoginSession, LoginStatus, OidcCallback, OidcRedirect};
-pub use mailbox::{
-    Mailbox, MailboxGroup, MailboxMessage, MailboxMessageQuery, MailboxMessages, MailboxPriority,
-    MailboxSpec, NewMailboxMessage, SentMailboxMessage,
-};
-pub use message::{
-    Content, Guarantee, Message, MessageProperties, Publish, Published, RequestQuery, Subject,
-    SubjectFilter, SubscribeQuery,
-};
-pub use node::{Version, WhoAmI};
-pub use object::{Bucket, BucketSpec, StoredObject, UploadQuery};
-pub use overview::{NodeOverview, Overview, ProtocolTraffic};
-pub use page::{LIMIT, LIMIT_MAX, Page, PageQuery, SortQuery, SortedPage};
-pub use policy::{
-    AppliedPolicies, DEFINITION_SECTIONS, ImportProblem, ImportReport, Policy, PolicyChanges,
-    PolicySpec,
-};
-pub use produce::{Produce, ProduceRecord, Produced, ProducedRecord};
-pub use profile::{PROFILE_SECONDS, PROFILE_SECONDS_MAX, Profile, ProfileQuery, Stack};
-pub use queue::{
-    Binding, BindingFilter, BindingSpec, DeadLetterReason, DeadLetterTarget, Death,
-    DeleteQueueQuery, Exchange, ExchangeSpec, Queue, QueueMessage, QueueMessages, QueueSpec,
-    Republish, Republished, UnroutableKey,
-};
-pub use quota::{Quota, QuotaLimits};
-pub use raw_json::{RawJson, RawObject};
-pub use rocketmq::{RocketMqGroup, RocketMqGroupSpec, RocketMqPosition};
-pub use schema::{
-    DiffLine, NewSchema, SchemaDiff, SchemaDiffQuery, SchemaQuery, SchemaSettings, SchemaSubject,
-    SchemaVersion,
-};
-pub use search::{
-    RecordConsumer, RecordConsumers, RecordConsumersQuery, RecordState, SEARCH_LIMIT_MAX, Search,
-    SearchMatch, SearchProgress, SearchResults,
-};
-pub use site::{
-    DroppedRange, PutSiteGroup, SettingsState, Site, SiteDirection, SiteFilter, SiteGroup,
-    SiteSettingsStatus, SiteState,
-};
-pub use storage::{
-    DailyUsage, Damage, DayRange, DiskUsage, LargestSubjects, ObjectTier, Storage, SubjectSize,
-    TenantUsage,
-};
-pub use stream::{
-    Cleanup, Discard, Durability, Header, Partition, PartitionMove, Purged, Record, RecordQuery,
-    Records, Retention, RetentionPolicy, Stream, StreamMove, StreamPurge, StreamSpec, ViewSpec,
-};
-pub use subject::{
-    LatestValue, SubjectDetail, SubjectName, SubjectNode, SubjectQuery, SubjectRecordQuery,
-    SubjectRecords, SubjectTreeFilter,
-};
-pub use task::{
-    ConnectorTest, ConnectorTestResult, PipelineOutput, PipelineSample, PipelineTest,
-    PipelineTestResult, PutStreamTask, StreamTaskState, StreamTaskStatus,
-};
-pub use tenant::{EventCount, MessageStats, QueueType, TenantSettings, TenantTraffic};
-pub use trace::{TRACE_SECONDS, TRACE_SECONDS_MAX, TraceEvent, TraceQuery};
-pub use transaction::{Transaction, TransactionPartition};
-pub use workflow::{
-    AgentTaskFilter, DataSource, NewWorkflowRun, RunFilter, RunInput, RunRetry, RunStep,
-    RunStepData, StepCondition, StepState, Workflow, WorkflowRun, WorkflowStep,
-};
+pub use access::*;
+pub use agent::*;
+pub use agent_task::*;
+pub use alarm::*;
+pub use audit::*;
+pub use backup::*;
+pub use cluster::*;
+pub use config::*;
+pub use connection::*;
+pub use consumer::*;
+pub use dead_letter::*;
+pub use error::*;
+pub use event::*;
+pub use group::*;
+pub use history::*;
+pub use import::*;
+pub use key_value::*;
+pub use lag::*;
+pub use leaf_link::*;
+pub use login::*;
+pub use mailbox::*;
+pub use message::*;
+pub use node::*;
+pub use object::*;
+pub use overview::*;
+pub use page::*;
+pub use policy::*;
+pub use produce::*;
+pub use profile::*;
+pub use queue::*;
+pub use quota::*;
+pub use raw_json::*;
+pub use rocketmq::*;
+pub use schema::*;
+pub use search::*;
+pub use site::*;
+pub use storage::*;
+pub use stream::*;
+pub use subject::*;
+pub use task::*;
+pub use tenant::*;
+pub use trace::*;
+pub use transaction::*;
+pub use workflow::*;
