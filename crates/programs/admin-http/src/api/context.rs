@@ -498,21 +498,6 @@ impl ApiContext {
         driver::LocalEvent::Notice(broker_api::Notice::Kicked)
     }
 
-    /// Enables or disables events for connections that open and close.
-    pub(super) fn watch_connections(&self, watches: bool) {
-        self.client.watch(watches);
-    }
-
-    /// Returns `true` if connection events are enabled.
-    pub(super) fn is_watching_connections(&self) -> bool {
-        self.client.is_watching()
-    }
-
-    /// Starts to receive the trace events that match the filter.
-    pub(super) fn add_trace(&self, trace: Arc<driver::TraceFilter>) {
-        self.client.start_trace(trace);
-    }
-
     /// Starts a change in the selected tenant, which is recorded in the audit log when it ends.
     pub(super) fn begin_audit(&self, action: String) -> AuditedAction {
         AuditedAction::new(self.broker.clone(), AuditKind::Change, &self.actor(), action)
@@ -532,16 +517,6 @@ impl ApiContext {
     /// Records a change of the whole server in the audit log.
     pub(super) fn audit_server(&self, action: String) -> ApiResult<()> {
         self.begin_server_audit(action).map(drop)
-    }
-
-    /// Deletes a session. Returns `false` if it does not exist.
-    pub(super) fn delete_session(&self, session: u64) -> bool {
-        self.client.delete_session(session)
-    }
-
-    /// Deletes a subscription of a session. Returns `false` if it does not exist.
-    pub(super) fn delete_subscription(&self, session: u64, number: u32) -> bool {
-        self.client.end_subscription(session, number)
     }
 
     /// Returns the caller's identity and address for the audit log.

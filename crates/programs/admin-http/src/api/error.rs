@@ -6,6 +6,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use broker_api::RequestError;
 use driver::CallError;
+use tokio::task::JoinError;
 
 /// The result of a handler.
 pub(super) type ApiResult<T> = Result<T, HttpError>;
@@ -33,6 +34,11 @@ impl HttpError {
     pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.body.hint = Some(hint.into());
         self
+    }
+
+    /// Creates the error for a request that the current state does not allow.
+    pub(super) fn conflict(message: impl Into<String>) -> Self {
+        Self::new(Code::Conflict, message)
     }
 
     /// Creates the error for an invalid request.
@@ -126,6 +132,12 @@ impl IntoResponse for HttpError {
 impl From<ApiError> for HttpError {
     fn from(body: ApiError) -> Self {
         Self { body: Box::new(body), cause: None }
+    }
+}
+
+impl From<JoinError> for HttpError {
+    fn from(_: JoinError) -> Self {
+        Self::unexpected_reply()
     }
 }
 

@@ -88,6 +88,14 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for PlainQuery<T> 
     }
 }
 
+/// Returns the value of the parameter `name` if it is between 1 and `max`.
+pub(super) fn up_to(name: &str, value: u32, max: u32) -> Result<u32, HttpError> {
+    if !(1..=max).contains(&value) {
+        return Err(HttpError::invalid(format!("{name} must be between 1 and {max}")));
+    }
+    Ok(value)
+}
+
 /// Converts the text of an axum rejection, without its generic first clause.
 fn rejected(part: &str, text: &str) -> HttpError {
     let reason = text.split_once(": ").map_or(text, |(_, reason)| reason);

@@ -88,7 +88,7 @@ impl JetStreamConsumer {
             let (name, stream) = (text(&status.consumer.name), text(&status.consumer.stream));
             let message = format!("{name:?} of stream {stream:?} is not a JetStream consumer");
             let hint = "it holds the position of a group, a mirror or a service";
-            return Err(HttpError::new(Code::Conflict, message).hint(hint));
+            return Err(HttpError::conflict(message).hint(hint));
         }
         Ok((Self::new(&status.consumer, status.partitions)?, status))
     }

@@ -1,7 +1,7 @@
 //! The broker requests for one key-value bucket. They read and write the same records as NATS clients
 //! do, with the caller's permissions.
 
-use admin_api::{Code, KvEntry, KvOperation};
+use admin_api::{KvEntry, KvOperation};
 use broker_api::{
     FoundRecord, FoundRecords, GetRecords, InspectStreams, Isolation, Read, ReadItem, ReadRequest,
     RecordSelector, Reply, Request, RequestError, StreamDetail, StreamRef, StreamSelector,
@@ -147,7 +147,7 @@ impl KeyValueStore {
     ) -> ApiResult<u64> {
         let (subject, name) = (self.subject(key)?, self.bucket.name());
         if self.is_mirror {
-            let error = HttpError::new(Code::Conflict, format!("bucket {name:?} is a mirror"));
+            let error = HttpError::conflict(format!("bucket {name:?} is a mirror"));
             return Err(error.hint("write to the bucket that it copies"));
         }
         let append = |expected: Option<u64>| {
@@ -170,11 +170,11 @@ impl KeyValueStore {
                 (Some(now), 0) => format!("key {key:?} already exists, with revision {now}"),
                 (Some(now), read) => format!("key {key:?} has revision {now}, not {read}"),
             };
-            HttpError::new(Code::Conflict, message).hint("read the key again before you change it")
+            HttpError::conflict(message).hint("read the key again before you change it")
         })?;
         let Reply::Stored(stored) = reply else {
             let message = format!("the stream of bucket {name:?} does not capture key {key:?}");
-            return Err(HttpError::new(Code::Conflict, message));
+            return Err(HttpError::conflict(message));
         };
         Ok(stored.offset + 1)
     }

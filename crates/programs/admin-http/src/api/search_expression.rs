@@ -144,7 +144,7 @@ impl<'a> Evaluator<'a> {
             };
             runner.run::<Result<Verdicts, String>>(sandbox::EVALUATE_SEARCH, &job)
         });
-        let result = run.await.map_err(|_| HttpError::unexpected_reply())?;
+        let result = run.await?;
         let result = result.map_err(|error| sandbox::failure("the expression", &error))?;
         result.map_err(HttpError::invalid)
     }

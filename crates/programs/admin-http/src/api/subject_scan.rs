@@ -228,8 +228,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     cx: ApiContext,
     work: impl FnOnce(&ApiContext) -> ApiResult<T> + Send + 'static,
 ) -> ApiResult<T> {
-    let done = tokio::task::spawn_blocking(move || work(&cx)).await;
-    done.map_err(|_| HttpError::unexpected_reply())?
+    tokio::task::spawn_blocking(move || work(&cx)).await?
 }
 
 #[cfg(test)]

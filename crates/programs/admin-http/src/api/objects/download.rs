@@ -7,7 +7,6 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use admin_api::Code;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -72,7 +71,7 @@ impl Download {
             "object {:?} is incomplete: it was replaced or deleted, or its chunks have expired",
             self.meta.name
         );
-        HttpError::new(Code::Conflict, text).hint("repeat the request, or upload the object again")
+        HttpError::conflict(text).hint("repeat the request, or upload the object again")
     }
 
     /// Returns the first chunk at or after an offset, and the number of chunks after it.
@@ -165,7 +164,7 @@ impl Download {
 async fn resolve(store: &mut ObjectStore, name: &str) -> ApiResult<ObjectMeta> {
     let meta = store.find(name).await?;
     let Some(link) = meta.link() else { return Ok(meta) };
-    let invalid = |target| HttpError::new(Code::Conflict, format!("{name:?} links to {target}"));
+    let invalid = |target| HttpError::conflict(format!("{name:?} links to {target}"));
     let target = link.name.as_deref().filter(|name| !name.is_empty());
     let target = target.ok_or_else(|| invalid("a bucket"))?;
     store.bucket = bucket_name(&link.bucket)?;
@@ -181,7 +180,7 @@ pub(in crate::api) async fn respond(
     request: &HeaderMap,
 ) -> ApiResult<Response> {
     let meta = resolve(&mut store, name).await?;
-    let malformed = || HttpError::new(Code::Conflict, format!("{name:?} has malformed metadata"));
+    let malformed = || HttpError::conflict(format!("{name:?} has malformed metadata"));
     let chunks = Filter::literal(&store.bucket.chunk_subject(&meta.nuid).ok_or_else(malformed)?);
     let value = |text: String| HeaderValue::try_from(text).map_err(|_| malformed());
     let (size, tag) = (meta.size, value(format!("\"{}\"", meta.nuid))?);

@@ -1,6 +1,6 @@
 //! The broker requests for one bucket.
 
-use admin_api::{Code, StoredObject};
+use admin_api::StoredObject;
 use broker_api::{
     FoundRecord, FoundRecords, GetRecords, Publish, PurgeSelector, PurgeStream, ReadRequest,
     RecordSelector, Reply, Request, RequestError, StreamViolation, WriteRequest,
@@ -117,7 +117,7 @@ impl ObjectStore {
     async fn append(&self, publish: Publish) -> ApiResult<u64> {
         let Reply::Stored(stored) = self.request(Request::Publish(publish)).await? else {
             let text = "its stream does not capture the subjects of an object store";
-            return Err(HttpError::new(Code::Conflict, text));
+            return Err(HttpError::conflict(text));
         };
         Ok(stored.offset)
     }
@@ -177,7 +177,7 @@ impl ObjectStore {
             }
         }
         let text = format!("other clients keep replacing object {:?}; retry later", meta.name);
-        Err(HttpError::new(Code::Conflict, text))
+        Err(HttpError::conflict(text))
     }
 
     /// Marks an object as deleted and removes its chunks.

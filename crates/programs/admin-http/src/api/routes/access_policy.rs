@@ -38,8 +38,7 @@ pub(super) async fn commit_change<T: Send + 'static>(
 ) -> ApiResult<T> {
     let (broker, actor) = (cx.services()?.broker.clone(), cx.actor());
     let now = read_clocks().unix_ms;
-    let changed = tokio::task::spawn_blocking(move || change(&broker, actor, now));
-    let changed = changed.await.map_err(|_| HttpError::unexpected_reply())?;
+    let changed = tokio::task::spawn_blocking(move || change(&broker, actor, now)).await?;
     cx.prune_login_sessions()?;
     crate::shards::await_applied(&cx.services()?.broker).await;
     changed.map_err(|error| {

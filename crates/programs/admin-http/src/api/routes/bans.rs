@@ -43,7 +43,7 @@ async fn put(
     let until_ms = span.map(|ms| now.saturating_add(ms.unwrap_or(i64::MAX)));
     let who = read(&id)?;
     if cx.is_banned_by(&who) {
-        return Err(HttpError::new(Code::Conflict, format!("ban {id} would also ban the caller"))
+        return Err(HttpError::conflict(format!("ban {id} would also ban the caller"))
             .hint("send the request as another user or from another address"));
     }
     let ban = broker::Ban { who, until_ms, reason: request.reason };

@@ -22,13 +22,24 @@ define_routes!(
     DefaultBodyLimit::max(BODY_BYTES_MAX)
 );
 
+/// A caller that is not authenticated yet, because this node may have no kernel.
+struct Caller {
+    status: Arc<ServerStatus>,
+    parts: Parts,
+}
+
+impl FromRequestParts<Arc<ServerStatus>> for Caller {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, status: &Arc<ServerStatus>) -> ApiResult<Self> {
+        Ok(Self { status: status.clone(), parts: parts.clone() })
+    }
+}
+
 /// Returns the cluster as this node sees it, also without a quorum. Like all requests under
 /// `/cluster`, it accepts the header `Cluster-Secret` instead of credentials.
 #[route(get, "/cluster")]
-async fn show(
-    State(status): State<Arc<ServerStatus>>,
-    mut parts: Parts,
-) -> ApiResult<Json<Cluster>> {
+async fn show(Caller { status, mut parts }: Caller) -> ApiResult<Json<Cluster>> {
     let Some(front) = status.cluster.get() else {
         let cx = ApiContext::from_request_parts(&mut parts, &status).await?;
         let node = cx.require_describe(AREA)?.config.node();
@@ -41,15 +52,11 @@ async fn show(
     Ok(Json(describe(&view, front.node.name(), id)))
 }
 
-async fn execute(
-    status: &Arc<ServerStatus>,
-    mut parts: Parts,
-    change: String,
-    operation: Operation,
-) -> ApiResult<StatusCode> {
+async fn execute(caller: Caller, change: String, operation: Operation) -> ApiResult<StatusCode> {
+    let Caller { status, mut parts } = caller;
     let Some(front) = status.cluster.get() else {
-        ApiContext::from_request_parts(&mut parts, status).await?.require_alter(AREA)?;
-        return Err(HttpError::new(Code::Conflict, "this server is a single node")
+        ApiContext::from_request_parts(&mut parts, &status).await?.require_alter(AREA)?;
+        return Err(HttpError::conflict("this server is a single node")
             .hint("set cluster.listen, cluster.secret and node.name, and restart it"));
     };
     let is_bootstrap = matches!(operation, Operation::Initialize | Operation::Join { .. });
@@ -69,76 +76,62 @@ async fn execute(
 
 /// Founds a cluster on this node, with the data that it has. A local caller needs no credentials.
 #[route(post, "/cluster/init")]
-async fn initialize(
-    State(status): State<Arc<ServerStatus>>,
-    parts: Parts,
-) -> ApiResult<StatusCode> {
+async fn initialize(caller: Caller) -> ApiResult<StatusCode> {
     let change = "initialize cluster".to_owned();
-    execute(&status, parts, change, Operation::Initialize).await
+    execute(caller, change, Operation::Initialize).await
 }
 
 /// Makes this node join the cluster of another node. A local caller needs no credentials.
 #[route(post, "/cluster/join")]
 async fn join(
-    State(status): State<Arc<ServerStatus>>,
-    parts: Parts,
+    caller: Caller,
     Body(ClusterJoin { address }): Body<ClusterJoin>,
 ) -> ApiResult<StatusCode> {
     let change = format!("join cluster through {address:?}");
-    execute(&status, parts, change, Operation::Join { address }).await
+    execute(caller, change, Operation::Join { address }).await
 }
 
 /// Moves the clients, the leaders and the data shards away from a node. It becomes not ready. The
 /// request first waits until the node can be stopped without losing a quorum.
 #[route(post, "/cluster/nodes/{name}/drain")]
 async fn drain(
-    State(status): State<Arc<ServerStatus>>,
-    parts: Parts,
+    caller: Caller,
     Path(node): Path<String>,
     PlainQuery(ClusterDrainQuery { force }): PlainQuery<ClusterDrainQuery>,
 ) -> ApiResult<StatusCode> {
     let change = format!("drain node {node}{}", if force { " by force" } else { "" });
-    execute(&status, parts, change, Operation::Drain { node, force }).await
+    execute(caller, change, Operation::Drain { node, force }).await
 }
 
 /// Ends the draining of a node.
 #[route(post, "/cluster/nodes/{name}/resume")]
-async fn resume(
-    State(status): State<Arc<ServerStatus>>,
-    parts: Parts,
-    Path(node): Path<String>,
-) -> ApiResult<StatusCode> {
+async fn resume(caller: Caller, Path(node): Path<String>) -> ApiResult<StatusCode> {
     let change = format!("resume node {node}");
-    execute(&status, parts, change, Operation::Resume { node }).await
+    execute(caller, change, Operation::Resume { node }).await
 }
 
 /// Moves the data shards away from a node, and removes it from the cluster.
 #[route(delete, "/cluster/nodes/{name}")]
-async fn remove(
-    State(status): State<Arc<ServerStatus>>,
-    parts: Parts,
-    Path(node): Path<String>,
-) -> ApiResult<StatusCode> {
+async fn remove(caller: Caller, Path(node): Path<String>) -> ApiResult<StatusCode> {
     let change = format!("remove node {node}");
-    execute(&status, parts, change, Operation::Remove { node }).await
+    execute(caller, change, Operation::Remove { node }).await
 }
 
 /// Replaces a node with one that has joined.
 #[route(post, "/cluster/nodes/{name}/replace")]
 async fn replace(
-    State(status): State<Arc<ServerStatus>>,
-    parts: Parts,
+    caller: Caller,
     Path(old): Path<String>,
     Body(ClusterReplace { with: new }): Body<ClusterReplace>,
 ) -> ApiResult<StatusCode> {
     let change = format!("replace node {old} with {new}");
-    execute(&status, parts, change, Operation::Replace { old, new }).await
+    execute(caller, change, Operation::Replace { old, new }).await
 }
 
 /// Adds a data shard, and waits until it is active. During a removal, it keeps that shard instead.
 #[route(post, "/cluster/shards")]
-async fn add_shard(State(status): State<Arc<ServerStatus>>, parts: Parts) -> ApiResult<StatusCode> {
-    execute(&status, parts, "add shard".to_owned(), Operation::AddShard).await
+async fn add_shard(caller: Caller) -> ApiResult<StatusCode> {
+    execute(caller, "add shard".to_owned(), Operation::AddShard).await
 }
 
 /// Moves the partitions away from a data shard, and deletes it.
@@ -147,20 +140,15 @@ async fn add_shard(State(status): State<Arc<ServerStatus>>, parts: Parts) -> Api
     "/cluster/shards/{shard}",
     params(("shard" = u16, Path, description = "The shard's id."))
 )]
-async fn remove_shard(
-    State(status): State<Arc<ServerStatus>>,
-    parts: Parts,
-    Path(shard): Path<String>,
-) -> ApiResult<StatusCode> {
+async fn remove_shard(caller: Caller, Path(shard): Path<String>) -> ApiResult<StatusCode> {
     let shard: u16 = shard.parse().map_err(|_| HttpError::not_found("data shard", &shard))?;
-    execute(&status, parts, format!("remove shard {shard}"), Operation::RemoveShard { shard }).await
+    execute(caller, format!("remove shard {shard}"), Operation::RemoveShard { shard }).await
 }
 
 /// Makes another node the leader of a shard.
 #[route(post, "/cluster/transfer-leader")]
 async fn transfer_leader(
-    State(status): State<Arc<ServerStatus>>,
-    parts: Parts,
+    caller: Caller,
     Body(ClusterTransfer { node, shard }): Body<ClusterTransfer>,
 ) -> ApiResult<StatusCode> {
     let to = node.as_deref().unwrap_or("another node");
@@ -171,5 +159,5 @@ async fn transfer_leader(
             Operation::TransferShard { shard, node },
         ),
     };
-    execute(&status, parts, change, operation).await
+    execute(caller, change, operation).await
 }

@@ -43,7 +43,7 @@ async fn alter(
         change(&manager, &actor, now)?;
         Ok(manager.history().pop())
     });
-    let changed = changed.await.map_err(|_| HttpError::unexpected_reply())?;
+    let changed = changed.await?;
     audited.end(changed.is_err());
     let last = changed.map_err(|error: ChangeError| {
         let code = match &error {
@@ -88,8 +88,7 @@ async fn change(
 async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
     let manager = cx.require_alter(AREA)?.config.clone();
     let audited = cx.begin_server_audit("reload configuration".to_owned())?;
-    let reloaded = tokio::task::spawn_blocking(move || manager.reload());
-    let reloaded = reloaded.await.map_err(|_| HttpError::unexpected_reply())?;
+    let reloaded = tokio::task::spawn_blocking(move || manager.reload()).await?;
     audited.end(reloaded.is_err());
     let ReloadResult { changed, requires_restart } =
         reloaded.map_err(|error| HttpError::invalid(error.to_string()))?;

@@ -58,7 +58,7 @@ async fn create(
     let stream = stream.ok_or_else(|| HttpError::not_found("stream", &text(&name.stream)))?;
     if stream.durability.is_none() {
         let message = format!("{:?} is a view, which cannot have consumers", text(&name.stream));
-        return Err(HttpError::new(Code::Conflict, message));
+        return Err(HttpError::conflict(message));
     }
     let partitions = u32::try_from(stream.partitions.len()).unwrap_or(u32::MAX);
     if partitions > 1 && query.partition.is_none() {

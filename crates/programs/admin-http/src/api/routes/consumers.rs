@@ -261,7 +261,7 @@ async fn resume(
         let text =
             format!("consumer {name} stays stopped, because {stream} has several partitions");
         let hint = format!("update it through JetStream as a consumer of {stream}:0");
-        return Err(HttpError::new(Code::Conflict, text).hint(hint));
+        return Err(HttpError::conflict(text).hint(hint));
     }
     Ok(Json(consumer))
 }

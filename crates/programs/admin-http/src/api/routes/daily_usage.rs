@@ -72,8 +72,8 @@ async fn list(cx: ApiContext, request: ListQuery<DayRange>) -> ApiResult<Json<Pa
     let range = UsageRange { from, last_day, tenant, pattern, limit: paginator.limit + 1 };
     let mut rows: Vec<DailyUsage> =
         ask_data_shards(cx.status(), &AdminRequest::DailyUsage(range.clone())).await?;
-    let own = tokio::task::spawn_blocking(move || daily_usage_of(&tenants, &range)).await;
-    rows.extend(own.map_err(|_| HttpError::unexpected_reply())?);
+    let own = tokio::task::spawn_blocking(move || daily_usage_of(&tenants, &range)).await?;
+    rows.extend(own);
     let position = |row: &DailyUsage| format!("{}/{}", row.day, row.tenant);
     rows.sort_by_cached_key(position);
     let sums = rows.chunk_by(|one, other| position(one) == position(other)).map(sum);

@@ -46,10 +46,7 @@ async fn events(
     PlainQuery(request): PlainQuery<EventQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> ApiResult<Response> {
-    let rate = request.rate.unwrap_or(RATE);
-    if !(1..=RATE_MAX).contains(&rate) {
-        return Err(HttpError::invalid(format!("rate must be between 1 and {RATE_MAX}")));
-    }
+    let rate = up_to("rate", request.rate.unwrap_or(RATE), RATE_MAX)?;
     cx.select_tenant(request.tenant.as_deref().unwrap_or_default()).await?;
     // The events of connections cover all tenants, as the metrics do.
     if request.metrics || (request.connections && cx.confined_to().is_some()) {
@@ -75,7 +72,7 @@ async fn events(
         HttpError::invalid(error.body_text())
             .hint("this path is a WebSocket; connect with ws:// or wss://")
     })?;
-    cx.watch_connections(request.connections);
+    cx.client().watch(request.connections);
     let feed = EventStream { cx, rate, remaining: rate, dropped: 0, metrics: request.metrics };
     // A browser that offers subprotocols requires the server to select one.
     let upgrade = upgrade.protocols([PROTOCOL]).max_message_size(FRAME_MAX);
@@ -194,7 +191,7 @@ impl EventStream {
             let services = self.cx.require_describe("metrics").ok()?;
             frames.push(metrics(&totals::current(self.cx.status(), services).await));
         }
-        if self.cx.is_watching_connections() {
+        if self.cx.client().is_watching() {
             self.cx.require_describe("connections").ok()?;
         }
         Some(frames)

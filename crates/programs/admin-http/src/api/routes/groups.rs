@@ -136,8 +136,7 @@ async fn count_lags(cx: &ApiContext, positions: &[GroupPosition]) -> ApiResult<V
         return Ok(lags);
     }
     let (broker, positions) = (cx.broker().clone(), positions.to_vec());
-    let lags = tokio::task::spawn_blocking(move || broker.lags_at(&positions)).await;
-    lags.map_err(|_| HttpError::unexpected_reply())
+    Ok(tokio::task::spawn_blocking(move || broker.lags_at(&positions)).await?)
 }
 
 /// Returns the position of one of a group's shared consumers, if it exists and the caller can see it.

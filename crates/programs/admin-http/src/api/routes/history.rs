@@ -21,7 +21,7 @@ define_routes!(of_server, of_node, of_stream, of_queue, of_consumer, of_connecti
 
 fn store(cx: &ApiContext) -> ApiResult<&HistoryStore> {
     cx.status().history.get().ok_or_else(|| {
-        HttpError::new(Code::Conflict, "this server keeps no history of rates and figures")
+        HttpError::conflict("this server keeps no history of rates and figures")
             .hint("set history.enabled = true, and restart it")
     })
 }
@@ -66,7 +66,7 @@ async fn of_node(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<His
 async fn of_stream(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<History>> {
     let stream = streams::find(&cx, &name)?;
     if stream.durability.is_none() {
-        return Err(HttpError::new(Code::Conflict, format!("view {name:?} has no history"))
+        return Err(HttpError::conflict(format!("view {name:?} has no history"))
             .hint("use the history of the stream that stores its records"));
     }
     read(&cx, Kind::Stream, &Key::in_tenant(cx.broker().tenant_id(), &stream.name))
@@ -98,7 +98,7 @@ fn read_consumer(cx: &ApiContext, consumer: &ConsumerRef) -> ApiResult<Json<Hist
         .ok_or_else(|| HttpError::not_found(identity.kind, name))?;
     if kind == Kind::Queue && visible.unacked.is_none() {
         let text = format!("shared subscription {name:?} has no queue, and so no history");
-        return Err(HttpError::new(Code::Conflict, text));
+        return Err(HttpError::conflict(text));
     }
     // The samples of a group are sums over all its streams.
     let is_group = kind == Kind::Consumer && identity.partition.is_none();

@@ -86,9 +86,7 @@ async fn create(
 ) -> ApiResult<Json<KvBucket>> {
     let KvBucketSpec { history, max_age_ms, max_bytes, max_value_bytes, memory } = spec;
     let (bucket, history) = (bucket_named(&name)?, history.unwrap_or(1));
-    if !(1..=HISTORY_MAX).contains(&history) {
-        return Err(HttpError::invalid(format!("history must be between 1 and {HISTORY_MAX}")));
-    }
+    up_to("history", history, HISTORY_MAX)?;
     super::streams::check_message_size(&cx, max_value_bytes)?;
     let settings =
         BucketSettings { history, max_age_ms, max_bytes, max_value_bytes, is_in_memory: memory };
@@ -123,8 +121,7 @@ async fn subjects_after(
         return Ok(Vec::new());
     };
     let search = move || index.subjects(&log, &all, after.as_ref(), KEY_BATCH);
-    let found = tokio::task::spawn_blocking(search).await;
-    let found = found.map_err(|_| HttpError::unexpected_reply())?;
+    let found = tokio::task::spawn_blocking(search).await?;
     let found = found.map_err(|error| store.failed(error.into()))?;
     Ok(found.into_iter().map(|(subject, _)| subject).collect())
 }
@@ -224,9 +221,7 @@ async fn list_revisions(
     PlainQuery(query): PlainQuery<KvRevisionQuery>,
 ) -> ApiResult<Response> {
     let (keys, limit) = (query.key.as_deref().unwrap_or(">"), query.limit.unwrap_or(LIMIT));
-    if !(1..=LIMIT_MAX).contains(&limit) {
-        return Err(HttpError::invalid(format!("limit must be between 1 and {LIMIT_MAX}")));
-    }
+    up_to("limit", limit, LIMIT_MAX)?;
     let store = KeyValueStore::open(cx, &bucket).await?;
     let filter = store.bucket.filter(keys).ok_or_else(|| invalid_key(keys))?;
     let offset = query.from.unwrap_or(0).saturating_sub(1);

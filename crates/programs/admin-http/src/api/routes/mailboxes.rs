@@ -14,7 +14,7 @@ use service::Caller;
 
 use super::prelude::*;
 use super::queue_messages::{
-    PULL_MAX, REPUBLISH_DEFAULT, REPUBLISH_TIME, after_republishing, checked_limit, republish_turn,
+    PULL_MAX, REPUBLISH_DEFAULT, REPUBLISH_TIME, after_republishing, republish_turn,
 };
 use crate::api::encoding::{from_content, to_content};
 
@@ -48,7 +48,7 @@ pub(super) async fn check_unused_names(
 ) -> ApiResult<()> {
     let Some(user) = find_owner(cx, tenant, users).await? else { return Ok(()) };
     let message = format!("cannot create user {user:?}: this name still owns mailboxes or agents");
-    Err(HttpError::new(Code::Conflict, message)
+    Err(HttpError::conflict(message)
         .hint("delete them, or give them to the new user with --adopt (`?adopt=true` in the API)"))
 }
 
@@ -216,7 +216,7 @@ async fn republish(
     Path(address): Path<String>,
     Body(RepublishMail { id, limit }): Body<RepublishMail>,
 ) -> ApiResult<Json<Republished>> {
-    let limit = u64::from(checked_limit(limit.unwrap_or(REPUBLISH_DEFAULT))?);
+    let limit = u64::from(up_to("limit", limit.unwrap_or(REPUBLISH_DEFAULT), PULL_MAX)?);
     let (mailboxes, caller) = open(&cx).await?;
     // Without this permission, the copy would be stored and the original would stay.
     mailboxes.check(&caller, Action::Purge, &address).map_err(|error| failed(&cx, error))?;

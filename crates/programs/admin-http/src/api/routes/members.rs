@@ -108,8 +108,7 @@ async fn ids_of(cx: &ApiContext, id: &str) -> ApiResult<BTreeMap<ShardId, ConnId
 
 async fn find(cx: &ApiContext, scope: MemberScope) -> ApiResult<Members> {
     let (broker, viewer) = (cx.broker().clone(), cx.with_handle(|_, conn| conn));
-    let found = tokio::task::spawn_blocking(move || broker.members(viewer, &scope)).await;
-    let found = found.map_err(|_| HttpError::unexpected_reply())?;
+    let found = tokio::task::spawn_blocking(move || broker.members(viewer, &scope)).await?;
     let services = cx.services()?;
     let ids = found.all.iter().filter_map(|one| Some((one.shard, one.member.conn?)));
     let (own, others): (BTreeSet<_>, BTreeSet<_>) =

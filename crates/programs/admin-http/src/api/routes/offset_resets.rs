@@ -173,7 +173,7 @@ impl OffsetStore {
             Self::ShareGroup { members: 0 } => move_consumers(cx, name, to).await,
             Self::ShareGroup { .. } => {
                 let message = format!("group {name:?} has members");
-                Err(with_hint(HttpError::new(Code::Conflict, message)))
+                Err(with_hint(HttpError::conflict(message)))
             }
             Self::Consumers { partitions } => {
                 for GroupPosition { stream, partition, offset } in to {

@@ -58,9 +58,8 @@ async fn edit(
         }
     }
     let other = base.filter(|base| base.name != own_name);
-    let conflict = |reason: String| {
-        HttpError::new(Code::Conflict, format!("cannot change {kind} {name:?}: {reason}"))
-    };
+    let conflict =
+        |reason: String| HttpError::conflict(format!("cannot change {kind} {name:?}: {reason}"));
     if definition.is_empty() {
         if let Some(other) = other {
             return Err(conflict(format!("it has these settings from policy {}", other.name)));
@@ -104,7 +103,7 @@ async fn change_queue(
     require(&cx, Action::Alter, AREA)?;
     if broker::is_shared_queue(name.as_bytes()) {
         let message = format!("queue {name:?} belongs to a shared subscription and has no policy");
-        return Err(HttpError::new(Code::Conflict, message));
+        return Err(HttpError::conflict(message));
     }
     let queue = cx.with_handle(|handle, conn| handle.queue(conn, &name.clone().into()));
     let queue = queue.ok_or_else(|| HttpError::not_found("queue", &name))?;

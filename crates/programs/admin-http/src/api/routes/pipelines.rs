@@ -142,8 +142,8 @@ pub(in crate::api) struct TestJob {
 impl TestJob {
     async fn run(self, slot: &SandboxSlot) -> ApiResult<PipelineTestResult> {
         let runner = slot.runner();
-        let run = tokio::task::spawn_blocking(move || runner.run(sandbox::TEST_PIPELINE, &self));
-        let result = run.await.map_err(|_| HttpError::unexpected_reply())?;
+        let result =
+            tokio::task::spawn_blocking(move || runner.run(sandbox::TEST_PIPELINE, &self)).await?;
         let result: Result<_, String> =
             result.map_err(|error| sandbox::failure("the pipeline", &error))?;
         result.map_err(HttpError::invalid)

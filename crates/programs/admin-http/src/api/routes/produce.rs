@@ -178,7 +178,7 @@ async fn send_again(cx: &ApiContext, message: &Message, to: Option<&Subject>) ->
         Some(StoredLetter::OfTask(_, _, rejected)) => {
             let Some(subject) = to.cloned().or_else(|| rejected.local_subject()) else {
                 let message = format!("{:?} is not a subject of this server", rejected.subject);
-                return Err(HttpError::new(Code::Conflict, message).hint("specify to_subject"));
+                return Err(HttpError::conflict(message).hint("specify to_subject"));
             };
             // The retention of the destination starts again.
             (subject, Record { timestamp_ms: 0, ..rejected.record })
@@ -208,8 +208,7 @@ async fn republish(
     let reader = reader.with_max_bytes(permit.max_bytes());
     let count = (last - from).saturating_add(1).min(PULL_MAX.into()) as usize;
     let read = move || (reader.read(from, count), reader.bounds(), permit);
-    let (found, (_, end), permit) =
-        tokio::task::spawn_blocking(read).await.map_err(|_| HttpError::unexpected_reply())?;
+    let (found, (_, end), permit) = tokio::task::spawn_blocking(read).await?;
     drop(permit);
     let (found, next) =
         found.map_err(|error| HttpError::from(error).for_resource("stream", &name))?;

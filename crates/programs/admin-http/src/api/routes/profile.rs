@@ -26,16 +26,12 @@ async fn profile(
     PlainQuery(request): PlainQuery<ProfileQuery>,
 ) -> ApiResult<Response> {
     cx.require_describe("profile")?;
-    let seconds = request.seconds.unwrap_or(PROFILE_SECONDS);
-    if !(1..=PROFILE_SECONDS_MAX).contains(&seconds) {
-        return Err(HttpError::invalid(format!(
-            "seconds must be between 1 and {PROFILE_SECONDS_MAX}"
-        )));
-    }
+    let seconds =
+        up_to("seconds", request.seconds.unwrap_or(PROFILE_SECONDS), PROFILE_SECONDS_MAX)?;
     cx.audit_server("profile the server".to_owned())?;
     let profiler = ProfilerGuard::new(RATE).map_err(|error| {
         let text = format!("failed to start the profiler: {error}");
-        HttpError::new(Code::Conflict, text).hint("only one profile can run at a time")
+        HttpError::conflict(text).hint("only one profile can run at a time")
     })?;
     let profile = tokio::spawn(async move {
         sleep(Duration::from_secs(seconds.into())).await;

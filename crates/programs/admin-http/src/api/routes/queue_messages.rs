@@ -106,13 +106,6 @@ impl<'a> PulledMessages<'a> {
     }
 }
 
-pub(super) fn checked_limit(limit: u32) -> ApiResult<u32> {
-    match (1..=PULL_MAX).contains(&limit) {
-        true => Ok(limit),
-        false => Err(HttpError::invalid(format!("limit must be between 1 and {PULL_MAX}"))),
-    }
-}
-
 /// Parses a cursor or the id of a message, which is three hexadecimal numbers.
 fn parse_numbers(text: &str) -> Option<[u64; 3]> {
     let mut numbers = text.splitn(3, '-').map(|number| u64::from_str_radix(number, 16).ok());
@@ -203,7 +196,7 @@ async fn republish(
     Body(request): Body<Republish>,
 ) -> ApiResult<Json<Republished>> {
     let default = if request.ids.is_some() { PULL_MAX } else { REPUBLISH_DEFAULT };
-    let limit = checked_limit(request.limit.unwrap_or(default))?;
+    let limit = up_to("limit", request.limit.unwrap_or(default), PULL_MAX)?;
     let audited = cx.begin_audit(format!("republish queue {name}"));
     let mut pulled = PulledMessages::new(&cx, &name);
     let mut result = Republished::default();

@@ -44,7 +44,7 @@ async fn list(
         let _permit = permit;
         broker.record_consumers(conn, &query)
     });
-    let found = match lookup.await.map_err(|_| HttpError::unexpected_reply())? {
+    let found = match lookup.await? {
         Ok(found) => found,
         Err(RequestError::NotFound) if find(&cx, &name).is_ok() => {
             let text = format!("stream {name:?} has no record {offset} in partition {partition}");

@@ -32,11 +32,7 @@ async fn list(
     }
     let is_last = request.offset.is_none() && request.time.is_none();
     let limit = request.last.or(request.limit).unwrap_or(if is_last { LAST } else { LIMIT });
-    if !(1..=LIMIT_MAX).contains(&limit) {
-        return Err(HttpError::invalid(format!(
-            "limit and last must be between 1 and {LIMIT_MAX}"
-        )));
-    }
+    up_to("limit and last", limit, LIMIT_MAX)?;
     let here = |error: HttpError| partition_error(&cx, &name, partition, error);
     let from = match (request.offset, request.time) {
         (Some(offset), _) => offset,
@@ -57,8 +53,7 @@ async fn list(
         let found = found.map(|(found, next)| (found.into_iter().map(convert).unzip(), next));
         (reader.bounds(), found, permit)
     });
-    let ((start_offset, end_offset), found, permit) =
-        read.await.map_err(|_| HttpError::unexpected_reply())?;
+    let ((start_offset, end_offset), found, permit) = read.await?;
     let ((items, payloads), next) = found.map_err(|error| here(error.into()))?;
     let items = with_decoded(&cx, &name, items, payloads).await;
     permit.respond(&Records { items, next, start_offset, end_offset })

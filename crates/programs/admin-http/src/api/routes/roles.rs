@@ -53,7 +53,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     let policy = cx.visible_policy();
     if policy.role(&name).is_some() && policy.stored_role(&name).is_none() {
         let message = format!("role {name:?} is built in and cannot be deleted");
-        return Err(HttpError::new(Code::Conflict, message));
+        return Err(HttpError::conflict(message));
     }
     change(&cx, Change::RemoveRole(name)).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -156,7 +156,7 @@ pub(super) async fn replay(
         return Err(denied(cx, format!("replay {key} of the configuration file")));
     }
     let Some((subject, destinations)) = rule.outputs() else {
-        return Err(HttpError::new(Code::Conflict, format!("{key} is invalid; correct it first")));
+        return Err(HttpError::conflict(format!("{key} is invalid; correct it first")));
     };
     // The caller can have written the dead letters, and must not gain the permissions of the rule.
     for destination in destinations {

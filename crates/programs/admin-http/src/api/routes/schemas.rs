@@ -110,7 +110,7 @@ async fn compare(
         let lines = schema_text::diff(&old.formatted, &new.formatted);
         permit.respond(&SchemaDiff { from: old.version, to: new.version, lines })
     });
-    compared.await.map_err(|_| HttpError::unexpected_reply())?
+    compared.await?
 }
 
 /// Registers a schema as the next version of a subject, unless the subject already has it.

@@ -167,12 +167,7 @@ impl<'a> Step<'a> {
         name: &'a str,
         request: &'a Search,
     ) -> ApiResult<Self> {
-        let limit = request.limit.unwrap_or(LIMIT);
-        if !(1..=SEARCH_LIMIT_MAX).contains(&limit) {
-            return Err(HttpError::invalid(format!(
-                "limit must be between 1 and {SEARCH_LIMIT_MAX}"
-            )));
-        }
+        let limit = up_to("limit", request.limit.unwrap_or(LIMIT), SEARCH_LIMIT_MAX)?;
         let (filter, permit) = (conditions(request)?, ScanPermit::acquire(cx).await);
         let evaluator = match &request.expression {
             Some(expression) => Some(Evaluator::new(cx, name, expression).await),

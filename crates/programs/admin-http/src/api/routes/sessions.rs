@@ -138,7 +138,7 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let session = found.first().filter(|session| session.id == number).ok_or_else(none)?;
     let client = String::from_utf8_lossy(&session.name);
     cx.audit(broker::AuditKind::Change, format!("delete session {number} of client {client:?}"));
-    if cx.delete_session(number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
+    if cx.client().delete_session(number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 
 /// Returns the number of session ids that a batch has examined.

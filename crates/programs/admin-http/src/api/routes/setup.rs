@@ -20,7 +20,7 @@ async fn create(
 ) -> ApiResult<(StatusCode, Json<User>)> {
     // Without users, the context exists only for a local request.
     if cx.services()?.has_users() {
-        return Err(HttpError::new(Code::Conflict, AccessPolicyError::UsersExist.to_string()));
+        return Err(HttpError::conflict(AccessPolicyError::UsersExist.to_string()));
     }
     let (roles, credentials) = (vec![ADMIN.to_owned()], hash_password(password).await?);
     let user = security::User { roles, credentials, ..security::User::new(&user) };

@@ -75,7 +75,7 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
     let hub = &cx.require_alter(AREA)?.running.replication.hub;
     hub.remove(cx.broker().tenant(), &name).await.map_err(|error| match error {
         RemoveError::NotFound => HttpError::not_found("site", &name),
-        RemoveError::Online => HttpError::new(Code::Conflict, format!("site {name} is online"))
+        RemoveError::Online => HttpError::conflict(format!("site {name} is online"))
             .hint("stop the site, or disable its user, before you delete it"),
         RemoveError::Failed(error) => unavailable(&error),
     })?;

@@ -92,8 +92,8 @@ async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<
 #[route(delete, "/storage/damage", description = "The list is empty.")]
 async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
     let engine = cx.require_alter("storage")?.engine.clone();
-    let cleared = tokio::task::spawn_blocking(move || engine.clear_damage()).await;
-    cleared.map_err(|_| HttpError::unexpected_reply())?.map_err(|reason| {
+    let cleared = tokio::task::spawn_blocking(move || engine.clear_damage()).await?;
+    cleared.map_err(|reason| {
         HttpError::new(Code::Unavailable, format!("failed to clear the damage: {reason}"))
             .hint("check the disk and the permissions of the data directory")
     })?;

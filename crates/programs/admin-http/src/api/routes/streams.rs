@@ -295,8 +295,7 @@ async fn purge_lost_internal(
     cx.audit(broker::AuditKind::Change, format!("purge the lost records of stream {name}"));
     let below = selector.below.unwrap_or(u64::MAX);
     let purge = move || logs.iter().map(|(log, _)| engine.purge_lost(*log, below)).sum();
-    let purged: Result<u64, storage::SubmitError> =
-        tokio::task::spawn_blocking(purge).await.map_err(|_| HttpError::unexpected_reply())?;
+    let purged: Result<u64, storage::SubmitError> = tokio::task::spawn_blocking(purge).await?;
     purged.map(Some).map_err(|error| {
         HttpError::new(Code::Unavailable, format!("failed to purge stream {name:?}: {error}"))
     })

@@ -96,7 +96,7 @@ async fn records(
     let max_bytes = permit.max_bytes();
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || (read(&cx, &request, max_bytes), cx, permit));
-    let (found, cx, permit) = read.await.map_err(|_| HttpError::unexpected_reply())?;
+    let (found, cx, permit) = read.await?;
     let (mut page, payloads) = found?;
     if let Some(stream) = &page.stream {
         page.items = with_decoded(&cx, stream, page.items, payloads).await;

@@ -188,7 +188,8 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let all = cx.broker().durable_subscriptions(session);
     let filter = all.into_iter().find(|one| one.number == number).ok_or_else(none)?.filter;
     cx.audit(broker::AuditKind::Change, format!("delete subscription {id} to {filter}"));
-    if cx.delete_subscription(session, number) { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
+    let has_ended = cx.client().end_subscription(session, number);
+    if has_ended { Ok(StatusCode::NO_CONTENT) } else { Err(none()) }
 }
 
 /// Scans connections and sessions until the page is full. Returns the last scanned subscriber if

@@ -44,10 +44,7 @@ fn choose_home(services: &Services, name: &str, asked: Option<ShardId>) -> ApiRe
     let candidates = topology.iter().flat_map(|it| &it.shards).filter(|it| Some(it.id) != retiring);
     let shards: Vec<_> = candidates.clone().map(|it| it.id).collect();
     let conflict = |reason: &str| {
-        HttpError::new(
-            Code::Conflict,
-            format!("cannot choose the home of tenant {name:?}: {reason}"),
-        )
+        HttpError::conflict(format!("cannot choose the home of tenant {name:?}: {reason}"))
     };
     if let Some(home) = tenants.broker(name).map(|broker| broker.home()) {
         let is_same = asked.is_none_or(|asked| asked == home);
@@ -85,7 +82,7 @@ async fn change(
         broker.record_audit(broker::AuditEvent::done(&actor, now, action));
         Ok(())
     });
-    let changed = changed.await.map_err(|_| HttpError::unexpected_reply())?;
+    let changed = changed.await?;
     crate::shards::await_applied(&services.broker).await;
     changed.map_err(|error: TenantError| {
         let code = match &error {

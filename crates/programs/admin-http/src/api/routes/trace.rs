@@ -26,12 +26,7 @@ define_routes!(trace);
 async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> ApiResult<Response> {
     let services = cx.require_describe(AREA)?;
     cx.reserve_events()?;
-    let seconds = request.seconds.unwrap_or(TRACE_SECONDS);
-    if !(1..=TRACE_SECONDS_MAX).contains(&seconds) {
-        return Err(HttpError::invalid(format!(
-            "seconds must be between 1 and {TRACE_SECONDS_MAX}"
-        )));
-    }
+    let seconds = up_to("seconds", request.seconds.unwrap_or(TRACE_SECONDS), TRACE_SECONDS_MAX)?;
     let subjects = request.filter.as_deref().map(filter).transpose()?;
     if request.client.is_none() && subjects.is_none() {
         return Err(HttpError::invalid("specify client, filter or both"));
@@ -41,7 +36,7 @@ async fn trace(cx: ApiContext, PlainQuery(request): PlainQuery<TraceQuery>) -> A
         target.into_iter().filter_map(|(kind, name)| Some(format!(" {kind} {}", name.as_ref()?)));
     cx.audit(broker::AuditKind::Read, format!("trace{}", target.collect::<String>()));
     let trace = Arc::new(TraceFilter::new(request.client.as_deref(), subjects));
-    cx.add_trace(trace.clone());
+    cx.client().start_trace(trace.clone());
     let (shard, mut connected) = (services.tenants.shard(), Vec::new());
     if let Some(client) = &request.client {
         let mut scan = ConnectionScan::from(services, 0, 0);

@@ -43,10 +43,9 @@ async fn call_for_one(cx: &ApiContext, command: CoordinatorCommand) -> ApiResult
         Err(error) if error.is(Code::NotFound) => {
             Err(HttpError::not_found("transactional id", &id))
         }
-        Err(error) if error.is(Code::Conflict) => Err(HttpError::new(
-            Code::Conflict,
-            format!("transactional id {id:?} has no open transaction"),
-        )),
+        Err(error) if error.is(Code::Conflict) => {
+            Err(HttpError::conflict(format!("transactional id {id:?} has no open transaction")))
+        }
         Err(error) => Err(error.for_resource("transactional id", &id)),
     }
 }

@@ -320,7 +320,6 @@ pub(super) async fn hash_password(password: String) -> ApiResult<Vec<Credential>
         let _guard = guard;
         auth::credentials_of(&password)
     };
-    let hashed = tokio::task::spawn_blocking(hash).await;
-    let credentials = hashed.map_err(|_| HttpError::unexpected_reply())?;
+    let credentials = tokio::task::spawn_blocking(hash).await?;
     credentials.map_err(|error| HttpError::invalid(error.to_string()))
 }
