@@ -39,124 +39,60 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
 
 /// Emits the metrics of this node's links, replication and failovers.
 fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
-    let (node, shard_conns) = (front.node.metrics(), front.shard_conns.stats());
-    let gauges = [
-        (
-            "links",
-            "Open links between the workers of broker nodes and the leader.",
-            shard_conns.shard_conns,
-        ),
-        (
-            "remote_connections",
-            "Clients of other nodes that this leader serves.",
-            shard_conns.remote_connections,
-        ),
-        (
-            "waiting_connections",
-            "Clients of this node that wait for a leader.",
-            shard_conns.waiting_connections,
-        ),
-        (
-            "interrupted_connections",
-            "Clients of this node that have lost their leader and are still connected.",
-            shard_conns.failover.interrupted,
-        ),
-    ];
-    for (name, help, value) in gauges {
-        out.gauge(&format!("cluster_{name}"), help, value)?;
-    }
-    let counters = [
-        ("leader_changes", "Leaders that this node has seen.", node.leader_changes),
-        (
-            "rejected_connections",
-            "Connections to the cluster port that were rejected.",
-            node.rejected_connections,
-        ),
-        ("snapshots_sent", "Full copies of the data that were sent.", node.snapshots_sent),
-        (
-            "snapshots_received",
-            "Full copies of the data that were received.",
-            node.snapshots_received,
-        ),
-        ("replication_sent_bytes", "Bytes sent for replication.", node.bytes_sent),
-        ("replication_received_bytes", "Bytes received for replication.", node.bytes_received),
-        ("links_lost", "Links that have ended.", shard_conns.shard_conns_lost),
-        ("link_sent_bytes", "Bytes sent on links.", shard_conns.bytes_sent),
-        ("link_received_bytes", "Bytes received on links.", shard_conns.bytes_received),
-        (
-            "link_messages_sent",
-            "Messages sent to broker nodes, once per link.",
-            shard_conns.messages_sent,
-        ),
-        (
-            "link_deliveries_sent",
-            "Deliveries of those messages to their receivers.",
-            shard_conns.deliveries_sent,
-        ),
-        (
-            "leadership_confirms",
-            "Rounds in which a quorum confirmed the leader for replies.",
-            shard_conns.confirms,
-        ),
-        (
-            "moved_requests",
-            "Requests that were sent again, because their partition is on another shard.",
-            shard_conns.moved_requests,
-        ),
-        (
-            "unavailable_requests",
-            "Requests that failed or were dropped, because their shard was unavailable.",
-            shard_conns.unavailable_requests,
-        ),
-        (
-            "expired_connections",
-            "Clients that were disconnected while they waited for a leader.",
-            shard_conns.expired_connections,
-        ),
-        (
-            "failover_resumed_connections",
-            "Clients of this node that stayed connected after losing their leader.",
-            shard_conns.failover.resumed,
-        ),
-        (
-            "failover_closed_connections",
-            "Clients of this node that were disconnected after losing their leader.",
-            shard_conns.failover.closed,
-        ),
-        (
-            "failover_dropped_messages",
-            "Live and non-persistent messages that a failover or a broken link may have dropped.",
-            shard_conns.failover.dropped_messages,
-        ),
-    ];
-    for (name, help, value) in counters {
-        out.counter(&format!("cluster_{name}_total"), help, value)?;
-    }
-    Ok(())
+    let (node, links) = (front.node.metrics(), front.shard_conns.stats());
+    let help = "Open links between the workers of broker nodes and the leader.";
+    out.gauge("cluster_links", help, links.shard_conns)?;
+    let help = "Clients of other nodes that this leader serves.";
+    out.gauge("cluster_remote_connections", help, links.remote_connections)?;
+    let help = "Clients of this node that wait for a leader.";
+    out.gauge("cluster_waiting_connections", help, links.waiting_connections)?;
+    let help = "Clients of this node that have lost their leader and are still connected.";
+    out.gauge("cluster_interrupted_connections", help, links.failover.interrupted)?;
+    let help = "Leaders that this node has seen.";
+    out.counter("cluster_leader_changes_total", help, node.leader_changes)?;
+    let help = "Connections to the cluster port that were rejected.";
+    out.counter("cluster_rejected_connections_total", help, node.rejected_connections)?;
+    let help = "Full copies of the data that were sent.";
+    out.counter("cluster_snapshots_sent_total", help, node.snapshots_sent)?;
+    let help = "Full copies of the data that were received.";
+    out.counter("cluster_snapshots_received_total", help, node.snapshots_received)?;
+    let help = "Bytes sent for replication.";
+    out.counter("cluster_replication_sent_bytes_total", help, node.bytes_sent)?;
+    let help = "Bytes received for replication.";
+    out.counter("cluster_replication_received_bytes_total", help, node.bytes_received)?;
+    let help = "Links that have ended.";
+    out.counter("cluster_links_lost_total", help, links.shard_conns_lost)?;
+    out.counter("cluster_link_sent_bytes_total", "Bytes sent on links.", links.bytes_sent)?;
+    let help = "Bytes received on links.";
+    out.counter("cluster_link_received_bytes_total", help, links.bytes_received)?;
+    let help = "Messages sent to broker nodes, once per link.";
+    out.counter("cluster_link_messages_sent_total", help, links.messages_sent)?;
+    let help = "Deliveries of those messages to their receivers.";
+    out.counter("cluster_link_deliveries_sent_total", help, links.deliveries_sent)?;
+    let help = "Rounds in which a quorum confirmed the leader for replies.";
+    out.counter("cluster_leadership_confirms_total", help, links.confirms)?;
+    let help = "Requests that were sent again, because their partition is on another shard.";
+    out.counter("cluster_moved_requests_total", help, links.moved_requests)?;
+    let help = "Requests that failed or were dropped, because their shard was unavailable.";
+    out.counter("cluster_unavailable_requests_total", help, links.unavailable_requests)?;
+    let help = "Clients that were disconnected while they waited for a leader.";
+    out.counter("cluster_expired_connections_total", help, links.expired_connections)?;
+    let help = "Clients of this node that stayed connected after losing their leader.";
+    out.counter("cluster_failover_resumed_connections_total", help, links.failover.resumed)?;
+    let help = "Clients of this node that were disconnected after losing their leader.";
+    out.counter("cluster_failover_closed_connections_total", help, links.failover.closed)?;
+    let help =
+        "Live and non-persistent messages that a failover or a broken link may have dropped.";
+    out.counter("cluster_failover_dropped_messages_total", help, links.failover.dropped_messages)
 }
 
 /// Emits the counters of the direct routes of this node's publishers.
 fn encode_direct_routes(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
-    let shard_conns = front.shard_conns.stats();
-    let counters = [
-        (
-            "direct_routes_requested",
-            "Direct routes that publishers on this node have asked for.",
-            shard_conns.direct_routes_requested,
-        ),
-        (
-            "direct_routes_opened",
-            "Direct routes that have begun to carry messages.",
-            shard_conns.direct_routes_opened,
-        ),
-        (
-            "direct_messages",
-            "Live messages that publishers on this node have sent on direct routes.",
-            shard_conns.direct_messages,
-        ),
-    ];
-    for (name, help, value) in counters {
-        out.counter(&format!("cluster_{name}_total"), help, value)?;
-    }
-    Ok(())
+    let links = front.shard_conns.stats();
+    let help = "Direct routes that publishers on this node have asked for.";
+    out.counter("cluster_direct_routes_requested_total", help, links.direct_routes_requested)?;
+    let help = "Direct routes that have begun to carry messages.";
+    out.counter("cluster_direct_routes_opened_total", help, links.direct_routes_opened)?;
+    let help = "Live messages that publishers on this node have sent on direct routes.";
+    out.counter("cluster_direct_messages_total", help, links.direct_messages)
 }

@@ -4,6 +4,7 @@
 //! library. Collectors read them at each scrape and emit them through [`MetricsEncoder`].
 
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -21,6 +22,12 @@ pub(super) enum Value {
 impl From<u64> for Value {
     fn from(value: u64) -> Self {
         Self::Integer(value)
+    }
+}
+
+impl From<&AtomicU64> for Value {
+    fn from(value: &AtomicU64) -> Self {
+        Self::Integer(value.load(Ordering::Relaxed))
     }
 }
 

@@ -18,22 +18,12 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>) -> fmt::Result {
     }
     let queued = all.iter().map(|link| link.counters.queued_bytes.load(Ordering::Relaxed));
     out.gauge("link_queued_bytes", "Bytes in the send queues of links.", queued.sum::<u64>())?;
-    let counters = [
-        ("link_loops_total", "Links that were closed because they formed a loop.", &totals.loops),
-        ("link_replaced_total", "Links that a new connection has replaced.", &totals.replaced),
-        (
-            "link_dropped_messages_total",
-            "Messages of links that were too large, malformed or found the send queue full.",
-            &totals.dropped,
-        ),
-        (
-            "link_rejected_total",
-            "Messages and subscriptions from links that were not permitted or over a limit.",
-            &totals.rejected,
-        ),
-    ];
-    for (name, help, counter) in counters {
-        out.counter(name, help, counter.load(Ordering::Relaxed))?;
-    }
-    Ok(())
+    let help = "Links that were closed because they formed a loop.";
+    out.counter("link_loops_total", help, &totals.loops)?;
+    let help = "Links that a new connection has replaced.";
+    out.counter("link_replaced_total", help, &totals.replaced)?;
+    let help = "Messages of links that were too large, malformed or found the send queue full.";
+    out.counter("link_dropped_messages_total", help, &totals.dropped)?;
+    let help = "Messages and subscriptions from links that were not permitted or over a limit.";
+    out.counter("link_rejected_total", help, &totals.rejected)
 }

@@ -1,7 +1,6 @@
 //! The metrics of the object stores and of backups.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::encoder::MetricsEncoder;
 use node::registry::object_storage;
@@ -14,7 +13,6 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>) -> fmt::Result {
         tier.map(|(_, store)| ("tier", store.counters())),
         backups.map(|backups| ("backup", backups.repository().store().counters())),
     ];
-    let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let help = "Requests to the store of the object tier or of the backups.";
     let mut family = out.counters("object_store_requests_total", help)?;
     for (store, stats) in stores.iter().flatten() {
@@ -25,12 +23,12 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>) -> fmt::Result {
             ("list", &stats.list),
         ];
         for (operation, counter) in all {
-            family.sample(&[("store", store), ("operation", operation)], read(counter))?;
+            family.sample(&[("store", store), ("operation", operation)], counter)?;
         }
     }
     let mut family = out.counters("object_store_failures_total", "Requests that have failed.")?;
     for (store, stats) in stores.iter().flatten() {
-        family.sample(&[("store", store)], read(&stats.failed))?;
+        family.sample(&[("store", store)], &stats.failed)?;
     }
     let help = "Bytes that were sent to an object store or received from it.";
     let mut family = out.counters("object_store_bytes_total", help)?;
@@ -38,7 +36,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>) -> fmt::Result {
         for (direction, counter) in
             [("sent", &stats.sent_bytes), ("received", &stats.received_bytes)]
         {
-            family.sample(&[("store", store), ("direction", direction)], read(counter))?;
+            family.sample(&[("store", store), ("direction", direction)], counter)?;
         }
     }
     let (last_ms, failures) =

@@ -1,7 +1,8 @@
 //! The metrics of the object store.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+
+use model::counter::Counter;
 
 use super::TOP_COUNT;
 use super::encoder::MetricsEncoder;
@@ -11,42 +12,29 @@ use node::registry::protocols::objects::STREAM_PREFIX;
 /// Counts the transfers of objects over HTTP.
 #[derive(Debug, Default)]
 pub(crate) struct ObjectCounters {
-    stored_uploads: AtomicU64,
-    failed_uploads: AtomicU64,
-    aborted_downloads: AtomicU64,
-    uploaded_bytes: AtomicU64,
-    downloaded_bytes: AtomicU64,
+    stored_uploads: Counter,
+    failed_uploads: Counter,
+    pub(crate) aborted_downloads: Counter,
+    pub(crate) uploaded_bytes: Counter,
+    pub(crate) downloaded_bytes: Counter,
 }
 
 impl ObjectCounters {
     pub(crate) fn count_upload(&self, is_stored: bool) {
         let counter = if is_stored { &self.stored_uploads } else { &self.failed_uploads };
-        counter.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn count_aborted_download(&self) {
-        self.aborted_downloads.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn count_uploaded(&self, bytes: u64) {
-        self.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn count_downloaded(&self, bytes: u64) {
-        self.downloaded_bytes.fetch_add(bytes, Ordering::Relaxed);
+        counter.add(1);
     }
 
     pub(super) fn encode(&self, out: &mut MetricsEncoder<'_>, services: &Services) -> fmt::Result {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let mut family = out.counters("object_uploads_total", "Uploads of objects over HTTP.")?;
-        family.sample(&[("result", "stored")], read(&self.stored_uploads))?;
-        family.sample(&[("result", "failed")], read(&self.failed_uploads))?;
+        family.sample(&[("result", "stored")], self.stored_uploads.get())?;
+        family.sample(&[("result", "failed")], self.failed_uploads.get())?;
         let help = "Downloads over HTTP that the server ended because a chunk was not readable.";
-        out.counter("object_downloads_aborted_total", help, read(&self.aborted_downloads))?;
+        out.counter("object_downloads_aborted_total", help, self.aborted_downloads.get())?;
         let help = "Bytes of objects that were uploaded (in) or downloaded (out) over HTTP.";
         let mut family = out.counters("object_transferred_bytes_total", help)?;
-        family.sample(&[("direction", "in")], read(&self.uploaded_bytes))?;
-        family.sample(&[("direction", "out")], read(&self.downloaded_bytes))?;
+        family.sample(&[("direction", "in")], self.uploaded_bytes.get())?;
+        family.sample(&[("direction", "out")], self.downloaded_bytes.get())?;
 
         let buckets = services.tenants.stream_sizes(STREAM_PREFIX.as_bytes());
         out.gauge("buckets", "Buckets of the object store.", buckets.len() as u64)?;

@@ -134,7 +134,7 @@ impl Download {
                 // A chunk that was removed meanwhile would have shifted the later bytes.
                 self.check_complete().await?;
             }
-            self.status.objects.count_downloaded(part.end - part.start);
+            self.status.objects.downloaded_bytes.add(part.end - part.start);
             let within = |at: u64| usize::try_from(at - start).unwrap_or(usize::MAX);
             let value = chunk.record.value.unwrap_or_default();
             return Ok(Some(value.slice(within(part.start)..within(part.end))));
@@ -150,7 +150,7 @@ impl Download {
             match download.next().await {
                 Ok(bytes) => Ok(bytes.map(|bytes| (bytes, download))),
                 Err(error) => {
-                    download.status.objects.count_aborted_download();
+                    download.status.objects.aborted_downloads.add(1);
                     let (bucket, object) = (download.store.bucket.as_str(), &download.meta.name);
                     tracing::warn!(bucket, ?object, ?error, "object download aborted");
                     Err(io::Error::other("the object cannot be read"))

@@ -156,7 +156,7 @@ impl Upload {
             }
             meta.chunks += offsets.len() as u64;
             meta.size += bytes;
-            self.status.objects.count_uploaded(bytes);
+            self.status.objects.uploaded_bytes.add(bytes);
         }
         meta.digest = Some(objects::digest(&hash.finalize()));
         Ok(())
