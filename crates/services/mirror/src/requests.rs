@@ -4,9 +4,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use broker_api::{
-    CopyOrigin, PartitionRef, Request, RequestError, SendRetained, SessionRequest,
-    StreamDeclaration, StreamDetails, StreamPage, StreamRef, StreamSelector, StreamViolation,
-    Subscribe,
+    CopyOrigin, PartitionRef, Request, RequestError, SessionRequest, StreamDeclaration,
+    StreamDetails, StreamPage, StreamRef, StreamSelector, StreamViolation, Subscribe,
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
@@ -112,18 +111,7 @@ pub(crate) async fn subscribe(
     exchange: Exchange,
     filter: Filter,
 ) -> Result<(), CopyError> {
-    let subscribe = Subscribe {
-        number,
-        exchange,
-        filter,
-        group: None,
-        manual_ack: false,
-        durable: false,
-        no_local: true,
-        exclusive: false,
-        send_retained: SendRetained::Never,
-        options_blob: Bytes::new(),
-    };
+    let subscribe = Subscribe { no_local: true, ..Subscribe::live(number, exchange, filter) };
     let reply = client.send(Request::Session(SessionRequest::Subscribe(subscribe))).await;
     reply.map(drop).map_err(CopyError::of("subscribe to the deliveries"))
 }

@@ -67,7 +67,7 @@ use service::{Backoff, Caller, ServiceContext};
 use self::discovery::Discovery;
 use self::environment::{Environment, closed, invalid};
 use self::idempotency::KeyLocks;
-pub use self::options::{AgentMetrics, AgentOptions, AgentStats, Counter, Outcomes};
+pub use self::options::{AgentMetrics, AgentOptions, AgentStats, Outcomes};
 pub use self::progress::{TaskEvent, TaskHandle};
 use self::recovery::{FinishedTask, Recovered};
 pub use self::reference::{ChunkId, Content, Reference};

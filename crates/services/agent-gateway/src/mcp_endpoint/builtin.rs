@@ -21,6 +21,7 @@ use super::arguments::{
     FetchMessages, GetTask, InvokeAgent, ListMailboxes, ListPage, QueryMailbox, RegisterAgent,
     RegisterTool, ReplyTask, SendMessage, Unregister,
 };
+use super::exact::Call;
 use crate::large_values::{ValueReader, escape_references, has_references};
 use crate::session::{Listing, Session};
 
@@ -48,15 +49,19 @@ pub(super) struct Builtin {
 
 /// Defines a tool from its name, its effect, its function with the type of the arguments, and its
 /// description.
+/// The function gets the session, the arguments, and optionally another field of the [`Handler`].
 macro_rules! tool {
-    ($name:literal, $effect:ident, $run:ident($arguments:ty), $description:literal) => {
+    ($name:literal, $effect:ident, $run:ident($arguments:ty $(, $field:ident)?), $description:literal) => {
         Builtin {
             name: $name,
             description: $description,
             effect: Effect::$effect,
             with_schema: Tool::with_input_schema::<$arguments>,
             run: |handler| {
-                Box::pin(async move { $run(handler, parse(&handler.call.arguments)?).await })
+                Box::pin(async move {
+                    let arguments = parse(&handler.call.arguments)?;
+                    $run(&handler.session, arguments $(, &handler.$field)?).await
+                })
             },
         }
     };
@@ -91,7 +96,7 @@ static BUILTINS: &[Builtin] = &[
         "Removes a registered tool."),
     tool!("mq9_discover_agents", Reads, discover_agents(DiscoverAgents),
         "Finds agents by capability, keywords or meaning. Without arguments, it lists all agents."),
-    tool!("mq9_invoke_agent", Removes, invoke_agent(InvokeAgent),
+    tool!("mq9_invoke_agent", Removes, invoke_agent(InvokeAgent, call),
         "Gives a task to an agent and waits for its output. If the state is still queued or \
          working, call mq9_get_task later. If it is input_required, call mq9_answer_task."),
     tool!("mq9_answer_task", Removes, answer_task(AnswerTask),
@@ -144,10 +149,7 @@ pub(super) fn parse<T: DeserializeOwned>(arguments: &RawJson) -> Result<T> {
         .map_err(|error| invalid(format!("invalid arguments: {error}")))
 }
 
-async fn create_mailbox(
-    Handler { session, .. }: &Handler,
-    arguments: CreateMailbox,
-) -> Result<RawJson> {
+async fn create_mailbox(session: &Session, arguments: CreateMailbox) -> Result<RawJson> {
     let CreateMailbox { name, ttl, description, public } = arguments;
     let ttl = ttl.map(Duration::from_secs);
     let new = NewMailbox { name, ttl, description, public, ..NewMailbox::default() };
@@ -155,20 +157,14 @@ async fn create_mailbox(
     Ok(json!({ "mail_address": created.address }).into())
 }
 
-async fn list_mailboxes(
-    Handler { session, .. }: &Handler,
-    arguments: ListMailboxes,
-) -> Result<RawJson> {
+async fn list_mailboxes(session: &Session, arguments: ListMailboxes) -> Result<RawJson> {
     let ListMailboxes { prefix, after, public } = arguments;
     let query = MailboxQuery { prefix, after, public_only: public, ..MailboxQuery::default() };
     let page = session.tenant.mailboxes.list(&session.caller, query).await;
     Ok(json!({ "mailboxes": page.mailboxes, "next": page.next }).into())
 }
 
-async fn send_message(
-    Handler { session, .. }: &Handler,
-    arguments: SendMessage,
-) -> Result<RawJson> {
+async fn send_message(session: &Session, arguments: SendMessage) -> Result<RawJson> {
     let SendMessage { mail_address, payload, priority, key, tags, delay, ttl } = arguments;
     let payload = ValueReader::restore(session, payload).await?;
     let priority = priority.as_deref().map_or(Some(Priority::default()), Priority::parse);
@@ -219,10 +215,7 @@ fn messages_json(session: &Session, messages: &[Message]) -> RawJson {
     RawJson::of(&RawObject::from([("messages".to_owned(), RawJson::of(&messages))]))
 }
 
-async fn fetch_messages(
-    Handler { session, .. }: &Handler,
-    arguments: FetchMessages,
-) -> Result<RawJson> {
+async fn fetch_messages(session: &Session, arguments: FetchMessages) -> Result<RawJson> {
     let FetchMessages { mail_address, group_name, reset_to, max_messages, max_wait_ms, lease_ms } =
         arguments;
     let start = reset_to.as_deref().map_or(Some(Start::Earliest), parse_start);
@@ -238,17 +231,14 @@ async fn fetch_messages(
     Ok(messages_json(session, &fetched))
 }
 
-async fn ack_message(Handler { session, .. }: &Handler, arguments: AckMessage) -> Result<RawJson> {
+async fn ack_message(session: &Session, arguments: AckMessage) -> Result<RawJson> {
     let AckMessage { mail_address, group_name, msg_id } = arguments;
     let mailboxes = &session.tenant.mailboxes;
     mailboxes.ack(&session.caller, &mail_address, &group_name, msg_id, Outcome::Processed).await?;
     Ok(json!({ "acknowledged": true }).into())
 }
 
-async fn query_mailbox(
-    Handler { session, .. }: &Handler,
-    arguments: QueryMailbox,
-) -> Result<RawJson> {
+async fn query_mailbox(session: &Session, arguments: QueryMailbox) -> Result<RawJson> {
     let QueryMailbox { mail_address, key, tags, since, limit } = arguments;
     let since_ms = since.map(|seconds| seconds.saturating_mul(1000));
     let query = Query { key, tags, since_ms, limit, ..Query::default() };
@@ -258,20 +248,17 @@ async fn query_mailbox(
     ))
 }
 
-async fn delete_message(
-    Handler { session, .. }: &Handler,
-    arguments: DeleteMessage,
-) -> Result<RawJson> {
+async fn delete_message(session: &Session, arguments: DeleteMessage) -> Result<RawJson> {
     let DeleteMessage { mail_address, msg_id } = arguments;
     session.tenant.mailboxes.delete_message(&session.caller, &mail_address, msg_id).await?;
     Ok(json!({ "deleted": true }).into())
 }
 
-async fn register_agent(Handler { session, .. }: &Handler, new: RegisterAgent) -> Result<RawJson> {
+async fn register_agent(session: &Session, new: RegisterAgent) -> Result<RawJson> {
     Ok(RawJson::of(&session.tenant.agents.register(&session.caller, RawJson::of(&new)).await?))
 }
 
-async fn register_tool(Handler { session, .. }: &Handler, new: RegisterTool) -> Result<RawJson> {
+async fn register_tool(session: &Session, new: RegisterTool) -> Result<RawJson> {
     if find(&new.name).is_some() {
         return Err(invalid(format!(
             "{} is one of the server's tools; choose another name",
@@ -281,26 +268,17 @@ async fn register_tool(Handler { session, .. }: &Handler, new: RegisterTool) -> 
     Ok(RawJson::of(&session.tenant.agents.register_tool(&session.caller, RawJson::of(&new)).await?))
 }
 
-async fn unregister_tool(
-    Handler { session, .. }: &Handler,
-    arguments: Unregister,
-) -> Result<RawJson> {
+async fn unregister_tool(session: &Session, arguments: Unregister) -> Result<RawJson> {
     session.tenant.agents.deregister_tool(&session.caller, &arguments.name).await?;
     Ok(json!({ "unregistered": true }).into())
 }
 
-async fn unregister_agent(
-    Handler { session, .. }: &Handler,
-    arguments: Unregister,
-) -> Result<RawJson> {
+async fn unregister_agent(session: &Session, arguments: Unregister) -> Result<RawJson> {
     session.tenant.agents.deregister(&session.caller, &arguments.name).await?;
     Ok(json!({ "unregistered": true }).into())
 }
 
-async fn discover_agents(
-    Handler { session, .. }: &Handler,
-    arguments: DiscoverAgents,
-) -> Result<RawJson> {
+async fn discover_agents(session: &Session, arguments: DiscoverAgents) -> Result<RawJson> {
     let DiscoverAgents { capability, text, semantic, online, limit, page } = arguments;
     let query = AgentQuery { capability, text, semantic, online, limit, page };
     Ok(RawJson::of(&session.tenant.agents.discover(&session.caller, query).await?))
@@ -317,10 +295,7 @@ async fn await_task(mut handle: TaskHandle, wait: Duration) -> RawJson {
     RawJson::of(&settled.unwrap_or_else(|_| handle.snapshot()))
 }
 
-async fn invoke_agent(
-    Handler { session, call, .. }: &Handler,
-    arguments: InvokeAgent,
-) -> Result<RawJson> {
+async fn invoke_agent(session: &Session, arguments: InvokeAgent, call: &Call) -> Result<RawJson> {
     let wait = wait_time(arguments.wait_ms.unwrap_or(WAIT_MS))?;
     let new = NewAgentTask {
         agent: arguments.agent,
@@ -337,7 +312,7 @@ async fn invoke_agent(
     Ok(await_task(handle, wait).await)
 }
 
-async fn answer_task(Handler { session, .. }: &Handler, arguments: AnswerTask) -> Result<RawJson> {
+async fn answer_task(session: &Session, arguments: AnswerTask) -> Result<RawJson> {
     let AnswerTask { task_id, input, turn, wait_ms } = arguments;
     let wait = wait_time(wait_ms.unwrap_or(WAIT_MS))?;
     let answer = TaskAnswer { input, turn, ..TaskAnswer::default() };
@@ -345,7 +320,7 @@ async fn answer_task(Handler { session, .. }: &Handler, arguments: AnswerTask) -
     Ok(await_task(handle, wait).await)
 }
 
-async fn reply_task(Handler { session, .. }: &Handler, arguments: ReplyTask) -> Result<RawJson> {
+async fn reply_task(session: &Session, arguments: ReplyTask) -> Result<RawJson> {
     let ReplyTask { reply_to, output, error, partial, question, model } = arguments;
     // Models often write `null` for the arguments that they do not use.
     let has_other = error.is_some() || partial.is_some() || question.is_some();
@@ -355,13 +330,13 @@ async fn reply_task(Handler { session, .. }: &Handler, arguments: ReplyTask) -> 
     Ok(json!({ "accepted": true }).into())
 }
 
-async fn get_task(Handler { session, .. }: &Handler, arguments: GetTask) -> Result<RawJson> {
+async fn get_task(session: &Session, arguments: GetTask) -> Result<RawJson> {
     let wait = wait_time(arguments.wait_ms)?;
     let handle = session.tenant.agents.watch(&session.caller, &arguments.task_id).await?;
     Ok(await_task(handle, wait).await)
 }
 
-async fn cancel_task(Handler { session, .. }: &Handler, arguments: CancelTask) -> Result<RawJson> {
+async fn cancel_task(session: &Session, arguments: CancelTask) -> Result<RawJson> {
     Ok(RawJson::of(&session.tenant.agents.cancel(&session.caller, &arguments.task_id).await?))
 }
 
@@ -370,14 +345,14 @@ async fn list(session: &Session, listing: Listing, arguments: ListPage) -> Resul
     session.admin.list(listing, page).await.map(RawJson::from).map_err(invalid)
 }
 
-async fn list_streams(Handler { session, .. }: &Handler, arguments: ListPage) -> Result<RawJson> {
+async fn list_streams(session: &Session, arguments: ListPage) -> Result<RawJson> {
     list(session, Listing::Streams, arguments).await
 }
 
-async fn list_groups(Handler { session, .. }: &Handler, arguments: ListPage) -> Result<RawJson> {
+async fn list_groups(session: &Session, arguments: ListPage) -> Result<RawJson> {
     list(session, Listing::Groups, arguments).await
 }
 
-async fn list_consumers(Handler { session, .. }: &Handler, arguments: ListPage) -> Result<RawJson> {
+async fn list_consumers(session: &Session, arguments: ListPage) -> Result<RawJson> {
     list(session, Listing::Consumers, arguments).await
 }

@@ -106,7 +106,7 @@ impl ActiveTask {
             now.partials.push(partial.get().to_owned());
             while let Some(bytes) = now.partials.pop_excess() {
                 charge.release(bytes + PARTIAL_OVERHEAD);
-                env.options.metrics.partials_dropped.increment();
+                env.options.metrics.partials_dropped.add(1);
             }
         });
         self.extend();

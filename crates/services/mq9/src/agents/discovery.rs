@@ -78,7 +78,7 @@ impl Discovery {
             match self.by_meaning(text.clone()).await {
                 Ok(matches) => ranked = matches,
                 Err(EmbedError(reason)) => {
-                    self.env.options.metrics.search_fallbacks.increment();
+                    self.env.options.metrics.search_fallbacks.add(1);
                     (mode, fallback) = (SearchMode::Text, Some(reason));
                 }
             }

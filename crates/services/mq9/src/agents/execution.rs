@@ -444,7 +444,7 @@ impl Execution {
         }
         if is_lost {
             tracing::info!(task = self.stored.id(), lost, "the task has lost its worker");
-            self.table.env.options.metrics.deliveries_lost.increment();
+            self.table.env.options.metrics.deliveries_lost.add(1);
         }
         Ok(())
     }
@@ -526,7 +526,7 @@ impl Execution {
         };
         self.withdraw(reassign).await?;
         (self.ticket, self.is_pending) = (standby, true);
-        self.table.env.options.metrics.tasks_moved.increment();
+        self.table.env.options.metrics.tasks_moved.add(1);
         Ok(())
     }
 

@@ -1,11 +1,11 @@
 //! The settings and counters of the agent services.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use admin_api::TaskState;
 use agent_search::Embedder;
+use model::counter::Counter;
 
 use super::webhooks::{Notifier, SecretCipher};
 
@@ -40,21 +40,6 @@ pub struct AgentOptions {
     pub metrics: Arc<AgentMetrics>,
 }
 
-/// A number that only one statistic depends on.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    /// Returns the current value.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn increment(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
 /// The numbers of finished tasks or runs by their final state.
 #[derive(Debug, Default)]
 pub struct Outcomes([Counter; 4]);
@@ -69,10 +54,10 @@ impl Outcomes {
     pub(super) fn count(&self, state: TaskState) {
         match state {
             TaskState::Queued | TaskState::Working | TaskState::InputRequired => {}
-            TaskState::Completed => self.0[0].increment(),
-            TaskState::Failed => self.0[1].increment(),
-            TaskState::Canceled => self.0[2].increment(),
-            TaskState::TimedOut => self.0[3].increment(),
+            TaskState::Completed => self.0[0].add(1),
+            TaskState::Failed => self.0[1].add(1),
+            TaskState::Canceled => self.0[2].add(1),
+            TaskState::TimedOut => self.0[3].add(1),
         }
     }
 }

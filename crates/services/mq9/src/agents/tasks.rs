@@ -77,7 +77,7 @@ impl Tasks {
             );
             return Err(Error::new(ErrorKind::Conflict, message));
         }
-        self.env.options.metrics.duplicates.increment();
+        self.env.options.metrics.duplicates.add(1);
         Ok(handle.into_duplicate())
     }
 

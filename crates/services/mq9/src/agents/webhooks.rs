@@ -452,10 +452,10 @@ impl Webhooks {
     ) -> u32 {
         let metrics = &self.env.options.metrics;
         match self.notify(entry, task).await {
-            Ok(()) => metrics.notifications_delivered.increment(),
+            Ok(()) => metrics.notifications_delivered.add(1),
             Err(NotifyError::Failed(_)) if attempts > 1 => return attempts - 1,
             Err(error) => {
-                metrics.notifications_failed.increment();
+                metrics.notifications_failed.add(1);
                 let (task, user) = (id, &entry.user);
                 tracing::warn!(task, user, "a push notification was not delivered: {error}");
             }

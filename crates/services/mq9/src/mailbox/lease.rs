@@ -12,9 +12,8 @@ use admin_api::MailboxPriority as Priority;
 use broker_api::{
     AckOutcome, Acknowledgement, ConsumerConfig, ConsumerError, ConsumerName, ConsumerOperation,
     ConsumerOutput, ConsumerRequest, ConsumerStart, ConsumerStatus, Inbox, PullRequest, PutMode,
-    Reply, Request, RequestError, SendRetained, SessionRequest, Subscribe, is_delivered_alone,
+    Reply, Request, RequestError, SessionRequest, Subscribe, is_delivered_alone,
 };
-use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
 use security::Action;
@@ -105,18 +104,7 @@ impl Puller {
         let subject =
             Subject::from_canonical(name.into()).map_err(|_| Error::unexpected_reply())?;
         let inbox = Inbox { exchange: store.mail.exchange().clone(), subject };
-        let subscribe = Subscribe {
-            number: 0,
-            exchange: inbox.exchange.clone(),
-            filter: Filter::literal(&inbox.subject),
-            group: None,
-            manual_ack: false,
-            durable: false,
-            no_local: false,
-            exclusive: false,
-            send_retained: SendRetained::Never,
-            options_blob: Bytes::new(),
-        };
+        let subscribe = Subscribe::live(0, inbox.exchange.clone(), Filter::literal(&inbox.subject));
         client.send(Request::Session(SessionRequest::Subscribe(subscribe))).await?;
         Ok(Self { client, inbox })
     }
