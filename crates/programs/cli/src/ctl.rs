@@ -49,7 +49,7 @@ use output::printer::Printer;
 /// Administer a RobustMQ server: inspect and manage streams, queues, clients and users.
 #[derive(Debug, Parser)]
 #[command(name = "robust-ctl", version, arg_required_else_help = true)]
-#[command(after_help = error::EXIT_CODES)]
+#[command(after_help = error::EXIT_CODES, mut_subcommands(with_usual_aliases))]
 struct Cli {
     #[command(flatten)]
     options: Options,
@@ -283,6 +283,18 @@ pub fn main() -> ExitCode {
         let _ = writeln!(anstream::stderr(), "{text}");
     }
     error.exit_code()
+}
+
+/// Gives the usual aliases to a command and its subcommands, unless they declare their own.
+fn with_usual_aliases(command: clap::Command) -> clap::Command {
+    let aliases: &[&'static str] = match command.get_name() {
+        _ if command.get_visible_aliases().next().is_some() => &[],
+        "list" => &["ls"],
+        "show" => &["describe", "info"],
+        "delete" => &["rm"],
+        _ => &[],
+    };
+    command.visible_aliases(aliases.iter().copied()).mut_subcommands(with_usual_aliases)
 }
 
 impl LocalCommand {

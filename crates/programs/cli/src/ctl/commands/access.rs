@@ -11,10 +11,8 @@ use crate::ctl::secret::PasswordSource;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum UserCommand {
     /// List users.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a user.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The user name.
         name: String,
@@ -70,7 +68,6 @@ pub(crate) enum UserCommand {
         key: String,
     },
     /// Delete a user and close its connections.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The user name.
         name: String,
@@ -106,10 +103,8 @@ pub(crate) struct UserSettings {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum RoleCommand {
     /// List roles.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a role.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The role name.
         name: String,
@@ -136,7 +131,6 @@ pub(crate) enum RoleCommand {
     /// Remove a grant from a role.
     Revoke(GrantArgs),
     /// Delete a role.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The role name.
         name: String,
@@ -147,10 +141,8 @@ pub(crate) enum RoleCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TokenCommand {
     /// List tokens.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Revoke a token.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The token id, from `token list`.
         id: String,

@@ -20,10 +20,8 @@ const USER_VALUES: [&str; 6] = ["input", "output", "question", "content", "metad
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum AgentCommand {
     /// List agents.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show an agent.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The agent.
         name: String,
@@ -112,7 +110,6 @@ pub(crate) struct WaitArgs {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TaskCommand {
     /// List tasks, newest first. --match applies to the name of the agent, tool or capability.
-    #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
         part: ListArgs,
@@ -127,7 +124,6 @@ pub(crate) enum TaskCommand {
         conversation: Option<String>,
     },
     /// Show a task with its input and its result.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The task's id.
         id: String,
@@ -159,7 +155,6 @@ pub(crate) enum TaskCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ToolCommand {
     /// List tools.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Register or update a tool.
     Register {
@@ -185,10 +180,8 @@ pub(crate) enum ToolCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum WorkflowCommand {
     /// List workflows.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a workflow and its steps.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The workflow.
         name: String,
@@ -199,7 +192,6 @@ pub(crate) enum WorkflowCommand {
         file: PathBuf,
     },
     /// Delete a workflow. Its runs continue.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The workflow.
         name: String,
@@ -217,7 +209,6 @@ pub(crate) enum WorkflowCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum RunCommand {
     /// List runs, newest first. --match applies to the name of the workflow.
-    #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
         part: ListArgs,
@@ -226,7 +217,6 @@ pub(crate) enum RunCommand {
         state: Option<String>,
     },
     /// Show a run and its steps.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The run's id.
         id: String,

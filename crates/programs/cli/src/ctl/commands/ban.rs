@@ -9,7 +9,6 @@ use crate::ctl::output::table::{Column, text, time};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum BanCommand {
     /// List active bans.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Ban a user, client id or address, and close its connections.
     #[command(visible_alias = "create")]

@@ -10,7 +10,6 @@ use crate::ctl::output::table::{Column, text, time};
 pub(crate) enum ConfigCommand {
     /// List configuration keys with their values and sources. Dynamic keys can be changed without a
     /// restart.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Set dynamic keys. The values override the configuration file and persist across restarts.
     Set {

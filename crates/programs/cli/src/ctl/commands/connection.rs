@@ -10,7 +10,6 @@ use crate::ctl::units;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ConnectionCommand {
     /// List connections.
-    #[command(visible_alias = "ls")]
     List {
         /// Show only connections of this protocol.
         #[arg(long, value_name = "NAME")]
@@ -28,7 +27,6 @@ pub(crate) enum ConnectionCommand {
         part: ListArgs,
     },
     /// Show a connection.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The connection id, from `connection list`.
         id: String,
@@ -45,7 +43,6 @@ pub(crate) enum ConnectionCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum SessionCommand {
     /// List sessions.
-    #[command(visible_alias = "ls")]
     List {
         /// Show only sessions of this user.
         #[arg(long, value_name = "NAME")]
@@ -66,7 +63,6 @@ pub(crate) enum SessionCommand {
         part: ListArgs,
     },
     /// Show a session.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The session id, from `session list`.
         id: String,
@@ -83,7 +79,6 @@ pub(crate) enum SessionCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum SubscriptionCommand {
     /// List subscriptions.
-    #[command(visible_alias = "ls")]
     List {
         /// Show only subscriptions of this connection.
         #[arg(long, value_name = "ID")]
@@ -95,7 +90,6 @@ pub(crate) enum SubscriptionCommand {
         part: ListArgs,
     },
     /// Delete a session's subscription and its pending messages. The client is not notified.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The subscription id, from `subscription list`.
         id: String,

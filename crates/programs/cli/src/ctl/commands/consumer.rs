@@ -11,7 +11,6 @@ use crate::ctl::units;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ConsumerCommand {
     /// List consumers with their pending and unacknowledged messages.
-    #[command(visible_alias = "ls")]
     List {
         /// Show only the consumers of this stream.
         stream: Option<String>,
@@ -19,7 +18,6 @@ pub(crate) enum ConsumerCommand {
         part: ListArgs,
     },
     /// Show a consumer's settings, progress and clients.
-    #[command(visible_aliases = ["describe", "info"])]
     Show(ConsumerArgs),
     /// Create a durable JetStream consumer.
     #[command(visible_alias = "add")]
@@ -52,7 +50,6 @@ pub(crate) enum ConsumerCommand {
     /// End the pause of a consumer.
     Resume(ConsumerArgs),
     /// Delete a consumer and its position.
-    #[command(visible_alias = "rm")]
     Delete(ConsumerArgs),
 }
 

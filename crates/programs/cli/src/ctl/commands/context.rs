@@ -10,7 +10,6 @@ use crate::ctl::output::table::{Column, text};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ContextCommand {
     /// List contexts.
-    #[command(visible_alias = "ls")]
     List,
     /// Add or replace a context. `login` adds a context with a token.
     #[command(visible_alias = "create")]
@@ -26,7 +25,6 @@ pub(crate) enum ContextCommand {
         name: String,
     },
     /// Delete a context and its saved token.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The context name.
         name: String,

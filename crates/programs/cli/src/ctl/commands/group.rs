@@ -10,10 +10,8 @@ use crate::ctl::units;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum GroupCommand {
     /// List consumer groups with their lag.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a group's committed offsets, lag and members.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The group name.
         name: String,
@@ -22,7 +20,6 @@ pub(crate) enum GroupCommand {
     /// consumers.
     ResetOffsets(ResetOffsetsArgs),
     /// Delete a group and its committed offsets.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The group name.
         name: String,

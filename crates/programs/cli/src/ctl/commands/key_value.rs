@@ -12,10 +12,8 @@ use crate::ctl::units;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum KvCommand {
     /// List the buckets.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a bucket's size and limits.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The bucket name.
         bucket: String,

@@ -26,7 +26,6 @@ const LINKS: &[Column] = &[
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum LinkCommand {
     /// List the links to leaf nodes and hubs, and the hubs that are not connected.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
 }
 

@@ -12,10 +12,8 @@ use crate::ctl::units;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum MailboxCommand {
     /// List mailboxes.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a mailbox with its groups.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The address of the mailbox.
         address: String,
@@ -24,7 +22,6 @@ pub(crate) enum MailboxCommand {
     #[command(visible_alias = "add")]
     Create(CreateArgs),
     /// Delete a mailbox with its messages, or only one message or group.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The address of the mailbox.
         address: String,

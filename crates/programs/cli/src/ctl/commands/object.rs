@@ -14,10 +14,8 @@ use crate::ctl::units;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum BucketCommand {
     /// List buckets with their sizes.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a bucket's size and limits.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The bucket name.
         name: String,
@@ -35,7 +33,6 @@ pub(crate) enum BucketCommand {
         max_age: Option<Duration>,
     },
     /// Delete a bucket and all its objects.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The bucket name.
         name: String,
@@ -46,7 +43,6 @@ pub(crate) enum BucketCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ObjectCommand {
     /// List the objects of a bucket, oldest first.
-    #[command(visible_alias = "ls")]
     List {
         /// The bucket name.
         bucket: String,
@@ -78,7 +74,6 @@ pub(crate) enum ObjectCommand {
         range: Option<String>,
     },
     /// Delete an object.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The bucket name.
         bucket: String,

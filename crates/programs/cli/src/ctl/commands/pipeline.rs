@@ -77,10 +77,8 @@ pub(crate) enum ConnectorCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum RuleCommand {
     /// List them with their state and backlog.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show one with its counters and its last error.
-    #[command(visible_aliases = ["describe", "info"])]
     Show(NameArgs),
     /// Print a definition as TOML, with *** in place of each secret.
     Export(NameArgs),
@@ -95,7 +93,6 @@ pub(crate) enum RuleCommand {
     /// Give one its dead letters again. No other subscriber gets them.
     Replay(NameArgs),
     /// Delete one that was created at run time, with its position.
-    #[command(visible_alias = "rm")]
     Delete(NameArgs),
 }
 

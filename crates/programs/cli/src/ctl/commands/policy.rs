@@ -9,10 +9,8 @@ use crate::ctl::output::table::{Column, text};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
     /// List policies and operator policies.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a policy.
-    #[command(visible_aliases = ["describe", "info"])]
     Show(PolicyId),
     /// Create or replace a policy. It applies to existing queues and exchanges at once.
     Set {
@@ -31,7 +29,6 @@ pub(crate) enum PolicyCommand {
         priority: i64,
     },
     /// Delete a policy.
-    #[command(visible_alias = "rm")]
     Delete(PolicyId),
 }
 

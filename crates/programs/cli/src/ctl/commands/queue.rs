@@ -14,10 +14,8 @@ use crate::ctl::units::{json_field, size, time_limit};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum QueueCommand {
     /// List queues with their ready and unacknowledged messages.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a queue and its clients.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The queue name.
         name: String,
@@ -43,7 +41,6 @@ pub(crate) enum QueueCommand {
     #[command(visible_alias = "edit")]
     Set(SetArgs),
     /// Delete a queue and its messages.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The queue name.
         name: String,
@@ -177,10 +174,8 @@ impl NewExchange {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ExchangeCommand {
     /// List exchanges.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show an exchange.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The exchange name.
         name: String,
@@ -194,7 +189,6 @@ pub(crate) enum ExchangeCommand {
     #[command(visible_alias = "edit")]
     Set(SetArgs),
     /// Delete an exchange and its bindings.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The exchange name.
         name: String,
@@ -205,7 +199,6 @@ pub(crate) enum ExchangeCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum BindingCommand {
     /// List bindings.
-    #[command(visible_alias = "ls")]
     List {
         /// Show only bindings to this queue.
         #[arg(long, value_name = "QUEUE")]
@@ -236,7 +229,6 @@ pub(crate) enum BindingCommand {
         arguments: Vec<(String, Value)>,
     },
     /// Delete a binding.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The binding id, from `binding list`.
         id: String,

@@ -10,10 +10,8 @@ use crate::ctl::units::{count_limit, size_limit};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum QuotaCommand {
     /// List quotas that override the defaults.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a quota.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The owner: user:NAME, role:NAME or tenant:NAME.
         id: String,
@@ -26,7 +24,6 @@ pub(crate) enum QuotaCommand {
         limits: QuotaLimits,
     },
     /// Delete a quota, so that the defaults apply.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The owner: user:NAME, role:NAME or tenant:NAME.
         id: String,

@@ -9,10 +9,8 @@ use crate::ctl::output::table::{Column, count, text};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum GroupCommand {
     /// List the groups with their lag.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a group's settings, its position in each queue and its members.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The group name.
         name: String,
@@ -32,7 +30,6 @@ pub(crate) enum GroupCommand {
         retry_delays: Option<Vec<Duration>>,
     },
     /// Delete a group and its positions.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The group name.
         name: String,

@@ -11,10 +11,8 @@ use crate::ctl::output::table::{Column, count, escape, text};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum SchemaCommand {
     /// List the subjects with their latest versions.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Print a schema with indentation. `-o json` also has the text as it was registered.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The subject, such as orders-value.
         name: String,
@@ -50,7 +48,6 @@ pub(crate) enum SchemaCommand {
         compatibility: String,
     },
     /// Delete a subject or one version. Stored records can still be decoded.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The subject.
         name: String,

@@ -9,7 +9,6 @@ use crate::ctl::output::table::{Column, count, text, time};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum SiteCommand {
     /// List the sites of a hub. A site lists itself.
-    #[command(visible_alias = "ls")]
     List {
         /// Show only the sites in this state.
         #[arg(long, value_parser = ["online", "paused", "behind", "failing", "offline"])]
@@ -45,7 +44,6 @@ pub(crate) enum SiteCommand {
         name: String,
     },
     /// Make the hub forget an offline site. Its records stay.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The name of the site.
         name: String,

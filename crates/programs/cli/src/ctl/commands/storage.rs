@@ -17,7 +17,6 @@ const DAMAGE: &[Column] = &[
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum DamageCommand {
     /// List the damaged files and the offsets that were lost.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Clear the list and its alarm, and delete the quarantined files.
     Clear,

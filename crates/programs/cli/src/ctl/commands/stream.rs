@@ -11,10 +11,8 @@ use crate::ctl::units::{count_limit, size_limit, time_limit};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum StreamCommand {
     /// List streams.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a stream's settings and the offsets of its partitions.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The stream name.
         name: String,
@@ -80,7 +78,6 @@ pub(crate) enum StreamCommand {
     /// List the partitions that are moving.
     Moves(ListArgs),
     /// Delete a stream and its records.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The stream name.
         name: String,

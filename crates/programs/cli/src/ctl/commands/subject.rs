@@ -11,7 +11,6 @@ use crate::ctl::units;
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum SubjectCommand {
     /// List subjects that have records, with their stream and offsets.
-    #[command(visible_alias = "ls")]
     List(SubjectSelection),
     /// List one level of the subject tree, with counts and the latest values.
     Tree {
@@ -21,7 +20,6 @@ pub(crate) enum SubjectCommand {
         part: ListArgs,
     },
     /// Show the name of a subject in each protocol, and the number of its records.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The subject.
         subject: String,
@@ -62,7 +60,6 @@ pub(crate) struct SubjectRecordsArgs {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum RetainedCommand {
     /// List retained messages.
-    #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
         selection: SubjectSelection,
@@ -71,7 +68,6 @@ pub(crate) enum RetainedCommand {
         format: PayloadFormat,
     },
     /// Delete the retained message of a subject.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The subject, as `retained list` shows it.
         subject: String,

@@ -7,10 +7,8 @@ use crate::ctl::output::table::{Column, bytes, count, span, text};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TenantCommand {
     /// List tenants, except for the unnamed default tenant.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a tenant.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The tenant name.
         name: String,
@@ -43,7 +41,6 @@ pub(crate) enum TenantCommand {
         shard: Option<u16>,
     },
     /// Delete a tenant and all its data. The tenant must have no users.
-    #[command(visible_alias = "rm")]
     Delete {
         /// The tenant name.
         name: String,

@@ -7,10 +7,8 @@ use crate::ctl::output::table::{Column, span, text, time};
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TransactionCommand {
     /// List transactional ids with the state of their latest transaction.
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show a transaction and its partitions.
-    #[command(visible_aliases = ["describe", "info"])]
     Show {
         /// The transactional id.
         id: String,
