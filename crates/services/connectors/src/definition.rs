@@ -217,11 +217,7 @@ pub struct Login {
     pub mechanism: Mechanism,
 }
 
-impl fmt::Debug for Login {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.user)
-    }
-}
+model::opaque_debug!(Login, user);
 
 /// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

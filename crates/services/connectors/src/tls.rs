@@ -16,11 +16,7 @@ pub struct TlsSettings {
     pub(crate) http: TlsConfig,
 }
 
-impl fmt::Debug for TlsSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TlsSettings")
-    }
-}
+model::opaque_debug!(TlsSettings);
 
 impl TlsSettings {
     /// Creates the settings. `identity` has the PEM texts of a certificate chain and its private key.

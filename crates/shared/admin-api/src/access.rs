@@ -1,7 +1,5 @@
 //! Users, roles, tokens, tenants, bans and permission checks.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -37,11 +35,7 @@ pub struct CreatedAccessKey {
     pub secret_key: String,
 }
 
-impl fmt::Debug for CreatedAccessKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.access_key)
-    }
-}
+debug_without_secrets!(CreatedAccessKey, access_key);
 
 /// The desired state of a user. Passwords and tokens are not affected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -78,11 +72,7 @@ pub struct NewPassword {
     pub password: String,
 }
 
-impl fmt::Debug for NewPassword {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NewPassword")
-    }
-}
+debug_without_secrets!(NewPassword);
 
 /// A password hash from another system.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -93,11 +83,7 @@ pub struct NewPasswordHash {
     pub hash: String,
 }
 
-impl fmt::Debug for NewPasswordHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NewPasswordHash")
-    }
-}
+debug_without_secrets!(NewPasswordHash);
 
 /// A secret that the server has generated. It is returned only once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -106,11 +92,7 @@ pub struct GeneratedSecret {
     pub secret: String,
 }
 
-impl fmt::Debug for GeneratedSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("GeneratedSecret")
-    }
-}
+debug_without_secrets!(GeneratedSecret);
 
 /// A request to create many users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -140,11 +122,7 @@ pub struct NewUser {
     pub password_hash: Option<String>,
 }
 
-impl fmt::Debug for NewUser {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
-    }
-}
+debug_without_secrets!(NewUser, name);
 
 /// The result of creating many users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -166,11 +144,7 @@ pub struct NewUserResult {
     pub error: Option<String>,
 }
 
-impl fmt::Debug for NewUserResult {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
-    }
-}
+debug_without_secrets!(NewUserResult, name);
 
 /// A change of some of a user's own grants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -192,11 +166,7 @@ pub struct FirstUser {
     pub password: String,
 }
 
-impl fmt::Debug for FirstUser {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FirstUser").field("user", &self.user).finish_non_exhaustive()
-    }
-}
+debug_without_secrets!(FirstUser, user);
 
 /// A request to create an API token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -223,11 +193,7 @@ pub struct CreatedToken {
     pub token: String,
 }
 
-impl fmt::Debug for CreatedToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CreatedToken").field("id", &self.id).finish_non_exhaustive()
-    }
-}
+debug_without_secrets!(CreatedToken, id);
 
 /// The metadata of a token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -49,6 +49,19 @@
 //! task        pipelines and connectors
 //! ```
 
+/// Implements `Debug` so that it shows only the name of a type and the listed fields.
+macro_rules! debug_without_secrets {
+    ($type:ty $(, $field:ident)*) => {
+        impl std::fmt::Debug for $type {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($type))
+                    $(.field(stringify!($field), &self.$field))*
+                    .finish_non_exhaustive()
+            }
+        }
+    };
+}
+
 mod access;
 mod agent;
 mod agent_task;

@@ -1,7 +1,5 @@
 //! Login sessions of browsers.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -15,11 +13,7 @@ pub struct Login {
     pub password: String,
 }
 
-impl fmt::Debug for Login {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
-    }
-}
+debug_without_secrets!(Login, user);
 
 /// Whether the caller is logged in, and what it can do otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -51,11 +45,7 @@ pub struct OidcCallback {
     pub state: String,
 }
 
-impl fmt::Debug for OidcCallback {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OidcCallback").finish_non_exhaustive()
-    }
-}
+debug_without_secrets!(OidcCallback);
 
 /// A login session.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -72,8 +62,4 @@ pub struct LoginSession {
     pub expires_ms: i64,
 }
 
-impl fmt::Debug for LoginSession {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LoginSession").field("user", &self.user).finish_non_exhaustive()
-    }
-}
+debug_without_secrets!(LoginSession, user);

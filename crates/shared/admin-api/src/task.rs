@@ -1,7 +1,6 @@
 //! Pipelines and connectors.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -119,19 +118,11 @@ pub struct ConnectorTest {
     pub recent: u32,
 }
 
-/// The definition can have secrets.
-impl fmt::Debug for PutStreamTask {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PutStreamTask")
-    }
-}
+// The definition can have secrets.
+debug_without_secrets!(PutStreamTask);
 
-/// The definition can have secrets.
-impl fmt::Debug for ConnectorTest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ConnectorTest")
-    }
-}
+// The definition can have secrets.
+debug_without_secrets!(ConnectorTest);
 
 /// The result of a [`ConnectorTest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
