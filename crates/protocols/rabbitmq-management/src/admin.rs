@@ -82,7 +82,19 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> ApiResult<T> {
 #[derive(Clone, Copy)]
 pub(crate) struct Admin<'a>(pub(crate) &'a dyn Backend);
 
-impl Admin<'_> {
+/// A queue, exchange, policy or user in a virtual host, with the caller's access to it.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) admin: Admin<'a>,
+    pub(crate) vhost: &'a str,
+    pub(crate) name: &'a str,
+}
+
+impl<'a> Admin<'a> {
+    pub(crate) fn at(self, vhost: &'a str, name: &'a str) -> Target<'a> {
+        Target { admin: self, vhost, name }
+    }
+
     pub(crate) async fn get<T: DeserializeOwned>(self, vhost: &str, path: String) -> ApiResult<T> {
         parse(&self.0.call("GET", vhost, path, None).await?)
     }

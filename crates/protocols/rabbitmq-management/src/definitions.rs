@@ -131,11 +131,11 @@ async fn import_topic_permission(
     name: &str,
     item: &Value,
 ) -> ApiResult<()> {
-    let Err(mut error) = permissions::put_topic(admin, vhost, name, item).await else {
+    let Err(mut error) = permissions::put_topic(admin.at(vhost, name), item).await else {
         return Ok(());
     };
     let nothing = json!({ "exchange": item["exchange"], "write": NO_KEY, "read": NO_KEY });
-    if permissions::put_topic(admin, vhost, name, &nothing).await.is_ok() {
+    if permissions::put_topic(admin.at(vhost, name), &nothing).await.is_ok() {
         error.reason.push_str("; the user is denied all keys of this exchange instead");
     }
     Err(error)
@@ -188,7 +188,7 @@ impl Import<'_> {
             {
                 return Ok(self.skip("the user guest was not imported"));
             }
-            ("permissions", _) => drop(permissions::set(admin, vhost, user, Some(item)).await?),
+            ("permissions", _) => drop(permissions::set(admin.at(vhost, user), Some(item)).await?),
             ("topic_permissions", _) => import_topic_permission(admin, vhost, user, item).await?,
             ("policies", _) => return self.policy(false, vhost, name, item).await,
             ("parameters", "operator_policy") => {
@@ -303,7 +303,7 @@ impl Import<'_> {
                 amqp::check_policy_key(key, is_operator).map_err(|it| self.omitted.push(it)).is_ok()
             });
         }
-        policies::put(self.admin, is_operator, vhost, name, &item).await.map(|_| true)
+        policies::put(self.admin.at(vhost, name), is_operator, &item).await.map(|_| true)
     }
 }
 

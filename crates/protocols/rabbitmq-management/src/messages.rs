@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
-use crate::admin::{Admin, number, required, text};
+use crate::admin::{Target, number, required, text};
 use crate::backend::{ApiError, ApiResult};
 use crate::channel::{Channel, short, table, unexpected};
 
@@ -76,12 +76,8 @@ fn basic_method(frame: &Frame) -> Option<&basic::Method> {
 }
 
 /// Publishes a message and waits for its confirm.
-pub(crate) async fn publish(
-    admin: Admin<'_>,
-    vhost: &str,
-    exchange: &str,
-    body: &Value,
-) -> ApiResult<Value> {
+pub(crate) async fn publish(target: Target<'_>, body: &Value) -> ApiResult<Value> {
+    let Target { admin, vhost, name: exchange } = target;
     let payload = required(body, "payload")?;
     let payload = match text(body, "payload_encoding") {
         "string" | "" => payload.as_bytes().to_vec(),
@@ -108,12 +104,8 @@ pub(crate) async fn publish(
 }
 
 /// Gets messages, and then settles them as `ackmode` says.
-pub(crate) async fn get(
-    admin: Admin<'_>,
-    vhost: &str,
-    queue: &str,
-    body: &Value,
-) -> ApiResult<Value> {
+pub(crate) async fn get(target: Target<'_>, body: &Value) -> ApiResult<Value> {
+    let Target { admin, vhost, name: queue } = target;
     let (delivery_tag, multiple) = (0, true);
     let settle: Method = match required(body, "ackmode")? {
         "ack_requeue_false" => basic::Ack { delivery_tag, multiple }.into(),

@@ -7,7 +7,7 @@ use security::{Action, Actions, DEFAULT_TENANT, Effect, Grant, NameRegex, Patter
 use serde_json::{Value, json};
 
 use crate::access::user;
-use crate::admin::{Admin, GLOBAL, encode, required};
+use crate::admin::{Admin, GLOBAL, Target, encode, required};
 use crate::backend::{ApiError, ApiResult, Response};
 use crate::topology::{DEFAULT_EXCHANGE, SHARED_EXCHANGE};
 
@@ -146,12 +146,11 @@ pub(crate) async fn list(admin: Admin<'_>, selection: Selection<'_>) -> ApiResul
 
 /// Replaces the selected grants of a user in a virtual host. Returns `true` if there were none.
 async fn replace(
-    admin: Admin<'_>,
-    vhost: &str,
-    name: &str,
+    target: Target<'_>,
     selects: impl Fn(&Grant) -> bool,
     add: Vec<Grant>,
 ) -> ApiResult<bool> {
+    let Target { admin, vhost, name } = target;
     let user = user(admin, name).await?;
     if !user.tenant.is_empty() && !add.is_empty() && user.tenant != vhost {
         return Err(ApiError::invalid(format!(
@@ -173,36 +172,20 @@ async fn replace(
 }
 
 /// Sets the permissions of a user in a virtual host, or removes them if there is no body.
-pub(crate) async fn set(
-    admin: Admin<'_>,
-    vhost: &str,
-    name: &str,
-    body: Option<&Value>,
-) -> ApiResult<Response> {
-    let add = body.map(|body| permission_grants(vhost, body)).transpose()?.unwrap_or_default();
-    replace(admin, vhost, name, |grant| grant.effect == Effect::Allow, add)
-        .await
-        .map(Response::stored)
+pub(crate) async fn set(target: Target<'_>, body: Option<&Value>) -> ApiResult<Response> {
+    let add =
+        body.map(|body| permission_grants(target.vhost, body)).transpose()?.unwrap_or_default();
+    replace(target, |grant| grant.effect == Effect::Allow, add).await.map(Response::stored)
 }
 
-pub(crate) async fn put_topic(
-    admin: Admin<'_>,
-    vhost: &str,
-    name: &str,
-    body: &Value,
-) -> ApiResult<Response> {
-    let (add, exchange) = (topic_grants(vhost, body)?, required(body, "exchange")?);
+pub(crate) async fn put_topic(target: Target<'_>, body: &Value) -> ApiResult<Response> {
+    let (add, exchange) = (topic_grants(target.vhost, body)?, required(body, "exchange")?);
     let selects = |grant: &Grant| topic_exchange(grant).is_some_and(|name| name == exchange);
-    replace(admin, vhost, name, selects, add).await.map(Response::stored)
+    replace(target, selects, add).await.map(Response::stored)
 }
 
-pub(crate) async fn delete_topic(
-    admin: Admin<'_>,
-    vhost: &str,
-    name: &str,
-    only: Option<&str>,
-) -> ApiResult<()> {
+pub(crate) async fn delete_topic(target: Target<'_>, only: Option<&str>) -> ApiResult<()> {
     let selects =
         |grant: &Grant| topic_exchange(grant).is_some_and(|it| only.is_none_or(|only| only == it));
-    replace(admin, vhost, name, selects, Vec::new()).await.map(drop)
+    replace(target, selects, Vec::new()).await.map(drop)
 }

@@ -3,7 +3,7 @@
 use admin_api::Policy;
 use serde_json::{Value, json};
 
-use crate::admin::{Admin, encode, found, number, required};
+use crate::admin::{Admin, Target, encode, found, number, required};
 use crate::backend::{ApiResult, Response};
 
 fn path(is_operator: bool, name: &str) -> String {
@@ -31,37 +31,28 @@ pub(crate) async fn list(
     Ok(all)
 }
 
-pub(crate) async fn show(
-    admin: Admin<'_>,
-    is_operator: bool,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<Value> {
+pub(crate) async fn show(target: Target<'_>, is_operator: bool) -> ApiResult<Value> {
+    let Target { admin, vhost, name } = target;
     Ok(view(&admin.get(vhost, path(is_operator, name)).await?, vhost))
 }
 
 pub(crate) async fn put(
-    admin: Admin<'_>,
+    target: Target<'_>,
     is_operator: bool,
-    vhost: &str,
-    name: &str,
     body: &Value,
 ) -> ApiResult<Response> {
+    let Target { admin, vhost, name } = target;
     let spec = json!({
         "pattern": required(body, "pattern")?,
         "apply_to": body["apply-to"].as_str().unwrap_or("all"),
         "priority": number(body, "priority")?.unwrap_or(0),
         "definition": body["definition"],
     });
-    let is_new = found(show(admin, is_operator, vhost, name).await)?.is_none();
+    let is_new = found(show(target, is_operator).await)?.is_none();
     admin.put(vhost, path(is_operator, name), spec).await.map(|()| Response::stored(is_new))
 }
 
-pub(crate) async fn delete(
-    admin: Admin<'_>,
-    is_operator: bool,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<()> {
+pub(crate) async fn delete(target: Target<'_>, is_operator: bool) -> ApiResult<()> {
+    let Target { admin, vhost, name } = target;
     admin.delete(vhost, path(is_operator, name)).await
 }

@@ -213,7 +213,7 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
             first(permissions::list(admin, selection(resource, Some(vhost), Some(user))).await?)
         }
         [resource @ ("policies" | "operator-policies"), vhost, name] => {
-            policies::show(admin, is_operator(resource), vhost, name).await
+            policies::show(admin.at(vhost, name), is_operator(resource)).await
         }
         ["nodes", name] => first(matching(monitoring::nodes(admin).await?, "name", name)),
         ["nodes", name, "memory"] => {
@@ -232,16 +232,16 @@ async fn show(admin: Admin<'_>, path: &[&str]) -> ApiResult<Value> {
 
 async fn put(admin: Admin<'_>, path: &[&str], body: &Value) -> ApiResult<Response> {
     match *path {
-        ["queues", vhost, name] => topology::put_queue(admin, vhost, name, body).await,
-        ["exchanges", vhost, name] => topology::put_exchange(admin, vhost, name, body).await,
+        ["queues", vhost, name] => topology::put_queue(admin.at(vhost, name), body).await,
+        ["exchanges", vhost, name] => topology::put_exchange(admin.at(vhost, name), body).await,
         ["vhosts", name] => access::put_vhost(admin, name, body).await,
         ["users", name] => access::put_user(admin, name, body).await,
-        ["permissions", vhost, user] => permissions::set(admin, vhost, user, Some(body)).await,
+        ["permissions", vhost, user] => permissions::set(admin.at(vhost, user), Some(body)).await,
         ["topic-permissions", vhost, user] => {
-            permissions::put_topic(admin, vhost, user, body).await
+            permissions::put_topic(admin.at(vhost, user), body).await
         }
         [resource @ ("policies" | "operator-policies"), vhost, name] => {
-            policies::put(admin, is_operator(resource), vhost, name, body).await
+            policies::put(admin.at(vhost, name), is_operator(resource), body).await
         }
         [resource @ ("vhost-limits" | "user-limits"), name, limit] => {
             access::set_limit(admin, owner(resource), name, limit, body).await.map(Response::from)
@@ -262,10 +262,10 @@ async fn post(
             topology::post_binding(admin, vhost, exchange_name(source), kind, name, body).await
         }
         ["exchanges", vhost, name, "publish"] => {
-            messages::publish(admin, vhost, exchange_name(name), body).await.map(Response::from)
+            messages::publish(admin.at(vhost, exchange_name(name)), body).await.map(Response::from)
         }
         ["queues", vhost, name, "get"] => {
-            messages::get(admin, vhost, name, body).await.map(Response::from)
+            messages::get(admin.at(vhost, name), body).await.map(Response::from)
         }
         ["definitions"] | ["definitions", _] => {
             let report = definitions::import(admin, path.get(1).copied(), body).await?;
@@ -288,20 +288,22 @@ async fn post(
 
 async fn delete(admin: Admin<'_>, path: &[&str], query: Query<'_>) -> ApiResult<()> {
     match *path {
-        ["queues", vhost, name] => topology::delete_queue(admin, vhost, name, query).await,
+        ["queues", vhost, name] => topology::delete_queue(admin.at(vhost, name), query).await,
         ["queues", vhost, name, "contents"] => topology::purge(admin, vhost, name).await,
-        ["exchanges", vhost, name] => topology::delete_exchange(admin, vhost, name, query).await,
+        ["exchanges", vhost, name] => topology::delete_exchange(admin.at(vhost, name), query).await,
         ["bindings", vhost, "e", source, kind @ ("q" | "e"), name, key] => {
             topology::delete_binding(admin, vhost, ends(source, kind, name), key).await
         }
         ["vhosts", name] => access::delete_vhost(admin, name).await,
         ["users", name] => admin.delete(GLOBAL, format!("users/{}", encode(name))).await,
-        ["permissions", vhost, user] => permissions::set(admin, vhost, user, None).await.map(drop),
+        ["permissions", vhost, user] => {
+            permissions::set(admin.at(vhost, user), None).await.map(drop)
+        }
         ["topic-permissions", vhost, user] | ["topic-permissions", vhost, user, _] => {
-            permissions::delete_topic(admin, vhost, user, path.get(3).copied()).await
+            permissions::delete_topic(admin.at(vhost, user), path.get(3).copied()).await
         }
         [resource @ ("policies" | "operator-policies"), vhost, name] => {
-            policies::delete(admin, is_operator(resource), vhost, name).await
+            policies::delete(admin.at(vhost, name), is_operator(resource)).await
         }
         [resource @ ("vhost-limits" | "user-limits"), name, limit] => {
             access::set_limit(admin, owner(resource), name, limit, &Value::Null).await

@@ -7,7 +7,7 @@ use admin_api::{Binding, Exchange, MessageStats, Queue};
 use amqp_codec::{exchange, queue};
 use serde_json::{Value, json};
 
-use crate::admin::{Admin, check_count, decode, encode, flag, found, required, text};
+use crate::admin::{Admin, Target, check_count, decode, encode, flag, found, required, text};
 use crate::backend::{ApiError, ApiResult, Response};
 use crate::channel::{Channel, short, table};
 use crate::listing::Query;
@@ -73,23 +73,15 @@ pub async fn declare_queue(channel: &mut Channel, name: &str, body: &Value) -> A
     channel.call(declare).await.map(drop)
 }
 
-pub(crate) async fn put_queue(
-    admin: Admin<'_>,
-    vhost: &str,
-    name: &str,
-    body: &Value,
-) -> ApiResult<Response> {
+pub(crate) async fn put_queue(target: Target<'_>, body: &Value) -> ApiResult<Response> {
+    let Target { admin, vhost, name } = target;
     let is_new = found(queue(admin, vhost, name).await)?.is_none();
     declare_queue(&mut Channel::open(admin, vhost).await?, name, body).await?;
     Ok(Response::stored(is_new))
 }
 
-pub(crate) async fn delete_queue(
-    admin: Admin<'_>,
-    vhost: &str,
-    name: &str,
-    query: Query<'_>,
-) -> ApiResult<()> {
+pub(crate) async fn delete_queue(target: Target<'_>, query: Query<'_>) -> ApiResult<()> {
+    let Target { admin, vhost, name } = target;
     queue(admin, vhost, name).await?;
     let (if_unused, if_empty) = (query.is_set("if-unused"), query.is_set("if-empty"));
     let delete = queue::Delete { queue: short(name)?, if_unused, if_empty, ..Default::default() };
@@ -156,23 +148,15 @@ pub async fn declare_exchange(channel: &mut Channel, name: &str, body: &Value) -
     channel.call(declare).await.map(drop)
 }
 
-pub(crate) async fn put_exchange(
-    admin: Admin<'_>,
-    vhost: &str,
-    name: &str,
-    body: &Value,
-) -> ApiResult<Response> {
+pub(crate) async fn put_exchange(target: Target<'_>, body: &Value) -> ApiResult<Response> {
+    let Target { admin, vhost, name } = target;
     let is_new = found(exchange(admin, vhost, name).await)?.is_none();
     declare_exchange(&mut Channel::open(admin, vhost).await?, name, body).await?;
     Ok(Response::stored(is_new))
 }
 
-pub(crate) async fn delete_exchange(
-    admin: Admin<'_>,
-    vhost: &str,
-    name: &str,
-    query: Query<'_>,
-) -> ApiResult<()> {
+pub(crate) async fn delete_exchange(target: Target<'_>, query: Query<'_>) -> ApiResult<()> {
+    let Target { admin, vhost, name } = target;
     exchange(admin, vhost, name).await?;
     let (exchange, if_unused) = (short(exchange_name(name))?, query.is_set("if-unused"));
     let delete = exchange::Delete { exchange, if_unused, ..Default::default() };
