@@ -16,7 +16,7 @@ use std::sync::Arc;
 use broker::{LogOwner, log_owners};
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use storage::LogId;
 use storage_journal::inspect::{Contents, Corruption, DataDir, FileRole, VerifyReport};
 use storage_journal::vfs::RealFs;
@@ -220,14 +220,14 @@ pub(super) fn owner_text(owner: Option<&LogOwner>) -> String {
 }
 
 /// Adds the owner of a log to a JSON object.
-pub(super) fn put_owner(object: &mut Map<String, Value>, owner: Option<&LogOwner>) {
+pub(super) fn put_owner(object: &mut Value, owner: Option<&LogOwner>) {
     match owner {
         Some(LogOwner::Stream(name, partition)) => {
-            object.insert("stream".to_owned(), json!(String::from_utf8_lossy(name)));
-            object.insert("partition".to_owned(), json!(partition));
+            object["stream"] = json!(String::from_utf8_lossy(name));
+            object["partition"] = json!(partition);
         }
         Some(LogOwner::Queue(name)) => {
-            object.insert("queue".to_owned(), json!(String::from_utf8_lossy(name)));
+            object["queue"] = json!(String::from_utf8_lossy(name));
         }
         None => {}
     }
@@ -243,13 +243,12 @@ pub(super) fn text(bytes: &[u8]) -> String {
 
 /// Adds bytes to a JSON object: as text under `name` if they are UTF-8, and otherwise under
 /// `<name>_hex`.
-pub(super) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: Option<&Bytes>) {
-    let (name, value) = match bytes.map(|bytes| (bytes, std::str::from_utf8(bytes))) {
-        None => (name.to_owned(), Value::Null),
-        Some((_, Ok(text))) => (name.to_owned(), json!(text)),
-        Some((bytes, Err(_))) => (format!("{name}_hex"), json!(hex::encode(bytes))),
-    };
-    object.insert(name, value);
+pub(super) fn put_bytes(object: &mut Value, name: &str, bytes: Option<&Bytes>) {
+    match bytes.map(|bytes| (bytes, std::str::from_utf8(bytes))) {
+        None => object[name] = Value::Null,
+        Some((_, Ok(text))) => object[name] = json!(text),
+        Some((bytes, Err(_))) => object[format!("{name}_hex")] = json!(hex::encode(bytes)),
+    }
 }
 
 /// Formats milliseconds since the Unix epoch according to RFC 3339.

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use broker::LogOwner;
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use storage::batch::{self, BatchHeader, RecordView};
 use storage::{LogId, StoredBatch};
 use storage_journal::inspect::{Contents, DataDir};
@@ -192,18 +192,17 @@ impl<W: Write> Dump<'_, W> {
     }
 
     fn record_json(&mut self, log: LogId, subject: &str, record: &RecordView) -> io::Result<()> {
-        let mut object = Map::new();
-        object.insert("log".to_owned(), json!(log.0));
+        let mut object = json!({ "log": log.0 });
         put_owner(&mut object, self.owners.get(&log));
-        object.insert("offset".to_owned(), json!(record.offset));
-        object.insert("timestamp_ms".to_owned(), json!(record.timestamp_ms));
-        object.insert("subject".to_owned(), json!(subject));
+        object["offset"] = json!(record.offset);
+        object["timestamp_ms"] = json!(record.timestamp_ms);
+        object["subject"] = json!(subject);
         put_bytes(&mut object, "key", record.key.as_ref());
-        object.insert("size".to_owned(), json!(record.value.as_ref().map(|value| value.len())));
+        object["size"] = json!(record.value.as_ref().map(|value| value.len()));
         if self.selector.values {
             put_bytes(&mut object, "value", record.value.as_ref());
         }
-        writeln!(self.out, "{}", Value::Object(object))
+        writeln!(self.out, "{object}")
     }
 
     fn rows(&mut self, contents: &Contents, table: &str) -> Result<(), CommandError> {
@@ -232,11 +231,10 @@ impl<W: Write> Dump<'_, W> {
                         writeln!(self.out, "{table} {} {}", text(key), text(value))?
                     }
                     OutputFormat::Json => {
-                        let mut object = Map::new();
-                        object.insert("table".to_owned(), json!(table));
+                        let mut object = json!({ "table": table });
                         put_bytes(&mut object, "key", Some(key));
                         put_bytes(&mut object, "value", Some(value));
-                        writeln!(self.out, "{}", Value::Object(object))?;
+                        writeln!(self.out, "{object}")?;
                     }
                 }
             }
@@ -262,14 +260,13 @@ impl<W: Write> Dump<'_, W> {
                     state.floor
                 )?,
                 OutputFormat::Json => {
-                    let mut object = Map::new();
-                    object.insert("log".to_owned(), json!(log.0));
+                    let mut object = json!({ "log": log.0 });
                     put_owner(&mut object, self.owners.get(log));
                     put_bytes(&mut object, "cursor", Some(name));
-                    object.insert("floor".to_owned(), json!(state.floor));
-                    object.insert("done".to_owned(), json!(done));
-                    object.insert("in_flight".to_owned(), json!(in_flight));
-                    writeln!(self.out, "{}", Value::Object(object))?;
+                    object["floor"] = json!(state.floor);
+                    object["done"] = json!(done);
+                    object["in_flight"] = json!(in_flight);
+                    writeln!(self.out, "{object}")?;
                 }
             }
         }
@@ -295,15 +292,14 @@ impl<W: Write> Dump<'_, W> {
                         reference.deliveries
                     )?,
                     OutputFormat::Json => {
-                        let mut object = Map::new();
-                        object.insert("queue_log".to_owned(), json!(queue.0));
+                        let mut object = json!({ "queue_log": queue.0 });
                         put_owner(&mut object, owner);
-                        object.insert("queue_offset".to_owned(), json!(reference.queue_offset));
-                        object.insert("log".to_owned(), json!(reference.log.0));
-                        object.insert("offset".to_owned(), json!(reference.offset));
-                        object.insert("priority".to_owned(), json!(reference.priority));
-                        object.insert("deliveries".to_owned(), json!(reference.deliveries));
-                        writeln!(self.out, "{}", Value::Object(object))?;
+                        object["queue_offset"] = json!(reference.queue_offset);
+                        object["log"] = json!(reference.log.0);
+                        object["offset"] = json!(reference.offset);
+                        object["priority"] = json!(reference.priority);
+                        object["deliveries"] = json!(reference.deliveries);
+                        writeln!(self.out, "{object}")?;
                     }
                 }
             }

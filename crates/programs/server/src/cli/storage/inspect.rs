@@ -83,17 +83,16 @@ fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
 }
 
 fn log_json(log: &LogSummary, owners: &BTreeMap<LogId, LogOwner>) -> Value {
-    let mut object = Map::new();
-    object.insert("log".to_owned(), json!(log.log.0));
+    let mut object = json!({ "log": log.log.0 });
     put_owner(&mut object, owners.get(&log.log));
-    object.insert("mode".to_owned(), json!(mode(log)));
-    object.insert("start_offset".to_owned(), json!(log.bounds.first));
-    object.insert("end_offset".to_owned(), json!(log.bounds.end));
-    object.insert("records".to_owned(), json!(log.bounds.records));
-    object.insert("bytes".to_owned(), json!(log.bounds.bytes));
-    object.insert("pinned_bytes".to_owned(), json!(log.bounds.pinned_bytes));
-    object.insert("extents".to_owned(), json!(log.extents));
-    Value::Object(object)
+    object["mode"] = json!(mode(log));
+    object["start_offset"] = json!(log.bounds.first);
+    object["end_offset"] = json!(log.bounds.end);
+    object["records"] = json!(log.bounds.records);
+    object["bytes"] = json!(log.bounds.bytes);
+    object["pinned_bytes"] = json!(log.bounds.pinned_bytes);
+    object["extents"] = json!(log.extents);
+    object
 }
 
 fn mode(log: &LogSummary) -> String {

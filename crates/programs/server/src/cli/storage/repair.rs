@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::Arc;
 
 use broker::{CATALOG_TABLE, log_owners};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use storage::Engine;
 use storage_journal::inspect::DataDir;
 use storage_journal::vfs::RealFs;
@@ -42,17 +42,15 @@ pub(super) fn run(
     let owner = |damage: &storage::Damage| owners.get(&damage.lost.as_ref()?.log);
     if format.output == OutputFormat::Json {
         let objects = damage.iter().map(|damage| {
-            let mut object = Map::new();
-            object.insert("file".to_owned(), json!(damage.file));
-            object.insert("reason".to_owned(), json!(damage.reason));
+            let mut object = json!({ "file": damage.file, "reason": damage.reason });
             if let Some(lost) = &damage.lost {
-                object.insert("log".to_owned(), json!(lost.log.0));
-                object.insert("first_offset".to_owned(), json!(lost.offsets.start));
-                object.insert("last_offset".to_owned(), json!(lost.offsets.end - 1));
-                object.insert("certain".to_owned(), json!(lost.is_certain));
+                object["log"] = json!(lost.log.0);
+                object["first_offset"] = json!(lost.offsets.start);
+                object["last_offset"] = json!(lost.offsets.end - 1);
+                object["certain"] = json!(lost.is_certain);
             }
             put_owner(&mut object, owner(damage));
-            Value::Object(object)
+            object
         });
         let damage: Vec<_> = objects.collect();
         writeln!(out, "{:#}", json!({ "repaired": repaired.is_some(), "damage": damage }))?;
