@@ -36,7 +36,7 @@ pub(crate) mod prefix {
 }
 
 /// The version of the layout. Lower ones are those of the development builds before version 0.1.0.
-pub(crate) const VERSION: u8 = 4;
+pub(crate) const VERSION: u8 = 5;
 const BATCHES: &str = "batches";
 /// The size of each memtable in bytes. A column family has at most two.
 const MEMTABLE_BYTES: usize = 16 << 20;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use storage_journal::objects::{ObjectError, ObjectInfo};
 
 /// The version of the format. Lower ones are those of the development builds before version 0.1.0.
-pub(super) const VERSION: u32 = 5;
+pub(super) const VERSION: u32 = 6;
 
 /// The identity and the size of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
