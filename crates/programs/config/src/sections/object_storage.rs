@@ -56,6 +56,11 @@ section! {
         /// Store of the backups, in the form of `tier.url`. Only one server or cluster may write
         /// backups to it. An empty value disables backups.
         pub url: String = String::new(),
+        /// Age of the newest backup at which the server creates the next one. `none` disables the
+        /// schedule. All nodes of a cluster need the same value.
+        pub interval: OptionalLimit<ConfigDuration> = OptionalLimit(None),
+        /// Number of scheduled backups that are kept. Other backups stay until you delete them.
+        pub keep: u32 = 7,
     }
 }
 
@@ -131,7 +136,13 @@ impl LoadedConfig {
                 return Err(self.invalid(key, "it requires storage.engine = \"journal\""));
             }
         }
+        if backup.interval.0.is_some() && backup.url.is_empty() {
+            return Err(self.invalid("backup.interval", "it requires backup.url"));
+        }
+        let interval_ms = backup.interval.0.map_or(u64::MAX, |span| span.0);
         let ranges = [
+            ("backup.interval", interval_ms, 1_000..=u64::MAX, "at least 1s"),
+            ("backup.keep", backup.keep.into(), 1..=1_000, "1 to 1000"),
             ("tier.upload_within", tier.upload_within.0, 2_000..=u64::MAX, "at least 2s"),
             (
                 "tier.erase_within",
