@@ -17,6 +17,7 @@ pub(crate) mod backlog;
 mod cache;
 pub(crate) mod clients;
 pub(crate) mod consumers;
+mod credit;
 pub(crate) mod dead_letters;
 pub(crate) mod declare;
 pub(crate) mod deleted;
@@ -60,6 +61,7 @@ use self::room::ReservedRoom;
 use self::ttl_history::TtlHistory;
 use crate::auth::creators::DeadLetterCreators;
 use crate::context::ids::{QueueId, SessionId};
+use crate::context::sink::ReplyTo;
 use crate::context::timers::TimerId;
 use crate::routing::balance::BalanceStrategy;
 use crate::routing::groups::{SHARE_WINDOW, SharedSubscriptionConfig, is_shared_queue};
@@ -280,6 +282,7 @@ pub(crate) struct Queues {
     restored_overflow: Vec<(QueueId, QueueEntry)>,
     former_bindings: former_bindings::FormerBindings,
     loads: QueueLoads,
+    drains: Vec<credit::Drain>,
     /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
     clients: QueueClients,
     /// The messages that each worker has yet to deliver, by worker number.
@@ -569,6 +572,8 @@ pub(crate) enum QueueEvent {
     Loaded(QueueId, LoadedRecords),
     /// This worker repeats its pull requests that have waited for a load of the queue.
     ResumePulls(QueueId),
+    /// This worker completes the drain of its consumer with this number.
+    Drained(ReplyTo, u32),
     /// A load has read the messages of dead letters.
     DeadLettersLoaded(LoadedRecords),
     /// This worker has dead letters to publish.

@@ -12,9 +12,7 @@ mod tags;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use broker_api::{
-    ConnId, DeliveryTag, Notice, Now, Reply, Request, RequestId, SessionRequest, Settle, Settlement,
-};
+use broker_api::{ConnId, DeliveryTag, Notice, Now, Reply, Request, RequestId, SessionRequest};
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
 use model::log_throttle::LogThrottle;
@@ -121,8 +119,8 @@ pub(crate) struct Resumption {
     ready: VecDeque<ConnId>,
     /// The connections in [`Phase::Delayed`], each with the end of its delay.
     delayed: VecDeque<(Instant, ConnId)>,
-    /// The redeliveries that their sessions had acknowledged already.
-    acknowledgements: VecDeque<(ConnId, DeliveryTag)>,
+    /// The requests that acknowledge suppressed redeliveries, and that return their credit.
+    corrections: VecDeque<(ConnId, Request)>,
     bytes: usize,
     queued_bytes: usize,
     stats: FailoverStats,
@@ -145,7 +143,7 @@ impl Resumption {
             leader_seen_at: None,
             ready: VecDeque::new(),
             delayed: VecDeque::new(),
-            acknowledgements: VecDeque::new(),
+            corrections: VecDeque::new(),
             bytes: 0,
             queued_bytes: 0,
             stats: FailoverStats::default(),
@@ -235,7 +233,7 @@ impl Resumption {
         self.generation += 1;
         self.ready.clear();
         self.delayed.clear();
-        self.acknowledgements.clear();
+        self.corrections.clear();
     }
 
     /// Returns whether a connection has lost its brokers and has not been interrupted yet, or `None`
@@ -516,7 +514,7 @@ impl Resumption {
     pub(crate) fn has_steps(&self) -> bool {
         (!self.waiting.is_empty() && self.restoring < RESTORING_MAX)
             || !self.ready.is_empty()
-            || !self.acknowledgements.is_empty()
+            || !self.corrections.is_empty()
     }
 
     /// Does a small amount of work, and returns the step that results from it, if any. The brokers
@@ -526,12 +524,8 @@ impl Resumption {
         now: Now,
         host: &mut dyn Host,
     ) -> Option<(ConnId, ResumeStep)> {
-        if let Some((conn, tag)) = self.acknowledgements.pop_front() {
-            let settle = Request::Session(SessionRequest::Settle(Settle {
-                tags: vec![tag],
-                outcome: Settlement::Ack,
-            }));
-            return Some((conn, ResumeStep::Request((None, settle))));
+        if let Some((conn, request)) = self.corrections.pop_front() {
+            return Some((conn, ResumeStep::Request((None, request))));
         }
         let Some(&conn) = self.ready.front() else {
             let conn = self.urgent.pop_first().or_else(|| Some(self.waiting.first()?.1))?;

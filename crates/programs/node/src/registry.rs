@@ -18,6 +18,8 @@ pub mod secrets;
 pub mod services;
 #[cfg(feature = "standard")]
 pub mod shard_directories;
+#[cfg(feature = "standard")]
+pub mod shared_listener;
 
 /// Returns a tenant's coordinators that belong to no protocol.
 pub fn coordinators() -> Vec<Box<dyn broker_api::Coordinator>> {

@@ -151,6 +151,7 @@ impl OpenConnection {
             exclusive,
             priority: arguments.priority,
             prefetch_ids: window.into_iter().collect(),
+            needs_credit: false,
         };
         let request =
             Request::Queue(QueueRequest::Consume(self.consume_request(cx, channel, request)));

@@ -80,7 +80,12 @@ impl OpenConnection {
             messages_in: 0,
             messages_out: 0,
             last_activity_ms: 0,
-            channels: Some(ChannelDetails { heartbeat_secs, count, channels }),
+            channels: Some(ChannelDetails {
+                heartbeat_secs,
+                count,
+                channels,
+                protocol_version: "0-9-1".to_owned(),
+            }),
         }
     }
 }

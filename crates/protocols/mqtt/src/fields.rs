@@ -192,13 +192,8 @@ fn push_user_property(to: &mut MessageProperties, name: &Bytes, value: Option<&B
 
 fn decode_raw(raw: &RawProperties) -> Option<MessageProperties> {
     let limits = Limits { user_properties_max: u16::MAX, ..Limits::default() };
-    match raw.protocol {
-        SourceProtocol::Mqtt => MessageProperties::decode(raw.block.clone(), &limits).ok(),
-        SourceProtocol::Kafka
-        | SourceProtocol::Nats
-        | SourceProtocol::Amqp
-        | SourceProtocol::RocketMq => None,
-    }
+    let block = (raw.protocol == SourceProtocol::Mqtt).then(|| raw.block.clone())?;
+    MessageProperties::decode(block, &limits).ok()
 }
 
 /// Returns the response topic: the reply address if MQTT can express it, and its reply alias

@@ -163,8 +163,9 @@ fn peer_view(connection: &Connection) -> Value {
 
 pub(crate) fn connection_view(connection: &Connection) -> Option<Value> {
     let details = connection.channels.as_ref()?;
+    let protocol = format!("AMQP {}", details.protocol_version.replace('.', "-"));
     let mut view = json!({
-        "type": "network", "protocol": "AMQP 0-9-1", "state": "running", "ssl": connection.encrypted,
+        "type": "network", "protocol": protocol, "state": "running", "ssl": connection.encrypted,
         "channels": details.count, "timeout": details.heartbeat_secs,
         "connected_at": connection.connected_at_ms, "recv_oct": connection.received_bytes,
         "send_oct": connection.sent_bytes, "send_pend": connection.pending_bytes,

@@ -48,6 +48,8 @@ pub struct Channels {
     pub platform: String,
     /// The version of the client library.
     pub version: String,
+    /// The version of AMQP: `0-9-1` or `1.0`. The channels of 1.0 are its sessions.
+    pub protocol_version: String,
     /// The heartbeat interval in seconds, or 0.
     pub heartbeat_secs: u16,
     /// Number of open channels.

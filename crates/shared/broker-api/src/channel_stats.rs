@@ -10,6 +10,8 @@ pub struct ChannelDetails {
     /// The channels with the lowest numbers. The session limits their number and that of their
     /// consumers.
     pub channels: Vec<ChannelStats>,
+    /// The version of the protocol, such as `0-9-1`.
+    pub protocol_version: String,
 }
 
 /// One channel.

@@ -104,10 +104,10 @@ pub use reply::{
 };
 pub use request::{
     AckLevel, AddPartitions, Alter, Append, AttachSession, BindTarget, Binding, BoxedExtras,
-    Consume, CoordinatorCommand, DeadLetter, Declare, Delete, DetachSession, ExchangeDeclaration,
-    Expiry, HeaderMatch, HeaderMatchMode, OFFSETS_MAX, Operation, Overflow, Position, Publish,
-    PublishExtras, Pull, PurgeSelector, PurgeStream, PutSessionState, QueueDeclaration,
-    QueueOptions, Read, ReadItem, SendRetained, SessionClaim, Settle, Settlement,
+    Consume, CoordinatorCommand, CreditChange, DeadLetter, Declare, Delete, DetachSession,
+    ExchangeDeclaration, Expiry, HeaderMatch, HeaderMatchMode, OFFSETS_MAX, Operation, Overflow,
+    Position, Publish, PublishExtras, Pull, PurgeSelector, PurgeStream, PutSessionState,
+    QueueDeclaration, QueueOptions, Read, ReadItem, SendRetained, SessionClaim, Settle, Settlement,
     StreamDeclaration, StreamRef, Subscribe, SubscriptionGroup, Unroutable, ViewDeclaration, Will,
 };
 pub use request_group::{

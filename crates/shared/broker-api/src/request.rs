@@ -816,6 +816,20 @@ pub struct Consume {
     pub priority: i32,
     /// The prefetch limits of this connection that each delivery counts against.
     pub prefetch_ids: Vec<u32>,
+    /// `true` if each delivery uses one unit of credit, of which the consumer has none at first or
+    /// after a failover. Every queue reports [`crate::Delivery::deliveries`] to such a consumer.
+    pub needs_credit: bool,
+}
+
+/// A change of a consumer's credit, which is the number of messages that it can still get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
+pub enum CreditChange {
+    /// Adds to the credit.
+    Add(u32),
+    /// Removes all credit. The reply follows every delivery that has used some.
+    Revoke,
+    /// Delivers the ready messages that the credit covers, and then acts like `Revoke`.
+    Drain,
 }
 
 /// A request to take one message from a queue.

@@ -181,6 +181,14 @@ pub enum QueueRequest {
     },
     /// Takes one message from a queue without waiting. Reply: `Pulled` or `Error`.
     Pull(Pull),
+    /// Changes the credit of a consumer. It has no effect without [`Consume::needs_credit`].
+    /// Reply: `Done`.
+    Credit {
+        /// The consumer number.
+        number: u32,
+        /// The change.
+        change: crate::CreditChange,
+    },
 }
 
 /// A request for the login of the connection, or for users and roles.

@@ -407,6 +407,11 @@ pub trait Protocol: Send + Sync {
     /// Returns the default port, or 0 if the protocol has no listener by default.
     fn port(&self) -> u16;
 
+    /// Returns the first bytes that select this protocol on the listener of another one.
+    fn headers(&self) -> &'static [&'static [u8]] {
+        &[]
+    }
+
     /// Creates the session for a new connection.
     fn open(&self, now: Now, peer: Peer) -> Box<dyn Session>;
 
@@ -553,6 +558,16 @@ pub trait Protocol: Send + Sync {
         _record: &model::record::Record,
     ) -> Option<crate::ScheduleRecord> {
         None
+    }
+
+    /// Returns the names and values of a record's properties that only this protocol has.
+    fn message_fields(&self, _record: &model::record::Record) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
+
+    /// Returns the name, the help text and the value of each metric that only this protocol counts.
+    fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
+        Vec::new()
     }
 
     /// Returns the interface for administering consumer groups, if the protocol has them.

@@ -22,12 +22,14 @@ pub enum SourceProtocol {
     Amqp = 4,
     /// The system properties of a RocketMQ message.
     RocketMq = 5,
+    /// The sections of an AMQP 1.0 message around its body.
+    Amqp10 = 6,
 }
 
 impl SourceProtocol {
     /// Decodes the stored byte. Returns `None` for an unknown protocol.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Mqtt, Self::Kafka, Self::Nats, Self::Amqp, Self::RocketMq]
+        [Self::Mqtt, Self::Kafka, Self::Nats, Self::Amqp, Self::RocketMq, Self::Amqp10]
             .into_iter()
             .find(|o| *o as u8 == byte)
     }

@@ -773,6 +773,14 @@ impl TopologyHandler<'_> {
             QueueRequest::SetPrefetch { prefetch_id, size } => {
                 self.set_prefetch(cx, reply_to, prefetch_id, size)
             }
+            QueueRequest::Credit { number, change } => self.queues.change_credit(
+                cx,
+                self.timers,
+                self.connections,
+                reply_to,
+                number,
+                change,
+            ),
             QueueRequest::Pull(pull) => self.queue_handler().pull(cx, reply_to, &pull),
         }
     }
@@ -792,6 +800,9 @@ impl QueueHandler<'_> {
                     self.queues.after_requeue(cx, self.timers, self.connections, id);
                     self.queues.trim_cache(id);
                 }
+            }
+            QueueEvent::Drained(reply_to, number) => {
+                self.queues.revoke_credit(cx, self.timers, reply_to, number)
             }
             QueueEvent::ResumePulls(id) => self.resume_pulls(cx, id),
             QueueEvent::DeadLettersLoaded(loaded) => {

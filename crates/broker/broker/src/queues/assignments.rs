@@ -38,6 +38,8 @@ pub(super) struct Assignment {
     pub(super) number: u32,
     /// The prefetch windows that the message occupies, or `None` if it needs no acknowledgement.
     pub(super) windows: Option<Arc<[u32]>>,
+    /// The message has taken one unit of the consumer's credit.
+    pub(super) uses_credit: bool,
 }
 
 impl Assignment {
@@ -161,7 +163,12 @@ impl Queues {
         is_leaving: &dyn Fn(ConnId, u32) -> bool,
     ) -> BTreeSet<ConnId> {
         let mut freed = BTreeSet::new();
-        for Assignment { entry, conn, windows, .. } in self.take_assigned(id, is_leaving) {
+        for Assignment { entry, conn, number, windows, uses_credit, .. } in
+            self.take_assigned(id, is_leaving)
+        {
+            if uses_credit && let Some((_, credit)) = self.credit_of(conn, number) {
+                *credit = credit.saturating_add(1);
+            }
             if let Some((client, windows)) = self.clients.get_mut(conn).zip(windows) {
                 client.vacate(&windows);
                 freed.insert(conn);

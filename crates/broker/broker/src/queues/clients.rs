@@ -12,7 +12,7 @@ use super::entry::QueueEntry;
 use crate::context::ids::QueueId;
 
 /// The memory of a consumer, in the state of its connection and of its queue.
-pub(crate) const CONSUMER_BYTES: usize = 224;
+pub(crate) const CONSUMER_BYTES: usize = 240;
 /// The memory of a prefetch window.
 pub(crate) const WINDOW_BYTES: usize = 32;
 

@@ -33,6 +33,8 @@ pub(super) struct QueueConsumer {
     priority: i32,
     /// The ids of its prefetch windows, which its deliveries share.
     pub(super) windows: Arc<[u32]>,
+    /// The number of messages that it can still get, if it needs credit.
+    pub(super) credit: Option<u32>,
 }
 
 /// The consumers of one queue.
@@ -55,6 +57,10 @@ impl QueueConsumers {
 
     pub(super) fn get(&self, at: usize) -> &QueueConsumer {
         &self.all[at]
+    }
+
+    pub(super) fn credit_mut(&mut self, conn: ConnId, number: u32) -> Option<&mut u32> {
+        self.all.iter_mut().find(|it| (it.conn, it.number) == (conn, number))?.credit.as_mut()
     }
 
     fn add(&mut self, consumer: QueueConsumer, exclusive: bool) {
@@ -84,8 +90,11 @@ impl QueueConsumers {
         })
     }
 
-    /// Moves the round-robin index past a consumer.
+    /// Moves the round-robin index past a consumer that gets a message, and uses its credit.
     pub(super) fn advance(&mut self, at: usize) {
+        if let Some(credit) = self.all.get_mut(at).and_then(|it| it.credit.as_mut()) {
+            *credit = credit.saturating_sub(1);
+        }
         self.round_robin = (at + 1) % self.all.len().max(1);
     }
 
@@ -144,6 +153,7 @@ impl Queues {
             no_ack: consume.no_ack,
             priority: consume.priority,
             windows: consume.prefetch_ids.into(),
+            credit: consume.needs_credit.then_some(0),
         };
         queue.consumers.add(consumer, consume.exclusive);
         self.client_bytes += CONSUMER_BYTES;
@@ -338,20 +348,42 @@ impl Queue {
         }
     }
 
+    /// Returns `true` if a consumer can get a ready message without any action of a client.
+    pub(super) fn has_messages_for(
+        &self,
+        conn: ConnId,
+        number: u32,
+        clients: &QueueClients,
+    ) -> bool {
+        let mut consumers = self.consumers.all.iter();
+        self.backlog.ready() > 0
+            && !self.declaration.options().is_stream
+            && consumers.any(|it| {
+                (it.conn, it.number) == (conn, number) && used_capacity(it, clients).is_some()
+            })
+            && self.consumed_by(conn, number).is_active
+    }
+
     /// Returns whether this is an auto-delete queue that has had a consumer.
     pub(crate) fn should_auto_delete(&self) -> bool {
         self.declaration.auto_delete && self.consumers.had_one
     }
 }
 
-/// Returns the number of a consumer's unacknowledged messages, or `None` if it is paused or its
-/// prefetch limit is reached.
+/// Like [`used_capacity`], but also returns `None` if the connection is paused.
 fn in_flight(
     consumer: &QueueConsumer,
     connections: &ConnectionStates,
     clients: &QueueClients,
 ) -> Option<u32> {
-    if !connections.is_ready(consumer.conn) {
+    connections.is_ready(consumer.conn).then(|| used_capacity(consumer, clients))?
+}
+
+/// Returns the number of a consumer's unacknowledged messages, or `None` if its credit is used up or
+/// its prefetch limit is reached.
+#[inline]
+fn used_capacity(consumer: &QueueConsumer, clients: &QueueClients) -> Option<u32> {
+    if consumer.credit == Some(0) {
         return None;
     }
     let Some(client) = clients.get(consumer.conn) else {

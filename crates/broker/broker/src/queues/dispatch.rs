@@ -242,6 +242,7 @@ impl Queues {
         id: QueueId,
     ) {
         self.dispatch_ready(cx, timers, connections, id, false);
+        self.finish_drains(cx, id);
     }
 
     /// Makes a queue dispatch in a later iteration. A queue has at most one such event at a time.
@@ -287,6 +288,7 @@ impl Queues {
             let consumer = queue.consumers.get(at);
             let (conn, number) = (consumer.conn, consumer.number);
             let windows = (!consumer.no_ack).then(|| consumer.windows.clone());
+            let uses_credit = consumer.credit.is_some();
             let limit =
                 if is_new && queue.has_limits() { ASSIGNED_BYTES_MAX } else { ASSIGNED_BYTES };
             if conn.worker != cx.worker() && self.wait_for_worker(id, conn.worker, limit) {
@@ -307,7 +309,7 @@ impl Queues {
             self.assign(
                 cx,
                 timers,
-                Assignment { queue: id, entry, message, conn, number, windows },
+                Assignment { queue: id, entry, message, conn, number, windows, uses_credit },
             );
             if is_last {
                 return;
@@ -333,12 +335,13 @@ impl Queues {
         assignment: Assignment,
         event: MessageEvent,
     ) -> Delivery {
-        let Assignment { queue: id, mut entry, message, conn, number, windows } = assignment;
+        let Assignment { queue: id, mut entry, message, conn, number, windows, uses_credit } =
+            assignment;
         let (tag, needs_ack, mut deliveries) = (entry.tag(id), windows.is_some(), None);
         if let Some(queue) = self.count(cx, id, event, 1) {
             queue.unacked += u64::from(needs_ack);
-            deliveries =
-                queue.declaration.options().report_delivery_count.then_some(entry.deliveries);
+            let is_reported = uses_credit || queue.declaration.options().report_delivery_count;
+            deliveries = is_reported.then_some(entry.deliveries);
         }
         cx.counters().add_deliveries(&message, 1);
         let redelivered = entry.redelivered;
@@ -467,7 +470,8 @@ impl Queues {
         self.enforce_limits(cx, timers, id);
         let remaining = self.get(id).map_or(0, |queue| queue.len() as u64);
         let windows = (!pull.no_ack).then(Arc::default);
-        let assignment = Assignment { queue: id, entry, message, conn, number: 0, windows };
+        let assignment =
+            Assignment { queue: id, entry, message, conn, number: 0, windows, uses_credit: false };
         let mut delivery =
             self.record_delivery(cx, timers, assignment, MessageEvent::get(!pull.no_ack));
         delivery.matched = Matched::Many(Box::default());

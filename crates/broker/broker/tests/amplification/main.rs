@@ -122,6 +122,7 @@ cases! {
     Request::Queue(QueueRequest::Cancel(_)) => cancel_is_accounted: [cancel];
     Request::Queue(QueueRequest::SetPrefetch { .. })
         => set_prefetch_is_accounted: [prefetch_windows];
+    Request::Queue(QueueRequest::Credit { .. }) => credit_is_accounted: [credit];
     Request::Queue(QueueRequest::Pull(_)) => pull_is_accounted: [unacknowledged];
     Request::Consumer(_) => consumer_is_accounted: [
         stored_consumers, push_consumers, waiting_pulls, pending_records

@@ -690,8 +690,15 @@ pub fn purge_stream(step: &mut Step<'_>) -> Sent {
 
 pub fn consumers(step: &mut Step<'_>) -> Sent {
     let (number, queue, prefetch_ids) = (step.number, wire(TRANSIENT), vec![1, 2]);
-    let consume =
-        Consume { number, queue, no_ack: false, exclusive: false, priority: 0, prefetch_ids };
+    let consume = Consume {
+        number,
+        queue,
+        no_ack: false,
+        exclusive: false,
+        priority: 0,
+        prefetch_ids,
+        needs_credit: false,
+    };
     // The largest case spreads the consumers over connections, which have a limit per queue.
     (conn(step.pick(0, number / 1_000)), Request::Queue(QueueRequest::Consume(consume)))
 }
@@ -700,6 +707,16 @@ pub fn cancel(step: &mut Step<'_>) -> Sent {
     let consume = consumers(step);
     step.prepare(consume);
     send(QueueRequest::Cancel(step.number))
+}
+
+pub fn credit(step: &mut Step<'_>) -> Sent {
+    let (conn, mut request) = consumers(step);
+    if let Request::Queue(QueueRequest::Consume(consume)) = &mut request {
+        consume.needs_credit = true;
+    }
+    step.prepare((conn, request));
+    let change = broker_api::CreditChange::Drain;
+    (conn, QueueRequest::Credit { number: step.number, change }.into())
 }
 
 pub fn prefetch_windows(step: &mut Step<'_>) -> Sent {

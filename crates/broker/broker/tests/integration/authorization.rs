@@ -269,6 +269,7 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
                 exclusive: false,
                 priority: 0,
                 prefetch_ids: Vec::new(),
+                needs_credit: false,
             }))
         }),
         (&["consume queue qu.a"], || {
@@ -484,6 +485,7 @@ fn revocation_cancels_queue_consumer() {
         exclusive: false,
         priority: 0,
         prefetch_ids: Vec::new(),
+        needs_credit: false,
     };
     assert!(matches!(broker.request(ada, QueueRequest::Consume(consume)), Some(Reply::Subscribed)));
     put_user(&broker, "ada", &[]);

@@ -14,7 +14,9 @@ use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
 
 use crate::harness::cold_engine::{COLD_READS, ColdEngine};
 use crate::harness::faulty_engine::FaultyEngine;
-use crate::harness::queues::{consume, create_queue, drain, send, settle, take};
+use crate::harness::queues::{
+    consume, consume_with_credit, create_queue, credit, drain, send, settle, take,
+};
 use crate::harness::{TestBroker, conn, memory};
 use crate::publish::{name, records};
 use crate::retention::declare;
@@ -183,4 +185,17 @@ fn age_limit_applies_in_the_sweep_after_its_lookup() {
     broker.advance(Duration::from_secs(1));
     assert_eq!(earliest(&mut broker), 3);
     engine.resume();
+}
+
+#[test]
+fn credit_drain_waits_for_the_disk() {
+    let (engine, mut broker) = with_stalled_disk(Retention::default());
+    consume_with_credit(&mut broker, 2, 10);
+    let id = broker.start(conn(2), credit(broker_api::CreditChange::Drain));
+    broker.run_until_idle();
+    assert!(!broker.sink.replies.contains_key(&id));
+    engine.resume();
+    broker.run_until_idle();
+    assert!(broker.sink.replies.contains_key(&id));
+    assert_eq!(broker.take(conn(2)), BACKLOG);
 }

@@ -62,7 +62,7 @@ matrix! {
         | Request::Session(SessionRequest::Detach(_) | SessionRequest::PutState(_))
         | Request::Session(SessionRequest::Unsubscribe(_) | SessionRequest::Settle(_))
         | Request::Session(SessionRequest::LimitSubscription { .. } | SessionRequest::Report(_))
-        | Request::Queue(QueueRequest::Cancel(_) | QueueRequest::SetPrefetch { .. })
+        | Request::Queue(QueueRequest::Cancel(_) | QueueRequest::SetPrefetch { .. } | QueueRequest::Credit { .. })
         | Request::Read(ReadRequest::Reread(_) | ReadRequest::ApiCall(ApiCall::Count { .. }))
         | Request::Write(WriteRequest::PublishSystem(_))
         | Request::Service(ServiceRequest::InitProducerId)
@@ -230,6 +230,7 @@ fn consume(queue: &'static str) -> QueueRequest {
         exclusive: false,
         priority: 0,
         prefetch_ids: Vec::new(),
+        needs_credit: false,
     })
 }
 

@@ -2,12 +2,15 @@
 //! on one worker, and even connections on the other.
 
 use broker_api::{
-    Consume, Delete, Notice, Overflow, QueueOptions, QueueRequest, Reply, Request, RequestError,
+    Consume, CreditChange, Delete, Notice, Overflow, QueueOptions, QueueRequest, Reply, Request,
+    RequestError, Settlement,
 };
 use bytes::Bytes;
 use model::record::{Address, DeliveryGuarantee};
 
-use crate::harness::queues::{consume, create_queue, drain, pull, ready};
+use crate::harness::queues::{
+    consume, consume_with_credit, create_queue, credit, drain, pull, ready, settle,
+};
 use crate::harness::{TestBroker, conn, message, payload};
 
 const QUEUE: Bytes = Bytes::from_static(b"q");
@@ -86,6 +89,7 @@ fn messages_assigned_to_a_closed_connection_return_as_undelivered() {
         exclusive: false,
         priority: 0,
         prefetch_ids: Vec::new(),
+        needs_credit: false,
     };
     broker.request(conn(2), QueueRequest::Consume(consume));
     start_burst(&mut broker, &numbers(0..3));
@@ -132,6 +136,7 @@ fn cancel_frees_a_shared_prefetch_window_for_other_queues() {
         exclusive: false,
         priority: 0,
         prefetch_ids: vec![1],
+        needs_credit: false,
     };
     broker.request(conn(2), QueueRequest::Consume(other));
     broker.start_batch(["q", "other"].into_iter().map(|queue| {
@@ -218,4 +223,70 @@ fn burst_resumes_a_session_on_another_worker_once() {
     };
     let difference = events_for(conn(1)).abs_diff(events_for(conn(2)));
     assert!(difference <= 4, "{difference} more events");
+}
+
+#[test]
+fn credit_is_used_by_deliveries_and_not_returned_by_settlements() {
+    let mut broker = broker_with(QueueOptions::default());
+    start_burst(&mut broker, &numbers(0..5));
+    consume_with_credit(&mut broker, 2, 1);
+    let first = broker.take_deliveries(conn(2));
+    assert_eq!(first.len(), 1);
+    settle(&mut broker, 2, &first, Settlement::Requeue);
+    assert_eq!(ready(&mut broker, "q"), Some(5));
+    broker.request(conn(2), credit(CreditChange::Add(2)));
+    let counts = broker.take_deliveries(conn(2)).into_iter().map(|it| it.deliveries);
+    assert_eq!(Vec::from_iter(counts), [Some(1), Some(0)]);
+}
+
+#[test]
+fn credit_ends_after_the_assigned_messages_when_revoked_or_drained() {
+    for (change, count) in [(CreditChange::Revoke, 3), (CreditChange::Drain, 5_000)] {
+        let mut broker = broker_with(QueueOptions::default());
+        consume_with_credit(&mut broker, 2, u32::MAX);
+        start_burst(&mut broker, &numbers(0..count));
+        let id = broker.start(conn(2), credit(change));
+        while !broker.sink.replies.contains_key(&id) {
+            assert!(broker.run_one_event());
+        }
+        assert_eq!(broker.sink.deliveries.len(), count);
+        start_burst(&mut broker, &numbers(0..1));
+        assert_eq!(ready(&mut broker, "q"), Some(1));
+    }
+}
+
+#[test]
+fn credit_returns_when_assigned_messages_are_purged() {
+    let mut broker = broker_with(QueueOptions::default());
+    consume_with_credit(&mut broker, 2, 2);
+    start_burst(&mut broker, &numbers(0..2));
+    broker.request(conn(1), QueueRequest::Purge(QUEUE));
+    start_burst(&mut broker, &numbers(2..5));
+    broker.run_until_idle();
+    assert_eq!(broker.take(conn(2)), numbers(2..4));
+}
+
+#[test]
+fn credit_is_drained_at_once_when_another_consumer_is_the_active_one() {
+    let mut broker = broker_with(QueueOptions { single_active: true, ..QueueOptions::default() });
+    consume_with_credit(&mut broker, 1, 0);
+    consume_with_credit(&mut broker, 2, 5);
+    start_burst(&mut broker, &numbers(0..2));
+    assert!(matches!(broker.request(conn(2), credit(CreditChange::Drain)), Some(Reply::Done)));
+    assert_eq!(ready(&mut broker, "q"), Some(2));
+}
+
+#[test]
+fn credit_drain_of_a_paused_connection_ends_with_its_consumer_or_queue() {
+    for end in [QueueRequest::Cancel(1).into(), delete(false)] {
+        let mut broker = broker_with(QueueOptions::default());
+        consume_with_credit(&mut broker, 2, 5);
+        broker.set_paused(conn(2), true);
+        start_burst(&mut broker, &numbers(0..2));
+        let id = broker.start(conn(2), credit(CreditChange::Drain));
+        broker.run_until_idle();
+        assert!(!broker.sink.replies.contains_key(&id));
+        broker.request(conn(2), end);
+        assert!(broker.sink.replies.contains_key(&id));
+    }
 }

@@ -186,8 +186,15 @@ fn nothing_is_delivered_after_a_clean_shutdown_was_recorded() {
     let mut broker = with_one_delivery(Arc::new(FaultyEngine::new()));
     broker.tenants.flush(broker.now);
     let (queue, prefetch_ids) = (Bytes::from("q"), Vec::new());
-    let consume =
-        Consume { number: 1, queue, no_ack: false, exclusive: false, priority: 0, prefetch_ids };
+    let consume = Consume {
+        number: 1,
+        queue,
+        no_ack: false,
+        exclusive: false,
+        priority: 0,
+        prefetch_ids,
+        needs_credit: false,
+    };
     broker.request(conn(2), QueueRequest::Consume(consume));
     assert!(broker.take(conn(2)).is_empty());
     assert_eq!(redelivered(&mut broker.restarted()), [true, false]);

@@ -216,6 +216,7 @@ fn queues_sharing_a_prefetch_window_are_all_served() {
             exclusive: false,
             priority: 0,
             prefetch_ids: vec![1],
+            needs_credit: false,
         };
         broker.request(conn(2), QueueRequest::Consume(consume));
     }
@@ -478,6 +479,7 @@ fn consume_unacknowledged(broker: &mut TestBroker) {
         exclusive: false,
         priority: 0,
         prefetch_ids: Vec::new(),
+        needs_credit: false,
     };
     broker.request(conn(2), QueueRequest::Consume(consume));
 }

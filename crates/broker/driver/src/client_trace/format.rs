@@ -207,6 +207,9 @@ fn queue_request(request: &QueueRequest) -> String {
         QueueRequest::Purge(name) => format!("purge queue {}", text(name)),
         QueueRequest::Consume(consume) => format!("consume queue {}", text(&consume.queue)),
         QueueRequest::Cancel(number) => format!("cancel consumer {number}"),
+        QueueRequest::Credit { number, change } => {
+            format!("credit of consumer {number}: {change:?}")
+        }
         QueueRequest::SetPrefetch { prefetch_id, size } => {
             format!("set prefetch to {size} ({prefetch_id})")
         }

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use broker::ConnectionSink;
-use broker_api::{ConnId, Delivery, Notice, Reply, RequestId, ShardId, ShardNotice};
+use broker_api::{
+    ConnId, CreditChange, Delivery, Notice, QueueRequest, Reply, RequestId, SessionRequest, Settle,
+    Settlement, ShardId, ShardNotice,
+};
 use security::RateLimit;
 
 use super::Resumption;
@@ -43,11 +46,19 @@ impl ConnectionSink for InterceptingHost<'_> {
             .resumption
             .update(conn, |connection| connection.tags.on_delivery(tag, &mut delivery))
         {
-            Some(DeliveryAction::Deliver) | None => self.host.deliver(conn, delivery),
+            Some(DeliveryAction::Deliver) | None => return self.host.deliver(conn, delivery),
             Some(DeliveryAction::Drop) => {}
             Some(DeliveryAction::Acknowledge) => {
-                self.resumption.acknowledgements.push_back((conn, tag));
+                let settle = Settle { tags: vec![tag], outcome: Settlement::Ack };
+                self.resumption
+                    .corrections
+                    .push_back((conn, SessionRequest::Settle(settle).into()));
             }
+        }
+        // The session does not see this delivery, so it still counts on the credit.
+        if let (Some(_), &[number]) = (delivery.deliveries, delivery.matched.as_slice()) {
+            let refund = QueueRequest::Credit { number, change: CreditChange::Add(1) };
+            self.resumption.corrections.push_back((conn, refund.into()));
         }
     }
 

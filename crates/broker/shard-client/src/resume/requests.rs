@@ -1,9 +1,9 @@
 //! Decides what happens to a request that is in flight when its leader goes away.
 
 use broker_api::{
-    AccessRequest, AckLevel, ApiCall, AttachSession, ConsumerOperation, DetachSession, Publish,
-    QueueRequest, ReadRequest, Request, RequestId, ServiceRequest, SessionRequest, ShardRequest,
-    ShardRouting, StreamRequest, WriteRequest,
+    AccessRequest, AckLevel, ApiCall, AttachSession, ConsumerOperation, CreditChange,
+    DetachSession, Publish, QueueRequest, ReadRequest, Request, RequestId, ServiceRequest,
+    SessionRequest, ShardRequest, ShardRouting, StreamRequest, WriteRequest,
 };
 use bytes::Bytes;
 use model::record::DeliveryGuarantee;
@@ -142,6 +142,7 @@ fn can_repeat_operation(operation: &ConsumerOperation) -> bool {
 #[inline]
 pub(super) fn is_answered_promptly(request: &Request) -> bool {
     match request {
+        Request::Queue(QueueRequest::Credit { change: CreditChange::Drain, .. }) => false,
         Request::Publish(_)
         | Request::Write(_)
         | Request::Stream(_)

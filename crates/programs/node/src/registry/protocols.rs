@@ -418,7 +418,7 @@ pub fn publisher_of(record: &model::record::Record) -> &'static str {
         SourceProtocol::Mqtt => "mqtt",
         SourceProtocol::Kafka => "kafka",
         SourceProtocol::Nats => "nats",
-        SourceProtocol::Amqp => "amqp",
+        SourceProtocol::Amqp | SourceProtocol::Amqp10 => "amqp",
         SourceProtocol::RocketMq => "rocketmq",
     })
 }

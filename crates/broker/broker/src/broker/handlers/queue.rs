@@ -233,6 +233,7 @@ impl QueueHandler<'_> {
         cx.shared.router.invalidate();
         self.queues.delete(cx, self.timers, id);
         self.queues.wake_pulls(cx, id);
+        self.queues.finish_drains(cx, id);
         (count as u64 + incoming, ops)
     }
 

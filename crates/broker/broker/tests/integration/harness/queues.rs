@@ -1,8 +1,8 @@
 //! Functions for queue tests that declare, publish, consume, pull and settle.
 
 use broker_api::{
-    BindTarget, Binding, Consume, Declare, Delivery, ExchangeDeclaration, Published, Pull,
-    QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, SessionRequest, Settle,
+    BindTarget, Binding, Consume, CreditChange, Declare, Delivery, ExchangeDeclaration, Published,
+    Pull, QueueDeclaration, QueueOptions, QueueRequest, Reply, Request, SessionRequest, Settle,
     Settlement,
 };
 use bytes::Bytes;
@@ -63,8 +63,28 @@ pub fn consume(broker: &mut TestBroker, number: u32, queue: &'static str, window
         exclusive: false,
         priority: 0,
         prefetch_ids: vec![1],
+        needs_credit: false,
     };
     broker.request(conn(number), QueueRequest::Consume(consume)).expect("answered")
+}
+
+/// Starts a consumer of the queue `q` that needs credit, and gives it some.
+pub fn consume_with_credit(broker: &mut TestBroker, number: u32, amount: u32) {
+    let consume = Consume {
+        number: 1,
+        queue: Bytes::from_static(b"q"),
+        no_ack: false,
+        exclusive: false,
+        priority: 0,
+        prefetch_ids: Vec::new(),
+        needs_credit: true,
+    };
+    broker.request(conn(number), QueueRequest::Consume(consume));
+    broker.request(conn(number), credit(CreditChange::Add(amount)));
+}
+
+pub fn credit(change: CreditChange) -> QueueRequest {
+    QueueRequest::Credit { number: 1, change }
 }
 
 pub fn pull(

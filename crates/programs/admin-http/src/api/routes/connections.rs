@@ -403,6 +403,7 @@ fn channels(services: &Services, one: &ConnectionSnapshot, tenant: &str) -> Opti
     Some(Channels {
         platform: stats.language.clone(),
         version: stats.version.clone(),
+        protocol_version: details.protocol_version.clone(),
         heartbeat_secs: details.heartbeat_secs,
         count: details.count,
         consumers: stats.subscriptions as u64,

@@ -304,7 +304,9 @@ impl PermissionHandler<'_> {
             QueueRequest::Consume(consume) => self.check_consume(permissions, &consume.queue),
             QueueRequest::Pull(pull) => self.check_consume(permissions, &pull.queue),
             // These affect only the connection's own consumers.
-            QueueRequest::Cancel(_) | QueueRequest::SetPrefetch { .. } => Ok(()),
+            QueueRequest::Cancel(_)
+            | QueueRequest::SetPrefetch { .. }
+            | QueueRequest::Credit { .. } => Ok(()),
         }
     }
 

@@ -110,6 +110,7 @@ impl SessionHandler<'_> {
             exclusive: false,
             priority: 0,
             prefetch_ids: vec![SHARE_WINDOW],
+            needs_credit: false,
         };
         self.queue_handler().consume(cx, ReplyTo::silent(conn), consume);
     }
