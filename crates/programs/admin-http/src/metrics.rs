@@ -191,8 +191,7 @@ impl ServerCollector {
         protocols(out, &protocol_totals(node))?;
         topics(out, node)?;
         leaf_links::encode(out)?;
-        #[cfg(feature = "standard")]
-        for (name, help, value) in node::registry::protocols::rocketmq_shared().counters() {
+        for (name, help, value) in node::registry::protocols::counters() {
             out.counter(name, help, value)?;
         }
         reached_limits(out)?;

@@ -90,6 +90,10 @@ impl Protocol for Amqp {
         Box::new(AmqpSession::new(now, peer))
     }
 
+    fn message_fields(&self, record: &model::record::Record) -> Vec<(&'static str, String)> {
+        own_fields(record)
+    }
+
     fn survives_failover(&self) -> bool {
         true
     }

@@ -1,5 +1,6 @@
 //! The messages of the dead-letter topics, for the admin API.
 
+use admin_api::{Failure, FailureKind};
 use bytes::Bytes;
 use model::record::Record;
 use model::subject::Subject;
@@ -23,6 +24,20 @@ impl DeadLetter {
         let group = topic_of(subject)?.strip_prefix(DEAD_LETTER_PREFIX)?.to_owned();
         let message = StoredMessage::of(&[], 0, 0, record).message;
         Some(Self { group, topic: message.system.original_topic.clone()?, message })
+    }
+
+    /// Describes the failure.
+    pub fn into_failure(self) -> Failure {
+        Failure {
+            kind: FailureKind::RocketmqGroup,
+            attempts: self.attempts(),
+            name: self.group,
+            origin: self.topic,
+            remote: false,
+            partition: None,
+            offset: None,
+            reason: None,
+        }
     }
 
     /// Returns the number of deliveries. Only classic consumers record it in the message.

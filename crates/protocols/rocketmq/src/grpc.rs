@@ -63,6 +63,14 @@ impl Protocol for Grpc {
         8081
     }
 
+    fn message_fields(&self, record: &model::record::Record) -> Vec<(&'static str, String)> {
+        crate::message::own_fields(record)
+    }
+
+    fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
+        self.0.counters().collect()
+    }
+
     fn survives_failover(&self) -> bool {
         true
     }

@@ -50,7 +50,6 @@ pub use connection::Broker;
 pub use dead_letters::DeadLetter;
 pub use error::{Argument, Error, ErrorKind};
 pub use grpc::Grpc;
-pub use message::own_fields;
 pub use positions::METADATA as CONSUMER_METADATA;
 pub use remoting::Remoting;
 pub use shared::{Settings, Shared};

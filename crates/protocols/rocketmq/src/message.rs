@@ -155,7 +155,7 @@ fn system_fields(record: &Record) -> Option<SystemFields> {
 }
 
 /// Returns the names and values of the system properties, if a RocketMQ client has sent the record.
-pub fn own_fields(record: &Record) -> Vec<(&'static str, String)> {
+pub(crate) fn own_fields(record: &Record) -> Vec<(&'static str, String)> {
     let Some(system) = system_fields(record) else { return Vec::new() };
     let unless_zero = |number: i64| (number != 0).then(|| number.to_string());
     let fields = [

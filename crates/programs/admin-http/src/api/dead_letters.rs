@@ -1,5 +1,5 @@
 //! Describes why a message is a dead letter. Queues record that in the properties of a message,
-//! RocketMQ in its own properties, and pipelines and connectors in headers.
+//! consumer groups in their protocol's properties, and pipelines and connectors in headers.
 
 use admin_api::{Death, Failure, FailureKind};
 use broker_api::Message;
@@ -51,9 +51,9 @@ fn death(death: &record::Death) -> Death {
 
 /// A dead letter that is stored under a subject.
 pub(super) enum StoredLetter {
-    /// A RocketMQ group has used up its retries.
+    /// A consumer group has used up its retries.
     #[cfg(feature = "standard")]
-    OfGroup(Box<rocketmq::DeadLetter>),
+    OfGroup(Box<protocols::GroupDeadLetter>),
     /// A pipeline or a connector with this name has rejected the record.
     OfTask(FailureKind, String, Box<Rejected>),
 }
@@ -62,7 +62,7 @@ impl StoredLetter {
     /// Returns `None` unless the message is a dead letter.
     pub(super) fn of(message: &Message) -> Option<Self> {
         #[cfg(feature = "standard")]
-        if let Some(letter) = rocketmq::DeadLetter::of(message.subject()?, &message.record) {
+        if let Some(letter) = protocols::GroupDeadLetter::of(message.subject()?, &message.record) {
             return Some(Self::OfGroup(Box::new(letter)));
         }
         let (task, rejected) = Rejected::of_letter(&message.record)?;
@@ -75,20 +75,11 @@ impl StoredLetter {
     }
 }
 
-/// Returns the failure of a RocketMQ group, a pipeline or a connector that a message reports.
+/// Returns the failure of a consumer group, a pipeline or a connector that a message reports.
 pub(super) fn failure(message: &Message) -> Option<Failure> {
     Some(match StoredLetter::of(message)? {
         #[cfg(feature = "standard")]
-        StoredLetter::OfGroup(letter) => Failure {
-            kind: FailureKind::RocketmqGroup,
-            attempts: letter.attempts(),
-            name: letter.group,
-            origin: letter.topic,
-            remote: false,
-            partition: None,
-            offset: None,
-            reason: None,
-        },
+        StoredLetter::OfGroup(letter) => letter.into_failure(),
         StoredLetter::OfTask(kind, name, rejected) => Failure {
             kind,
             name,

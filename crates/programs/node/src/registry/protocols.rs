@@ -1,7 +1,7 @@
 //! The registry of protocols: one line for each, plus the few functions that are specific to one.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use broker_api::{Protocol, QueueOptions};
 use bytes::Bytes;
@@ -30,6 +30,9 @@ pub(crate) const JWT_CLAIMS_FIELD: &str = "nats";
 #[cfg(feature = "standard")]
 pub(super) const PUBLIC_COORDINATORS: [&str; 4] =
     ["kafka-groups", "kafka-settings", "rocketmq", "schemas"];
+
+/// The protocols, for the questions that need no listener.
+static PROTOCOLS: LazyLock<Vec<Box<dyn Protocol>>> = LazyLock::new(all);
 
 /// Returns the protocols of this build, in the order of the configuration and the metrics.
 pub fn all() -> Vec<Box<dyn Protocol>> {
@@ -105,9 +108,8 @@ pub fn fence_in_copy(
 
 /// Returns the settings and counters that all RocketMQ sessions of the process share.
 #[cfg(feature = "standard")]
-pub fn rocketmq_shared() -> &'static Arc<rocketmq::Shared> {
-    static SHARED: std::sync::LazyLock<Arc<rocketmq::Shared>> =
-        std::sync::LazyLock::new(Arc::default);
+fn rocketmq_shared() -> &'static Arc<rocketmq::Shared> {
+    static SHARED: LazyLock<Arc<rocketmq::Shared>> = LazyLock::new(Arc::default);
     &SHARED
 }
 
@@ -427,10 +429,17 @@ pub fn publisher_of(record: &model::record::Record) -> &'static str {
 pub fn message_fields(record: &model::record::Record) -> Vec<(&'static str, String)> {
     let is_text = record.properties.as_ref().is_some_and(|properties| properties.text);
     let fields = is_text.then(|| ("payload_format", "UTF-8".to_owned())).into_iter();
-    #[cfg(feature = "standard")]
-    let fields = fields.chain(amqp::own_fields(record)).chain(rocketmq::own_fields(record));
-    fields.collect()
+    fields.chain(PROTOCOLS.iter().flat_map(|protocol| protocol.message_fields(record))).collect()
 }
+
+/// Returns the name, the help text and the value of each metric that only one protocol counts.
+pub fn counters() -> impl Iterator<Item = (&'static str, &'static str, u64)> {
+    PROTOCOLS.iter().flat_map(|protocol| protocol.counters())
+}
+
+/// The dead letters of consumer groups, and the topic names that differ from those of their streams.
+#[cfg(feature = "standard")]
+pub use rocketmq::{DeadLetter as GroupDeadLetter, renamed_topic};
 
 /// Returns the columns of the field map with their names.
 pub fn carriers(row: &Row) -> [(&'static str, &Carrier); 5] {

@@ -148,11 +148,11 @@ async fn produce(
     Ok(Json(Produced { items }))
 }
 
-/// Returns the subject and the record that send a message of a RocketMQ group again.
+/// Returns the subject and the record that send a message of a consumer group again.
 #[cfg(feature = "standard")]
 fn copy_for_group(
     cx: &ApiContext,
-    letter: &rocketmq::DeadLetter,
+    letter: &node::registry::protocols::GroupDeadLetter,
     to: Option<&Subject>,
 ) -> ApiResult<(Subject, Record)> {
     let in_stream = |(stream, record): (bytes::Bytes, Record)| {

@@ -325,7 +325,7 @@ fn view(stream: &StreamSummary, with_logs: bool) -> Stream {
     Stream {
         name: text(&stream.name),
         #[cfg(feature = "standard")]
-        rocketmq_topic: rocketmq::renamed_topic(&stream.name),
+        rocketmq_topic: node::registry::protocols::renamed_topic(&stream.name),
         #[cfg(not(feature = "standard"))]
         rocketmq_topic: None,
         view: is_view,

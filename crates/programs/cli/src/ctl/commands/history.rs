@@ -5,7 +5,7 @@ use std::time::Duration;
 use admin_api::History;
 use serde_json::Map;
 
-use super::lag::KINDS;
+use super::lag::kinds;
 use super::prelude::*;
 use crate::ctl::output::table::{Column, bytes, count, time};
 use crate::ctl::units;
@@ -48,7 +48,7 @@ enum Target {
     /// Show the history of a consumer of any protocol.
     Consumer {
         /// The kind of the consumer, from `lag`.
-        #[arg(value_parser = KINDS)]
+        #[arg(value_parser = kinds())]
         kind: String,
         /// The name of the consumer.
         name: String,

@@ -3,22 +3,16 @@
 use super::prelude::*;
 use crate::ctl::output::table::{Column, count, text};
 
-/// The kinds of consumers, as the admin API names them.
-pub(super) const KINDS: [&str; 7] = [
-    "group",
-    "share_group",
-    "rocketmq_group",
-    "consumer",
-    "queue",
-    "shared_subscription",
-    "session",
-];
+/// Returns the kinds of consumers, as the admin API names them.
+pub(super) fn kinds() -> clap::builder::PossibleValuesParser {
+    admin_api::ConsumerKind::ALL.map(admin_api::ConsumerKind::as_str).into()
+}
 
 /// Arguments of `lag`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LagArgs {
     /// Show only consumers of this kind. `group` is a Kafka group, and `consumer` a JetStream consumer.
-    #[arg(long, value_name = "KIND", value_parser = KINDS)]
+    #[arg(long, value_name = "KIND", value_parser = kinds())]
     kind: Option<String>,
     /// Show only the groups and JetStream consumers that have a position in this stream.
     #[arg(long, value_name = "STREAM")]
@@ -38,7 +32,7 @@ pub(crate) struct LagArgs {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct MembersArgs {
     /// The kind of the consumer, from `lag`.
-    #[arg(value_parser = KINDS, required_unless_present = "connection", requires = "name")]
+    #[arg(value_parser = kinds(), required_unless_present = "connection", requires = "name")]
     kind: Option<String>,
     /// The name of the consumer.
     name: Option<String>,
