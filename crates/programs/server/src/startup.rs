@@ -455,7 +455,7 @@ fn log_startup(loaded: &LoadedConfig) {
     }
 }
 
-/// Waits for a shutdown signal, and for the end of lame duck mode if that signal is SIGUSR2. SIGHUP
+/// Waits for a shutdown signal, and for the end of lame duck mode if that signal starts it. SIGHUP
 /// reloads the configuration and certificates meanwhile.
 fn wait_for_shutdown<C: Send>(
     signals: &mut Signals,
@@ -474,7 +474,7 @@ fn wait_for_shutdown<C: Send>(
     };
     let signal = signals.forever().find(is_shutdown);
     status.set_stage(Stage::Draining);
-    if signal == Some(SIGUSR2) {
+    if signal == Some(SIGUSR2) || (signal == Some(SIGTERM) && node.lame_duck_on_sigterm) {
         let is_interrupted = || signals.pending().filter(is_shutdown).any(|next| next != SIGUSR2);
         let disconnect = |fraction| driver.lame_duck(fraction);
         lame_duck::run(node, &driver.counters(), disconnect, is_interrupted);

@@ -131,14 +131,15 @@ def test_monitoring_requires_permissions(start, tmp_path):
     assert "authorized_user" not in plain and with_user["authorized_user"] == "admin"
 
 
-def test_lame_duck_notifies_and_serves_clients_during_grace_period(start):
-    server = start('lame_duck_grace_period = "1h"', 'lame_duck_duration = "2h"')
+@pytest.mark.parametrize(("stop", "setting"), [(signal.SIGUSR2, ""), (signal.SIGTERM, "lame_duck_on_sigterm = true")])
+def test_lame_duck_notifies_and_serves_clients_during_grace_period(start, stop, setting):
+    server = start('lame_duck_grace_period = "1h"', 'lame_duck_duration = "2h"', setting)
     clients = [RawClient(server.address("nats")).send("SUB a 1\r\n").ping() for _ in range(2)]
     for client in clients:
         # The INFO that follows the first PONG is read before this second PONG.
         client.ping()
     device = MqttProbe(server.address("mqtt"), None, None)
-    server.process.send_signal(signal.SIGUSR2)
+    server.process.send_signal(stop)
     for client in clients:
         assert json.loads(client.line().removeprefix(b"INFO"))["ldm"]
     wait_until(lambda: all(is_refused(server.address(name)) for name in ("nats", "mqtt")), "the listeners are closed")

@@ -24,5 +24,7 @@ section! {
         /// Time after SIGUSR2 by which the server has gradually disconnected all clients, and
         /// exits. It includes the grace period.
         pub lame_duck_duration: ConfigDuration = ConfigDuration(120_000),
+        /// Whether the first SIGTERM acts like SIGUSR2, for supervisors that send no other signal.
+        pub lame_duck_on_sigterm: bool = false,
     }
 }
