@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that build and check packages into $ROBUSTMQ_CACHE.
 #
-#   install-packers.sh clang | deb | deny | sbom | static | helm | actionlint | kubernetes ...
+#   install-packers.sh clang | deb | deny | sbom | static | helm | actionlint ...
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -51,16 +51,6 @@ for tool in "$@"; do
             say "building actionlint"
             packages_for go:golang-go
             GOBIN="$CACHE/bin" "$(go_command)" install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12 </dev/null
-        fi
-        ;;
-    kubernetes)
-        if [ ! -x "$CACHE/kubernetes/bin/kube-apiserver" ]; then
-            command -v micromamba >/dev/null 2>&1 || {
-                say "Kubernetes' API server comes from conda-forge: install micromamba, then run this again"
-                exit 1
-            }
-            say "installing Kubernetes' API server"
-            micromamba create -q -y -p "$CACHE/kubernetes" -c conda-forge kubernetes-server=1.34 etcd </dev/null
         fi
         ;;
     *)

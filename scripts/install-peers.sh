@@ -15,6 +15,8 @@
 #   seaweedfs                 peers/seaweedfs, an S3 server, also from conda-forge
 #   databases                 peers/databases, with ClickHouse and InfluxDB from Debian's packages
 #   web                       peers/web, with nginx and the OpenID provider Glewlwyd, also from Debian
+#   kubernetes                peers/kubernetes, with the control plane, the kubelet, kubectl and Helm, from conda-forge
+#   containerd                peers/containerd, with what the kubelet and kube-proxy need, from Debian
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -119,6 +121,8 @@ for name in "$@"; do
     seaweedfs) from_conda seaweedfs seaweedfs=4.18 ;;
     databases) from_debian databases clickhouse-server influxdb ;;
     web) from_debian web nginx glewlwyd dbconfig-no-thanks ;;
+    kubernetes) from_conda kubernetes kubernetes-{server,node,client}=1.34 kubernetes-helm=3 etcd ;;
+    containerd) from_debian containerd containerd runc containernetworking-plugins busybox-static nftables dnsmasq-base ;;
     *)
         say "unknown program $name: see the comment at the top of $0"
         exit 2

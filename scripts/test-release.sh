@@ -10,10 +10,11 @@ cd "$(dirname "$0")/.."
 . scripts/packages.sh
 cache=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
-export PATH=$cache/bin:$PATH:$cache/kubernetes/bin
+export PATH=$cache/bin:$PATH:$cache/peers/kubernetes/bin
 packages_for ip:iproute2 qemu-aarch64-static:qemu-user-static buildah:buildah dockerd:docker.io \
     docker-registry:docker-registry
-scripts/install-packers.sh helm kubernetes
+scripts/install-packers.sh helm
+scripts/install-peers.sh kubernetes
 
 emulated=$(mktemp)
 trap 'rm -f "$emulated"' EXIT
