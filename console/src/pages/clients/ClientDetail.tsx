@@ -31,7 +31,13 @@ export function ClientDetail({ name: id }: { name: string }) {
             <Facts
               variant="tiles"
               facts={[
-                [t.common.protocol, <ProtocolLabel key="protocol" protocol={connection.protocol} />],
+                [
+                  t.common.protocol,
+                  <span key="protocol" className="inline">
+                    <ProtocolLabel protocol={connection.protocol} />
+                    {connection.channels?.protocol_version}
+                  </span>,
+                ],
                 [text.age, format.duration(Math.max(0, Date.now() - connection.connected_at_ms))],
                 [text.received, format.bytes(connection.received_bytes)],
                 [text.sent, format.bytes(connection.sent_bytes)],
