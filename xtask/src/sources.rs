@@ -47,7 +47,7 @@ const REGISTRY: &[(&str, &str)] = &[
     ("crates/programs/admin-http/src/metrics/compat/rabbitmq.rs", "names of metrics of RabbitMQ"),
 ];
 
-const PROTOCOLS: &[&str] = &["mqtt", "kafka", "nats", "amqp"];
+const PROTOCOLS: &[&str] = &["mqtt", "kafka", "nats", "amqp", "amqp10"];
 
 /// Paths in `model` that convert subjects and filters. Naming a text format there does not branch
 /// on a protocol.
