@@ -1,7 +1,7 @@
 """Kills the server repeatedly under load and checks the recorded history.
 
     python runner.py --rounds 200 [--seed N] [--keep DIRECTORY] [--workers N] [--rate F] [--quick F]
-                     [--disconnect-rate F] [--only-mqtt]
+                     [--disconnect-rate F] [--only-mqtt] [--amqp10]
 
 Each round applies load for 0.3 to 2 s (much less in quick rounds), sends SIGKILL at a random moment, and restarts
 the server with the same directory and ports. The same clients continue, and all logs are read again from their
@@ -51,6 +51,7 @@ SUBSCRIBERS = {
 QUEUES = {"q.topic": ["a.#"], "q.direct": [], "q.mqtt": ["m.one.*", "m.two.a"]}
 QUEUE_PRODUCERS = {"q.topic": ["a1"], "q.direct": ["a2"], "q.mqtt": ["m1", "m2", "m3"]}
 CONSUMERS = {"c1": "q.topic", "c2": "q.topic", "c3": "q.direct", "c4": "q.mqtt"}
+AMQP10_PRODUCERS = {"q.ten": ["a3", "m2"]}
 STREAMS = {"JS": "limits", "WORK": "workqueue"}
 JETSTREAM_PUBLISHERS = {
     # name: (stream, its log unless consumers remove the records, whether it deduplicates)
@@ -84,6 +85,7 @@ class Options:
     quick: float = 0.2
     disconnect_rate: float = 0.0
     only_mqtt: bool = False
+    amqp10: bool = False
     segment_bytes: str = "1MiB"
     keep: str = ""
     quiet: bool = False
@@ -130,6 +132,8 @@ class Run:
             self.create_other_loads()
             self.create_jetstream_loads()
             self.partitions += [*GROUP_PARTITIONS, ("a.topic", 0), ("JS", 0)]
+        if self.options.amqp10:
+            self.create_amqp10_loads()
         for each in self.loads:
             each.start()
         ready = [each for each in self.loads if not isinstance(each, (kafka.KafkaProducer, kafka.GroupMember))]
@@ -159,6 +163,17 @@ class Run:
             self.loads.append(amqp.Publisher(name, history, rng, amqp_at, exchange, key, log, 250 * factor))
         for name, queue in CONSUMERS.items():
             self.loads.append(amqp.Consumer(name, history, self.rng_of(name), amqp_at, queue))
+
+    def create_amqp10_loads(self):
+        # `make test` does not install Qpid Proton.
+        from load import amqp10
+
+        address, history = self.server.address("amqp"), self.history
+        ((queue, producers),) = AMQP10_PRODUCERS.items()
+        amqp.declare(address, {queue: ["m.one.b"]})
+        history.add("receiver", r=queue, kind="queue", takes=dict.fromkeys(producers, "least"))
+        self.loads.append(amqp10.Publisher("a3", history, self.rng_of("a3"), address, queue, 250 * self.options.rate))
+        self.loads.append(amqp10.Consumer("c5", history, self.rng_of("c5"), address, queue))
 
     def create_jetstream_loads(self):
         address, history, rate = self.server.address("nats"), self.history, 150 * self.options.rate
@@ -272,6 +287,7 @@ class Run:
         self.wait_for(lambda: pending() == 0, "all replies")
         takes = {name: takes for name, (_, _, _, takes) in SUBSCRIBERS.items()}
         takes |= {} if self.options.only_mqtt else QUEUE_PRODUCERS | JETSTREAM_TAKES
+        takes |= AMQP10_PRODUCERS if self.options.amqp10 else {}
         self.wait_for(lambda: not self.history.missing(takes), "all deliveries")
         self.wait_for(lambda: pending() == 0, "all acknowledgements")
         # Leave time for unexpected duplicates to arrive.
@@ -317,7 +333,8 @@ class Run:
         self.finish()
 
     def producers(self):
-        return [*PUBLISHERS, *(() if self.options.only_mqtt else ("k1", "k2", "a1", "a2", *JETSTREAM_PUBLISHERS))]
+        others = () if self.options.only_mqtt else ("k1", "k2", "a1", "a2", *JETSTREAM_PUBLISHERS)
+        return [*PUBLISHERS, *others, *(["a3"] if self.options.amqp10 else [])]
 
     def close(self):
         for each in self.loads:
@@ -379,6 +396,7 @@ def main():
     parser.add_argument("--rate", type=float, default=1.0, help="multiplier for the message rates")
     parser.add_argument("--quick", type=float, default=0.2, help="share of rounds that end while clients reconnect")
     parser.add_argument("--disconnect-rate", type=float, default=0.0, help="disconnects per second of each MQTT client")
+    parser.add_argument("--amqp10", action="store_true", help="add a sender and a receiver of AMQP 1.0")
     parser.add_argument("--only-mqtt", action="store_true", help="run only the MQTT clients")
     parser.add_argument("--segment-bytes", default="1MiB")
     parser.add_argument("--keep", default="", help="directory for the files of a failed run")

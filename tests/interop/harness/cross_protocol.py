@@ -270,3 +270,62 @@ class AmqpAdapter:
 
 
 PROTOCOLS = {each.name: each for each in (MqttAdapter, KafkaAdapter, NatsAdapter, AmqpAdapter)}
+
+
+def full_message(token):
+    return {
+        "payload": bytes(range(256)) * 3,
+        "key": b"customer-7",
+        "headers": [("colour", "red"), ("size", "grüße")],
+        "contenttype": "application/json; v=1",
+        "replyto": ["answers", token],
+        "correlation": b"corr-42",
+        "expiry": "60",
+        "timestamp": 1_600_000_000_000,
+        "messageid": "id-1",
+        "priority": "5",
+    }
+
+
+def check_full_message(sender, receiver, token):
+    """Checks that each field arrives as the field map says."""
+    target = receiver.name
+    tokens = ["across", token, "temp"]
+    sent = {field: value for field, value in full_message(token).items() if sender.translator.can_send(field)}
+    receive = receiver.listen(tokens)
+    sender.publish(tokens, sent)
+    got = receive()
+    assert got["payload"] == sent["payload"]
+    assert got["subject"] == tokens
+    assert [pair for pair in got["headers"] if pair in sent["headers"]] == sent["headers"], got
+    can_receive = receiver.translator.can_receive
+    for field in ("contenttype", "correlation", "messageid", "priority", "key"):
+        if field in sent and can_receive(field):
+            assert as_text(got.get(field)) == as_text(sent[field]), (field, got)
+    if "expiry" in sent and can_receive("expiry"):
+        assert 50 <= float(got["expiry"]) <= 61, got
+    if "timestamp" in sent and can_receive("timestamp"):
+        assert got["timestamp"] == sent["timestamp"], got
+    elif target == "kafka":
+        assert abs(got["timestamp"] / 1_000 - time.time()) < 60, "the default timestamp is the arrival time"
+    # An AMQP reply-to is a queue name, so there is no subject to show to Kafka.
+    if "replyto" in sent and can_receive("replyto") and (sender.translator.protocol, target) != ("amqp", "kafka"):
+        assert got["replyto"], got
+        if target == "kafka":
+            assert got["replyto"] == sent["replyto"], got
+    if target == "kafka" and "key" not in sent:
+        assert got["key"] == ".".join(tokens).encode(), "the default key is the subject"
+
+
+def as_text(value):
+    return value.decode() if isinstance(value, bytes) else value
+
+
+def check_empty_message(sender, receiver, token):
+    tokens = ["bare", token]
+    receive = receiver.listen(tokens)
+    sender.publish(tokens, {"payload": b""})
+    got = receive()
+    assert got["payload"] == b""
+    for field in ("contenttype", "correlation", "messageid", "replyto", "expiry"):
+        assert field not in got, (field, got)

@@ -6,8 +6,9 @@ import pika
 import pytest
 from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from proton.utils import LinkDetached
 
-from harness import amqp, kafka, mqtt
+from harness import amqp, amqp10, kafka, mqtt
 from harness.nats import RawClient
 from harness.probes import AmqpProbe, KafkaProbe, MqttProbe, NatsProbe
 from harness.server import Server
@@ -51,6 +52,13 @@ def test_message_rate_limit_throttles_publisher(rate_limited, protocol):
     start = time.monotonic()
     for _ in range(MESSAGES):
         assert publish(*arguments) is not False
+    assert time.monotonic() - start >= MIN_SECONDS
+
+
+def test_message_rate_limit_throttles_amqp_1_0_sender(rate_limited):
+    with amqp10.connect(rate_limited.address("amqp")) as connection:
+        link, start = amqp10.sender(connection, "throttled"), time.monotonic()
+        assert {amqp10.send(link, b"x", durable=False) for _ in range(MESSAGES)} == {"accepted"}
     assert time.monotonic() - start >= MIN_SECONDS
 
 
@@ -182,6 +190,11 @@ def test_queue_quota_returns_amqp_error(resource_limited):
     assert rejected.value.reply_code == 406
     connection.channel().queue_declare("first", passive=True)
     connection.close()
+    with (
+        amqp10.connect(resource_limited.address("amqp"), "admin", resource_limited.password) as connection,
+        pytest.raises(LinkDetached, match="limit of queues per user reached"),
+    ):
+        amqp10.sender(connection, "second")
 
 
 def kafka_login(server, password):
@@ -225,6 +238,8 @@ def test_storage_quota_rejects_publishes_in_each_protocol(tmp_path):
     with pytest.raises(pika.exceptions.NackError):
         channel.basic_publish("amq.topic", "full.topic", b"x")
     connection.close()
+    with amqp10.connect(server.address("amqp"), "admin", password) as connection:
+        assert amqp10.send(amqp10.sender(connection, "/topic/full.topic"), b"x") == "rejected"
     with RawClient(server.address("nats"), **{"user": "admin", "pass": password}) as wire:
         wire.send(b"SUB inbox 1\r\n").ping()
         wire.send(b"PUB full.topic inbox 1\r\nx\r\n")

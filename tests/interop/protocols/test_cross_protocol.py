@@ -10,7 +10,7 @@ import pytest
 
 from harness import kafka as raw_kafka
 from harness.amqp import Consumer, connect
-from harness.cross_protocol import PROTOCOLS, FieldTranslator, KafkaAdapter, field_map
+from harness.cross_protocol import PROTOCOLS, KafkaAdapter, check_empty_message, check_full_message, field_map
 from harness.mqtt import Client, properties
 from harness.nats import RawClient, with_nats
 from harness.server import Server
@@ -25,67 +25,14 @@ def fields():
     return field_map()
 
 
-def full_message(token):
-    return {
-        "payload": bytes(range(256)) * 3,
-        "key": b"customer-7",
-        "headers": [("colour", "red"), ("size", "grüße")],
-        "contenttype": "application/json; v=1",
-        "replyto": ["answers", token],
-        "correlation": b"corr-42",
-        "expiry": "60",
-        "timestamp": 1_600_000_000_000,
-        "messageid": "id-1",
-        "priority": "5",
-    }
-
-
 @pytest.mark.parametrize(("source", "target"), DIRECTIONS, ids=[f"{s}-to-{t}" for s, t in DIRECTIONS])
 def test_message_fields_follow_field_map(robustmq, fields, token, source, target):
-    tokens = ["across", token, "temp"]
-    sender, receiver = PROTOCOLS[source](robustmq, fields), PROTOCOLS[target](robustmq, fields)
-    sent = {
-        field: value for field, value in full_message(token).items() if FieldTranslator(fields, source).can_send(field)
-    }
-    receive = receiver.listen(tokens)
-    sender.publish(tokens, sent)
-    got = receive()
-    assert got["payload"] == sent["payload"]
-    assert got["subject"] == tokens
-    assert [pair for pair in got["headers"] if pair in sent["headers"]] == sent["headers"], got
-    can_receive = FieldTranslator(fields, target).can_receive
-    for field in ("contenttype", "correlation", "messageid", "priority", "key"):
-        if field in sent and can_receive(field):
-            assert as_text(got.get(field)) == as_text(sent[field]), (field, got)
-    if "expiry" in sent and can_receive("expiry"):
-        assert 50 <= float(got["expiry"]) <= 61, got
-    if "timestamp" in sent and can_receive("timestamp"):
-        assert got["timestamp"] == sent["timestamp"], got
-    elif target == "kafka":
-        assert abs(got["timestamp"] / 1_000 - time.time()) < 60, "the default timestamp is the arrival time"
-    # An AMQP reply-to is a queue name, so there is no subject to show to Kafka.
-    if "replyto" in sent and can_receive("replyto") and (source, target) != ("amqp", "kafka"):
-        assert got["replyto"], got
-        if target == "kafka":
-            assert got["replyto"] == sent["replyto"], got
-    if target == "kafka" and "key" not in sent:
-        assert got["key"] == ".".join(tokens).encode(), "the default key is the subject"
-
-
-def as_text(value):
-    return value.decode() if isinstance(value, bytes) else value
+    check_full_message(PROTOCOLS[source](robustmq, fields), PROTOCOLS[target](robustmq, fields), token)
 
 
 @pytest.mark.parametrize(("source", "target"), DIRECTIONS, ids=[f"{s}-to-{t}" for s, t in DIRECTIONS])
 def test_empty_message_gains_no_fields(robustmq, fields, token, source, target):
-    tokens = ["bare", token]
-    sender, receiver = PROTOCOLS[source](robustmq, fields), PROTOCOLS[target](robustmq, fields)
-    receive = receiver.listen(tokens)
-    sender.publish(tokens, {"payload": b""})
-    got = receive()
-    assert got["payload"] == b""
-    for field in ("contenttype", "correlation", "messageid", "replyto", "expiry"):
-        assert field not in got, (field, got)
+    check_empty_message(PROTOCOLS[source](robustmq, fields), PROTOCOLS[target](robustmq, fields), token)
 
 
 def test_unrepresentable_headers_are_dropped_individually(robustmq, fields, token):

@@ -1,4 +1,4 @@
-"""No request takes much memory: (HTTP route, JetStream, mq9 or RocketMQ request) x (no grant, smallest grant) x (shape).
+"""No request takes much memory: (HTTP route, JetStream, mq9, RocketMQ or AMQP 1.0) x (no grant, smallest grant) x (shape).
 
 Each field of a valid request is replaced in turn with values that are expensive to parse, store or report. The lists of
 requests are compared with the server's dispatchers, so a new request fails a test until it is listed here.
@@ -19,6 +19,7 @@ import grpc
 import pytest
 import snappy
 
+from harness import amqp10_frames as frames
 from harness.http_routes import OPENAPI, ROUTES, parse_grants, populated_target
 from harness.paths import ROOT
 from harness.rocketmq import RemotingClient
@@ -328,6 +329,55 @@ def test_rocketmq_request_takes_bounded_memory(target, has_grant):
             client.request(code, compressed, **fields, f=1, sysFlag=1)
             for body in (batch, *expensive_bodies(valid, (30_000, 1_000_000))):
                 client.request(code, body, **fields, f=0, sysFlag=0)
+
+
+def compound(code, count, items):
+    """Encodes a list, a map or an array of AMQP 1.0."""
+    return struct.pack(">BII", code, len(items) + 4, count) + items
+
+
+def expensive_amqp_values(size):
+    """Returns values of about `size` bytes with deep nesting, many items, or items that take no bytes."""
+    nulls, entries = compound(0xF0, size // 2, b"\x40"), size // 10
+    return [
+        b"\0\x44" * (size // 2) + b"\x40",
+        compound(0xF0, 2**32 - 1, b"\x40"),
+        compound(0xD0, size, b"\x45" * size),
+        compound(0xD0, entries, nulls * entries),
+        # An array states the descriptor of all its items once.
+        compound(0xF0, size // 2, b"\0" + frames.encode(frames.symbol("a" * (size // 2))) + b"\x50" + bytes(size // 2)),
+        compound(0xD1, 2 * entries, b"".join(b"\xa3\7x-%05x\x41" % number for number in range(entries))),
+    ]
+
+
+@pytest.mark.performance
+@USERS
+def test_amqp_1_0_frame_takes_bounded_memory(target, has_grant):
+    target.grant(parse_grants("publish queue") * has_grant)
+
+    @contextlib.contextmanager
+    def session(name, limit=BUDGET // 2):
+        with measured(target, name, limit), frames.RawClient(target.server.address("amqp")) as client:
+            client.begin("eve", target.tokens["eve"])
+            with contextlib.suppress(ConnectionError):
+                yield client
+                client.put(frames.CLOSE)
+                client.until(frames.CLOSE)
+
+    for size in (30_000, 120_000, 4_000_000):
+        for shape, value in enumerate(expensive_amqp_values(size)):
+            entry = compound(0xD1, 2, b"\xa3\3x-a" + value)
+            with session(f"attach, shape {shape}") as client:
+                fields = b"\xa1\1a\x43\x41" + b"\x40" * 10 + entry
+                client.send(frames.frame(b"\0\x53\x12" + compound(0xD0, 14, fields)))
+            for section in (b"\x72" + entry, b"\x72" + value, b"\x74" + entry, b"\x74" + value):
+                with session(f"section {section[0]:#x}, shape {shape}") as client:
+                    assert client.attach(0, "/queues/target") or not has_grant
+                    client.transfer(0, 0, b"\0\x53" + section + b"\0\x53\x77\x40")
+    # A connection can have 64 MiB of incomplete messages.
+    with session("incomplete messages", BUDGET) as client:
+        for handle in [handle for handle in range(200) if client.attach(handle, None)]:
+            client.transfer(handle, handle, bytes(900_000), is_complete=False)
 
 
 @pytest.mark.performance

@@ -15,8 +15,9 @@ import struct
 
 import pika
 import pytest
+from proton.utils import LinkDetached
 
-from harness import amqp, kafka, mqtt, nats
+from harness import amqp, amqp10, kafka, mqtt, nats
 from harness.api import Api
 from harness.config import WORKERS
 from harness.mqtt_packets import PacketBuilder, packet, text
@@ -173,6 +174,15 @@ class Run(contextlib.ExitStack):
         except pika.exceptions.ChannelClosedByBroker as closed:
             assert closed.reply_code == 403, closed
             return None
+
+    @contextlib.contextmanager
+    def amqp10(self):
+        """Yields an AMQP 1.0 connection. The block ends early if the server refuses or ends a link."""
+        with amqp10.connect(self.server.address("amqp"), "eve", self.server.tokens["eve"]) as connection:
+            try:
+                yield connection
+            except LinkDetached as detached:
+                assert detached.condition in ("amqp:unauthorized-access", "amqp:resource-deleted"), detached
 
     def create_view(self):
         self.admin.publish(self.subject, b"first")
@@ -367,6 +377,29 @@ def dead_letter_queue(run):
     return amqp_gets(run, f"{run.prefix}-dead")
 
 
+def amqp10_receives(run, address):
+    link = None
+    with run.amqp10() as connection:
+        link = amqp10.receiver(connection, address)
+        run.established()
+        run.admin.publish(run.subject)
+        run.admin.received()
+        link.drain(1)
+        connection.wait(lambda: link.credit == 0)
+    return bool(link and link.fetcher.has_message)
+
+
+@path("amqp 1.0", "consume", (*DATA, "queue"))
+def queue_source(run):
+    run.channel.queue_bind(run.queue, "amq.topic", run.dotted)
+    return amqp10_receives(run, f"/queues/{run.queue}")
+
+
+@path("amqp 1.0", "consume")
+def topic_source(run):
+    return amqp10_receives(run, f"/topic/{run.prefix}.*")
+
+
 def api_shows(run, resource):
     run.established()
     return PAYLOAD.decode() in str(run.api.request("GET", resource)[1])
@@ -531,6 +564,24 @@ def routing_key_for_mqtt_workers(run):
     run.established()
     run.amqp(lambda channel: channel.basic_publish(run.exchange, run.dotted, PAYLOAD))
     return run.admin.received()
+
+
+def amqp10_sends(run, target, **fields):
+    with run.amqp10() as connection:
+        link = amqp10.sender(connection, target)
+        run.established()
+        amqp10.send(link, PAYLOAD, **fields)
+
+
+@write_path("amqp 1.0")
+def exchange_target(run):
+    amqp10_sends(run, f"/exchanges/amq.topic/{run.dotted}")
+
+
+@path("amqp 1.0", "publish", ("queue",))
+def anonymous_target(run):
+    amqp10_sends(run, None, address=f"/queues/{run.queue}")
+    return run.is_queued(run.queue)
 
 
 @write_path("http")

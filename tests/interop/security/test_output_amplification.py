@@ -9,7 +9,7 @@ from socket import create_connection
 import pika
 import pytest
 
-from harness import amqp
+from harness import amqp, amqp10_frames
 from harness.api import Api
 from harness.nats import RawClient
 from harness.waiting import TIMEOUT
@@ -130,4 +130,22 @@ def test_amqp_message_for_many_consumers(server, kind):
         # When the client has read its pending output, all consumers continue at once.
         for _ in range(2000):
             client.receive(30_000)
+        assert_bounded(server, client.socket)
+
+
+@pytest.mark.parametrize("window", [1, amqp10_frames.WINDOW], ids=["closed window", "unread socket"])
+@pytest.mark.parametrize("kind", ["classic", "stream"])
+def test_amqp_1_0_backlog_for_unlimited_credit(server, kind, window):
+    with amqp.connect(server.address("amqp")) as connection, amqp10_frames.RawClient(server.address("amqp")) as client:
+        client.begin(window=window)
+        channel = connection.channel()
+        channel.confirm_delivery()
+        for number in range(200):
+            queue = f"q{number if kind == 'classic' else 0}"
+            channel.queue_declare(queue, durable=True, arguments={"x-queue-type": kind})
+            channel.queue_bind(queue, "amq.fanout")
+            assert client.attach(number, f"/queues/{queue}", credit=2**31 - 1)
+        properties = pika.BasicProperties(delivery_mode=2, headers={"a": "a" * 90_000})
+        for _ in range(300):
+            channel.basic_publish("amq.fanout", "", BODY * 30, properties)
         assert_bounded(server, client.socket)

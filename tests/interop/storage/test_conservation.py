@@ -1,6 +1,6 @@
 """Every acknowledged message is delivered, is still stored, or was removed by a limit that a counter shows.
 
-All five protocols publish to one subject, with random sizes and delays, while users are deleted and the server restarts.
+All protocols publish to one subject, with random sizes and delays, while users are deleted and the server restarts.
 A stream, three queues and an offline MQTT session have random limits. CONSERVATION_SEEDS sets the number of runs.
 """
 
@@ -15,8 +15,9 @@ import nats.js.errors
 import pika
 import pika.exceptions
 import pytest
+from proton import symbol
 
-from harness import amqp, kafka, mqtt
+from harness import amqp, amqp10, kafka, mqtt
 from harness.api import Api
 from harness.management import Management
 from harness.nats import with_nats
@@ -113,6 +114,12 @@ class Workload:
             channel.basic_publish("later" if is_delayed else "amq.topic", SUBJECT, body, properties)
             return True
 
+    def through_amqp10(self, body, is_delayed=False):
+        due = {symbol("x-opt-delivery-time"): int((time.time() + DELAY_SECONDS) * 1000)}
+        with amqp10.connect(self.server.address("amqp"), "admin", PASSWORD) as connection:
+            link = amqp10.sender(connection, f"/exchanges/amq.topic/{SUBJECT}")
+            return amqp10.send(link, body, annotations=due if is_delayed else None) == "accepted"
+
     def through_transaction(self, *bodies):
         with self.channel() as channel, contextlib.suppress(pika.exceptions.ChannelClosedByBroker):
             channel.tx_select()
@@ -141,15 +148,17 @@ class Workload:
         assert is_acknowledged or self.limits["discard"] == "new" or self.limits["max_bytes"] > 0
         self.acknowledged.update(numbers if is_acknowledged else ())
 
+    def pick_method(self, further):
+        return self.pick(self.through_mqtt, self.through_amqp, self.through_amqp10, self.through_rocketmq, further)
+
     def publish_one(self):
-        self.publish(self.pick(self.through_mqtt, self.through_jetstream, self.through_amqp, self.through_rocketmq))
+        self.publish(self.pick_method(self.through_jetstream))
 
     def publish_several(self):
         self.publish(self.pick(self.through_kafka, self.through_transaction), self.pick(1, 2, 5))
 
     def publish_delayed(self):
-        method = self.pick(self.through_mqtt, self.through_amqp, self.through_rocketmq, self.through_deleted_user)
-        self.publish(method, is_delayed=True)
+        self.publish(self.pick_method(self.through_deleted_user), is_delayed=True)
 
     def length(self, queue):
         with self.channel() as channel:

@@ -430,3 +430,40 @@ fn delivery_whose_acknowledgement_a_failed_leader_has_lost_is_marked() {
     let flags = Vec::from_iter(cluster.broker.worker.deliveries().iter().map(|it| it.redelivered));
     assert_eq!((cluster.delivered_sizes(), flags), (vec![3, 5], vec![true, false]));
 }
+
+#[test]
+fn redelivery_that_the_session_does_not_get_uses_no_credit() {
+    use broker_api::{Consume, CreditChange, Declare, QueueDeclaration, QueueRequest};
+    let mut cluster = Cluster::new();
+    let conn = cluster.resumable();
+    let queue = QueueDeclaration { name: "q".into(), durable: true, ..Default::default() };
+    let consume = Consume {
+        number: 1,
+        queue: "q".into(),
+        no_ack: false,
+        exclusive: false,
+        priority: 0,
+        prefetch_ids: Vec::new(),
+        needs_credit: true,
+    };
+    let grant = || QueueRequest::Credit { number: 1, change: CreditChange::Add(1) };
+    let setup =
+        [QueueRequest::Declare(Declare::Queue(queue)), QueueRequest::Consume(consume), grant()];
+    let publishes = (3..6).map(|size| {
+        let mut publish = message("a", size);
+        publish.to = Address::Queue("q".into());
+        publish.record.guarantee = DeliveryGuarantee::AtLeastOnce;
+        Request::Publish(publish)
+    });
+    for request in setup.into_iter().map(Request::Queue).chain(publishes) {
+        cluster.broker.request(cluster.now, conn, Some(1), request);
+        cluster.run();
+    }
+    cluster.lose_leader();
+    cluster.elect();
+    cluster.advance(1_000);
+    assert_eq!(cluster.delivered_sizes(), [3]);
+    cluster.broker.request(cluster.now, conn, None, grant().into());
+    cluster.run();
+    assert_eq!(cluster.delivered_sizes(), [3, 4]);
+}
