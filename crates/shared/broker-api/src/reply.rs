@@ -64,6 +64,8 @@ pub enum Reply {
     Exchange(ExchangeStatus),
     /// Reply to `QueueRequest::Purge`: the number of messages removed.
     Purged(u64),
+    /// Reply to `ListBindings`: their identities.
+    Bindings(Vec<Bytes>),
     /// Reply to `PurgeStream`.
     StreamPurged(StreamPurged),
     /// Reply to `Pull`. `None` means that the queue is empty.

@@ -160,6 +160,9 @@ pub enum QueueRequest {
     Bind(Binding),
     /// Removes a binding. Reply: `Done`, also if the binding does not exist.
     Unbind(Binding),
+    /// Lists the bindings with the same source and destination whose identity starts with that of
+    /// this one. Reply: `Bindings` or `Error`.
+    ListBindings(Binding),
     /// Describes a queue. Reply: `Queue` or `Error`.
     Describe(Bytes),
     /// Describes an exchange. Reply: `Exchange` or `Error`.

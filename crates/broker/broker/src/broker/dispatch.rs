@@ -730,6 +730,7 @@ impl TopologyHandler<'_> {
             QueueRequest::Delete(delete) => self.delete(cx, reply_to, delete),
             QueueRequest::Bind(binding) => self.queue_handler().bind(cx, reply_to, binding),
             QueueRequest::Unbind(binding) => self.unbind_request(cx, reply_to, binding),
+            QueueRequest::ListBindings(first) => cx.reply(reply_to, self.list_bindings(&first)),
             QueueRequest::Describe(name) => {
                 let reply = self.queue_handler().describe_queue(cx, conn, &name);
                 cx.reply(reply_to, reply);

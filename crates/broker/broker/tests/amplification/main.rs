@@ -104,6 +104,7 @@ cases! {
     | Request::Queue(QueueRequest::Delete(_)) => delete_is_accounted: [delete];
     Request::Queue(QueueRequest::Bind(_))
         => bind_is_accounted: [bindings, pattern_bindings, header_bindings];
+    Request::Queue(QueueRequest::ListBindings(_)) => list_bindings_is_accounted: [list_bindings];
     Request::Queue(QueueRequest::Unbind(_)) => unbind_is_accounted: [unbind];
     Request::Stream(StreamRequest::Describe { .. } | StreamRequest::ListMoves) => describe_streams_is_accounted: [
         created_streams, capture_leases, views

@@ -540,6 +540,10 @@ pub fn header_bindings(step: &mut Step<'_>) -> Sent {
     send(QueueRequest::Bind(Binding { headers, identity, ..step.binding(filter("headers")) }))
 }
 
+pub fn list_bindings(step: &mut Step<'_>) -> Sent {
+    send(QueueRequest::ListBindings(step.binding(filter(step.text(SHORT_STRING)))))
+}
+
 pub fn unbind(step: &mut Step<'_>) -> Sent {
     let binding = step.binding(filter(step.text(SHORT_STRING) + "/+"));
     step.prepare(send(QueueRequest::Bind(binding.clone())));

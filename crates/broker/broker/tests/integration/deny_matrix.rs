@@ -110,6 +110,8 @@ matrix! {
     Request::Queue(QueueRequest::Delete(_)) => delete queue, delete_queue;
     Request::Queue(QueueRequest::Bind(_)) => publish queue,
         |it| QueueRequest::Bind(binding(Exchange::SHARED, it, filter("other")));
+    Request::Queue(QueueRequest::ListBindings(_)) => publish queue,
+        |it| QueueRequest::ListBindings(binding(Exchange::SHARED, it, filter("other")));
     Request::Queue(QueueRequest::Unbind(_)) => publish queue,
         |it| QueueRequest::Unbind(binding(Exchange::SHARED, it, filter("other")));
     Request::Queue(QueueRequest::Describe(_)) => describe queue, |it| QueueRequest::Describe(bytes(it));

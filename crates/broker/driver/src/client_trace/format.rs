@@ -201,6 +201,7 @@ fn queue_request(request: &QueueRequest) -> String {
         QueueRequest::Delete(Delete::Queue { name, .. }) => format!("delete queue {}", text(name)),
         QueueRequest::Delete(Delete::ExclusiveQueues) => "delete own exclusive queues".to_owned(),
         QueueRequest::Bind(bound) => format!("bind {}", binding(bound)),
+        QueueRequest::ListBindings(bound) => format!("list bindings {}", binding(bound)),
         QueueRequest::Unbind(bound) => format!("unbind {}", binding(bound)),
         QueueRequest::Describe(name) => format!("describe queue {}", text(name)),
         QueueRequest::DescribeExchange(name) => format!("describe exchange {}", text(name)),

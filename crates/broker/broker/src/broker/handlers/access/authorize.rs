@@ -294,6 +294,7 @@ impl PermissionHandler<'_> {
             QueueRequest::Bind(binding) => check_bind(permissions, binding)
                 .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
             QueueRequest::Unbind(binding) => self.check_unbind(permissions, binding),
+            QueueRequest::ListBindings(binding) => check_bind(permissions, binding),
             // Only those who know an inbox can ask whether it has a subscriber.
             QueueRequest::Describe(name) if inbox_named(name).is_some() => Ok(()),
             QueueRequest::Describe(name) => check_describe(permissions, ResourceKind::Queue, name),

@@ -60,6 +60,24 @@ impl TopologyHandler<'_> {
         self.unbind_after_relays(cx, reply_to, &streams, Unbinding::Binding(Box::new(binding)));
     }
 
+    /// Handles `QueueRequest::ListBindings`, with which a client finds the binding to remove.
+    pub(crate) fn list_bindings(&self, first: &Binding) -> Reply {
+        const LISTED_BYTES_MAX: usize = 256 << 10;
+        let later = self.catalog.bindings_after(Some(first), None).take_while(|binding| {
+            (&binding.source, &binding.target) == (&first.source, &first.target)
+                && binding.identity.starts_with(&first.identity)
+        });
+        let (mut identities, mut bytes) = (Vec::new(), 0);
+        for binding in self.catalog.binding(first).into_iter().chain(later) {
+            bytes += catalog::memory::binding_memory(binding);
+            if bytes > LISTED_BYTES_MAX {
+                return Reply::Error(RequestError::Limit("bytes per list of bindings"));
+            }
+            identities.push(binding.identity.clone());
+        }
+        Reply::Bindings(identities)
+    }
+
     /// Deletes an exchange with its bindings for a client.
     pub(super) fn delete_exchange(
         &mut self,
