@@ -17,7 +17,7 @@ use crate::exchange;
 pub(crate) use crate::exchange_arguments::{exchange, exchange_difference};
 
 /// The maximum TTL: ten years, as in RabbitMQ.
-pub(crate) const MILLISECONDS_MAX: i64 = 315_360_000_000;
+pub const MILLISECONDS_MAX: i64 = 315_360_000_000;
 /// The delivery limit of a quorum queue without `x-delivery-limit`, as in RabbitMQ 4.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
 /// Maximum encoded size of the arguments of a queue, an exchange or a binding.

@@ -16,7 +16,7 @@ use crate::exchange::{self, ExchangeInfo, ExchangeType};
 /// # Errors
 ///
 /// Returns 406 for an invalid binding key or `x-match` value.
-pub(crate) fn binding(
+pub fn binding(
     exchange: &ExchangeInfo,
     target: BindTarget,
     key: &[u8],

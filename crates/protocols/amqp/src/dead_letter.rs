@@ -13,7 +13,6 @@ use amqp_codec::table::ArrayWriter;
 use amqp_codec::{Properties, PropertyView, Table, TableRef, TableWriter, Value};
 use broker_api::Message;
 use bytes::Bytes;
-use model::fields::SourceProtocol;
 use model::record::{DeadLetterReason, Death};
 
 use crate::bind;
@@ -24,7 +23,8 @@ use crate::field_map;
 const DEATH: &[u8] = b"x-death";
 const DELIVERY_COUNT: &[u8] = b"x-delivery-count";
 
-fn reason(cause: DeadLetterReason) -> &'static [u8] {
+/// Returns RabbitMQ's name of a reason.
+pub fn reason(cause: DeadLetterReason) -> &'static [u8] {
     match cause {
         DeadLetterReason::Rejected => b"rejected",
         DeadLetterReason::Expired => b"expired",
@@ -33,7 +33,8 @@ fn reason(cause: DeadLetterReason) -> &'static [u8] {
     }
 }
 
-fn deaths(message: &Message) -> &[Death] {
+/// Returns the dead-letter history, newest first.
+pub fn deaths(message: &Message) -> &[Death] {
     message.record.properties.as_ref().map_or(&[], |properties| &properties.deaths)
 }
 
@@ -65,8 +66,7 @@ pub(crate) fn with_server_headers(
         put_history(&mut headers, deaths, view.headers);
         // Dead-lettering removes the original expiration. Properties built for messages from other
         // protocols already have the current value.
-        let native = message.record.properties.as_ref().and_then(|p| p.raw.as_ref());
-        if native.is_some_and(|native| native.protocol == SourceProtocol::Amqp) {
+        if field_map::raw_properties(&message.record).is_some() {
             view.expiration = None;
         }
     }
@@ -74,7 +74,8 @@ pub(crate) fn with_server_headers(
     PropertyView { headers: Some(headers.view()), ..view }.encode()
 }
 
-fn is_history(name: &[u8]) -> bool {
+/// Returns `true` for the headers that the history replaces.
+pub fn is_history(name: &[u8]) -> bool {
     name == DEATH || name.starts_with(b"x-first-death-") || name.starts_with(b"x-last-death-")
 }
 
@@ -125,10 +126,7 @@ fn entry(death: &Death, headers: Option<TableRef<'_>>) -> Table {
 /// Returns the headers to match against header bindings, as a consumer would see them. Returns
 /// `None` for messages from other protocols.
 pub(crate) fn routing_headers(message: &Message) -> Option<Vec<(Bytes, Bytes)>> {
-    let native = message.record.properties.as_ref()?.raw.as_ref()?;
-    if native.protocol != SourceProtocol::Amqp {
-        return None;
-    }
+    field_map::raw_properties(&message.record)?;
     let block = with_server_headers(field_map::properties(message, 0), message, None);
     Some(block.view().headers.map(bind::routing_headers).unwrap_or_default())
 }

@@ -12,10 +12,11 @@ pub(crate) const VHOST: &str = "/";
 
 /// A channel or connection exception.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct AmqpError {
-    pub(crate) code: ReplyCode,
+pub struct AmqpError {
+    /// The reply code.
+    pub code: ReplyCode,
     /// The reply text, without the name of the code.
-    pub(crate) text: String,
+    pub text: String,
     /// The class ID and method ID of the failed method, or `(0, 0)`.
     pub(crate) method: (u16, u16),
     /// Whether this is a permission error whose text so far names only the resource.
@@ -44,17 +45,23 @@ const PERMISSIONS: [(&str, &[(u16, u16)]); 2] = [
 ];
 
 impl AmqpError {
-    pub(crate) fn new(code: ReplyCode, text: impl Into<String>) -> Self {
+    /// Creates an error that names no method.
+    pub fn new(code: ReplyCode, text: impl Into<String>) -> Self {
         Self { code, text: text.into(), method: (0, 0), denied: false }
     }
 
+    /// Returns `true` for a missing permission, until [`Self::with_user`] has completed the text.
+    pub fn is_denied(&self) -> bool {
+        self.denied
+    }
+
     /// Sets the failed method, unless it is already set.
-    pub(crate) fn with_method(self, method: (u16, u16)) -> Self {
+    pub fn with_method(self, method: (u16, u16)) -> Self {
         if self.method == (0, 0) { Self { method, ..self } } else { self }
     }
 
     /// Names the connection's virtual host in the text, if it is not the default one.
-    pub(crate) fn in_vhost(self, vhost: Option<&[u8]>) -> Self {
+    pub fn in_vhost(self, vhost: Option<&[u8]>) -> Self {
         let Some(vhost) = vhost.map(String::from_utf8_lossy) else { return self };
         let [default, actual] = [VHOST, &*vhost].map(|name| format!("' in vhost '{name}'"));
         Self { text: self.text.replacen(&default, &actual, 1), ..self }
@@ -62,7 +69,7 @@ impl AmqpError {
 
     /// Completes the text of a permission error with the permission and the user. Other errors are
     /// unchanged.
-    pub(crate) fn with_user(self, user: &[u8]) -> Self {
+    pub fn with_user(self, user: &[u8]) -> Self {
         if !self.denied {
             return self;
         }
@@ -103,8 +110,10 @@ impl From<DecodeError> for AmqpError {
 
 /// The queue or exchange to which an error refers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Resource<'a> {
+pub enum Resource<'a> {
+    /// The name of a queue.
     Queue(&'a [u8]),
+    /// The name of an exchange.
     Exchange(&'a [u8]),
 }
 
@@ -123,11 +132,12 @@ impl Resource<'_> {
     }
 
     /// `queue 'q' in vhost '/'`
-    pub(crate) fn description(&self) -> String {
+    pub fn description(&self) -> String {
         format!("{} '{}' in vhost '{VHOST}'", self.kind(), self.name())
     }
 
-    pub(crate) fn not_found(&self) -> AmqpError {
+    /// Returns the error for a missing resource.
+    pub fn not_found(&self) -> AmqpError {
         AmqpError::new(ReplyCode::NotFound, format!("no {}", self.description()))
     }
 
@@ -139,7 +149,7 @@ impl Resource<'_> {
     }
 
     /// Returns the error for a publish to an internal exchange.
-    pub(crate) fn internal(&self) -> AmqpError {
+    pub fn internal(&self) -> AmqpError {
         let text = format!("cannot publish to internal {}", self.description());
         AmqpError::new(ReplyCode::AccessRefused, text)
     }
@@ -161,7 +171,7 @@ impl Resource<'_> {
     }
 
     /// Returns the error for a conflict with an exclusive consumer.
-    pub(crate) fn in_exclusive_use(&self) -> AmqpError {
+    pub fn in_exclusive_use(&self) -> AmqpError {
         AmqpError::new(ReplyCode::AccessRefused, format!("{} in exclusive use", self.description()))
     }
 
@@ -213,7 +223,7 @@ impl Resource<'_> {
     }
 
     /// Maps an error from the broker to an AMQP exception.
-    pub(crate) fn rejected(&self, rejection: &RequestError) -> AmqpError {
+    pub fn rejected(&self, rejection: &RequestError) -> AmqpError {
         let precondition = |text: String| AmqpError::new(ReplyCode::PreconditionFailed, text);
         match rejection {
             RequestError::NotFound => self.not_found(),
@@ -270,7 +280,7 @@ impl Resource<'_> {
 }
 
 /// Returns the error for a message that exceeds the size limit.
-pub(crate) fn too_large(size: Option<u64>, limit: usize) -> AmqpError {
+pub fn too_large(size: Option<u64>, limit: usize) -> AmqpError {
     let size = size.map_or_else(String::new, |size| format!(" {size}"));
     let text = format!("message size{size} is larger than configured max size {limit}");
     AmqpError::new(ReplyCode::PreconditionFailed, text)
@@ -298,6 +308,6 @@ pub(crate) fn unknown_delivery_tag(tag: u64) -> AmqpError {
 }
 
 /// Returns the error for a broker reply that does not fit the request.
-pub(crate) fn unexpected_reply() -> AmqpError {
+pub fn unexpected_reply() -> AmqpError {
     AmqpError::new(ReplyCode::InternalError, "unexpected reply from the broker")
 }

@@ -76,18 +76,20 @@ impl ExchangeType {
 
 /// The attributes of an exchange that a session needs for publishing and binding.
 #[derive(Clone, Debug)]
-pub(crate) struct ExchangeInfo {
-    pub(crate) id: Exchange,
+pub struct ExchangeInfo {
+    /// The broker's exchange.
+    pub id: Exchange,
     pub(crate) kind: ExchangeType,
-    pub(crate) internal: bool,
+    /// Whether only other exchanges can route to it.
+    pub internal: bool,
     /// Whether the header `x-delay` delays the messages that are published to the exchange.
-    pub(crate) is_delayed: bool,
+    pub is_delayed: bool,
 }
 
 impl ExchangeInfo {
     /// Returns the attributes of a declared exchange, or `None` if its name or type is not valid in
     /// AMQP.
-    pub(crate) fn of(declaration: &ExchangeDeclaration) -> Option<Self> {
+    pub fn of(declaration: &ExchangeDeclaration) -> Option<Self> {
         let arguments = Table::checked(declaration.arguments.clone()).unwrap_or_default();
         Some(Self {
             id: exchange_id_of(std::str::from_utf8(&declaration.name).ok()?),
@@ -110,7 +112,7 @@ const PREDECLARED: &[(&str, ExchangeType, bool)] = &[
 ];
 
 /// Returns the predeclared exchange with this name.
-pub(crate) fn predeclared(name: &[u8]) -> Option<ExchangeInfo> {
+pub fn predeclared(name: &[u8]) -> Option<ExchangeInfo> {
     let (name, kind, internal) =
         PREDECLARED.iter().find(|(known, ..)| known.as_bytes() == name).copied()?;
     Some(ExchangeInfo { id: exchange_id_of(name), kind, internal, is_delayed: false })
@@ -144,7 +146,7 @@ pub(crate) fn exchange_id_of(name: &str) -> Exchange {
 
 /// Returns an exchange as a binding destination. The broker's name for the shared exchange is
 /// empty.
-pub(crate) fn bind_target(name: &ShortStr) -> BindTarget {
+pub fn bind_target(name: &ShortStr) -> BindTarget {
     if name.as_bytes() == SHARED {
         return BindTarget::Exchange(Bytes::new());
     }
@@ -157,7 +159,7 @@ pub(crate) fn bind_target(name: &ShortStr) -> BindTarget {
 /// publisher that asks for no reply learns of a deletion within [`ExchangeCache::TTL`]. Bindings do
 /// not use the cache, because the exchange may have been declared again with another type.
 #[derive(Debug, Default)]
-pub(crate) struct ExchangeCache(HashMap<ShortStr, (ExchangeInfo, Instant)>);
+pub struct ExchangeCache(HashMap<ShortStr, (ExchangeInfo, Instant)>);
 
 impl ExchangeCache {
     const TTL: Duration = Duration::from_secs(1);
@@ -165,7 +167,7 @@ impl ExchangeCache {
     const MAX: usize = 256;
 
     /// Returns the exchange if it is predeclared or has an unexpired entry.
-    pub(crate) fn get(&self, name: &ShortStr, now: Instant) -> Option<ExchangeInfo> {
+    pub fn get(&self, name: &ShortStr, now: Instant) -> Option<ExchangeInfo> {
         if let Some((exchange, seen)) = self.0.get(name) {
             return (now.saturating_duration_since(*seen) < Self::TTL).then(|| exchange.clone());
         }
@@ -173,7 +175,7 @@ impl ExchangeCache {
     }
 
     /// Caches an exchange. Returns `None` if its name or type is not valid in AMQP.
-    pub(crate) fn insert(
+    pub fn insert(
         &mut self,
         name: &[u8],
         declaration: &ExchangeDeclaration,
@@ -189,7 +191,7 @@ impl ExchangeCache {
     }
 
     /// Removes an exchange that may have been deleted.
-    pub(crate) fn remove(&mut self, name: &ShortStr) {
+    pub fn remove(&mut self, name: &ShortStr) {
         self.0.remove(name);
     }
 }
@@ -204,7 +206,7 @@ fn invalid_subject(field: &str) -> AmqpError {
 /// # Errors
 ///
 /// Returns 406 if the routing key is not a valid subject.
-pub(crate) fn address(exchange: &Exchange, key: &[u8]) -> Result<Address, AmqpError> {
+pub fn address(exchange: &Exchange, key: &[u8]) -> Result<Address, AmqpError> {
     let subject = routing_key::parse(key).map_err(|_| invalid_subject("a routing key"))?;
     let is_private = exchange.is_shared() && subject.is_private();
     Ok(Address::Subject(
@@ -226,7 +228,7 @@ pub(crate) fn extra_address(first: &Address, key: &[u8]) -> Result<Address, Amqp
 }
 
 /// Returns the address for a routing key on the default exchange: a queue or a reply address.
-pub(crate) fn default_address(routing_key: &[u8]) -> Address {
+pub fn default_address(routing_key: &[u8]) -> Address {
     if let Some(subject) = reply_subject(routing_key) {
         return Address::shared(subject);
     }
@@ -304,7 +306,7 @@ pub(crate) fn filter(exchange: &ExchangeInfo, key: &[u8]) -> Result<(Exchange, F
 
 /// Returns the second binding that a key on `amq.topic` needs if it starts with a wildcard. It
 /// matches the routing keys that start with `$`, which are in AMQP's private exchange.
-pub(crate) fn private_binding(binding: &Binding) -> Option<Binding> {
+pub fn private_binding(binding: &Binding) -> Option<Binding> {
     let is_literal = matches!(binding.filter.tokens().next(), None | Some(FilterToken::Literal(_)));
     (binding.source.is_shared() && !is_literal).then(|| Binding {
         source: Exchange::named(PRIVATE),
@@ -316,7 +318,7 @@ pub(crate) fn private_binding(binding: &Binding) -> Option<Binding> {
 /// Returns the exchange name and routing key to report in a delivery.
 ///
 /// The routing key is empty if it would exceed 255 bytes.
-pub(crate) fn origin(address: &Address) -> (&[u8], Bytes) {
+pub fn origin(address: &Address) -> (&[u8], Bytes) {
     let (exchange_id, subject) = match address {
         Address::Queue(name) => return (b"", name.clone()),
         Address::Subject(exchange_id, subject) => (exchange_id, subject),

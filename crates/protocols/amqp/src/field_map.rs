@@ -42,7 +42,7 @@ pub(crate) fn is_persistent(view: &PropertyView<'_>) -> bool {
 /// # Errors
 ///
 /// Returns 406 for an invalid expiration or user ID.
-pub(crate) fn check(view: &PropertyView<'_>, user: Option<&[u8]>) -> Result<(), AmqpError> {
+pub fn check(view: &PropertyView<'_>, user: Option<&[u8]>) -> Result<(), AmqpError> {
     let precondition = |text: String| Err(AmqpError::new(ReplyCode::PreconditionFailed, text));
     if let Some(expiration) = view.expiration
         && expiration_ms(expiration).is_none()
@@ -83,10 +83,21 @@ pub(crate) fn with_header(properties: &Properties, name: &str, value: Value<'_>)
 
 /// Returns the properties with which a message was published, if it was published through AMQP.
 pub(crate) fn raw_properties(record: &Record) -> Option<Properties> {
+    let raw = record.properties.as_ref()?.raw.as_ref()?;
+    if raw.protocol == SourceProtocol::Amqp10 {
+        return Some(Properties::from_stored(raw.block.slice_ref(split_block(&raw.block)?.0)));
+    }
     raw_block(record).cloned().map(Properties::from_stored)
 }
 
-/// Like [`raw_properties`], but borrows their encoding.
+/// Splits the block of an AMQP 1.0 message, which starts with a `u32` length and the equivalent
+/// 0-9-1 properties. Returns these properties and the rest.
+pub fn split_block(block: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = block.split_first_chunk()?;
+    rest.split_at_checked(u32::from_be_bytes(*length) as usize)
+}
+
+/// Borrows the encoded properties of a message that was published through AMQP 0-9-1.
 pub(crate) fn raw_block(record: &Record) -> Option<&Bytes> {
     let raw = record.properties.as_ref()?.raw.as_ref()?;
     (raw.protocol == SourceProtocol::Amqp).then_some(&raw.block)

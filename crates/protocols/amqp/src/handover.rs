@@ -15,7 +15,7 @@ const REMEMBERED_QUEUES: usize = 16;
 
 /// The queues and exchanges of a connection that are not stored.
 #[derive(Debug, Default)]
-pub(crate) struct TransientTopology {
+pub struct TransientTopology {
     /// The queues that the connection has declared and not deleted.
     queues: Vec<Bytes>,
     /// It has used such an exchange, or has declared more queues.
@@ -23,7 +23,8 @@ pub(crate) struct TransientTopology {
 }
 
 impl TransientTopology {
-    pub(crate) fn add_queue(&mut self, name: &[u8]) {
+    /// Records a transient or exclusive queue.
+    pub fn add_queue(&mut self, name: &[u8]) {
         if self.queues.iter().any(|known| known == name) {
             return;
         }
@@ -33,20 +34,23 @@ impl TransientTopology {
         }
     }
 
-    pub(crate) fn remove_queue(&mut self, name: &[u8]) {
+    /// Records the deletion of a queue.
+    pub fn remove_queue(&mut self, name: &[u8]) {
         self.queues.retain(|known| known != name);
     }
 
-    pub(crate) fn add_exchange(&mut self) {
+    /// Records the use of a transient exchange.
+    pub fn add_exchange(&mut self) {
         self.has_others = true;
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns `true` if the connection can continue after a handover.
+    pub fn is_empty(&self) -> bool {
         self.queues.is_empty() && !self.has_others
     }
 
     /// Returns the memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub fn memory(&self) -> usize {
         self.queues.iter().map(|name| size_of::<Bytes>() + name.len()).sum()
     }
 }

@@ -26,14 +26,15 @@ const CAPABILITIES: &[&str] = &[
 ];
 
 /// The RabbitMQ version that the server reports. Some clients check it: Celery, for example,
-/// chooses its prefetch behavior by whether the server is RabbitMQ 3.3 or later.
-const RABBITMQ_VERSION: &[u8] = b"3.13.0";
+/// chooses its prefetch behavior by whether the server is RabbitMQ 3.3 or later. RabbitMQ's AMQP 1.0
+/// clients need 4.0, and expect filter expressions from 4.1 on.
+pub const RABBITMQ_VERSION: &str = "4.0.0";
 
 /// The role that stands for RabbitMQ's user tag `impersonator`.
-const IMPERSONATOR: &str = "tag.impersonator";
+pub const IMPERSONATOR: &str = "tag.impersonator";
 
 /// The identity and capabilities of the client.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ClientInfo {
     /// The user name.
     pub(crate) user: Vec<u8>,
@@ -124,7 +125,7 @@ fn server_properties(peer: &Peer) -> Table {
         .with("platform", Value::LongStr(b"Rust"))
         .with("product", Value::LongStr(b"RabbitMQ"))
         .with("robustmq_version", Value::LongStr(peer.node.version.as_bytes()))
-        .with("version", Value::LongStr(RABBITMQ_VERSION))
+        .with("version", Value::LongStr(RABBITMQ_VERSION.as_bytes()))
         .finish()
 }
 

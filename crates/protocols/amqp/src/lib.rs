@@ -22,6 +22,7 @@
 //! totals      counts the channels and confirms of the process
 //! field_map   converts between properties and record fields
 //! dead_letter x-death and delivery count headers
+//! common      the rules that both versions of AMQP share
 //! error       RabbitMQ's reply codes and texts
 //! ```
 //!
@@ -29,11 +30,12 @@
 //! further input, so replies are always in order. Only publishes are pipelined, and methods that
 //! inspect queues wait for them.
 //!
-//! The broker implements routing and queues. AMQP 1.0 is not implemented.
+//! The broker implements routing and queues.
 
 mod arguments;
 mod bind;
 mod channel;
+pub mod common;
 mod confirm;
 mod connection;
 mod consume;

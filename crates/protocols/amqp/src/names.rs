@@ -8,15 +8,16 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 
 /// A per-connection generator of unpredictable names.
 #[derive(Debug)]
-pub(crate) struct NameGenerator(SecureRandom);
+pub struct NameGenerator(SecureRandom);
 
 impl NameGenerator {
-    pub(crate) const fn new(seed: Seed) -> Self {
+    /// Creates the generator of a connection.
+    pub const fn new(seed: Seed) -> Self {
         Self(SecureRandom::new(seed))
     }
 
     /// `amq.gen-JzTY20BRgKO-HjmUJj0wLg`
-    pub(crate) fn queue(&mut self) -> Bytes {
+    pub fn queue(&mut self) -> Bytes {
         Bytes::from(format!("amq.gen-{}", self.token()))
     }
 

@@ -321,27 +321,61 @@ fn build_publish(
     view: &PropertyView<'_>,
     body: Bytes,
 ) -> Result<Publish, AmqpError> {
-    let to = method.address.clone();
+    let to = Destination {
+        address: method.address.clone(),
+        has_bindings: !method.exchange.is_empty(),
+        is_delayed: method.is_delayed,
+        unroutable: if method.mandatory { Unroutable::Returned } else { Unroutable::Dropped },
+    };
+    publish_request(to, properties, view, body, cx.now.unix_ms)
+}
+
+/// The routing of a published message.
+#[derive(Debug)]
+pub struct Destination {
+    /// The exchange and the routing key, or the queue.
+    pub address: Address,
+    /// `false` for the default exchange.
+    pub has_bindings: bool,
+    /// Whether the header `x-delay` has an effect.
+    pub is_delayed: bool,
+    /// The treatment of a message that reaches no queue.
+    pub unroutable: Unroutable,
+}
+
+/// Builds the request that publishes a message. `view` is the decoded form of `properties`.
+///
+/// # Errors
+///
+/// Returns 406 for an invalid `CC` or `BCC` header.
+#[inline(always)]
+pub fn publish_request(
+    to: Destination,
+    properties: &Properties,
+    view: &PropertyView<'_>,
+    body: Bytes,
+    unix_ms: i64,
+) -> Result<Publish, AmqpError> {
     let ack_level =
         if field_map::is_persistent(view) { AckLevel::Stored } else { AckLevel::Routed };
-    let delay = view.headers.filter(|_| method.is_delayed).and_then(|headers| headers.get(DELAY));
+    let delay = view.headers.filter(|_| to.is_delayed).and_then(|headers| headers.get(DELAY));
     let (record, delay_ms) = match delay.and_then(delay_ms) {
-        None => (field_map::record_of_view(properties, view, body, cx.now.unix_ms), 0),
+        None => (field_map::record_of_view(properties, view, body, unix_ms), 0),
         Some(delay_ms) => {
             // RabbitMQ's plugin negates the header, so that a republished message is not delayed
             // again. The TTL starts when the delay ends.
             let delay = delay_ms.cast_signed();
             let properties = field_map::with_header(properties, DELAY, Value::I64(-delay));
-            (field_map::to_record(&properties, body, cx.now.unix_ms + delay), delay_ms)
+            (field_map::to_record(&properties, body, unix_ms + delay), delay_ms)
         }
     };
-    let mut publish = Publish::new(to, record);
+    let mut publish = Publish::new(to.address, record);
     publish.ack_level = ack_level;
-    publish.unroutable = if method.mandatory { Unroutable::Returned } else { Unroutable::Dropped };
+    publish.unroutable = to.unroutable;
     if let Some(headers) = view.headers {
         let extra_addresses = extra_keys::addresses(headers, &publish.to)?;
         let routing_headers =
-            if method.exchange.is_empty() { Vec::new() } else { bind::routing_headers(headers) };
+            if to.has_bindings { bind::routing_headers(headers) } else { Vec::new() };
         let extras = PublishExtras {
             routing_headers,
             delay_ms,

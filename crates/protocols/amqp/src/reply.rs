@@ -110,7 +110,7 @@ impl OpenConnection {
         }
     }
 
-    fn resume(
+    pub(crate) fn resume(
         &mut self,
         cx: &mut Context<'_>,
         number: u16,
@@ -444,7 +444,7 @@ fn bind_resource(bind: &BindRequest) -> Resource<'_> {
 }
 
 /// Converts a reply other than the expected one to an exception.
-pub(crate) fn reply_error(object: &Resource<'_>, reply: &Reply) -> AmqpError {
+pub fn reply_error(object: &Resource<'_>, reply: &Reply) -> AmqpError {
     match reply {
         Reply::Error(rejection) => object.rejected(rejection),
         _ => unexpected_reply(),

@@ -14,19 +14,21 @@ pub(crate) fn mechanisms(encrypted: bool) -> &'static str {
 
 /// A user name and password.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SaslResponse {
-    pub(crate) user: Vec<u8>,
+pub struct SaslResponse {
+    /// The user name.
+    pub user: Vec<u8>,
     password: Secret,
 }
 
 impl SaslResponse {
-    pub(crate) fn new(user: &[u8], password: &[u8]) -> Self {
+    /// Copies a user name and a password.
+    pub fn new(user: &[u8], password: &[u8]) -> Self {
         Self { user: user.to_vec(), password: Secret(Bytes::copy_from_slice(password)) }
     }
 
     /// Returns the credentials. `guest` with the password `guest` is the default of unconfigured
     /// clients and counts as anonymous.
-    pub(crate) fn credentials(&self) -> Credentials {
+    pub fn credentials(&self) -> Credentials {
         if self.user.is_empty() || self.user == b"guest" && &self.password.0[..] == b"guest" {
             return Credentials::None;
         }
@@ -39,7 +41,7 @@ impl SaslResponse {
 
 /// The reason why a SASL response could not be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SaslError {
+pub enum SaslError {
     /// The mechanism is not supported.
     Mechanism,
     /// The response is malformed.
@@ -47,7 +49,11 @@ pub(crate) enum SaslError {
 }
 
 /// Parses the SASL response in connection.start-ok.
-pub(crate) fn read(mechanism: &[u8], response: &LongStr) -> Result<SaslResponse, SaslError> {
+///
+/// # Errors
+///
+/// Fails for an unknown mechanism and for a malformed response.
+pub fn read(mechanism: &[u8], response: &LongStr) -> Result<SaslResponse, SaslError> {
     match mechanism {
         b"PLAIN" => plain(&response.0),
         b"AMQPLAIN" => amqplain(response),

@@ -163,7 +163,7 @@ fn header<'a>(record: &'a Record, name: &str) -> Option<&'a Bytes> {
 }
 
 /// Returns the exchange and the routing key with which a record of a stream was published.
-fn origin(message: &Message) -> (&[u8], Bytes) {
+pub fn origin(message: &Message) -> (&[u8], Bytes) {
     let short = |name| header(&message.record, name).filter(|value| value.len() <= 255);
     match short(ROUTING_KEY_HEADER) {
         Some(key) => {

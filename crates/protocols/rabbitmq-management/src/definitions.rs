@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use admin_api::{DEFINITION_SECTIONS, ImportProblem, ImportReport, User};
+use amqp::common::RABBITMQ_VERSION;
 use security::{Credential, DEFAULT_TENANT};
 use serde_json::{Value, json};
 
@@ -13,7 +14,6 @@ use crate::admin::{Admin, GLOBAL, required, text};
 use crate::backend::{ApiError, ApiResult};
 use crate::channel::{Channel, short};
 use crate::listing::{select_columns, yield_now};
-use crate::monitoring::RABBITMQ_VERSION;
 use crate::topology::{self, Ends};
 use crate::{permissions, policies};
 

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use admin_api::{Channel, Connection, Overview, Tenant, TenantTraffic};
+use amqp::common::RABBITMQ_VERSION;
 use broker_api::ShardId;
 use security::DEFAULT_TENANT;
 use serde_json::{Value, json};
@@ -12,9 +13,6 @@ use crate::admin::{Admin, GLOBAL, extended};
 use crate::backend::{ApiError, ApiResult, Response, ServerState};
 use crate::stats::{self, Subject, Totals};
 use crate::topology;
-
-/// The version of RabbitMQ whose API this is.
-pub(crate) const RABBITMQ_VERSION: &str = "4.2.0";
 
 pub(crate) fn node_name(name: &str) -> String {
     format!("rabbit@{name}")
