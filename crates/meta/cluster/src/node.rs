@@ -141,6 +141,11 @@ impl Node {
         &self.state.own.name
     }
 
+    /// Returns the random id that the cluster got when it was founded, once this node knows it.
+    pub fn raft_cluster_id(&self) -> Option<u128> {
+        self.state.dialer.cluster_id.get().copied().map(u128::from_be_bytes)
+    }
+
     /// Returns the current epoch of this node, which is `None` while it does not lead.
     pub fn leadership(&self) -> watch::Receiver<Option<Leadership>> {
         self.state.leadership.clone()

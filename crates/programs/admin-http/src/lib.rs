@@ -331,6 +331,14 @@ impl ServerStatus {
         self.cluster.get_or_init(|| front);
     }
 
+    /// Returns the shards that a backup copies, or `None` on a single node.
+    #[cfg(feature = "standard")]
+    pub fn cluster_source(&self) -> Option<node::cluster::backup::ClusterSource> {
+        let front = self.cluster.get()?;
+        let (node, shards) = (front.node.clone(), front.shards.clone());
+        Some(node::cluster::backup::ClusterSource { node, shards })
+    }
+
     /// Creates the status for the handlers of one kernel of this cluster node.
     #[cfg(feature = "standard")]
     #[expect(clippy::missing_panics_doc, reason = "a new status has a single owner")]

@@ -79,4 +79,7 @@ pub use options::{OnDamage, Options};
 pub use raft_log::fuzz_entry;
 pub use repair::{RepairError, restore_catalog};
 pub use replica::{JournalReplica, detach, is_journal_file, is_standalone, set_aside};
-pub use uploader::{CatalogSnapshot, CatalogStore, Uploader, UploaderHandle, copy_objects};
+pub use uploader::{
+    CatalogSnapshot, CatalogStore, UploadError, Uploader, UploaderHandle, hold_origin,
+    inherit_objects,
+};

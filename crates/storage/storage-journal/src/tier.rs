@@ -9,6 +9,7 @@
 mod cache;
 mod download;
 mod lost;
+mod origins;
 mod read_ahead;
 
 use std::ops::Range;
@@ -21,6 +22,8 @@ use storage::{LogId, Metric, Offset, StoredBatch};
 use self::cache::ChunkCache;
 pub(crate) use self::cache::Prefetch;
 use self::lost::LostObjects;
+use self::origins::FallbackStore;
+pub(crate) use self::origins::Origin;
 use self::read_ahead::ReadAhead;
 use crate::objects::{ObjectError, ObjectInfo, ObjectStore};
 
@@ -107,6 +110,7 @@ impl Drop for DeletionHold<'_> {
 impl ObjectTier {
     /// Creates a tier. It starts no thread and sends no request.
     pub fn new(store: Arc<dyn ObjectStore>, options: TierOptions) -> Self {
+        let store: Arc<dyn ObjectStore> = Arc::new(FallbackStore::new(store));
         Self {
             cache: ChunkCache::new(store.clone(), options.cache_bytes, options.retry_interval),
             read_ahead: Mutex::default(),

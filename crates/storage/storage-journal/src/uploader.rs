@@ -14,6 +14,7 @@
 
 mod catalog;
 mod garbage;
+mod inherit;
 mod merge;
 mod object;
 mod ownership;
@@ -34,10 +35,11 @@ use self::catalog::CatalogUploads;
 pub use self::catalog::{CatalogSnapshot, CatalogStore};
 pub(crate) use self::garbage::retire;
 use self::garbage::{GarbageScan, Verdict};
+use self::inherit::OriginCopy;
+pub use self::inherit::{hold_origin, inherit_objects};
 use self::merge::MergeScan;
 use self::object::{BuiltObject, ObjectBuilder};
 use self::ownership::Claims;
-pub use self::ownership::copy_objects;
 pub(crate) use self::purge::purge_lost;
 use self::salvage::DamagedObject;
 use crate::format::tier_rows::{self, Claim, ObjectExtent, ObjectRow, TierEpoch, TierRowError};
@@ -62,7 +64,8 @@ const WRITE_EXTENTS_MAX: usize = 8_192;
 
 /// The reason why a step has failed. The next step repeats the work.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum UploadError {
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum UploadError {
     #[error(transparent)]
     Store(#[from] ObjectError),
     #[error("failed to record the change: {0}")]
@@ -121,6 +124,8 @@ pub struct Uploader {
     claim_checked_at: Instant,
     /// The name of a hold that suspends deletions.
     hold: Option<String>,
+    /// The copy of the objects of a restored or copied data directory.
+    copy: Option<OriginCopy>,
 }
 
 /// The thread of an uploader. Dropping the handle ends it after its current step, without waiting.
@@ -150,6 +155,7 @@ impl Uploader {
             directory_id: 0,
             claim_checked_at: Instant::now(),
             hold: None,
+            copy: None,
         })
     }
 
@@ -220,7 +226,9 @@ impl Uploader {
                  gone, delete object {name}"
             )
         });
-        self.tier.set_warning(self.catalog.as_ref().and_then(|it| it.fault.clone()).or(held));
+        let catalog_fault = self.catalog.as_ref().and_then(|it| it.fault.clone());
+        let copying = self.copy.as_ref().map(OriginCopy::describe);
+        self.tier.set_warning(catalog_fault.or(held).or(copying));
         if result.is_err() {
             (self.epoch, self.pending) = (None, pending);
         }
@@ -258,7 +266,17 @@ impl Uploader {
             .iter_mut()
             .filter(|_| has_changed || is_adopting)
             .for_each(CatalogUploads::on_objects_changed);
-        Ok(has_changed)
+        Ok(self.continue_copy()? || has_changed)
+    }
+
+    /// Copies some inherited objects. Returns `true` if there were any.
+    fn continue_copy(&mut self) -> Result<bool, UploadError> {
+        let Some(copy) = &mut self.copy else { return Ok(false) };
+        let has_copied = copy.advance(self.tier, &*self.engine)?;
+        if copy.try_finish(self.tier, &*self.engine)? {
+            self.copy = None;
+        }
+        Ok(has_copied)
     }
 
     /// Fails if this server no longer owns the objects, and looks for a hold.
@@ -268,34 +286,19 @@ impl Uploader {
         if claims.is_superseded() { Err(UploadError::Superseded) } else { Ok(claims) }
     }
 
-    /// Copies the objects to a new namespace, and leaves the old one to another server.
-    fn leave_namespace(&self, old: TierEpoch, hold: String) -> Result<TierEpoch, UploadError> {
+    /// Moves to a new namespace, and leaves the old one to another server.
+    fn leave_namespace(&self, old: TierEpoch) -> Result<TierEpoch, UploadError> {
         let namespace = old.namespace.wrapping_add(self.tier.options.new_namespace | 1);
-        let (store, new) = (&*self.tier.store, TierEpoch { namespace, ..old });
         // A deposed leader also finds a later claim, but it cannot commit.
         self.commit(vec![old.put()])?;
-        let text = format!(
-            "this data directory was copied, moved or rolled back, so its objects are copied from \
-             directory {:032x} of the store to {namespace:032x} before uploads continue",
-            old.namespace
-        );
-        tracing::warn!("{text}");
-        self.tier.set_warning(Some(text));
-        // Two copies can share a hold, which the faster one deletes.
-        let renew_hold = || -> Result<(), UploadError> {
-            self.commit(vec![old.put()])?;
-            Ok(ownership::put_marker(store, &hold)?)
-        };
-        for error in copy_objects(store, &ObjectRow::all(&*self.engine)?, old, new, renew_hold)? {
-            tracing::error!("{error}; the other objects were copied without it");
-        }
-        self.delete(&[hold])?;
-        self.commit(vec![old.put_as_origin(), new.put()])?;
         tracing::warn!(
-            "if no other server or shard uses directory {:032x} of the store, delete it",
+            "this data directory was copied, moved or rolled back, so its objects are copied from \
+             directory {:032x} of the store to {namespace:032x}",
             old.namespace
         );
-        Ok(new)
+        inherit_objects(&*self.tier.store, &*self.engine, namespace)?;
+        hold_origin(&*self.tier.store, &*self.engine)?;
+        Ok(TierEpoch { namespace, ..old })
     }
 
     fn begin_epoch(
@@ -318,7 +321,7 @@ impl Uploader {
         let is_copy =
             claim.directory_id != directory_id && claim.directory_id.min(directory_id) > 0;
         if is_copy || claims.is_superseded() || objects.keys().any(|id| *id > reserved) {
-            let moved = self.leave_namespace(previous, claims.own_hold())?;
+            let moved = self.leave_namespace(previous)?;
             return self.begin_epoch(Some(moved), now_ms);
         }
         if claim.number == 0 || claim.token != token {
@@ -330,6 +333,7 @@ impl Uploader {
         ownership::put_claim(&**store, &claim)?;
         let earlier = self.check_claim(row)?.earlier();
         self.delete(&earlier)?;
+        self.copy = OriginCopy::resume(&**store, &*self.engine, row)?;
         self.catalog.iter_mut().for_each(CatalogUploads::on_objects_changed);
         (self.epoch, self.number) = (Some(CurrentEpoch { row, began_ms: now_ms }), 0);
         // No older uploader can commit any more. Damage can have removed rows, though.
@@ -381,8 +385,10 @@ impl Uploader {
             }
             self.tier.report_failure(newest.id, &error);
         }
+        let inherited_until = TierEpoch::origin(&*self.engine)?.map_or(0, |origin| origin.epoch);
         for row in rows {
             let error = match listed.get(&row.id) {
+                None if tier_rows::epoch_of(row.id) <= inherited_until => continue,
                 None => ObjectError::NotFound(epoch.object(row.id, 0).name),
                 Some(object) if object.length < row.length => ObjectError::truncated(&object.name),
                 Some(_) => continue,
@@ -408,18 +414,15 @@ impl Uploader {
                 lost.note(id, None);
                 continue;
             };
-            if let Some(origin) = ownership::origin_of(&*self.engine, &row)? {
-                let name = row.object(epoch).name;
-                match ownership::copy_object(&*self.tier.store, &origin, &name) {
-                    Err(error @ ObjectError::WrongKey { .. }) => lost.note(id, Some(&error)),
+            if self.copy.is_some() || matches!(error, ObjectError::NotFound(_)) {
+                // A test would also succeed if only the origin has the object.
+                inherit::copy_objects(self.tier, epoch, std::slice::from_ref(&row))?;
+            } else {
+                let is_corrupt = matches!(error, ObjectError::Corrupt { .. });
+                match self.test(epoch, &row, if is_corrupt { row.length } else { 1 }) {
                     Err(error) if !error.is_permanent() => return Err(error.into()),
-                    _ => {}
+                    tested => lost.note(id, tested.err().as_ref()),
                 }
-            }
-            let bytes = if matches!(error, ObjectError::Corrupt { .. }) { row.length } else { 1 };
-            match self.test(epoch, &row, bytes) {
-                Err(error) if !error.is_permanent() => return Err(error.into()),
-                tested => lost.note(id, tested.err().as_ref()),
             }
             has_replaced |= lost.contains(id) && self.salvage(epoch, row, now_ms)?;
         }
@@ -435,7 +438,7 @@ impl Uploader {
         now_ms: i64,
     ) -> Result<bool, UploadError> {
         let (lost, info) = (self.tier.lost(), row.object(epoch));
-        let object = DamagedObject::new(self.tier, &*self.engine, epoch, &row)?;
+        let object = DamagedObject::new(self.tier, epoch, &row);
         let named = lost.records_in(row.id);
         let (mut builders, mut ops, mut records) = (Vec::new(), Vec::new(), Vec::new());
         let (mut runs, mut is_postponed) = (BTreeMap::<_, usize>::new(), false);

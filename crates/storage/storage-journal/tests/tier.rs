@@ -21,7 +21,8 @@ use storage_journal::tier::{ObjectTier, TierOptions};
 use storage_journal::vfs::Vfs;
 use storage_journal::wal::Clocks;
 use storage_journal::{
-    CatalogSnapshot, CatalogStore, JournalEngine, Options, Uploader, restore_catalog,
+    CatalogSnapshot, CatalogStore, JournalEngine, Options, Uploader, hold_origin, inherit_objects,
+    restore_catalog,
 };
 
 const LOGS: [LogId; 3] = [LogId(1), LogId(2), LogId(3)];
@@ -838,4 +839,84 @@ fn adopted_records_keep_their_age_under_another_clock() {
     let now_ms = new.journal.clock_ms();
     assert_eq!(new.journal.appended_since(log, now_ms - 3_000_000), Ok(end));
     assert!(new.journal.appended_since(log, now_ms - 4_000_000).unwrap() <= 1);
+}
+
+/// Opens a copy of a disk in a new namespace, as a restore does. The store answers only a few requests.
+fn restored(disk: &SimFs, store: &SimStore, seed: u64) -> (SimFs, Node) {
+    let disk = disk.fork(seed).crash(CrashModel::Kill);
+    let node = shard(&disk, store, seed);
+    store.fail_after(4, false);
+    inherit_objects(store, &*node.journal, u128::from(seed) << 64).unwrap();
+    hold_origin(store, &*node.journal).unwrap();
+    store.recover();
+    (disk, node)
+}
+
+fn has_hold(store: &SimStore) -> bool {
+    store.objects().keys().any(|name| name.contains("/hold-"))
+}
+
+#[test]
+fn restored_engine_reads_and_uploads_before_its_objects_are_copied() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    drop(Node::create(&disk, &store).fill());
+    let (_, mut copy) = restored(&disk, &store, 2);
+    let originals = packs(&store).len();
+    assert!(copy.offsets(LOG).unwrap().into_iter().eq(0..1_000));
+    (0..30).for_each(|_| copy.append(LOG, 10).unwrap());
+    while copy.journal.maintain() {}
+    let newest = |node: &Node| ObjectRow::all(&*node.journal).unwrap().pop().unwrap().id;
+    let before = newest(&copy);
+    copy.uploader.step().unwrap();
+    assert!(newest(&copy) > before && packs(&store).len() < originals + 10 && originals > 50);
+    assert!(export(&copy, LOG, 0, true).evicted.is_none(), "a move must not share these objects");
+}
+
+#[test]
+fn copy_of_objects_continues_after_outages_and_restarts() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    drop(Node::create(&disk, &store).fill());
+    let (originals, (mut disk, mut copy)) = (packs(&store), restored(&disk, &store, 2));
+    for requests in 3..60 {
+        store.fail_after(requests, requests % 2 == 0);
+        while copy.uploader.step() == Ok(true) {}
+        store.recover();
+        drop(copy);
+        disk = disk.crash(CrashModel::Kill);
+        copy = shard(&disk, &store, requests);
+    }
+    assert!(!has_hold(&store));
+    originals.keys().for_each(|name| store.set(name, None));
+    assert!(copy.offsets(LOG).unwrap().into_iter().eq(0..1_000));
+}
+
+#[test]
+fn restore_of_an_incomplete_copy_keeps_the_records_that_both_origins_delete() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    let mut original = Node::create(&disk, &store).fill();
+    let (disk, mut first) = restored(&disk, &store, 2);
+    first.uploader.step().unwrap();
+    let (_, mut second) = restored(&disk, &store, 3);
+    drop_log(&mut first, LOG);
+    drop_log(&mut original, LOG);
+    [&mut second, &mut first, &mut original].into_iter().for_each(Node::settle);
+    assert!(!has_hold(&store));
+    second.assert_no_orphans(&store);
+    assert!(second.offsets(LOG).unwrap().into_iter().eq(0..1_000));
+}
+
+#[test]
+fn restored_shard_copies_the_objects_that_it_had_adopted() {
+    let (disk, store) = (SimFs::new(2), SimStore::default());
+    let (mut old, mut new) = (Node::create(&SimFs::new(1), &store).fill(), shard(&disk, &store, 2));
+    assert!(copy_log(&old, &mut new, LOG) > 700);
+    let (originals, (_, mut copy)) = (packs(&store), restored(&disk, &store, 3));
+    drop_log(&mut old, LOG);
+    drop_log(&mut new, LOG);
+    copy.settle();
+    new.settle();
+    assert!(packs(&store).keys().all(|name| !originals.contains_key(name)));
+    assert!(copy.offsets(LOG).unwrap().into_iter().eq(0..1_000));
+    drop_log(&mut copy, LOG);
+    assert!(packs(&store).is_empty());
 }

@@ -22,13 +22,11 @@ use storage::SubmitError;
 use storage_journal::format::tier_rows::TierRowError;
 use storage_journal::objects::ObjectError;
 
-pub use self::catalog::{CatalogWriter, RedactRow, StoredCatalog};
+pub use self::catalog::{CatalogSummary, CatalogWriter, LoadedCatalog, RedactRow, StoredCatalog};
 pub use self::manifest::{BackupSummary, ShardCopy};
-pub use self::operations::{BackupRequest, Backups, OperationState, OperationStatus};
+pub use self::operations::{BackupKind, BackupRequest, Backups, OperationState, OperationStatus};
 pub use self::repository::{Repository, UploadOptions};
-pub use self::restore::{
-    LOCK_FILE, RESTORE_MARKER, RestoreTarget, Restored, RestoredEngines, restore,
-};
+pub use self::restore::{LOCK_FILE, RESTORE_MARKER, RestoreTarget, StoredBackup, StoredShard};
 pub use self::source::{BackupSource, PausedShard, PinnedShard, ShardSource, SingleShard};
 
 /// The reason why an operation on backups has failed.

@@ -16,6 +16,7 @@
 
 mod coordinator;
 mod participant;
+mod schedule;
 
 use std::io;
 use std::sync::Arc;
@@ -24,13 +25,16 @@ use std::time::Duration;
 use cluster::{Node, PeerStream, Purpose};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use storage_object::backup::{ShardCopy, UploadOptions};
+use storage::Engine;
+use storage_object::backup::{BackupSource, ShardCopy, SingleShard, UploadOptions};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 pub use self::coordinator::ClusterSource;
+pub use self::schedule::start_schedule;
 use super::messages::{AdminStream, receive_up_to, send};
 use super::shards::Shards;
+use crate::registry::object_storage;
 
 /// The longest time for which a backup holds back the writes of a shard.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -72,6 +76,18 @@ impl Channel {
 /// Creates the runtime of one thread of a backup. On a shared one, other tasks would prolong the pause.
 fn new_runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
+
+/// Returns the data to back up: the cluster, or else the engine of a single node if it is a journal.
+pub fn source(
+    cluster: Option<ClusterSource>,
+    engine: &Arc<dyn Engine>,
+) -> Option<Arc<dyn BackupSource>> {
+    if let Some(cluster) = cluster {
+        return Some(Arc::new(cluster));
+    }
+    let journal = object_storage::journal(engine)?;
+    Some(Arc::new(SingleShard { journal, tier: object_storage::tier() }))
 }
 
 /// Makes this node take part in the backups that other nodes coordinate.

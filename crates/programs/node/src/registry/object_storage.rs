@@ -193,6 +193,7 @@ pub fn journal(engine: &Arc<dyn Engine>) -> Option<Arc<JournalEngine>> {
 pub fn start_uploader(
     engine: &Arc<dyn Engine>,
     shard: u16,
+    cluster_id: Option<u128>,
     config: &Config,
     context: &ServiceContext,
 ) -> Result<(), ObjectStorageError> {
@@ -208,7 +209,7 @@ pub fn start_uploader(
         return Ok(());
     };
     if let Some((_, store)) = configured().and_then(|stores| stores.tier.as_ref()) {
-        let writer = CatalogWriter::new(store.clone(), shard, redact_row);
+        let writer = CatalogWriter::new(store.clone(), shard, cluster_id, redact_row);
         let interval = Duration::from_millis(config.tier.catalog_interval.0);
         uploader.upload_catalog(Box::new(writer), interval);
     }

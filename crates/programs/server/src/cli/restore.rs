@@ -1,66 +1,89 @@
 //! `robust-server restore`: restores a backup or the object tier into an empty data directory.
 
-use std::fs::{File, TryLockError};
-use std::io::ErrorKind;
-use std::path::Path;
+mod catalogs;
+mod destination;
+
 use std::sync::Arc;
 
-use broker_api::ShardId;
 use clap::Args;
-use security::{ADMIN, User};
-use storage::Engine;
-use storage_journal::objects::ObjectStore;
-use storage_journal::vfs::{RealFs, Vfs};
 use storage_object::RemoteStore;
-use storage_object::backup::{
-    self, LOCK_FILE, RESTORE_MARKER, Repository, RestoreTarget, Restored, RestoredEngines,
-    StoredCatalog,
-};
+use storage_object::backup::{Repository, StoredBackup};
 
+use self::destination::Destination;
 use super::{ConfigArgs, one_line, print};
 use config::{Config, ProtocolSection};
-use node::auth;
-use node::registry::engines::journal_options;
-use node::registry::object_storage::{open_store, random_id};
-use node::registry::shard_directories::{INIT_FILE, ShardDirectories};
+use node::registry::object_storage::open_store;
 
-/// The administrator that is created if the passwords were not recovered.
-const RECOVERY_USER: &str = "recovery-admin";
+/// One of the nodes that restore a backup together.
+#[derive(Clone, Copy, Debug)]
+struct Part {
+    /// The number of the node, from 1.
+    number: u8,
+    count: u8,
+}
+
+fn parse_part(text: &str) -> Result<Part, &'static str> {
+    let part = text.split_once('/').and_then(|(number, count)| {
+        Some(Part { number: number.parse().ok()?, count: count.parse().ok()? })
+    });
+    part.filter(|it| (1..=it.count).contains(&it.number))
+        .ok_or("expected the number of this node and the number of nodes, such as 2/3")
+}
 
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
-    /// The id of the backup. The default is the newest one.
-    id: Option<String>,
-    /// Recover what the server had uploaded to tier.url. An id is needed only if several servers or
-    /// shards have used it.
+    /// The id of the backup. The default is the newest one. With --from-tier, the ids of catalogs,
+    /// which are needed only if several servers or clusters have used the store.
+    id: Vec<String>,
+    /// Recover what the server or all shards of the cluster had uploaded to tier.url.
     #[arg(long)]
     from_tier: bool,
+    /// Let the shards that have no catalog start without data.
+    #[arg(long, requires = "from_tier")]
+    allow_missing_shards: bool,
+    /// Divide the shards among N nodes, and restore those of node K. Give all the same id and N.
+    #[arg(long, value_name = "K/N", value_parser = parse_part)]
+    #[arg(requires = "id", conflicts_with = "from_tier")]
+    part: Option<Part>,
     /// List the backups instead of restoring one.
     #[arg(long, conflicts_with = "id")]
     list: bool,
-    /// Make this node found a cluster with the restored data when it starts. Use it on one node only.
-    #[arg(long, conflicts_with_all = ["list", "from_tier"])]
+    /// Make this node found a cluster with the restored data when it starts. Use it on one node only,
+    /// or with --part, where the node with part 1 founds the cluster.
+    #[arg(long, conflicts_with = "list")]
     init: bool,
     #[command(flatten)]
     config: ConfigArgs,
 }
 
+impl RestoreArgs {
+    /// Returns `true` if this node founds the cluster when it starts.
+    fn founds(&self) -> bool {
+        self.init && self.part.is_none_or(|part| part.number == 1)
+    }
+}
+
 pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(), String> {
     let (loaded, _) = args.config.clone().load(sections).map_err(one_line)?;
     let config = &loaded.config;
-    let roles = ["meta", "engine"].map(|role| config.cluster.has_role(role));
-    if args.init && (!config.cluster.is_enabled() || roles.contains(&false)) {
-        return Err(
-            "--init needs a cluster node with the roles meta and engine; set cluster.listen \
-                    and cluster.roles"
-                .to_owned(),
-        );
+    let has_role = |role| config.cluster.is_enabled() && config.cluster.has_role(role);
+    if (args.init || args.part.is_some()) && !has_role("engine")
+        || args.founds() && !has_role("meta")
+    {
+        let text = "--init and --part need a cluster node with the role engine, and the founder also \
+                    needs the role meta; set cluster.listen and cluster.roles";
+        return Err(text.to_owned());
     }
+    let failed =
+        |reason: String| format!("failed to restore into {}: {reason}", config.data_dir.display());
     let open = |key, url| open_store(key, url, &config.object_store).map_err(one_line);
     let tier = open("tier.url", &config.tier.url)?;
     if args.from_tier {
         let store = tier.ok_or("tier.url is not set; set it to the store of the lost server")?;
-        return recover(config, &store, &args);
+        if args.list {
+            return catalogs::print_list(&store);
+        }
+        return catalogs::recover(config, &store, &args).map_err(failed);
     }
     let unset = "backup.url is not set; set it to the backups, or use --from-tier";
     let repository = Repository::new(open("backup.url", &config.backup.url)?.ok_or(unset)?);
@@ -75,30 +98,7 @@ pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(),
         });
         return print(&lines.collect::<String>());
     }
-    restore(config, &args, &repository, tier.as_deref())
-}
-
-/// Lists the catalogs in the object tier, or restores one.
-fn recover(config: &Config, store: &Arc<RemoteStore>, args: &RestoreArgs) -> Result<(), String> {
-    let (url, mut catalogs) = (store.url(), StoredCatalog::list(store).map_err(one_line)?);
-    catalogs.retain(|catalog| args.id.as_ref().is_none_or(|id| *id == catalog.namespace));
-    let line = |catalog: &StoredCatalog| {
-        format!("{}  {}\n", catalog.namespace, catalog.describe().unwrap_or_else(one_line))
-    };
-    match &catalogs[..] {
-        [] => Err(format!("no catalog was found in {url}; check tier.url and the id")),
-        all if args.list => print(&all.iter().map(line).collect::<String>()),
-        [catalog] => {
-            let repository = catalog.intact_repository().map_err(one_line)?;
-            if !catalog.is_newest(repository) {
-                print(
-                    "the newest catalog is damaged; using an earlier one, without later uploads\n",
-                )?;
-            }
-            restore(config, args, repository, Some(store))
-        }
-        _ => Err(format!("{url} has several catalogs; give one of the ids that --list shows")),
-    }
+    restore(config, &args, &repository, tier.as_deref()).map_err(failed)
 }
 
 fn restore(
@@ -107,103 +107,52 @@ fn restore(
     repository: &Repository,
     tier: Option<&RemoteStore>,
 ) -> Result<(), String> {
-    let (name, directories) = (config.data_dir.display(), ShardDirectories::new(config));
-    let failed = |reason: String| format!("failed to restore into {name}: {reason}");
-    let _lock = claim(&config.data_dir, directories.root()).map_err(failed)?;
-    let target = |shard| -> Result<_, String> {
-        let path = match shard {
-            0 => config.data_dir.clone(),
-            _ => directories.create_shard(shard).map_err(one_line)?,
+    if args.id.len() > 1 {
+        return Err("several ids were given; give the id of one backup".to_owned());
+    }
+    let backup =
+        StoredBackup::open(repository, args.id.first().map(String::as_str)).map_err(one_line)?;
+    if tier.is_none() && backup.summary.object_bytes > 0 {
+        return Err("the backup contains records of the object tier; set tier.url".to_owned());
+    }
+    let Part { number, count } = args.part.unwrap_or(Part { number: 1, count: 1 });
+    let own = backup.divide(count.into()).swap_remove(usize::from(number - 1));
+    let mut destination = Destination::claim(config, tier).map_err(one_line)?;
+    for (id, shard) in &backup.shards {
+        let engine = if own.contains(id) {
+            let (engine, lost) = shard.restore(&destination.target(*id)?).map_err(one_line)?;
+            for error in lost {
+                print(&format!("{error}; the alarm object_tier will name its records\n"))?;
+            }
+            engine
+        } else {
+            // Every node reconciles the same states, so all of them make the same corrections.
+            shard.restore_state(&destination.temporary_target(*id)?).map_err(one_line)?
         };
-        let namespace = random_id().map_err(one_line)?;
-        Ok(RestoreTarget {
-            vfs: Arc::new(RealFs::open(path).map_err(one_line)?),
-            options: journal_options(&config.storage)?,
-            tier: tier.map(|store| (store as &dyn ObjectStore, namespace)),
-        })
-    };
-    let complete = |engines: &RestoredEngines, restored: &Restored| {
-        reconcile(engines)?;
-        for engine in engines.values() {
-            node::registry::protocols::fence_transactions(&**engine).map_err(one_line)?;
-        }
-        finish(engines, restored)?;
-        if args.init { directories.write(INIT_FILE, b"").map_err(one_line) } else { Ok(()) }
-    };
-    let (kind, id) =
-        if args.from_tier { ("catalog", None) } else { ("backup", args.id.as_deref()) };
-    let restored = backup::restore(repository, id, target, complete);
-    let summary = restored.map_err(|error| failed(one_line(error)))?.summary;
-    print(&format!("restored {kind} {} into {name}\n", summary.id))?;
-    let founding = match (args.init, summary.data_shards) {
+        destination.engines.insert(*id, Arc::new(engine));
+    }
+    destination.reconcile()?;
+    destination.finish(args.founds()).map_err(one_line)?;
+    let shards = args.part.map(|_| format!("shards {own:?} of ")).unwrap_or_default();
+    let (id, name) = (&backup.summary.id, config.data_dir.display());
+    print(&format!("restored {shards}backup {id} into {name}\n"))?;
+    print_next_step(args, backup.summary.data_shards > 0)
+}
+
+fn print_next_step(args: &RestoreArgs, is_cluster: bool) -> Result<(), String> {
+    let founding = match (args.init, is_cluster) {
         (true, _) => "it founds the cluster",
-        (false, 0) => return Ok(()),
-        (false, _) => "run `robust-ctl cluster init` on it",
+        (false, true) => "run `robust-ctl cluster init` on it",
+        (false, false) => return Ok(()),
     };
-    print(&format!(
-        "start this node with the roles meta and engine; {founding}, and the other nodes join with \
-         empty data directories\n"
-    ))
-}
-
-/// Excludes other restores until the result is dropped, and removes the data shards of an interrupted
-/// one, which can have been that of another backup.
-fn claim(data_dir: &Path, shards: &Path) -> Result<File, String> {
-    let in_use =
-        || "another process is using the data directory; wait until it has ended".to_owned();
-    let files = RealFs::open(data_dir).map_err(one_line)?;
-    // Each step of a restore takes and releases the lock file, so the directory itself is locked.
-    let directory = File::open(data_dir).map_err(one_line)?;
-    directory.try_lock().map_err(|error| match error {
-        TryLockError::WouldBlock => in_use(),
-        TryLockError::Error(error) => one_line(error),
-    })?;
-    if shards.exists() {
-        if !data_dir.join(RESTORE_MARKER).exists() {
-            return Err("the data directory is not empty; restore into a new one".to_owned());
-        }
-        let _lock = files.lock(LOCK_FILE).map_err(|error| {
-            if error.kind() == ErrorKind::WouldBlock { in_use() } else { one_line(error) }
-        })?;
-        std::fs::remove_dir_all(shards).map_err(one_line)?;
-    }
-    Ok(directory)
-}
-
-/// Prepares the data shards for a new cluster, whose epochs and producer ids differ (ADR 93).
-fn reconcile(engines: &RestoredEngines) -> Result<(), String> {
-    if engines.len() == 1 {
-        return Ok(());
-    }
-    let engines = engines.iter().map(|(id, journal)| (ShardId(*id), journal.clone() as _));
-    let notes = broker::reconcile_shards(&engines.collect()).map_err(one_line)?;
-    notes.iter().try_for_each(|note| print(&format!("{note}\n")))
-}
-
-/// Prints what the restored data lacks, and creates an administrator if credentials are missing.
-fn finish(engines: &RestoredEngines, restored: &Restored) -> Result<(), String> {
-    for error in &restored.lost {
-        print(&format!("{error}; the alarm object_tier will name its records\n"))?;
-    }
-    if engines.values().any(|engine| !engine.damage().is_empty()) {
-        print(
-            "some records had not been uploaded; `robust-ctl damage list` will name them\n\
-             a mirror, source, site, pipeline or Kafka source connector that had written any of them \
-             does not write them again, and counts them as dropped\n",
-        )?;
-    }
-    // A data shard gets its users from shard 0.
-    if restored.omitted.is_empty() || restored.shard != 0 {
-        return Ok(());
-    }
-    print("object_store.encryption_key was not set, so the following must be set again:\n")?;
-    restored.omitted.iter().try_for_each(|secret| print(&format!("  {secret}\n")))?;
-    let password = auth::generate_secret().map_err(one_line)?;
-    let credentials = auth::credentials_of(&password).map_err(one_line)?;
-    let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(RECOVERY_USER) };
-    broker::put_user(&*engines[&0], &user).map_err(one_line)?;
-    print(&format!(
-        "set them as this new administrator, and then delete it:\n\
-         user      {RECOVERY_USER}\npassword  {password}\n"
-    ))
+    print(&match args.part {
+        Some(Part { count, .. }) => format!(
+            "restore all {count} parts, and start the node with part 1; {founding}, and the other \
+             nodes join\n"
+        ),
+        None => format!(
+            "start this node with the roles meta and engine; {founding}, and the other nodes join \
+             with empty data directories\n"
+        ),
+    })
 }

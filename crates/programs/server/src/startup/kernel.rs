@@ -81,6 +81,29 @@ impl Kernel {
         Ok(running)
     }
 
+    /// Starts the uploader and, on shard 0 or a single node, the scheduled backups.
+    #[cfg(feature = "standard")]
+    fn start_object_storage(
+        &self,
+        process: &Process<'_>,
+        services: &NodeServices,
+        context: &ServiceContext,
+    ) -> Result<(), StartError> {
+        use node::cluster::backup;
+        use node::registry::object_storage::start_uploader;
+
+        let (current, cluster) = (services.config.current(), process.status.cluster_source());
+        let raft_id = cluster.as_ref().and_then(|cluster| cluster.node.raft_cluster_id());
+        start_uploader(&self.engine, self.shard.0, raft_id, &current.config, context)?;
+        if self.shard == ShardId::META
+            && let Some(source) = backup::source(cluster, &self.engine)
+        {
+            let cluster_id = services.config.node().cluster_id.clone();
+            backup::start_schedule(&current.config, source, cluster_id, context);
+        }
+        Ok(())
+    }
+
     /// Connects the kernel to the running node, and makes it available to the HTTP handlers.
     pub(super) fn serve(
         &self,
@@ -93,12 +116,7 @@ impl Kernel {
     ) -> Result<(), StartError> {
         let (config, context) = (&process.loaded.config, running.context.clone());
         #[cfg(feature = "standard")]
-        node::registry::object_storage::start_uploader(
-            &self.engine,
-            self.shard.0,
-            &node.config.current().config,
-            &running.context,
-        )?;
+        self.start_object_storage(process, node, &context)?;
         let (engine, tenants) = (self.engine.clone(), self.tenants.clone());
         running.context.spawn(super::tenant_monitor::share_node(node.clone(), tenants.clone()));
         #[cfg(feature = "standard")]

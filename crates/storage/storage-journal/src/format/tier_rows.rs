@@ -3,7 +3,7 @@
 //! ```text
 //! table         key                    value, after [version: u8 = 1]
 //! tier          "epoch"                [namespace: u128][epoch: u32]
-//! tier          "origin"               the epoch from whose namespace the objects were copied
+//! tier          "origin"               the epoch from whose namespace the objects are being copied
 //! tier          "reserved"             [object: u64], the highest id whose upload has begun
 //! tier          "adopted"              [number: u32], the number of links so far
 //! tier          "claim"                [namespace: u128][number: u32][token: u128][directory: u64]
@@ -83,6 +83,11 @@ impl TierEpoch {
         engine.get(EPOCH, EPOCH_KEY).map(Self::decode).transpose()
     }
 
+    /// Reads the epoch from which the objects are being copied, if a copy is in progress.
+    pub(crate) fn origin(engine: &dyn Engine) -> Result<Option<Self>, TierRowError> {
+        engine.get(EPOCH, ORIGIN_KEY).map(Self::decode).transpose()
+    }
+
     pub(crate) fn decode(value: Bytes) -> Result<Self, TierRowError> {
         let mut fields = fields(value)?;
         Ok(Self { namespace: fields.u128()?, epoch: fields.u32()? })
@@ -93,8 +98,8 @@ impl TierEpoch {
         self.put_at(EPOCH_KEY)
     }
 
-    /// Returns the operation that records that the objects up to this epoch were copied from here.
-    pub fn put_as_origin(&self) -> Op {
+    /// Returns the operation that records that the objects up to this epoch are copied from here.
+    pub(crate) fn put_as_origin(&self) -> Op {
         self.put_at(ORIGIN_KEY)
     }
 

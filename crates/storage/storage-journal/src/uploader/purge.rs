@@ -63,8 +63,8 @@ fn purge_objects(
             continue;
         };
         let Some(row) = ObjectRow::get(engine, id) else { continue };
-        let object = DamagedObject::new(tier, engine, epoch, &row);
-        let salvaged = object.and_then(|it| it.salvage(read_state, &found)).map_err(|error| {
+        let object = DamagedObject::new(tier, epoch, &row);
+        let salvaged = object.salvage(read_state, &found).map_err(|error| {
             tracing::warn!(log = log.0, "failed to test lost records before their purge: {error}");
             SubmitError::Busy
         })?;

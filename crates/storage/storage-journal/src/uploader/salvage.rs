@@ -10,12 +10,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use storage::Offset;
 use storage::state::Extent;
 use storage::state::query::FetchError;
-use storage::{Engine, Offset};
 
 use super::object::{MOVES_MAX, READ_BYTES, failed};
-use super::ownership::origin_of;
 use crate::files::cache::ExtentQueries;
 use crate::files::data_file::{DamageSink, DataFileError, FlushedBatch};
 use crate::format::tier_rows::{ObjectExtent, ObjectRow, TierEpoch};
@@ -29,24 +28,21 @@ use crate::tier::ObjectTier;
 pub(super) struct DamagedObject {
     store: Arc<dyn ObjectStore>,
     object: ObjectInfo,
-    /// The object, and the one from which it was to be copied. The flag is set if no part is
-    /// readable, so that further requests are useless.
-    copies: Vec<(ObjectInfo, AtomicBool)>,
+    /// It is set if no part is readable, so that further requests are useless.
+    is_missing: AtomicBool,
 }
 
 impl VfsFile for DamagedObject {
     fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         let range = position..self.object.length.min(position + buffer.len() as u64);
-        for (copy, is_missing) in &self.copies {
-            if range.is_empty() || is_missing.load(Ordering::Relaxed) {
-                continue;
-            }
-            match PendingRequest::start(|done| self.store.get(copy, range.clone(), done)).wait() {
-                Ok(bytes) => return io::Read::read(&mut &bytes[..], buffer),
-                Err(ObjectError::Corrupt { .. }) => {}
-                Err(error) if error.is_permanent() => is_missing.store(true, Ordering::Relaxed),
-                Err(error) => return Err(io::Error::other(error)),
-            }
+        if range.is_empty() || self.is_missing.load(Ordering::Relaxed) {
+            return Ok(0);
+        }
+        match PendingRequest::start(|done| self.store.get(&self.object, range, done)).wait() {
+            Ok(bytes) => return io::Read::read(&mut &bytes[..], buffer),
+            Err(ObjectError::Corrupt { .. }) => {}
+            Err(error) if error.is_permanent() => self.is_missing.store(true, Ordering::Relaxed),
+            Err(error) => return Err(io::Error::other(error)),
         }
         Ok(0)
     }
@@ -94,17 +90,9 @@ pub(super) struct Salvaged {
 }
 
 impl DamagedObject {
-    pub(super) fn new(
-        tier: &ObjectTier,
-        engine: &dyn Engine,
-        epoch: TierEpoch,
-        row: &ObjectRow,
-    ) -> io::Result<Arc<Self>> {
-        let (object, origin) =
-            (row.object(epoch), origin_of(engine, row).map_err(io::Error::other)?);
-        let copies = [Some(object.clone()), origin].into_iter().flatten();
-        let copies = copies.map(|copy| (copy, AtomicBool::new(false))).collect();
-        Ok(Arc::new(Self { store: tier.store.clone(), object, copies }))
+    pub(super) fn new(tier: &ObjectTier, epoch: TierEpoch, row: &ObjectRow) -> Arc<Self> {
+        let (store, object) = (tier.store.clone(), row.object(epoch));
+        Arc::new(Self { store, object, is_missing: AtomicBool::new(false) })
     }
 
     /// Reads both copies of an extent. Returns `None` while the WAL has some of its records, which

@@ -101,7 +101,9 @@ pub(crate) fn export(
     log: LogId,
     request: &PartRequest,
 ) -> Result<Option<LogPart>, UploadError> {
-    let tier = read_state.tier().filter(|_| request.shares_objects);
+    // After a move, no shard would copy an object that is still only in its origin.
+    let has_all_objects = TierEpoch::origin(engine)?.is_none();
+    let tier = read_state.tier().filter(|_| request.shares_objects && has_all_objects);
     let Some((tier, epoch)) = tier.zip(TierEpoch::of(engine)?) else { return Ok(None) };
     let state = read_state.state();
     let (index, hidden) = (state.extents(log), state.hidden_offsets(log));

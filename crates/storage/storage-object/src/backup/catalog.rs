@@ -37,6 +37,7 @@ pub type RedactRow = fn(&str, &[u8], Bytes, &mut BTreeSet<String>) -> Option<Byt
 pub struct CatalogWriter {
     store: Arc<RemoteStore>,
     shard: u16,
+    cluster: Option<String>,
     redact: RedactRow,
     /// The directory of the last catalog that was completed.
     directory: String,
@@ -50,11 +51,17 @@ pub struct CatalogWriter {
 
 impl CatalogWriter {
     /// Creates the writer. It applies `redact` unless the store has an encryption key.
-    pub fn new(store: Arc<RemoteStore>, shard: u16, redact: RedactRow) -> Self {
+    pub fn new(
+        store: Arc<RemoteStore>,
+        shard: u16,
+        cluster: Option<u128>,
+        redact: RedactRow,
+    ) -> Self {
         let is_encrypted = store.keys().current_id().is_some();
         let redact: RedactRow = if is_encrypted { |_, _, value, _| Some(value) } else { redact };
         let (directory, parts) = Default::default();
-        Self { store, shard, redact, directory, parts, checks: 0, created_ms: 0 }
+        let cluster = cluster.map(|id| format!("{id:032x}"));
+        Self { store, shard, cluster, redact, directory, parts, checks: 0, created_ms: 0 }
     }
 
     fn write(&mut self, epoch: TierEpoch, snapshot: &CatalogSnapshot) -> Result<(), BackupError> {
@@ -84,12 +91,14 @@ impl CatalogWriter {
             let older = PendingRequest::start(|done| self.store.list(&namespace, done)).wait()?;
             for (repository, parts) in repositories.iter().zip(parts.clone()) {
                 let (id, omitted) = (backup_id(created_ms), omitted.clone());
+                let cluster = self.cluster.clone();
+                let entry = CatalogEntry { shard, cluster, engine_ms, wall_ms, omitted, parts };
                 repository.finish(&Manifest {
                     version: manifest::VERSION,
                     summary: BackupSummary { id, created_ms, uploaded_bytes, ..Default::default() },
                     files: Vec::new(),
                     objects: Vec::new(),
-                    catalog: Some(CatalogEntry { shard, engine_ms, wall_ms, omitted, parts }),
+                    catalog: Some(entry),
                     shards: Vec::new(),
                 })?;
             }
@@ -136,6 +145,30 @@ impl CatalogStore for CatalogWriter {
     }
 }
 
+/// The identity of a catalog.
+#[derive(Debug)]
+pub struct CatalogSummary {
+    /// The shard, or 0 for a single node.
+    pub shard: u16,
+    /// The id of the cluster's Raft groups, which each founding changes. A single node has none.
+    pub cluster: Option<String>,
+    /// The UTC time of the upload.
+    pub uploaded: String,
+}
+
+/// A catalog that has been downloaded and verified.
+#[derive(Debug)]
+pub struct LoadedCatalog {
+    /// The UTC time of the upload.
+    pub uploaded: String,
+    /// `false` if a later catalog exists, but is damaged.
+    pub is_newest: bool,
+    /// The descriptions of the secrets that an unencrypted catalog lacks.
+    pub omitted: BTreeSet<String>,
+    pub(super) clocks: Clocks,
+    pub(super) parts: Vec<Bytes>,
+}
+
 /// The newest catalog of one server or shard.
 #[derive(Debug)]
 pub struct StoredCatalog {
@@ -170,13 +203,17 @@ impl StoredCatalog {
         Ok(catalogs.collect())
     }
 
-    /// Calls `read` with each repository and its manifest until it succeeds. Returns the first error.
+    /// Calls `read` with each repository, its catalog and the time of that, until it succeeds. Returns
+    /// the first error.
     fn read_any<'a, T>(
         &'a self,
-        read: impl Fn(&'a Repository, Manifest) -> Result<T, BackupError>,
+        read: impl Fn(&'a Repository, CatalogEntry, String) -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
         let missing = || BackupError::NotFound(self.namespace.clone());
-        let attempt = |from: &'a Repository| read(from, from.newest()?.ok_or_else(missing)?);
+        let attempt = |from: &'a Repository| {
+            let manifest = from.newest()?.ok_or_else(missing)?;
+            read(from, manifest.catalog.ok_or_else(missing)?, manifest.summary.id)
+        };
         let mut first_error = None;
         for copies in &self.repositories {
             let mut is_outage = false;
@@ -196,31 +233,33 @@ impl StoredCatalog {
         Err(first_error.unwrap_or_else(missing))
     }
 
-    /// Returns an intact repository, from which [`restore`](super::restore) recovers it. Blocks.
+    /// Downloads the newest intact copy. Blocks.
     ///
     /// # Errors
     ///
     /// Fails if no copy can be read.
-    pub fn intact_repository(&self) -> Result<&Repository, BackupError> {
-        self.read_any(|repository, manifest| {
-            repository.read_parts(manifest.parts(), |_| Ok(())).map(|()| repository)
+    pub fn load(&self) -> Result<LoadedCatalog, BackupError> {
+        self.read_any(|repository, entry, uploaded| {
+            let mut parts = Vec::new();
+            repository.read_parts(&entry.parts, |content| {
+                parts.push(content);
+                Ok(())
+            })?;
+            let is_newest =
+                self.repositories.iter().take(1).flatten().any(|own| std::ptr::eq(own, repository));
+            let clocks = Clocks { engine_ms: entry.engine_ms, wall_ms: entry.wall_ms };
+            Ok(LoadedCatalog { uploaded, is_newest, omitted: entry.omitted, clocks, parts })
         })
     }
 
-    /// Returns `false` if a repository of this catalog belongs to an earlier epoch.
-    pub fn is_newest(&self, repository: &Repository) -> bool {
-        self.repositories.iter().take(1).flatten().any(|own| std::ptr::eq(own, repository))
-    }
-
-    /// Returns the shard and the time of the upload as text. Blocks.
+    /// Reads only the manifest. Blocks.
     ///
     /// # Errors
     ///
-    /// Fails if the manifest cannot be read.
-    pub fn describe(&self) -> Result<String, BackupError> {
-        let found =
-            self.read_any(|_, manifest| Ok(manifest.catalog.zip(Some(manifest.summary.id))))?;
-        let (catalog, id) = found.ok_or_else(|| BackupError::NotFound(self.namespace.clone()))?;
-        Ok(format!("shard {}, uploaded at {id}", catalog.shard))
+    /// Fails if no copy can be read.
+    pub fn describe(&self) -> Result<CatalogSummary, BackupError> {
+        self.read_any(|_, CatalogEntry { shard, cluster, .. }, uploaded| {
+            Ok(CatalogSummary { shard, cluster, uploaded })
+        })
     }
 }

@@ -26,6 +26,10 @@ pub struct BackupSummary {
     pub lost_objects: u64,
     /// The number of data shards.
     pub data_shards: u64,
+    /// The cluster id that clients see. A single node has one too, and a restore keeps it.
+    pub cluster_id: String,
+    /// `true` if the schedule has created the backup, and will delete it.
+    pub is_scheduled: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,6 +60,8 @@ pub struct ShardCopy {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct CatalogEntry {
     pub(super) shard: u16,
+    /// See [`super::CatalogSummary::cluster`].
+    pub(super) cluster: Option<String>,
     pub(super) engine_ms: i64,
     pub(super) wall_ms: i64,
     /// The descriptions of the secrets that were left out.

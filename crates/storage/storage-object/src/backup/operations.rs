@@ -6,15 +6,31 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::{BackupError, BackupSource, BackupSummary, Repository};
 
+/// How a backup is created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupKind {
+    /// It uploads only the data that the newest backup lacks.
+    Incremental,
+    /// It uploads all data.
+    Full,
+    /// It is incremental, and the oldest scheduled backups are deleted after it.
+    Scheduled {
+        /// The number of scheduled backups that stay.
+        keep: usize,
+    },
+}
+
 /// An operation to run.
 #[derive(Debug)]
 pub enum BackupRequest {
     /// Creates a backup.
     Create {
         /// The data to back up.
-        source: Box<dyn BackupSource>,
-        /// `true` to upload also the data that earlier backups contain.
-        is_full: bool,
+        source: Arc<dyn BackupSource>,
+        /// The kind of the backup.
+        kind: BackupKind,
+        /// See [`BackupSummary::cluster_id`].
+        cluster_id: String,
     },
     /// Reads the backup with this id and verifies its checksums.
     Verify(String),
@@ -140,17 +156,15 @@ impl Backups {
         let (repository, progress) = (&self.repository, &self.progress);
         let OperationStatus { kind, backup, started_ms, .. } = &status.clone();
         let result = match request {
-            BackupRequest::Create { source, is_full } => {
+            BackupRequest::Create { source, kind, cluster_id } => {
                 let summary = BackupSummary {
                     id: backup.clone(),
                     created_ms: *started_ms,
+                    cluster_id,
+                    is_scheduled: matches!(kind, BackupKind::Scheduled { .. }),
                     ..Default::default()
                 };
-                let created = repository.create(&*source, summary, is_full, progress);
-                created.map(|lost_objects| {
-                    status.lost_objects = lost_objects;
-                    self.last_success_ms.store(started_ms.unsigned_abs(), Ordering::Relaxed);
-                })
+                self.create(&*source, &summary, kind).map(|lost| status.lost_objects = lost)
             }
             BackupRequest::Verify(id) => repository.verify(&id, progress),
             BackupRequest::Delete(id) => repository.delete(&id, progress),
@@ -168,6 +182,47 @@ impl Backups {
             }
         };
         *self.latest() = Some(status);
+    }
+
+    /// Returns the number of lost objects that the new backup lacks.
+    fn create(
+        &self,
+        source: &dyn BackupSource,
+        summary: &BackupSummary,
+        kind: BackupKind,
+    ) -> Result<u64, BackupError> {
+        // The backup of a server that has started with an empty disk would be the one to be restored.
+        if summary.is_scheduled
+            && let Some((id, Ok(newest))) = self.repository.list()?.pop()
+            && newest.cluster_id != summary.cluster_id
+        {
+            return Err(BackupError::Refused(format!(
+                "the newest backup {id} has the data of another server; restore it, change \
+                 backup.url, or take the store over with `robust-ctl backup create`"
+            )));
+        }
+        let is_full = kind == BackupKind::Full;
+        let lost = self.repository.create(source, summary.clone(), is_full, &self.progress)?;
+        self.last_success_ms.store(summary.created_ms.unsigned_abs(), Ordering::Relaxed);
+        // An older backup can have the last copy of a lost object.
+        if let BackupKind::Scheduled { keep } = kind
+            && lost == 0
+            && let Err(error) = self.delete_expired(&summary.cluster_id, keep)
+        {
+            tracing::error!("failed to delete the backups beyond backup.keep: {error}");
+            self.failures.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(lost)
+    }
+
+    fn delete_expired(&self, cluster_id: &str, keep: usize) -> Result<(), BackupError> {
+        let readable = self.repository.list()?.into_iter().filter_map(|(_, summary)| summary.ok());
+        let own = readable.filter(|it| it.is_scheduled && it.cluster_id == cluster_id);
+        for BackupSummary { id, .. } in own.rev().skip(keep) {
+            self.repository.delete(&id, &AtomicU64::new(0))?;
+            tracing::info!("deleted backup {id}, because backup.keep is {keep}");
+        }
+        Ok(())
     }
 
     fn latest(&self) -> MutexGuard<'_, Option<OperationStatus>> {

@@ -15,7 +15,7 @@ use storage_journal::{FileSet, JournalEngine, WritePause};
 use super::{BackupError, Repository, ShardCopy, UploadOptions, commit};
 
 /// The data of a server or of a cluster.
-pub trait BackupSource: fmt::Debug + Send {
+pub trait BackupSource: fmt::Debug + Send + Sync {
     /// Uploads all shards as they are at one point in time, and adds their bytes to `progress`.
     ///
     /// # Errors

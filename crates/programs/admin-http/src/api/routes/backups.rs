@@ -7,13 +7,12 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use storage_object::backup::{
-    BackupError, BackupRequest, BackupSource, Backups, OperationState, OperationStatus, SingleShard,
+    BackupError, BackupKind, BackupRequest, Backups, OperationState, OperationStatus,
 };
 
 use super::{ApiContext, ApiResult, HttpError, Routes, routes};
 use crate::api::extract::{Body, ListQuery, NoFilter};
 use crate::api::pagination::Paginator;
-use node::cluster::backup::ClusterSource;
 use node::registry::object_storage;
 
 /// The area of `admin` grants.
@@ -83,15 +82,12 @@ async fn list(cx: ApiContext, request: ListQuery<NoFilter>) -> ApiResult<Json<Pa
     responses((status = 202, body = BackupOperation))
 )]
 async fn create(cx: ApiContext, Body(options): Body<NewBackup>) -> Started {
-    let engine = &cx.require_alter(AREA)?.engine;
-    let journal = object_storage::journal(engine).ok_or_else(not_configured)?;
-    let source: Box<dyn BackupSource> = match cx.status().cluster.get() {
-        Some(front) => {
-            Box::new(ClusterSource { node: front.node.clone(), shards: front.shards.clone() })
-        }
-        None => Box::new(SingleShard { journal, tier: object_storage::tier() }),
-    };
-    start(&cx, BackupRequest::Create { source, is_full: options.full }).await
+    let services = cx.require_alter(AREA)?;
+    let source = node::cluster::backup::source(cx.status().cluster_source(), &services.engine);
+    let source = source.ok_or_else(not_configured)?;
+    let kind = if options.full { BackupKind::Full } else { BackupKind::Incremental };
+    start(&cx, BackupRequest::Create { source, kind, cluster_id: services.cluster_id.clone() })
+        .await
 }
 
 /// Starts to read all data of a backup and to verify its checksums.

@@ -1,0 +1,79 @@
+//! Creates a backup whenever the newest one is older than `backup.interval` (ADR 151).
+//!
+//! The store has the time of the last backup, so a restart or a new leader continues the schedule.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use config::Config;
+use service::ServiceContext;
+use storage_object::backup::{
+    BackupError, BackupKind, BackupRequest, BackupSource, Repository, ShardCopy, UploadOptions,
+};
+
+use crate::registry::object_storage;
+
+/// The time after a start or a failover before the first backup, unless the interval is shorter.
+const FIRST_DELAY: Duration = Duration::from_secs(60);
+/// The time between two attempts, unless the interval is shorter.
+const RETRY_DELAY: Duration = Duration::from_secs(300);
+
+/// A source that fails if its kernel has closed. The next leader may be deleting unused parts by then.
+#[derive(Debug)]
+struct WhileLeading {
+    source: Arc<dyn BackupSource>,
+    schedule: Weak<()>,
+}
+
+impl BackupSource for WhileLeading {
+    fn upload(
+        &self,
+        repository: &Repository,
+        options: &UploadOptions,
+        progress: &AtomicU64,
+    ) -> Result<Vec<ShardCopy>, BackupError> {
+        let copies = self.source.upload(repository, options, progress)?;
+        let text = "this node no longer leads shard 0; the next leader repeats the backup";
+        self.schedule.upgrade().map(|_| copies).ok_or_else(|| BackupError::Refused(text.to_owned()))
+    }
+}
+
+/// Starts the schedule, if one is configured. It ends with the tasks of the kernel.
+pub fn start_schedule(
+    config: &Config,
+    source: Arc<dyn BackupSource>,
+    cluster_id: String,
+    context: &ServiceContext,
+) {
+    let backups = object_storage::configured().and_then(|stores| stores.backups.as_ref());
+    let Some((backups, interval)) = backups.zip(config.backup.interval.0) else { return };
+    let interval = Duration::from_millis(interval.0);
+    let kind = BackupKind::Scheduled { keep: config.backup.keep as usize };
+    context.spawn(async move {
+        let (running, mut delay) = (Arc::new(()), FIRST_DELAY);
+        loop {
+            tokio::time::sleep(delay.min(interval)).await;
+            // A closing kernel would wait for a blocking task of its runtime, and so for the store.
+            let (sender, loaded) = tokio::sync::oneshot::channel();
+            let _ = std::thread::Builder::new().name("backup".to_owned()).spawn(move || {
+                backups.load_last_success();
+                sender.send(())
+            });
+            let _ = loaded.await;
+            let now_ms = driver::read_clocks().unix_ms;
+            let age_ms = now_ms.unsigned_abs().saturating_sub(backups.last_success_ms());
+            delay = interval.saturating_sub(Duration::from_millis(age_ms));
+            if delay.is_zero() {
+                let schedule = Arc::downgrade(&running);
+                let source = Arc::new(WhileLeading { source: source.clone(), schedule });
+                let request =
+                    BackupRequest::Create { source, kind, cluster_id: cluster_id.clone() };
+                if let Err(error) = backups.start(request, now_ms) {
+                    tracing::info!("postponed the scheduled backup: {error}");
+                }
+                delay = RETRY_DELAY;
+            }
+        }
+    });
+}
