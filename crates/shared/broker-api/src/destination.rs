@@ -118,9 +118,9 @@ impl WriteRequest {
                 Destination::Partition((&append.stream).into(), append.partition)
             }
             Self::Records(write) => match &write.target {
-                WriteTarget::Publish(Some(partition)) | WriteTarget::Copy { partition, .. } => {
-                    partition.into()
-                }
+                WriteTarget::Publish(Some(partition))
+                | WriteTarget::Copy { partition, .. }
+                | WriteTarget::Batches { partition, .. } => partition.into(),
                 WriteTarget::Publish(None) => {
                     write.records.first().map_or(Destination::Home, |first| {
                         Destination::Address(&first.to, first.record.key.as_ref())

@@ -36,6 +36,9 @@ pub struct RecordRules {
     pub inherits_defaults: bool,
     /// The settings as a client has written them. The broker only stores them.
     pub settings: Bytes,
+    /// If `true`, the stream is a copy with the offsets of another system. It accepts only
+    /// [`crate::WriteTarget::Batches`], to which the other rules do not apply (ADR 152).
+    pub is_copy: bool,
 }
 
 impl RecordRules {

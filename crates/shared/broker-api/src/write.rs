@@ -56,6 +56,17 @@ pub enum WriteTarget {
         /// The origin of the records.
         origin: CopyOrigin,
     },
+    /// Record batches (format v2) are stored at their own offsets in a stream with
+    /// [`crate::RecordRules::is_copy`], without their producers. They are not routed, and the request has
+    /// no other records. The writer must be able to publish to the stream.
+    Batches {
+        /// The partition.
+        partition: PartitionRef,
+        /// At most [`WRITE_RECORDS_MAX`] batches in ascending order. Gaps can only be between them.
+        batches: Vec<Bytes>,
+        /// The end of the partition after this write.
+        end: u64,
+    },
 }
 
 /// The origin of copied records. It decides which permissions their writer needs (ADR 110).

@@ -25,6 +25,7 @@ pub(crate) struct PendingRecords {
 pub(crate) struct CopiedRecords {
     pub(crate) log: LogId,
     pub(crate) stream: Arc<TargetStream>,
+    /// It is empty if whole batches are copied.
     pub(crate) messages: Vec<Message>,
     /// The position of each message, after the commit.
     pub(crate) result: Result<Committed, SubmitError>,

@@ -120,6 +120,7 @@ fn record_rules_round_trip() {
         schema: Some("orders-value".to_owned()),
         inherits_defaults: true,
         settings: Bytes::from_static(b"text"),
+        is_copy: true,
     };
     for rules in [None, Some(RecordRules::default()), Some(full)] {
         let written = stream(Retention { rules: rules.map(Arc::new), ..Retention::default() });

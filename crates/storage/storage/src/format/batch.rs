@@ -30,6 +30,7 @@ mod iter;
 pub(crate) use build::as_broker_built;
 pub use build::{
     build, build_into, compressed, marker, rewritten, with_append_time, with_codec, without,
+    without_producer,
 };
 pub(crate) use iter::varint_length;
 pub use iter::{

@@ -68,6 +68,11 @@ impl Broker {
         self.shared.has_sync_gap.swap(false, Ordering::Relaxed)
     }
 
+    /// Returns the current settings of the node.
+    pub fn node(&self) -> Arc<broker_api::Node> {
+        Arc::clone(&self.shared.node.get())
+    }
+
     /// Returns the tenant's memory account.
     pub fn memory_account(&self) -> &Arc<MemoryAccount> {
         self.shared.resources.budget()

@@ -154,6 +154,17 @@ pub fn with_append_time(batch: &Bytes, unix_ms: i64) -> Bytes {
     copy.into()
 }
 
+/// Returns a copy of a batch without its producer, and with no attribute but its codec.
+pub fn without_producer(batch: &Bytes, header: &BatchHeader) -> Bytes {
+    let (mut copy, attributes) = (batch.to_vec(), header.attributes & super::CODEC_BITS);
+    let (producer_id, producer_epoch, base_sequence) = (-1, -1, -1);
+    seal(
+        &mut copy,
+        &BatchHeader { attributes, producer_id, producer_epoch, base_sequence, ..*header },
+    );
+    copy.into()
+}
+
 /// Returns a copy of a batch whose reserved headers are trusted.
 pub(crate) fn as_broker_built(batch: &Bytes, header: &BatchHeader) -> Bytes {
     let mut copy = batch.to_vec();

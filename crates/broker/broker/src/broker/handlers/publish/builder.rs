@@ -216,9 +216,15 @@ impl WriteBuilder {
         self.stored += 1;
     }
 
-    /// Adds the messages that were passed to [`Self::append_copy`].
-    pub(super) fn push_copies(&mut self, copies: CopiedRecords) {
-        let appends = copies.messages.len();
+    /// Adds the append of a batch that is stored without being routed.
+    pub(super) fn append_copied_batch(&mut self, log: LogId, subject: Subject, bytes: Bytes) {
+        self.stored += storage::batch::count(&bytes) as usize;
+        let body = Body::Batch { bytes, subject, producer: None };
+        self.ops.push(Op::Append(append(log, body, Vec::new())));
+    }
+
+    /// Adds the copies to which the last `appends` appends belong.
+    pub(super) fn push_copies(&mut self, copies: CopiedRecords, appends: usize) {
         self.push_commit(LogCommit::Copied(Box::new(copies)), appends);
     }
 

@@ -305,8 +305,8 @@ impl BrokerHandle {
     fn on_records_copied(&mut self, cx: &mut RequestContext<'_>, copied: &CopiedRecords) {
         let log = copied.log;
         let stored = copied.messages.iter().zip(copied.appended()).filter(|(_, at)| !at.duplicate);
-        if let Some((_, last)) = stored.clone().next_back() {
-            self.broker.lock().delivery_handler().on_committed(cx, log, last.base);
+        if let Some(newest) = copied.appended().iter().rfind(|at| !at.duplicate) {
+            self.broker.lock().delivery_handler().on_committed(cx, log, newest.last);
             self.read_handler().wake_readers(cx, log, copied.bytes);
         }
         for (message, appended) in stored {

@@ -9,7 +9,7 @@ use catalog::{Catalog, Stream};
 use model::filter::Filter;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use model::subject::Subject;
-use storage::batch::{BatchError, CheckLimits, CheckedBatch};
+use storage::batch::{BatchError, BatchHeader, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
 use storage::record::with_published_subject;
 use storage::{LogId, batch};
@@ -344,6 +344,24 @@ fn writable_partition(
         return Err(RequestError::InvalidRecord("the stream only holds copies of other streams"));
     }
     PartitionTarget::new(LogId(*log), subject, stream)
+}
+
+/// Validates a batch that another cluster has stored, and returns its header and the batch to store.
+/// The producer is removed, because its id means nothing here.
+pub(super) fn check_copied_batch(
+    cx: &RequestContext<'_>,
+    sent: &Bytes,
+) -> Result<(BatchHeader, Bytes), RequestError> {
+    let header = BatchHeader::decode(sent).map_err(|error| batch_error(cx, error))?;
+    let plain = batch::without_producer(sent, &header);
+    // The limit of the stream can have been lowered since the batch was written.
+    let limits = check_limits(cx, sent, Some(usize::MAX));
+    let checked = batch::check(&plain, &limits).map_err(|error| batch_error(cx, error))?;
+    let stored = match header.log_append_time() {
+        true => batch::with_append_time(&plain, header.max_timestamp_ms),
+        false => batch::with_max_timestamp(plain, checked.max_timestamp_ms),
+    };
+    Ok((header, stored))
 }
 
 /// Returns the limits for a client's batch. They also bound the memory that every later reader of

@@ -27,6 +27,9 @@ use crate::streams::registry::stream_name;
 const SCHEMA_NAME_BYTES_MAX: usize = 255;
 const NO_REGISTRY: RequestError =
     RequestError::InvalidRecord("this build of the server has no schema registry");
+const NOT_PROMOTED: RequestError = RequestError::InvalidRecord(
+    "the stream is a copy of a topic in another cluster; write there, or promote its connector",
+);
 
 /// Adds the defaults that a stream inherits to its settings, and validates them.
 pub(crate) fn complete_retention(
@@ -60,6 +63,9 @@ impl BrokerHandle {
             return Err(too_large(cx, SizeLimit { bytes, setting: STREAM_SIZE_SETTING }));
         }
         let Some(rules) = &stream.record_rules else { return Ok(()) };
+        if rules.is_copy {
+            return Err(NOT_PROMOTED);
+        }
         if rules.uses_append_time {
             record.timestamp_ms = cx.now.unix_ms;
         }
@@ -80,6 +86,9 @@ impl BrokerHandle {
         ack_level: AckLevel,
         max_bytes: Option<usize>,
     ) -> Result<Bytes, RequestError> {
+        if rules.is_copy {
+            return Err(NOT_PROMOTED);
+        }
         check_producer_rules(
             cx,
             rules,

@@ -20,6 +20,7 @@ use storage::{Committed, FailedCondition, LogId, Op, SubmitError, WriteMode};
 
 use super::builder::WriteBuilder;
 use super::persist::target_log;
+use super::produce::check_copied_batch;
 use super::reply::{reject_publish, too_large};
 use super::retry::RETRIES_MAX;
 use super::route::{RoutedPublish, resolve_header_bindings};
@@ -45,7 +46,7 @@ use crate::queues::dispatch::QueueTargets;
 use crate::request_context::RequestContext;
 use crate::routing::bindings::declared_name;
 use crate::routing::router::{Route, count_receivers};
-use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, target_stream_of};
+use crate::routing::target::{LOG_DEFAULT_MODE, TargetStream, subject_of_stream, target_stream_of};
 use crate::streams::checkpoints::{self, CheckpointWrite};
 use crate::streams::gate::{Access, Permit};
 use crate::streams::registry::stream_name;
@@ -65,6 +66,12 @@ struct Destination {
     log: LogId,
     partition: TargetPartition,
     stream: Arc<TargetStream>,
+}
+
+impl Destination {
+    fn is_copy(&self) -> bool {
+        self.stream.record_rules.as_ref().is_some_and(|rules| rules.is_copy)
+    }
 }
 
 impl StreamHandler<'_> {
@@ -140,6 +147,37 @@ fn passed_offsets(cx: &RequestContext<'_>, log: LogId, records: &[NewRecord]) ->
     passed
 }
 
+/// Adds the appends of [`WriteTarget::Batches`] to a write.
+fn plan_batches(
+    cx: &RequestContext<'_>,
+    to: &Destination,
+    batches: &[Bytes],
+    end: u64,
+    write: &mut WriteBuilder,
+) -> Result<(), RequestError> {
+    if !to.is_copy() || to.stream.promoted.is_some() {
+        return Err(RequestError::InvalidRecord(
+            "the stream is not a copy, or its subject had messages before it was created",
+        ));
+    }
+    let subject = subject_of_stream(&to.stream.name, None).ok_or(RequestError::InvalidName)?;
+    let (log, mut next, mut bytes) = (to.log, 0, 0);
+    for sent in batches {
+        let (header, batch) = check_copied_batch(cx, sent)?;
+        if header.base < next || header.last() >= end {
+            return Err(RequestError::InvalidRecord("the offsets of the records must ascend"));
+        }
+        (next, bytes) = (header.last() + 1, bytes + batch.len());
+        write.ops.push(Op::Advance { log, end: header.base, is_exact: true });
+        write.append_copied_batch(log, subject.clone(), batch);
+        add(&cx.shared.counters.messages_in, header.count as usize);
+    }
+    write.ops.push(Op::Advance { log, end, is_exact: true });
+    let (stream, messages, result) = (to.stream.clone(), Vec::new(), Ok(Committed::default()));
+    write.push_copies(CopiedRecords { log, stream, messages, result, bytes }, batches.len());
+    Ok(())
+}
+
 impl BrokerHandle {
     /// Checks the permissions of a write. Published records need those of a publish.
     pub(crate) fn check_write(
@@ -167,6 +205,11 @@ impl BrokerHandle {
                     Access::Copy(*origin, &subjects),
                 )
             }
+            WriteTarget::Batches { partition, .. } => self.permission_handler().check_stream(
+                permissions,
+                Action::Publish,
+                &partition.stream,
+            ),
             WriteTarget::Publish(Some(partition)) if records.is_empty() => self
                 .permission_handler()
                 .check_stream(permissions, Action::Publish, &partition.stream),
@@ -302,6 +345,12 @@ impl BrokerHandle {
                     cx.permit(catalog, &partition.stream, Access::Copy(*origin, &subjects))?;
                 write_destination(catalog, permit, partition.partition)?
             }
+            (WriteTarget::Batches { partition, .. }, _) => {
+                let (access, catalog) =
+                    (Access::Whole(Action::Publish), &self.broker.lock().catalog);
+                let permit = cx.permit(catalog, &partition.stream, access)?;
+                write_destination(catalog, permit, partition.partition)?
+            }
             // Published records are authorized by their subjects.
             (WriteTarget::Publish(Some(PartitionRef { stream, partition })), _) => {
                 write_destination(
@@ -320,7 +369,9 @@ impl BrokerHandle {
         if to.stream.is_volatile {
             self.count_unmeasured(cx, records.iter().map(|new| new.record.size()).sum());
         }
-        if count > 0 && self.is_over_quota(cx, &to.stream, &PublishOptions::default()) {
+        if (count > 0 || bytes > 0)
+            && self.is_over_quota(cx, &to.stream, &PublishOptions::default())
+        {
             return Err(RequestError::OverQuota);
         }
         let mode = if to.stream.is_volatile { LOG_DEFAULT_MODE } else { WriteMode::Durable };
@@ -333,14 +384,20 @@ impl BrokerHandle {
                     self.plan_record(cx, conn, &to, given.is_some(), record, &mut write)?;
                 }
             }
+            WriteTarget::Batches { batches, end, .. } => {
+                debug_assert!(records.is_empty(), "a write has either batches or records");
+                plan_batches(cx, &to, &batches, end, &mut write)?;
+            }
             WriteTarget::Copy { .. } if to.partition.is_default => {
                 return Err(RequestError::Reserved);
             }
+            // Even a write without records could move the end.
+            WriteTarget::Copy { .. } if to.is_copy() => return Err(RequestError::Reserved),
             WriteTarget::Copy { end, .. } => {
                 let messages = self.plan_copies(cx, conn, &to, records, &mut write)?;
                 write.ops.extend(end.map(|end| Op::Advance { log: to.log, end, is_exact: false }));
                 let (log, stream, result) = (to.log, to.stream.clone(), Ok(Committed::default()));
-                write.push_copies(CopiedRecords { log, stream, messages, result, bytes });
+                write.push_copies(CopiedRecords { log, stream, messages, result, bytes }, count);
                 cx.sink.count_routed(conn, count, 0);
             }
         }
@@ -514,7 +571,10 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
     if let Some(error) = cx.shared.resources.storage_error() {
         return Err(error);
     }
-    if write.records.len() > WRITE_RECORDS_MAX {
+    let batches: &[Bytes] =
+        if let WriteTarget::Batches { batches, .. } = &write.target { batches } else { &[] };
+    let count = write.records.len() + batches.len();
+    if count > WRITE_RECORDS_MAX {
         return Err(RequestError::Limit("records per write"));
     }
     if write.checkpoint.as_ref().is_some_and(|checkpoint| {
@@ -526,7 +586,7 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         return Err(RequestError::Limit("bytes per checkpoint"));
     }
     let limits = cx.shared.node.get().limits;
-    let (mut bytes, mut ids) = (0, HashSet::new());
+    let (mut bytes, mut ids) = (batches.iter().map(Bytes::len).sum::<usize>(), HashSet::new());
     for NewRecord { record, write, .. } in &write.records {
         if record.value.as_ref().map_or(0, Bytes::len) > limits.max_message_bytes {
             return Err(too_large(cx, limits.message_limit()));
@@ -542,7 +602,7 @@ fn check_limits(cx: &RequestContext<'_>, write: &WriteRecords) -> Result<usize, 
         }
         bytes += record.size();
     }
-    if bytes > WRITE_BYTES_MAX && write.records.len() > 1 {
+    if bytes > WRITE_BYTES_MAX && count > 1 {
         return Err(RequestError::Limit("bytes per write"));
     }
     Ok(bytes)
