@@ -1089,7 +1089,14 @@ export const en = {
     states: { up: "Up", connecting: "Connecting", down: "Down" },
   },
   tasks: {
-    states: { starting: "Starting", running: "Running", retrying: "Retrying", paused: "Paused", invalid: "Invalid" },
+    states: {
+      starting: "Starting",
+      running: "Running",
+      retrying: "Retrying",
+      paused: "Paused",
+      invalid: "Invalid",
+      promoted: "Promoted",
+    },
     oldest: "Oldest",
     sent: "Sent",
     deadLetters: "Dead letters",

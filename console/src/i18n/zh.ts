@@ -1059,7 +1059,14 @@ export const zh: typeof en = {
     states: { up: "已连接", connecting: "连接中", down: "已断开" },
   },
   tasks: {
-    states: { starting: "启动中", running: "运行中", retrying: "重试中", paused: "已暂停", invalid: "无效" },
+    states: {
+      starting: "启动中",
+      running: "运行中",
+      retrying: "重试中",
+      paused: "已暂停",
+      invalid: "无效",
+      promoted: "已提升",
+    },
     oldest: "最早积压",
     sent: "已发送",
     deadLetters: "死信",

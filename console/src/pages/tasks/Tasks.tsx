@@ -44,6 +44,7 @@ const columns: Column<Task>[] = [
     retrying: "bad",
     paused: "warning",
     invalid: "bad",
+    promoted: "neutral",
   }),
   backlogColumn(t.common.backlog, "backlog"),
   {

@@ -263,6 +263,9 @@ pub fn main() -> ExitCode {
     if let Command::Remote(RemoteCommand::Cluster(command)) = &command {
         options.timeout = options.timeout.or(command.default_timeout());
     }
+    if let Command::Remote(RemoteCommand::Connector(command)) = &command {
+        options.timeout = options.timeout.or(command.default_timeout());
+    }
     if let Command::Remote(RemoteCommand::Request(request)) = &command {
         options.timeout = options.timeout.or(Some(request.default_timeout()));
     }

@@ -31,7 +31,7 @@ const DELETE: i16 = 2;
 
 /// Implements group administration with Kafka's group APIs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct KafkaGroupAdmin;
+pub struct KafkaGroupAdmin;
 
 fn build_command<M: Message>(
     group: &str,

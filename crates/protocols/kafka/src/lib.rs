@@ -73,8 +73,10 @@ mod transaction;
 mod transaction_admin;
 mod versions;
 
+pub use group_admin::KafkaGroupAdmin;
 pub use session::KafkaSession;
 pub use settings::Settings;
+pub use topic_config::with_remote_configs;
 pub use versions::advertised;
 
 use broker_api::{Coordinator, Now, Peer, Protocol, Session};
@@ -111,7 +113,7 @@ impl Protocol for Kafka {
     }
 
     fn group_admin(&self) -> Option<Box<dyn broker_api::GroupAdmin>> {
-        Some(Box::new(group_admin::KafkaGroupAdmin))
+        Some(Box::new(KafkaGroupAdmin))
     }
 
     fn coordinators(&self, seed: broker_api::Seed) -> Vec<Box<dyn Coordinator>> {

@@ -14,7 +14,7 @@ use kafka_codec::messages::describe_configs_response::{
 use kafka_codec::messages::incremental_alter_configs_request::AlterableConfig;
 use kafka_codec::{ErrorCode, Text};
 
-use crate::settings::command::{ConfigError, changed_value};
+use crate::settings::command::{ConfigError, SET, changed_value};
 use crate::settings::keys::{Key, Kind, PRODUCER_EXPIRATION, TOPIC_KEYS, items};
 use crate::settings::{
     BROKER, SOURCE_CLUSTER, SOURCE_DEFAULT, SOURCE_GROUP, SOURCE_STATIC, SOURCE_TOPIC,
@@ -261,6 +261,35 @@ impl TopicConfig {
         };
         number.map(|number| number.to_string())
     }
+}
+
+/// Returns the settings of a stream with the configs that another cluster has described for a topic.
+/// The second result names the configs of that topic that do not exist here.
+///
+/// # Errors
+///
+/// Returns the reason if a value is invalid on this server.
+pub fn with_remote_configs(
+    current: &Retention,
+    described: &[DescribeConfigsResourceResult],
+    node: &Node,
+) -> Result<(Retention, Vec<String>), String> {
+    // A different default for one of these would remove or refuse records.
+    const ALWAYS_COPIED: [&str; 4] =
+        ["cleanup.policy", "max.message.bytes", "retention.bytes", "retention.ms"];
+    let (mut changes, mut unknown) = (Vec::new(), Vec::new());
+    for remote in described.iter().filter(|remote| remote.value.is_some()) {
+        let (name, value) = (remote.name.clone(), remote.value.clone());
+        if find_key(&name).is_none() {
+            unknown.extend((remote.config_source == SOURCE_TOPIC).then(|| name.to_string()));
+        } else if remote.config_source != SOURCE_DEFAULT || ALWAYS_COPIED.contains(&name.as_str()) {
+            changes.push(AlterableConfig { name, config_operation: SET, value });
+        }
+    }
+    let mut config = TopicConfig::of(current);
+    config.clear();
+    config.change(&changes, node).map_err(|(_, reason)| reason)?;
+    Ok((config.into_retention(), unknown))
 }
 
 fn find_key(name: &str) -> Option<&'static Key> {

@@ -639,7 +639,7 @@ impl<'a> Api<'a> {
             return respond(json!({ "id": id }));
         }
         self.check_writable(name)?;
-        let is_import = self.mode(name) == "IMPORT";
+        let is_import = self.mode(name) == "IMPORT" || self.flag("import");
         if is_import != wanted_id.is_some() {
             return error(42205, "an id must be given in the mode IMPORT, and in no other");
         } else if is_import {

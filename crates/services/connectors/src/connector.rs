@@ -10,7 +10,7 @@ use service::{LocalClient, ServiceContext};
 
 use crate::amqp::{AmqpSink, AmqpSource};
 use crate::connector_client::{ConnectorClient, position_key};
-use crate::kafka::{KafkaSink, KafkaSource};
+use crate::kafka::{KafkaSink, KafkaSource, TopicCopies};
 use crate::mqtt::{MqttSink, MqttSource};
 use crate::webhook::WebhookSink;
 use crate::{Definition, Kind, sink, source, table};
@@ -20,6 +20,8 @@ use crate::{Definition, Kind, sink, source, table};
 pub struct Connector {
     /// The status.
     pub monitor: Arc<TaskMonitor>,
+    /// The topics of a Kafka source that keeps offsets.
+    pub copy: Option<TopicCopies>,
     definition: Arc<Definition>,
     context: ServiceContext,
 }
@@ -38,6 +40,9 @@ impl Connector {
                 ("kafka_sink", input.filter.to_string(), topic.clone())
             }
             Kind::KafkaSource { topic, to, .. } => ("kafka_source", topic.clone(), to.to_string()),
+            Kind::TopicCopies { topics, .. } => {
+                ("kafka_source", topics.join(", "), topics.join(", "))
+            }
             Kind::AmqpSink { input, exchange, .. } => {
                 ("amqp_sink", input.filter.to_string(), exchange.clone())
             }
@@ -61,17 +66,20 @@ impl Connector {
             dead_letter_subject: definition.dead_letter.to_string(),
             ..StreamTaskStatus::default()
         };
-        let connector = Arc::new(Self {
-            monitor: TaskMonitor::new(
-                context,
-                "connector",
-                status,
-                &definition.state_name,
-                creator,
-            ),
-            definition: Arc::new(definition),
-            context: context.clone(),
-        });
+        let monitor =
+            TaskMonitor::new(context, "connector", status, &definition.state_name, creator);
+        let definition = Arc::new(definition);
+        let copy = if let Kind::TopicCopies { topics, .. } = &definition.kind {
+            Some(TopicCopies::new(
+                context.clone(),
+                definition.clone(),
+                monitor.clone(),
+                topics.clone(),
+            ))
+        } else {
+            None
+        };
+        let connector = Arc::new(Self { monitor, copy, definition, context: context.clone() });
         match connector.definition.input() {
             Some(input) => connector.monitor.capture(input, connector.definition.needs_sender()),
             None => connector.monitor.release_capture(),
@@ -149,6 +157,10 @@ impl Connector {
                 let (id, queue) = (&local.client_id, queue.as_deref());
                 let source = AmqpSource::connect(remote, id, from, queue, *batch_size).await?;
                 source::run(local, to, source, memory).await
+            }
+            Kind::TopicCopies { .. } => {
+                let copy = self.copy.as_ref().expect("`start` creates it for this kind");
+                Box::pin(copy.run(&local.client)).await
             }
             Kind::KafkaSource { topic, start, to } => {
                 let source = KafkaSource::connect(remote, local, topic, *start).await?;

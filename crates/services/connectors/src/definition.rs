@@ -43,7 +43,10 @@ impl Definition {
             | Kind::AmqpSink { input, .. }
             | Kind::TableSink { input, .. }
             | Kind::WebhookSink { input, .. } => Some(input),
-            Kind::MqttSource { .. } | Kind::KafkaSource { .. } | Kind::AmqpSource { .. } => None,
+            Kind::MqttSource { .. }
+            | Kind::KafkaSource { .. }
+            | Kind::TopicCopies { .. }
+            | Kind::AmqpSource { .. } => None,
         }
     }
 
@@ -56,6 +59,8 @@ impl Definition {
     pub fn destinations(&self) -> Vec<Destination> {
         let output = match &self.kind {
             Kind::AmqpSource { queue: Some(queue), .. } => vec![Destination::Queue(queue.clone())],
+            // A copy has no dead letters, and the broker authorizes it for whole streams.
+            Kind::TopicCopies { .. } => return Vec::new(),
             Kind::MqttSource { from, to } => {
                 from.iter().map(|filter| Destination::results(to, Some(filter))).collect()
             }
@@ -104,6 +109,13 @@ pub enum Kind {
         start: Start,
         /// The local subject.
         to: SubjectTemplate,
+    },
+    /// Copies Kafka topics with their offsets.
+    TopicCopies {
+        /// The names of the topics, which are the same on both sides.
+        topics: Vec<String>,
+        /// The remote schema registry.
+        registry: Option<Box<Remote>>,
     },
     /// Publishes to an exchange of an AMQP 0-9-1 broker.
     AmqpSink {

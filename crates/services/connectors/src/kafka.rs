@@ -3,11 +3,13 @@
 
 mod batches;
 mod connection;
+mod copy;
 mod sink;
 mod source;
 
 use std::time::Duration;
 
+pub use self::copy::{PromoteError, TopicCopies};
 pub(crate) use self::sink::KafkaSink;
 pub(crate) use self::source::{KafkaSource, probe};
 

@@ -12,6 +12,7 @@
 //! mqtt, kafka, amqp, webhook
 //!             one remote system each
 //! table       the sinks for databases and Parquet files
+//! schemas     copies a schema registry
 //! connector   starts a connector
 //! trial       tests a definition
 //! ```
@@ -25,6 +26,7 @@ mod definition;
 mod hops;
 mod kafka;
 mod mqtt;
+mod schemas;
 mod sink;
 mod source;
 mod table;
@@ -33,8 +35,10 @@ mod transport;
 mod trial;
 mod webhook;
 
+pub use self::kafka::{PromoteError, TopicCopies};
 pub use connector::Connector;
 pub use definition::{Definition, Kind, Login, Mechanism, Remote, WebhookFormat};
+pub use schemas::{LocalRegistry, RegistryReply, copy_schemas};
 pub use table::{COLUMNS_MAX, Column, ColumnType, Files, Table, Target};
 pub use tls::TlsSettings;
 pub use trial::{preview, probe};

@@ -16,7 +16,7 @@ mod cell;
 mod clickhouse;
 mod column;
 mod commit_log;
-mod http;
+pub(crate) mod http;
 mod influxdb;
 mod lines;
 mod mapper;

@@ -26,6 +26,12 @@ pub async fn probe(definition: &Definition) -> Result<(), TaskError> {
             Kind::AmqpSink { .. } | Kind::AmqpSource { .. } => amqp::probe(remote, id).await,
             Kind::KafkaSink { .. } => kafka::probe(remote, id, None).await,
             Kind::KafkaSource { topic, .. } => kafka::probe(remote, id, Some(topic)).await,
+            Kind::TopicCopies { topics, .. } => {
+                for topic in topics {
+                    kafka::probe(remote, id, Some(topic)).await?;
+                }
+                Ok(())
+            }
             Kind::TableSink { table, .. } => table::probe(definition, table).await,
             Kind::WebhookSink { .. } => {
                 let address = remote.addresses.first().map_or("", String::as_str);
@@ -55,6 +61,7 @@ pub fn preview(definition: &Definition, input: &InputRecord) -> PipelineOutput {
         Kind::WebhookSink { format: WebhookFormat::Raw, .. }
         | Kind::MqttSource { .. }
         | Kind::KafkaSource { .. }
+        | Kind::TopicCopies { .. }
         | Kind::AmqpSource { .. } => Ok((subject, payload.clone())),
     };
     match sent {

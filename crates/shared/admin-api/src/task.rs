@@ -20,16 +20,19 @@ pub enum StreamTaskState {
     Paused,
     /// It does not run, because its stored definition is no longer valid.
     Invalid,
+    /// It has nothing more to copy, because all of its Kafka topics are promoted.
+    Promoted,
 }
 
 impl StreamTaskState {
     /// All states with their names.
-    pub const ALL: [(Self, &'static str); 5] = [
+    pub const ALL: [(Self, &'static str); 6] = [
         (Self::Starting, "starting"),
         (Self::Running, "running"),
         (Self::Retrying, "retrying"),
         (Self::Paused, "paused"),
         (Self::Invalid, "invalid"),
+        (Self::Promoted, "promoted"),
     ];
 }
 
@@ -104,6 +107,15 @@ pub struct PutStreamTask {
     /// Whether the request fails with `conflict` if the name exists.
     #[serde(default)]
     pub create_only: bool,
+}
+
+/// A request to make the topics of a Kafka source with `keep_offsets` writable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PromoteConnector {
+    /// Whether the topics are promoted as they are, without a request to the remote cluster.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// A request to check a connector without creating it. No message is sent or received.

@@ -43,7 +43,7 @@ section! {
         /// `s3`, `gs`, `az` or `file`. It is required.
         pub(crate) url: String = String::new(),
         /// Local filters of a sink, remote filters of an MQTT source, topic of a Kafka source, or
-        /// queue of an AMQP source. It is required.
+        /// queue of an AMQP source. With `keep_offsets`, it has up to 100 topics. It is required.
         pub(crate) from: Vec<String> = Vec::new(),
         /// Remote topic of an MQTT or Kafka sink, routing key of an AMQP sink, or local subject of
         /// a source. Except in a Kafka topic, a level can be `{subject}`.
@@ -60,6 +60,13 @@ section! {
         pub(crate) stream: String = String::new(),
         /// Position of a new sink or Kafka source: `first` for the oldest stored record, or `new`.
         pub(crate) start: String = "first".to_owned(),
+        /// Whether a Kafka source [copies its topics](../guides/migrate/kafka-topics.md) with their offsets,
+        /// configs and groups. They refuse other writers until the connector is promoted.
+        pub(crate) keep_offsets: bool = false,
+        /// URL of the schema registry whose schemas a source with `keep_offsets` copies.
+        pub(crate) schema_registry: String = String::new(),
+        /// `Authorization` header for `schema_registry`, such as `Basic BASE64`.
+        pub(crate) schema_registry_authorization: Secret = Secret::default(),
         /// Subject for records that the receiving side rejects. An empty value selects
         /// `dead-letter/connector/NAME`.
         pub(crate) dead_letter: String = String::new(),

@@ -1,5 +1,6 @@
 //! Converts `[[connector]]` tables, and reads their secrets and certificates.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,9 @@ use crate::tables::Table;
 use crate::{Config, ConfigError, ConnectorConfig, Secret};
 
 type Connector = Table<ConnectorConfig>;
+
+/// Maximum number of topics of a source with `keep_offsets`. Each has its own connections.
+const COPIED_TOPICS_MAX: usize = 100;
 
 /// The kind of remote system.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -109,6 +113,15 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
     if system != System::Amqp || is_sink {
         table.forbid(&["queue"], "except in an AMQP source")?;
     }
+    if system != System::Kafka || is_sink {
+        table.forbid(&["keep_offsets"], "except in a Kafka source")?;
+    }
+    if !keys.keep_offsets {
+        table.forbid(&["schema_registry"], "without `keep_offsets`")?;
+    }
+    if keys.schema_registry.is_empty() {
+        table.forbid(&["schema_registry_authorization"], "without `schema_registry`")?;
+    }
     let has_subjects = !is_sink || matches!(system, System::Mqtt | System::Amqp);
     if !has_subjects || !keys.queue.is_empty() || !keys.to.contains("{subject}") {
         table.forbid(&["remove_prefix"], "unless `to` has {subject}")?;
@@ -136,6 +149,7 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
             table.require(&["to"])?;
             Kind::KafkaSink { input: input()?, topic: topic(table, "to", &keys.to)? }
         }
+        (System::Kafka, false) if keys.keep_offsets => topic_copies(table)?,
         (System::Kafka, false) => {
             table.forbid(&["batch_size"], "in a Kafka source")?;
             let (topic, start) =
@@ -167,6 +181,45 @@ fn kind(table: &Connector, system: System) -> Result<Kind, ConfigError> {
         (System::Table(_), false) => {
             return Err(table.invalid("type", "a database or an object store must be a sink"));
         }
+    })
+}
+
+fn topic_copies(table: &Connector) -> Result<Kind, ConfigError> {
+    let keys = &table.values;
+    let unused = ["to", "remove_prefix", "start", "batch_size", "dead_letter"];
+    table.forbid(&unused, "with `keep_offsets`")?;
+    let topics = keys.from.iter().map(|name| topic(table, "from", name));
+    let topics = Vec::from_iter(topics.collect::<Result<BTreeSet<_>, _>>()?);
+    if !(1..=COPIED_TOPICS_MAX).contains(&topics.len()) {
+        return Err(table.invalid("from", format!("expected 1 to {COPIED_TOPICS_MAX} topics")));
+    } else if topics.iter().any(|name| name == "__consumer_offsets") {
+        return Err(table.invalid("from", "omit __consumer_offsets; the groups are copied anyway"));
+    }
+    let registry = (!keys.schema_registry.is_empty()).then(|| registry(table)).transpose()?;
+    Ok(Kind::TopicCopies { topics, registry: registry.map(Box::new) })
+}
+
+fn registry(table: &Connector) -> Result<Remote, ConfigError> {
+    let (key, keys) = ("schema_registry", &table.values);
+    let malformed =
+        || table.invalid(key, "expected a URL without credentials, such as http://host:8081");
+    let (scheme, rest) = keys.schema_registry.split_once("://").ok_or_else(malformed)?;
+    let default_port = choice(table, key, scheme, &[("http", 80), ("https", 443)])?;
+    if rest.contains(['@', '?', '#']) {
+        return Err(malformed());
+    }
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let authorization = &keys.schema_registry_authorization;
+    Ok(Remote {
+        scheme: scheme.to_owned(),
+        addresses: vec![with_port(authority, default_port).ok_or_else(malformed)?],
+        path: path.trim_end_matches('/').to_owned(),
+        tls: (scheme == "https").then(|| tls(table)).transpose()?,
+        login: None,
+        authorization: secret(table, "schema_registry_authorization", authorization)?,
+        client_id: None,
+        timeout: Duration::from_millis(keys.timeout.0),
+        allowed_hosts: None,
     })
 }
 
@@ -221,7 +274,7 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
     if system != System::Kafka {
         table.forbid(&["sasl_mechanism"], "except with Kafka")?;
     }
-    if !is_encrypted {
+    if !is_encrypted && !keys.schema_registry.starts_with("https:") {
         table.forbid(&["ca_file", "cert_file", "key_file"], "without TLS in `url`")?;
     }
     let remote = Remote {

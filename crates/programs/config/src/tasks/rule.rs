@@ -20,7 +20,7 @@ const DEFINITION_BYTES_MAX: usize = 64 << 10;
 /// The text that is shown in place of a secret, and that keeps the secret if it is sent back.
 const HIDDEN: &str = "***";
 /// The keys that decide who gets the secrets of a connector, and in which form.
-const RECIPIENT_KEYS: [&str; 2] = ["url", "sasl_mechanism"];
+const RECIPIENT_KEYS: [&str; 3] = ["url", "sasl_mechanism", "schema_registry"];
 /// The parameters of InfluxDB's URLs that are known not to be secret.
 const PUBLIC_PARAMETERS: [&str; 6] = ["db", "rp", "consistency", "org", "orgID", "bucket"];
 
@@ -158,10 +158,18 @@ impl RuleText {
                 return Err(table.invalid(key, message));
             }
             let mut definition = super::connector::definition(&table)?;
-            for address in &definition.remote.addresses {
-                allowed.check(address).map_err(|message| table.invalid("url", message))?;
+            let mut remotes = vec![("url", &mut definition.remote)];
+            if let connectors::Kind::TopicCopies { registry: Some(registry), .. } =
+                &mut definition.kind
+            {
+                remotes.push(("schema_registry", &mut **registry));
             }
-            definition.remote.allowed_hosts = Some(allowed.clone());
+            for (key, remote) in remotes {
+                for address in &remote.addresses {
+                    allowed.check(address).map_err(|message| table.invalid(key, message))?;
+                }
+                remote.allowed_hosts = Some(allowed.clone());
+            }
             super::table_sink::complete(&mut definition, &table, config, true)?;
             Ok(definition)
         };

@@ -241,6 +241,13 @@ impl Rule {
         Some(connector.definition().clone())
     }
 
+    /// Returns the topics of a valid Kafka source that keeps offsets.
+    #[cfg(feature = "standard")]
+    pub fn topic_copies(&self) -> Option<&connectors::TopicCopies> {
+        let Task::Connector(connector) = &self.task else { return None };
+        connector.copy.as_ref()
+    }
+
     /// Returns the dead-letter subject of a valid rule, and its [`Compiled::destinations`].
     pub fn outputs(&self) -> Option<(&Subject, Vec<Destination>)> {
         match &self.task {

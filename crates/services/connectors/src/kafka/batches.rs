@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use kafka_codec::messages::fetch_response::AbortedTransaction;
+use serde::{Deserialize, Serialize};
 use storage::batch::{self, BatchError, BatchHeader, RecordView};
 use storage::compression::DecodeLimits;
 
@@ -17,9 +18,14 @@ const DECODE_LIMITS: DecodeLimits = DecodeLimits { bytes: 64 << 20, ratio: usize
 /// The estimated memory of a decoded record and of a decoded header, without their contents.
 const RECORD_BYTES: usize = 400;
 const HEADER_BYTES: usize = 128;
+/// A budget with which [`Cursor::read_batches`] returns no more batches than one write can have.
+pub(super) const COPIED_BYTES_MAX: usize = broker_api::WRITE_RECORDS_MAX * RECORD_BYTES;
+/// The uncompressed size at which a copied batch is split. Up to 1 MiB, the broker accepts any
+/// compression ratio.
+const RUN_BYTES_MAX: usize = 768 << 10;
 
 /// The position in one partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cursor {
     /// The next offset.
     pub(super) offset: u64,
@@ -74,18 +80,90 @@ pub(super) fn record_at(mut bytes: Bytes, offset: u64) -> Result<Option<RecordVi
     Ok(None)
 }
 
+/// Records of one remote batch that have consecutive offsets.
+struct Run {
+    batch: Bytes,
+    /// The offset, the timestamp and the tail of each record. There is at least one.
+    records: Vec<(u64, i64, Bytes)>,
+    bytes: usize,
+}
+
+impl Run {
+    fn can_take(&self, batch: &Bytes, offset: u64, bytes: usize) -> bool {
+        self.batch.as_ptr() == batch.as_ptr()
+            && self.records.last().is_some_and(|(last, ..)| last + 1 == offset)
+            && self.bytes + bytes <= RUN_BYTES_MAX
+    }
+
+    /// Returns the remote batch if the run is all of it, so that it need not be compressed again.
+    fn into_batch(self) -> Result<Bytes, BatchError> {
+        let header = BatchHeader::decode(&self.batch)?;
+        let is_whole =
+            self.records.len() == header.count as usize && header.count - 1 == header.last_delta;
+        // Compaction can replace the base timestamp with the time at which tombstones expire (KIP-534).
+        let has_own_time = header.base_timestamp_ms <= header.max_timestamp_ms;
+        if is_whole && has_own_time && self.bytes <= RUN_BYTES_MAX {
+            return Ok(self.batch);
+        }
+        let built = batch::with_codec(batch::build(self.records, false), header.codec()?);
+        Ok(match header.log_append_time() {
+            true => batch::with_append_time(&built, header.max_timestamp_ms),
+            false => built,
+        })
+    }
+}
+
 impl Cursor {
     /// Returns the committed records from the cursor on, and advances it. It deducts their memory from
     /// `budget`, and stops when that is used up.
     pub(super) fn read(
         &mut self,
+        bytes: Bytes,
+        aborted: Vec<AbortedTransaction>,
+        budget: &mut usize,
+    ) -> Result<Vec<RecordView>, BatchError> {
+        let mut records = Vec::new();
+        self.visit(bytes, aborted, budget, |_, record, _| records.push(record))?;
+        Ok(records)
+    }
+
+    /// Like [`Self::read`], but returns the records as batches that have no gaps.
+    pub(super) fn read_batches(
+        &mut self,
+        bytes: Bytes,
+        aborted: Vec<AbortedTransaction>,
+        budget: &mut usize,
+    ) -> Result<Vec<Bytes>, BatchError> {
+        let mut runs: Vec<Run> = Vec::new();
+        self.visit(
+            bytes,
+            aborted,
+            budget,
+            |batch, RecordView { offset, timestamp_ms, .. }, tail| {
+                let (bytes, record) = (tail.len(), (offset, timestamp_ms, tail));
+                match runs.last_mut().filter(|run| run.can_take(batch, offset, bytes)) {
+                    Some(run) => {
+                        run.bytes += bytes;
+                        run.records.push(record);
+                    }
+                    None => runs.push(Run { batch: batch.clone(), records: vec![record], bytes }),
+                }
+            },
+        )?;
+        runs.into_iter().map(Run::into_batch).collect()
+    }
+
+    /// Calls `each` with the batch, the decoded form and the tail of each record of [`Self::read`].
+    fn visit(
+        &mut self,
         mut bytes: Bytes,
         mut aborted: Vec<AbortedTransaction>,
         budget: &mut usize,
-    ) -> Result<Vec<RecordView>, BatchError> {
+        mut each: impl FnMut(&Bytes, RecordView, Bytes),
+    ) -> Result<(), BatchError> {
         aborted.sort_by_key(|it| it.first_offset);
         let mut aborted = aborted.into_iter().peekable();
-        let (mut aborting, mut records) = (HashSet::new(), Vec::new());
+        let mut aborting = HashSet::new();
         while *budget > 0
             && let Some((header, batch)) = next_batch(&mut bytes)?
         {
@@ -113,19 +191,19 @@ impl Cursor {
                 } else if offset > last {
                     return Err(BatchError::Record);
                 } else if *budget == 0 {
-                    return Ok(records);
+                    return Ok(());
                 }
-                let record = batch::record(offset, timestamp_ms, tail)?;
+                let record = batch::record(offset, timestamp_ms, tail.clone())?;
                 *budget = budget.saturating_sub(size + record.headers.len() * HEADER_BYTES);
                 (self.offset, self.last) = (offset + 1, Some((offset, fingerprint(&record))));
                 if !header.is_control() {
-                    records.push(record);
+                    each(&batch, record, tail);
                 }
             }
             *budget = budget.saturating_sub(skipped_bytes);
             self.offset = last + 1;
         }
-        Ok(records)
+        Ok(())
     }
 }
 
@@ -184,6 +262,16 @@ mod tests {
             assert_eq!(cursor.read(bytes, Vec::new(), &mut (1 << 20)), Ok(Vec::new()));
             assert_eq!(cursor.offset, next);
         }
+    }
+
+    #[test]
+    fn cursor_splits_batches_at_their_gaps_and_keeps_whole_ones() {
+        let whole = data(&[7, 8], Some(1));
+        let bytes = [data(&[0, 1, 2, 5, 6], None), whole.clone(), marker(9, 1, true)].concat();
+        let mut cursor = Cursor { offset: 1, ..Cursor::default() };
+        let batches = cursor.read_batches(bytes.into(), Vec::new(), &mut (1 << 20)).unwrap();
+        assert_eq!(batches, [data(&[1, 2], None), data(&[5, 6], None), whole]);
+        assert_eq!(cursor.offset, 10);
     }
 
     #[test]

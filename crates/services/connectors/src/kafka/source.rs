@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_codec::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_codec::messages::fetch_response::PartitionData;
+use kafka_codec::messages::fetch_response::{AbortedTransaction, PartitionData};
 use kafka_codec::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_codec::messages::metadata_request::MetadataRequestTopic;
 use kafka_codec::messages::{FetchRequest, ListOffsetsRequest, MetadataRequest};
@@ -50,6 +50,10 @@ const READ_COMMITTED: i8 = 1;
 const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
 const OUT_OF_RANGE: i16 = ErrorCode::OffsetOutOfRange.number();
+
+/// [`Cursor::read`] or [`Cursor::read_batches`].
+type Decode<T> =
+    fn(&mut Cursor, Bytes, Vec<AbortedTransaction>, &mut usize) -> Result<Vec<T>, BatchError>;
 
 /// The checkpoint of a source. Each list has one field of the [`Cursor`] of every partition.
 #[derive(Debug, Serialize, Deserialize)]
@@ -264,21 +268,50 @@ pub(crate) struct KafkaSource<'a> {
     /// The leaders, in the order of their next fetches.
     leaders: Vec<Leader<'a>>,
     /// The id of the topic that the cursors belong to.
-    topic_id: Option<Uuid>,
-    cursors: Vec<Cursor>,
+    pub(super) topic_id: Option<Uuid>,
+    pub(super) cursors: Vec<Cursor>,
     /// The high watermark of each partition, once it was fetched.
     ends: Vec<Option<u64>>,
     /// The skipped offsets that are counted when the position after them is stored.
-    expired: u64,
+    pub(super) expired: u64,
     /// The number of received records that are not stored yet.
     open: u64,
     refresh_at: Instant,
     fetched_at: Instant,
     /// The number of consecutive fetches that have advanced no cursor.
     idle_fetches: usize,
+    /// `true` if the records keep their offsets, so that the source cannot start again.
+    keeps_offsets: bool,
 }
 
 impl<'a> KafkaSource<'a> {
+    /// Creates a source without cursors or connections.
+    pub(super) fn new(
+        remote: &'a Remote,
+        name: &'a str,
+        client_id: &str,
+        monitor: &Arc<TaskMonitor>,
+        metadata: TopicMetadata,
+    ) -> Self {
+        Self {
+            remote,
+            name,
+            client_id: client_id.to_owned(),
+            monitor: monitor.clone(),
+            metadata,
+            leaders: Vec::new(),
+            topic_id: None,
+            cursors: Vec::new(),
+            ends: Vec::new(),
+            expired: 0,
+            open: 0,
+            refresh_at: Instant::now() + REFRESH_INTERVAL,
+            fetched_at: Instant::now(),
+            idle_fetches: 0,
+            keeps_offsets: false,
+        }
+    }
+
     pub(crate) async fn connect(
         remote: &'a Remote,
         local: &mut ConnectorClient,
@@ -290,22 +323,9 @@ impl<'a> KafkaSource<'a> {
         // Only a new source creates its topic, if the cluster allows that.
         let metadata = read_metadata(&mut connection, name, stored.is_none()).await?;
         drop(connection);
-        let mut source = Self {
-            remote,
-            name,
-            client_id: local.client_id.clone(),
-            monitor: local.monitor.clone(),
-            metadata,
-            leaders: Vec::new(),
-            topic_id: stored.as_ref().and_then(|stored| stored.topic_id).map(Uuid),
-            cursors: stored.as_ref().map(SourcePosition::cursors).unwrap_or_default(),
-            ends: Vec::new(),
-            expired: 0,
-            open: 0,
-            refresh_at: Instant::now() + REFRESH_INTERVAL,
-            fetched_at: Instant::now(),
-            idle_fetches: 0,
-        };
+        let mut source = Self::new(remote, name, &local.client_id, &local.monitor, metadata);
+        source.topic_id = stored.as_ref().and_then(|stored| stored.topic_id).map(Uuid);
+        source.cursors = stored.as_ref().map(SourcePosition::cursors).unwrap_or_default();
         source.connect_leaders().await?;
         if stored.is_none() {
             let timestamp = if start == Start::New { LATEST } else { EARLIEST };
@@ -321,6 +341,49 @@ impl<'a> KafkaSource<'a> {
             source.monitor.count_lost_checkpoint();
         }
         Ok(source)
+    }
+
+    /// Connects a source whose records keep their offsets. A partition without a cursor begins at its
+    /// first offset.
+    pub(super) async fn resume_copy(
+        &mut self,
+        topic_id: Option<Uuid>,
+        stored: &[Option<Cursor>],
+    ) -> Result<(), TaskError> {
+        (self.topic_id, self.keeps_offsets) = (topic_id, true);
+        self.cursors = stored.iter().map(|cursor| cursor.unwrap_or_default()).collect();
+        self.connect_leaders().await?;
+        for leader in &mut self.leaders {
+            for index in leader.partitions.clone() {
+                if stored.get(index) == Some(&None) {
+                    self.cursors[index].offset = leader.offset(index, EARLIEST).await?;
+                }
+            }
+        }
+        self.check_history().await
+    }
+
+    /// Asks for the high watermark of each partition. It can be unknown if the cursor is out of range.
+    pub(super) async fn high_watermarks(&mut self) -> Result<Vec<Option<u64>>, TaskError> {
+        for leader in &mut self.leaders {
+            for index in leader.partitions.clone() {
+                let result = leader.fetch_batch(index, self.cursors[index].offset).await?;
+                self.ends[index] = u64::try_from(result.high_watermark).ok();
+            }
+        }
+        Ok(self.ends.clone())
+    }
+
+    /// Logs that the source reads a topic or a partition again, or fails if it cannot.
+    fn report_restart(&self, origin: &str) -> Result<(), TaskError> {
+        if self.keeps_offsets {
+            return Err(TaskError(format!(
+                "{origin} no longer continues its copy, because it was truncated, restored or created \
+                 again; delete the local topic to copy it again"
+            )));
+        }
+        self.monitor.log_restart(origin);
+        Ok(())
     }
 
     /// Connects to the leaders in the metadata. An added partition, and each partition of a topic that was
@@ -345,7 +408,7 @@ impl<'a> KafkaSource<'a> {
             });
         }
         if self.topic_id.is_some_and(|known| known != *id && ![known, *id].contains(&Uuid::ZERO)) {
-            self.monitor.log_restart(format_args!("topic {}", self.name));
+            self.report_restart(&format!("topic {}", self.name))?;
             self.cursors.clear();
         }
         // Outdated metadata can lack partitions that already have a cursor.
@@ -361,7 +424,7 @@ impl<'a> KafkaSource<'a> {
                 let (leader, cursor) = (&mut self.leaders[at], &mut self.cursors[index]);
                 if leader.has_diverged(index, cursor).await? {
                     let first = leader.offset(index, EARLIEST).await?;
-                    self.restart(index, first);
+                    self.restart(index, first)?;
                 }
             }
         }
@@ -371,13 +434,14 @@ impl<'a> KafkaSource<'a> {
 
     /// Reads a partition from its first offset. Epochs can be reused, so the offset at which the two
     /// histories diverge is unknown.
-    fn restart(&mut self, index: usize, first: u64) {
+    fn restart(&mut self, index: usize, first: u64) -> Result<(), TaskError> {
         self.cursors[index] = Cursor { offset: first, ..Cursor::default() };
         let partition = format!("partition {index} of topic {}", self.name);
-        self.monitor.log_restart(&partition);
+        self.report_restart(&partition)?;
         if first > 0 {
             self.monitor.count_removed_start(&partition);
         }
+        Ok(())
     }
 
     /// Follows changes of the metadata, and checks the history if it can have changed unnoticed.
@@ -398,8 +462,34 @@ impl<'a> KafkaSource<'a> {
         Ok(())
     }
 
+    /// Fetches from the next leader, and returns the results of `decode`, each with its partition.
+    pub(super) async fn poll<T>(
+        &mut self,
+        decode: Decode<T>,
+        budget: usize,
+    ) -> Result<Vec<(usize, T)>, TaskError> {
+        Box::pin(self.refresh()).await?;
+        let (began, count) = (Instant::now(), self.leaders.len());
+        // A leader without records must not delay the others.
+        let wait =
+            if self.idle_fetches >= count { FETCH_WAIT / count as u32 } else { Duration::ZERO };
+        let batch = Box::pin(self.fetch(wait, decode, budget)).await?;
+        self.leaders.rotate_left(1);
+        self.fetched_at = Instant::now();
+        if self.idle_fetches > 0 {
+            // A broker can answer at once, for example while a transaction is open.
+            tokio::time::sleep_until(began + wait / 2).await;
+        }
+        Ok(batch)
+    }
+
     /// Fetches from the first leader.
-    async fn fetch(&mut self, wait: Duration) -> Result<Vec<Incoming>, TaskError> {
+    async fn fetch<T>(
+        &mut self,
+        wait: Duration,
+        decode: Decode<T>,
+        mut budget: usize,
+    ) -> Result<Vec<(usize, T)>, TaskError> {
         let request = FetchRequest {
             max_wait_ms: wait.as_millis() as i32,
             max_bytes: FETCH_BYTES,
@@ -410,8 +500,7 @@ impl<'a> KafkaSource<'a> {
         let cursors = leader.partitions.iter().map(|index| (*index, self.cursors[*index]));
         let cursors = cursors.collect();
         let results = leader.fetch(request, cursors).await?;
-        let subject = subject_of(self.name);
-        let (mut batch, mut budget, mut advanced) = (Vec::new(), DECODED_BYTES_MAX, None);
+        let (mut batch, mut advanced) = (Vec::new(), None);
         for result in results {
             let index = usize::try_from(result.partition_index).unwrap_or(usize::MAX);
             let leader = &mut self.leaders[0];
@@ -427,24 +516,18 @@ impl<'a> KafkaSource<'a> {
                     self.cursors[index] = Cursor { offset: first, ..Cursor::default() };
                 } else {
                     leader.sends_epochs = false;
-                    self.restart(index, first);
+                    self.restart(index, first)?;
                 }
             } else {
                 *end = u64::try_from(result.high_watermark).ok();
                 let bytes = result.records.unwrap_or_default().into_bytes();
                 let aborted = result.aborted_transactions.unwrap_or_default();
                 let cursor = &mut self.cursors[index];
-                let records = match cursor.read(bytes, aborted, &mut budget) {
+                let records = match decode(cursor, bytes, aborted, &mut budget) {
                     Ok(records) => records,
                     Err(error) => return Err(leader.invalid_batch(index, cursor.offset, error)),
                 };
-                batch.extend(records.into_iter().map(|record| Incoming {
-                    topic: self.name.to_owned(),
-                    subject: Some(subject.clone()),
-                    position: Some((index as u32, record.offset)),
-                    record: from_kafka(record),
-                    can_repeat: true,
-                }));
+                batch.extend(records.into_iter().map(|record| (index, record)));
             }
             if self.cursors[index].offset != offset {
                 advanced.get_or_insert(index);
@@ -458,7 +541,7 @@ impl<'a> KafkaSource<'a> {
         Ok(batch)
     }
 
-    fn backlog(&self) -> Option<u64> {
+    pub(super) fn backlog(&self) -> Option<u64> {
         self.ends.iter().zip(&self.cursors).try_fold(0, |sum: u64, (end, cursor)| {
             Some(sum.saturating_add((*end)?.saturating_sub(cursor.offset)))
         })
@@ -488,18 +571,15 @@ impl Source for KafkaSource<'_> {
     }
 
     async fn receive(&mut self) -> Result<Vec<Incoming>, TaskError> {
-        Box::pin(self.refresh()).await?;
-        let (began, count) = (Instant::now(), self.leaders.len());
-        // A leader without records must not delay the others.
-        let wait =
-            if self.idle_fetches >= count { FETCH_WAIT / count as u32 } else { Duration::ZERO };
-        let batch = Box::pin(self.fetch(wait)).await?;
-        self.leaders.rotate_left(1);
-        self.fetched_at = Instant::now();
-        if self.idle_fetches > 0 {
-            // A broker can answer at once, for example while a transaction is open.
-            tokio::time::sleep_until(began + wait / 2).await;
-        }
+        let records = self.poll(Cursor::read, DECODED_BYTES_MAX).await?;
+        let subject = subject_of(self.name);
+        let batch = Vec::from_iter(records.into_iter().map(|(index, record)| Incoming {
+            topic: self.name.to_owned(),
+            subject: Some(subject.clone()),
+            position: Some((index as u32, record.offset)),
+            record: from_kafka(record),
+            can_repeat: true,
+        }));
         let oldest_ms = batch.iter().map(|incoming| incoming.record.timestamp_ms).min();
         self.monitor.update(|status| {
             status.backlog =

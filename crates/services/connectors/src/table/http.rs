@@ -1,4 +1,4 @@
-//! Requests to a database with an HTTP interface.
+//! Requests to the HTTP interface of a database or a schema registry.
 
 use std::fmt::Display;
 use std::io::Read as _;
@@ -6,7 +6,7 @@ use std::io::Read as _;
 use bytes::Bytes;
 use service::task::TaskError;
 use ureq::Agent;
-use ureq::http::StatusCode;
+use ureq::http::{Request, StatusCode};
 
 use crate::Remote;
 use crate::transport::http_agent;
@@ -18,20 +18,20 @@ const MESSAGE_CHARS_MAX: usize = 300;
 
 /// The HTTP interface of a database.
 #[derive(Debug)]
-pub(super) struct Endpoint<'a> {
-    pub(super) remote: &'a Remote,
+pub(crate) struct Endpoint<'a> {
+    pub(crate) remote: &'a Remote,
     agent: Agent,
 }
 
 #[derive(Debug)]
-pub(super) struct Response {
-    pub(super) status: StatusCode,
-    pub(super) body: String,
+pub(crate) struct Response {
+    pub(crate) status: StatusCode,
+    pub(crate) body: String,
 }
 
 impl Response {
     /// Returns the status and the start of the body, on one line.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let start: String = self.body.chars().take(MESSAGE_CHARS_MAX).collect();
         let words = Vec::from_iter(start.split_whitespace());
         format!("HTTP status {}: {}", self.status, words.join(" "))
@@ -39,21 +39,36 @@ impl Response {
 }
 
 impl<'a> Endpoint<'a> {
-    pub(super) fn new(remote: &'a Remote) -> Self {
+    pub(crate) fn new(remote: &'a Remote) -> Self {
         Self { remote, agent: http_agent(remote) }
     }
 
     /// Posts a body to a path with its query. Fails if there is no response.
-    pub(super) async fn post(&self, path: &str, body: Bytes) -> Result<Response, TaskError> {
-        let remote = self.remote;
+    pub(crate) async fn post(&self, path: &str, body: Bytes) -> Result<Response, TaskError> {
+        self.send(path, Some(body)).await
+    }
+
+    /// Like [`Self::post`], with the method GET.
+    pub(crate) async fn get(&self, path: &str) -> Result<Response, TaskError> {
+        self.send(path, None).await
+    }
+
+    async fn send(&self, path: &str, body: Option<Bytes>) -> Result<Response, TaskError> {
+        let (remote, agent) = (self.remote, self.agent.clone());
         let scheme = if remote.tls.is_some() { "https" } else { "http" };
-        let request = self.agent.post(format!("{scheme}://{}{path}", remote.addresses.join(",")));
-        let mut request = request.header("content-type", "text/plain; charset=utf-8");
+        let mut request = Request::get(format!("{scheme}://{}{path}", remote.addresses.join(",")));
         if let Some(authorization) = remote.authorization_header() {
             request = request.header("authorization", authorization);
         }
         let exchange = tokio::task::spawn_blocking(move || {
-            let (mut response, mut text) = (request.send(&body[..])?, Vec::new());
+            let mut response = match body {
+                Some(body) => {
+                    let request = request.header("content-type", "text/plain; charset=utf-8");
+                    agent.run(request.method("POST").body(&body[..])?)?
+                }
+                None => agent.run(request.body(())?)?,
+            };
+            let mut text = Vec::new();
             response.body_mut().as_reader().take(RESPONSE_BYTES_MAX).read_to_end(&mut text)?;
             let body = String::from_utf8_lossy(&text).into_owned();
             Ok::<_, ureq::Error>(Response { status: response.status(), body })
@@ -63,7 +78,7 @@ impl<'a> Endpoint<'a> {
     }
 
     /// Returns the error "failed to `operation`".
-    pub(super) fn error(&self, operation: &str, cause: impl Display) -> TaskError {
+    pub(crate) fn error(&self, operation: &str, cause: impl Display) -> TaskError {
         TaskError::failed(format!("{operation} at {}", self.remote), cause)
     }
 }

@@ -181,17 +181,32 @@ impl CheckpointSlot {
         records: Vec<NewRecord>,
         value: Option<Bytes>,
     ) -> Result<(), RequestError> {
-        let (key, partition) = (self.key.clone(), self.partition.clone());
+        let partition = self.partition.clone();
+        let target = match origin {
+            Some(origin) => WriteTarget::Copy { partition, end: None, origin },
+            None => WriteTarget::Publish(Some(partition)),
+        };
+        self.write_to(client, target, records, value).await
+    }
+
+    /// Like [`Self::write`], for any target in the checkpoint's partition.
+    ///
+    /// # Errors
+    ///
+    /// Returns the broker's error. Unless it is `UnknownOutcome`, nothing was written.
+    pub async fn write_to(
+        &mut self,
+        client: &LocalClient,
+        target: WriteTarget,
+        records: Vec<NewRecord>,
+        value: Option<Bytes>,
+    ) -> Result<(), RequestError> {
         let checkpoint = Checkpoint {
-            key,
+            key: self.key.clone(),
             value,
             expected_version: Some(self.version),
             is_on_disk: false,
             entries: std::mem::take(&mut self.staged),
-        };
-        let target = match origin {
-            Some(origin) => WriteTarget::Copy { partition, end: None, origin },
-            None => WriteTarget::Publish(Some(partition)),
         };
         let write = WriteRecords { target, records, checkpoint: Some(checkpoint) };
         let reply = client.send(Request::Write(WriteRequest::Records(Box::new(write)))).await?;

@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
-use admin_api::{ConnectorTest, ConnectorTestResult, PutStreamTask, StreamTaskStatus};
+use admin_api::{
+    ConnectorTest, ConnectorTestResult, PromoteConnector, PutStreamTask, StreamTaskStatus,
+};
+use axum::http::Method;
 use config::RuleText;
+use connectors::{Definition, Kind, LocalRegistry, PromoteError, RegistryReply, Remote};
 use node::registry::rules::{Compiled, RuleKey, RuleKind};
 use service::task::InputRecord;
 
 use super::prelude::*;
 use super::rules::{self, SAMPLES_MAX};
+use crate::api::schemas::{self, RegistryCall};
 
 /// The area of `admin` grants for the status, and for pausing.
 const AREA: &str = "connectors";
@@ -16,7 +21,7 @@ const AREA: &str = "connectors";
 const DEFINITIONS: &str = "connector-definitions";
 const KIND: RuleKind = RuleKind::Connector;
 
-define_routes!(list, show, put, delete, pause, resume, replay, test);
+define_routes!(list, show, put, delete, pause, resume, replay, promote, copy_schemas, test);
 
 /// Lists the connectors, ordered by name.
 #[route(get, "/connectors")]
@@ -59,6 +64,73 @@ async fn resume(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stre
 async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(DEFINITIONS)?;
     rules::replay(&cx, KIND, &name).await
+}
+
+/// Makes the topics of a Kafka source with `keep_offsets` writable, after a last copy of their configs,
+/// groups and schemas. It fails with `pending` while a topic lacks records.
+#[route(post, "/connectors/{name}/promote")]
+async fn promote(
+    cx: ApiContext,
+    Path(name): Path<String>,
+    Body(PromoteConnector { force }): Body<PromoteConnector>,
+) -> ApiResult<Json<StreamTaskStatus>> {
+    cx.require_alter(DEFINITIONS)?;
+    let rule = rules::find_own(&cx, KIND, &name, "promote").await?;
+    let (key, definition) = (&rule.key, rule.connector());
+    let copy = rule.topic_copies();
+    let copy = copy.ok_or_else(|| HttpError::conflict(format!("{key} has no `keep_offsets`")))?;
+    let last_schemas = async {
+        let Some(remote) = definition.as_deref().and_then(registry_of) else { return Ok(()) };
+        Box::pin(connectors::copy_schemas(remote, &CallerRegistry(&cx))).await
+    };
+    let result = match force {
+        true => copy.force_promote(cx.client()).await.map_err(PromoteError::Failed),
+        false => Box::pin(copy.promote(cx.client(), Box::pin(last_schemas))).await,
+    };
+    result.map_err(|error| match error {
+        PromoteError::Behind(reason) => HttpError::new(Code::Pending, reason),
+        PromoteError::Failed(error) => {
+            HttpError::conflict(format!("cannot promote {key}: {error}"))
+        }
+    })?;
+    cx.audit(
+        broker::AuditKind::Change,
+        format!("promote {key}{}", if force { " by force" } else { "" }),
+    );
+    Ok(rules::status(&rule).await)
+}
+
+/// Copies the schemas of a connector's `schema_registry` with their ids, as a promotion does.
+#[route(post, "/connectors/{name}/copy-schemas")]
+async fn copy_schemas(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(DEFINITIONS)?;
+    let rule = rules::find_own(&cx, KIND, &name, "copy the schemas of").await?;
+    let (key, definition) = (&rule.key, rule.connector());
+    let remote = definition.as_deref().and_then(registry_of);
+    let remote =
+        remote.ok_or_else(|| HttpError::conflict(format!("{key} has no `schema_registry`")))?;
+    cx.audit(broker::AuditKind::Change, format!("copy the schemas of {key} from {remote}"));
+    let result = Box::pin(connectors::copy_schemas(remote, &CallerRegistry(&cx))).await;
+    result.map(|()| StatusCode::NO_CONTENT).map_err(|error| HttpError::conflict(error.0))
+}
+
+fn registry_of(definition: &Definition) -> Option<&Remote> {
+    if let Kind::TopicCopies { registry, .. } = &definition.kind {
+        registry.as_deref()
+    } else {
+        None
+    }
+}
+
+/// The schema registry with the permissions of the caller.
+struct CallerRegistry<'a>(&'a ApiContext);
+
+impl LocalRegistry for CallerRegistry<'_> {
+    fn call(&self, method: Method, target: String, body: String) -> RegistryReply<'_> {
+        let (path, query) = target.split_once('?').unwrap_or((&target, ""));
+        let (path, query, body) = (path.to_owned(), query.to_owned(), body.into());
+        Box::pin(schemas::run(self.0, RegistryCall { method, path, query, body }))
+    }
 }
 
 /// Creates or replaces a connector, which then has the caller's permissions. A change keeps the position.

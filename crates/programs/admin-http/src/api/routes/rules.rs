@@ -138,12 +138,13 @@ pub(super) async fn set_paused(
     Ok(status(&rule).await)
 }
 
-/// Starts to give its dead letters to a rule again.
-pub(super) async fn replay(
+/// Finds a rule for an operation that also uses the data of the request's tenant.
+pub(super) async fn find_own(
     cx: &ApiContext,
     kind: RuleKind,
     name: &str,
-) -> ApiResult<Json<StreamTaskStatus>> {
+    verb: &str,
+) -> ApiResult<Arc<Rule>> {
     let rule = find(cx, kind, name).await?;
     let key = &rule.key;
     if key.tenant != **cx.broker().tenant() {
@@ -153,8 +154,19 @@ pub(super) async fn replay(
         )));
     }
     if cx.confined_to().is_some() && rule.text().is_none() {
-        return Err(denied(cx, format!("replay {key} of the configuration file")));
+        return Err(denied(cx, format!("{verb} {key} of the configuration file")));
     }
+    Ok(rule)
+}
+
+/// Starts to give its dead letters to a rule again.
+pub(super) async fn replay(
+    cx: &ApiContext,
+    kind: RuleKind,
+    name: &str,
+) -> ApiResult<Json<StreamTaskStatus>> {
+    let rule = find_own(cx, kind, name, "replay").await?;
+    let key = &rule.key;
     let Some((subject, destinations)) = rule.outputs() else {
         return Err(HttpError::conflict(format!("{key} is invalid; correct it first")));
     };

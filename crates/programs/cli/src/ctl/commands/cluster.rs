@@ -168,7 +168,7 @@ impl ClusterCommand {
 }
 
 /// Repeats a step while it is pending, until the timeout. It prints each new reason.
-fn wait(cx: &CommandContext, step: impl Fn() -> CliResult) -> CliResult {
+pub(super) fn wait(cx: &CommandContext, step: impl Fn() -> CliResult) -> CliResult {
     let (began, mut reason) = (Instant::now(), String::new());
     loop {
         match step() {

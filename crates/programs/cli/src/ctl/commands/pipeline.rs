@@ -2,7 +2,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use super::cluster::wait;
 use super::prelude::*;
 use crate::ctl::output::table::{Column, count, span, text};
 
@@ -41,6 +43,9 @@ const CONNECTORS: &[Column] = &[
     text("error").wide(),
 ];
 
+/// The default time for which a command waits for a copy.
+const COPY_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// The file name that stands for standard input.
 const STANDARD_INPUT: &str = "-";
 
@@ -71,6 +76,16 @@ pub(crate) enum ConnectorCommand {
         #[arg(long, value_name = "COUNT", default_value_t = 0)]
         recent: u32,
     },
+    /// Wait until a Kafka source with keep_offsets has copied everything, and make its topics writable.
+    Promote {
+        /// The connector name.
+        name: String,
+        /// Do not contact the Kafka cluster. Whatever is not copied yet is never copied.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Copy the schemas of a Kafka source with their ids, ahead of its promotion.
+    CopySchemas(NameArgs),
 }
 
 /// The subcommands that pipelines and connectors share.
@@ -145,10 +160,30 @@ impl PipelineCommand {
 }
 
 impl ConnectorCommand {
+    /// Returns the timeout that applies unless the user gives one.
+    pub(crate) fn default_timeout(&self) -> Option<Duration> {
+        matches!(self, Self::Promote { .. } | Self::CopySchemas(_)).then_some(COPY_TIMEOUT)
+    }
+
     /// Runs the subcommand.
     pub(crate) fn run(&self, cx: &CommandContext) -> CliResult {
         let (name, config, recent) = match self {
             Self::Rule(command) => return command.run(cx, "connector", CONNECTORS),
+            Self::Promote { name, force } => {
+                if *force {
+                    cx.confirm(&format!(
+                        "promote connector {name} without waiting for its records"
+                    ))?;
+                }
+                let resource = Resource::new(["connectors", name, "promote"]);
+                let (body, done) =
+                    (json!({ "force": force }), format!("promoted connector {name}"));
+                return wait(cx, || cx.change(Method::POST, &resource, Some(&body), &done));
+            }
+            Self::CopySchemas(NameArgs { name }) => {
+                let resource = Resource::new(["connectors", name, "copy-schemas"]);
+                return cx.change(Method::POST, &resource, None::<&()>, "copied the schemas");
+            }
             Self::Test { name, config, recent } => (name, config.as_deref(), recent),
         };
         let definition = config.map(|path| definition(path, "connector", name)).transpose()?;

@@ -1,0 +1,136 @@
+//! Copies the committed records of one topic. Each write has the cursor after its batches, so a crash
+//! neither repeats nor skips a record.
+
+use std::collections::BTreeMap;
+
+use broker_api::{PartitionRef, StreamRef, WriteTarget};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use kafka_codec::Uuid;
+use serde::{Deserialize, Serialize};
+use service::LocalClient;
+use service::task::{CheckpointSlot, TaskError, encode_position};
+
+use super::{LocalTopic, Origin};
+use crate::kafka::batches::{COPIED_BYTES_MAX, Cursor};
+use crate::kafka::source::{KafkaSource, bootstrap, read_metadata};
+
+/// The key does not name the connector, so another one can continue a copy.
+const CHECKPOINT_KEY: &str = "kafka-copy";
+
+/// The checkpoint of a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Position {
+    topic_id: Option<[u8; 16]>,
+    cursor: Cursor,
+}
+
+/// A local partition.
+pub(super) struct Partition {
+    pub(super) slot: CheckpointSlot,
+    stored: Option<Position>,
+}
+
+impl Partition {
+    pub(super) async fn read(
+        client: &LocalClient,
+        topic: &LocalTopic<'_>,
+        partition: u32,
+    ) -> Result<Self, TaskError> {
+        let operation = format!("read the checkpoint of topic {}", topic.name);
+        let partition = PartitionRef { stream: StreamRef::Id(topic.status.id), partition };
+        let read = CheckpointSlot::read(client, partition, CHECKPOINT_KEY.into()).await;
+        let (slot, value) = read.map_err(|error| TaskError::failed(&operation, error))?;
+        let stored = value.as_deref().map(serde_json::from_slice).transpose();
+        Ok(Self { slot, stored: stored.map_err(|error| TaskError::failed(&operation, error))? })
+    }
+
+    async fn write(
+        &mut self,
+        client: &LocalClient,
+        topic: &str,
+        batches: Vec<Bytes>,
+        position: Position,
+    ) -> Result<(), TaskError> {
+        let (partition, end) = (self.slot.partition().clone(), position.cursor.offset);
+        let operation = format!("write to partition {} of topic {topic}", partition.partition);
+        let (target, value) =
+            (WriteTarget::Batches { partition, batches, end }, encode_position(&position)?);
+        let written = self.slot.write_to(client, target, Vec::new(), Some(value)).await;
+        written.map_err(|error| TaskError::failed(operation, error))?;
+        self.stored = Some(position);
+        Ok(())
+    }
+}
+
+/// A remote topic with its local partitions.
+pub(super) struct TopicCopy<'a> {
+    origin: &'a Origin,
+    client: &'a LocalClient,
+    name: &'a str,
+    source: KafkaSource<'a>,
+    partitions: Vec<Partition>,
+}
+
+impl<'a> TopicCopy<'a> {
+    /// Connects, and checks that the remote topic continues the copied history. It writes nothing.
+    pub(super) async fn open(
+        origin: &'a Origin,
+        client: &'a LocalClient,
+        topic: &LocalTopic<'a>,
+    ) -> Result<Self, TaskError> {
+        let (name, remote, mut partitions) = (topic.name, &origin.definition.remote, Vec::new());
+        for number in 0..topic.status.partitions {
+            partitions.push(Partition::read(client, topic, number).await?);
+        }
+        let mut connection = bootstrap(remote, &origin.client_id).await?;
+        let metadata = read_metadata(&mut connection, name, false).await?;
+        let mut source =
+            KafkaSource::new(remote, name, &origin.client_id, &origin.monitor, metadata);
+        let topic_id = partitions.iter().find_map(|one| one.stored?.topic_id).map(Uuid);
+        let cursors: Vec<_> = partitions.iter().map(|one| Some(one.stored?.cursor)).collect();
+        source.resume_copy(topic_id, &cursors).await?;
+        Ok(Self { origin, client, name, source, partitions })
+    }
+
+    /// Stores the result of one fetch, and returns the number of its records.
+    pub(super) async fn advance(&mut self) -> Result<u64, TaskError> {
+        let Self { origin, client, name, source, partitions } = self;
+        let fetched = source.poll(Cursor::read_batches, COPIED_BYTES_MAX).await?;
+        let (mut batches, mut records, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0, 0);
+        for (index, batch) in fetched {
+            records += u64::from(storage::batch::count(&batch));
+            bytes += batch.len();
+            batches.entry(index).or_default().push(batch);
+        }
+        let mut memory = origin.context.memory(&origin.definition.tenant);
+        // The broker makes a copy of each batch.
+        memory.iter_mut().for_each(|memory| memory.set(2 * bytes));
+        if source.cursors.len() > partitions.len() {
+            return Err(TaskError(format!("topic {name} has got more partitions")));
+        }
+        let (topic_id, mut writes) = (source.topic_id.map(|id| id.0), Vec::new());
+        for (index, partition) in partitions.iter_mut().enumerate() {
+            let position = Position { topic_id, cursor: source.cursors[index] };
+            if partition.stored != Some(position) {
+                let batches = batches.remove(&index).unwrap_or_default();
+                writes.push(partition.write(client, name, batches, position));
+            }
+        }
+        try_join_all(writes).await?;
+        origin.monitor.count_expired(std::mem::take(&mut source.expired));
+        Ok(records)
+    }
+
+    pub(super) fn backlog(&self) -> Option<u64> {
+        self.source.backlog()
+    }
+
+    /// Names a partition whose stored cursor is not at the remote high watermark.
+    pub(super) async fn find_incomplete(&mut self) -> Result<Option<String>, TaskError> {
+        let ends = self.source.high_watermarks().await?;
+        let stored = |index: usize| Some(self.partitions.get(index)?.stored?.cursor.offset);
+        let found = (0..ends.len()).find(|at| ends[*at].is_none() || ends[*at] != stored(*at));
+        Ok(found.map(|index| format!("partition {index} of topic {}", self.name)))
+    }
+}

@@ -1,0 +1,154 @@
+//! Creates the local topics, gives them the remote partitions and configs, and promotes them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use broker_api::{
+    AddPartitions, Alter, Declared, RecordRules, Reply, Request, RequestError, Retention,
+    StreamDeclaration, StreamRef, StreamRequest, StreamStatus,
+};
+use kafka_codec::ApiKey;
+use kafka_codec::messages::DescribeConfigsRequest;
+use kafka_codec::messages::describe_configs_request::DescribeConfigsResource;
+use service::task::TaskError;
+use service::{LocalClient, calls};
+
+use super::records::Partition;
+use super::{LocalTopic, Origin};
+use crate::kafka::connection::Connection;
+use crate::kafka::source::{bootstrap, check_code, read_metadata};
+
+/// The resource type of a topic in DescribeConfigs.
+const TOPIC_RESOURCE: i8 = 2;
+
+/// The settings that were last requested for each topic. The stored ones also have local defaults.
+pub(super) type AppliedConfigs = HashMap<String, Retention>;
+
+/// Returns the topics that are not promoted, and the names of those that do not exist here.
+pub(super) async fn find_copies<'a>(
+    origin: &'a Origin,
+    client: &LocalClient,
+) -> Result<(Vec<LocalTopic<'a>>, Vec<&'a str>), TaskError> {
+    let (mut copies, mut missing) = (Vec::new(), Vec::new());
+    for name in &origin.topics {
+        let topic = match calls::describe_stream(client, name.clone().into()).await {
+            Ok(status) => LocalTopic { name, status },
+            Err(RequestError::NotFound) => {
+                missing.push(name.as_str());
+                continue;
+            }
+            Err(error) => return Err(TaskError::failed(format!("describe topic {name}"), error)),
+        };
+        if topic.status.retention.rules.as_ref().is_some_and(|rules| rules.is_copy) {
+            copies.push(topic);
+        } else if !Partition::read(client, &topic, 0).await?.slot.exists() {
+            return Err(TaskError(format!(
+                "topic {name} already exists here and is not a copy; delete it, or remove it from `from`"
+            )));
+        }
+    }
+    Ok((copies, missing))
+}
+
+/// Creates and updates the topics that are not promoted, and returns them in the order of their names.
+pub(super) async fn copy_settings<'a>(
+    origin: &'a Origin,
+    client: &LocalClient,
+    applied: &mut AppliedConfigs,
+) -> Result<Vec<LocalTopic<'a>>, TaskError> {
+    let (mut topics, missing) = find_copies(origin, client).await?;
+    if topics.is_empty() && missing.is_empty() {
+        return Ok(topics);
+    }
+    let connection = &mut bootstrap(&origin.definition.remote, &origin.client_id).await?;
+    for name in missing {
+        let rules = Some(Arc::new(RecordRules { is_copy: true, ..RecordRules::inherited() }));
+        let empty = Retention { rules, ..Retention::default() };
+        let (declaration, unknown) = describe(origin, connection, name, &empty).await?;
+        let status = change(client, name, StreamRequest::Declare(Box::new(declaration))).await?;
+        if !unknown.is_empty() {
+            let (label, unknown) = (origin.monitor.label(), unknown.join(", "));
+            tracing::warn!(
+                "{label} does not copy these unknown configs of topic {name}: {unknown}"
+            );
+        }
+        topics.push(LocalTopic { name, status });
+    }
+    for LocalTopic { name, status } in &mut topics {
+        let (wanted, _) = describe(origin, connection, name, &status.retention).await?;
+        if wanted.partitions > status.partitions {
+            let (stream, total) = (StreamRef::Id(status.id), wanted.partitions);
+            let add = AddPartitions { stream, total, dry_run: false };
+            *status = change(client, name, StreamRequest::AddPartitions(add)).await?;
+        }
+        if applied.get(*name) != Some(&wanted.retention) {
+            *status = change(client, name, alter(status, wanted.retention.clone(), false)).await?;
+            applied.insert((*name).to_owned(), wanted.retention);
+        }
+    }
+    topics.sort_by_key(|topic| topic.name);
+    Ok(topics)
+}
+
+/// Returns the declaration of a remote topic, and the names of its unknown configs. The settings
+/// without a Kafka name are those of `current`.
+async fn describe(
+    origin: &Origin,
+    connection: &mut Connection<'_>,
+    name: &str,
+    current: &Retention,
+) -> Result<(StreamDeclaration, Vec<String>), TaskError> {
+    let partitions = read_metadata(connection, name, false).await?.leaders.len() as u32;
+    let resource = DescribeConfigsResource {
+        resource_type: TOPIC_RESOURCE,
+        resource_name: name.into(),
+        configuration_keys: None,
+    };
+    let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
+    let version = connection.version(ApiKey::DescribeConfigs, 4)?;
+    let result = connection.call(&request, version).await?.results.pop();
+    let result = result.ok_or_else(|| connection.failed("its response lacks the configs"))?;
+    let operation = format!("copy the configs of topic {name}");
+    check_code(connection, name, result.error_code)
+        .map_err(|error| TaskError::failed(&operation, error))?;
+    let broker = origin.context.broker(&origin.definition.tenant);
+    let node = broker.ok_or_else(|| TaskError::failed(&operation, "the tenant is deleted"))?.node();
+    let (retention, unknown) = kafka::with_remote_configs(current, &result.configs, &node)
+        .map_err(|reason| TaskError::failed(&operation, reason))?;
+    let name = name.to_owned().into();
+    Ok((StreamDeclaration { name, partitions, retention, ..Default::default() }, unknown))
+}
+
+/// Opens a topic to all writers, and closes it to the copier.
+pub(super) async fn promote_topic(
+    client: &LocalClient,
+    LocalTopic { name, status }: &LocalTopic<'_>,
+    dry_run: bool,
+) -> Result<(), TaskError> {
+    let mut retention = status.retention.clone();
+    Arc::make_mut(retention.rules.get_or_insert_default()).is_copy = false;
+    change(client, name, alter(status, retention, dry_run)).await.map(drop)
+}
+
+fn alter(status: &StreamStatus, retention: Retention, dry_run: bool) -> StreamRequest {
+    let stream = StreamRef::Id(status.id);
+    StreamRequest::Alter(Box::new(Alter {
+        stream,
+        retention,
+        filters: None,
+        options: None,
+        dry_run,
+    }))
+}
+
+async fn change(
+    client: &LocalClient,
+    name: &str,
+    request: StreamRequest,
+) -> Result<StreamStatus, TaskError> {
+    match client.send(Request::Stream(request)).await {
+        Ok(Reply::Declared(Declared::Stream(status))) => Ok(*status),
+        Ok(_) => Err(TaskError::unexpected_reply()),
+        Err(error) => Err(TaskError::failed(format!("create or alter topic {name}"), error)),
+    }
+}
