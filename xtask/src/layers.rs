@@ -29,7 +29,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["broker"],
     &["shard-client"],
     &["driver"],
-    &["service", "agent-search", "cluster", "rabbitmq-management"],
+    &["service", "agent-search", "cluster", "standby", "rabbitmq-management"],
     &["mirror", "imports", "pipeline", "connectors", "mq9"],
     &["agent-gateway", "config", "allocator"],
     &["node", "admin-macros"],

@@ -16,6 +16,7 @@ const IO_CRATES: &[&str] = &[
     "storage-rocksdb",
     "consensus",
     "cluster",
+    "standby",
     "driver",
     "client-tls",
     "service",

@@ -10,11 +10,14 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::level::{LEVELS, check_common};
-use crate::message::{Acceptance, ClusterId, Hello, Service, Welcome};
+use crate::message::{Acceptance, ClusterId, Hello, Purpose, Service, Welcome};
 use crate::metrics::Counters;
 use crate::socket::Socket;
 use crate::stream::{PeerStream, within};
-use crate::tls::SERVER_NAME;
+use crate::tls::{self, SERVER_NAME};
+
+/// The longest time for the handshake with a node of another site.
+const SITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens connections in the name of this node.
 #[derive(Clone)]
@@ -30,6 +33,19 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
+    /// Creates a dialer that belongs to no cluster.
+    pub(crate) fn outside(name: &str, secrets: &[String], timeout: Duration) -> io::Result<Self> {
+        let tls = tls::configs(secrets).map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(Self {
+            name: name.to_owned(),
+            shard: 0,
+            cluster_id: Arc::default(),
+            tls: tls.client.into(),
+            timeout,
+            counters: Arc::default(),
+        })
+    }
+
     pub(crate) async fn dial(&self, address: &str, service: Service) -> io::Result<PeerStream> {
         let dialing = Box::pin(async {
             let socket = Socket::new(TcpStream::connect(address).await?)?;
@@ -65,5 +81,34 @@ impl Transport for Dialer {
             let stream = dialer.dial(&address, Service::Raft(dialer.shard, id)).await?;
             Ok(stream.into_raft_connection(&dialer.counters))
         })
+    }
+}
+
+/// Opens the connections of [`Purpose::Site`] (ADR 149).
+pub struct SiteDialer(Dialer);
+
+impl std::fmt::Debug for SiteDialer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SiteDialer")
+    }
+}
+
+impl SiteDialer {
+    /// Derives the certificates of the node with this name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secrets are invalid.
+    pub fn new(name: &str, secrets: &[String]) -> io::Result<Self> {
+        Dialer::outside(name, secrets, SITE_TIMEOUT).map(Self)
+    }
+
+    /// Makes one attempt to connect to a cluster port.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node does not accept the connection in time.
+    pub async fn connect(&self, address: &str) -> io::Result<Connection> {
+        Ok(self.0.dial(address, Service::Handler(Purpose::Site, 0)).await?.into_frames())
     }
 }

@@ -62,6 +62,7 @@ mod zones;
 
 pub use balance::DATA_SHARDS_MAX;
 pub use consensus::{Leadership, Timing};
+pub use dialer::SiteDialer;
 pub use disk::DiskSpace;
 pub use health::{QuorumRisk, check_replicas, check_stoppable, critical_zones};
 pub use message::Purpose;

@@ -137,6 +137,8 @@ fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
     let is_same_cluster = own_id.is_some() && own_id == hello.cluster_id;
     let refusal = match hello.service {
         Service::Control if own_id.is_none() || hello.cluster_id.is_none() => None,
+        Service::Handler(Purpose::Site, _) => (!lock(&state.handlers).contains_key(&Purpose::Site))
+            .then_some("is starting, or has no cluster.other_site"),
         _ if !is_same_cluster => Some("belongs to another cluster, or to none"),
         Service::Control => None,
         Service::Raft(shard, id) => {

@@ -24,6 +24,8 @@ pub enum Purpose {
     Backup,
     /// A request for the metrics of the node.
     Metrics,
+    /// The requests between a primary site and its standby, which belong to different clusters.
+    Site,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]

@@ -156,6 +156,11 @@ impl Node {
         if shard == 0 { self.leadership() } else { self.state.shard_leadership(shard).subscribe() }
     }
 
+    /// Returns this node's open replica of any shard.
+    pub fn shard(&self, id: u16) -> Option<Shard> {
+        self.state.any_shard(id)
+    }
+
     /// Returns the open replicas of data shards, ordered by shard.
     pub fn data_replicas(&self) -> Vec<(u16, Arc<dyn Replica>)> {
         let replicas = lock(&self.state.replicas);

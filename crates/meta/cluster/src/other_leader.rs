@@ -4,7 +4,6 @@
 //! give up their data, and found a new cluster.
 
 use std::io;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use consensus::Timing;
@@ -12,7 +11,6 @@ use consensus::Timing;
 use crate::dialer::Dialer;
 use crate::message::{ControlRequest, Service};
 use crate::stream::within;
-use crate::tls;
 
 /// Observes the leader of a shard.
 #[derive(Debug)]
@@ -49,15 +47,7 @@ pub fn await_other_leader(
     timing: Timing,
     keep_waiting: &mut dyn FnMut() -> bool,
 ) -> io::Result<bool> {
-    let tls = tls::configs(secrets).map_err(|error| io::Error::other(error.to_string()))?;
-    let dialer = Dialer {
-        name: name.to_owned(),
-        shard: 0,
-        cluster_id: Arc::default(),
-        tls: tls.client.into(),
-        timeout: timing.lease(),
-        counters: Arc::default(),
-    };
+    let dialer = Dialer::outside(name, secrets, timing.lease())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut other_leader = OtherLeader::new(name, timing);
     while !peers.is_empty() && keep_waiting() {

@@ -80,6 +80,14 @@ impl PeerStream {
         self.receive().await
     }
 
+    /// Returns the connection as an exchange of frames.
+    pub fn into_frames(mut self) -> Connection {
+        if let TlsStream::Server(stream) = &mut self.tls {
+            stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));
+        }
+        self.into_raft_connection(&Arc::default())
+    }
+
     pub(crate) fn into_raft_connection(mut self, counters: &Arc<Counters>) -> Connection {
         self.tls.get_mut().0.buffer_reads();
         // Only the end that has connected sends entries.

@@ -7,6 +7,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 
 use crate::backend::{Backend, RaftBackend};
+use crate::local::lock;
 use crate::raft_types::Runtime;
 use crate::status::{MemberStatus, ShardStatus};
 
@@ -51,7 +52,8 @@ pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
 async fn lead<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus, is_stalled: bool) {
     let local = &backend.local;
     let needed = |member: &MemberStatus| member.matched.map_or(0, |matched| matched + 1);
-    let needed_from = status.members.iter().map(needed).min().unwrap_or(0);
+    let retained_from = *lock(&local.retained_from);
+    let needed_from = status.members.iter().map(needed).chain(retained_from).min().unwrap_or(0);
     local.needed_from.store(needed_from, Ordering::Relaxed);
 
     let voters = || status.members.iter().filter(|member| member.is_voter);

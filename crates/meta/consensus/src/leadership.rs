@@ -341,6 +341,8 @@ async fn propose<C: Runtime>(
             }
             else => return,
         };
+        // This waits for the end of a pause.
+        drop(local.proposals.lock().await);
         for group in next {
             let proposal = Proposal::Group(group.clone());
             let writing = raft.client_write_many([proposal], WriteOption::expect_leader(leader));

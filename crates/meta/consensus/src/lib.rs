@@ -50,6 +50,7 @@ mod witness;
 pub use error::ShardError;
 pub use futures_util::future::BoxFuture;
 pub use leadership::Leadership;
+pub use local::call;
 pub use message::fuzz_frame;
 pub use shard::{Shard, ShardOptions};
 pub use status::{MemberStatus, ShardStatus};

@@ -33,6 +33,10 @@ pub(crate) struct Local {
     metadata: Mutex<Metadata>,
     /// The first index that some replica lacks. Followers learn it from the leader.
     pub(crate) needed_from: AtomicU64,
+    /// See [`crate::Shard::retain_from`].
+    pub(crate) retained_from: Mutex<Option<u64>>,
+    /// See [`crate::Shard::pause_proposals`].
+    pub(crate) proposals: tokio::sync::Mutex<()>,
     /// The followers whose last answer has reported a full disk.
     pub(crate) full_followers: Mutex<BTreeSet<NodeId>>,
     /// The last entry that each follower has acknowledged, if this node has created it as the leader.
@@ -86,6 +90,8 @@ impl Local {
             skipped_terms: (new_id >> 52) as u16,
             metadata: Mutex::new(metadata),
             needed_from: AtomicU64::new(0),
+            retained_from: Mutex::default(),
+            proposals: tokio::sync::Mutex::new(()),
             full_followers: Mutex::default(),
             acknowledged: Mutex::default(),
             peers: Mutex::default(),
@@ -170,7 +176,7 @@ pub(crate) fn completion<T: Send + 'static>()
 }
 
 /// Starts an operation of a replica, and returns the future of its result.
-pub(crate) fn call<T: Send + 'static>(
+pub fn call<T: Send + 'static>(
     start: impl FnOnce(ReplicaCallback<T>),
 ) -> futures_util::future::BoxFuture<'static, io::Result<T>> {
     let (done, result) = completion();

@@ -148,6 +148,23 @@ impl Shard {
         }
     }
 
+    /// Returns the storage of this node.
+    pub fn replica(&self) -> Arc<dyn Replica> {
+        self.local.replica.clone()
+    }
+
+    /// Makes the replicas keep the entries from `index` on for a standby site, within their size limit and
+    /// while this node leads. The highest index of all calls applies.
+    pub fn retain_from(&self, index: u64) {
+        let mut retained = lock(&self.local.retained_from);
+        *retained = (*retained).max(Some(index));
+    }
+
+    /// Holds back the groups that are planned from now on, until the result is dropped (ADR 149).
+    pub async fn pause_proposals(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.local.proposals.lock().await
+    }
+
     /// Returns the state of the shard.
     pub fn status(&self) -> ShardStatus {
         self.backend.status()

@@ -6,6 +6,7 @@
 //!            connects the I/O workers to the leaders
 //!  messages  the messages on an admin connection to the leader
 //!  shards    the shard connections and the open kernels of each shard
+//!  sites     serves a standby site, or runs a node of one
 //!  view      converts the view of the cluster for sessions, the admin API and the alarms
 //! ```
 
@@ -13,4 +14,5 @@ pub mod backup;
 pub mod messages;
 pub mod shard_connections;
 pub mod shards;
+pub mod sites;
 pub mod view;

@@ -7,6 +7,8 @@ mod init_cluster;
 #[cfg(feature = "standard")]
 mod restore;
 #[cfg(feature = "standard")]
+mod standby;
+#[cfg(feature = "standard")]
 mod storage;
 
 use std::fmt::Write as _;
@@ -53,6 +55,10 @@ enum Command {
     /// Restore a backup from backup.url, or the data in tier.url, into an empty data directory.
     #[cfg(feature = "standard")]
     Restore(restore::RestoreArgs),
+    /// Set up, show or promote a standby site.
+    #[cfg(feature = "standard")]
+    #[command(subcommand)]
+    Standby(standby::StandbyCommand),
     /// Check or show the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -163,6 +169,8 @@ pub fn run() -> ExitCode {
         Command::InitCluster(args) => init_cluster::run(&args),
         #[cfg(feature = "standard")]
         Command::Restore(args) => restore::run(args, &sections),
+        #[cfg(feature = "standard")]
+        Command::Standby(command) => standby::run(command, &sections),
         Command::Config(ConfigCommand::Check(args)) => check_config(args, &sections),
         Command::Config(ConfigCommand::Show(args)) => {
             args.load(&sections).map_err(one_line).and_then(|(loaded, _)| {

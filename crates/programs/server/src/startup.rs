@@ -18,6 +18,8 @@ mod leader;
 mod management_port;
 #[cfg(feature = "standard")]
 mod shard_leaders;
+#[cfg(feature = "standard")]
+mod sites;
 mod tenant_monitor;
 
 use std::ffi::c_long;

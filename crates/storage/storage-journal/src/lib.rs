@@ -81,5 +81,5 @@ pub use repair::{RepairError, restore_catalog};
 pub use replica::{JournalReplica, detach, is_journal_file, is_standalone, set_aside};
 pub use uploader::{
     CatalogSnapshot, CatalogStore, UploadError, Uploader, UploaderHandle, hold_origin,
-    inherit_objects,
+    inherit_objects, take_over_objects,
 };

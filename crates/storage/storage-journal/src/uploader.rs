@@ -40,6 +40,7 @@ pub use self::inherit::{hold_origin, inherit_objects};
 use self::merge::MergeScan;
 use self::object::{BuiltObject, ObjectBuilder};
 use self::ownership::Claims;
+pub use self::ownership::take_over_objects;
 pub(crate) use self::purge::purge_lost;
 use self::salvage::DamagedObject;
 use crate::format::tier_rows::{self, Claim, ObjectExtent, ObjectRow, TierEpoch, TierRowError};

@@ -4,6 +4,7 @@
 //! is behind would use offsets and ids again that another shard already knows.
 
 mod moves;
+pub(crate) mod promotion;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

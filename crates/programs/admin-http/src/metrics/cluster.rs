@@ -32,6 +32,9 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     for (name, lag) in view.nodes.iter().filter_map(|node| Some((&node.name, node.lag?))) {
         family.sample(&[("node", name)], lag)?;
     }
+    let help = "Age of the standby site's copy. It is 0 except on the leader of shard 0.";
+    let lag = front.shards.standby_lag().unwrap_or_default();
+    out.gauge("cluster_standby_lag_seconds", help, lag.as_secs_f64())?;
     encode_traffic(out, front)?;
     encode_direct_routes(out, front)?;
     super::shards::encode(out, front, &view)

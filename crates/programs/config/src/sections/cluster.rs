@@ -32,6 +32,9 @@ section! {
         /// The `host:port` of nodes through which this one finds the leader. List the `meta` nodes.
         /// The list can include this node.
         pub peers: Vec<String> = Vec::new(),
+        /// The `host:port` of every node with storage at the other site: the standby for a primary
+        /// site, and the primary for a standby site. Both sites need the same secret.
+        pub other_site: Vec<String> = Vec::new(),
         /// Any of `broker` (serves clients), `meta` (votes, and stores the metadata) and `engine`
         /// (stores the messages and the metadata). A node with only `broker` needs no disk.
         pub roles: Vec<String> = ROLES.map(str::to_owned).into(),
@@ -144,9 +147,13 @@ impl LoadedConfig {
             let message = "set the host:port under which the other nodes reach this one";
             return Err(self.invalid("cluster.advertise", message));
         }
-        for peer in &cluster.peers {
-            let empty = || self.invalid("cluster.peers", "expected host:port, found an empty item");
-            self.advertise("cluster.peers", peer)?.ok_or_else(empty)?;
+        for (key, addresses) in
+            [("cluster.peers", &cluster.peers), ("cluster.other_site", &cluster.other_site)]
+        {
+            for address in addresses {
+                let empty = || self.invalid(key, "expected host:port, found an empty item");
+                self.advertise(key, address)?.ok_or_else(empty)?;
+            }
         }
         if cluster.roles.is_empty() || !cluster.roles.iter().all(|role| ROLES.contains(&&**role)) {
             return Err(

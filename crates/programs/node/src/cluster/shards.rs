@@ -1,7 +1,8 @@
 //! The shards that this node knows, and the kernels that it has open for them (ADR 89).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
 
 use broker::Tenants;
 use cluster::{ClusterView, ShardLoad};
@@ -11,6 +12,9 @@ use storage::Engine;
 use crate::monitor::{AlarmKind, AlarmSample};
 use crate::registry::object_storage;
 
+/// The lag of a standby site that raises its alarm.
+const STANDBY_LAG_MAX: Duration = Duration::from_secs(30);
+
 /// The shard connections and the kernels of this node, by shard. Both include shard 0.
 #[derive(Debug, Default)]
 pub struct Shards {
@@ -18,6 +22,8 @@ pub struct Shards {
     /// The engines of the shards that this node leads.
     engines: RwLock<BTreeMap<u16, Arc<dyn Engine>>>,
     kernels: RwLock<BTreeMap<u16, Arc<Tenants>>>,
+    /// Set if the cluster has a standby site.
+    pub primary: OnceLock<Arc<standby::Primary>>,
 }
 
 fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
@@ -78,6 +84,22 @@ impl Shards {
     /// Returns the open kernels, ordered by shard.
     pub fn kernels(&self) -> Vec<(u16, Arc<Tenants>)> {
         read(&self.kernels).iter().map(|(shard, tenants)| (*shard, tenants.clone())).collect()
+    }
+
+    /// Returns the lag of the standby site, if there is one and this node leads shard 0.
+    pub fn standby_lag(&self) -> Option<Duration> {
+        self.primary.get()?.lag()
+    }
+
+    /// Samples the alarm for that lag.
+    pub fn standby_sample(&self) -> AlarmSample {
+        let lag = self.standby_lag().unwrap_or_default();
+        let message = format!("the standby site is {} s behind", lag.as_secs());
+        AlarmSample {
+            kind: AlarmKind::StandbyLag,
+            load: lag.div_duration_f64(STANDBY_LAG_MAX),
+            message,
+        }
     }
 
     /// Samples the alarm for the moves of partitions.

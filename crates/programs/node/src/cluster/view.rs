@@ -17,6 +17,9 @@ pub const TLS_SUFFIX: &str = "+tls";
 /// The suffix of the name of a WebSocket endpoint, before [`TLS_SUFFIX`].
 pub const WEBSOCKET_SUFFIX: &str = "+ws";
 
+/// The name under which the last announced leader epoch is stored.
+pub const LEADER_EPOCH: &str = "leader-epoch";
+
 /// The time for which a condition must last to raise its alarm. A failover takes less.
 const ALARM_DELAY: Duration = Duration::from_secs(5);
 
@@ -69,6 +72,12 @@ fn shard_nodes(view: &ClusterView, before: Option<&Topology>) -> Vec<ShardNodes>
     all
 }
 
+/// Returns the part of the leader epoch that the data shards contribute.
+pub(super) fn sum_of_terms(view: &ClusterView) -> u64 {
+    let terms = view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.term);
+    terms.chain(view.removed.iter().map(|(_, term)| *term)).sum()
+}
+
 /// Builds the description of the cluster for sessions.
 pub fn topology(
     view: &ClusterView,
@@ -76,9 +85,7 @@ pub fn topology(
     before: Option<&Topology>,
 ) -> Topology {
     // Every new leader of a data shard has a higher term, so the sum grows without shard 0 too.
-    let terms = view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.term);
-    let terms = terms.chain(view.removed.iter().map(|(_, term)| *term));
-    let terms = i32::try_from(terms.sum::<u64>()).unwrap_or(i32::MAX);
+    let terms = i32::try_from(sum_of_terms(view)).unwrap_or(i32::MAX);
     let leader_epoch = announcement.leader_epoch.saturating_add(terms);
     let node = |node: &NodeView| ClusterNode {
         id: node.number,

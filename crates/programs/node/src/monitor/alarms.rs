@@ -61,6 +61,8 @@ pub enum AlarmKind {
     RelayBacklog,
     /// The move of a partition has made no progress for a minute.
     MoveStalled,
+    /// The standby site is far behind, or does not answer.
+    StandbyLag,
     /// This site, or a site of this hub, has dropped records.
     SyncDrops,
     /// Several servers use the name of one site.
@@ -99,6 +101,7 @@ impl AlarmKind {
                 | Self::DiscardedWrites
                 | Self::RelayBacklog
                 | Self::MoveStalled
+                | Self::StandbyLag
                 | Self::SyncDrops
                 | Self::DuplicateSite
                 | Self::SiteSilent

@@ -90,7 +90,7 @@ fn is_of_single_node(config: &Config) -> io::Result<bool> {
 }
 
 /// Moves the files of a journal durably. The other files of the directory stay.
-fn move_journal(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn move_journal(from: &Path, to: &Path) -> io::Result<()> {
     let names = RealFs::open(from)?.list("")?;
     for name in names.iter().filter(|name| storage_journal::is_journal_file(name)) {
         fs::rename(from.join(name), to.join(name))?;

@@ -49,7 +49,7 @@ impl ShardDirectories {
     }
 
     /// Creates the root or a directory in it durably.
-    pub(super) fn create(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn create(&self, path: &Path) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         File::open(&self.root)?.sync_all()?;
         File::open(&self.config.data_dir)?.sync_all()

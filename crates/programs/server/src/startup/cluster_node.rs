@@ -24,7 +24,8 @@ use tokio::sync::watch;
 use super::leader::LeaderParts;
 use super::shard_leaders::ShardLeaders;
 use super::{
-    BoundSockets, Process, StartError, check_authentication, listen, system, wait_for_shutdown,
+    BoundSockets, Process, StartError, check_authentication, listen, sites, system,
+    wait_for_shutdown,
 };
 use crate::lame_duck::{self, Schedule};
 use admin_http::ClusterFront;
@@ -33,6 +34,7 @@ use node::auth::AuthService;
 use node::cluster::backup;
 use node::cluster::messages::Announcement;
 use node::cluster::shard_connections;
+use node::cluster::sites::{PrimarySite, is_standby};
 use node::cluster::view::{self, AlarmSampler, TLS_SUFFIX, WEBSOCKET_SUFFIX};
 use node::monitor::LocalStorage;
 use node::net::bind;
@@ -59,6 +61,9 @@ pub(super) fn run(
         secrets.map_err(|(key, reason)| StartError::Cluster(format!("{key}: {reason}")))?;
     // The users are in the kernel. Until one exists, a listener that needs a login admits nobody.
     check_authentication(&config.security, &validated.remote, true)?;
+    if is_standby(config) {
+        return sites::run_standby(config, &start_node(process, &bound, secrets, None)?, signals);
+    }
     let open_replica = || open_or_replace_replica(config, &secrets, signals);
     let replica = config.cluster.has_storage().then(open_replica).transpose()?;
     let directories = replica.is_some().then(|| Arc::new(ShardDirectories::new(config)));
@@ -74,6 +79,42 @@ pub(super) fn run(
     }
     let node =
         start_node(process, &bound, secrets.clone(), replica.clone().zip(directories.clone()))?;
+    let site = sites::start_primary(config, &node)?;
+    let serves_clients = !site.as_ref().is_some_and(PrimarySite::has_started_stopped);
+    if serves_clients {
+        let parts =
+            NodeParts { node, secrets, replica: replica.clone(), directories, site: site.as_ref() };
+        serve(process, parts, bound, signals)?;
+    } else {
+        sites::run_stopped(&node, signals)?;
+    }
+    replica.iter().for_each(|replica| replica.close());
+    if serves_clients && site.is_some_and(|site| site.is_stopped()) {
+        return Err(sites::restart());
+    }
+    tracing::info!("shutdown complete");
+    Ok(())
+}
+
+/// The parts of a node that run before it serves clients.
+struct NodeParts<'a> {
+    node: cluster::Node,
+    secrets: Vec<String>,
+    /// The replica of shard 0.
+    replica: Option<Arc<dyn Replica>>,
+    directories: Option<Arc<ShardDirectories>>,
+    site: Option<&'a PrimarySite>,
+}
+
+/// Serves clients until a signal, and shuts the node down.
+fn serve(
+    process: &Process<'_>,
+    parts: NodeParts<'_>,
+    bound: BoundSockets,
+    signals: &mut Signals,
+) -> Result<(), StartError> {
+    let (config, validated) = (&process.loaded.config, &process.validated);
+    let NodeParts { node, secrets, replica, directories, site } = parts;
     let (polls, worker_queues) = driver::worker_queues(validated.workers)
         .map_err(system("failed to create the event loops"))?;
     let topology = CurrentTopology::pending();
@@ -92,9 +133,8 @@ pub(super) fn run(
         timing(config).election_timeout,
     )
     .map_err(system("failed to start the I/O threads"))?;
-    let storage = replica
-        .clone()
-        .map_or(LocalStorage::None, |meta| LocalStorage::Replicas(meta, node.clone()));
+    let storage =
+        replica.map_or(LocalStorage::None, |meta| LocalStorage::Replicas(meta, node.clone()));
     let meta = DataShard {
         host,
         local_clients: local_clients.clone(),
@@ -112,6 +152,9 @@ pub(super) fn run(
     let front = ClusterFront::new(node.clone(), meta_shard_conns, services, &secrets, is_broker);
     shard_connections::accept(&node, front.shards.clone());
     backup::accept(&node, front.shards.clone());
+    if let Some(site) = site {
+        front.shards.primary.get_or_init(|| site.primary.clone());
+    }
     if let Some(directories) = &directories {
         found_restored_cluster(process, &node, directories)?;
     }
@@ -140,14 +183,15 @@ pub(super) fn run(
         let (manager, status) = (&front.services.config, &process.status);
         let audit = || drop(process.runtime.spawn(Arc::clone(&front).audit_reload()));
         wait_for_shutdown(signals, manager, status, &config.node, &driver, &audit);
-        systemd::stopping();
-        leaders.hand_over();
+        // When the other site takes over, all nodes stop together and their processes continue.
+        if !site.is_some_and(PrimarySite::is_stopped) {
+            systemd::stopping();
+            leaders.hand_over();
+        }
         Ok::<_, StartError>(())
     })?;
     driver.drain();
-    leaders.shut_down();
-    replica.iter().for_each(|replica| replica.close());
-    tracing::info!("shutdown complete");
+    leaders.shut_down(site.filter(|site| site.is_stopped()).map(|_| sites::LINGER));
     Ok(())
 }
 
@@ -234,7 +278,8 @@ fn start_node(
         listener: socket.listen()?.into(),
         endpoints: endpoints(process, bound, &advertise),
         advertise,
-        peers: keys.peers.clone(),
+        // A standby node must not join a cluster.
+        peers: if is_standby(config) { Vec::new() } else { keys.peers.clone() },
         secrets,
         roles: Roles {
             broker: keys.has_role("broker"),
@@ -360,6 +405,7 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             let discarded = self.front.node.metrics().possibly_dropped_entries;
             samples.push(view::discarded_writes_sample(discarded));
             samples.extend([self.front.shards.relay_sample(), self.front.shards.move_sample()]);
+            samples.push(self.front.shards.standby_sample());
             self.save_announcement();
             self.front.services.monitor.alarms.update(read_clocks().unix_ms, samples);
             let is_draining = self.continue_drain();

@@ -17,7 +17,8 @@ use super::kernel::Kernel;
 use super::{Process, StartError, random_bytes, system};
 use admin_http::{ClusterFront, Definitions, KernelRuntime, ServerStatus};
 use node::cluster::messages::Announcement;
-use node::cluster::{shards, view};
+use node::cluster::shards;
+use node::cluster::view::{self, LEADER_EPOCH};
 
 /// The time within which a closed kernel must be freed, and a new one must reach the local clients.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,8 +38,6 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The intervals at which the kernel looks for changes to announce: while it expects one, and otherwise.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// The name under which the last announced leader epoch is stored.
-const LEADER_EPOCH: &str = "leader-epoch";
 
 /// The runtime is dropped first, because its tasks use the kernel.
 struct OpenKernel {

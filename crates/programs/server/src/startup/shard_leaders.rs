@@ -91,7 +91,8 @@ impl<'a> ShardLeaders<'a> {
 
     /// Stores the state that the open kernels write lazily, and shuts the node down. It does not wait
     /// for a quorum that has become silent: the shutdown then fails the writes.
-    pub(super) fn shut_down(&self) {
+    /// The node keeps voting for `linger` in between.
+    pub(super) fn shut_down(&self, linger: Option<std::time::Duration>) {
         let leaders = self.all();
         std::thread::scope(|scope| {
             let flush = || leaders.iter().for_each(|leader| leader.flush());
@@ -103,6 +104,7 @@ impl<'a> ShardLeaders<'a> {
                 }
                 Err(_) => flush(),
             }
+            linger.into_iter().for_each(std::thread::sleep);
             self.parts.front.node.shutdown();
         });
     }

@@ -10,9 +10,13 @@
 //! suspends the deletions of the other server meanwhile.
 
 use bytes::Bytes;
+use storage::Engine;
 
-use crate::format::tier_rows::{Claim, TierEpoch};
+use crate::format::tier_rows::{self, Claim, TierEpoch};
 use crate::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest};
+
+/// The number of claims and of epochs that a replaced site can have used unknown to its standby.
+const SKIPPED_NUMBERS: u32 = 1 << 12;
 
 /// The claims and holds of a namespace, as one server sees them.
 #[derive(Debug)]
@@ -56,6 +60,28 @@ pub(super) fn has_key(
 /// Stores a claim that has been committed.
 pub(super) fn put_claim(store: &dyn ObjectStore, claim: &Claim) -> Result<(), ObjectError> {
     put_marker(store, &name(claim))
+}
+
+/// Makes a promoted standby the owner of the objects without copying them (ADR 149). The old site finds
+/// the claim before its next deletion, and its later uploads count as interrupted ones. Blocks.
+///
+/// # Errors
+///
+/// Fails if the rows of the tier cannot be read or written. A store that does not answer gets a claim
+/// from the uploader later.
+pub fn take_over_objects(
+    store: &dyn ObjectStore,
+    engine: &dyn Engine,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let Some(old) = TierEpoch::of(engine)? else { return Ok(()) };
+    let row = TierEpoch { epoch: old.epoch + SKIPPED_NUMBERS, ..old };
+    let claim = Claim::of(engine, row.namespace)?;
+    let claim = Claim { number: claim.number + SKIPPED_NUMBERS, ..claim };
+    super::commit(engine, vec![row.put(), tier_rows::reserve(row.object_id(0)), claim.put()])?;
+    if let Err(error) = put_claim(store, &claim) {
+        tracing::error!("failed to fence the object tier: {error}; keep the old site stopped");
+    }
+    Ok(())
 }
 
 impl Claims {

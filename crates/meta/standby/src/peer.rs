@@ -1,0 +1,151 @@
+//! Calls to other nodes, and the answers to theirs.
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use consensus::{BoxFuture, Connection};
+use futures_util::future::join_all;
+use wire::Wire;
+
+use crate::message::{Description, Request, Status, decode};
+
+/// The time after which a silent node counts as lost.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The time after which a connection without a request is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The interval at which a node shows that it is still working on a request.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The connections and the clock of a node.
+pub trait Network: Send + Sync + fmt::Debug {
+    /// Connects to the cluster port of a node of either site. It fails after a few seconds.
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>>;
+
+    /// Waits.
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
+
+    /// Returns the Unix time in milliseconds.
+    fn unix_ms(&self) -> i64;
+}
+
+/// Fails an operation that takes longer than `limit`.
+pub(crate) async fn within<T>(
+    network: &dyn Network,
+    limit: Duration,
+    operation: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    tokio::select! {
+        biased;
+        result = operation => result,
+        () = network.sleep(limit) => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+/// A connection to another node. It must be dropped after an error or a cancelled call.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    network: Arc<dyn Network>,
+    connection: Connection,
+}
+
+impl Peer {
+    pub(crate) fn new(network: &Arc<dyn Network>, connection: Connection) -> Self {
+        Self { network: network.clone(), connection }
+    }
+
+    pub(crate) async fn connect(network: &Arc<dyn Network>, address: &str) -> io::Result<Self> {
+        Ok(Self::new(network, network.connect(address).await?))
+    }
+
+    pub(crate) async fn send(&mut self, frames: Vec<Bytes>) -> io::Result<()> {
+        within(&*self.network, SILENCE_TIMEOUT, self.connection.sender.send_all(frames)).await
+    }
+
+    pub(crate) async fn receive(&mut self) -> io::Result<Bytes> {
+        within(&*self.network, SILENCE_TIMEOUT, self.connection.receiver.receive()).await
+    }
+
+    pub(crate) async fn next_request(&mut self) -> io::Result<Request> {
+        decode(&within(&*self.network, IDLE_TIMEOUT, self.connection.receiver.receive()).await?)
+    }
+
+    pub(crate) async fn call<T: Wire>(&mut self, request: Request) -> io::Result<T> {
+        self.send(vec![wire::encode(&request)]).await?;
+        loop {
+            let frame = self.receive().await?;
+            if !frame.is_empty() {
+                return decode::<Result<T, String>>(&frame)?.map_err(io::Error::other);
+            }
+        }
+    }
+
+    pub(crate) async fn answer<T: Wire>(&mut self, result: io::Result<T>) -> io::Result<()> {
+        let frame = wire::encode(&result.map_err(|error| error.to_string()));
+        self.send(vec![frame]).await
+    }
+
+    /// Answers with the result of work that can take any time. A lost caller does not interrupt it.
+    pub(crate) async fn answer_after<T: Wire>(
+        &mut self,
+        work: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<()> {
+        let (mut work, mut sent) = (Box::pin(work), Ok(()));
+        while sent.is_ok() {
+            tokio::select! {
+                biased;
+                result = &mut work => return self.answer(result).await,
+                () = self.network.sleep(PROGRESS_INTERVAL) => {}
+            }
+            sent = self.send(vec![Bytes::new()]).await;
+        }
+        work.await.and(sent)
+    }
+}
+
+/// Asks nodes about an entry of a shard, and returns those that answer. It fails if none does.
+pub(crate) async fn describe_all(
+    network: &Arc<dyn Network>,
+    addresses: &[String],
+    shard: u16,
+    index: u64,
+) -> io::Result<Vec<(Description, Peer)>> {
+    let mut calls = Vec::new();
+    for address in addresses {
+        calls.push(async move {
+            let mut peer = Peer::connect(network, address).await?;
+            Ok((peer.call(Request::Describe { shard, index }).await?, peer))
+        });
+    }
+    let mut results: Vec<io::Result<_>> = join_all(calls).await;
+    if results.iter().any(Result::is_ok) {
+        results.retain(Result::is_ok);
+    }
+    results.into_iter().collect()
+}
+
+/// Returns the status of the standby site whose coordinator is at an address.
+///
+/// # Errors
+///
+/// Fails if that node does not answer or is no standby node.
+pub async fn status(network: &Arc<dyn Network>, address: &str) -> io::Result<Status> {
+    Peer::connect(network, address).await?.call(Request::Status).await
+}
+
+/// Promotes the standby site whose coordinator is at an address, and returns its last status. Unless
+/// the promotion is forced, it first stops the primary and copies the last writes.
+///
+/// # Errors
+///
+/// Returns a message for the operator. The call can be repeated.
+pub async fn promote(
+    network: &Arc<dyn Network>,
+    address: &str,
+    is_forced: bool,
+) -> io::Result<Status> {
+    Peer::connect(network, address).await?.call(Request::Promote { is_forced }).await
+}

@@ -1,0 +1,382 @@
+//! A node of the standby site, and the rounds and the promotion that the first node coordinates.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use consensus::{BoxFuture, Connection};
+use futures_util::future::join_all;
+use storage::replica::Replica;
+use storage_journal::vfs::Vfs;
+use tokio::sync::{Mutex, watch};
+use wire::Wire;
+
+use crate::frame_file::FrameFile;
+use crate::message::{Description, Point, Positions, Promotion, Request, Status, decode, refuse};
+use crate::peer::{Network, Peer, describe_all};
+use crate::shard_copy::ShardCopy;
+
+/// The time between the starts of two rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of rounds for which a planned promotion waits until the primary has stopped.
+const STOP_ROUNDS: u32 = 90;
+
+const STATE_FILE: &str = "state";
+const NEW_STATE_FILE: &str = "state.new";
+
+/// The storage of a standby node.
+pub trait StandbyNode: Send + Sync + fmt::Debug {
+    /// Opens the replica of a shard, and creates it if it does not exist.
+    fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>>;
+
+    /// Deletes the replicas of all other data shards. They are closed.
+    fn retain(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>>;
+
+    /// Prepares the closed replicas for a new cluster, and makes the node start as a part of it. The
+    /// call is repeated after an interruption.
+    fn detach(&self, promotion: Promotion, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>>;
+}
+
+/// The parts of a [`Standby`].
+#[derive(Debug)]
+pub struct StandbyOptions {
+    /// The name of this node.
+    pub name: String,
+    /// The addresses of the nodes of this site, among which the shards are divided. There is at least
+    /// one, and the first is the coordinator.
+    pub site: Vec<String>,
+    /// The addresses of the nodes of the primary site.
+    pub primary: Vec<String>,
+    /// The directory for the state and the staged entries.
+    pub files: Arc<dyn Vfs>,
+    /// The replicas.
+    pub node: Arc<dyn StandbyNode>,
+    /// The connections and the clock.
+    pub network: Arc<dyn Network>,
+}
+
+/// The durable state of a node. Only the coordinator has a point.
+#[derive(Clone, Debug, Default, Wire)]
+struct State {
+    /// The newest point that all shards have staged, and the time at which it was requested.
+    point: Option<(Point, i64)>,
+    promotion: Option<Promotion>,
+    /// `true` once the replicas have reached the point of the promotion. They must not open again.
+    is_detaching: bool,
+}
+
+/// The connections that the coordinator keeps between its rounds.
+#[derive(Default)]
+struct Connections {
+    leader: Option<Peer>,
+    site: Vec<Peer>,
+}
+
+type Copies = BTreeMap<u16, ShardCopy>;
+
+/// One node of a standby site.
+pub struct Standby {
+    options: StandbyOptions,
+    state: watch::Sender<State>,
+    fault: watch::Sender<Option<String>>,
+    copies: Mutex<Copies>,
+    /// Locked during a round and during a promotion.
+    connections: Mutex<Connections>,
+}
+
+impl fmt::Debug for Standby {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Standby").field("name", &self.options.name).finish_non_exhaustive()
+    }
+}
+
+fn in_shard(shard: u16) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("shard {shard}: {error}"))
+}
+
+fn shards_of(positions: &Positions) -> Vec<u16> {
+    positions.iter().map(|(shard, _)| *shard).collect()
+}
+
+impl Standby {
+    /// Reads the state of the node.
+    ///
+    /// # Errors
+    ///
+    /// Fails if its file is unreadable.
+    pub fn open(options: StandbyOptions) -> io::Result<Self> {
+        let state = match options.files.exists(STATE_FILE)? {
+            true => decode(&FrameFile::open(&*options.files, STATE_FILE)?.read()?)?,
+            false => State::default(),
+        };
+        let (fault, copies, connections) = Default::default();
+        Ok(Self { options, state: watch::Sender::new(state), fault, copies, connections })
+    }
+
+    fn state(&self) -> State {
+        self.state.borrow().clone()
+    }
+
+    fn store(&self, state: State) -> io::Result<()> {
+        let files = &*self.options.files;
+        let mut file = FrameFile::create(files, NEW_STATE_FILE)?;
+        file.write(&wire::encode(&state))?;
+        file.sync()?;
+        files.rename(NEW_STATE_FILE, STATE_FILE)?;
+        self.state.send_replace(state);
+        files.fsync_dir("")
+    }
+
+    fn status(&self) -> Status {
+        let State { point, promotion, .. } = self.state();
+        Status {
+            now_ms: self.options.network.unix_ms(),
+            complete_until_ms: point.map(|(_, time_ms)| time_ms),
+            fault: self.fault.borrow().clone(),
+            promotion,
+        }
+    }
+
+    /// Answers the requests of a connection until it ends.
+    pub async fn serve(&self, connection: Connection) {
+        let mut peer = Peer::new(&self.options.network, connection);
+        // The caller reports its failed requests.
+        while self.answer(&mut peer).await.is_ok() {}
+    }
+
+    async fn answer(&self, peer: &mut Peer) -> io::Result<()> {
+        match peer.next_request().await? {
+            Request::Describe { .. } => {
+                let name = self.options.name.clone();
+                let replaced = self.state().promotion.map(|promotion| promotion.cluster.id);
+                peer.answer(Ok(Description { name, replaced, ..Description::default() })).await
+            }
+            Request::Stage { stored, next } => peer.answer_after(self.stage(stored, next)).await,
+            Request::Apply(positions) => peer.answer_after(self.apply(&positions)).await,
+            Request::Detach(promotion, own) => peer.answer_after(self.detach(promotion, own)).await,
+            Request::Status => peer.answer(Ok(self.status())).await,
+            Request::Promote { is_forced } => peer.answer_after(self.promote(is_forced)).await,
+            Request::Mark { .. }
+            | Request::Retain { .. }
+            | Request::Pause { .. }
+            | Request::Resume
+            | Request::Pull { .. }
+            | Request::Stop { .. } => peer.answer::<()>(refuse("both sites are standbys")).await,
+        }
+    }
+
+    async fn open_copies(&self, copies: &mut Copies, positions: &Positions) -> io::Result<()> {
+        if self.state().is_detaching {
+            return refuse("the node is being promoted");
+        }
+        for &(shard, _) in positions {
+            if let Entry::Vacant(entry) = copies.entry(shard) {
+                let replica = self.options.node.open(shard).await.map_err(in_shard(shard))?;
+                entry.insert(ShardCopy::new(shard, replica, self.options.files.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    async fn stage(&self, stored: Positions, next: Positions) -> io::Result<bool> {
+        let StandbyOptions { network, primary, .. } = &self.options;
+        let mut copies = self.copies.lock().await;
+        self.open_copies(&mut copies, &next).await?;
+        let (stored, next) = (BTreeMap::from_iter(stored), BTreeMap::from_iter(next));
+        let mut pulls = Vec::new();
+        for (&shard, copy) in copies.iter_mut() {
+            let (stored, Some(&next)) = (stored.get(&shard), next.get(&shard)) else { continue };
+            pulls.push(async move {
+                // The previous round can have been interrupted, and its file is about to be replaced.
+                if let Some(stored) = stored
+                    && let Err(error) = copy.apply(*stored).await
+                {
+                    tracing::warn!(shard, %error, "a shard lacks the stored point; copying it");
+                }
+                copy.stage(network, primary, next).await.map_err(in_shard(shard))
+            });
+        }
+        join_all(pulls).await.into_iter().try_fold(true, |all, has_point| Ok(all & has_point?))
+    }
+
+    async fn apply(&self, positions: &Positions) -> io::Result<()> {
+        let mut copies = self.copies.lock().await;
+        self.open_copies(&mut copies, positions).await?;
+        let mut applies = Vec::new();
+        for (&shard, copy) in copies.iter_mut() {
+            if let Some(&(_, target)) = positions.iter().find(|(own, _)| *own == shard) {
+                applies.push(async move { copy.apply(target).await.map_err(in_shard(shard)) });
+            }
+        }
+        join_all(applies).await.into_iter().collect::<io::Result<()>>()?;
+        let shards = shards_of(positions);
+        for (_, removed) in copies.extract_if(.., |shard, _| !shards.contains(shard)) {
+            removed.replica.close();
+        }
+        self.options.node.retain(shards).await
+    }
+
+    async fn detach(&self, promotion: Promotion, positions: Positions) -> io::Result<()> {
+        if !self.state().is_detaching {
+            self.apply(&positions).await?;
+            self.store(State { is_detaching: true, ..self.state() })?;
+        }
+        self.close().await;
+        self.options.node.detach(promotion, shards_of(&positions)).await
+    }
+
+    /// Closes the replicas.
+    pub async fn close(&self) {
+        let copies = std::mem::take(&mut *self.copies.lock().await);
+        copies.into_values().for_each(|copy| copy.replica.close());
+    }
+
+    /// Runs the rounds if this node is the coordinator, until a promotion begins.
+    pub async fn follow(&self) {
+        let StandbyOptions { network, site, name, .. } = &self.options;
+        loop {
+            match describe_all(network, &site[..1], 0, 0).await {
+                Ok(first) if first.iter().any(|(node, _)| node.name == *name) => break,
+                Ok(_) => return,
+                Err(error) => self.set_fault(Some(error)),
+            }
+            network.sleep(ROUND_INTERVAL).await;
+        }
+        loop {
+            let next_round = network.sleep(ROUND_INTERVAL);
+            let mut connections = self.connections.lock().await;
+            if self.state().promotion.is_some() {
+                return;
+            }
+            self.set_fault(self.round(&mut connections).await.err());
+            drop(connections);
+            next_round.await;
+        }
+    }
+
+    fn set_fault(&self, error: Option<io::Error>) {
+        let fault = error.map(|error| error.to_string());
+        if self.fault.send_replace(fault.clone()) != fault {
+            match fault {
+                Some(fault) => tracing::warn!("failed to follow the primary site: {fault}"),
+                None => tracing::info!("following the primary site"),
+            }
+        }
+    }
+
+    /// Returns the positions of the shards that one node of this site holds.
+    fn share(&self, positions: &Positions, node: usize) -> Positions {
+        let count = self.options.site.len();
+        positions.iter().copied().filter(|(shard, _)| usize::from(*shard) % count == node).collect()
+    }
+
+    /// Calls all nodes of this site at the same time. `request` gets the number of each.
+    async fn call_site<T: Wire>(
+        &self,
+        connections: &mut Connections,
+        request: impl Fn(usize) -> Request,
+    ) -> io::Result<Vec<T>> {
+        let mut nodes = std::mem::take(&mut connections.site);
+        for address in &self.options.site[nodes.len()..] {
+            nodes.push(Peer::connect(&self.options.network, address).await?);
+        }
+        let calls: Vec<_> =
+            (0..).zip(&mut nodes).map(|(at, node)| node.call(request(at))).collect();
+        let answers = join_all(calls).await.into_iter().collect::<io::Result<_>>()?;
+        connections.site = nodes;
+        Ok(answers)
+    }
+
+    async fn describe_primary(&self) -> io::Result<Vec<(Description, Peer)>> {
+        describe_all(&self.options.network, &self.options.primary, 0, 0).await
+    }
+
+    /// Brings all shards to a new point, and returns it.
+    async fn round(&self, connections: &mut Connections) -> io::Result<Point> {
+        if connections.leader.is_none() {
+            let mut nodes = self.describe_primary().await?.into_iter();
+            connections.leader = nodes.find(|(node, _)| node.is_leader).map(|(_, peer)| peer);
+        }
+        let Some(mut leader) = connections.leader.take() else {
+            return refuse("no node in cluster.other_site leads a cluster");
+        };
+        let (before, before_ms) = self.state().point.unzip();
+        let stored = before.as_ref().map(|point| point.positions.clone()).unwrap_or_default();
+        let now_ms = self.options.network.unix_ms();
+        // A site whose rounds fail may lack a shard, so its stored point must not clear the alarm.
+        let lag_ms = before_ms.filter(|_| self.fault.borrow().is_none()).map(|it| now_ms - it);
+        let point: Point = leader.call(Request::Mark { stored: stored.clone(), lag_ms }).await?;
+        if before.is_some_and(|before| before.cluster.id != point.cluster.id) {
+            return refuse(
+                "the other site is a new cluster; promote the standby, or start a new copy with \
+                 `robust-server standby init`",
+            );
+        }
+        connections.leader = Some(leader);
+        let next = |node| self.share(&point.positions, node);
+        let stage = |node| Request::Stage { stored: self.share(&stored, node), next: next(node) };
+        if self.call_site::<bool>(connections, stage).await?.contains(&false) {
+            return refuse("the new copy of a shard has not caught up yet");
+        }
+        self.store(State { point: Some((point.clone(), now_ms)), ..self.state() })?;
+        self.call_site::<()>(connections, |node| Request::Apply(next(node))).await?;
+        Ok(point)
+    }
+
+    /// Makes all nodes of the primary stop serving, and then copies their last writes.
+    async fn stop_primary(&self, connections: &mut Connections) -> io::Result<()> {
+        let refusal = |reason: String| {
+            let advice =
+                "if the primary site is lost, make sure that it is stopped and use --force";
+            io::Error::other(format!("{reason}; {advice}"))
+        };
+        let cluster = self.round(connections).await.map_err(|it| refusal(it.to_string()))?.cluster;
+        let names: Vec<_> =
+            self.describe_primary().await?.into_iter().map(|it| it.0.name).collect();
+        if let Some(name) = cluster.nodes.iter().find(|name| !names.contains(name)) {
+            return Err(refusal(format!("node \"{name}\" is down or not in cluster.other_site")));
+        }
+        for _ in 0..STOP_ROUNDS {
+            let mut stops = Vec::new();
+            for (_, mut node) in self.describe_primary().await.unwrap_or_default() {
+                let stop = Request::Stop { cluster: cluster.id.clone() };
+                stops.push(async move { node.call::<Option<String>>(stop).await.ok()? });
+            }
+            let stopped: Vec<_> = join_all(stops).await.into_iter().flatten().collect();
+            if let Ok(point) = self.round(connections).await
+                && point.cluster.nodes.iter().all(|name| stopped.contains(name))
+            {
+                return Ok(());
+            }
+            self.options.network.sleep(ROUND_INTERVAL).await;
+        }
+        refuse("the primary site is stopping, but has not sent its last writes; repeat the command")
+    }
+
+    async fn promote(&self, is_forced: bool) -> io::Result<Status> {
+        let mut connections = self.connections.lock().await;
+        *connections = Connections::default();
+        if !is_forced && self.state().promotion.is_none() {
+            self.stop_primary(&mut connections).await?;
+        }
+        let State { point: Some((point, _)), promotion, .. } = self.state() else {
+            return refuse("the first copy of the primary site is not complete");
+        };
+        let share = |node| self.share(&point.positions, node);
+        if promotion.is_none() {
+            // The decision is final, so every node must first show that it has its shards.
+            self.call_site::<()>(&mut connections, |node| Request::Apply(share(node))).await?;
+        }
+        let promotion =
+            promotion.unwrap_or(Promotion { cluster: point.cluster.clone(), is_forced });
+        self.store(State { promotion: Some(promotion.clone()), ..self.state() })?;
+        // The coordinator is the last one, because only it can repeat these steps.
+        for (node, address) in self.options.site.iter().enumerate().rev() {
+            let mut peer = Peer::connect(&self.options.network, address).await?;
+            peer.call::<()>(Request::Detach(promotion.clone(), share(node))).await?;
+        }
+        Ok(self.status())
+    }
+}

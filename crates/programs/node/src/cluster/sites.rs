@@ -1,0 +1,82 @@
+//! Connects the crate `standby` to the cluster port and the data directory (ADR 149).
+//!
+//! ```text
+//!  shards/standby/   exists on a standby node, and has its point and its staged entries
+//!  shards/replaced   the id of the cluster that the promotion of this node has replaced
+//!  shards/stopped    the id of this node's cluster, once the other site has taken over
+//!  rescued-<time>/   the data that the node had before it became a standby node
+//! ```
+
+mod primary;
+mod standby_node;
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use cluster::SiteDialer;
+use config::Config;
+use standby::{BoxFuture, Connection, Network};
+use tokio::runtime::{Builder, Runtime};
+
+pub use self::primary::PrimarySite;
+pub use self::standby_node::{StandbySite, initialize, is_standby};
+pub use standby::Status;
+
+const REPLACED_FILE: &str = "replaced";
+
+/// The cluster ports of both sites, and the system clock.
+#[derive(Debug)]
+struct ClusterPorts(SiteDialer);
+
+impl Network for ClusterPorts {
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>> {
+        Box::pin(self.0.connect(address))
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+
+    fn unix_ms(&self) -> i64 {
+        UNIX_EPOCH.elapsed().unwrap_or_default().as_millis().try_into().unwrap_or(i64::MAX)
+    }
+}
+
+fn network(config: &Config) -> io::Result<Arc<dyn Network>> {
+    let invalid = |(key, reason)| io::Error::other(format!("{key}: {reason}"));
+    let secrets = config.cluster.secrets().map_err(invalid)?;
+    Ok(Arc::new(ClusterPorts(SiteDialer::new(&config.node.name, &secrets)?)))
+}
+
+/// Starts the threads for the traffic between the sites, which must not delay Raft. With two of them, a
+/// transfer does not prolong the pause for a point.
+fn new_runtime() -> io::Result<Runtime> {
+    Builder::new_multi_thread().worker_threads(2).thread_name("standby").enable_all().build()
+}
+
+/// Returns the addresses of the nodes of a standby site. The first is its coordinator.
+fn site_addresses(config: &Config) -> Vec<String> {
+    let keys = &config.cluster;
+    let own = if keys.advertise.is_empty() { &keys.listen } else { &keys.advertise };
+    if keys.peers.is_empty() { vec![own.clone()] } else { keys.peers.clone() }
+}
+
+/// Returns the status of the standby site that a configuration belongs to. Blocks.
+///
+/// # Errors
+///
+/// Fails if the site's first node does not answer or is no standby node.
+pub fn status(config: &Config) -> io::Result<Status> {
+    new_runtime()?.block_on(standby::status(&network(config)?, &site_addresses(config)[0]))
+}
+
+/// Promotes the standby site that a configuration belongs to, and returns its last status. Blocks.
+///
+/// # Errors
+///
+/// Returns a message for the operator.
+pub fn promote(config: &Config, is_forced: bool) -> io::Result<Status> {
+    let (network, site) = (network(config)?, site_addresses(config));
+    new_runtime()?.block_on(standby::promote(&network, &site[0], is_forced))
+}

@@ -1,0 +1,210 @@
+//! The data directory of a standby node, from its initialization to its promotion.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::UNIX_EPOCH;
+
+use broker_api::ShardId;
+use cluster::{Node, PeerStream, Purpose, ShardStorage};
+use config::Config;
+use standby::{BoxFuture, Promotion, Standby, StandbyNode, StandbyOptions};
+use storage::Engine;
+use storage::replica::Replica;
+use storage_journal::vfs::{Lock, RealFs, Vfs};
+use storage_journal::{JournalEngine, Options};
+use storage_object::backup::LOCK_FILE;
+use tokio::runtime::Runtime;
+
+use super::{REPLACED_FILE, network, new_runtime, site_addresses};
+use crate::cluster::view::LEADER_EPOCH;
+use crate::registry::shard_directories::{INIT_FILE, ShardDirectories};
+use crate::registry::{conversion, engines, object_storage, protocols};
+
+/// The number of leader epochs that the old site can have used after the last point.
+const SKIPPED_LEADER_EPOCHS: u64 = 1 << 16;
+
+fn directory(config: &Config) -> PathBuf {
+    ShardDirectories::new(config).root().join("standby")
+}
+
+/// Returns `true` if the data directory is that of a standby node.
+pub fn is_standby(config: &Config) -> bool {
+    directory(config).exists()
+}
+
+fn check_settings(config: &Config) -> io::Result<()> {
+    let keys = &config.cluster;
+    if keys.other_site.is_empty() || !keys.has_role("meta") || !keys.has_role("engine") {
+        let text = "a standby node needs cluster.other_site, and the roles meta and engine";
+        return Err(io::Error::other(text));
+    }
+    Ok(())
+}
+
+/// Makes a stopped node an empty standby node. Returns the directory to which its data has moved.
+///
+/// # Errors
+///
+/// Fails if the settings are incomplete, or if the data directory is in use or cannot be written.
+pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
+    check_settings(config)?;
+    let (root, directories) = (&config.data_dir, ShardDirectories::new(config));
+    let (files, staged) = (RealFs::open(root)?, root.join("rescued.new"));
+    let in_use = |error| io::Error::other(format!("{error}; stop the server first"));
+    let _lock = files.lock(LOCK_FILE).map_err(in_use)?;
+    if is_standby(config) {
+        RealFs::open(directory(config))?.lock(LOCK_FILE).map_err(in_use)?;
+    }
+    let has_journal = files.list("")?.iter().any(|name| storage_journal::is_journal_file(name));
+    let mut rescued = None;
+    if has_journal || directories.root().exists() || staged.exists() {
+        RealFs::open(&staged)?;
+        if directories.root().exists() {
+            fs::rename(directories.root(), staged.join("shards"))?;
+        }
+        conversion::move_journal(root, &staged)?;
+        let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        fs::rename(staged, rescued.insert(root.join(format!("rescued-{time_ms}"))))?;
+    }
+    directories.create(&directory(config))?;
+    Ok(rescued)
+}
+
+#[derive(Clone, Debug)]
+struct Replicas {
+    config: Arc<Config>,
+    directories: Arc<ShardDirectories>,
+    is_promoted: Arc<AtomicBool>,
+}
+
+impl Replicas {
+    fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Self) -> io::Result<T> + Send + 'static,
+    ) -> BoxFuture<'static, io::Result<T>> {
+        let own = self.clone();
+        Box::pin(async { tokio::task::spawn_blocking(|| work(own)).await? })
+    }
+
+    fn path(&self, shard: u16) -> io::Result<PathBuf> {
+        match shard {
+            0 => Ok(self.config.data_dir.clone()),
+            _ => self.directories.create_shard(shard),
+        }
+    }
+
+    fn promote_shard(&self, shard: u16, promotion: &Promotion) -> Result<(), Box<dyn Error>> {
+        let Promotion { cluster, is_forced } = promotion;
+        let files = Arc::new(RealFs::open(self.path(shard)?)?);
+        let without_tier = |options| Options { tier: None, ..options };
+        let options = || engines::journal_options(&self.config.storage).map(without_tier);
+        storage_journal::detach(files.clone(), options()?)?;
+        let engine: Arc<dyn Engine> = Arc::new(JournalEngine::open_inline(files, options()?)?);
+        if let Some(tier) = object_storage::tier() {
+            storage_journal::take_over_objects(&**tier.store(), &*engine)?;
+        }
+        broker::promote_shard(&engine, ShardId(shard), &cluster.shards, *is_forced)?;
+        if *is_forced {
+            protocols::fence_transactions(&*engine)?;
+        }
+        if shard == 0 {
+            // The terms start again, and running clients would ignore a lower leader epoch.
+            let stored = broker::server_value(&*engine, LEADER_EPOCH).unwrap_or_default();
+            let skipped = i32::try_from(cluster.terms + SKIPPED_LEADER_EPOCHS).unwrap_or(i32::MAX);
+            let next = stored[..].try_into().map_or(0, i32::from_be_bytes).saturating_add(skipped);
+            broker::put_server_value(&*engine, LEADER_EPOCH, next.to_be_bytes().to_vec().into())?;
+            self.directories.write(INIT_FILE, b"")?;
+        }
+        engine.close();
+        Ok(())
+    }
+}
+
+impl StandbyNode for Replicas {
+    fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>> {
+        self.blocking(move |own| {
+            engines::open_replica(&own.config, shard, &own.path(shard)?).map_err(io::Error::other)
+        })
+    }
+
+    fn retain(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
+        self.blocking(move |own| {
+            let mut others = own.directories.list()?.into_iter().filter(|id| !shards.contains(id));
+            others.try_for_each(|shard| own.directories.remove(shard))
+        })
+    }
+
+    fn detach(&self, promotion: Promotion, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
+        self.blocking(move |own| {
+            for shard in shards {
+                let failed = |error| io::Error::other(format!("shard {shard}: {error}"));
+                own.promote_shard(shard, &promotion).map_err(failed)?;
+            }
+            own.directories.write(REPLACED_FILE, promotion.cluster.id.as_bytes())?;
+            let removed = directory(&own.config).with_extension("removed");
+            fs::rename(directory(&own.config), &removed)?;
+            File::open(own.directories.root())?.sync_all()?;
+            own.is_promoted.store(true, Ordering::Relaxed);
+            fs::remove_dir_all(removed)
+        })
+    }
+}
+
+/// A running standby node.
+#[derive(Debug)]
+pub struct StandbySite {
+    standby: Arc<Standby>,
+    is_promoted: Arc<AtomicBool>,
+    runtime: Runtime,
+    _lock: Box<dyn Lock>,
+}
+
+impl StandbySite {
+    /// Starts to follow the primary site. `node` provides only the cluster port.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the settings are incomplete, or if the state of the node is unreadable or in use.
+    pub fn start(config: &Config, node: &Node) -> io::Result<Self> {
+        check_settings(config)?;
+        let (files, runtime) = (Arc::new(RealFs::open(directory(config))?), new_runtime()?);
+        let (lock, is_promoted) = (files.lock(LOCK_FILE)?, Arc::<AtomicBool>::default());
+        let standby = Arc::new(Standby::open(StandbyOptions {
+            name: config.node.name.clone(),
+            site: site_addresses(config),
+            primary: config.cluster.other_site.clone(),
+            files,
+            node: Arc::new(Replicas {
+                config: Arc::new(config.clone()),
+                directories: Arc::new(ShardDirectories::new(config)),
+                is_promoted: is_promoted.clone(),
+            }),
+            network: network(config)?,
+        })?);
+        let (server, follower, handle) =
+            (standby.clone(), standby.clone(), runtime.handle().clone());
+        let accept = move |stream: PeerStream| {
+            let server = server.clone();
+            handle.spawn(async move { server.serve(stream.into_frames()).await });
+        };
+        node.set_handler(Purpose::Site, Arc::new(accept));
+        runtime.spawn(async move { follower.follow().await });
+        Ok(Self { standby, is_promoted, runtime, _lock: lock })
+    }
+
+    /// Returns `true` once the node must start again, as a part of the new cluster.
+    pub fn is_promoted(&self) -> bool {
+        self.is_promoted.load(Ordering::Relaxed)
+    }
+
+    /// Ends all transfers and closes the replicas. Blocks.
+    pub fn close(self) {
+        drop(self.runtime);
+        // No task is left that could hold the replicas.
+        futures_util::FutureExt::now_or_never(self.standby.close());
+    }
+}

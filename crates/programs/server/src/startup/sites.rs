@@ -1,0 +1,79 @@
+//! The two states in which a cluster node serves no client: a standby node, and a node of a site that
+//! the other one has replaced (ADR 149). The process starts anew whenever the state changes.
+
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::time::Duration;
+
+use node::cluster::sites::{PrimarySite, StandbySite};
+use node::os::systemd;
+use signal_hook::consts::{SIGHUP, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use super::{StartError, system};
+use config::Config;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The time for which a node stays reachable before it starts anew, so that its last answers are sent and
+/// the other nodes have a quorum for their last writes.
+pub(super) const LINGER: Duration = Duration::from_secs(1);
+
+/// Follows the primary site until a signal or a promotion.
+pub(super) fn run_standby(
+    config: &Config,
+    node: &cluster::Node,
+    signals: &mut Signals,
+) -> Result<(), StartError> {
+    let site = StandbySite::start(config, node).map_err(system("failed to start the standby"))?;
+    tracing::info!("started standby node {}; it serves no clients", node.name());
+    if wait(signals, || site.is_promoted())? {
+        tracing::info!("this site has been promoted");
+        std::thread::sleep(LINGER);
+        return Err(restart());
+    }
+    site.close();
+    Ok(())
+}
+
+/// Starts to serve the standby site, if there is one.
+pub(super) fn start_primary(
+    config: &Config,
+    node: &cluster::Node,
+) -> Result<Option<PrimarySite>, StartError> {
+    let is_needed = !config.cluster.other_site.is_empty() && config.cluster.has_storage();
+    let shut_down = || drop(signal_hook::low_level::raise(SIGTERM));
+    let site = is_needed.then(|| PrimarySite::start(config, node, shut_down));
+    site.transpose().map_err(system("failed to serve the standby site"))
+}
+
+/// Runs only Raft until a signal, so that the other site can copy the last writes.
+pub(super) fn run_stopped(node: &cluster::Node, signals: &mut Signals) -> Result<(), StartError> {
+    tracing::warn!(
+        "this node serves no clients, because the other site has taken over; to make it a standby \
+         node, stop it and run `robust-server standby init`"
+    );
+    wait(signals, || false)?;
+    node.shutdown();
+    Ok(())
+}
+
+/// Waits for a condition. Returns `false` if a signal asks for the shutdown first.
+fn wait(signals: &mut Signals, is_met: impl Fn() -> bool) -> Result<bool, StartError> {
+    systemd::ready();
+    systemd::start_watchdog(|| None).map_err(system("failed to start a background thread"))?;
+    while !is_met() {
+        if signals.pending().any(|signal| signal != SIGHUP) {
+            return Ok(false);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(true)
+}
+
+/// Replaces the process with a new start of the server. Returns only if that fails.
+pub(super) fn restart() -> StartError {
+    let start = |path| std::process::Command::new(path).args(std::env::args_os().skip(1)).exec();
+    let error: io::Error = std::env::current_exe().map_or_else(|error| error, start);
+    system("failed to restart the server, so start it again")(error)
+}
