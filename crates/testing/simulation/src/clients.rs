@@ -106,6 +106,21 @@ pub(crate) fn start(world: &World) {
     }
 }
 
+/// Starts the clients whose readers begin at the start of their logs, so that they show what a site has.
+pub(crate) fn start_for_promotion(world: &World) {
+    let client = |name: &str| Client { world: world.clone(), name: name.to_owned() };
+    spawn(kafka::produce_idempotently(client("idempotent")));
+    spawn(kafka::consume(client("log-reader"), kafka::LOG));
+    spawn(transactions::produce(client("transactions")));
+    for (index, subject) in (0..).zip(transactions::SUBJECTS) {
+        let reader = client(&format!("reader-of-{subject}"));
+        spawn(kafka::consume(reader, kafka::Partition(transactions::TOPIC, index)));
+    }
+    if world.data_shards > 2 {
+        spawn(kafka::move_partitions(client("mover")));
+    }
+}
+
 struct Socket {
     sender: Sender,
     receiver: UnboundedReceiver<Bytes>,

@@ -6,6 +6,8 @@
 //!
 //! ```text
 //! scenario   one run: start, faults, healing, and the final checks
+//! promotion  one run in which a standby site takes over
+//! sites      a standby site and its connections
 //! faults     the injected faults
 //! damage     flipped bits, and the check of their repair
 //! operator   adds, replaces and moves replicas, as the crate `cluster` does in a server
@@ -32,11 +34,13 @@ mod kernel;
 mod network;
 mod node;
 mod operator;
+mod promotion;
 mod scenario;
 mod sink;
+mod sites;
 mod worker;
 mod world;
 
 use allocator as _;
-pub use scenario::{Report, run};
+pub use scenario::{Report, run, run_promotion};
 pub use world::PlantedFault;

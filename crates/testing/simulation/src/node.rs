@@ -31,7 +31,7 @@ impl TenantEventSender for ShardEvents {
 }
 
 /// Returns settings with which a few hundred messages cause flushes, merges, purges and snapshots.
-fn journal_options(world: &World) -> Options {
+pub(crate) fn journal_options(world: &World) -> Options {
     Options {
         segment_bytes: world.choose(&[32, 64, 96]) << 10,
         preallocated_segments: 2,

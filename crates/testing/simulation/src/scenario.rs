@@ -11,7 +11,7 @@ use storage::replica::Replica;
 
 use crate::clock::{self, Reading, wait_until};
 use crate::world::{EntryKind, NODES, PlantedFault, World};
-use crate::{clients, disk, faults, node, operator};
+use crate::{clients, disk, faults, node, operator, promotion};
 
 /// New faults begin for this long.
 const FAULT_PHASE: Duration = Duration::from_secs(8);
@@ -47,7 +47,17 @@ impl Report {
 /// Simulates a cluster on the calling thread.
 pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     let world = World::new(seed, planted);
-    let result = catch_unwind(AssertUnwindSafe(|| simulation::run(seed, scenario(&world, seed))));
+    report(&world, || simulation::run(seed, scenario(&world, seed)))
+}
+
+/// Simulates the loss of a cluster and the promotion of its standby site on the calling thread.
+pub fn run_promotion(seed: u64) -> Report {
+    let world = World::new(seed, None);
+    report(&world, || simulation::run(seed, promotion::scenario(&world, seed)))
+}
+
+fn report(world: &World, run: impl FnOnce()) -> Report {
+    let result = catch_unwind(AssertUnwindSafe(run));
     clock::leave();
     // The machines refer to the world, so they would never be freed.
     let machines = std::mem::take(&mut world.state().machines);

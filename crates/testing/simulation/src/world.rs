@@ -312,6 +312,15 @@ impl World {
         }
     }
 
+    /// Returns the world of a promoted standby. Its ids are above all that this one will use.
+    pub(crate) fn successor(&self, seed: u64) -> Self {
+        let world = Self::new(seed, self.planted);
+        world.state().last_id = 1 << 30;
+        // The same random numbers would give both sites the same ids for transactional producers.
+        world.state().random = Random::new(self.random().into());
+        world
+    }
+
     /// Returns all shards, starting with shard 0.
     pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         (0..=self.data_shards).map(ShardId)

@@ -1,7 +1,7 @@
 //! A short run of the simulation, and proof that it detects breaches of the rules.
 
 use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset};
-use simulation::{PlantedFault, run};
+use simulation::{PlantedFault, run, run_promotion};
 
 /// The situations that the seeds must reach.
 const COVERAGE: [&str; 20] = [
@@ -36,6 +36,20 @@ fn cluster_keeps_its_guarantees_under_faults() {
         assert_eq!(report.findings(), [""; 0], "seed {seed}");
         missing.retain(|name| report.counts.get(name).is_none_or(|count| *count == 0));
         if seed >= 11 && missing.is_empty() {
+            return;
+        }
+    }
+    panic!("the seeds have caused no {missing:?}");
+}
+
+#[test]
+fn promotion_keeps_the_writes_up_to_its_point() {
+    let mut missing = vec!["lost sites", "sites that are cut off"];
+    for seed in 0..50 {
+        let report = run_promotion(seed);
+        assert_eq!(report.findings(), [""; 0], "seed {seed}");
+        missing.retain(|name| !report.counts.contains_key(name));
+        if seed >= 2 && missing.is_empty() {
             return;
         }
     }

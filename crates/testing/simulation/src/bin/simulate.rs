@@ -11,10 +11,12 @@ use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-const USAGE: &str = "usage: simulate FIRST..END [--log] [--replay] [--break-rule 1|3|4|6|relay]
+const USAGE: &str =
+    "usage: simulate FIRST..END [--log] [--replay] [--standby] [--break-rule 1|3|4|6|relay]
 
   --log         print the history and the logs of the nodes
   --replay      run each seed twice and compare the reports
+  --standby     lose the cluster, and promote its standby site
   --break-rule  plant a fault, which the checks should detect";
 
 #[derive(Default)]
@@ -22,6 +24,7 @@ struct Options {
     seeds: Range<u64>,
     has_log: bool,
     replays: bool,
+    has_standby: bool,
     planted: Option<PlantedFault>,
 }
 
@@ -32,6 +35,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--log" => options.has_log = true,
+            "--standby" => options.has_standby = true,
             "--replay" => options.replays = true,
             "--break-rule" => {
                 options.planted = Some(match arguments.next()?.as_str() {
@@ -54,10 +58,14 @@ fn simulate(options: &Options) -> io::Result<usize> {
     let (started, mut out) = (Instant::now(), io::stdout());
     let (mut failed, mut totals) = (Vec::new(), BTreeMap::<_, u64>::new());
     for seed in options.seeds.clone() {
-        let report = simulation::run(seed, options.planted);
+        let run = || match options.has_standby {
+            true => simulation::run_promotion(seed),
+            false => simulation::run(seed, options.planted),
+        };
+        let report = run();
         let mut findings = report.findings();
         if options.replays {
-            let second = simulation::run(seed, options.planted);
+            let second = run();
             let difference = report.history.iter().zip(&second.history).find(|(a, b)| a != b);
             findings
                 .extend((report != second).then(|| format!("the replay differs: {difference:?}")));

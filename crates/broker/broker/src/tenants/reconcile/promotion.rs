@@ -69,7 +69,8 @@ fn logs_with_own_offsets(catalog: &Catalog, shard: ShardId, home: ShardId) -> Ve
     // A filter view lists the logs of its stream without their shards and options.
     let (mut own, mut others) = (BTreeSet::new(), BTreeSet::new());
     for stream in catalog.streams() {
-        let is_copy = stream.options.sources.as_ref().is_some_and(|it| it.is_mirror);
+        let is_copy = stream.options.sources.as_ref().is_some_and(|it| it.is_mirror)
+            || stream.retention.rules.as_ref().is_some_and(|rules| rules.is_copy);
         for (index, &log) in stream.logs.iter().enumerate() {
             let stored = LogId(stream.moves.stored_log(log));
             if is_copy || stream.shards.get(index).is_some_and(|place| *place != shard) {

@@ -1,0 +1,145 @@
+//! One run with a standby site: it follows through faults, is promoted, and is followed by the old site.
+//!
+//! The checked history has the writes of the old site, with only those acknowledgements that the promotion
+//! has promised to keep, and then all events of the new site.
+
+use std::time::Duration;
+
+use broker_api::ShardId;
+use consensus::simulation::{elapsed, sleep, spawn};
+use history::Event;
+use storage_journal::sim::CrashModel;
+
+use crate::clock::{Reading, wait_until};
+use crate::sites::{STANDBYS, Site};
+use crate::world::{NODES, World};
+use crate::{clients, faults, node, operator};
+
+const STEP_LIMIT: Duration = Duration::from_secs(40);
+
+/// The longest time whose writes a standby that was following may lose.
+const LOSS_MAX: Duration = Duration::from_secs(5);
+
+pub(crate) async fn scenario(old: &World, seed: u64) {
+    Reading::new(0).enter();
+    found(old).await;
+    let site = Site::start(old);
+    for _ in 0..3 {
+        sleep(old.millis(0..2_000)).await;
+        site.crash(old.below(STANDBYS.len()));
+        faults::inject_random(old).await;
+    }
+    old.state().is_healed = true;
+    assert!(wait_until(STEP_LIMIT, || operator::is_complete(old)).await, "the cluster recovers");
+    await_following(&site).await;
+    sleep(old.millis(0..2_000)).await;
+
+    let lost_at = elapsed();
+    site.state().is_cut_off = true;
+    if old.below(2) == 0 {
+        (0..NODES).for_each(|node| node::stop(old, node, CrashModel::Power));
+        old.count("lost sites");
+    } else {
+        old.count("sites that are cut off");
+    }
+    if old.below(2) == 0 {
+        site.crash(old.below(STANDBYS.len()));
+    }
+    let status =
+        standby::promote(&site.network(), STANDBYS[0], true).await.expect("it has a point");
+    let kept_until = Duration::from_millis(status.complete_until_ms.unwrap_or(0) as u64);
+    assert!(lost_at - kept_until <= LOSS_MAX, "the point is from {kept_until:?}, not {lost_at:?}");
+    let new = old.successor(seed);
+    let disks = std::mem::take(&mut site.state().disks);
+    for (shard, disk) in disks {
+        new.state().machines[usize::from(shard)].replicas[ShardId(shard)].disk = Some(disk);
+    }
+    found(&new).await;
+
+    site.state().is_cut_off = false;
+    for node in 0..NODES {
+        node::start(old, node);
+        let process = old.process(node).expect("it has just started");
+        site.primary_on(&process).stop_if_replaced(&STANDBYS.map(str::to_owned)).await;
+        assert!(!process.is_alive(), "a node of the old site keeps serving");
+    }
+    site.stop();
+    let returned = Site::start(&new);
+    let (times, events) = finish(old, &new, kept_until).await;
+    let is_copied = |shard| is_copied(&new, &returned, shard);
+    for shard in new.shards() {
+        assert!(wait_until(STEP_LIMIT, || is_copied(shard)).await, "the old site follows");
+    }
+    returned.stop();
+    // The machines refer to their world, so they would never be freed.
+    let machines = std::mem::take(&mut new.state().machines);
+    drop(machines);
+    let failures = new.state().failures.clone();
+    let mut state = old.state();
+    (state.times, state.events) = (times, events);
+    state.failures.extend(failures);
+}
+
+async fn found(world: &World) {
+    operator::publish_topology(world);
+    (0..NODES).for_each(|node| node::start(world, node));
+    for shard in world.shards() {
+        spawn(operator::run(world.clone(), shard));
+    }
+    clients::start_for_promotion(world);
+    assert!(wait_until(STEP_LIMIT, || operator::is_complete(world)).await, "the cluster forms");
+}
+
+/// Waits until the standby has completed a round that has begun after this call.
+async fn await_following(site: &Site) {
+    let began = elapsed();
+    loop {
+        let status = standby::status(&site.network(), STANDBYS[0]).await.expect("the node runs");
+        if status.complete_until_ms > Some(began.as_millis() as i64) {
+            // The stored point is applied in this time.
+            return sleep(Duration::from_millis(200)).await;
+        }
+        assert!(elapsed() < began + STEP_LIMIT, "the standby does not follow: {status:?}");
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Lets the clients of the new site finish, and returns the joint history with its times.
+async fn finish(old: &World, new: &World, kept_until: Duration) -> (Vec<Duration>, Vec<Event>) {
+    let timed = |world: &World| {
+        let state = world.state();
+        Vec::from_iter(state.times.iter().copied().zip(state.events.iter().cloned()))
+    };
+    let offsets = |world: &World| {
+        let offset =
+            |(_, event)| if let Event::Sent { offset, .. } = event { offset } else { None };
+        Vec::from_iter(timed(world).into_iter().filter_map(offset))
+    };
+    let mut before = timed(old);
+    before.retain(|(time, event)| {
+        let is_result = matches!(event, Event::Sent { .. } | Event::Committed { .. });
+        !matches!(event, Event::Receive { .. }) && (!is_result || *time < kept_until)
+    });
+    let joint = || -> (Vec<Duration>, Vec<Event>) {
+        let mut after = timed(new);
+        after.retain(|(_, event)| !matches!(event, Event::Reader { .. } | Event::Producer { .. }));
+        before.iter().cloned().chain(after).chain([(elapsed(), Event::Finished)]).unzip()
+    };
+    new.record(Event::Healed);
+    new.state().is_healed = true;
+    sleep(Duration::from_secs(8)).await;
+    new.state().is_writing = false;
+    wait_until(STEP_LIMIT, || history::check(&joint().1).is_empty()).await;
+    if offsets(new).into_iter().min() <= offsets(old).into_iter().max() {
+        old.fail("the new site has used an offset of the old one".to_owned());
+    }
+    joint()
+}
+
+/// Returns `true` if the standby has the state of a shard's leader.
+fn is_copied(world: &World, site: &Site, shard: ShardId) -> bool {
+    let leader = world.leader(shard).and_then(|node| world.process(node));
+    let original = leader.and_then(|process| process.replica(shard, |it| it.journal.clone()));
+    let copy = site.state().journals.get(&shard.0).cloned();
+    original.zip(copy).is_some_and(|(original, copy)| original.digest() == copy.digest())
+}
