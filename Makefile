@@ -21,7 +21,7 @@ ROCKSDB_BUILD := -q --locked --workspace --features server/rocksdb
 interop_files = $(foreach name,$1,$(or $(shell find tests/interop -name test_$(name).py),$(error no test_$(name).py)))
 PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cross_protocol
 ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_protocol hostile
-CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators
+CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
@@ -189,8 +189,8 @@ serializers: test-build clients ## exchange records between Confluent's Python, 
 	@scripts/install-peers.sh serializers
 	$(WITH_TEST_BUILD) $(PYTEST) tests/serializers $(PYTEST_ARGS)
 
-rabbitmq: test-build clients ## compare with RabbitMQ, and run amqp091-go's suite and a Spring AMQP application
-	@scripts/install-peers.sh rabbitmq amqp091-go spring-amqp
+rabbitmq: test-build clients ## compare with RabbitMQ, and run the suites of its Go clients and a Spring AMQP application
+	@scripts/install-peers.sh rabbitmq amqp091-go spring-amqp amqp10-go-suite artemis
 	$(WITH_TEST_BUILD) $(PYTEST) tests/rabbitmq $(PYTEST_ARGS)
 
 console-test: test-build clients ## test the console in Chromium (PLAYWRIGHT_ARGS="-g login")

@@ -43,6 +43,10 @@ fi
 # The stamp is inside the virtual environment, so it is removed together with these packages.
 if ! CACHE=$CACHE/venv stamped tests "$clients/requirements-tests.txt"; then
     say "installing the Python packages of the tests"
+    # pip compiles Qpid Proton.
+    packages_for cc:build-essential pkg-config:pkg-config
+    pkg-config --exists openssl || install_packages libssl-dev
+    [ -e "$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] || install_packages python3-dev
     "$CACHE/venv/bin/pip" install -q -r "$clients/requirements.txt" -r "$clients/requirements-tests.txt" </dev/null
     # `make run` saves the time for this step, but the tests start Python hundreds of times.
     "$CACHE/venv/bin/python" -m compileall -qq -j 0 "$CACHE/venv/lib" || true
@@ -102,7 +106,7 @@ if ! stamped examples "$examples"/{package.json,package-lock.json,pom.xml}; then
     stamp examples "$examples"/{package.json,package-lock.json,pom.xml}
 fi
 
-scripts/install-peers.sh nats nats-server
+scripts/install-peers.sh nats nats-server amqp10-java amqp10-go
 
 go=$(go_command)
 if ! stamped go "$clients"/go/go.mod "$clients"/go/go.sum "$clients"/go/*.go; then

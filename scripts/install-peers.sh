@@ -11,6 +11,9 @@
 #   kafka-tests               the jars of Kafka's client tests in peers/kafka-tests, from Maven Central
 #   spring-amqp               the jars of Spring AMQP in peers/spring-amqp, from Maven Central
 #   amqp091-go                bin/amqp091-go, the integration suite of that Go client
+#   amqp10-java, artemis      the Java clients for AMQP 1.0, and the reference broker for JMS, from Maven Central
+#   amqp10-go                 bin/amqp10-go, a program with RabbitMQ's AMQP 1.0 client for Go
+#   amqp10-go-suite           the test suite of that client in peers/amqp10-go-suite
 #   serializers               Confluent's Go and JavaScript serializers in peers/serializers
 #   seaweedfs                 peers/seaweedfs, an S3 server, also from conda-forge
 #   databases                 peers/databases, with ClickHouse and InfluxDB from Debian's packages
@@ -41,6 +44,27 @@ amqp091_suite() {
     "$(go_command)" test -C tests/rabbitmq/amqp091 -c -vet=off -tags integration -o "$CACHE/bin/amqp091-go" \
         github.com/rabbitmq/amqp091-go </dev/null
     stamp amqp091-go tests/rabbitmq/amqp091/*
+}
+
+amqp10_go() {
+    local source=tests/interop/clients/amqp10/go
+    if stamped amqp10-go "$source"/*; then return; fi
+    say "building the Go client for AMQP 1.0"
+    packages_for go:golang-go
+    "$(go_command)" build -C "$source" -o "$CACHE/bin/amqp10-go" . </dev/null
+    stamp amqp10-go "$source"/*
+}
+
+amqp10_go_suite() {
+    local source=tests/interop/clients/amqp10/go target=$CACHE/peers/amqp10-go-suite
+    local module=github.com/rabbitmq/rabbitmq-amqp-go-client
+    if stamped amqp10-go-suite "$source"/go.*; then return; fi
+    say "building the test suite of rabbitmq-amqp-go-client"
+    packages_for go:golang-go
+    "$(go_command)" test -C "$source" -c -vet=off -o "$target/suite" "$module/pkg/rabbitmqamqp" </dev/null
+    # The tests read their certificates from the source directory.
+    ln -sfn "$("$(go_command)" list -C "$source" -m -f '{{.Dir}}' "$module")" "$target/source"
+    stamp amqp10-go-suite "$source"/go.*
 }
 
 serializers() {
@@ -117,6 +141,10 @@ for name in "$@"; do
     mosquitto | rabbitmq) from_conda conda mosquitto=2.0.20 rabbitmq-server=4.2.5 ;;
     spring-amqp) from_maven spring-amqp tests/rabbitmq/spring/pom.xml ;;
     amqp091-go) amqp091_suite ;;
+    amqp10-java) from_maven amqp10-java tests/interop/clients/amqp10/pom.xml ;;
+    artemis) from_maven artemis tests/rabbitmq/artemis/pom.xml ;;
+    amqp10-go) amqp10_go ;;
+    amqp10-go-suite) amqp10_go_suite ;;
     serializers) serializers ;;
     seaweedfs) from_conda seaweedfs seaweedfs=4.18 ;;
     databases) from_debian databases clickhouse-server influxdb ;;

@@ -212,13 +212,13 @@ def start_kafka(scratch):
     return Server("kafka", command, port, scratch, start_timeout=120)
 
 
-def start_rabbitmq(scratch, name="bench", epmd=None, seed=None, plugins=""):
+def start_rabbitmq(scratch, name="bench", epmd=None, seed=None, plugins="", settings=()):
     """Starts RabbitMQ. The nodes of a cluster share `scratch` and the port `epmd`, and join the node named `seed`."""
     port, distribution, own_epmd = free_ports(3)
     epmd = epmd or own_epmd
     home = scratch / "rabbit"
     home.mkdir(exist_ok=True)
-    lines = [f"listeners.tcp.1 = 127.0.0.1:{port}"]
+    lines = [f"listeners.tcp.1 = 127.0.0.1:{port}", *settings]
     if seed:
         lines += ["cluster_formation.peer_discovery_backend = classic_config"]
         lines += [f"cluster_formation.classic_config.nodes.{node} = {node}@localhost" for node in (seed, name)]

@@ -1,0 +1,52 @@
+"""AMQP 1.0 clients lose no accepted message when the leader changes."""
+
+import subprocess
+
+import pytest
+from proton import ConnectionException
+
+from harness.amqp10 import connect, receiver, send, sender, take
+from harness.amqp10_clients import JAVA
+from harness.paths import CLIENTS
+from test_failover import await_resumed
+
+
+def test_links_keep_their_credit_through_a_handover(cluster):
+    leader = cluster.settle()
+    with connect(cluster.others(leader)[1].address("amqp")) as connection:
+        publisher, consumer = sender(connection, "jobs"), receiver(connection, "jobs")
+        consumer.link.flow(2)
+        # The answer to this attach shows that the server has read the credit.
+        sender(connection, "jobs")
+        cluster.hand_over()
+        await_resumed(cluster.running())
+        assert [send(publisher, body) for body in "abc"] == ["accepted"] * 3
+        connection.wait(lambda: consumer.fetcher.has_message == 2)
+        assert take(receiver(connection, "jobs"))[0].body == "c"
+        assert [message.body for message in take(consumer, 2)] == ["a", "b"]
+
+
+def test_unsettled_message_returns_after_a_failover(cluster):
+    address = cluster.others(cluster.settle())[0].address("amqp")
+    with connect(address) as connection:
+        publisher = sender(connection, "jobs")
+        assert [send(publisher, body) for body in "abc"] == ["accepted"] * 3
+        assert receiver(connection, "jobs").receive().body == "a"
+        cluster.fail_over()
+        with pytest.raises(ConnectionException, match="amqp:connection:forced"):
+            connection.wait(lambda: False)
+    with connect(address) as connection:
+        messages = take(receiver(connection, "jobs"), 3)
+    assert [message.body for message in messages] == list("abc")
+    assert not messages[0].first_acquirer
+
+
+@pytest.mark.slow
+def test_jms_application_continues_when_its_node_is_killed(cluster):
+    leader = cluster.settle()
+    urls = ",".join("amqp://{}:{}".format(*node.address("amqp")) for node in [leader, *cluster.others(leader)])
+    command = ["timeout", "180", *JAVA, CLIENTS / "amqp10/Failover.java", f"failover:({urls})"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as application:
+        assert application.stdout.readline() == "ready\n"
+        cluster.fail_over()
+        assert application.communicate("\n")[0].splitlines() == ["rolled back", "committed before", "committed after"]
