@@ -305,3 +305,13 @@ class PerfTest(Counted):
         if not rate or "Consumer reached message limit" not in text:
             raise LoadError(f"fewer than {count} messages were consumed: {text.strip()[-500:]}")
         return count, rate
+
+
+class Amqp10(Counted):
+    """The load of `PerfTest` over AMQP 1.0, with the Go client. The argument is transient, persistent or quorum."""
+
+    tool = "amqp10-go"
+
+    def run(self, server, count):
+        url = f"amqp://guest:guest@127.0.0.1:{server.port}"
+        return count, float(output(CACHE / "bin" / self.tool, url, "load", self.arguments, count))

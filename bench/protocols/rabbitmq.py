@@ -3,6 +3,7 @@
 
 One publisher with confirms sends messages of 1 KiB to one consumer with acknowledgements. The result is messages per
 CPU second of all server processes. On three nodes, both clients connect to the leader of the queue.
+With --amqp10, the Go client for AMQP 1.0 takes the place of PerfTest.
 """
 
 import argparse
@@ -24,6 +25,7 @@ SCENARIOS = {
     "persistent": (1, "--queue bench --auto-delete false --flag persistent", 10),
     "quorum": (3, "--quorum-queue --queue bench --flag persistent", 3),
 }
+AMQP10_TARGET = 2
 # The messages of the warm-up and of each round, by server and number of nodes. RobustMQ's warm-up lasts until it reuses
 # the segments of its write-ahead log.
 COUNTS = {
@@ -78,11 +80,14 @@ def running(name, nodes, options):
 def compare(scenario, options):
     """Returns the lines of the table and the verdict."""
     nodes, arguments, target = SCENARIOS[scenario]
+    load = loads.PerfTest(arguments, 0)
+    if options.amqp10:
+        load, target = loads.Amqp10(scenario, 0), AMQP10_TARGET
     lines, medians = [], []
     for name in ("RobustMQ", "RabbitMQ"):
         log_progress(f"{name}: {scenario}")
         with running(name, nodes, options) as server:
-            rounds = clusters.measure_rounds(server, loads.PerfTest(arguments, 0), COUNTS[name, nodes], options)
+            rounds = clusters.measure_rounds(server, load, COUNTS[name, nodes], options)
         rates, costs = ([one[key] for one in rounds] for key in ("rate", "per_cpu"))
         lines.append(f"| {scenario} | {nodes} | {name} | {spread(rates)} | {spread(costs)} |")
         medians.append(statistics.median(costs))
@@ -94,6 +99,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--only", choices=SCENARIOS, help="measure one scenario")
+    add("--amqp10", action="store_true", help="measure AMQP 1.0 instead of AMQP 0-9-1")
     add("--server", help="a robust-server binary (default: ROBUST_SERVER_BIN, or else `make build` runs)")
     add("--rounds", type=int, default=2, help="rounds of each scenario (default: 2)")
     add(
@@ -109,7 +115,12 @@ def main():
     options.bench = None
     build(options)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    run(ROOT / "scripts" / "install-peers.sh", "rabbitmq", "perftest", stdout=sys.stderr)
+    run(
+        ROOT / "scripts" / "install-peers.sh",
+        "rabbitmq",
+        "amqp10-go" if options.amqp10 else "perftest",
+        stdout=sys.stderr,
+    )
     lines, verdicts = ["| Scenario | Nodes | Server | Messages/s | Per CPU second |", "|---|---|---|---|---|"], []
     for scenario in [options.only] if options.only else SCENARIOS:
         more_lines, one_verdict = compare(scenario, options)
