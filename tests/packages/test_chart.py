@@ -28,6 +28,8 @@ ALL_OPTIONS = (
     "storage.className=fast",
     "advertise=kafka.example.org:9092",
     "allowRemoteWithoutAuthentication=true",
+    "podLabels.c=d",
+    "serviceAccount.annotations.role=mq",
     "podAnnotations.a=b",
     "nodeSelector.disk=ssd",
     "tls.secretName=certificate",
@@ -181,7 +183,7 @@ def test_schema_rejects_invalid_value(value):
 
 def cluster(*values):
     """Returns the resources of a cluster with these values, by kind and name."""
-    options = (f"--set={value}" for value in ("cluster.enabled=true", *values))
+    options = (f"--set={value}" for value in ("cluster.enabled=true", "cluster.existingSecret=ours", *values))
     done = helm("template", "mq", CHART, f"--kube-version={KUBERNETES}", *options)
     assert done.returncode == 0, done.stderr
     return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout) if one}
@@ -190,12 +192,33 @@ def cluster(*values):
 @pytest.mark.parametrize("values", [(), (*ALL_OPTIONS, *CLUSTER_OPTIONS)], ids=["few", "all"])
 def test_cluster_resources_are_valid(values):
     documents = cluster(*values)
-    assert {("StatefulSet", "mq-storage"), ("Deployment", "mq-broker"), ("Job", "mq-init")} <= documents.keys()
+    assert {("StatefulSet", "mq-storage"), ("Deployment", "mq-broker")} <= documents.keys()
     assert ("StatefulSet", "mq") not in documents
     assert (("HorizontalPodAutoscaler", "mq-broker") in documents) == bool(values)
     for (kind, _), document in documents.items():
         if kind != "ServiceMonitor":
             kubernetes_validate.validate(document, KUBERNETES, strict=True)
+
+
+def test_cluster_renders_the_same_resources_each_time():
+    assert cluster() == cluster()
+
+
+def test_init_job_gets_new_name_when_its_pod_changes():
+    ((kind, _),) = cluster("image.tag=next").keys() - cluster().keys()
+    assert kind == "Job"
+
+
+def test_autoscaled_brokers_have_external_services():
+    documents = cluster("cluster.brokers.external.domain=example.org", *CLUSTER_OPTIONS)
+    assert {("StatefulSet", "mq-broker"), ("Service", "mq-broker-9")} <= documents.keys()
+    assert documents["HorizontalPodAutoscaler", "mq-broker"]["spec"]["scaleTargetRef"]["kind"] == "StatefulSet"
+
+
+def test_restore_of_single_node_fills_its_claim_and_runs_no_server():
+    documents = rendered("restore.enabled=true", *ALL_OPTIONS)
+    assert documents["PersistentVolumeClaim"]["metadata"]["name"] == "data-mq-0" and "StatefulSet" not in documents
+    kubernetes_validate.validate(documents["Job"], KUBERNETES, strict=True)
 
 
 def test_only_storage_pods_wait_until_they_can_be_stopped():
@@ -206,7 +229,8 @@ def test_only_storage_pods_wait_until_they_can_be_stopped():
     assert storage["terminationGracePeriodSeconds"] == 660
     assert server["readinessProbe"]["httpGet"]["path"] == "/health/ready"
     (broker,) = documents["Deployment", "mq-broker"]["spec"]["template"]["spec"]["containers"]
-    assert "lifecycle" not in broker and broker["readinessProbe"]["httpGet"]["path"] == "/health/available"
+    assert "exec" not in broker["lifecycle"]["preStop"]
+    assert broker["readinessProbe"]["httpGet"]["path"] == "/health/available"
     alone = cluster("cluster.replicas=1")["StatefulSet", "mq-storage"]["spec"]["template"]["spec"]
     assert "lifecycle" not in alone["containers"][0]
 
@@ -216,9 +240,12 @@ def test_only_storage_pods_wait_until_they_can_be_stopped():
     [
         ("cluster.dataShards=3", "needs cluster.enabled"),
         ("cluster.enabled=true,cluster.dataShards=13", "at most 12 shards"),
+        ("cluster.enabled=true", "needs cluster.existingSecret"),
+        ("restore.enabled=true,restore.parts=2", "number of storage nodes"),
+        ("serviceAccount.existingName=ours,serviceAccount.annotations.a=b", "annotate that account"),
     ],
 )
-def test_unusable_data_shards_are_rejected(values, reason):
+def test_unusable_values_are_rejected(values, reason):
     done = helm("template", "mq", CHART, f"--kube-version={KUBERNETES}", f"--set={values}")
     assert done.returncode != 0 and reason in done.stderr
 

@@ -20,11 +20,18 @@ cluster:
   # The longest time for which a storage pod delays its stop while a quorum depends on it.
   stopWaitSeconds: 600
   port: 7400
-  # A Secret with at least 32 random characters under the key `secret`. Empty = generate one.
+  # Required: a Secret with at least 32 random characters under the key `secret`. Its key `password` has the password of
+  # the user admin, unless admin.existingSecret is set.
   existingSecret: ""
   # The nodes that serve clients. They have no volume.
   brokers:
     replicas: 2
+    # The longest time over which a broker disconnects its clients before it stops.
+    disconnectSeconds: 120
+    # Gives each broker a Service of type LoadBalancer with these annotations, and the address RELEASE-broker-N.DOMAIN.
+    external:
+      domain: ""
+      annotations: {}
     # Empty = the same as `resources`.
     resources: {}
     autoscaling:
@@ -54,8 +61,8 @@ advertise: ""
 # The same for the classic RocketMQ clients, which get it from the name server.
 advertiseRemoting: ""
 
-# A Secret with the password of the user admin under the key `password`. Empty = generate one. Tools that
-# render the chart on every sync, such as Argo CD, need an existing Secret.
+# A Secret with the password of the user admin under the key `password`. Empty = generate one for a single node.
+# Tools that render the chart on every sync, such as Argo CD, need an existing Secret.
 admin:
   existingSecret: ""
 
@@ -84,6 +91,14 @@ storage:
   # Empty = the cluster's default class.
   className: ""
 
+# Runs `robust-server restore` on new volumes, instead of the servers. Turn it off when its Jobs are complete.
+restore:
+  enabled: false
+  # The id of a backup, or --from-tier. Empty = the newest backup.
+  arguments: []
+  # The number of storage nodes among which the shards are divided. More than one needs the id.
+  parts: 1
+
 resources:
   requests:
     cpu: 100m
@@ -96,6 +111,13 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
+# The identity of the pods, to which a cloud provider can grant access to a bucket.
+serviceAccount:
+  # Empty = create an account with the name of the release and these annotations.
+  existingName: ""
+  annotations: {}
+
+podLabels: {}
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

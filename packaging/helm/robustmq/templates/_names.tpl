@@ -16,12 +16,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 
 {{- /* The Secret with the password of the first user. */ -}}
 {{- define "robustmq.admin" -}}
-{{ .Values.admin.existingSecret | default (printf "%s-admin" (include "robustmq.name" .)) }}
-{{- end }}
-
-{{- /* The Secret that the nodes of a cluster share. */ -}}
-{{- define "robustmq.clusterSecret" -}}
-{{ .Values.cluster.existingSecret | default (printf "%s-cluster" (include "robustmq.name" .)) }}
+{{- $generated := printf "%s-admin" (include "robustmq.name" .) -}}
+{{ .Values.admin.existingSecret | default (ternary .Values.cluster.existingSecret $generated .Values.cluster.enabled) }}
 {{- end }}
 
 {{- /* The headless Service and the StatefulSet of the storage nodes. */ -}}
@@ -58,7 +54,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   value: {{ join "," $peers | quote }}
 - name: ROBUST_SERVER_CLUSTER_SECRET
   valueFrom:
-    secretKeyRef: { name: {{ include "robustmq.clusterSecret" . }}, key: secret }
+    secretKeyRef: { name: {{ .Values.cluster.existingSecret }}, key: secret }
 {{- if eq .component "storage" }}
 - name: ROBUST_SERVER_CLUSTER_ROLES
   value: meta,engine
@@ -69,6 +65,18 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   value: broker
 - name: ROBUST_SERVER_CLUSTER_ADVERTISE
   value: "$(POD_IP):{{ .Values.cluster.port }}"
+- name: ROBUST_SERVER_NODE_LAME_DUCK_ON_SIGTERM
+  value: "true"
+- name: ROBUST_SERVER_NODE_LAME_DUCK_DURATION
+  value: {{ int .Values.cluster.brokers.disconnectSeconds }}s
+{{- with .Values.cluster.brokers.external.domain }}
+- name: ROBUST_SERVER_CLUSTER_CLIENT_HOST
+  value: "$(ROBUST_SERVER_NODE_NAME).{{ . }}"
+{{- if $.Values.ports.remoting }}
+- name: ROBUST_SERVER_ROCKETMQ_REMOTING_ADVERTISED_ADDRESS
+  value: "$(ROBUST_SERVER_NODE_NAME).{{ . }}:{{ $.Values.ports.remoting }}"
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 
@@ -83,9 +91,11 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 
 {{- /* The settings of every pod. */ -}}
 {{- define "robustmq.pod" -}}
+serviceAccountName: {{ .Values.serviceAccount.existingName | default (include "robustmq.name" .) }}
 automountServiceAccountToken: false
 enableServiceLinks: false
-terminationGracePeriodSeconds: {{ add 60 (include "robustmq.stopWait" .) }}
+{{- $isBroker := eq (.component | default "") "broker" }}
+terminationGracePeriodSeconds: {{ add 60 (ternary .Values.cluster.brokers.disconnectSeconds (include "robustmq.stopWait" .) $isBroker) }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -108,11 +118,33 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{- /* Spreads the pods of `.component` over the machines and zones. */ -}}
+{{- define "robustmq.spread" -}}
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels: {{- include "robustmq.selector" . | nindent 8 }}
+        app.kubernetes.io/component: {{ .component }}
+  {{- if .Values.cluster.zones }}
+  - maxSkew: 1
+    topologyKey: topology.kubernetes.io/zone
+    whenUnsatisfiable: {{ ne .component "broker" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+    labelSelector:
+      matchLabels: {{- include "robustmq.selector" . | nindent 8 }}
+        app.kubernetes.io/component: {{ .component }}
+  {{- end }}
+{{- end }}
+
 {{- /* The pod template of a cluster node. `.component` is storage or broker. */ -}}
 {{- define "robustmq.node" -}}
 metadata:
   labels: {{- include "robustmq.labels" . | nindent 4 }}
     app.kubernetes.io/component: {{ .component }}
+    {{- with .Values.podLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
   annotations:
     checksum/config: {{ .Values.config | sha256sum }}
     {{- with .Values.podAnnotations }}
@@ -120,21 +152,7 @@ metadata:
     {{- end }}
 spec:
   {{- include "robustmq.pod" . | nindent 2 }}
-  topologySpreadConstraints:
-    - maxSkew: 1
-      topologyKey: kubernetes.io/hostname
-      whenUnsatisfiable: ScheduleAnyway
-      labelSelector:
-        matchLabels: {{- include "robustmq.selector" . | nindent 10 }}
-          app.kubernetes.io/component: {{ .component }}
-    {{- if .Values.cluster.zones }}
-    - maxSkew: 1
-      topologyKey: topology.kubernetes.io/zone
-      whenUnsatisfiable: {{ eq .component "storage" | ternary "DoNotSchedule" "ScheduleAnyway" }}
-      labelSelector:
-        matchLabels: {{- include "robustmq.selector" . | nindent 10 }}
-          app.kubernetes.io/component: {{ .component }}
-    {{- end }}
+  {{- include "robustmq.spread" . | nindent 2 }}
   containers:
     - name: robust-server
       args: [start, --config, /etc/robust/robust.toml]
@@ -157,6 +175,12 @@ spec:
           exec:
             command: [/robust-server, healthcheck, --config, /etc/robust/robust.toml, --stoppable, "--wait={{ . }}"]
       {{- end }}
+      {{- if and (eq .component "broker") (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
+      lifecycle:
+        # The listeners stay open until the Service has stopped routing to this pod.
+        preStop:
+          sleep: { seconds: 5 }
+      {{- end }}
       readinessProbe:
         {{- if eq .component "storage" }}
         # No client is routed to this pod. An update or an eviction continues when its replicas are in sync.
@@ -173,18 +197,21 @@ spec:
         timeoutSeconds: 5
         failureThreshold: 6
       {{- include "robustmq.container" . | nindent 6 }}
-  volumes:
-    - name: config
-      configMap:
-        name: {{ include "robustmq.name" . }}
-    {{- with .Values.tls.secretName }}
-    - name: tls
-      secret:
-        secretName: {{ . }}
-    {{- end }}
-    {{- with .Values.extraVolumes }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  volumes: {{- include "robustmq.volumes" . | nindent 4 }}
+{{- end }}
+
+{{- define "robustmq.volumes" -}}
+- name: config
+  configMap:
+    name: {{ include "robustmq.name" . }}
+{{- with .Values.tls.secretName }}
+- name: tls
+  secret:
+    secretName: {{ . }}
+{{- end }}
+{{- with .Values.extraVolumes }}
+{{- toYaml . | nindent 0 }}
+{{- end }}
 {{- end }}
 
 {{- /* The volume claim of a node that stores data. */ -}}
@@ -209,6 +236,16 @@ spec:
 {{- if .Values.tls.secretName }}
 {{- range $name, $port := .Values.tls.ports }}
 {{ $name }}-tls: {{ $port }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "robustmq.servicePorts" }}
+{{- range $name, $port := include "robustmq.ports" . | fromYaml }}
+{{- if $port }}
+- name: {{ $name }}
+  port: {{ $port }}
+  targetPort: {{ $name }}
 {{- end }}
 {{- end }}
 {{- end }}

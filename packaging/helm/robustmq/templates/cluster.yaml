@@ -7,10 +7,18 @@
 {{- end }}
 {{- end }}
 {{- if .Values.cluster.enabled }}
+{{- if not .Values.cluster.existingSecret }}
+{{- /* `helm template` cannot look up a generated secret, and a new one would split the cluster at its next update. */}}
+{{- fail "a cluster needs cluster.existingSecret; create it with: kubectl create secret generic NAME --from-literal=secret=$(openssl rand -hex 32) --from-literal=password=$(openssl rand -hex 16)" }}
+{{- end }}
+{{- end }}
+{{- if and .Values.cluster.enabled (not .Values.restore.enabled) }}
 {{- $name := include "robustmq.name" . }}
 {{- $storage := include "robustmq.storage" . }}
 {{- $brokers := .Values.cluster.brokers }}
-{{- $context := dict "Values" .Values "Chart" .Chart "Release" .Release }}
+{{- $context := dict "Values" .Values "Chart" .Chart "Release" .Release "Capabilities" .Capabilities }}
+{{- /* An address of its own needs a stable name. */}}
+{{- $brokerKind := empty $brokers.external.domain | ternary "Deployment" "StatefulSet" }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -47,11 +55,15 @@ spec:
   volumeClaimTemplates: {{- include "robustmq.claim" . | nindent 4 }}
 ---
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ $brokerKind }}
 metadata:
   name: {{ $name }}-broker
   labels: {{- include "robustmq.labels" . | nindent 4 }}
 spec:
+  {{- if $brokers.external.domain }}
+  serviceName: {{ $name }}
+  podManagementPolicy: Parallel
+  {{- end }}
   {{- if not $brokers.autoscaling.enabled }}
   replicas: {{ $brokers.replicas }}
   {{- end }}
@@ -67,7 +79,7 @@ metadata:
   name: {{ $name }}-broker
   labels: {{- include "robustmq.labels" . | nindent 4 }}
 spec:
-  scaleTargetRef: { apiVersion: apps/v1, kind: Deployment, name: {{ $name }}-broker }
+  scaleTargetRef: { apiVersion: apps/v1, kind: {{ $brokerKind }}, name: {{ $name }}-broker }
   minReplicas: {{ $brokers.autoscaling.minReplicas }}
   maxReplicas: {{ $brokers.autoscaling.maxReplicas }}
   metrics:
@@ -89,68 +101,31 @@ spec:
     matchLabels: {{- include "robustmq.selector" $ | nindent 6 }}
       app.kubernetes.io/component: {{ $component }}
 {{- end }}
-{{- if not .Values.cluster.existingSecret }}
-{{- $secret := include "robustmq.clusterSecret" . }}
+{{- with $brokers.external.domain }}
+{{- if or $.Values.advertise $.Values.advertiseRemoting }}
+{{- fail "cluster.brokers.external.domain gives each broker its own address; remove advertise and advertiseRemoting" }}
+{{- end }}
+{{- range until (ternary $brokers.autoscaling.maxReplicas $brokers.replicas $brokers.autoscaling.enabled | int) }}
+{{- $pod := printf "%s-broker-%d" $name . }}
 ---
 apiVersion: v1
-kind: Secret
+kind: Service
 metadata:
-  name: {{ $secret }}
-  labels: {{- include "robustmq.labels" . | nindent 4 }}
+  name: {{ $pod }}
+  labels: {{- include "robustmq.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: external
   annotations:
-    helm.sh/resource-policy: keep
-data:
-  # An existing secret is kept.
-  secret: {{ dig "data" "secret" (randAlphaNum 48 | b64enc) (lookup "v1" "Secret" .Release.Namespace $secret) }}
-{{- end }}
-{{- if .Release.IsInstall }}
----
-# Founds the cluster and creates the first user. It is not a post-install hook, because `helm install --wait` would run
-# that only after the pods are ready, which needs a cluster.
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: {{ $name }}-init
-  labels: {{- include "robustmq.labels" . | nindent 4 }}
+    external-dns.alpha.kubernetes.io/hostname: {{ $pod }}.{{ $brokers.external.domain }}
+    {{- with $brokers.external.annotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
-  template:
-    metadata:
-      labels: {{- include "robustmq.labels" . | nindent 8 }}
-        app.kubernetes.io/component: init
-    spec:
-      {{- include "robustmq.pod" . | nindent 6 }}
-      restartPolicy: OnFailure
-      containers:
-        - name: init
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args:
-            - init-cluster
-            - {{ $storage }}-0.{{ $storage }}.{{ .Release.Namespace }}.svc:{{ .Values.ports.http }}
-            {{- if .Values.allowRemoteWithoutAuthentication }}
-            - --no-user
-            {{- else }}
-            - --password-file=/etc/robust-admin/password
-            {{- end }}
-          env:
-            - name: ROBUST_CLUSTER_SECRET
-              valueFrom:
-                secretKeyRef: { name: {{ include "robustmq.clusterSecret" . }}, key: secret }
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-          resources: {{- toYaml .Values.resources | nindent 12 }}
-      {{- if not .Values.allowRemoteWithoutAuthentication }}
-          volumeMounts:
-            - name: admin
-              mountPath: /etc/robust-admin
-              readOnly: true
-      volumes:
-        - name: admin
-          secret:
-            secretName: {{ include "robustmq.admin" . }}
-      {{- end }}
+  type: LoadBalancer
+  # A load balancer could otherwise close all connections when the broker begins to stop.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ $pod }}
+  ports: {{- include "robustmq.servicePorts" $ | indent 4 }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -7,6 +7,9 @@ metadata:
 spec:
   selector:
     matchLabels: {{- include "robustmq.selector" . | nindent 6 }}
+    # The brokers would otherwise be scraped twice.
+    matchExpressions:
+      - { key: app.kubernetes.io/component, operator: NotIn, values: [external] }
   endpoints:
     - port: http
       path: /metrics

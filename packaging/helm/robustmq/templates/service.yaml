@@ -16,11 +16,4 @@ spec:
     {{- if .Values.cluster.enabled }}
     app.kubernetes.io/component: broker
     {{- end }}
-  ports:
-    {{- range $name, $port := include "robustmq.ports" . | fromYaml }}
-    {{- if $port }}
-    - name: {{ $name }}
-      port: {{ $port }}
-      targetPort: {{ $name }}
-    {{- end }}
-    {{- end }}
+  ports: {{- include "robustmq.servicePorts" . | indent 4 }}

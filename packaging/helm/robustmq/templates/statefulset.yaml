@@ -1,4 +1,4 @@
-{{- if not .Values.cluster.enabled }}
+{{- if not (or .Values.cluster.enabled .Values.restore.enabled) }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -13,6 +13,9 @@ spec:
   template:
     metadata:
       labels: {{- include "robustmq.labels" . | nindent 8 }}
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations:
         # A configuration change replaces the pod.
         checksum/config: {{ .Values.config | sha256sum }}
@@ -55,22 +58,11 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           {{- include "robustmq.container" . | nindent 10 }}
-      volumes:
-        - name: config
-          configMap:
-            name: {{ include "robustmq.name" . }}
+      volumes: {{- include "robustmq.volumes" . | nindent 8 }}
         {{- if not .Values.allowRemoteWithoutAuthentication }}
         - name: admin
           secret:
             secretName: {{ include "robustmq.admin" . }}
-        {{- end }}
-        {{- with .Values.tls.secretName }}
-        - name: tls
-          secret:
-            secretName: {{ . }}
-        {{- end }}
-        {{- with .Values.extraVolumes }}
-        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates: {{- include "robustmq.claim" . | nindent 4 }}
 {{- end }}
