@@ -41,6 +41,7 @@ BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 SEEDS ?= 0..1000
 FAULTS ?= 20
+POWER_ROUNDS ?= 25
 SOAK_NODES ?= 1
 SOAK_MINUTES ?= 60
 # While this file exists, both builds include the local embedding model.
@@ -49,7 +50,7 @@ BUILD_PROGRAMS := --locked -p server -p cli $$(test ! -e $(LOCAL_EMBEDDINGS) || 
 
 TEST_STEPS := test-build static-checks unit interop-core crash-core cluster-core
 CI_STEPS := lint interop-rest interop-one-worker console-test crash-rest cluster-rest
-FULL_STEPS := lint-full upgrade-test interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test simulate cluster-test rocksdb embeddings site fuzz packages edge
+FULL_STEPS := lint-full upgrade-test interop-auth interop-jvm interop-databases interop-cluster interop-shards build interop-release bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test power-test simulate cluster-test rocksdb embeddings site fuzz packages kubernetes edge
 
 .PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
 .PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
@@ -208,6 +209,10 @@ crash-rest: test-build clients
 crash-test: build clients ## kill -9 under load, KILL_ROUNDS (20) times per workload
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/crash
 
+power-test: build clients ## POWER_ROUNDS (25) power failures of ext4 on one node, and as many on a cluster (needs root)
+	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
+	POWER_ROUNDS=$(POWER_ROUNDS) $(WITH_RELEASE_BUILD) unshare --mount $(PYTEST) -s tests/power $(PYTEST_ARGS)
+
 rocksdb: toolchain console clients ## test the RocksDB engine (ROCKSDB_LIB_DIR links an installed library)
 	scripts/install-packers.sh clang
 	cargo clippy $(ROCKSDB_BUILD) --all-targets -- -D warnings
@@ -231,7 +236,7 @@ cluster-test: build clients ## all tests of clusters, then FAULTS (20) random fa
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/cluster -m performance
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/cluster/faults.py --faults $(FAULTS)
 
-soak: build clients ## look for leaks and lost messages on SOAK_NODES (1 or 3) nodes for SOAK_MINUTES (60)
+soak: build clients ## look for leaks and lost messages on SOAK_NODES (1, 3, or 5 with moves) nodes for SOAK_MINUTES (60)
 	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
 	$(PYTEST) -q tests/soak
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/soak/soak.py --nodes $(SOAK_NODES) --minutes $(SOAK_MINUTES)
@@ -259,6 +264,10 @@ packages: build clients ## licenses, SBOM, Debian package, image, Helm chart, in
 	scripts/sbom.sh $(CARGO_TARGET_DIR)/sbom
 	scripts/test-deb.sh
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_chart.py tests/packages/test_install.py tests/packages/test_image.py
+
+kubernetes: build clients ## install, grow, roll, shrink, back up and restore the chart on Kubernetes (needs root)
+	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
+	$(WITH_RELEASE_BUILD) scripts/kubernetes.sh $(PYTEST) -s tests/kubernetes $(PYTEST_ARGS)
 
 edge: build clients ## build, measure and test the edge binary (MACHINE=aarch64)
 	ROBUST_EDGE_BIN=$$(scripts/edge.sh $(MACHINE)) $(WITH_RELEASE_BUILD) $(PYTEST) -s tests/packages/test_edge.py

@@ -24,6 +24,7 @@ import verdict  # noqa: E402
 from deployment import RETENTION_SECONDS, Deployment  # noqa: E402
 from harness.api import Api  # noqa: E402
 from harness.waiting import let_time_pass  # noqa: E402
+from moves import Moves  # noqa: E402
 from recorder import run_checker  # noqa: E402
 from samples import Sampler  # noqa: E402
 from workload import Workload, all_clients  # noqa: E402
@@ -40,6 +41,8 @@ def soak_clients(workload):
     retention = {"max_age_ms": 2 * RETENTION_SECONDS * 1000}
     status, body = Api(workload.cluster.nodes[0]).request("PATCH", "streams/orders", retention)
     assert status == 200, body
+    if len(workload.cluster.nodes) == 5:
+        clients.append(Moves(workload, "moves"))
     return clients + messaging.clients(workload) + limits.clients(workload) + churn.clients(workload)
 
 
@@ -94,7 +97,7 @@ def soak(deployment, minutes, samples_file):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="the number of nodes (default: 1)")
+    parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=1, help="the number of nodes (default: 1)")
     parser.add_argument("--minutes", type=float, default=60, help="the duration of the load (default: 60)")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
