@@ -16,6 +16,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
         "kafka-codec",
         "nats-codec",
         "amqp-codec",
+        "amqp10-codec",
         "rocketmq-codec",
         "client-tls",
         "history",
@@ -25,7 +26,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["broker-api", "storage", "admin-api"],
     &["jetstream", "schema-registry"],
     &["mqtt", "kafka", "nats", "amqp", "rocketmq", "storage-journal"],
-    &["catalog", "leafnode", "storage-object", "storage-rocksdb", "consensus"],
+    &["amqp10", "catalog", "leafnode", "storage-object", "storage-rocksdb", "consensus"],
     &["broker"],
     &["shard-client"],
     &["driver"],
@@ -41,8 +42,12 @@ pub(crate) const LAYERS: &[&[&str]] = &[
 const CODEC_SUFFIX: &str = "-codec";
 
 /// Crates that implement a part of a protocol, each with the name of that protocol.
-const PROTOCOL_PARTS: &[(&str, &str)] =
-    &[("jetstream", "nats"), ("leafnode", "nats"), ("rabbitmq-management", "amqp")];
+const PROTOCOL_PARTS: &[(&str, &str)] = &[
+    ("jetstream", "nats"),
+    ("leafnode", "nats"),
+    ("rabbitmq-management", "amqp"),
+    ("amqp10", "amqp"),
+];
 
 /// Crates that are clients of every protocol.
 const CLIENTS: &[&str] = &["cli", "connectors"];

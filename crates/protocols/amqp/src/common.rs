@@ -24,8 +24,9 @@ pub use crate::names::NameGenerator;
 pub use crate::publish::{Destination, publish_request};
 pub use crate::reply::reply_error;
 pub use crate::sasl::{SaslError, SaslResponse, read as read_sasl};
-use crate::session::Context;
-pub use crate::stream::origin as stream_origin;
+pub use crate::session::Context;
+pub use crate::settle::{must_send, requeue_all, settle};
+pub use crate::stream::{StreamReader, origin as stream_origin};
 
 /// Executes a method of the class `queue` or `exchange`, and returns its response. The method must
 /// name its queue, and must not have `nowait`.

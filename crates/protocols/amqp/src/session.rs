@@ -51,9 +51,11 @@ impl From<AmqpError> for Termination {
 
 /// The current time and the outbox, which are passed to every handler.
 #[derive(Debug)]
-pub(crate) struct Context<'a> {
-    pub(crate) now: Now,
-    pub(crate) out: &'a mut Outbox,
+pub struct Context<'a> {
+    /// The time of the input.
+    pub now: Now,
+    /// The frames and requests of the input.
+    pub out: &'a mut Outbox,
 }
 
 impl Context<'_> {

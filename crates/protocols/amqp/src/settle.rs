@@ -29,12 +29,12 @@ pub(crate) fn is_of_stream(tag: &DeliveryTag) -> bool {
 }
 
 /// Returns `true` if a request must contain this settlement.
-pub(crate) fn must_send(tag: &DeliveryTag, outcome: Settlement) -> bool {
+pub fn must_send(tag: &DeliveryTag, outcome: Settlement) -> bool {
     !is_of_stream(tag) || (*tag == DeliveryTag::LOST && outcome == Settlement::Requeue)
 }
 
 /// Settles deliveries. Consecutive settlements of the same kind are merged into one request.
-pub(crate) fn settle(
+pub fn settle(
     cx: &mut Context<'_>,
     tags: impl IntoIterator<Item = DeliveryTag>,
     outcome: Settlement,
@@ -52,7 +52,7 @@ pub(crate) fn settle(
 }
 
 /// Requeues deliveries that were never sent to a consumer.
-pub(crate) fn requeue_all(cx: &mut Context<'_>, deliveries: &[Delivery]) {
+pub fn requeue_all(cx: &mut Context<'_>, deliveries: &[Delivery]) {
     let tags = deliveries.iter().filter_map(|delivery| delivery.tag);
     settle(cx, tags, Settlement::RequeueUndelivered);
 }

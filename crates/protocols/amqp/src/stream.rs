@@ -33,7 +33,7 @@ const READ_REQUEST: u64 = 1 << 63;
 
 /// The read position and the prefetched messages of one consumer.
 #[derive(Debug)]
-pub(crate) struct StreamReader {
+pub struct StreamReader {
     name: Bytes,
     /// The position of the next read, or `None` while a read is in flight.
     from: Option<StartPosition>,
@@ -82,7 +82,7 @@ impl StreamReader {
     /// # Errors
     ///
     /// Returns 406 for an invalid argument or a prefetch count of 0.
-    pub(crate) fn new(
+    pub fn new(
         name: Bytes,
         arguments: &Table,
         prefetch: u16,
@@ -108,18 +108,18 @@ impl StreamReader {
     }
 
     /// Returns the memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub fn memory(&self) -> usize {
         let filter = self.filter.as_ref().map_or(0, |table| table.as_bytes().len());
         size_of::<Self>() + self.waiting_bytes + filter
     }
 
     /// Sets the position of the next read.
-    pub(crate) fn seek(&mut self, to: StartPosition) {
+    pub fn seek(&mut self, to: StartPosition) {
         self.from = Some(to);
     }
 
     /// Returns the next read, unless one is in flight.
-    pub(crate) fn take_read(&mut self, number: u32) -> Option<Request> {
+    pub fn take_read(&mut self, number: u32) -> Option<Request> {
         Some(Request::Read(ReadRequest::Tail(Tail {
             number,
             known_partitions: self.from.as_ref()?.partitions(),
@@ -141,7 +141,8 @@ impl StreamReader {
         }
     }
 
-    fn push(&mut self, messages: Vec<(PartitionOffset, Arc<Message>)>) {
+    /// Adds the messages of a read that pass the filter.
+    pub fn push(&mut self, messages: Vec<(PartitionOffset, Arc<Message>)>) {
         for (position, message) in messages {
             if self.accepts(&message.record) {
                 self.waiting_bytes += message.memory();
@@ -150,9 +151,19 @@ impl StreamReader {
         }
     }
 
-    fn pop(&mut self) -> Option<(u64, Arc<Message>)> {
-        let next = self.waiting.pop_front_if(|_| self.credit > 0)?;
-        self.credit -= 1;
+    /// Returns `true` if no message waits.
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    fn pop_with_credit(&mut self) -> Option<(u64, Arc<Message>)> {
+        let rest = self.credit.checked_sub(1)?;
+        self.pop().inspect(|_| self.credit = rest)
+    }
+
+    /// Removes the next message with its offset, whatever the prefetch count.
+    pub fn pop(&mut self) -> Option<(u64, Arc<Message>)> {
+        let next = self.waiting.pop_front()?;
         self.waiting_bytes = self.waiting_bytes.saturating_sub(next.1.memory());
         Some(next)
     }
@@ -193,7 +204,9 @@ impl OpenConnection {
 
     /// Delivers the messages that a consumer has credit for, and reads the next ones.
     pub(crate) fn continue_stream(&mut self, cx: &mut Context<'_>, number: u32) {
-        while let Some((offset, message)) = self.reader(number).and_then(StreamReader::pop) {
+        while let Some((offset, message)) =
+            self.reader(number).and_then(StreamReader::pop_with_credit)
+        {
             let plain = field_map::properties(&message, cx.now.unix_ms);
             let plain = dead_letter::with_server_headers(plain, &message, None);
             let offset = Value::I64(i64::try_from(offset).unwrap_or(i64::MAX));

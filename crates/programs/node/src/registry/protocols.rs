@@ -42,7 +42,7 @@ pub fn all() -> Vec<Box<dyn Protocol>> {
         Box::new(kafka::Kafka),
         Box::new(nats::Nats::default()),
         #[cfg(feature = "standard")]
-        Box::new(amqp::Amqp),
+        Box::new(super::shared_listener::SharedListener(amqp::Amqp, amqp10::Amqp10)),
         Box::new(leafnode::Leafnode(super::leaf_links::links().clone())),
         #[cfg(feature = "standard")]
         Box::new(rocketmq::Grpc(rocketmq_shared().clone())),

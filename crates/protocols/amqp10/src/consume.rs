@@ -1,0 +1,502 @@
+//! The links on which a client receives: credit, drain, deliveries and their outcomes (AMQP 1.0 §2.6.7).
+//!
+//! The link has the delivery count and the credit, so both survive a change of the leader. The queue
+//! gets the part of the credit that no waiting message needs.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use amqp::common::{AmqpError, Context, requeue_all, settle};
+use amqp_codec::ReplyCode;
+use amqp10_codec::send;
+use amqp10_codec::types::definitions::{LinkError, Role};
+use amqp10_codec::types::messaging::DeliveryState;
+use amqp10_codec::types::performatives::{Disposition, Flow};
+use broker_api::{
+    CreditChange, Delivery, DeliveryTag, Message, MessageEvent, Position, QueueRequest,
+    ReadRequest, Reply, RequestError, SessionRequest, Settlement, StreamRef,
+};
+use bytes::{Bytes, BytesMut};
+
+use crate::connection::{Connection, Purpose, session_of};
+use crate::error::{Condition, Error, error};
+use crate::link::Link;
+use crate::message::{self, Attempt};
+use crate::session::{Session, Unsettled, remaining};
+use crate::source::Source;
+use crate::stats::DISCARDED_ANNOTATIONS;
+use crate::transaction::TransactionId;
+
+/// The maximum number of management responses that wait for credit on a link.
+const RESPONSES_MAX: usize = 16;
+/// The minimum time between two checks of the consumer timeouts, which visit every delivery.
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The bytes that are reserved for the sections before the payload.
+const HEAD_BYTES: usize = 256;
+
+#[derive(Debug)]
+pub(crate) struct Consumer {
+    pub(crate) link: Link,
+    pub(crate) source: Source,
+    /// Whether deliveries are sent settled.
+    pub(crate) is_settled: bool,
+    /// The size of the largest message that the client accepts.
+    max_bytes: u64,
+    /// The messages that wait for the session's window, with their sizes in memory.
+    waiting: VecDeque<(Outgoing, usize)>,
+    /// The credit that the queue has got and whose deliveries have not arrived.
+    granted: u32,
+    state: CreditState,
+    /// Whether the client has asked for the state of the link.
+    owes_flow: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CreditState {
+    /// No request is in flight.
+    Flowing,
+    /// The queue is giving up its credit. All deliveries return to it, which keeps their order.
+    Revoking,
+    /// The source is being drained.
+    Draining,
+    /// Like `Draining`, but the result does not apply, because the credit has changed since.
+    Superseded,
+    /// The source has no further messages for the current drain.
+    Drained,
+}
+
+#[derive(Debug)]
+enum Outgoing {
+    /// A message, with its tag unless it comes from a stream.
+    Message(Arc<Message>, Attempt, Option<DeliveryTag>),
+    /// An encoded management response.
+    Response(Bytes),
+}
+
+/// Returns the settlement for a tag. A message that has ended with an earlier leader cannot return to its
+/// queue, and only `Requeue` tells the client so (ADR 118).
+fn for_tag(tag: DeliveryTag, settlement: Settlement) -> Settlement {
+    let is_lost = tag == DeliveryTag::LOST && settlement == Settlement::RequeueUndelivered;
+    if is_lost { Settlement::Requeue } else { settlement }
+}
+
+/// Returns the effect of a delivery state, or `None` if the state is not an outcome (§3.4).
+fn settlement(state: &DeliveryState) -> Option<Settlement> {
+    match state {
+        DeliveryState::Accepted(_) => Some(Settlement::Ack),
+        DeliveryState::Rejected(_) => Some(Settlement::Reject),
+        DeliveryState::Released(_) => Some(Settlement::RequeueUndelivered),
+        DeliveryState::Modified(modified) => {
+            if modified.message_annotations.as_ref().is_some_and(|all| !all.is_empty()) {
+                DISCARDED_ANNOTATIONS.add(1);
+            }
+            Some(match (modified.undeliverable_here, modified.delivery_failed) {
+                (Some(true), _) => Settlement::Reject,
+                (_, Some(true)) => Settlement::Requeue,
+                _ => Settlement::RequeueUndelivered,
+            })
+        }
+        DeliveryState::TransactionalState(state) => settlement(&state.outcome.clone()?.into()),
+        DeliveryState::Received(_) | DeliveryState::Declared(_) => None,
+    }
+}
+
+impl Consumer {
+    pub(crate) fn new(
+        link: Link,
+        source: Source,
+        is_settled: bool,
+        max_bytes: Option<u64>,
+    ) -> Self {
+        Self {
+            link,
+            source,
+            is_settled,
+            max_bytes: max_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX),
+            waiting: VecDeque::new(),
+            granted: 0,
+            state: CreditState::Flowing,
+            owes_flow: false,
+        }
+    }
+
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        if let Source::Queue { timeout } = self.source { timeout } else { None }
+    }
+
+    pub(crate) fn tags_mut(&mut self) -> impl Iterator<Item = &mut DeliveryTag> {
+        self.waiting.iter_mut().filter_map(|(outgoing, _)| match outgoing {
+            Outgoing::Message(_, _, tag) => tag.as_mut(),
+            Outgoing::Response(_) => None,
+        })
+    }
+
+    /// Returns the memory use in bytes, without the waiting messages.
+    pub(crate) fn memory(&self) -> usize {
+        let stream =
+            if let Source::Stream(stream) = &self.source { stream.reader.memory() } else { 0 };
+        stream + self.link.name.len() + self.waiting.capacity() * size_of::<(Outgoing, usize)>()
+    }
+
+    fn has_messages(&self) -> bool {
+        !self.waiting.is_empty()
+            || matches!(&self.source, Source::Stream(stream) if !stream.reader.is_empty())
+    }
+
+    fn pop(&mut self) -> Option<(Outgoing, usize)> {
+        let Source::Stream(stream) = &mut self.source else { return self.waiting.pop_front() };
+        let (offset, message) = stream.reader.pop()?;
+        let attempt = Attempt { is_first: true, failed: 0, stream_offset: Some(offset) };
+        Some((Outgoing::Message(message, attempt, None), 0))
+    }
+
+    /// Returns the waiting messages after the first `keep` to the queue. The result is their size.
+    fn give_back(&mut self, cx: &mut Context<'_>, keep: usize) -> usize {
+        let mut total = 0;
+        for (outgoing, bytes) in self.waiting.drain(keep.min(self.waiting.len())..) {
+            total += bytes;
+            if let Outgoing::Message(_, _, Some(tag)) = outgoing {
+                settle(cx, [tag], for_tag(tag, Settlement::RequeueUndelivered));
+            }
+        }
+        total
+    }
+
+    fn send(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u32,
+        session: &mut Session,
+        outgoing: Outgoing,
+    ) -> Result<(), Error> {
+        let (parts, tag) = match outgoing {
+            Outgoing::Response(encoded) => ([encoded, Bytes::new(), Bytes::new()], None),
+            Outgoing::Message(message, attempt, tag) => {
+                session.meter.add(cx.now.unix_ms, MessageEvent::deliver(!self.is_settled), 1);
+                if !attempt.is_first {
+                    session.meter.add(cx.now.unix_ms, MessageEvent::Redeliver, 1);
+                }
+                let mut head = BytesMut::with_capacity(HEAD_BYTES);
+                let [payload, footer] =
+                    message::encode(&message, attempt, cx.now.unix_ms, &mut head);
+                ([head.freeze(), payload, footer], tag)
+            }
+        };
+        let size: usize = parts.iter().map(Bytes::len).sum();
+        if size as u64 > self.max_bytes {
+            settle(cx, tag, Settlement::Requeue);
+            let text = format!(
+                "a message has {size} bytes, which exceeds the max-message-size of the link"
+            );
+            return Err(error(LinkError::MessageSizeExceeded, text));
+        }
+        self.link.credit -= 1;
+        self.link.delivery_count = self.link.delivery_count.wrapping_add(1);
+        let id = session.send_message(cx.out, self.link.handle, self.is_settled, parts);
+        if self.is_settled {
+            settle(cx, tag, Settlement::Ack);
+        } else if let Some(tag) = tag {
+            let due = self.timeout().and_then(|timeout| cx.now.instant.checked_add(timeout));
+            session.unsettled.insert(id, Unsettled { tag, consumer: number, due });
+        }
+        Ok(())
+    }
+
+    fn revoke(&mut self, cx: &mut Context<'_>, number: u32) {
+        self.state = CreditState::Revoking;
+        cx.out.send_request(
+            Purpose::Credit.id(number),
+            QueueRequest::Credit { number, change: CreditChange::Revoke },
+        );
+    }
+
+    /// Asks the source for the messages that the link has credit for.
+    fn request_messages(&mut self, cx: &mut Context<'_>, number: u32) {
+        let is_flowing = self.state == CreditState::Flowing;
+        let wanted = self.link.credit.saturating_sub(self.waiting.len() as u32);
+        let credit = |change| QueueRequest::Credit { number, change };
+        match &mut self.source {
+            Source::Queue { .. } if !is_flowing => {}
+            Source::Queue { .. } if wanted < self.granted => self.revoke(cx, number),
+            Source::Queue { .. } => {
+                if wanted > self.granted {
+                    cx.out.send_oneway(credit(CreditChange::Add(wanted - self.granted)));
+                    self.granted = wanted;
+                }
+                if self.link.drain && wanted > 0 {
+                    self.state = CreditState::Draining;
+                    cx.out.send_request(Purpose::Credit.id(number), credit(CreditChange::Drain));
+                }
+            }
+            Source::Stream(stream) if wanted > 0 => {
+                if stream.reader.is_empty()
+                    && let Some(read) = stream.reader.take_read(number)
+                {
+                    cx.out.send_request(Purpose::StreamRead.id(number), read);
+                }
+                // A read waits at the end of the stream, so a drain must know where that is.
+                if self.link.drain && is_flowing {
+                    self.state = CreditState::Draining;
+                    let end = ReadRequest::ListOffset(
+                        StreamRef::Name(stream.name.clone()),
+                        0,
+                        Position::Latest,
+                    );
+                    cx.out.send_request(Purpose::Credit.id(number), end);
+                }
+            }
+            Source::Stream(_) | Source::Management => {}
+        }
+    }
+
+    /// Returns `true` if a drain can send no further message.
+    fn is_drained(&self) -> bool {
+        let is_at_end = match &self.source {
+            Source::Queue { .. } => self.state == CreditState::Drained,
+            Source::Stream(stream) => {
+                self.state == CreditState::Drained && stream.next_offset >= stream.drain_offset
+            }
+            Source::Management => true,
+        };
+        self.link.credit == 0 || (is_at_end && !self.has_messages())
+    }
+
+    /// Discards the progress of a drain.
+    fn restart_drain(&mut self) {
+        self.state = match self.state {
+            CreditState::Flowing | CreditState::Drained => CreditState::Flowing,
+            CreditState::Draining | CreditState::Superseded => CreditState::Superseded,
+            CreditState::Revoking => CreditState::Revoking,
+        };
+    }
+}
+
+impl Connection {
+    pub(crate) fn on_consumer_flow(&mut self, cx: &mut Context<'_>, number: u32, flow: &Flow) {
+        let Some(consumer) = self.consumers.get_mut(&number) else { return };
+        if flow.properties.iter().flat_map(|all| all.keys()).any(|key| key.0 == "txn-id") {
+            let text = "transactional acquisition is not supported; settle the deliveries in the transaction";
+            return self.fail_link(cx, number, error(Condition::NotImplemented, text));
+        }
+        if let Some(credit) = flow.link_credit {
+            consumer.link.credit =
+                remaining(credit, flow.delivery_count, consumer.link.delivery_count);
+        }
+        consumer.link.drain = flow.drain;
+        consumer.owes_flow |= flow.echo;
+        consumer.restart_drain();
+        self.continue_consumer(cx, number);
+    }
+
+    /// Sends what the credit and the window allow, asks for further messages, and completes a drain.
+    pub(crate) fn continue_consumer(&mut self, cx: &mut Context<'_>, number: u32) {
+        let Some(consumer) = self.consumers.get_mut(&number) else { return };
+        let Some(session) = self.sessions.get_mut(&consumer.link.channel) else { return };
+        while consumer.link.credit > 0
+            && session.can_send()
+            && let Some((outgoing, bytes)) = consumer.pop()
+        {
+            self.waiting_bytes -= bytes;
+            if let Err(error) = consumer.send(cx, number, session, outgoing) {
+                return self.fail_link(cx, number, error);
+            }
+        }
+        if let Source::Queue { timeout } = consumer.source {
+            self.waiting_bytes -= consumer.give_back(cx, consumer.link.credit as usize);
+            let due = timeout.and_then(|timeout| cx.now.instant.checked_add(timeout));
+            self.timeout_check = self.timeout_check.into_iter().chain(due).min();
+        }
+        consumer.request_messages(cx, number);
+        if !session.can_send() {
+            session.block(number);
+        }
+        // The delivery count in a flow must not include a message that the client has only in part.
+        if session.is_sending(&consumer.link) {
+            return;
+        }
+        if consumer.link.drain && consumer.is_drained() {
+            let link = &mut consumer.link;
+            link.delivery_count =
+                link.delivery_count.wrapping_add(std::mem::take(&mut link.credit));
+            session.send_flow(cx.out, Some(link));
+            (link.drain, consumer.owes_flow) = (false, false);
+        } else if !consumer.link.drain && std::mem::take(&mut consumer.owes_flow) {
+            session.send_flow(cx.out, Some(&consumer.link));
+        }
+    }
+
+    pub(crate) fn on_deliveries(&mut self, cx: &mut Context<'_>, deliveries: &[Delivery]) {
+        for run in deliveries.chunk_by(|one, next| one.matched == next.matched) {
+            // A queue delivers each message to one consumer.
+            let number = run[0].matched.as_slice().first().copied().unwrap_or_default();
+            let consumer = self.consumers.get_mut(&number);
+            let Some(consumer) =
+                consumer.filter(|consumer| consumer.state != CreditState::Revoking)
+            else {
+                requeue_all(cx, run);
+                continue;
+            };
+            for Delivery { message, tag, redelivered, deliveries, .. } in run {
+                let failed = deliveries.unwrap_or(0).max(u32::from(*redelivered));
+                let attempt = Attempt { is_first: !redelivered, failed, stream_offset: None };
+                let bytes = message.memory();
+                consumer
+                    .waiting
+                    .push_back((Outgoing::Message(message.clone(), attempt, *tag), bytes));
+                consumer.granted = consumer.granted.saturating_sub(1);
+                self.waiting_bytes += bytes;
+            }
+            self.continue_consumer(cx, number);
+        }
+    }
+
+    /// Handles the reply to a revocation or a drain. The queue has no credit afterwards.
+    pub(crate) fn on_credit_reply(&mut self, cx: &mut Context<'_>, number: u32, reply: &Reply) {
+        let Some(consumer) = self.consumers.get_mut(&number) else { return };
+        if let (Source::Stream(stream), Reply::Located(Some(end))) = (&mut consumer.source, reply) {
+            stream.drain_offset = end.offset;
+        }
+        let is_interrupted = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
+        let is_drained = consumer.state == CreditState::Draining && !is_interrupted;
+        consumer.state = if is_drained { CreditState::Drained } else { CreditState::Flowing };
+        consumer.granted = 0;
+        self.continue_consumer(cx, number);
+    }
+
+    pub(crate) fn on_stream_read(&mut self, cx: &mut Context<'_>, number: u32, reply: Reply) {
+        let Some(Consumer { source: Source::Stream(stream), .. }) = self.consumers.get_mut(&number)
+        else {
+            return;
+        };
+        if let Reply::TailBatch(batch) = reply {
+            stream.on_read(batch);
+            self.continue_consumer(cx, number);
+        } else if let Reply::Error(RequestError::NotFound | RequestError::PermissionDenied) = reply
+        {
+            self.on_cancelled(cx, number);
+        } else if let Reply::Error(cause) = reply {
+            self.fail_link(
+                cx,
+                number,
+                error(Condition::InternalError, format!("the stream cannot be read: {cause}")),
+            );
+        }
+    }
+
+    /// Returns all waiting messages to their queues, which get their credit anew.
+    pub(crate) fn restart_consumers(&mut self, cx: &mut Context<'_>) {
+        for (number, consumer) in &mut self.consumers {
+            let Source::Queue { .. } = consumer.source else { continue };
+            consumer.restart_drain();
+            if consumer.state == CreditState::Flowing {
+                consumer.revoke(cx, *number);
+            }
+            consumer.state = CreditState::Revoking;
+            self.waiting_bytes -= consumer.give_back(cx, 0);
+        }
+    }
+
+    /// Returns the link that is paired with a link for management requests.
+    pub(crate) fn response_link(&self, requests: &Link) -> Result<u32, AmqpError> {
+        let is_paired = |consumer: &Consumer| {
+            matches!(consumer.source, Source::Management)
+                && consumer.link.name == requests.name
+                && consumer.waiting.len() < RESPONSES_MAX
+        };
+        let mut links = self
+            .sessions
+            .get(&requests.channel)
+            .into_iter()
+            .flat_map(|session| session.links.values());
+        links.find(|number| self.consumers.get(*number).is_some_and(is_paired)).copied().ok_or_else(|| {
+            let text = "a management request needs a receiver from /management that has the same link name and credit";
+            AmqpError::new(ReplyCode::PreconditionFailed, text)
+        })
+    }
+
+    pub(crate) fn send_response(&mut self, cx: &mut Context<'_>, number: u32, response: Bytes) {
+        let Some(consumer) = self.consumers.get_mut(&number) else { return };
+        let bytes = response.len();
+        consumer.waiting.push_back((Outgoing::Response(response), bytes));
+        self.waiting_bytes += bytes;
+        self.continue_consumer(cx, number);
+    }
+
+    pub(crate) fn on_disposition(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: u16,
+        disposition: Disposition,
+    ) -> Result<(), Error> {
+        let session = session_of(&mut self.sessions, channel)?;
+        let Disposition { role, first, last, settled, state, .. } = disposition;
+        // The server settles the client's messages first, so a sender's disposition has no effect.
+        let outcome =
+            state.as_ref().and_then(settlement).or(settled.then_some(Settlement::Requeue));
+        let (Role::Receiver, Some(outcome)) = (role, outcome) else { return Ok(()) };
+        let range = [first, last.unwrap_or(first)];
+        if range[1].wrapping_sub(first).cast_signed() < 0 {
+            return Err(error(
+                Condition::InvalidField,
+                "the last delivery of a disposition precedes its first",
+            ));
+        }
+        let before = session.unsettled.len();
+        match TransactionId::of_state(state.as_ref()).map(|id| self.transactions.get(id)) {
+            None => session.take_range(range, |tag| settle(cx, [tag], for_tag(tag, outcome))),
+            Some(Ok(transaction)) => session
+                .take_range(range, |tag| transaction.settled.push((tag, for_tag(tag, outcome)))),
+            Some(Err(unknown)) => {
+                // Clients repeat the state when they settle a delivery after the end of its transaction.
+                session.take_range(range, |tag| settle(cx, [tag], Settlement::Requeue));
+                return if session.unsettled.len() == before { Ok(()) } else { Err(unknown) };
+            }
+        }
+        if outcome == Settlement::Ack {
+            session.meter.add(cx.now.unix_ms, MessageEvent::Ack, before - session.unsettled.len());
+        }
+        if let Some(state) = state.filter(|_| !settled) {
+            send::put_settled(cx.out.buffer(), channel, Role::Sender, range, state);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn on_cancelled(&mut self, cx: &mut Context<'_>, number: u32) {
+        let text = "the queue was deleted, or the permission to consume from it was revoked";
+        self.fail_link(cx, number, error(Condition::ResourceDeleted, text));
+    }
+
+    pub(crate) fn remove_consumer(&mut self, cx: &mut Context<'_>, number: u32) -> Option<Link> {
+        let mut consumer = self.consumers.remove(&number)?;
+        if let Source::Stream(_) = consumer.source {
+            cx.out.send_oneway(SessionRequest::Unsubscribe(number));
+        }
+        if !matches!(consumer.source, Source::Management) {
+            cx.out.send_oneway(QueueRequest::Cancel(number));
+        }
+        if let Some(session) = self.sessions.get_mut(&consumer.link.channel) {
+            session.requeue(cx, Some(number));
+        }
+        self.waiting_bytes -= consumer.give_back(cx, 0);
+        Some(consumer.link)
+    }
+
+    /// Detaches the links that have not settled a delivery within their consumer timeout.
+    pub(crate) fn check_timeouts(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now.instant;
+        if self.timeout_check.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        let unsettled = self.sessions.values().flat_map(|session| session.unsettled.values());
+        let timed = unsettled.filter_map(|delivery| Some((delivery.due?, delivery.consumer)));
+        let (late, in_time): (Vec<_>, Vec<_>) = timed.partition(|(due, _)| *due <= now);
+        self.timeout_check =
+            in_time.into_iter().map(|(due, _)| due.max(now + TIMEOUT_CHECK_INTERVAL)).min();
+        for (_, number) in late {
+            let text =
+                "a delivery was not settled in time; settle sooner or raise x-consumer-timeout";
+            self.fail_link(cx, number, error(Condition::PreconditionFailed, text));
+        }
+    }
+}

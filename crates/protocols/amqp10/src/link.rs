@@ -1,0 +1,298 @@
+//! Attaches and detaches links (AMQP 1.0 §2.6). Links cannot be resumed.
+
+use std::sync::Arc;
+
+use amqp::common::{AmqpError, Context, Resource, execute, reply_error};
+use amqp_codec::{Method, ReplyCode, ShortStr, queue};
+use amqp10_codec::send;
+use amqp10_codec::types::definitions::{
+    Handle, ReceiverSettleMode, Role, SenderSettleMode, SessionError,
+};
+use amqp10_codec::types::performatives::{Attach, Detach, Performative};
+use broker_api::{
+    Calls, Declare, Delete, Node, Now, QueueDeclaration, QueueRequest, Reply, Request, RequestError,
+};
+use bytes::Bytes;
+use model::reached_limits::{describe, exceeds};
+
+use crate::address::{has, symbols};
+use crate::connection::{Connection, barrier, session_of};
+use crate::consume::Consumer;
+use crate::error::{Error, error, not_implemented};
+use crate::publish::Publisher;
+use crate::session::HANDLE_MAX;
+use crate::{source, target};
+
+const LINK_LIMIT: &str = "subscriptions per connection";
+
+/// The state that the links of both directions have.
+#[derive(Debug, Default)]
+pub(crate) struct Link {
+    pub(crate) channel: u16,
+    pub(crate) handle: u32,
+    /// The name, shortened to 255 characters.
+    pub(crate) name: String,
+    pub(crate) delivery_count: u32,
+    pub(crate) credit: u32,
+    /// Whether the client has asked for a drain that the server has not completed yet.
+    pub(crate) drain: bool,
+    pub(crate) lifetime: Lifetime,
+}
+
+/// The way in which the node of a link ends.
+#[derive(Debug, Default)]
+pub(crate) enum Lifetime {
+    /// The node does not depend on the link.
+    #[default]
+    Independent,
+    /// The node is an exchange that ends with the leader.
+    TransientExchange,
+    /// This queue is deleted when the link ends.
+    Temporary(Bytes),
+    /// This queue is deleted when the client closes the link, but not when it only detaches it.
+    DurableSubscription(Bytes),
+}
+
+/// The access of a task to queues and exchanges.
+#[derive(Debug)]
+pub(crate) struct Topology {
+    pub(crate) calls: Calls,
+    pub(crate) node: Arc<Node>,
+    pub(crate) now: Now,
+}
+
+impl Topology {
+    /// Executes a method by the rules of AMQP 0-9-1.
+    pub(crate) async fn execute(&self, method: Method) -> Result<(), AmqpError> {
+        execute(&self.calls, &self.node, self.now, method).await.map(drop)
+    }
+
+    /// Returns the declaration of a queue, or `None` if the client cannot see it. The permissions to
+    /// publish and to consume are separate. With `creates`, a missing queue is created as a durable one.
+    pub(crate) async fn find_queue(
+        &self,
+        name: &ShortStr,
+        creates: bool,
+    ) -> Result<Option<QueueDeclaration>, AmqpError> {
+        let describe = || self.calls.call(QueueRequest::Describe(name.clone().into_bytes()));
+        let mut reply = describe().await;
+        if creates && matches!(reply, Reply::Error(RequestError::NotFound)) {
+            let declare =
+                queue::Declare { queue: name.clone(), durable: true, ..Default::default() };
+            self.execute(declare.into()).await?;
+            reply = describe().await;
+        }
+        if let Reply::Queue(status) = reply {
+            Ok(Some(status.declaration))
+        } else if let Reply::Error(RequestError::PermissionDenied | RequestError::Locked) = reply {
+            Ok(None)
+        } else {
+            Err(reply_error(&Resource::Queue(name.as_bytes()), &reply))
+        }
+    }
+}
+
+/// A link whose node is being looked up or created.
+#[derive(Debug)]
+pub(crate) struct Attaching {
+    pub(crate) topology: Topology,
+    pub(crate) number: u32,
+    pub(crate) link: Link,
+    /// The client's frame. The lookup replaces the server's terminus with the one that is in effect.
+    pub(crate) attach: Attach,
+    pub(crate) container: String,
+    /// A random name, in case the link needs a temporary node.
+    pub(crate) unique_name: ShortStr,
+}
+
+enum Attached {
+    Publisher(target::Target),
+    Consumer(source::Source),
+}
+
+impl Attaching {
+    /// Creates an exclusive queue that ends with the link, and returns its name.
+    pub(crate) async fn create_temporary_queue(&mut self) -> Result<ShortStr, AmqpError> {
+        let name = self.unique_name.clone().into_bytes();
+        let queue = QueueDeclaration { name: name.clone(), exclusive: true, ..Default::default() };
+        let reply = self.topology.calls.call(QueueRequest::Declare(Declare::Queue(queue))).await;
+        if let Reply::Error(cause) = reply {
+            let method = (queue::CLASS_ID, queue::Declare::METHOD_ID);
+            return Err(Resource::Queue(&name).rejected(&cause).with_method(method));
+        }
+        self.link.lifetime = Lifetime::Temporary(name);
+        Ok(self.unique_name.clone())
+    }
+
+    async fn open(&mut self, links: usize) -> Result<Attached, AmqpError> {
+        if exceeds(LINK_LIMIT, links + 1, self.topology.node.limits.max_subscriptions) {
+            return Err(AmqpError::new(ReplyCode::ResourceError, describe(LINK_LIMIT)));
+        } else if self.attach.unsettled.as_ref().is_some_and(|deliveries| !deliveries.is_empty()) {
+            return Err(not_implemented(
+                "links cannot be resumed; attach without unsettled deliveries",
+            ));
+        }
+        match self.attach.role {
+            Role::Sender => target::open(self).await.map(Attached::Publisher),
+            Role::Receiver => source::open(self).await.map(Attached::Consumer),
+        }
+    }
+}
+
+fn delete_queue(name: Bytes, if_unused: bool) -> Request {
+    QueueRequest::Delete(Delete::Queue { name, if_unused, if_empty: false }).into()
+}
+
+/// Returns the server's attach. That of a refused link lacks the server's terminus (§2.6.3).
+fn answer(attach: Attach, is_refused: bool, max_message_bytes: usize) -> Attach {
+    let is_sender = attach.role == Role::Receiver;
+    let mut properties = attach.properties.unwrap_or_default();
+    properties.as_inner_mut().retain(|key, _| key.0 == "paired");
+    let mut offered = vec![if is_sender { "SHARED-SUBS" } else { "DELAYED_DELIVERY" }];
+    offered.retain(|name| has(&attach.desired_capabilities, name));
+    Attach {
+        role: if is_sender { Role::Sender } else { Role::Receiver },
+        rcv_settle_mode: if is_sender { attach.rcv_settle_mode } else { ReceiverSettleMode::First },
+        source: attach.source.filter(|_| !(is_refused && is_sender)),
+        target: attach.target.filter(|_| !is_refused || is_sender),
+        unsettled: None,
+        incomplete_unsettled: false,
+        initial_delivery_count: is_sender.then_some(0),
+        max_message_size: (!is_sender).then_some(max_message_bytes as u64),
+        offered_capabilities: (!offered.is_empty()).then(|| symbols(&offered)),
+        desired_capabilities: None,
+        properties: Some(properties).filter(|properties| !properties.is_empty()),
+        ..attach
+    }
+}
+
+fn send_error(cx: &mut Context<'_>, link: &Link, error: Error) {
+    let detach = Detach { handle: Handle(link.handle), closed: true, error: Some(error) };
+    send::put(cx.out.buffer(), link.channel, &Performative::Detach(detach));
+}
+
+impl Connection {
+    pub(crate) fn on_attach(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: u16,
+        attach: Attach,
+    ) -> Result<(), Error> {
+        let (session, handle) = (session_of(&mut self.sessions, channel)?, attach.handle.0);
+        if handle > HANDLE_MAX || session.links.contains_key(&handle) {
+            let text = format!("handle {handle} is in use or above the maximum of {HANDLE_MAX}");
+            return Err(error(SessionError::HandleInUse, text));
+        }
+        // Numbers are never reused, so a late delivery or reply cannot reach another link.
+        let exhausted = || {
+            error(
+                SessionError::HandleInUse,
+                "the connection has used all link numbers; connect again",
+            )
+        };
+        let number = self.last_link.checked_add(1).ok_or_else(exhausted)?;
+        self.last_link = number;
+        session.links.insert(handle, number);
+        let link =
+            Link { channel, handle, name: format!("{:.255}", attach.name), ..Link::default() };
+        let (node, now, container) = (self.node.clone(), cx.now, self.client.container.clone());
+        let unique_name = ShortStr::new(self.names.queue()).unwrap_or_default();
+        let links = self.publishers.len() + self.consumers.len();
+        let work = move |calls| async move {
+            let topology = Topology { calls, node, now };
+            let mut attaching =
+                Attaching { topology, number, link, attach, container, unique_name };
+            (attaching.open(links).await, attaching)
+        };
+        self.spawn(work, |this, cx, (result, attaching)| {
+            this.on_attached(cx, attaching, result);
+            Ok(())
+        });
+        Ok(())
+    }
+
+    fn on_attached(
+        &mut self,
+        cx: &mut Context<'_>,
+        attaching: Attaching,
+        result: Result<Attached, AmqpError>,
+    ) {
+        let Attaching { number, mut link, attach, .. } = attaching;
+        let is_settled = attach.snd_settle_mode == SenderSettleMode::Settled;
+        let (initial_count, max_bytes) = (attach.initial_delivery_count, attach.max_message_size);
+        let answer = answer(attach, result.is_err(), self.node.limits.max_message_bytes);
+        send::put(cx.out.buffer(), link.channel, &Performative::Attach(answer));
+        match &link.lifetime {
+            Lifetime::Temporary(name) => self.transient.add_queue(name),
+            Lifetime::TransientExchange => self.transient.add_exchange(),
+            Lifetime::Independent | Lifetime::DurableSubscription(_) => {}
+        }
+        match result {
+            Ok(Attached::Publisher(target)) => {
+                link.delivery_count = initial_count.unwrap_or(0);
+                self.publishers.insert(number, Publisher::new(link, target));
+                self.grant_credit(cx, number);
+            }
+            Ok(Attached::Consumer(source)) => {
+                self.consumers.insert(number, Consumer::new(link, source, is_settled, max_bytes));
+            }
+            Err(refusal) => {
+                self.delete_temporary_queue(cx, &link);
+                send_error(cx, &link, self.client.error(refusal));
+            }
+        }
+    }
+
+    pub(crate) fn on_detach(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: u16,
+        mut detach: Detach,
+    ) -> Result<(), Error> {
+        let session = session_of(&mut self.sessions, channel)?;
+        let number = session.link(detach.handle.0)?;
+        session.links.remove(&detach.handle.0);
+        // Without a link, the frame answers the server's detach.
+        let Some(link) = self.remove_link(cx, number) else { return Ok(()) };
+        let (request, queue) = match (link.lifetime, detach.closed) {
+            (Lifetime::DurableSubscription(name), true) => {
+                (delete_queue(name.clone(), true), Some(name))
+            }
+            _ => (barrier(), None),
+        };
+        self.call(request, move |this, cx, reply| {
+            if let (Reply::Error(cause), Some(name)) = (reply, queue) {
+                let method = (queue::CLASS_ID, queue::Delete::METHOD_ID);
+                detach.error = Some(
+                    this.client.error(Resource::Queue(&name).rejected(&cause).with_method(method)),
+                );
+            }
+            send::put(cx.out.buffer(), channel, &Performative::Detach(detach));
+            Ok(())
+        });
+        Ok(())
+    }
+
+    /// Detaches a link with an error.
+    pub(crate) fn fail_link(&mut self, cx: &mut Context<'_>, number: u32, error: Error) {
+        if let Some(link) = self.remove_link(cx, number) {
+            send_error(cx, &link, error);
+        }
+    }
+
+    /// Releases everything that a link holds, without a frame to the client.
+    pub(crate) fn remove_link(&mut self, cx: &mut Context<'_>, number: u32) -> Option<Link> {
+        self.flush_accepted(cx);
+        let link =
+            self.remove_publisher(cx, number).or_else(|| self.remove_consumer(cx, number))?;
+        self.delete_temporary_queue(cx, &link);
+        Some(link)
+    }
+
+    fn delete_temporary_queue(&mut self, cx: &mut Context<'_>, link: &Link) {
+        if let Lifetime::Temporary(name) = &link.lifetime {
+            self.transient.remove_queue(name);
+            cx.out.send_oneway(delete_queue(name.clone(), false));
+        }
+    }
+}

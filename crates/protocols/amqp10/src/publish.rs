@@ -1,0 +1,509 @@
+//! The links on which a client sends: assembles its messages, publishes them and reports their outcomes.
+//!
+//! ```text
+//! accepted  all queues have the message, on disk if it is durable; or it was sent to a topic
+//! released  the message has reached no queue or subscriber
+//! rejected  a queue, a limit or a permission has refused the message
+//! ```
+//!
+//! A settled message cannot be rejected, so its link is detached with the error instead.
+
+use amqp::TOTALS;
+use amqp::common::{AmqpError, Context, Resource, reply_error};
+use amqp10_codec::frame::Transfer;
+use amqp10_codec::message::Sections;
+use amqp10_codec::send;
+use amqp10_codec::types::definitions::{LinkError, Role};
+use amqp10_codec::types::messaging::{Accepted, DeliveryState, Outcome, Rejected, Released};
+use amqp10_codec::types::transaction::TransactionalState;
+use broker_api::{AckLevel, MessageEvent, Reply, Request, RequestError, Unroutable};
+use bytes::Bytes;
+use model::reached_limits::{describe, exceeds};
+use model::record::Address;
+
+use crate::address::Node;
+use crate::connection::{Connection, Purpose, session_of};
+use crate::error::{Condition, Error, error, invalid_field};
+use crate::link::{Link, Topology};
+use crate::management::{self, Caller, Effect, Refusal};
+use crate::message;
+use crate::target::{self, KnownNodes, Route, Target};
+use crate::transaction::TransactionId;
+
+/// The number of messages that a link can have in flight. Credit is renewed when half of it is free.
+const CREDIT: u32 = 2048;
+/// The maximum total size of a connection's incomplete messages, unless the message size limit is higher.
+const ASSEMBLING_MAX: usize = 64 << 20;
+const ASSEMBLING_LIMIT: &str = "bytes of unfinished messages per connection";
+/// The values of `x-opt-jms-dest` for a topic and for a temporary topic.
+const JMS_TOPICS: [i64; 2] = [1, 3];
+
+#[derive(Debug)]
+pub(crate) struct Publisher {
+    pub(crate) link: Link,
+    target: Target,
+    /// The number of publishes that wait for the broker.
+    pub(crate) in_flight: u32,
+    /// The message whose last frame has not arrived yet.
+    unfinished: Option<(Incoming, Vec<u8>)>,
+}
+
+impl Publisher {
+    /// An estimate of the memory of the link's name and address, in bytes.
+    pub(crate) const NAME_BYTES: usize = 1024;
+
+    pub(crate) fn new(link: Link, target: Target) -> Self {
+        Self { link, target, in_flight: 0, unfinished: None }
+    }
+}
+
+/// A delivery from the client.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Incoming {
+    pub(crate) publisher: u32,
+    channel: u16,
+    id: u32,
+    is_settled: bool,
+    transaction: Option<TransactionId>,
+}
+
+/// A publish that waits for the broker's reply.
+#[derive(Debug)]
+pub(crate) struct PendingPublish {
+    incoming: Incoming,
+    /// The route, unless it is that of the link.
+    route: Option<Box<Route>>,
+}
+
+/// Consecutive deliveries that one disposition accepts.
+#[derive(Debug)]
+pub(crate) struct AcceptedRange {
+    channel: u16,
+    first: u32,
+    last: u32,
+}
+
+/// Returns the node in the field `to` of a message.
+fn node_of(sections: &Sections<'_>) -> Result<Node, AmqpError> {
+    let missing =
+        || invalid_field("a message on a link without a target address needs the field 'to'");
+    let kind = sections.annotation("x-opt-jms-dest").and_then(|kind| kind.as_i64());
+    Node::parse(
+        sections.to().ok_or_else(missing)?,
+        kind.is_some_and(|kind| JMS_TOPICS.contains(&kind)),
+    )
+}
+
+impl Connection {
+    pub(crate) fn on_transfer(
+        &mut self,
+        cx: &mut Context<'_>,
+        channel: u16,
+        transfer: Transfer,
+    ) -> Result<(), Error> {
+        let session = session_of(&mut self.sessions, channel)?;
+        session.next_incoming_id = session.next_incoming_id.wrapping_add(1);
+        let number = session.link(transfer.handle)?;
+        let transaction = TransactionId::of_state(transfer.state.as_deref());
+        match self.assemble(cx, number, transaction, transfer) {
+            Ok(Some((incoming, encoded))) => self.on_message(cx, incoming, &encoded),
+            Ok(None) => {}
+            Err(error) => {
+                self.transactions.fail(transaction, &error);
+                self.fail_link(cx, number, error);
+            }
+        }
+        self.grant_credit(cx, number);
+        Ok(())
+    }
+
+    /// Adds a frame to the message of its link, and returns the message if it is complete.
+    fn assemble(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u32,
+        transaction: Option<TransactionId>,
+        transfer: Transfer,
+    ) -> Result<Option<(Incoming, Bytes)>, Error> {
+        let Some(Publisher { link, unfinished, .. }) = self.publishers.get_mut(&number) else {
+            return Err(error(Condition::IllegalState, "the link does not accept messages"));
+        };
+        let limit = self.node.limits.message_limit();
+        let earlier_bytes = unfinished.as_ref().map_or(0, |(_, bytes)| bytes.len());
+        if earlier_bytes + transfer.payload.len() > limit.bytes {
+            cx.out.oversized = Some(limit);
+            return Err(error(
+                LinkError::MessageSizeExceeded,
+                format!("the message is larger than {limit}"),
+            ));
+        } else if transfer.more
+            && exceeds(ASSEMBLING_LIMIT, self.assembling_bytes, ASSEMBLING_MAX.max(limit.bytes))
+        {
+            return Err(error(Condition::ResourceLimitExceeded, describe(ASSEMBLING_LIMIT)));
+        } else if transfer.message_format != 0 {
+            return Err(error(Condition::NotImplemented, "only the message format 0 is supported"));
+        }
+        let (mut incoming, mut bytes) = match (unfinished.take(), transfer.delivery_id) {
+            (Some(started), _) => started,
+            (None, None) => {
+                return Err(error(
+                    Condition::InvalidField,
+                    "the first frame of a message needs a delivery-id",
+                ));
+            }
+            (None, Some(_)) if link.credit == 0 => {
+                return Err(error(LinkError::TransferLimitExceeded, "the link has no credit"));
+            }
+            (None, Some(id)) => (
+                Incoming {
+                    publisher: number,
+                    channel: link.channel,
+                    id,
+                    is_settled: false,
+                    transaction,
+                },
+                Vec::new(),
+            ),
+        };
+        self.assembling_bytes -= earlier_bytes;
+        incoming.is_settled |= transfer.settled;
+        incoming.transaction = incoming.transaction.or(transaction);
+        if transfer.more || earlier_bytes > 0 {
+            bytes.extend_from_slice(&transfer.payload);
+        }
+        if transfer.more && !transfer.aborted {
+            self.assembling_bytes += bytes.len();
+            *unfinished = Some((incoming, bytes));
+            return Ok(None);
+        }
+        link.credit -= 1;
+        link.delivery_count = link.delivery_count.wrapping_add(1);
+        let encoded =
+            if bytes.is_empty() { transfer.payload } else { bytes.into_boxed_slice().into() };
+        Ok((!transfer.aborted).then_some((incoming, encoded)))
+    }
+
+    fn on_message(&mut self, cx: &mut Context<'_>, incoming: Incoming, encoded: &Bytes) {
+        let result = match Sections::parse(encoded) {
+            Ok(sections) => self
+                .route_message(cx, incoming, encoded, &sections)
+                .map_err(|cause| self.client.error(cause)),
+            Err(malformed) => {
+                Err(error(Condition::DecodeError, format!("invalid message: {}", malformed.0)))
+            }
+        };
+        if let Err(error) = result {
+            self.reject(cx, incoming, error);
+        }
+    }
+
+    fn route_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        incoming: Incoming,
+        encoded: &Bytes,
+        sections: &Sections<'_>,
+    ) -> Result<(), AmqpError> {
+        let Some(publisher) = self.publishers.get(&incoming.publisher) else {
+            self.transactions.fail(incoming.transaction, &detached());
+            return Ok(());
+        };
+        let node = match &publisher.target {
+            Target::Fixed(route) => {
+                let route = route.clone();
+                return self.publish(
+                    cx,
+                    PendingPublish { incoming, route: None },
+                    route,
+                    encoded,
+                    sections,
+                );
+            }
+            Target::BySubject(node) => node.clone(),
+            Target::Anonymous => node_of(sections)?,
+            Target::Management | Target::Coordinator if incoming.transaction.is_some() => {
+                return Err(invalid_field(
+                    "only messages to queues and exchanges can be part of a transaction",
+                ));
+            }
+            Target::Management => {
+                let responses = self.response_link(&publisher.link)?;
+                self.manage(cx, incoming, responses, encoded);
+                return Ok(());
+            }
+            Target::Coordinator => {
+                return self.on_control(cx, incoming, sections.body_value().unwrap_or_default());
+            }
+        };
+        if let Some(route) =
+            self.known_nodes.route(&node, sections.subject().unwrap_or_default(), cx.now.instant)?
+        {
+            let pending = PendingPublish { incoming, route: Some(Box::new(route.clone())) };
+            return self.publish(cx, pending, route, encoded, sections);
+        }
+        self.look_up_and_repeat(cx, incoming, node, encoded.clone());
+        Ok(())
+    }
+
+    /// Handles a message again once its node is known.
+    fn look_up_and_repeat(
+        &mut self,
+        cx: &Context<'_>,
+        incoming: Incoming,
+        to: Node,
+        encoded: Bytes,
+    ) {
+        let (node, now) = (self.node.clone(), cx.now);
+        self.task_bytes = encoded.len();
+        let work = move |calls| async move {
+            (target::look_up(&Topology { calls, node, now }, &to).await, to)
+        };
+        self.spawn(work, move |this, cx, (found, to)| {
+            match found {
+                Ok(exchange) => {
+                    if exchange.as_ref().is_some_and(|exchange| !exchange.durable) {
+                        this.transient.add_exchange();
+                    }
+                    this.known_nodes.insert(&to, exchange.as_ref(), cx.now.instant);
+                    this.on_message(cx, incoming, &encoded);
+                }
+                Err(cause) => this.reject(cx, incoming, this.client.error(cause)),
+            }
+            Ok(())
+        });
+    }
+
+    fn publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        pending: PendingPublish,
+        route: Route,
+        encoded: &Bytes,
+        sections: &Sections<'_>,
+    ) -> Result<(), AmqpError> {
+        let incoming = pending.incoming;
+        let user = (!self.client.is_impersonator).then_some(&self.client.user[..]);
+        let from =
+            message::Publisher { user, is_delayed: route.is_delayed, unix_ms: cx.now.unix_ms };
+        let mut publish = message::to_publish(encoded, sections, route.address, from)?;
+        publish.unroutable = if route.is_topic {
+            Unroutable::Ignored
+        } else if incoming.is_settled || incoming.transaction.is_some() {
+            Unroutable::Dropped
+        } else {
+            Unroutable::Returned
+        };
+        self.count(cx, incoming.channel, MessageEvent::Publish, 1);
+        if let Some(id) = incoming.transaction {
+            match self.transactions.add_publish(id, publish, self.node.limits.max_transaction_bytes)
+            {
+                Ok(()) => self.send_outcome(cx, incoming, Outcome::Accepted(Accepted {})),
+                Err(error) => self.reject(cx, incoming, error),
+            }
+            return Ok(());
+        }
+        publish.block_when_full = incoming.is_settled && publish.ack_level == AckLevel::Stored;
+        publish.report_queue_drops = !incoming.is_settled;
+        if let Some(publisher) = self.publishers.get_mut(&incoming.publisher) {
+            publisher.in_flight += 1;
+        }
+        self.last_publish = self.last_publish.wrapping_add(1);
+        self.publishes.insert(self.last_publish, pending);
+        cx.out.send_request(Purpose::Publish.id(self.last_publish), Request::Publish(publish));
+        Ok(())
+    }
+
+    /// Handles the broker's reply to a publish.
+    pub(crate) fn on_published(&mut self, cx: &mut Context<'_>, number: u32, reply: &Reply) {
+        let Some(PendingPublish { incoming, route: own_route }) = self.publishes.remove(&number)
+        else {
+            return;
+        };
+        let Some(publisher) = self.publishers.get_mut(&incoming.publisher) else { return };
+        publisher.in_flight -= 1;
+        let ((Some(route), _) | (None, Target::Fixed(route))) =
+            (own_route.as_deref(), &publisher.target)
+        else {
+            return;
+        };
+        let released = Outcome::Released(Released {});
+        match (reply, &route.address) {
+            (Reply::Published(published), _)
+                if published.matched > 0 || published.queues > 0 || route.is_topic =>
+            {
+                self.accept(cx, incoming);
+            }
+            (Reply::Published(_) | Reply::Error(RequestError::Unmatched), _) => {
+                self.send_outcome(cx, incoming, released)
+            }
+            (Reply::Error(RequestError::NotFound), address) if own_route.is_none() => {
+                let resource = target::resource(address);
+                let mut error = self.client.error(resource.not_found());
+                if let Resource::Queue(_) = resource {
+                    error.condition = Condition::ResourceDeleted.into();
+                }
+                self.send_outcome(cx, incoming, released);
+                self.fail_link(cx, incoming.publisher, error);
+            }
+            (Reply::Error(RequestError::NotFound), Address::Queue(_)) => {
+                self.known_nodes = KnownNodes::default();
+                self.send_outcome(cx, incoming, released);
+            }
+            // A full queue drops and counts a message that was sent at most once.
+            (Reply::Error(RequestError::Limit(_)), _) if incoming.is_settled => {}
+            (_, address) => {
+                let error = self.client.error(reply_error(&target::resource(address), reply));
+                self.reject(cx, incoming, error);
+            }
+        }
+        self.grant_credit(cx, incoming.publisher);
+    }
+
+    fn accept(&mut self, cx: &mut Context<'_>, incoming: Incoming) {
+        let Incoming { channel, id, .. } = incoming;
+        match &mut self.accepted {
+            _ if incoming.is_settled => {}
+            Some(range) if range.channel == channel && range.last.checked_add(1) == Some(id) => {
+                range.last = id
+            }
+            _ => {
+                self.flush_accepted(cx);
+                self.accepted = Some(AcceptedRange { channel, first: id, last: id });
+            }
+        }
+    }
+
+    pub(crate) fn flush_accepted(&mut self, cx: &mut Context<'_>) {
+        let Some(AcceptedRange { channel, first, last }) = self.accepted.take() else { return };
+        send::put_settled(
+            cx.out.buffer(),
+            channel,
+            Role::Receiver,
+            [first, last],
+            Accepted {}.into(),
+        );
+        let count = last - first + 1;
+        self.count(cx, channel, MessageEvent::Confirm, count as usize);
+        TOTALS.confirms_requested.add(count.into());
+        TOTALS.confirmed.add(count.into());
+    }
+
+    pub(crate) fn reject(&mut self, cx: &mut Context<'_>, incoming: Incoming, error: Error) {
+        self.transactions.fail(incoming.transaction, &error);
+        if incoming.is_settled {
+            self.fail_link(cx, incoming.publisher, error);
+        } else {
+            self.send_outcome(cx, incoming, Outcome::Rejected(Rejected { error: Some(error) }));
+        }
+    }
+
+    /// Settles a delivery, unless the client has done that.
+    pub(crate) fn send_outcome(
+        &mut self,
+        cx: &mut Context<'_>,
+        incoming: Incoming,
+        outcome: Outcome,
+    ) {
+        if incoming.is_settled {
+            return;
+        }
+        self.flush_accepted(cx);
+        let state = match incoming.transaction {
+            Some(id) => DeliveryState::TransactionalState(TransactionalState {
+                txn_id: id.encode(),
+                outcome: Some(outcome),
+            }),
+            None => outcome.into(),
+        };
+        send::put_settled(
+            cx.out.buffer(),
+            incoming.channel,
+            Role::Receiver,
+            [incoming.id; 2],
+            state,
+        );
+    }
+
+    /// Renews the credit of a publisher if that is due.
+    pub(crate) fn grant_credit(&mut self, cx: &mut Context<'_>, number: u32) {
+        let Some(Publisher { link, target, in_flight, .. }) = self.publishers.get_mut(&number)
+        else {
+            return;
+        };
+        // Deletions and the commits of consumers free space, so they are never blocked.
+        let is_blocked =
+            self.client.is_blocked && !matches!(target, Target::Management | Target::Coordinator);
+        if link.credit + *in_flight <= CREDIT / 2
+            && !is_blocked
+            && let Some(session) = self.sessions.get(&link.channel)
+        {
+            link.credit = CREDIT - *in_flight;
+            session.send_flow(cx.out, Some(link));
+        }
+    }
+
+    pub(crate) fn set_blocked(&mut self, cx: &mut Context<'_>, is_blocked: bool) {
+        self.client.is_blocked = is_blocked;
+        for number in self.publishers.keys().copied().collect::<Vec<_>>() {
+            self.grant_credit(cx, number);
+        }
+    }
+
+    pub(crate) fn remove_publisher(&mut self, cx: &mut Context<'_>, number: u32) -> Option<Link> {
+        let publisher = self.publishers.remove(&number)?;
+        if let Some((incoming, bytes)) = publisher.unfinished {
+            self.assembling_bytes -= bytes.len();
+            self.transactions.fail(incoming.transaction, &detached());
+        }
+        if let Target::Coordinator = publisher.target {
+            self.transactions.roll_back_all(cx, number);
+        }
+        Some(publisher.link)
+    }
+
+    /// Executes a management request, whose response goes to the link `responses`.
+    fn manage(
+        &mut self,
+        cx: &mut Context<'_>,
+        incoming: Incoming,
+        responses: u32,
+        request: &Bytes,
+    ) {
+        let caller = Caller {
+            node: self.node.clone(),
+            now: cx.now,
+            user: self.client.user.clone(),
+            // A renewed token must have the client id of the login, which precedes the open frame.
+            name: Bytes::new(),
+            vhost: self.client.vhost.clone(),
+        };
+        self.send_outcome(cx, incoming, Outcome::Accepted(Accepted {}));
+        (self.task_bytes, self.task_follows_publishes) = (request.len(), true);
+        let work = |calls| management::handle(calls, caller, request.clone());
+        self.spawn(work, move |this, cx, response| {
+            match response.effect {
+                Effect::None => {}
+                Effect::TransientQueue(name) => this.transient.add_queue(&name),
+                Effect::QueueDeleted(name) => this.transient.remove_queue(&name),
+                Effect::TransientExchange => this.transient.add_exchange(),
+            }
+            this.known_nodes = KnownNodes::default();
+            match response.message {
+                Ok(message) => this.send_response(cx, responses, message),
+                Err(Refusal::Unauthorized(text)) => this.fail_session(
+                    cx,
+                    incoming.channel,
+                    error(Condition::UnauthorizedAccess, text),
+                ),
+                Err(Refusal::Token(text)) => {
+                    return Err(error(Condition::UnauthorizedAccess, text).into());
+                }
+            }
+            Ok(())
+        });
+    }
+}
+
+fn detached() -> Error {
+    error(LinkError::DetachForced, "a link was detached during one of its messages")
+}

@@ -1,0 +1,259 @@
+//! Finds the queue that a link receives from, and starts its consumer.
+
+use std::time::Duration;
+
+use amqp::common::{AmqpError, Resource, StreamReader, reply_error};
+use amqp_codec::table::ArrayWriter;
+use amqp_codec::{ReplyCode, ShortStr, Table, TableWriter, Value as Field, basic};
+use amqp10_codec::Descriptor;
+use amqp10_codec::types::messaging::{self, DistributionMode, FilterSet, Modified, Outcome};
+use amqp10_codec::types::primitives::{Array, Symbol, Value};
+use broker_api::{Consume, QueueRequest, Reply, RequestError, StartPosition, TailBatch};
+use bytes::Bytes;
+
+use crate::address::{MANAGEMENT, Node, has, supported};
+use crate::error::{invalid_field, not_implemented};
+use crate::link::{Attaching, Lifetime};
+use crate::subscription;
+
+/// The maximum number of unsettled deliveries of a session, whatever the credit of its links.
+const UNSETTLED_MAX: u32 = 100_000;
+/// The method of AMQP 0-9-1 whose permission an error names.
+const CONSUME: (u16, u16) = (basic::CLASS_ID, basic::Consume::METHOD_ID);
+
+/// The origin of the messages of a link.
+#[derive(Debug)]
+pub(crate) enum Source {
+    /// A queue, with the time within which a delivery must be settled.
+    Queue {
+        timeout: Option<Duration>,
+    },
+    Stream(Box<Stream>),
+    /// The responses to management requests.
+    Management,
+}
+
+/// The reader of a stream queue.
+#[derive(Debug)]
+pub(crate) struct Stream {
+    pub(crate) name: Bytes,
+    pub(crate) reader: StreamReader,
+    /// The offset at which the next read starts.
+    pub(crate) next_offset: u64,
+    /// The end of the stream at the time of the last drain.
+    pub(crate) drain_offset: u64,
+}
+
+impl Stream {
+    pub(crate) fn on_read(&mut self, batch: TailBatch) {
+        self.next_offset = batch.next_offsets.first().map_or(0, |next| next.offset);
+        self.reader.seek(StartPosition::Offsets(batch.next_offsets));
+        self.reader.push(batch.messages);
+    }
+}
+
+/// The filters of a source. Only streams have any.
+struct Filters {
+    /// The equivalent consumer arguments of AMQP 0-9-1.
+    arguments: Table,
+    /// The start time, which is more precise than the timestamps in such arguments.
+    start_ms: Option<i64>,
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other types are not integers")]
+fn integer(value: &Value) -> Option<i64> {
+    match *value {
+        Value::Ubyte(number) => Some(number.into()),
+        Value::Ushort(number) => Some(number.into()),
+        Value::Uint(number) => Some(number.into()),
+        Value::Ulong(number) => number.try_into().ok(),
+        Value::Byte(number) => Some(number.into()),
+        Value::Short(number) => Some(number.into()),
+        Value::Int(number) => Some(number.into()),
+        Value::Long(number) => Some(number),
+        _ => None,
+    }
+}
+
+fn text(value: &Value) -> Option<Field<'_>> {
+    let (Value::String(text) | Value::Symbol(Symbol(text))) = value else { return None };
+    Some(Field::LongStr(text.as_bytes()))
+}
+
+impl Filters {
+    fn parse(filters: Option<&FilterSet>) -> Result<Self, AmqpError> {
+        let (mut arguments, mut start_ms) = (TableWriter::new(), None);
+        for (mut name, mut value) in filters.into_iter().flat_map(|all| all.iter()) {
+            if let Value::Described(described) = value {
+                value = &described.value;
+                if let Descriptor::Name(descriptor) = &described.descriptor {
+                    name = descriptor;
+                }
+            }
+            let invalid =
+                || invalid_field(format!("the filter '{}' has a value of the wrong type", name.0));
+            match (name.0.as_str(), value) {
+                ("rabbitmq:stream-offset-spec", Value::Timestamp(time)) => {
+                    start_ms = Some(time.milliseconds())
+                }
+                ("rabbitmq:stream-offset-spec", _) => {
+                    let offset = text(value).or(integer(value).map(Field::I64));
+                    arguments.push(b"x-stream-offset", offset.ok_or_else(invalid)?);
+                }
+                ("rabbitmq:stream-filter", Value::List(values) | Value::Array(Array(values))) => {
+                    let mut array = ArrayWriter::new();
+                    for value in values {
+                        array.push(text(value).ok_or_else(invalid)?);
+                    }
+                    arguments.push(b"x-stream-filter", Field::Array(array.view()));
+                }
+                ("rabbitmq:stream-filter", _) => {
+                    arguments.push(b"x-stream-filter", text(value).ok_or_else(invalid)?)
+                }
+                ("rabbitmq:stream-match-unfiltered", Value::Bool(flag)) => {
+                    arguments.push(b"x-stream-match-unfiltered", Field::Bool(*flag));
+                }
+                (name, _) => {
+                    return Err(not_implemented(format!(
+                        "the filter '{name}' is not supported; instead of selectors and no-local, use \
+                         separate topics or a headers exchange"
+                    )));
+                }
+            }
+        }
+        Ok(Self { arguments: arguments.finish(), start_ms })
+    }
+
+    fn check_empty(&self) -> Result<(), AmqpError> {
+        let is_empty = self.arguments.is_empty() && self.start_ms.is_none();
+        is_empty.then_some(()).ok_or_else(|| {
+            invalid_field("the source has stream filters, but is not a stream queue")
+        })
+    }
+}
+
+/// Finds or creates the source of a link on which the client receives.
+pub(crate) async fn open(attaching: &mut Attaching) -> Result<Source, AmqpError> {
+    let mut terminus = match attaching.attach.source.take() {
+        Some(requested) => *requested,
+        None => subscription::find(attaching).await?,
+    };
+    let filters = Filters::parse(terminus.filter.as_ref())?;
+    if terminus.dynamic {
+        terminus.address = Some(format!("/queues/{}", attaching.create_temporary_queue().await?));
+    }
+    let source = match terminus.address.as_deref().unwrap_or_default() {
+        MANAGEMENT => filters.check_empty().map(|()| Source::Management)?,
+        address => match Node::parse(address.as_bytes(), has(&terminus.capabilities, "topic"))? {
+            Node::Queue { name, creates } => {
+                let is_copy = matches!(terminus.distribution_mode, Some(DistributionMode::Copy));
+                open_queue(attaching, name, creates, is_copy, &filters).await?
+            }
+            Node::Exchange { name, key, .. } => {
+                filters.check_empty()?;
+                let queue =
+                    subscription::open(attaching, &terminus, name, key.unwrap_or_default()).await?;
+                let is_durable =
+                    matches!(attaching.link.lifetime, Lifetime::DurableSubscription(_));
+                let declaration =
+                    attaching.topology.find_queue(&queue, false).await?.unwrap_or_default();
+                consume(attaching, &queue, is_durable && !has(&terminus.capabilities, "shared"))
+                    .await?;
+                Source::Queue {
+                    timeout: declaration.options().consumer_timeout_ms.map(Duration::from_millis),
+                }
+            }
+        },
+    };
+    let failed = Modified {
+        delivery_failed: Some(true),
+        undeliverable_here: None,
+        message_annotations: None,
+    };
+    attaching.attach.source = Some(Box::new(messaging::Source {
+        dynamic_node_properties: None,
+        default_outcome: Some(Outcome::Modified(failed)),
+        capabilities: supported(&terminus.capabilities),
+        ..terminus
+    }));
+    Ok(source)
+}
+
+async fn open_queue(
+    attaching: &Attaching,
+    name: ShortStr,
+    creates: bool,
+    is_copy: bool,
+    filters: &Filters,
+) -> Result<Source, AmqpError> {
+    let Attaching { topology, number, .. } = attaching;
+    let declaration = topology.find_queue(&name, creates).await?.unwrap_or_default();
+    if !declaration.options().is_stream {
+        if is_copy {
+            return Err(not_implemented(format!(
+                "browsing queue '{name}' is not supported; search its messages in the console, or use a stream queue"
+            )));
+        }
+        filters.check_empty()?;
+        consume(attaching, &name, false).await?;
+        return Ok(Source::Queue {
+            timeout: declaration.options().consumer_timeout_ms.map(Duration::from_millis),
+        });
+    }
+    let mut reader =
+        StreamReader::new(declaration.name.clone(), &filters.arguments, 1, topology.now.unix_ms)?;
+    if let Some(start_ms) = filters.start_ms {
+        reader.seek(StartPosition::Time(start_ms));
+    }
+    consume(attaching, &name, false).await?;
+    let mut stream = Stream { name: declaration.name, reader, next_offset: 0, drain_offset: 0 };
+    // The position is resolved first, so that the link gets every message after its attach.
+    while let Some(read) = stream.reader.take_read(*number) {
+        let reply = topology.calls.call(read).await;
+        if let Reply::TailBatch(batch) = reply {
+            stream.on_read(batch);
+            break;
+        } else if let Reply::Error(RequestError::OutOfRange) = reply {
+            // As in RabbitMQ, an offset beyond the end selects the next message.
+            stream.reader.seek(StartPosition::Next);
+        } else {
+            topology.calls.send_oneway(QueueRequest::Cancel(*number));
+            return Err(reply_error(&Resource::Queue(name.as_bytes()), &reply).with_method(CONSUME));
+        }
+    }
+    Ok(Source::Stream(Box::new(stream)))
+}
+
+/// Starts the consumer of a link, without credit.
+async fn consume(
+    attaching: &Attaching,
+    queue: &ShortStr,
+    exclusive: bool,
+) -> Result<(), AmqpError> {
+    let properties = attaching.attach.properties.as_ref();
+    let priority = properties.and_then(|all| all.get(&Symbol::from("rabbitmq:priority")));
+    let priority = priority.map_or(Some(0), |value| i32::try_from(integer(value)?).ok());
+    let priority =
+        priority.ok_or_else(|| invalid_field("rabbitmq:priority must be a 32-bit integer"))?;
+    let (calls, prefetch_id) = (&attaching.topology.calls, u32::from(attaching.link.channel) + 1);
+    calls.send_oneway(QueueRequest::SetPrefetch { prefetch_id, size: UNSETTLED_MAX });
+    let consume = Consume {
+        number: attaching.number,
+        queue: queue.clone().into_bytes(),
+        // A settled delivery is acknowledged when it is sent, so it can return to the queue until then.
+        no_ack: false,
+        exclusive,
+        priority,
+        prefetch_ids: vec![prefetch_id],
+        needs_credit: true,
+    };
+    let Reply::Error(cause) = calls.call(QueueRequest::Consume(consume)).await else {
+        return Ok(());
+    };
+    let resource = Resource::Queue(queue.as_bytes());
+    Err(if cause == RequestError::InUse {
+        AmqpError::new(ReplyCode::ResourceLocked, resource.in_exclusive_use().text)
+    } else {
+        resource.rejected(&cause).with_method(CONSUME)
+    })
+}

@@ -1,0 +1,195 @@
+//! Finds the node that a link or a single message is addressed to.
+
+use std::time::Instant;
+
+use amqp::common::{
+    self, AmqpError, ExchangeCache, ExchangeInfo, Resource, predeclared, reply_error,
+};
+use amqp_codec::ShortStr;
+use amqp10_codec::types::messaging::{self, TargetArchetype};
+use amqp10_codec::types::primitives::Array;
+use amqp10_codec::types::transaction::{Coordinator, TxnCapability};
+use broker_api::{ExchangeDeclaration, Publish, QueueRequest, Reply, RequestError, WriteRequest};
+use hashbrown::HashSet;
+use model::record::{Address, Record};
+
+use crate::address::{MANAGEMENT, Node, has, supported};
+use crate::error::invalid_field;
+use crate::link::{Attaching, Lifetime, Topology};
+
+/// The receiver of the messages of a link.
+#[derive(Debug)]
+pub(crate) enum Target {
+    Fixed(Route),
+    /// An exchange for which the subject of each message is the routing key.
+    BySubject(Node),
+    /// The field `to` of each message has its address.
+    Anonymous,
+    Management,
+    Coordinator,
+}
+
+/// The broker's address for a node.
+#[derive(Clone, Debug)]
+pub(crate) struct Route {
+    pub(crate) address: Address,
+    /// Whether the exchange delays messages by their `x-delay`.
+    pub(crate) is_delayed: bool,
+    /// Whether a message without subscribers is accepted instead of released.
+    pub(crate) is_topic: bool,
+}
+
+/// Returns the queue or the exchange of an address, for error texts.
+pub(crate) fn resource(address: &Address) -> Resource<'_> {
+    match address {
+        Address::Queue(name) => Resource::Queue(name),
+        Address::Subject(..) => Resource::Exchange(common::origin(address).0),
+    }
+}
+
+/// The nodes that were looked up, so that a message with its own address rarely waits for that.
+#[derive(Debug, Default)]
+pub(crate) struct KnownNodes {
+    exchanges: ExchangeCache,
+    /// The queues that need not be created.
+    queues: HashSet<ShortStr>,
+}
+
+impl KnownNodes {
+    const QUEUES_MAX: usize = 256;
+
+    /// Returns the route to a node, or `None` if it needs [`look_up`] first.
+    pub(crate) fn route(
+        &self,
+        node: &Node,
+        subject: &[u8],
+        now: Instant,
+    ) -> Result<Option<Route>, AmqpError> {
+        match node {
+            Node::Queue { name, creates: true } if !self.queues.contains(name) => Ok(None),
+            Node::Queue { name, .. } => {
+                let address = common::default_address(name.as_bytes());
+                Ok(Some(Route { address, is_delayed: false, is_topic: false }))
+            }
+            Node::Exchange { name, key, is_topic } => {
+                let Some(exchange) = self.exchanges.get(name, now) else { return Ok(None) };
+                let key = key.as_ref().map_or(subject, ShortStr::as_bytes);
+                if exchange.internal {
+                    return Err(Resource::Exchange(name.as_bytes()).internal());
+                } else if key.len() > usize::from(u8::MAX) {
+                    return Err(invalid_field(
+                        "a subject that is a routing key must have at most 255 bytes",
+                    ));
+                }
+                let address = common::address(&exchange.id, key)?;
+                Ok(Some(Route { address, is_delayed: exchange.is_delayed, is_topic: *is_topic }))
+            }
+        }
+    }
+
+    /// Records the result of [`look_up`].
+    pub(crate) fn insert(
+        &mut self,
+        node: &Node,
+        exchange: Option<&ExchangeDeclaration>,
+        now: Instant,
+    ) {
+        if let Some(exchange) = exchange {
+            self.exchanges.insert(&exchange.name, exchange, now);
+        } else if let Node::Queue { name, .. } = node {
+            if self.queues.len() >= Self::QUEUES_MAX {
+                self.queues.clear();
+            }
+            self.queues.insert(name.clone());
+        }
+    }
+
+    pub(crate) fn memory(&self) -> usize {
+        self.queues.allocation_size() + self.queues.len() * usize::from(u8::MAX)
+    }
+}
+
+/// Checks that a node exists or creates it. Returns the declaration of an exchange that a client has declared.
+pub(crate) async fn look_up(
+    topology: &Topology,
+    node: &Node,
+) -> Result<Option<ExchangeDeclaration>, AmqpError> {
+    match node {
+        Node::Queue { name, creates } => {
+            // The reply addresses of other protocols look like queues, and need none.
+            if let Address::Queue(_) = common::default_address(name.as_bytes()) {
+                topology.find_queue(name, *creates).await?;
+            }
+            Ok(None)
+        }
+        Node::Exchange { name, .. } if predeclared(name.as_bytes()).is_some() => Ok(None),
+        Node::Exchange { name, .. } => {
+            let reply = topology
+                .calls
+                .call(QueueRequest::DescribeExchange(name.clone().into_bytes()))
+                .await;
+            let resource = Resource::Exchange(name.as_bytes());
+            let Reply::Exchange(status) = reply else { return Err(reply_error(&resource, &reply)) };
+            ExchangeInfo::of(&status.declaration).ok_or_else(|| resource.not_found())?;
+            Ok(Some(status.declaration))
+        }
+    }
+}
+
+/// Finds or creates the target of a link on which the client sends.
+pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError> {
+    let requested = match attaching.attach.target.take().map(|target| *target) {
+        Some(TargetArchetype::Target(target)) => target,
+        Some(TargetArchetype::Coordinator(_)) => {
+            let all = vec![
+                TxnCapability::LocalTransactions,
+                TxnCapability::MultiTxnsPerSsn,
+                TxnCapability::MultiSsnsPerTxn,
+            ];
+            let coordinator = Coordinator { capabilities: Some(Array(all)) };
+            attaching.attach.target = Some(Box::new(TargetArchetype::Coordinator(coordinator)));
+            return Ok(Target::Coordinator);
+        }
+        None => messaging::Target::default(),
+    };
+    let address = match requested.dynamic {
+        true if has(&requested.capabilities, "temporary-topic") => {
+            Some(format!("/topic/{}", attaching.unique_name))
+        }
+        true => Some(format!("/queues/{}", attaching.create_temporary_queue().await?)),
+        false => requested.address,
+    };
+    let target = match address.as_deref() {
+        None | Some("") => Target::Anonymous,
+        Some(MANAGEMENT) => Target::Management,
+        Some(address) => {
+            let node = Node::parse(address.as_bytes(), has(&requested.capabilities, "topic"))?;
+            open_node(attaching, node).await?
+        }
+    };
+    // A client creates a temporary node for the messages of others, so it needs no permission to publish.
+    if let (Target::Fixed(route), false) = (&target, requested.dynamic) {
+        let probe = Box::new(Publish::new(route.address.clone(), Record::default()));
+        let reply = attaching.topology.calls.call(WriteRequest::FindQueues(probe)).await;
+        if let Reply::Error(denied @ RequestError::PermissionDenied) = reply {
+            return Err(resource(&route.address).rejected(&denied));
+        }
+    }
+    let capabilities = supported(&requested.capabilities);
+    let actual =
+        messaging::Target { address, capabilities, dynamic_node_properties: None, ..requested };
+    attaching.attach.target = Some(Box::new(TargetArchetype::Target(actual)));
+    Ok(target)
+}
+
+async fn open_node(attaching: &mut Attaching, node: Node) -> Result<Target, AmqpError> {
+    let exchange = look_up(&attaching.topology, &node).await?;
+    if exchange.as_ref().is_some_and(|exchange| !exchange.durable) {
+        attaching.link.lifetime = Lifetime::TransientExchange;
+    }
+    let (mut known, now) = (KnownNodes::default(), attaching.topology.now.instant);
+    known.insert(&node, exchange.as_ref(), now);
+    let has_key = !matches!(node, Node::Exchange { key: None, .. });
+    let route = known.route(&node, b"", now)?.filter(|_| has_key);
+    Ok(route.map_or(Target::BySubject(node), Target::Fixed))
+}

@@ -1,0 +1,222 @@
+//! The coordinator of local transactions (AMQP 1.0 §4, ADR 80).
+//!
+//! A transaction collects publishes and settlements, and its commit passes them to the broker as one
+//! request. A rollback requeues the deliveries as failed attempts.
+
+use amqp::common::{AmqpError, Context, must_send, settle};
+use amqp_codec::ReplyCode;
+use amqp10_codec::frame::{Control, decode_control};
+use amqp10_codec::types::messaging::{Accepted, DeliveryState, Outcome};
+use amqp10_codec::types::primitives::Binary;
+use amqp10_codec::types::transaction::{Declared, Discharge, TransactionError};
+use broker_api::{
+    AtomicPublish, DeliveryTag, Publish, Reply, RequestError, Settle, Settlement, WriteRequest,
+    detach_record,
+};
+use hashbrown::HashMap;
+use model::budget::slot_bytes;
+use model::reached_limits::{describe, exceeds};
+
+use crate::connection::Connection;
+use crate::error::{Condition, Error, error, invalid_field, not_implemented};
+use crate::publish::Incoming;
+
+/// The maximum number of open transactions of a connection, which is two for each session.
+const OPEN_MAX: usize = 4096;
+const OPEN_LIMIT: &str = "open transactions per connection";
+const BYTES_LIMIT: &str = "bytes of uncommitted messages per connection";
+
+/// Identifies a transaction within its connection. The first one is 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct TransactionId(u64);
+
+impl TransactionId {
+    /// Bytes of another length give an id that no transaction has.
+    fn decode(bytes: &[u8]) -> Self {
+        Self(bytes.try_into().map_or(0, u64::from_be_bytes))
+    }
+
+    pub(crate) fn encode(self) -> Binary {
+        Binary::from(self.0.to_be_bytes().to_vec())
+    }
+
+    pub(crate) fn of_state(state: Option<&DeliveryState>) -> Option<Self> {
+        let DeliveryState::TransactionalState(state) = state? else { return None };
+        Some(Self::decode(&state.txn_id))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    /// The link that has declared the transaction, or `None` once the commit has started.
+    coordinator: Option<u32>,
+    publishes: Vec<Publish>,
+    /// The memory of the publishes in bytes.
+    bytes: usize,
+    pub(crate) settled: Vec<(DeliveryTag, Settlement)>,
+    /// The reason why a message was refused. Clients commit without waiting for the outcomes of their
+    /// messages, so the commit must then fail.
+    failure: Option<String>,
+}
+
+/// The open transactions of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct Transactions {
+    open: HashMap<TransactionId, Transaction>,
+    last_id: TransactionId,
+    /// The memory of all publishes in bytes.
+    bytes: usize,
+}
+
+impl Transactions {
+    pub(crate) fn get(&mut self, id: TransactionId) -> Result<&mut Transaction, Error> {
+        let unknown =
+            || error(TransactionError::UnknownId, "the transaction is not open on this connection");
+        self.open.get_mut(&id).ok_or_else(unknown)
+    }
+
+    /// Adds a publish. The last message can exceed the limit, so that one of any size fits.
+    pub(crate) fn add_publish(
+        &mut self,
+        id: TransactionId,
+        mut publish: Publish,
+        max_bytes: usize,
+    ) -> Result<(), Error> {
+        if exceeds(BYTES_LIMIT, self.bytes, max_bytes) {
+            return Err(error(Condition::ResourceLimitExceeded, describe(BYTES_LIMIT)));
+        }
+        let transaction = self.get(id)?;
+        detach_record(&mut publish.record);
+        let bytes = slot_bytes::<Publish>()
+            + publish.to.memory()
+            + publish.record.memory()
+            + publish.extras.memory();
+        transaction.publishes.push(publish);
+        transaction.bytes += bytes;
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    /// Makes the commit of a transaction fail.
+    pub(crate) fn fail(&mut self, id: Option<TransactionId>, cause: &Error) {
+        if let Some(transaction) = id.and_then(|id| self.open.get_mut(&id)) {
+            transaction
+                .failure
+                .get_or_insert_with(|| cause.description.clone().unwrap_or_default());
+        }
+    }
+
+    fn roll_back(&mut self, cx: &mut Context<'_>, id: TransactionId) {
+        let Some(transaction) = self.open.remove(&id) else { return };
+        self.bytes -= transaction.bytes;
+        settle(cx, transaction.settled.into_iter().map(|(tag, _)| tag), Settlement::Requeue);
+    }
+
+    /// Rolls back the transactions of a coordinator link that has ended.
+    pub(crate) fn roll_back_all(&mut self, cx: &mut Context<'_>, coordinator: u32) {
+        let own = self.open.iter().filter(|(_, open)| open.coordinator == Some(coordinator));
+        for id in own.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.roll_back(cx, id);
+        }
+    }
+
+    pub(crate) fn tags_mut(&mut self) -> impl Iterator<Item = &mut DeliveryTag> {
+        self.open.values_mut().flat_map(|open| &mut open.settled).map(|(tag, _)| tag)
+    }
+
+    pub(crate) fn memory(&self) -> usize {
+        let settled: usize = self.open.values().map(|open| open.settled.capacity()).sum();
+        self.bytes + self.open.allocation_size() + settled * size_of::<(DeliveryTag, Settlement)>()
+    }
+}
+
+impl Connection {
+    /// Handles the body of a message to the coordinator.
+    pub(crate) fn on_control(
+        &mut self,
+        cx: &mut Context<'_>,
+        incoming: Incoming,
+        body: &[u8],
+    ) -> Result<(), AmqpError> {
+        match decode_control(body).map_err(|malformed| invalid_field(malformed.0))? {
+            Control::Declare(declare) if declare.global_id.is_some() => {
+                return Err(not_implemented(
+                    "distributed transactions are not supported; use a local one",
+                ));
+            }
+            Control::Declare(_) => {
+                let Transactions { open, last_id, .. } = &mut self.transactions;
+                if exceeds(OPEN_LIMIT, open.len() + 1, OPEN_MAX) {
+                    return Err(AmqpError::new(ReplyCode::ResourceError, describe(OPEN_LIMIT)));
+                }
+                last_id.0 += 1;
+                open.insert(
+                    *last_id,
+                    Transaction { coordinator: Some(incoming.publisher), ..Default::default() },
+                );
+                let declared = Declared { txn_id: last_id.encode() };
+                self.send_outcome(cx, incoming, Outcome::Declared(declared));
+            }
+            Control::Discharge(discharge) => self.discharge(cx, incoming, &discharge),
+        }
+        Ok(())
+    }
+
+    fn discharge(&mut self, cx: &mut Context<'_>, incoming: Incoming, discharge: &Discharge) {
+        let id = TransactionId::decode(&discharge.txn_id);
+        let transaction = match self.transactions.get(id) {
+            Ok(transaction) => transaction,
+            Err(unknown) => return self.reject(cx, incoming, unknown),
+        };
+        let is_rollback = discharge.fail == Some(true);
+        if let Some(cause) = transaction.failure.take().filter(|_| !is_rollback) {
+            return self.fail_commit(cx, incoming, id, &cause);
+        } else if is_rollback
+            || (transaction.publishes.is_empty() && transaction.settled.is_empty())
+        {
+            self.transactions.roll_back(cx, id);
+            return self.send_outcome(cx, incoming, Outcome::Accepted(Accepted {}));
+        }
+        let settlements = transaction.settled.chunk_by(|one, next| one.1 == next.1).map(|run| {
+            let sent = run.iter().filter(|(tag, outcome)| must_send(tag, *outcome));
+            Settle { tags: sent.map(|(tag, _)| *tag).collect(), outcome: run[0].1 }
+        });
+        let publishes = std::mem::take(&mut transaction.publishes);
+        let commit =
+            AtomicPublish { publishes, queues: Vec::new(), settlements: settlements.collect() };
+        transaction.coordinator = None;
+        // The broker counts the messages from now on.
+        self.transactions.bytes -= std::mem::take(&mut transaction.bytes);
+        self.call(WriteRequest::PublishAtomic(Box::new(commit)).into(), move |this, cx, reply| {
+            if let Reply::Error(RequestError::OutOfRange) = reply {
+                this.fail_commit(
+                    cx,
+                    incoming,
+                    id,
+                    "a message that it settles has returned to its queue",
+                );
+            } else if let Reply::Error(cause) = reply {
+                this.fail_commit(cx, incoming, id, &cause.to_string());
+            } else {
+                this.transactions.open.remove(&id);
+                this.send_outcome(cx, incoming, Outcome::Accepted(Accepted {}));
+            }
+            Ok(())
+        });
+    }
+
+    fn fail_commit(
+        &mut self,
+        cx: &mut Context<'_>,
+        incoming: Incoming,
+        id: TransactionId,
+        cause: &str,
+    ) {
+        self.transactions.roll_back(cx, id);
+        self.reject(
+            cx,
+            incoming,
+            error(TransactionError::Rollback, format!("the transaction was rolled back: {cause}")),
+        );
+    }
+}
