@@ -41,17 +41,22 @@ def store(tmp_path):
     return tmp_path / "backups"
 
 
+def found_with_orders(cluster, directory, count=3):
+    """Creates an administrator, the spread stream `orders`, and a queue that is bound to it. Returns a node."""
+    node = cluster.found(count).nodes[0]
+    Ctl(directory, node).run("setup", "--password-stdin", text=f"{PASSWORD}\n")
+    create_stream(node, "orders")
+    channel = channel_of(node)
+    channel.queue_declare("all", durable=True)
+    channel.queue_bind("all", "amq.topic", "orders.#")
+    channel.connection.close()
+    return node
+
+
 @pytest.fixture
 def live(tmp_path, store):
-    """A cluster with an administrator, the spread stream `orders`, and a queue that is bound to its subjects."""
     with cluster_in(tmp_path / "live", store) as cluster:
-        leader = cluster.found().nodes[0]
-        Ctl(tmp_path, leader).run("setup", "--password-stdin", text=f"{PASSWORD}\n")
-        create_stream(leader, "orders")
-        channel = channel_of(leader)
-        channel.queue_declare("all", durable=True)
-        channel.queue_bind("all", "amq.topic", "orders.#")
-        channel.connection.close()
+        found_with_orders(cluster, tmp_path)
         yield cluster
 
 
@@ -118,14 +123,20 @@ class Load:
             task.result(40)
 
 
+def empty_nodes(cluster):
+    """Adds three stopped nodes that have a configuration and no data."""
+    for node in [cluster.add() for _ in range(3)]:
+        # The harness writes the configuration when it starts a node.
+        node.start()
+        node.kill()
+        if node.data.exists():
+            node.wipe()
+    return cluster.nodes
+
+
 def restore(cluster, *arguments):
     """Restores onto the first of three new nodes, and starts them."""
-    first, *others = [cluster.add() for _ in range(3)]
-    # The harness writes the configuration when it starts a node.
-    first.start()
-    first.kill()
-    if first.data.exists():
-        first.wipe()
+    first, *others = empty_nodes(cluster)
     done = run_cli("restore", "--init", "--config", first.config, *arguments, timeout=60)
     assert done.returncode == 0 and len(done.stdout.splitlines()) == 2, done.stdout + done.stderr
     for node in (*others, first):

@@ -124,17 +124,12 @@ def test_restore_finds_a_moved_partition(site, source):
     wait_until(lambda: [time > backup for _, time in catalogs().values()] == [True] * 3, "new catalogs", 30)
     site.node.kill()
     site.node.wipe()
-    if source == "backup":
-        run("restore")
-    else:
-        for shard, (name, _) in sorted(catalogs().items()):
-            run("restore", "--from-tier", name, "--data-dir", site.node.data / (f"shards/{shard}" if shard else ""))
-        run("storage", "detach")
+    run("restore", "--init", *(["--from-tier"] if source == "tier" else []))
     site.node.start()
-    site.cluster.initialize(site.node)
     site.cluster.settle()
     assert site.shards() == [2]
     tier.check_kafka(site.node, "events", COUNT)
+    wait_until(lambda: site.node.log().count("all objects have been copied") == 3, "the objects are copied", 60)
     before = site.packs()
     assert site.api.request("DELETE", "streams/events")[0] == 204
     wait_until(lambda: len(before - site.packs()) >= BYTES >> 21, "the copies are deleted", 60)

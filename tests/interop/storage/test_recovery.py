@@ -269,7 +269,9 @@ def test_mirror_counts_the_records_that_a_purge_gives_up(site):
 def test_damaged_objects_stop_neither_the_recovery_nor_uploads(site, tmp_path, damage):
     for path in site.store.rglob("*.pack"):
         path.write_bytes(b"" if damage == "empty" else b"\xff" * 512 + path.read_bytes()[512:])
-    assert "is unreadable" in site.command("restore", "--from-tier", "--data-dir", tmp_path / "data")
+    site.command("restore", "--from-tier", "--data-dir", tmp_path / "data")
+    with contextlib.closing(Server(tmp_path, more=site.more)) as recovered:
+        wait_until(lambda: "is unreadable" in recovered.log(), "the copy finds the damage")
     site.start()
     assert site.ctl.json("backup", "create")["lost_objects"] > 0
     wait_until(site.lost, "the alarm names records", 30)
@@ -309,6 +311,7 @@ def test_one_command_recovers_a_wiped_disk(tmp_path, key):
         shutil.rmtree(site.data)
         before = {path: path.read_bytes() for path in site.objects_with(b"")}
         report = site.command("restore", "--from-tier")
+        assert set(site.store.rglob("*.pack")) <= before.keys(), "the command copies no object"
         site.start()
         assert ("user admin: password" in report) == (not key) and "rows of table" not in report
         if not key:

@@ -463,6 +463,30 @@ def test_backups_do_not_trust_leftovers_in_their_store(configured, tmp_path):
     assert "robust_backup_last_success_seconds 1" in server.http("/metrics", api.headers)[1]
 
 
+def test_schedule_deletes_only_its_own_backups_and_refuses_the_store_of_another_server(configured, tmp_path):
+    def backups():
+        return {path.name for path in tmp_path.glob("backups/backups/manifests/*Z")}
+
+    settings = {"backup.url": f"file://{tmp_path}/backups"}
+    scheduled = to_toml(settings | {"backup.interval": "1s", "backup.keep": 2})
+    server = configured(to_toml(settings))
+    manual = admin(server)[0].json("backup", "create")["backup"]
+    Writer(server, "events").write(20)
+    server.more = scheduled
+    server.kill_and_restart()
+    first = min(wait_until(lambda: backups() - {manual}, "the schedule creates a backup"))
+    wait_until(lambda: first not in backups(), "the schedule deletes it", 20)
+    server.kill()
+    kept = backups()
+    assert manual in kept and len(kept) >= 3
+    (tmp_path / "empty").mkdir()
+    with contextlib.closing(Server(tmp_path / "empty", more=scheduled)) as empty:
+        wait_until(lambda: "has the data of another server" in empty.log(), "the schedule refuses the store")
+    assert backups() == kept
+    with restored(tmp_path / "copy", settings) as copy:
+        check_kafka(copy, "events", 20)
+
+
 def test_usage_is_reported_per_tenant_and_tier(configured, tmp_path):
     server = configured(to_toml(SMALL | {"tier.url": f"file://{tmp_path}/tier"}))
     own = wait_until(lambda: Api(server).all("usage")[0]["messages_in"], "the server has published its status")
