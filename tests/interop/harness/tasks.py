@@ -7,6 +7,7 @@ import threading
 
 from . import nats
 from .api import Api
+from .ctl import Ctl
 from .server import HOST
 from .waiting import wait_until
 
@@ -57,6 +58,15 @@ def set_up(server):
     """Creates the first administrator, and returns an `Api` with that login."""
     assert Api(server).request("POST", "setup", ADMIN)[0] == 201
     return Api(server, **ADMIN)
+
+
+def administrator(home, server):
+    """Returns a `Ctl` that is logged in as the first administrator, and creates that user if necessary."""
+    Api(server).request("POST", "setup", ADMIN)
+    ctl, password = Ctl(home, server), home / "password"
+    password.write_text(ADMIN["password"])
+    ctl.run("login", ADMIN["user"], "--password-file", password)
+    return ctl
 
 
 def replay(api, path):

@@ -15,6 +15,7 @@ import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 /**
  * A Flink job that writes "KEY COUNT" to the topic counts for each KEY in the topic events. The argument is the list of
  * bootstrap servers. The first occurrence of each record that starts with "fail" makes the job restore a checkpoint.
+ * Optional further arguments are other servers for the input, a directory for checkpoints, and a checkpoint to restore.
  */
 public class CountByKey {
     static final java.util.Set<String> FAILED = java.util.concurrent.ConcurrentHashMap.newKeySet();
@@ -24,9 +25,16 @@ public class CountByKey {
                 .set(RestartStrategyOptions.RESTART_STRATEGY, "fixed-delay")
                 .set(RestartStrategyOptions.RESTART_STRATEGY_FIXED_DELAY_ATTEMPTS, 100)
                 .set(RestartStrategyOptions.RESTART_STRATEGY_FIXED_DELAY_DELAY, Duration.ofMillis(200));
+        if (args.length > 2) {
+            config.setString("execution.checkpointing.dir", args[2]);
+        }
+        if (args.length > 3) {
+            config.setString("execution.state-recovery.path", args[3]);
+        }
         var env = StreamExecutionEnvironment.createLocalEnvironment(2, config).enableCheckpointing(500);
         var source = KafkaSource.<String>builder()
-                .setBootstrapServers(args[0])
+                .setBootstrapServers(args[args.length > 1 ? 1 : 0])
+                .setProperty("isolation.level", "read_committed")
                 .setTopics("events")
                 .setGroupId("flink")
                 .setStartingOffsets(OffsetsInitializer.earliest())

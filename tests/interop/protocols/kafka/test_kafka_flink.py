@@ -1,4 +1,4 @@
-"""A Flink job with the Kafka source and the exactly-once sink, while the server or the leader is killed."""
+"""A Flink job with the Kafka source and the exactly-once sink, while the server or the leader is killed or replaced."""
 
 import contextlib
 import subprocess
@@ -6,11 +6,15 @@ from collections import Counter
 
 import confluent_kafka
 import pytest
+from confluent_kafka.admin import AdminClient
 
+from harness import librdkafka
 from harness.cluster import BalancedCluster
 from harness.kafka import JVM_OPTIONS, RawClient, bootstrap, cache, create_topic
+from harness.kafka_broker import KafkaBroker
 from harness.paths import CLIENTS, ROOT
 from harness.server import Server
+from harness.tasks import administrator, table
 from harness.waiting import let_time_pass, wait_until
 
 pytestmark = pytest.mark.jvm
@@ -79,3 +83,52 @@ def test_flink_counts_exactly_once_when_server_is_killed(kind, class_path, tmp_p
         assert producer.flush(60) == 0 and not any(failures)
         wait_until(lambda: has_output(len(expected), 0) and "last 1" in output, "all records are counted", 180)
     assert sorted(output) == sorted(expected)
+
+
+def test_flink_resumes_from_a_checkpoint_that_it_took_on_kafka(class_path, tmp_path):
+    """Each record has its own key, so a repeated one would get the count 2. The output always goes to RobustMQ."""
+    with contextlib.ExitStack() as stack:
+        kafka = stack.enter_context(contextlib.closing(KafkaBroker(tmp_path)))
+        librdkafka.new_topic(kafka, "events", PARTITIONS)
+        # The removed start, the markers and the aborted records would shift the offsets of an ordinary copy.
+        librdkafka.write(kafka, "events", *[b"removed"] * 5)
+        admin = AdminClient(librdkafka.settings(kafka))
+        for result in admin.delete_records([confluent_kafka.TopicPartition("events", 0, 5)]).values():
+            result.result(60)
+        keys = {"type": "source", "url": f"kafka://{bootstrap(kafka)}", "from_": "events", "keep_offsets": True}
+        server = stack.enter_context(contextlib.closing(Server(tmp_path, more=table("connector", name="move", **keys))))
+        librdkafka.new_topic(server, "counts")
+        checkpoints, expected = tmp_path / "checkpoints", []
+
+        def send(broker):
+            producer = librdkafka.transactional_producer(broker, "events")
+            for _ in range(10):
+                values = [str(len(expected) + number) for number in range(PARTITIONS)]
+                librdkafka.commit(producer, "events", *values)
+                librdkafka.abort(producer, "events", b"aborted")
+                expected.extend(f"{value} 1".encode() for value in values)
+
+        def count_everything(broker, *restored):
+            command = ["java", *JVM_OPTIONS, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", class_path]
+            arguments = ["CountByKey", bootstrap(server), bootstrap(broker), checkpoints.as_uri(), *restored]
+            job = subprocess.Popen([*command, *arguments], stdin=subprocess.DEVNULL)
+
+            def is_done():
+                assert job.poll() is None, "the job has stopped"
+                return set(expected[-PARTITIONS:]) <= set(librdkafka.read_all(server, "counts"))
+
+            try:
+                wait_until(is_done, "the last record of each partition is counted", 180, interval=0.5)
+            finally:
+                job.kill()
+                job.wait(10)
+            assert sorted(librdkafka.read_all(server, "counts")) == sorted(expected)
+
+        send(kafka)
+        count_everything(kafka)
+        send(kafka)
+        administrator(tmp_path, server).run("connector", "promote", "move")
+        kafka.close()
+        send(server)
+        newest = max(checkpoints.glob("*/chk-*/_metadata"), key=lambda path: int(path.parent.name.removeprefix("chk-")))
+        count_everything(server, newest.parent.as_uri())
