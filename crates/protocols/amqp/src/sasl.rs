@@ -27,8 +27,11 @@ impl SaslResponse {
     }
 
     /// Returns the credentials. `guest` with the password `guest` is the default of unconfigured
-    /// clients and counts as anonymous.
+    /// clients and counts as anonymous. RabbitMQ's clients send a token as a password without a user.
     pub fn credentials(&self) -> Credentials {
+        if self.user.is_empty() && !self.password.0.is_empty() {
+            return Credentials::Token(self.password.clone());
+        }
         if self.user.is_empty() || self.user == b"guest" && &self.password.0[..] == b"guest" {
             return Credentials::None;
         }

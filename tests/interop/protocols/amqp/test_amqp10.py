@@ -1,8 +1,11 @@
 """AMQP 1.0 with Qpid Proton. The tests without the fixture `robustmq` also pass against RabbitMQ."""
 
 import os
+import time
 import uuid
 
+import jwt
+import pika
 import pytest
 from proton import ConnectionException, Delivery, Described, Message, SSLDomain, Timeout, decimal64, symbol, ulong
 from proton.reactor import AtMostOnce, Filter
@@ -237,6 +240,16 @@ def test_idle_connection_gets_empty_frames(server, filled):
 def test_connection_is_refused_when_the_virtual_host_does_not_exist(server, token):
     with pytest.raises(ConnectionException), connect(server.address("amqp"), vhost=token) as connection:
         sender(connection, None)
+
+
+def test_password_without_user_is_verified_as_a_token(configured):
+    """Both versions of AMQP share this rule. Proton cannot send an empty user name."""
+    settings = f'[jwt]\nsecret = "{"s" * 32}"\nissuer = "tests"\naudience = "broker"\nroles = ["all -> admin"]\n'
+    address = configured(settings).address("amqp")
+    claims = {"sub": "ada", "iss": "tests", "aud": "broker", "exp": int(time.time()) + 600, "roles": ["all"]}
+    amqp.connect(address, "", jwt.encode(claims, "s" * 32)).close()
+    with pytest.raises(pika.exceptions.ProbableAuthenticationError):
+        amqp.connect(address, "", jwt.encode(claims, "x" * 32))
 
 
 def test_tls_listener_serves_amqp10(configured, tmp_path):
