@@ -94,6 +94,7 @@ def test_share_group_example_gets_an_order_of_the_transaction_example(cache, tmp
 @pytest.mark.parametrize(
     ("protocol", "output"),
     [
+        ("amqp10", "resize cat.png"),
         ("rocketmq", "hello"),
         ("mq9", "hello"),
         ("mcp", "hello"),
@@ -107,6 +108,17 @@ def test_python_example_prints_expected_output(protocol, output, cache, tmp_path
         program = to_free_ports((EXAMPLES / protocol / "example.py").read_text(), server.ports)
         done = subprocess.run([cache / "venv/bin/python", "-c", program], capture_output=True, text=True, timeout=60)
         assert (done.returncode, done.stdout.strip()) == (0, output), done.stderr
+    finally:
+        server.close()
+
+
+def test_jms_example_prints_expected_output(cache, tmp_path):
+    server, source = Server(tmp_path), tmp_path / "Example.java"
+    try:
+        source.write_text(to_free_ports((EXAMPLES / "jms/Example.java").read_text(), server.ports))
+        program = ["java", "-cp", cache / "peers/amqp10-java/*", source]
+        done = subprocess.run(program, capture_output=True, text=True, timeout=120)
+        assert (done.returncode, done.stdout.strip()) == (0, "invoice for one shirt"), done.stderr
     finally:
         server.close()
 

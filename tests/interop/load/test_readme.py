@@ -28,8 +28,9 @@ MARGIN = 0.2
 STATEMENTS = {
     "README.md": [
         "a message broker for {protocols}.",
-        "| Stable | A single node with {protocols},",
-        "| Missing | AMQP 1.0, STOMP, MQTT-SN, CoAP, Kerberos,",
+        "| Stable | A single node with {stable_protocols},",
+        "| Preview | [AMQP 1.0 and JMS](docs/guides/clients/amqp10.md)",
+        "| Missing | STOMP, MQTT-SN, CoAP, Kerberos,",
         "The first build takes about {build_minutes[0]} minutes on two fast cores, and an estimated {build_minutes[1]} ",
         "on these ports: {ports}.",
         "<http://localhost:{http_port}>",
@@ -45,8 +46,9 @@ STATEMENTS = {
     ],
     "README.zh-CN.md": [
         "同时支持 {protocols} 的消息中间件",
-        "| 稳定 | 单节点上的 {protocols}，",
-        "| 不支持 | AMQP 1.0、STOMP、MQTT-SN、CoAP、Kerberos、",
+        "| 稳定 | 单节点上的 {stable_protocols}，",
+        "| 预览 | [AMQP 1.0 和 JMS](docs/guides/clients/amqp10.md)",
+        "| 不支持 | STOMP、MQTT-SN、CoAP、Kerberos、",
         "约需 {build_minutes[0]} 分钟，在较慢的双核机器上估计需要 {build_minutes[1]} 分钟。",
         "端口如下：{ports}。",
         "<http://localhost:{http_port}>",
@@ -120,7 +122,8 @@ def readme(request, robustmq, monkeypatch):
 
     ports, http_port = default_ports(set(re.findall(r"\blistening (\w+) ", robustmq.log())))
     facts = benchmark_figures(listed) | {
-        "protocols": listed(name.replace("AMQP", "AMQP 0-9-1") for name in ports),
+        "protocols": listed(ports),
+        "stable_protocols": listed(name.replace("AMQP", "AMQP 0-9-1") for name in ports),
         "ports": comma.join(f"{name} {listed(numbers)}" for name, numbers in ports.items()),
         "http_port": http_port,
         "build_minutes": build_minutes(),
