@@ -122,6 +122,7 @@ pub(crate) fn expressions(data: &[u8]) {
 /// headers and the JetStream API.
 pub(crate) fn client_sessions(data: &[u8]) {
     match data.first() {
+        Some(b'A') if data.get(4) == Some(&3) => session(&amqp10::Amqp10, data),
         Some(b'A') => session(&amqp::Amqp, data),
         Some(0) => session(&kafka::Kafka, data),
         Some(_) | None => session(&nats::Nats::default(), data),
