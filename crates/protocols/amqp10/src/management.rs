@@ -359,11 +359,12 @@ impl Handler {
             arguments.insert(string("x-queue-type"), string(kind.name()));
         }
         // Clients use the leader and the replicas to choose a node, and every node serves every queue.
-        let node = self.caller.node.name.as_str();
+        let node = &*format!("rabbit@{}", self.caller.node.name);
         map(&[
             ("name", Value::text_or_binary(&declaration.name)),
             ("vhost", Value::text_or_binary(self.caller.vhost.as_deref().unwrap_or(b"/"))),
-            ("durable", Value::Bool(declaration.durable)),
+            // RabbitMQ's clients declare exclusive queues as durable, and expect that flag back.
+            ("durable", Value::Bool(declaration.durable || declaration.exclusive)),
             ("auto_delete", Value::Bool(declaration.auto_delete)),
             ("exclusive", Value::Bool(declaration.exclusive)),
             ("type", string(kind.name())),

@@ -263,7 +263,9 @@ pub(crate) fn encode(
         head.put_slice(original.before_payload);
         return [record.payload(), original.footer];
     }
-    let application_properties = split_headers(&view, &mut annotate);
+    // The conversion is recursive, and the block can come from another server.
+    let checked = amqp_codec::Properties::checked(basic.as_bytes().clone()).unwrap_or_default();
+    let application_properties = split_headers(&checked.view(), &mut annotate);
     Section::MessageAnnotations.put(head, Value::Map(annotations.items()));
     put_properties(head, &view, record);
     if application_properties.items().next().is_some() {
