@@ -243,6 +243,7 @@ soak: build clients ## look for leaks and lost messages on SOAK_NODES (1, 3, or 
 
 simulate: toolchain ## simulate a cluster under faults for each of the SEEDS (0..1000)
 	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- $(SEEDS)
+	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- 0..100 --standby
 
 embeddings: toolchain console clients ## semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings

@@ -299,6 +299,14 @@ groups:
         annotations:
           summary: "The move of a partition makes no progress"
           runbook_url: docs/guides/monitor/runbook.md#robustmovestalled
+      - alert: RobustStandbyLag
+        expr: robust_alarm{alarm="standby_lag"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby site is more than 30 seconds behind"
+          runbook_url: docs/guides/monitor/runbook.md#robuststandbylag
       - alert: RobustDiscardedWrites
         expr: robust_alarm{alarm="discarded_writes"} == 1
         for: 0m

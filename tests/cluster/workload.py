@@ -153,6 +153,9 @@ class KafkaClient(Client):
 class KafkaReader(KafkaClient):
     """Creates a topic and reads its committed records."""
 
+    # The number that the history uses for offset 0.
+    base = 0
+
     def __init__(self, workload, name, subject):
         super().__init__(workload, name)
         self.topic = subject.replace("/", ".")
@@ -168,7 +171,7 @@ class KafkaReader(KafkaClient):
         while not self.stopping.wait(self.pace):
             for message in consumer.consume(100, 0):
                 if message.error() is None:
-                    self.history.receive(self.name, message.value(), message.offset())
+                    self.history.receive(self.name, message.value(), self.base + message.offset())
                 elif message.error().code() == confluent_kafka.KafkaError._AUTO_OFFSET_RESET:
                     self.fail(message.error())
         consumer.close()

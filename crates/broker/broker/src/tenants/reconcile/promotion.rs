@@ -3,7 +3,7 @@
 //! The shards are consistent with each other, so each is prepared alone, and unfinished moves
 //! continue. Only clients can know more than the shards do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_api::ShardId;
@@ -66,19 +66,15 @@ pub fn promote_shard(
 
 /// Returns the partitions on a shard, except those that take their offsets from an origin.
 fn logs_with_own_offsets(catalog: &Catalog, shard: ShardId, home: ShardId) -> Vec<LogId> {
-    // A filter view lists the logs of its stream without their shards and options.
-    let (mut own, mut others) = (BTreeSet::new(), BTreeSet::new());
+    let mut logs = Vec::new();
     for stream in catalog.streams() {
         let is_copy = stream.options.sources.as_ref().is_some_and(|it| it.is_mirror)
             || stream.retention.rules.as_ref().is_some_and(|rules| rules.is_copy);
         for (index, &log) in stream.logs.iter().enumerate() {
-            let stored = LogId(stream.moves.stored_log(log));
-            if is_copy || stream.shards.get(index).is_some_and(|place| *place != shard) {
-                others.extend([LogId(log), stored]);
-            } else if shard == home || !stream.shards.is_empty() {
-                own.insert(stored);
+            if !is_copy && *stream.shards.get(index).unwrap_or(&home) == shard {
+                logs.push(LogId(stream.moves.stored_log(log)));
             }
         }
     }
-    own.difference(&others).copied().collect()
+    logs
 }
