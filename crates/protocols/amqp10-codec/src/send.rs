@@ -58,6 +58,11 @@ fn put_fields(
     });
 }
 
+/// Encodes a value of a frame again, so that it can be compared with those of a message.
+pub fn encode_value(value: &serde_amqp::Value) -> Vec<u8> {
+    serde_amqp::to_vec(value).unwrap_or_default()
+}
+
 /// Writes an empty frame.
 pub fn put_heartbeat(out: &mut BytesMut) {
     put_frame(out, Layer::Amqp, 0, 0, |_| {});

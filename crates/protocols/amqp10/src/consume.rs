@@ -24,7 +24,7 @@ use crate::error::{Condition, Error, error};
 use crate::link::Link;
 use crate::message::{self, Attempt};
 use crate::session::{Session, Unsettled, remaining};
-use crate::source::Source;
+use crate::source::{Source, Stream};
 use crate::stats::DISCARDED_ANNOTATIONS;
 use crate::transaction::TransactionId;
 
@@ -134,8 +134,11 @@ impl Consumer {
 
     /// Returns the memory use in bytes, without the waiting messages.
     pub(crate) fn memory(&self) -> usize {
-        let stream =
-            if let Source::Stream(stream) = &self.source { stream.reader.memory() } else { 0 };
+        let stream = if let Source::Stream(stream) = &self.source {
+            stream.reader.memory() + stream.filter.memory()
+        } else {
+            0
+        };
         stream + self.link.name.len() + self.waiting.capacity() * size_of::<(Outgoing, usize)>()
     }
 
@@ -146,7 +149,9 @@ impl Consumer {
 
     fn pop(&mut self) -> Option<(Outgoing, usize)> {
         let Source::Stream(stream) = &mut self.source else { return self.waiting.pop_front() };
-        let (offset, message) = stream.reader.pop()?;
+        let Stream { reader, filter, .. } = &mut **stream;
+        let mut unread = std::iter::from_fn(|| reader.pop());
+        let (offset, message) = unread.find(|(_, message)| filter.matches(message))?;
         let attempt = Attempt { is_first: true, failed: 0, stream_offset: Some(offset) };
         Some((Outgoing::Message(message, attempt, None), 0))
     }

@@ -8,6 +8,7 @@
 //! address      the syntax of addresses
 //! target       finds the node that a client publishes to
 //! source       finds the queue that a client consumes from; subscription creates those of topics
+//! filter       selects the messages of a stream by their properties
 //! publish      incoming messages, their outcomes and the credit of publishers
 //! consume      outgoing messages, their outcomes, credit and drain
 //! transaction  the coordinator of local transactions
@@ -27,6 +28,7 @@ mod connection;
 mod consume;
 mod error;
 mod fields;
+mod filter;
 mod lifecycle;
 mod link;
 mod management;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::address::{MANAGEMENT, Node, has, supported};
 use crate::error::{invalid_field, not_implemented};
+use crate::filter::{APPLICATION_PROPERTIES, PROPERTIES, PropertyFilter};
 use crate::link::{Attaching, Lifetime};
 use crate::subscription;
 
@@ -38,6 +39,7 @@ pub(crate) enum Source {
 pub(crate) struct Stream {
     pub(crate) name: Bytes,
     pub(crate) reader: StreamReader,
+    pub(crate) filter: PropertyFilter,
     /// The offset at which the next read starts.
     pub(crate) next_offset: u64,
     /// The end of the stream at the time of the last drain.
@@ -58,6 +60,7 @@ struct Filters {
     arguments: Table,
     /// The start time, which is more precise than the timestamps in such arguments.
     start_ms: Option<i64>,
+    properties: PropertyFilter,
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other types are not integers")]
@@ -83,6 +86,7 @@ fn text(value: &Value) -> Option<Field<'_>> {
 impl Filters {
     fn parse(filters: Option<&FilterSet>) -> Result<Self, AmqpError> {
         let (mut arguments, mut start_ms) = (TableWriter::new(), None);
+        let mut properties = PropertyFilter::default();
         for (mut name, mut value) in filters.into_iter().flat_map(|all| all.iter()) {
             if let Value::Described(described) = value {
                 value = &described.value;
@@ -113,6 +117,9 @@ impl Filters {
                 ("rabbitmq:stream-match-unfiltered", Value::Bool(flag)) => {
                     arguments.push(b"x-stream-match-unfiltered", Field::Bool(*flag));
                 }
+                (name @ (PROPERTIES | APPLICATION_PROPERTIES), _) => {
+                    properties.add(name, &amqp10_codec::send::encode_value(value))?;
+                }
                 (name, _) => {
                     return Err(not_implemented(format!(
                         "the filter '{name}' is not supported; instead of selectors and no-local, use \
@@ -121,11 +128,12 @@ impl Filters {
                 }
             }
         }
-        Ok(Self { arguments: arguments.finish(), start_ms })
+        Ok(Self { arguments: arguments.finish(), start_ms, properties })
     }
 
     fn check_empty(&self) -> Result<(), AmqpError> {
-        let is_empty = self.arguments.is_empty() && self.start_ms.is_none();
+        let is_empty =
+            self.arguments.is_empty() && self.start_ms.is_none() && self.properties.is_empty();
         is_empty.then_some(()).ok_or_else(|| {
             invalid_field("the source has stream filters, but is not a stream queue")
         })
@@ -206,7 +214,9 @@ async fn open_queue(
         reader.seek(StartPosition::Time(start_ms));
     }
     consume(attaching, &name, false).await?;
-    let mut stream = Stream { name: declaration.name, reader, next_offset: 0, drain_offset: 0 };
+    let filter = filters.properties.clone();
+    let mut stream =
+        Stream { name: declaration.name, reader, filter, next_offset: 0, drain_offset: 0 };
     // The position is resolved first, so that the link gets every message after its attach.
     while let Some(read) = stream.reader.take_read(*number) {
         let reply = topology.calls.call(read).await;

@@ -206,6 +206,30 @@ def test_stream_consumer_starts_at_its_offset(connection, filled, position, firs
     assert (message.body, message.annotations["x-stream-offset"]) == ("abcd"[first], first)
 
 
+@pytest.mark.parametrize(
+    ("kind", "conditions", "expected"),
+    [
+        ("properties", {symbol("subject"): "order.paid"}, "b"),
+        ("properties", {symbol("subject"): "&p:order."}, "ab"),
+        ("properties", {symbol("subject"): "&s:.paid", symbol("group-id"): "c"}, "c"),
+        ("application-properties", {"size": ulong(10)}, "b"),
+        ("application-properties", {"other": 10}, ""),
+    ],
+)
+def test_stream_consumer_gets_only_matching_properties(connection, filled, kind, conditions, expected):
+    address, name = filled("", STREAM), symbol(f"amqp:{kind}-filter")
+    link = receiver(connection, address, options=Filter({name: Described(name, conditions)}))
+    for body, subject in zip("abc", ["order.new", "order.paid", "invoice.paid"]):
+        send(sender(connection, address), body, subject=subject, group_id=body, properties={"size": len(subject)})
+    assert drain(connection, link, 10) == list(expected)
+
+
+def test_property_filter_is_refused_when_the_source_is_no_stream(robustmq, connection, filled):
+    name = symbol("amqp:application-properties-filter")
+    with pytest.raises(LinkDetached, match="not a stream"):
+        receiver(connection, filled(), options=Filter({name: Described(name, {"size": 1})}))
+
+
 def test_deleted_queue_detaches_its_consumer(connection, channel, filled, token):
     link = receiver(connection, filled())
     channel.queue_delete(token)
