@@ -223,8 +223,7 @@ fn performative(mut body: Bytes) -> Result<Frame, Malformed> {
 
 /// Decodes a value with the library, after the check of its depth and size.
 fn owned<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, Malformed> {
-    let length = value::check(encoded)?;
-    serde_amqp::from_slice(&encoded[..length]).map_err(|_| INVALID_FIELD)
+    serde_amqp::from_slice(&value::for_library(encoded)?).map_err(|_| INVALID_FIELD)
 }
 
 fn to_owned<T: DeserializeOwned>(value: Value<'_>) -> Result<T, Malformed> {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The upper four bits of a code give the width of the data or of its size. The library that decodes
-//! performatives has no limit on nesting, so its input must pass [`check`] first.
+//! performatives has no limit on nesting, so its input must come from `for_library`.
 
 use bytes::{BufMut, BytesMut};
 
@@ -141,6 +141,40 @@ fn check_contents(value: Value<'_>, depth: usize, budget: &mut usize) -> Result<
         check_contents(items.take_item()?, depth + 1, budget)?;
     }
     if items.bytes.is_empty() { Ok(()) } else { Err(Malformed("a value is larger than its items")) }
+}
+
+/// Checks the first value, and returns it in an encoding that `serde_amqp` reads correctly.
+///
+/// That library loses its position after an empty array and in an array of compound values. It would
+/// then decode the content of a binary value, whose depth is not checked. An empty array therefore
+/// becomes null, and an array of anything but symbols becomes a list.
+pub(crate) fn for_library(mut input: &[u8]) -> Result<BytesMut, Malformed> {
+    let mut out = BytesMut::with_capacity(check(input)?);
+    put_for_library(take(&mut input)?, &mut out)?;
+    Ok(out)
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other types contain no values")]
+fn put_for_library(value: Value<'_>, out: &mut BytesMut) -> Result<(), Malformed> {
+    match value {
+        Value::Array(Items { count: 0, .. }) => Value::Null.put(out),
+        Value::Array(Items { constructor: [0xa3 | 0xb3], .. }) => value.put(out),
+        Value::List(items) | Value::Map(items) | Value::Array(items) => {
+            let mut bytes = BytesMut::new();
+            for item in items {
+                put_for_library(item, &mut bytes)?;
+            }
+            let code = if matches!(value, Value::Map(_)) { MAP32 } else { LIST32 };
+            put_items(out, code, Items { count: items.count, constructor: &[], bytes: &bytes });
+        }
+        Value::Described(descriptor, mut inner) => {
+            out.put_u8(DESCRIBED);
+            out.put_slice(descriptor);
+            put_for_library(take(&mut inner)?, out)?;
+        }
+        _ => value.put(out),
+    }
+    Ok(())
 }
 
 /// Reads one value. The items of a list, a map or an array are not validated.
@@ -438,6 +472,15 @@ mod tests {
         assert!(check(&lists(DEPTH_MAX + 1)).is_err());
         assert!(check(&[b"\x00\x44".repeat(50_000), vec![0x40]].concat()).is_err());
         assert!(check(&vec![0; 100_000]).is_err());
+    }
+
+    #[test]
+    fn library_does_not_decode_a_binary_value_that_follows_an_empty_array() {
+        // The library would read the array's constructor and the next two bytes as a list of one item.
+        let list = b"\xc0\x08\x02\xe0\x02\x00\xc0\xa0\x01\x45";
+        let decoded: Vec<serde_amqp::Value> =
+            serde_amqp::from_slice(&for_library(list).unwrap()).unwrap();
+        assert!(matches!(decoded[..], [serde_amqp::Value::Null, serde_amqp::Value::Binary(_)]));
     }
 
     #[test]

@@ -208,7 +208,7 @@ impl<'a> Original<'a> {
 }
 
 /// Returns the names and values of the properties that only AMQP 1.0 has.
-pub fn own_fields(record: &Record) -> Vec<(&'static str, String)> {
+pub(crate) fn own_fields(record: &Record) -> Vec<(&'static str, String)> {
     let bare = Original::of(record).map_or(&[][..], |original| original.before_payload);
     // The properties are the first section of the bare message.
     let first = &bare[..value::check(bare).unwrap_or(0)];
