@@ -158,7 +158,7 @@ pub fn decode(
 ///
 /// Fails if the value is neither `declare` nor `discharge`.
 pub fn decode_control(body: &[u8]) -> Result<Control, Malformed> {
-    match composite(value::take(&mut &*body)?) {
+    match composite(value::take(&mut &*body)?).filter(|_| body.len() <= FRAME_MIN) {
         Some((DECLARE, _)) => owned(body).map(Control::Declare),
         Some((DISCHARGE, _)) => owned(body).map(Control::Discharge),
         _ => Err(Malformed("the coordinator accepts only declare and discharge")),

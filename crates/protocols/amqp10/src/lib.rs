@@ -39,6 +39,8 @@ mod source;
 mod stats;
 mod subscription;
 mod target;
+#[cfg(test)]
+mod tests;
 mod transaction;
 
 use amqp10_codec::frame::{AMQP_HEADER, SASL_HEADER};

@@ -7,7 +7,7 @@ use amqp_codec::table::ArrayWriter;
 use amqp_codec::{ReplyCode, ShortStr, Table, TableWriter, Value as Field, basic};
 use amqp10_codec::Descriptor;
 use amqp10_codec::types::messaging::{self, DistributionMode, FilterSet, Modified, Outcome};
-use amqp10_codec::types::primitives::{Array, Symbol, Value};
+use amqp10_codec::types::primitives::{Symbol, Value};
 use broker_api::{Consume, QueueRequest, Reply, RequestError, StartPosition, TailBatch};
 use bytes::Bytes;
 
@@ -104,7 +104,7 @@ impl Filters {
                     let offset = text(value).or(integer(value).map(Field::I64));
                     arguments.push(b"x-stream-offset", offset.ok_or_else(invalid)?);
                 }
-                ("rabbitmq:stream-filter", Value::List(values) | Value::Array(Array(values))) => {
+                ("rabbitmq:stream-filter", Value::List(values)) => {
                     let mut array = ArrayWriter::new();
                     for value in values {
                         array.push(text(value).ok_or_else(invalid)?);
