@@ -172,6 +172,10 @@ pub(crate) fn connection_view(connection: &Connection) -> Option<Value> {
     if !connection.client.is_empty() {
         view["user_provided_name"] = json!(connection.client);
         view["client_properties"]["connection_name"] = json!(connection.client);
+        if details.protocol_version == "1.0" {
+            // Such a connection has the name of its container, unless the client has set another.
+            view["container_id"] = json!(connection.client);
+        }
     }
     Some(extended(peer_view(connection), view))
 }
