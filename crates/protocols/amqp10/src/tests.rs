@@ -303,6 +303,18 @@ fn commit_fails_when_one_of_its_messages_was_refused() {
 }
 
 #[test]
+fn commit_fails_when_the_queue_of_a_message_is_missing() {
+    let mut script = Script::with_link(false);
+    let id = script.declare();
+    script.transfer(0, 1, described(TRANSACTIONAL, &[id]), MESSAGE);
+    script.control(2, DISCHARGE, &[id]);
+    assert!(matches!(script.out.requests[..], [(_, Request::Queue(QueueRequest::Describe(_)))]));
+    script.reply(Reply::Error(RequestError::NotFound));
+    assert!(matches!(script.last_state(), DeliveryState::Rejected(_)));
+    assert!(script.out.requests.is_empty());
+}
+
+#[test]
 fn transaction_requeues_its_deliveries_when_the_commit_fails() {
     let mut script = Script::with_link(true);
     let id = script.declare();

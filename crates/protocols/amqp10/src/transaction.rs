@@ -3,6 +3,8 @@
 //! A transaction collects publishes and settlements, and its commit passes them to the broker as one
 //! request. A rollback requeues the deliveries as failed attempts.
 
+use std::collections::BTreeSet;
+
 use amqp::common::{AmqpError, Context, must_send, settle};
 use amqp_codec::ReplyCode;
 use amqp10_codec::frame::{Control, decode_control};
@@ -10,16 +12,19 @@ use amqp10_codec::types::messaging::{Accepted, DeliveryState, Outcome};
 use amqp10_codec::types::primitives::Binary;
 use amqp10_codec::types::transaction::{Declared, Discharge, TransactionError};
 use broker_api::{
-    AtomicPublish, DeliveryTag, Publish, Reply, RequestError, Settle, Settlement, WriteRequest,
-    detach_record,
+    AtomicPublish, Calls, DeliveryTag, Publish, QueueRequest, Reply, RequestError, Settle,
+    Settlement, WriteRequest, detach_record,
 };
+use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
 use model::reached_limits::{describe, exceeds};
+use model::record::Address;
 
 use crate::connection::Connection;
 use crate::error::{Condition, Error, error, invalid_field, not_implemented};
 use crate::publish::Incoming;
+use crate::target::KnownNodes;
 
 /// The maximum number of open transactions of a connection, which is two for each session.
 const OPEN_MAX: usize = 4096;
@@ -130,6 +135,21 @@ impl Transactions {
     }
 }
 
+fn queue_of(publish: &Publish) -> Option<&Bytes> {
+    if let Address::Queue(name) = &publish.to { Some(name) } else { None }
+}
+
+async fn missing_queue(calls: Calls, names: Vec<Bytes>) -> Option<Bytes> {
+    for name in names {
+        if let Reply::Error(RequestError::NotFound) =
+            calls.call(QueueRequest::Describe(name.clone())).await
+        {
+            return Some(name);
+        }
+    }
+    None
+}
+
 impl Connection {
     /// Handles the body of a message to the coordinator.
     pub(crate) fn on_control(
@@ -177,6 +197,28 @@ impl Connection {
             self.transactions.roll_back(cx, id);
             return self.send_outcome(cx, incoming, Outcome::Accepted(Accepted {}));
         }
+        // The broker would drop a message to a missing queue, although the client has got `accepted`.
+        let queues: BTreeSet<&Bytes> = transaction.publishes.iter().filter_map(queue_of).collect();
+        let queues = queues.into_iter().cloned().collect();
+        self.spawn(
+            |calls| missing_queue(calls, queues),
+            move |this, cx, missing| {
+                match missing.as_deref().map(String::from_utf8_lossy) {
+                    Some(name) => this.fail_commit(
+                        cx,
+                        incoming,
+                        id,
+                        &format!("queue '{name}' does not exist"),
+                    ),
+                    None => this.commit(incoming, id)?,
+                }
+                Ok(())
+            },
+        );
+    }
+
+    fn commit(&mut self, incoming: Incoming, id: TransactionId) -> Result<(), Error> {
+        let transaction = self.transactions.get(id)?;
         let settlements = transaction.settled.chunk_by(|one, next| one.1 == next.1).map(|run| {
             let sent = run.iter().filter(|(tag, outcome)| must_send(tag, *outcome));
             Settle { tags: sent.map(|(tag, _)| *tag).collect(), outcome: run[0].1 }
@@ -203,6 +245,7 @@ impl Connection {
             }
             Ok(())
         });
+        Ok(())
     }
 
     fn fail_commit(
@@ -212,6 +255,8 @@ impl Connection {
         id: TransactionId,
         cause: &str,
     ) {
+        // The next attempt creates a queue again if it was deleted.
+        self.known_nodes = KnownNodes::default();
         self.transactions.roll_back(cx, id);
         self.reject(
             cx,
