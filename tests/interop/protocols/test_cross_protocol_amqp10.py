@@ -42,7 +42,8 @@ class Amqp10Adapter(AmqpAdapter):
             with stack:
                 (got,) = amqp10.take(link)
             pairs = [
-                (name, bytes(it) if isinstance(it, memoryview) else it) for name, it in (got.properties or {}).items()
+                (name, bytes(it) if isinstance(it, memoryview) else it)
+                for name, it in {**got.annotations, **(got.properties or {})}.items()
             ]
             optional = {
                 # Proton returns the symbol "None" for a missing content type.

@@ -82,7 +82,9 @@ impl KnownNodes {
                     ));
                 }
                 let address = common::address(&exchange.id, key)?;
-                Ok(Some(Route { address, is_delayed: exchange.is_delayed, is_topic: *is_topic }))
+                // Streams store the messages of `amq.topic`, and a client would repeat a released one.
+                let is_topic = *is_topic || exchange.id.is_shared();
+                Ok(Some(Route { address, is_delayed: exchange.is_delayed, is_topic }))
             }
         }
     }
