@@ -253,6 +253,23 @@ def test_topic_address_accepts_wildcards(robustmq, connection, token):
     assert bodies(link, 1) == ["c"]
 
 
+def test_delayed_message_reaches_its_queue_after_a_crash(own_server):
+    began = time.monotonic()
+    with connect(own_server.address("amqp")) as connection:
+        assert send(sender(connection, "a/b"), "a", annotations={symbol("x-opt-delivery-delay"): 2000}) == "accepted"
+    own_server.kill_and_restart()
+    with connect(own_server.address("amqp")) as connection:
+        assert bodies(receiver(connection, "a/b"), 1) == ["a"]
+    assert time.monotonic() - began > 1.9
+
+
+def test_delayed_message_is_logged_when_its_queue_is_deleted(robustmq, connection, channel, filled, token):
+    link = sender(connection, None)
+    assert send(link, "a", address=filled(), annotations={symbol("x-opt-delivery-delay"): 2000}) == "accepted"
+    channel.queue_delete(token)
+    wait_until(lambda: "dropped a delayed message" in robustmq.log(), "the message is dropped")
+
+
 def test_idle_connection_gets_empty_frames(server, filled):
     address = filled()
     with connect(server.address("amqp"), heartbeat=2) as connection:

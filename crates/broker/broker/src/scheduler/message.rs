@@ -1,8 +1,8 @@
 //! A message that is published later, and its stored form.
 //!
 //! ```text
-//! [due time: number, ms of the engine's clock][flags: retain, not a will]
-//! [exchange][subject][timestamp: number, Unix ms][encoded record][principal]
+//! [due time: number, ms of the engine's clock][flags: retain, not a will, to a queue]
+//! [exchange or queue][subject][timestamp: number, Unix ms][encoded record][principal]
 //! then, in the scheduler's log:
 //! [partition: optional number][hash of the publisher: optional number]
 //! then, if the message expires: [due time: number, Unix ms]
@@ -75,15 +75,21 @@ impl DelayedMessage {
         Some((message, publisher))
     }
 
-    /// Writes the fields that the row of a will also has. Only a subject address can be stored.
+    /// Writes the fields that the row of a will also has. A will must have a subject.
     pub(crate) fn write_fields(&self, principal: &[u8]) -> Option<Writer> {
         let Publish { to, record, .. } = &self.publish;
-        let Address::Subject(exchange, subject) = to else { return None };
+        let (name, subject): (&[u8], &[u8]) = match to {
+            Address::Subject(exchange, subject) => {
+                (exchange.name().unwrap_or_default().as_bytes(), subject.as_bytes())
+            }
+            Address::Queue(_) if self.is_will => return None,
+            Address::Queue(name) => (&name[..], &[][..]),
+        };
         let row = Writer::default()
             .number(self.at_ms.cast_unsigned())
-            .flags(&[record.retain, !self.is_will])
-            .bytes(exchange.name().unwrap_or_default().as_bytes())
-            .bytes(subject.as_bytes())
+            .flags(&[record.retain, !self.is_will, matches!(to, Address::Queue(_))])
+            .bytes(name)
+            .bytes(subject)
             .number(record.timestamp_ms.cast_unsigned())
             .bytes(&storage::record::encode(to, record))
             .bytes(principal);
@@ -93,13 +99,18 @@ impl DelayedMessage {
     /// Reverses [`Self::write_fields`].
     pub(crate) fn read_fields(row: &mut Reader) -> Option<Self> {
         let at_ms = row.number().ok()?.cast_signed();
-        let [retain, is_delayed] = row.flags().ok()?;
-        let exchange = row.bytes().ok()?;
-        let exchange = match std::str::from_utf8(&exchange).ok()? {
-            "" => Exchange::SHARED,
-            name => Exchange::named(name),
+        let [retain, is_delayed, is_to_queue] = row.flags().ok()?;
+        let (name, subject) = (row.bytes().ok()?, row.bytes().ok()?);
+        let (to, subject) = if is_to_queue {
+            (Address::Queue(Bytes::copy_from_slice(&name)), Subject::default())
+        } else {
+            let exchange = match std::str::from_utf8(&name).ok()? {
+                "" => Exchange::SHARED,
+                name => Exchange::named(name),
+            };
+            let subject = Subject::from_canonical(subject).ok()?;
+            (Address::Subject(exchange, subject.clone()), subject)
         };
-        let subject = Subject::from_canonical(row.bytes().ok()?).ok()?;
         let timestamp_ms = row.number().ok()?.cast_signed();
         let mut record = record_of(&subject, timestamp_ms, row.bytes().ok()?)?;
         record.retain = retain;
@@ -108,7 +119,7 @@ impl DelayedMessage {
             true => None,
             false => Some(Arc::new(Principal::decode(encoded)?)),
         };
-        let publish = Publish::new(Address::Subject(exchange, subject), record);
+        let publish = Publish::new(to, record);
         Some(Self { publish, principal, at_ms, due_unix_ms: at_ms, is_will: !is_delayed })
     }
 }

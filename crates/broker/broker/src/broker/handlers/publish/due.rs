@@ -182,7 +182,7 @@ fn can_store(cx: &RequestContext<'_>) -> bool {
     cx.shared.resources.disk_or_memory_error().is_none()
 }
 
-/// Returns `true` if a message for a declared exchange reaches no subscriber, queue or stream, or
+/// Returns `true` if a message for a queue or a declared exchange reaches no receiver, or
 /// if a message for a full queue would reach only the default stream.
 fn reaches_nothing(routed: &RoutedPublish) -> bool {
     let RoutedPublish { message, route, chained_routes, targets, .. } = routed;
@@ -192,10 +192,13 @@ fn reaches_nothing(routed: &RoutedPublish) -> bool {
         && targets.can_fit_later
         && shared.stream.is_none()
         && !message.record.retain;
-    (awaits_queue || (is_for_declared_exchange(&message.address) && !shared.shared))
+    (awaits_queue || (is_for_declared_target(&message.address) && !shared.shared))
         && count_receivers(route, chained_routes, queues) == 0
 }
 
-fn is_for_declared_exchange(to: &Address) -> bool {
-    matches!(to, Address::Subject(exchange, _) if declared_name(exchange).is_some())
+fn is_for_declared_target(to: &Address) -> bool {
+    match to {
+        Address::Subject(exchange, _) => declared_name(exchange).is_some(),
+        Address::Queue(_) => true,
+    }
 }
