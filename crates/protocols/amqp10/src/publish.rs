@@ -37,6 +37,8 @@ const ASSEMBLING_MAX: usize = 64 << 20;
 const ASSEMBLING_LIMIT: &str = "bytes of unfinished messages per connection";
 /// The values of `x-opt-jms-dest` for a topic and for a temporary topic.
 const JMS_TOPICS: [i64; 2] = [1, 3];
+/// An `amqp-value` section with null.
+const NULL_BODY: &[u8] = b"\x00\x53\x77\x40";
 
 #[derive(Debug)]
 pub(crate) struct Publisher {
@@ -188,6 +190,14 @@ impl Connection {
             Ok(sections) => self
                 .route_message(cx, incoming, encoded, &sections)
                 .map_err(|cause| self.client.error(cause)),
+            // RabbitMQ's Python client puts an empty body before the properties of a management request.
+            Err(_)
+                if encoded.starts_with(NULL_BODY)
+                    && self.is_management(incoming)
+                    && Sections::parse(&encoded[NULL_BODY.len()..]).is_ok() =>
+            {
+                return self.on_message(cx, incoming, &encoded.slice(NULL_BODY.len()..));
+            }
             Err(malformed) => {
                 Err(error(Condition::DecodeError, format!("invalid message: {}", malformed.0)))
             }
@@ -195,6 +205,11 @@ impl Connection {
         if let Err(error) = result {
             self.reject(cx, incoming, error);
         }
+    }
+
+    fn is_management(&self, incoming: Incoming) -> bool {
+        let publisher = self.publishers.get(&incoming.publisher);
+        publisher.is_some_and(|publisher| matches!(publisher.target, Target::Management))
     }
 
     fn route_message(
