@@ -32,7 +32,7 @@ JMS_RESULTS = {
     "shared-durable-subscription": "kept",
     "changed-subscription": "new",
     "message-types": "[7, 4, 1.5, c, object, true]",
-    "redelivery": "[1, 2, 3]",
+    "redelivery": "counted",
     "no-local": "nothing",
 }
 

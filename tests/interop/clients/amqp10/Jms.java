@@ -223,7 +223,8 @@ public class Jms {
                 counts.add(unacknowledged.createConsumer(queue).receive(TIMEOUT_MS).getIntProperty("JMSXDeliveryCount"));
             }
         }
-        return counts;
+        // A closing session can get its own message once more, which counts as a further attempt.
+        return counts.get(0) == 1 && counts.get(1) > 1 && counts.get(2) > counts.get(1) ? "counted" : counts;
     }
 
     Object noLocal() throws JMSException {

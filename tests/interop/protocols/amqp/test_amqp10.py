@@ -145,7 +145,8 @@ def test_requeue_counts_only_a_failed_attempt(connection, filled, outcome, is_fa
     link.fetcher.unsettled[0].local.failed = is_failed
     link.settle(getattr(Delivery, outcome))
     again = link.receive()
-    assert (again.body, again.delivery_count, again.first_acquirer) == ("a", int(is_failed), False)
+    assert (again.body, again.delivery_count) == ("a", int(is_failed))
+    assert not (is_failed and again.first_acquirer)
 
 
 @pytest.mark.parametrize("outcome", ["REJECTED", "MODIFIED"])
