@@ -1,6 +1,7 @@
 """A standby site at a round trip of 100 ms: the loss of the primary, a planned switch, and the return (ADR 149)."""
 
 import contextlib
+import json
 import re
 import struct
 import time
@@ -30,6 +31,8 @@ def start(tmp_path):
     with contextlib.ExitStack() as stack:
 
         def start_sites(*sizes, **options):
+            # A busy machine must not cause failovers, during which the standby gets no point.
+            options["settings"] = options.get("settings", {}) | {"election_timeout": "2s"}
             sites = stack.enter_context(contextlib.closing(Sites(tmp_path, sizes, **options)))
             stack.callback(lambda: print(sites.primary.log(), sites.standby.log()))
             return sites.start()
@@ -186,6 +189,27 @@ def test_site_that_was_cut_off_stops_and_keeps_its_records_for_rescue(start, tmp
     assert run_cli("storage", "detach", "--data-dir", rescued).returncode == 0
     done = run_cli("storage", "dump", "--data-dir", rescued / "shards/1", "--log", "events", "-o", "json")
     assert len(done.stdout.splitlines()) == 5, done.stderr
+
+
+@pytest.mark.slow
+def test_skipped_offsets_do_not_count_as_records(start):
+    def api(node, subject, **body):
+        return operations.nats_request(node, f"$JS.API.{subject}", json.dumps(body))
+
+    sites = start(1, 1)
+    old, new = sites.nodes
+    assert new.http("/health/live")[0] == 200 and not new.is_ready()
+    api(old, "STREAM.CREATE.s", name="s", subjects=["s"], max_msgs=4)
+    api(old, "CONSUMER.CREATE.s.c", stream_name="s", config={"durable_name": "c", "ack_policy": "explicit"})
+    assert [operations.nats_request(old, "s", "old")["seq"] for _ in range(3)] == [1, 2, 3]
+    sites.await_copy()
+    old.kill()
+    sites.promote("--force")
+    assert api(new, "CONSUMER.INFO.s.c")["num_pending"] == 3
+    assert [operations.nats_request(new, "s", "new")["seq"] - 10**9 for _ in range(2)] == [4, 5]
+    state = api(new, "STREAM.INFO.s", deleted_details=True)["state"]
+    assert (state["messages"], state["first_seq"], state["num_deleted"]) == (4, 2, 10**9)
+    assert api(new, "CONSUMER.INFO.s.c")["num_pending"] == 4
 
 
 @pytest.mark.slow

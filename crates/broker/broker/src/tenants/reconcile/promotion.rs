@@ -11,7 +11,7 @@ use catalog::Catalog;
 use storage::{Engine, LogId, Op, TenantEngine};
 
 use super::{skip_used_ids, write_pages};
-use crate::context::tables::{OpenError, each_row, table};
+use crate::context::tables::{OpenError, StartedWrite, each_row, start_write, table};
 use crate::log_owners::load_catalog;
 use crate::sharding::shards::feed::row_op;
 use crate::tenants::{DELETING, NEXT, epoch_key, read_tenant_row};
@@ -19,6 +19,9 @@ use crate::tenants::{DELETING, NEXT, epoch_key, read_tenant_row};
 /// The number of offsets that a partition skips. A consumer that has read lost records would otherwise
 /// pass over the new records with their offsets.
 const SKIPPED_OFFSETS: u64 = 1_000_000_000;
+
+/// The number of writes that can share one commit.
+const WRITES_MAX: usize = 256;
 
 /// Prepares a detached replica of `shard`, which is one of `shards`. With `has_lost_writes`, it skips the
 /// offsets and producer ids that clients can know. It blocks, and can be repeated after an interruption.
@@ -52,16 +55,20 @@ pub fn promote_shard(
         if shard == home {
             skip_used_ids(&*engine, &mut catalog, &BTreeMap::from([(shard, engine.clone())]))?;
         }
-        let mut ops = Vec::new();
-        for log in logs_with_own_offsets(&catalog, shard, home) {
-            let Some(start) = engine.bounds(log).map(|it| it.end + it.unstable) else { continue };
-            let skipped = start..start + SKIPPED_OFFSETS;
-            ops.push(Op::Advance { log, end: skipped.end, is_exact: false });
-            ops.push(Op::NoteSkipped { log, ranges: vec![skipped] });
+        for logs in logs_with_own_offsets(&catalog, shard, home).chunks(WRITES_MAX) {
+            let writes: Vec<_> =
+                logs.iter().filter_map(|log| skip_offsets(&*engine, *log)).collect();
+            writes.into_iter().try_for_each(StartedWrite::wait)?;
         }
-        write_pages(&*engine, &ops)?;
     }
     Ok(())
+}
+
+fn skip_offsets(engine: &dyn Engine, log: LogId) -> Option<StartedWrite> {
+    let start = engine.bounds(log).map(|bounds| bounds.end + bounds.unstable)?;
+    let skipped = start..start + SKIPPED_OFFSETS;
+    let advance = Op::Advance { log, end: skipped.end, is_exact: false };
+    Some(start_write(engine, vec![advance, Op::NoteSkipped { log, ranges: vec![skipped] }]))
 }
 
 /// Returns the partitions on a shard, except those that take their offsets from an origin.

@@ -103,7 +103,7 @@ impl Replicas {
         let without_tier = |options| Options { tier: None, ..options };
         let options = || engines::journal_options(&self.config.storage).map(without_tier);
         storage_journal::detach(files.clone(), options()?)?;
-        let engine: Arc<dyn Engine> = Arc::new(JournalEngine::open_inline(files, options()?)?);
+        let engine: Arc<dyn Engine> = Arc::new(JournalEngine::open(files, options()?)?);
         if let Some(tier) = object_storage::tier() {
             storage_journal::take_over_objects(&**tier.store(), &*engine)?;
         }
