@@ -12,7 +12,7 @@ from harness.cluster import Cluster
 from harness.ctl import Ctl
 from harness.s3 import to_toml
 from harness.server import run_cli
-from harness.waiting import wait_until
+from harness.waiting import let_time_pass, wait_until
 from test_backup import Load, check, empty_nodes, found_with_orders, read_all
 from test_shard_recovery import PASSWORD, USER, await_in_queue, read_stream, write
 
@@ -97,8 +97,11 @@ def test_three_nodes_restore_one_backup_together(tmp_path):
             restore(node, backup, "--init", "--part", f"{number}/3")
         shards = [[path.name for path in (node.data / "shards").iterdir() if path.is_dir()] for node in nodes]
         assert sorted(name for names in shards for name in names) == ["1", "2", "3"] and all(shards[1:])
-        for node in nodes:
-            node.start()
+        nodes[0].start()
+        nodes[1].start()
+        let_time_pass(20, "the kernels stop waiting for the shards of the last part")
+        assert not nodes[0].is_ready()
+        nodes[2].start()
         leader = cluster.settle()
         check(read_all(leader), acknowledged)
         tier.check_kafka(leader, "events", 256)
