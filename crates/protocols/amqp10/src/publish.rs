@@ -348,21 +348,25 @@ impl Connection {
             {
                 self.accept(cx, incoming);
             }
-            (Reply::Published(_) | Reply::Error(RequestError::Unmatched), _) => {
-                self.send_outcome(cx, incoming, released)
-            }
-            (Reply::Error(RequestError::NotFound), address) if own_route.is_none() => {
-                let resource = target::resource(address);
-                let mut error = self.client.error(resource.not_found());
-                if let Resource::Queue(_) = resource {
-                    error.condition = Condition::ResourceDeleted.into();
-                }
-                self.send_outcome(cx, incoming, released);
+            // A full queue reports an error for an unsettled message, so this queue does not exist.
+            (Reply::Published(_), Address::Queue(name))
+                if own_route.is_none() && !incoming.is_settled =>
+            {
+                let mut error = self.client.error(Resource::Queue(name).not_found());
+                error.condition = Condition::ResourceDeleted.into();
                 self.fail_link(cx, incoming.publisher, error);
             }
-            (Reply::Error(RequestError::NotFound), Address::Queue(_)) => {
+            (Reply::Published(_), Address::Queue(_)) => {
                 self.known_nodes = KnownNodes::default();
                 self.send_outcome(cx, incoming, released);
+            }
+            (Reply::Published(_) | Reply::Error(RequestError::Unmatched), _) => {
+                self.send_outcome(cx, incoming, released);
+            }
+            (Reply::Error(RequestError::NotFound), address) if own_route.is_none() => {
+                let error = self.client.error(target::resource(address).not_found());
+                self.send_outcome(cx, incoming, released);
+                self.fail_link(cx, incoming.publisher, error);
             }
             // A full queue drops and counts a message that was sent at most once.
             (Reply::Error(RequestError::Limit(_)), _) if incoming.is_settled => {}

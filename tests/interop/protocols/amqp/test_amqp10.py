@@ -238,6 +238,15 @@ def test_deleted_queue_detaches_its_consumer(connection, channel, filled, token)
         link.receive()
 
 
+@pytest.mark.parametrize("arguments", [{"x-max-length": 0}, {"x-message-ttl": 0}, STREAM], ids=str)
+def test_only_a_deleted_queue_detaches_its_publisher(robustmq, connection, channel, filled, token, arguments):
+    link = sender(connection, filled("a", arguments))
+    assert send(link, "b", durable=False) == "accepted"
+    channel.queue_delete(token)
+    with pytest.raises(LinkDetached, match="amqp:resource-deleted"):
+        send(link, "c")
+
+
 def test_temporary_queue_ends_with_its_link(robustmq, connection):
     link, relay = receiver(connection, None, dynamic=True), sender(connection, None)
     address = link.remote_source.address
