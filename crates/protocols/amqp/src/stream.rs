@@ -131,7 +131,7 @@ impl StreamReader {
 
     fn accepts(&self, record: &Record) -> bool {
         let Some(arguments) = self.filter.as_ref().map(Table::view) else { return true };
-        let Some(value) = header(record, FILTER_VALUE) else {
+        let Some(value) = header(record, FILTER_VALUE).filter(|value| !value.is_empty()) else {
             return arguments.get(MATCH_UNFILTERED) == Some(Value::Bool(true));
         };
         let is_equal = |wanted| text_of(wanted) == Some(&value[..]);
