@@ -20,6 +20,7 @@ import pytest
 from benchlib.environment import CACHE
 from benchlib.servers import start_rabbitmq
 
+from harness.management import Management
 from harness.server import Server
 
 SUITE = CACHE / "peers/amqp10-go-suite"
@@ -94,6 +95,13 @@ def start_reference(directory):
         return start_rabbitmq(directory, "rabbit", plugins=plugins, settings=settings)
 
 
+def add_guest(server):
+    """An import leaves out `guest`, with which the suite calls the management API."""
+    guest = json.loads(DEFINITIONS.read_text())["users"][0]
+    status, body = Management.of(server, "user_1", "user_1").request("PUT", "users/guest", guest)
+    assert status == 201, body
+
+
 @pytest.fixture(scope="module")
 def broker(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("server")
@@ -106,6 +114,7 @@ def broker(request, tmp_path_factory):
     request.addfinalizer(tokens.shutdown)
     settings = f'{ROBUSTMQ_TLS}[http_auth]\nurl = "http://127.0.0.1:{tokens.server_port}"\n'
     with contextlib.closing(Server(directory, 2, more=settings, sections=ROBUSTMQ_SECTIONS)) as server:
+        add_guest(server)
         yield
         assert server.process.poll() is None and "panicked at" not in server.log(), server.log()[-6000:]
 
