@@ -79,7 +79,7 @@ def test_drain_ends_when_all_messages_have_expired(connection, channel, token):
     for _ in range(20):
         send(link, "expired", ttl=0.001)
     send(sender(connection, f"{token}-clock"), "later", annotations={symbol("x-opt-delivery-delay"): 50})
-    wait_until(lambda: ready(channel, f"{token}-clock") == 1)
+    wait_until(lambda: ready(channel, f"{token}-clock") == 1, "a delay that is longer than the TTL")
     link = receiver(connection, token)
     link.link.drain(5)
     connection.wait(lambda: link.link.credit == 0)
