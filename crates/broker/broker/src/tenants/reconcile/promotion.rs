@@ -68,7 +68,9 @@ fn skip_offsets(engine: &dyn Engine, log: LogId) -> Option<StartedWrite> {
     let start = engine.bounds(log).map(|bounds| bounds.end + bounds.unstable)?;
     let skipped = start..start + SKIPPED_OFFSETS;
     let advance = Op::Advance { log, end: skipped.end, is_exact: false };
-    Some(start_write(engine, vec![advance, Op::NoteSkipped { log, ranges: vec![skipped] }]))
+    // An idempotent producer would otherwise fail at the gap that its lost batches leave.
+    let expire = Op::ExpireProducers { log, idle_since_ms: i64::MAX };
+    Some(start_write(engine, vec![advance, expire, Op::NoteSkipped { log, ranges: vec![skipped] }]))
 }
 
 /// Returns the partitions on a shard, except those that take their offsets from an origin.
