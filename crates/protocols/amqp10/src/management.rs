@@ -34,13 +34,13 @@ pub(crate) struct Caller {
 #[derive(Debug)]
 pub(crate) struct Response {
     /// The encoded response.
-    pub(crate) message: Result<Bytes, Refusal>,
+    pub(crate) message: Result<Bytes, AccessError>,
     pub(crate) effect: Effect,
 }
 
 /// A failure that gets no response, as in RabbitMQ.
 #[derive(Debug)]
-pub(crate) enum Refusal {
+pub(crate) enum AccessError {
     /// A permission is missing, which ends the session.
     Unauthorized(String),
     /// The new token is invalid, which closes the connection.
@@ -58,7 +58,7 @@ pub(crate) enum Effect {
 
 enum Failure {
     Status(u16, String),
-    Refused(Refusal),
+    Refused(AccessError),
 }
 
 /// The status and the body of a successful response.
@@ -314,7 +314,7 @@ impl Handler {
         let is_denied = error.is_denied();
         let error = error.in_vhost(self.caller.vhost.as_deref()).with_user(&self.caller.user);
         let status = match error.code {
-            _ if is_denied => return Failure::Refused(Refusal::Unauthorized(error.text)),
+            _ if is_denied => return Failure::Refused(AccessError::Unauthorized(error.text)),
             ReplyCode::AccessRefused => 403,
             ReplyCode::NotFound => 404,
             ReplyCode::PreconditionFailed => 409,
@@ -454,6 +454,6 @@ impl Handler {
             return Ok(Success::NoContent);
         }
         let text = "the new token was refused; it must be valid and name the same user";
-        Err(Failure::Refused(Refusal::Token(text.to_owned())))
+        Err(Failure::Refused(AccessError::Token(text.to_owned())))
     }
 }

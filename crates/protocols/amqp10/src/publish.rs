@@ -25,7 +25,7 @@ use crate::address::Node;
 use crate::connection::{Connection, Purpose, session_of};
 use crate::error::{Condition, Error, error, invalid_field};
 use crate::link::{Link, Topology};
-use crate::management::{self, Caller, Effect, Refusal};
+use crate::management::{self, AccessError, Caller, Effect};
 use crate::message;
 use crate::target::{self, KnownNodes, Route, Target};
 use crate::transaction::TransactionId;
@@ -509,12 +509,12 @@ impl Connection {
             this.known_nodes = KnownNodes::default();
             match response.message {
                 Ok(message) => this.send_response(cx, responses, message),
-                Err(Refusal::Unauthorized(text)) => this.fail_session(
+                Err(AccessError::Unauthorized(text)) => this.fail_session(
                     cx,
                     incoming.channel,
                     error(Condition::UnauthorizedAccess, text),
                 ),
-                Err(Refusal::Token(text)) => {
+                Err(AccessError::Token(text)) => {
                     return Err(error(Condition::UnauthorizedAccess, text).into());
                 }
             }
