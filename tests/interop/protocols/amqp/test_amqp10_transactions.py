@@ -66,10 +66,11 @@ def test_commit_has_an_effect_only_when_every_queue_takes_its_message(connection
     assert (transaction.commit(), ready(channel, f"{token}-other")) == expected
 
 
-def test_ttl_includes_the_delivery_delay(connection, token):
-    link, delay = sender(connection, token), {symbol("x-opt-delivery-delay"): 300}
-    assert send(link, "expired", ttl=0.1, annotations=delay) == "accepted"
+def test_ttl_includes_the_delivery_delay_when_no_consumer_waits(connection, channel, token):
+    link, delay = sender(connection, token), {symbol("x-opt-delivery-delay"): 1000}
+    assert send(link, "expired", ttl=0.9, annotations=delay) == "accepted"
     assert send(link, "valid", ttl=600, annotations=delay) == "accepted"
+    wait_until(lambda: ready(channel, token), "the end of the delay")
     assert take(receiver(connection, token, credit=2))[0].body == "valid"
 
 
