@@ -22,7 +22,7 @@
 //! totals      counts the channels and confirms of the process
 //! field_map   converts between properties and record fields
 //! dead_letter x-death and delivery count headers
-//! common      the rules that both versions of AMQP share
+//! rules       the rules that both versions of AMQP share
 //! error       RabbitMQ's reply codes and texts
 //! ```
 //!
@@ -35,7 +35,6 @@
 mod arguments;
 mod bind;
 mod channel;
-pub mod common;
 mod confirm;
 mod connection;
 mod consume;
@@ -55,6 +54,7 @@ mod policy;
 mod publish;
 mod reply;
 mod routing_key;
+pub mod rules;
 mod sasl;
 mod session;
 mod settle;

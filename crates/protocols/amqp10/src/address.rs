@@ -9,7 +9,7 @@
 //! KEY with the capability "topic"  the same
 //! ```
 
-use amqp::common::AmqpError;
+use amqp::rules::AmqpError;
 use amqp_codec::ShortStr;
 use amqp10_codec::types::primitives::{Array, Symbol};
 use percent_encoding::percent_decode_str;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Instant;
 
-use amqp::common::{AmqpError, Context, NameGenerator, TransientTopology};
+use amqp::rules::{AmqpError, Context, NameGenerator, TransientTopology};
 use amqp10_codec::frame::Frame;
 use amqp10_codec::send;
 use amqp10_codec::types::definitions::ConnectionError;

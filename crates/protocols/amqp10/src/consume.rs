@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use amqp::common::{AmqpError, Context, requeue_all, settle};
+use amqp::rules::{AmqpError, Context, requeue_all, settle};
 use amqp_codec::ReplyCode;
 use amqp10_codec::send;
 use amqp10_codec::types::definitions::{LinkError, Role};

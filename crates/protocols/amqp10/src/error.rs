@@ -1,6 +1,6 @@
 //! The errors of connections, sessions, links and rejected messages (AMQP 1.0 §2.8.14).
 
-use amqp::common::AmqpError;
+use amqp::rules::AmqpError;
 use amqp_codec::ReplyCode;
 use amqp10_codec::types::definitions::ErrorCondition;
 pub(crate) use amqp10_codec::types::definitions::{AmqpError as Condition, Error};

@@ -1,6 +1,6 @@
 //! The property filters of a stream consumer (AMQP Filter Expressions 1.0 §4.2.4 and §4.2.5).
 
-use amqp::common::AmqpError;
+use amqp::rules::AmqpError;
 use amqp10_codec::message::Sections;
 use amqp10_codec::value::{self, Value};
 use broker_api::Message;

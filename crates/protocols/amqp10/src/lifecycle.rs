@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use amqp::common::{Context, IMPERSONATOR, RABBITMQ_VERSION, SaslResponse, read_sasl, requeue_all};
+use amqp::rules::{Context, IMPERSONATOR, RABBITMQ_VERSION, SaslResponse, read_sasl, requeue_all};
 use amqp_codec::LongStr;
 use amqp10_codec::frame::{self, AMQP_HEADER, FRAME_MIN, Frame, Layer, SASL_HEADER};
 use amqp10_codec::send;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::common::{AmqpError, Context, Resource, execute, reply_error};
+use amqp::rules::{AmqpError, Context, Resource, execute, reply_error};
 use amqp_codec::{Method, ReplyCode, ShortStr, queue};
 use amqp10_codec::send;
 use amqp10_codec::types::definitions::{

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use amqp::common::{self, AmqpError, ExchangeInfo, Resource, SaslResponse, reply_error};
+use amqp::rules::{self, AmqpError, ExchangeInfo, Resource, SaslResponse, reply_error};
 use amqp_codec::{Method, ReplyCode, ShortStr, Table, TableRef, exchange, queue};
 use amqp10_codec::message::{Properties, Property, Section, Sections};
 use amqp10_codec::value::{self, Items, Value, Writer};
@@ -326,7 +326,7 @@ impl Handler {
 
     async fn execute(&self, method: impl Into<Method>) -> Outcome {
         let method: Method = method.into();
-        let result = common::execute(&self.calls, &self.caller.node, self.caller.now, method).await;
+        let result = rules::execute(&self.calls, &self.caller.node, self.caller.now, method).await;
         let Method::Queue(
             queue::Method::PurgeOk(queue::PurgeOk { message_count })
             | queue::Method::DeleteOk(queue::DeleteOk { message_count }),
@@ -414,7 +414,7 @@ impl Handler {
 
     async fn get_bindings(&self, spec: &BindingSpec) -> Result<Success, AmqpError> {
         let (object, mut list) = (Resource::Exchange(spec.source.as_bytes()), Writer::default());
-        let mut source = common::predeclared(spec.source.as_bytes());
+        let mut source = rules::predeclared(spec.source.as_bytes());
         if source.is_none() {
             let request = QueueRequest::DescribeExchange(spec.source.clone().into_bytes());
             let reply = self.calls.call(request).await;
@@ -427,11 +427,11 @@ impl Handler {
         let Some(source) = source else { return Ok(Success::List(list)) };
         let target = match spec.is_to_queue {
             true => BindTarget::Queue(spec.destination.clone().into_bytes()),
-            false => common::bind_target(&spec.destination),
+            false => rules::bind_target(&spec.destination),
         };
         // The identity of a binding consists of its key and then its arguments.
         let key = spec.routing_key.as_bytes();
-        let first = common::binding(&source, target, key, TableRef::default())?;
+        let first = rules::binding(&source, target, key, TableRef::default())?;
         let key_bytes = first.identity.len();
         let reply = self.calls.call(QueueRequest::ListBindings(first)).await;
         let Reply::Bindings(identities) = reply else { return Err(reply_error(&object, &reply)) };

@@ -12,7 +12,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use amqp::common::{self, AmqpError, Destination, MILLISECONDS_MAX};
+use amqp::rules::{self, AmqpError, Destination, MILLISECONDS_MAX};
 use amqp_codec::{PropertyView, ReplyCode, ShortStr, TableWriter, Value as Field};
 use amqp10_codec::message::{BodyForm, Properties, Property, Section, Sections, put_body_start};
 use amqp10_codec::value::{self, Items, Value, Writer, wire_len};
@@ -76,7 +76,7 @@ pub(crate) fn to_publish(
         unroutable: Unroutable::Dropped,
     };
     let payload = encoded.slice_ref(sections.payload);
-    let mut publish = common::publish_request(to, &basic, &view, payload, from.unix_ms)?;
+    let mut publish = rules::publish_request(to, &basic, &view, payload, from.unix_ms)?;
     if let delay_ms @ 1.. = delay_ms(sections, from.unix_ms)? {
         publish.extras = PublishExtras { delay_ms, ..PublishExtras::clone(&publish.extras) }.into();
     }
@@ -168,7 +168,7 @@ fn basic_properties(
         app_id: get(Property::GroupId).as_text(),
         cluster_id: None,
     };
-    common::check_properties(&view, user)?;
+    rules::check_properties(&view, user)?;
     Some(view.encode()).filter(|basic| basic.len() <= BASIC_BYTES_MAX).ok_or_else(|| {
         let text = "the properties and annotations exceed 120 KiB; move data into the body";
         AmqpError::new(ReplyCode::PreconditionFailed, text)
@@ -198,7 +198,7 @@ impl<'a> Original<'a> {
     fn of(record: &'a Record) -> Option<Self> {
         let raw = record.properties.as_ref()?.raw.as_ref();
         let block = &raw.filter(|raw| raw.protocol == SourceProtocol::Amqp10)?.block;
-        let (_, mut rest) = common::split_block(block)?;
+        let (_, mut rest) = rules::split_block(block)?;
         let Value::Map(annotations) = value::take(&mut rest).ok()? else { return None };
         let before_payload = value::take(&mut rest).ok()?.as_bytes()?;
         let length = value::take(&mut rest).ok()?.as_u64()?;
@@ -233,7 +233,7 @@ pub(crate) fn encode(
     let record = &message.record;
     let basic = amqp::to_properties(message, unix_ms);
     let view = basic.view();
-    let is_dead_letter = !common::deaths(message).is_empty();
+    let is_dead_letter = !rules::deaths(message).is_empty();
     // Dead-lettering removes the time-to-live.
     let ttl = view.expiration.filter(|_| !is_dead_letter);
     let ttl = ttl.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
@@ -252,7 +252,7 @@ pub(crate) fn encode(
         let is_replaced = name == EXCHANGE_HEADER.as_bytes()
             || name == ROUTING_KEY_HEADER.as_bytes()
             || (name == STREAM_OFFSET && attempt.stream_offset.is_some())
-            || (is_dead_letter && (name == DEATHS || common::is_history(name)));
+            || (is_dead_letter && (name == DEATHS || rules::is_history(name)));
         if !is_replaced {
             annotations.insert(key, value);
         }
@@ -334,22 +334,22 @@ fn server_annotations(message: &Message, stream_offset: Option<u64>) -> Writer {
     let (exchange, key) = match stream_offset {
         Some(offset) => {
             map.insert(Value::Symbol(STREAM_OFFSET), Value::I64(offset.cast_signed()));
-            common::stream_origin(message)
+            rules::stream_origin(message)
         }
-        None => common::origin(&message.address),
+        None => rules::origin(&message.address),
     };
     let mut add = |name: &str, text: &[u8]| {
         map.insert(Value::Symbol(name.as_bytes()), Value::text_or_binary(text));
     };
     add(EXCHANGE_HEADER, exchange);
     add(ROUTING_KEY_HEADER, &key);
-    let deaths = common::deaths(message);
+    let deaths = rules::deaths(message);
     let Some((last, oldest)) = deaths.first().zip(deaths.last()) else { return map };
     let first = deaths.iter().find(|death| death.first).unwrap_or(oldest);
     for (which, death) in [("first", first), ("last", last)] {
-        add(&format!("x-{which}-death-exchange"), common::origin(&death.address).0);
+        add(&format!("x-{which}-death-exchange"), rules::origin(&death.address).0);
         add(&format!("x-{which}-death-queue"), &death.queue);
-        add(&format!("x-{which}-death-reason"), common::death_reason(death.reason));
+        add(&format!("x-{which}-death-reason"), rules::death_reason(death.reason));
     }
     let entries = Writer::maps(deaths.iter().map(death_entry));
     map.insert(Value::Symbol(DEATHS), Value::Array(entries.items()));
@@ -357,11 +357,11 @@ fn server_annotations(message: &Message, stream_offset: Option<u64>) -> Writer {
 }
 
 fn death_entry(death: &Death) -> Writer {
-    let (exchange, key) = common::origin(&death.address);
+    let (exchange, key) = rules::origin(&death.address);
     let keys = Writer::strings([&*String::from_utf8_lossy(&key)]);
     let fields = [
         ("queue", Value::text_or_binary(&death.queue)),
-        ("reason", Value::Symbol(common::death_reason(death.reason))),
+        ("reason", Value::Symbol(rules::death_reason(death.reason))),
         ("count", Value::U64(death.count)),
         ("first-time", Value::Timestamp(death.time_ms)),
         ("exchange", Value::text_or_binary(exchange)),

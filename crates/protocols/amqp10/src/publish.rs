@@ -9,7 +9,7 @@
 //! A settled message cannot be rejected, so its link is detached with the error instead.
 
 use amqp::TOTALS;
-use amqp::common::{AmqpError, Context, Resource, reply_error};
+use amqp::rules::{AmqpError, Context, Resource, reply_error};
 use amqp10_codec::frame::Transfer;
 use amqp10_codec::message::Sections;
 use amqp10_codec::send;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use amqp::TOTALS;
-use amqp::common::{Context, settle};
+use amqp::rules::{Context, settle};
 use amqp10_codec::send::{self, TRANSFER_OVERHEAD, TransferHead};
 use amqp10_codec::types::definitions::{Handle, SessionError};
 use amqp10_codec::types::performatives::{Begin, Flow, Performative};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use amqp::common::{AmqpError, Resource, StreamReader, reply_error};
+use amqp::rules::{AmqpError, Resource, StreamReader, reply_error};
 use amqp_codec::table::ArrayWriter;
 use amqp_codec::{ReplyCode, ShortStr, Table, TableWriter, Value as Field, basic};
 use amqp10_codec::Descriptor;

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use amqp::common::Context;
+use amqp::rules::Context;
 use broker_api::{ChannelDetails, ChannelStats, ConsumerStats, MessageEvent, SessionStats};
 use bytes::Bytes;
 use model::counter::Counter;

@@ -8,7 +8,7 @@
 //!
 //! `NAME` is the link name up to a `|`. `CLIENT` is the container id, or empty with the capability `global`.
 
-use amqp::common::{AmqpError, Resource};
+use amqp::rules::{AmqpError, Resource};
 use amqp_codec::{ReplyCode, ShortStr, Table, TableWriter, Value, queue};
 use amqp10_codec::types::messaging::{Source, TerminusDurability, TerminusExpiryPolicy};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use amqp::common::{
+use amqp::rules::{
     self, AmqpError, ExchangeCache, ExchangeInfo, Resource, predeclared, reply_error,
 };
 use amqp_codec::ShortStr;
@@ -43,7 +43,7 @@ pub(crate) struct Route {
 pub(crate) fn resource(address: &Address) -> Resource<'_> {
     match address {
         Address::Queue(name) => Resource::Queue(name),
-        Address::Subject(..) => Resource::Exchange(common::origin(address).0),
+        Address::Subject(..) => Resource::Exchange(rules::origin(address).0),
     }
 }
 
@@ -68,7 +68,7 @@ impl KnownNodes {
         match node {
             Node::Queue { name, creates: true } if !self.queues.contains(name) => Ok(None),
             Node::Queue { name, .. } => {
-                let address = common::default_address(name.as_bytes());
+                let address = rules::default_address(name.as_bytes());
                 Ok(Some(Route { address, is_delayed: false, is_topic: false }))
             }
             Node::Exchange { name, key, is_topic } => {
@@ -81,7 +81,7 @@ impl KnownNodes {
                         "a subject that is a routing key must have at most 255 bytes",
                     ));
                 }
-                let address = common::address(&exchange.id, key)?;
+                let address = rules::address(&exchange.id, key)?;
                 // Streams store the messages of `amq.topic`, and a client would repeat a released one.
                 let is_topic = *is_topic || exchange.id.is_shared();
                 Ok(Some(Route { address, is_delayed: exchange.is_delayed, is_topic }))
@@ -119,7 +119,7 @@ pub(crate) async fn look_up(
     match node {
         Node::Queue { name, creates } => {
             // The reply addresses of other protocols look like queues, and need none.
-            if let Address::Queue(_) = common::default_address(name.as_bytes()) {
+            if let Address::Queue(_) = rules::default_address(name.as_bytes()) {
                 topology.find_queue(name, *creates).await?;
             }
             Ok(None)

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use amqp::common::{AmqpError, Context, must_send, settle};
+use amqp::rules::{AmqpError, Context, must_send, settle};
 use amqp_codec::ReplyCode;
 use amqp10_codec::frame::{Control, decode_control};
 use amqp10_codec::types::messaging::{Accepted, DeliveryState, Outcome};

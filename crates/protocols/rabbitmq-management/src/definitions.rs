@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use admin_api::{DEFINITION_SECTIONS, ImportProblem, ImportReport, User};
-use amqp::common::RABBITMQ_VERSION;
+use amqp::rules::RABBITMQ_VERSION;
 use security::{Credential, DEFAULT_TENANT};
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use admin_api::{Channel, Connection, Overview, Tenant, TenantTraffic};
-use amqp::common::RABBITMQ_VERSION;
+use amqp::rules::RABBITMQ_VERSION;
 use broker_api::ShardId;
 use security::DEFAULT_TENANT;
 use serde_json::{Value, json};
