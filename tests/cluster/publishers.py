@@ -6,8 +6,11 @@ A live reader can hide a loss, because it can have received the message before t
 import json
 import struct
 
+import pika
+import proton
+
 import operations
-from harness import kafka, mqtt, rocketmq
+from harness import amqp10, kafka, mqtt, rocketmq
 from recorder import payload
 from test_spread_topics import read_all
 from workload import Client
@@ -79,6 +82,19 @@ class AmqpPublisher(Publisher):
                 channel.basic_publish("amq.topic", self.name, data, operations.PERSISTENT)
 
 
+class Amqp10Publisher(Publisher):
+    def use(self, node):
+        # Both versions of AMQP log in as the same user.
+        login = pika.ConnectionParameters().credentials
+        try:
+            with amqp10.connect(node.address("amqp"), login.username, login.password) as connection:
+                link = amqp10.sender(connection, f"/exchanges/amq.topic/{self.name}")
+                for data in self.messages():
+                    assert amqp10.send(link, data) == "accepted"
+        except proton.ProtonException as error:
+            raise ConnectionError(repr(error)) from None
+
+
 class RocketMqPublisher(Publisher):
     def use(self, node):
         try:
@@ -90,5 +106,5 @@ class RocketMqPublisher(Publisher):
 
 
 def publishers(workload, pace):
-    kinds = (MqttPublisher, KafkaPublisher, NatsPublisher, AmqpPublisher, RocketMqPublisher)
+    kinds = (MqttPublisher, KafkaPublisher, NatsPublisher, AmqpPublisher, Amqp10Publisher, RocketMqPublisher)
     return [kind(workload, kind.__name__, pace) for kind in kinds]

@@ -52,6 +52,8 @@ EXPECTED_WARNINGS = {
 STARTUP_WARNINGS = {
     # The nodes start one after another.
     "startup": r"cannot reach a node of the cluster: .*Connection refused",
+    # The replicas of a new shard begin empty.
+    "first copy": r'entries behind.* alarm="replica_lag"',
     # SeaweedFS can still fail a request in the seconds after it has stored its first object.
     "S3 startup": r"failed to test s3://.* 500 Internal Server Error",
 }
