@@ -49,13 +49,13 @@ class RawClient(BufferedSocket):
                 return data.get_object()
         return None
 
-    def begin(self, user="guest", password="guest", window=WINDOW):
+    def begin(self, user="guest", password="guest", window=WINDOW, product="raw"):
         """Logs in, and begins a session that accepts `window` frames."""
         self.send(SASL_HEADER)
         self.put(SASL_INIT, symbol("PLAIN"), f"\0{user}\0{password}".encode())
         assert self.until(SASL_OUTCOME).value[0] == 0
         self.send(HEADER)
-        self.put(OPEN, "raw")
+        self.put(OPEN, "raw", *[None] * 8, {symbol("product"): product})
         self.window = uint(window)
         self.put(BEGIN, None, uint(0), self.window, WINDOW)
         assert self.until(BEGIN)

@@ -57,9 +57,19 @@ pub(crate) struct Client {
     pub(crate) frame_max: usize,
     /// Whether publishers get no further credit, because disk space or memory is low.
     pub(crate) is_blocked: bool,
+    /// Whether the property `product` names Qpid JMS.
+    pub(crate) is_qpid_jms: bool,
 }
 
 impl Client {
+    /// Returns the settlement of the unsettled deliveries when the client itself ends their link.
+    ///
+    /// Qpid JMS first settles all messages that the application has seen, and releases the prefetched
+    /// ones only afterwards or never. Other libraries do not show which messages were processed.
+    pub(crate) fn closing_outcome(&self) -> Settlement {
+        if self.is_qpid_jms { Settlement::RequeueUndelivered } else { Settlement::Requeue }
+    }
+
     /// Converts an error, and names the user and the virtual host in its text.
     pub(crate) fn error(&self, shared: AmqpError) -> Error {
         from_shared(shared.in_vhost(self.vhost.as_deref()).with_user(&self.user))
@@ -244,14 +254,14 @@ impl Connection {
             Frame::Detach(detach) => self.on_detach(cx, channel, detach)?,
             Frame::End => {
                 session_of(&mut self.sessions, channel)?;
-                self.remove_session(cx, channel);
+                self.remove_session(cx, channel, self.client.closing_outcome());
                 self.call(barrier(), move |_, cx, _| {
                     send::put(cx.out.buffer(), channel, &Performative::End(End { error: None }));
                     Ok(())
                 });
             }
             Frame::Close => {
-                self.release(cx);
+                self.release(cx, self.client.closing_outcome());
                 self.call(QueueRequest::Delete(Delete::ExclusiveQueues).into(), |_, cx, _| {
                     send::put(
                         cx.out.buffer(),
@@ -333,26 +343,26 @@ impl Connection {
 
     /// Ends a session with an error.
     pub(crate) fn fail_session(&mut self, cx: &mut Context<'_>, channel: u16, error: Error) {
-        self.remove_session(cx, channel);
+        self.remove_session(cx, channel, Settlement::Requeue);
         self.ending.insert(channel);
         send::put(cx.out.buffer(), channel, &Performative::End(End { error: Some(error) }));
     }
 
-    fn remove_session(&mut self, cx: &mut Context<'_>, channel: u16) {
+    fn remove_session(&mut self, cx: &mut Context<'_>, channel: u16, outcome: Settlement) {
         let Some(mut session) = self.sessions.remove(&channel) else { return };
         for number in session.links.values() {
-            self.remove_link(cx, *number);
+            self.remove_link(cx, *number, outcome);
         }
         // All consumers have ended, so none of them gets these messages again.
-        session.requeue(cx, None);
+        session.requeue(cx, None, outcome);
     }
 
-    /// Ends all sessions when the connection closes.
-    pub(crate) fn release(&mut self, cx: &mut Context<'_>) {
+    /// Ends all sessions when the connection closes. Unsettled deliveries get `outcome`.
+    pub(crate) fn release(&mut self, cx: &mut Context<'_>, outcome: Settlement) {
         let mut channels: Vec<u16> = self.sessions.keys().copied().collect();
         channels.sort_unstable();
         for channel in channels {
-            self.remove_session(cx, channel);
+            self.remove_session(cx, channel, outcome);
         }
     }
 

@@ -23,7 +23,7 @@ use crate::connection::{Connection, Purpose, session_of};
 use crate::error::{Condition, Error, error};
 use crate::link::Link;
 use crate::message::{self, Attempt};
-use crate::session::{Session, Unsettled, remaining};
+use crate::session::{Session, Unsettled, for_tag, remaining};
 use crate::source::{Source, Stream};
 use crate::stats::DISCARDED_ANNOTATIONS;
 use crate::transaction::TransactionId;
@@ -72,13 +72,6 @@ enum Outgoing {
     Message(Arc<Message>, Attempt, Option<DeliveryTag>),
     /// An encoded management response.
     Response(Bytes),
-}
-
-/// Returns the settlement for a tag. A message that has ended with an earlier leader cannot return to its
-/// queue, and only `Requeue` tells the client so (ADR 118).
-fn for_tag(tag: DeliveryTag, settlement: Settlement) -> Settlement {
-    let is_lost = tag == DeliveryTag::LOST && settlement == Settlement::RequeueUndelivered;
-    if is_lost { Settlement::Requeue } else { settlement }
 }
 
 /// Returns the effect of a delivery state, or `None` if the state is not an outcome (§3.4).
@@ -472,7 +465,12 @@ impl Connection {
         self.fail_link(cx, number, error(Condition::ResourceDeleted, text));
     }
 
-    pub(crate) fn remove_consumer(&mut self, cx: &mut Context<'_>, number: u32) -> Option<Link> {
+    pub(crate) fn remove_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u32,
+        outcome: Settlement,
+    ) -> Option<Link> {
         let mut consumer = self.consumers.remove(&number)?;
         if let Source::Stream(_) = consumer.source {
             cx.out.send_oneway(SessionRequest::Unsubscribe(number));
@@ -481,7 +479,7 @@ impl Connection {
             cx.out.send_oneway(QueueRequest::Cancel(number));
         }
         if let Some(session) = self.sessions.get_mut(&consumer.link.channel) {
-            session.requeue(cx, Some(number));
+            session.requeue(cx, Some(number), outcome);
         }
         self.waiting_bytes -= consumer.give_back(cx, 0);
         Some(consumer.link)

@@ -18,7 +18,7 @@ use amqp10_codec::types::primitives::{Symbol, Value};
 use amqp10_codec::types::sasl::{SaslCode, SaslInit};
 use broker_api::{
     AccessRequest, Authenticate, ClientDescription, Close, Input, Notice, Now, Outbox, Peer,
-    Published, Reply, RequestError, RequestId, Session, SessionStats,
+    Published, Reply, RequestError, RequestId, Session, SessionStats, Settlement,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use model::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
@@ -197,6 +197,7 @@ impl Lifecycle {
         client.name = format!("{:.255}", property("connection_name").unwrap_or(&open.container_id));
         client.library =
             ["platform", "version"].map(|key| format!("{:.32}", property(key).unwrap_or_default()));
+        client.is_qpid_jms = property("product") == Some("QpidJMS");
         client.container = open.container_id;
         let vhost =
             open.hostname.as_deref().and_then(|name| name.strip_prefix("vhost:")).unwrap_or("/");
@@ -278,7 +279,7 @@ impl Lifecycle {
                 properties.insert("amqp:connection-establishment-failed".into(), Value::Bool(true));
                 self.send_open(cx, properties);
             }
-            Stage::Open(connection) => connection.release(cx),
+            Stage::Open(connection) => connection.release(cx, Settlement::Requeue),
         }
         send::put(
             cx.out.buffer(),

@@ -10,7 +10,8 @@ use amqp10_codec::types::definitions::{
 };
 use amqp10_codec::types::performatives::{Attach, Detach, Performative};
 use broker_api::{
-    Calls, Declare, Delete, Node, Now, QueueDeclaration, QueueRequest, Reply, Request, RequestError,
+    Calls, Declare, Delete, Node, Now, QueueDeclaration, QueueRequest, Reply, Request,
+    RequestError, Settlement,
 };
 use bytes::Bytes;
 use model::reached_limits::{describe, exceeds};
@@ -252,8 +253,9 @@ impl Connection {
         let session = session_of(&mut self.sessions, channel)?;
         let number = session.link(detach.handle.0)?;
         session.links.remove(&detach.handle.0);
+        let outcome = self.client.closing_outcome();
         // Without a link, the frame answers the server's detach.
-        let Some(link) = self.remove_link(cx, number) else { return Ok(()) };
+        let Some(link) = self.remove_link(cx, number, outcome) else { return Ok(()) };
         let (request, queue) = match (link.lifetime, detach.closed) {
             (Lifetime::DurableSubscription(name), true) => {
                 (delete_queue(name.clone(), true), Some(name))
@@ -275,16 +277,23 @@ impl Connection {
 
     /// Detaches a link with an error.
     pub(crate) fn fail_link(&mut self, cx: &mut Context<'_>, number: u32, error: Error) {
-        if let Some(link) = self.remove_link(cx, number) {
+        if let Some(link) = self.remove_link(cx, number, Settlement::Requeue) {
             send_error(cx, &link, error);
         }
     }
 
-    /// Releases everything that a link holds, without a frame to the client.
-    pub(crate) fn remove_link(&mut self, cx: &mut Context<'_>, number: u32) -> Option<Link> {
+    /// Releases everything that a link holds, without a frame to the client. Its unsettled deliveries
+    /// get `outcome`.
+    pub(crate) fn remove_link(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u32,
+        outcome: Settlement,
+    ) -> Option<Link> {
         self.flush_accepted(cx);
-        let link =
-            self.remove_publisher(cx, number).or_else(|| self.remove_consumer(cx, number))?;
+        let link = self
+            .remove_publisher(cx, number)
+            .or_else(|| self.remove_consumer(cx, number, outcome))?;
         self.delete_temporary_queue(cx, &link);
         Some(link)
     }

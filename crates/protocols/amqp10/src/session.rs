@@ -60,6 +60,13 @@ pub(crate) fn remaining(granted: u32, seen: Option<u32>, sent: u32) -> u32 {
     granted.saturating_sub_signed(in_flight)
 }
 
+/// Returns the settlement for a tag. A message that has ended with an earlier leader cannot return to its
+/// queue, and only `Requeue` tells the client so (ADR 118).
+pub(crate) fn for_tag(tag: DeliveryTag, settlement: Settlement) -> Settlement {
+    let is_lost = tag == DeliveryTag::LOST && settlement == Settlement::RequeueUndelivered;
+    if is_lost { Settlement::Requeue } else { settlement }
+}
+
 impl Session {
     /// Creates a session and answers the client's begin.
     pub(crate) fn begin(out: &mut Outbox, channel: u16, begin: &Begin, frame_max: usize) -> Self {
@@ -201,15 +208,22 @@ impl Session {
         }
     }
 
-    /// Gives up the deliveries of one consumer or of all. Each counts as a failed attempt.
-    pub(crate) fn requeue(&mut self, cx: &mut Context<'_>, consumer: Option<u32>) {
+    /// Returns the deliveries of one consumer or of all to their queues.
+    pub(crate) fn requeue(
+        &mut self,
+        cx: &mut Context<'_>,
+        consumer: Option<u32>,
+        outcome: Settlement,
+    ) {
         let is_affected = |number: u32| consumer.is_none_or(|ended| ended == number);
         self.blocked.retain(|number| !is_affected(*number));
         self.unfinished
             .take_if(|(head, _)| self.links.get(&head.handle).copied().is_none_or(is_affected));
         let deliveries =
             self.unsettled.extract_if(.., |_, delivery| is_affected(delivery.consumer));
-        settle(cx, deliveries.map(|(_, delivery)| delivery.tag), Settlement::Requeue);
+        for (_, Unsettled { tag, .. }) in deliveries {
+            settle(cx, [tag], for_tag(tag, outcome));
+        }
     }
 
     pub(crate) fn memory(&self) -> usize {

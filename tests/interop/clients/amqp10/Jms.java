@@ -223,7 +223,7 @@ public class Jms {
                 counts.add(unacknowledged.createConsumer(queue).receive(TIMEOUT_MS).getIntProperty("JMSXDeliveryCount"));
             }
         }
-        // A closing session can get its own message once more, which counts as a further attempt.
+        // A closing session can get its own message once more, which a broker may count as a further attempt.
         return counts.get(0) == 1 && counts.get(1) > 1 && counts.get(2) > counts.get(1) ? "counted" : counts;
     }
 

@@ -12,6 +12,7 @@ from proton.reactor import AtMostOnce, Filter
 from proton.utils import LinkDetached
 
 from harness import amqp
+from harness import amqp10_frames as frames
 from harness.amqp10 import connect, receiver, send, sender, take
 from harness.certificates import CertificateAuthority
 from harness.waiting import wait_until
@@ -167,6 +168,20 @@ def test_detach_requeues_only_unsettled_deliveries(connection, filled):
     link.receive()
     link.close()
     assert bodies(receiver(connection, address), 1) == ["b"]
+
+
+@pytest.mark.parametrize("product", ["QpidJMS", "other"])
+@pytest.mark.parametrize("ending", ["DETACH", "END", "CLOSE", "disconnect"])
+def test_prefetch_counts_no_attempt_when_jms_closes_it(robustmq, connection, filled, product, ending):
+    address = filled("a", QUORUM)
+    with frames.RawClient(robustmq.address("amqp")) as client:
+        assert client.begin(product=product).attach(0, address, credit=1000) and client.until(frames.TRANSFER)
+        if code := getattr(frames, ending, None):
+            client.put(code, frames.uint(0) if code == frames.DETACH else None)
+            assert client.until(code)
+    is_failed = product == "other" or ending == "disconnect"
+    (message,) = take(receiver(connection, address))
+    assert (message.delivery_count, message.first_acquirer) == (int(is_failed), not is_failed)
 
 
 def test_settled_transfers_need_no_outcomes(connection, filled):
