@@ -112,6 +112,13 @@ fn delay_ms(sections: &Sections<'_>, unix_ms: i64) -> Result<u64, AmqpError> {
     Ok(0)
 }
 
+/// Returns the priority of a message. JMS clients omit the default of 4 (§3.2.1), which a queue must
+/// not take for the lowest priority.
+fn priority(sections: &Sections<'_>) -> Option<u8> {
+    const JMS_DEFAULT: u8 = 4;
+    sections.priority.or_else(|| sections.annotation("x-opt-jms-msg-type").map(|_| JMS_DEFAULT))
+}
+
 /// Builds and validates the properties that a 0-9-1 consumer gets.
 fn basic_properties(
     sections: &Sections<'_>,
@@ -157,7 +164,7 @@ fn basic_properties(
         content_encoding: get(Property::ContentEncoding).as_text(),
         headers: Some(headers.view()).filter(|table| !table.is_empty()),
         delivery_mode: Some(if sections.durable { 2 } else { 1 }),
-        priority: sections.priority,
+        priority: priority(sections),
         correlation_id: correlation_id.as_deref(),
         reply_to: reply_to.as_deref(),
         expiration: expiration.as_deref().map(str::as_bytes),

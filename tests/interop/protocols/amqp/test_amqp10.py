@@ -184,6 +184,15 @@ def test_prefetch_counts_no_attempt_when_jms_closes_it(robustmq, connection, fil
     assert (message.delivery_count, message.first_acquirer) == (int(is_failed), not is_failed)
 
 
+def test_jms_message_has_priority_4_when_its_header_has_none(robustmq, connection, filled):
+    address = filled("", {"x-max-priority": 9})
+    link = sender(connection, address)
+    # Proton omits the default priority, as Qpid JMS does.
+    for priority in (3, 4, 5):
+        send(link, priority, priority=priority, annotations={symbol("x-opt-jms-msg-type"): 0})
+    assert bodies(receiver(connection, address), 3) == [5, 4, 3]
+
+
 def test_settled_transfers_need_no_outcomes(connection, filled):
     address = filled()
     link = sender(connection, address, options=AtMostOnce())
