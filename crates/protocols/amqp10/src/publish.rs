@@ -16,7 +16,10 @@ use amqp10_codec::send;
 use amqp10_codec::types::definitions::{LinkError, Role};
 use amqp10_codec::types::messaging::{Accepted, DeliveryState, Outcome, Rejected, Released};
 use amqp10_codec::types::transaction::TransactionalState;
-use broker_api::{AckLevel, MessageEvent, Reply, Request, RequestError, Unroutable};
+use broker_api::{
+    AckLevel, MessageEvent, Publish, Published, QueueRequest, Reply, Request, RequestError,
+    Unroutable,
+};
 use bytes::Bytes;
 use model::reached_limits::{describe, exceeds};
 use model::record::Address;
@@ -324,8 +327,30 @@ impl Connection {
         }
         self.last_publish = self.last_publish.wrapping_add(1);
         self.publishes.insert(self.last_publish, pending);
-        cx.out.send_request(Purpose::Publish.id(self.last_publish), Request::Publish(publish));
+        if publish.extras.delay_ms > 0
+            && !incoming.is_settled
+            && let Address::Queue(queue) = &publish.to
+        {
+            self.task_bytes = encoded.len();
+            self.publish_if_exists(queue.clone(), self.last_publish, publish);
+        } else {
+            cx.out.send_request(Purpose::Publish.id(self.last_publish), Request::Publish(publish));
+        }
         Ok(())
+    }
+
+    /// Publishes a delayed message unless its queue is missing. The broker would notice that only at the
+    /// end of the delay, when the client has got `accepted`.
+    fn publish_if_exists(&mut self, queue: Bytes, number: u32, publish: Publish) {
+        self.call(QueueRequest::Describe(queue).into(), move |this, cx, reply| {
+            if let Reply::Error(RequestError::NotFound) = reply {
+                let unrouted = Published { matched: 0, queues: 0 };
+                this.on_published(cx, number, &Reply::Published(unrouted));
+            } else {
+                cx.out.send_request(Purpose::Publish.id(number), Request::Publish(publish));
+            }
+            Ok(())
+        });
     }
 
     /// Handles the broker's reply to a publish.

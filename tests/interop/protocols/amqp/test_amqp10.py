@@ -304,6 +304,15 @@ def test_delayed_message_is_logged_when_its_queue_is_deleted(robustmq, connectio
     wait_until(lambda: "dropped a delayed message" in robustmq.log(), "the message is dropped")
 
 
+def test_delayed_message_is_not_accepted_when_its_queue_is_missing(robustmq, connection, channel, filled, token):
+    address, delay = filled(), {symbol("x-opt-delivery-delay"): 60_000}
+    link = sender(connection, address)
+    channel.queue_delete(token)
+    assert send(sender(connection, None), "a", address=address, annotations=delay) == "released"
+    with pytest.raises(LinkDetached, match="amqp:resource-deleted"):
+        send(link, "a", annotations=delay)
+
+
 def test_idle_connection_gets_empty_frames(server, filled):
     address = filled()
     with connect(server.address("amqp"), heartbeat=2) as connection:
