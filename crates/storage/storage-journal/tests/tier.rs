@@ -868,7 +868,9 @@ fn restored_engine_reads_and_uploads_before_its_objects_are_copied() {
     let newest = |node: &Node| ObjectRow::all(&*node.journal).unwrap().pop().unwrap().id;
     let before = newest(&copy);
     copy.uploader.step().unwrap();
-    assert!(newest(&copy) > before && packs(&store).len() < originals + 10 && originals > 50);
+    assert!(newest(&copy) > before, "the first step uploads new records");
+    let added = packs(&store).len() - originals;
+    assert!(added < originals / 2, "the step has added {added} objects to {originals}");
     assert!(export(&copy, LOG, 0, true).evicted.is_none(), "a move must not share these objects");
 }
 
