@@ -27,8 +27,8 @@ const CAPABILITIES: &[&str] = &[
 
 /// The RabbitMQ version that the server reports. Some clients check it: Celery, for example,
 /// chooses its prefetch behavior by whether the server is RabbitMQ 3.3 or later. RabbitMQ's AMQP 1.0
-/// clients need 4.0, and expect filter expressions from 4.1 on.
-pub const RABBITMQ_VERSION: &str = "4.0.0";
+/// clients need 4.0, and renew tokens and use property filters only from 4.1 on.
+pub const RABBITMQ_VERSION: &str = "4.1.0";
 
 /// The role that stands for RabbitMQ's user tag `impersonator`.
 pub const IMPERSONATOR: &str = "tag.impersonator";

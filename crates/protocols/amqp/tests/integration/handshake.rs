@@ -22,7 +22,7 @@ fn connection_start_lists_product_and_capabilities() {
     assert_eq!(start.mechanisms, LongStr::from_static("PLAIN AMQPLAIN"));
     let properties = start.server_properties.view();
     assert_eq!(properties.get("product"), Some(Value::LongStr(b"RabbitMQ")));
-    assert_eq!(properties.get("version"), Some(Value::LongStr(b"4.0.0")));
+    assert_eq!(properties.get("version"), Some(Value::LongStr(b"4.1.0")));
     assert_eq!(properties.get("robustmq_version"), Some(Value::LongStr(b"0.1.0")));
     let Some(Value::Table(capabilities)) = properties.get("capabilities") else { panic!("some") };
     assert_eq!(capabilities.get("publisher_confirms"), Some(Value::Bool(true)));
