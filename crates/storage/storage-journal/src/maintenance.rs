@@ -262,6 +262,11 @@ impl Maintenance {
             return false;
         }
         self.not_before = None;
+        // Under continuous writes there may be no idle step before the disk is full.
+        let lacks_reserve = self.pool.reserve.bytes() == 0 && self.pool.has_reserve();
+        if lacks_reserve && self.last_segment_to_flush().is_some() {
+            self.grow_reserve();
+        }
         let mut done = self.next_step(sync_barrier);
         if let Err(error) = &done
             && error.is_full()
@@ -313,6 +318,12 @@ impl Maintenance {
         if self.manifest.is_none() {
             self.start_boot()?;
         }
+        self.grow_reserve();
+        Ok(())
+    }
+
+    /// Grows the reserve file to the size of the largest step, unless it has been released.
+    fn grow_reserve(&self) {
         let data_files = self.manifest.as_ref().map(|manifest| &manifest.content().data_files);
         let largest = data_files.into_iter().flatten().map(|(_, data_file)| data_file.bytes).max();
         let flush = self.options.segments as u64 * self.read_state.segment_bytes();
@@ -325,7 +336,6 @@ impl Maintenance {
             tracing::debug!(%error, "failed to grow the reserve file");
         }
         self.update_reserve_metric();
-        Ok(())
     }
 
     fn update_reserve_metric(&self) {
@@ -387,14 +397,15 @@ impl Maintenance {
         let allowed = self.options.segments as u64;
         // On a full disk, or if one of them is damaged, flush every sealed segment.
         let damaged = self.read_state.damaged_segment.load(Ordering::Relaxed);
-        let full = self.status.health_state.health() == Health::Full
-            || (current - sealed..current).contains(&damaged);
-        if sealed <= allowed && !(full && sealed > 0) {
+        let is_full = self.status.health_state.health() == Health::Full;
+        let is_urgent = is_full || (current - sealed..current).contains(&damaged);
+        if sealed <= allowed && !(is_urgent && sealed > 0) {
             return None;
         }
         // Flush a backlog in portions, so that the first segments are released early.
-        let kept = if full { 0 } else { allowed / 2 };
-        let count = (sealed - kept).min(allowed);
+        let kept = if is_urgent { 0 } else { allowed / 2 };
+        // The reserve of a small disk has space for the copy of only one segment.
+        let count = if is_full { 1 } else { (sealed - kept).min(allowed) };
         let last = current - sealed + count - 1;
         self.is_applied_through(last).then_some(last)
     }

@@ -53,6 +53,10 @@ impl Node {
         age_ms: Option<u64>,
         object_bytes: u64,
     ) -> Self {
+        Self::with_options(disk, Self::options(store, seed, age_ms, object_bytes))
+    }
+
+    fn options(store: &SimStore, seed: u64, age_ms: Option<u64>, object_bytes: u64) -> Options {
         let tier = TierOptions {
             local_max_age_ms: age_ms,
             object_bytes,
@@ -63,7 +67,7 @@ impl Node {
             new_namespace: seed.into(),
             ..TierOptions::default()
         };
-        let options = Options {
+        Options {
             seed: seed.into(),
             segment_bytes: 64 << 10,
             flush_threshold_segments: 2,
@@ -71,7 +75,10 @@ impl Node {
             flush_bytes_per_second: 0,
             tier: Some(Box::leak(Box::new(ObjectTier::new(Arc::new(store.clone()), tier)))),
             ..Options::default()
-        };
+        }
+    }
+
+    fn with_options(disk: &SimFs, options: Options) -> Self {
         let journal =
             Arc::new(JournalEngine::open_inline(Arc::new(disk.clone()), options).unwrap());
         Self { uploader: journal.uploader(journal.clone()).unwrap(), journal }
@@ -339,6 +346,27 @@ fn full_disk_is_emptied_after_an_outage() {
     let end = node.journal.bounds(LOG).unwrap().end;
     assert!(end > 3_000 && packs(&store).is_empty(), "{end} records");
     store.recover();
+    node.settle();
+    node.journal.idle();
+    node.append(LOG, 10).unwrap();
+    assert!(node.offsets(LOG).unwrap().into_iter().eq(0..end + 10));
+}
+
+#[test]
+fn disk_that_fills_with_unflushed_segments_is_emptied() {
+    let (disk, store) = (SimFs::new(1), SimStore::default());
+    // The reserve of this disk is smaller than two segments.
+    disk.set_capacity(Some(7 << 20));
+    let options = Node::options(&store, 1, Some(0), 100_000);
+    let mut node = Node::with_options(&disk, Options { segment_bytes: 320 << 10, ..options });
+    node.commit(vec![Op::CreateLog { log: LOG, mode: WriteMode::Durable, first: 0 }]).unwrap();
+    (0..130).for_each(|_| node.append(LOG, 10).unwrap());
+    // Maintenance gets one step, in which it is not idle.
+    assert!(node.journal.maintain());
+    assert!(disk.contents("maintenance.reserve").is_some());
+    node.settle();
+    while node.append(LOG, 10).is_ok() {}
+    let end = node.journal.bounds(LOG).unwrap().end;
     node.settle();
     node.journal.idle();
     node.append(LOG, 10).unwrap();
