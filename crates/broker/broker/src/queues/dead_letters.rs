@@ -314,6 +314,16 @@ impl Queues {
         let Some((name, to)) = destination else {
             let is_overflow = reason == DeadLetterReason::MaxLength;
             add(&cx.counters().queue_length_dropped, usize::from(is_overflow));
+            if reason == DeadLetterReason::DeliveryLimit
+                && let Some(queue) = self.get_mut(id)
+                && queue.should_warn(cx.engine().clock_ms())
+            {
+                tracing::warn!(
+                    "dropping messages of queue {} that have reached its delivery limit; give the \
+                     queue a dead-letter destination to keep them",
+                    queue.declaration.name.escape_ascii()
+                );
+            }
             self.acknowledge(id, &entry);
             return timers.flush_soon(cx);
         };
