@@ -327,6 +327,24 @@ def test_one_command_recovers_a_wiped_disk(tmp_path, key):
         assert all(path.read_bytes() == content for path, content in before.items())
 
 
+@pytest.fixture
+def lost_server(tmp_path):
+    """A server without users that has uploaded a catalog and lost its disk."""
+    settings = SMALL | {"tier.url": f"file://{tmp_path}/store", "tier.catalog_interval": "1s"}
+    with contextlib.closing(Server(tmp_path, more=to_toml(settings))) as server:
+        wait_until(lambda: list(tmp_path.glob("store/catalogs/*/*/copy/manifests/*Z")), "a catalog is uploaded")
+        server.kill()
+        shutil.rmtree(server.data)
+        yield server
+
+
+def test_recovery_creates_no_user_when_the_server_had_none(lost_server):
+    done = run_cli("restore", "--from-tier", "--config", lost_server.config)
+    assert done.returncode == 0 and "set again" not in done.stdout, done
+    lost_server.start()
+    assert Api(lost_server).request("GET", "streams")[0] == 200
+
+
 @pytest.mark.performance
 def test_deleted_retained_message_leaves_the_catalog_and_an_idle_server_uploads_none(site):
     def is_stored():

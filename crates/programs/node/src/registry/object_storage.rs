@@ -240,6 +240,9 @@ fn redact_row(
         cluster::SHARD_TABLE | "log_epochs" | "log_losses" | "log_gaps" | "log_purges" => {
             Some(value)
         }
+        // These rows describe the lost disk, so an operator has nothing to set again.
+        "erasure" => None,
+        "node" if key == b"server/directory-id" => None,
         _ if PUBLIC_COORDINATORS.contains(&storage::row_in_tenant(table, key).0) => Some(value),
         _ => broker::redact_row(table, key, value, omitted),
     }

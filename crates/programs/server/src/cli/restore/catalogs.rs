@@ -16,6 +16,8 @@ use node::auth;
 
 /// The administrator that is created if the passwords were not recovered.
 const RECOVERY_USER: &str = "recovery-admin";
+/// The prefix with which a catalog lists an omitted credential of a user.
+const OF_USER: &str = "user ";
 
 fn list(store: &Arc<RemoteStore>) -> Result<Vec<StoredCatalog>, String> {
     let catalogs = StoredCatalog::list(store).map_err(one_line)?;
@@ -157,6 +159,10 @@ fn create_administrator(meta: &dyn Engine, omitted: &BTreeSet<String>) -> Result
     }
     print("object_store.encryption_key was not set, so the following must be set again:\n")?;
     omitted.iter().try_for_each(|secret| print(&format!("  {secret}\n")))?;
+    // The first user of a server would lock out the clients that send default credentials.
+    if !omitted.iter().any(|secret| secret.starts_with(OF_USER)) {
+        return Ok(());
+    }
     let password = auth::generate_secret().map_err(one_line)?;
     let credentials = auth::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(RECOVERY_USER) };
