@@ -5,6 +5,9 @@ import os
 import random
 import re
 import shutil
+import subprocess
+import tempfile
+from pathlib import Path
 
 import pika
 import pytest
@@ -343,6 +346,20 @@ def test_recovery_creates_no_user_when_the_server_had_none(lost_server):
     assert done.returncode == 0 and "set again" not in done.stdout, done
     lost_server.start()
     assert Api(lost_server).request("GET", "streams")[0] == 200
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
+def test_commands_of_root_write_as_the_owner_of_the_data_directory(lost_server):
+    # Other users cannot enter the directories of pytest.
+    with tempfile.TemporaryDirectory() as home:
+        data, store = Path(home, "data"), shutil.copytree(lost_server.directory / "store", Path(home, "store"))
+        data.mkdir()
+        subprocess.run(["chown", "-R", "nobody", home], check=True)
+        options = "--config", lost_server.config, "--data-dir", data, "--set", f"tier.url=file://{store}"
+        for command in (("restore", "--from-tier"), ("storage", "repair"), ("storage", "detach")):
+            done = run_cli(*command, *options)
+            assert done.returncode == 0, done
+            assert {path.owner() for path in Path(home).rglob("*")} == {"nobody"}, command
 
 
 @pytest.mark.performance

@@ -74,9 +74,7 @@ pub(super) fn run(args: InitArgs, sections: &[ProtocolSection]) -> Result<(), St
     let credentials = auth::credentials_of(&password).map_err(one_line)?;
     let user = User { roles: vec![ADMIN.to_owned()], credentials, ..User::new(ADMIN) };
     let data_dir = config.data_dir.display();
-    become_owner(&config.data_dir).map_err(|error| {
-        format!("data directory {data_dir}: failed to switch to its owner: {error}")
-    })?;
+    become_owner(&config.data_dir)?;
     let engine = engines::open(config).map_err(one_line)?;
     let first = put_first_user(&*engine, &user).map_err(one_line);
     engine.close();
@@ -114,16 +112,18 @@ impl PasswordSource {
 
 /// Switches from root to the owner of the data directory, because the service runs as that user and
 /// could not open files that root creates. Threads that start afterwards inherit the identity.
-fn become_owner(data_dir: &Path) -> io::Result<()> {
+pub(super) fn become_owner(data_dir: &Path) -> Result<(), String> {
     let Ok(owner) = fs::metadata(data_dir) else { return Ok(()) };
     if !geteuid().is_root() || owner.uid() == 0 {
         return Ok(());
     }
     let group = Gid::from_raw(owner.gid());
-    set_thread_groups(&[group])?;
-    set_thread_gid(group)?;
-    set_thread_uid(Uid::from_raw(owner.uid()))?;
-    Ok(())
+    set_thread_groups(&[group])
+        .and_then(|()| set_thread_gid(group))
+        .and_then(|()| set_thread_uid(Uid::from_raw(owner.uid())))
+        .map_err(|error| {
+            format!("data directory {}: failed to switch to its owner: {error}", data_dir.display())
+        })
 }
 
 /// Writes the password to a file that only its owner can read.

@@ -10,6 +10,7 @@ use storage_object::RemoteStore;
 use storage_object::backup::{Repository, StoredBackup};
 
 use self::destination::Destination;
+use super::init::become_owner;
 use super::{ConfigArgs, one_line, print};
 use config::{Config, ProtocolSection};
 use node::registry::object_storage::open_store;
@@ -74,6 +75,7 @@ pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(),
                     needs the role meta; set cluster.listen and cluster.roles";
         return Err(text.to_owned());
     }
+    become_owner(&config.data_dir)?;
     let failed =
         |reason: String| format!("failed to restore into {}: {reason}", config.data_dir.display());
     let open = |key, url| open_store(key, url, &config.object_store).map_err(one_line);

@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use serde_json::json;
 
+use super::init::become_owner;
 use super::storage::{FormatArgs, OutputFormat, time};
 use super::{ConfigArgs, one_line, print};
 use config::{Config, ProtocolSection};
@@ -45,6 +46,7 @@ pub(super) fn run(command: StandbyCommand, sections: &[ProtocolSection]) -> Resu
 }
 
 fn initialize(config: &Config) -> Result<(), String> {
+    become_owner(&config.data_dir)?;
     let name = config.data_dir.display();
     let failed = |error| format!("failed to prepare data directory {name}: {error}");
     if let Some(rescued) = sites::initialize(config).map_err(failed)? {

@@ -11,6 +11,7 @@ use storage_journal::inspect::DataDir;
 use storage_journal::vfs::RealFs;
 
 use super::{CommandError, FormatArgs, OutputFormat, put_owner};
+use crate::cli::init::become_owner;
 use crate::cli::{ConfigArgs, one_line};
 use config::ProtocolSection;
 use node::registry::engines::journal_options;
@@ -28,6 +29,7 @@ pub(super) fn run(
     let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
     #[cfg(feature = "standard")]
     node::registry::conversion::check_complete(&loaded.config).map_err(failed)?;
+    become_owner(path).map_err(CommandError::Failed)?;
     // Check the path first, because opening it for writing would create it.
     let files = RealFs::read_only(path).map_err(|error| failed(one_line(error)))?;
     DataDir::open(Arc::new(files)).map_err(|error| failed(one_line(error)))?;
@@ -79,6 +81,7 @@ pub(super) fn detach(
     let failed = |reason: String| CommandError::Failed(format!("data directory {name}: {reason}"));
     #[cfg(feature = "standard")]
     node::registry::conversion::check_complete(&loaded.config).map_err(failed)?;
+    become_owner(path).map_err(CommandError::Failed)?;
     // Check the path first, because opening it for writing would create it.
     RealFs::read_only(path).map_err(|error| failed(one_line(error)))?;
     let files = RealFs::open(path).map_err(|error| failed(one_line(error)))?;
