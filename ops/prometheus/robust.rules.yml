@@ -83,6 +83,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write to the object tier or read from it"
           runbook_url: docs/guides/monitor/runbook.md#robustobjecttier
+      - alert: RobustBackupFailed
+        expr: robust_alarm{alarm="backup_failed"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The scheduled backups of {{ $labels.instance }} fail"
+          runbook_url: docs/guides/monitor/runbook.md#robustbackupfailed
       - alert: RobustClock
         expr: robust_alarm{alarm="clock"} == 1
         for: 0m

@@ -487,6 +487,18 @@ def test_schedule_deletes_only_its_own_backups_and_refuses_the_store_of_another_
         check_kafka(copy, "events", 20)
 
 
+def test_schedule_raises_an_alarm_while_its_backups_fail(configured, tmp_path):
+    # This file takes the place of the directory of the parts.
+    obstacle = tmp_path / "store/backups/data"
+    obstacle.parent.mkdir(parents=True)
+    obstacle.touch()
+    settings = {"backup.url": f"file://{tmp_path}/store", "backup.interval": "1s", "storage.segment_bytes": "1MiB"}
+    server, alarm = configured(to_toml(settings)), 'alarm{alarm="backup_failed"}'
+    wait_until(lambda: metric(server, alarm), "the alarm is raised", 20, interval=0.2)
+    obstacle.unlink()
+    wait_until(lambda: not metric(server, alarm), "the next backup clears it", 20, interval=0.2)
+
+
 def test_usage_is_reported_per_tenant_and_tier(configured, tmp_path):
     server = configured(to_toml(SMALL | {"tier.url": f"file://{tmp_path}/tier"}))
     own = wait_until(lambda: Api(server).all("usage")[0]["messages_in"], "the server has published its status")

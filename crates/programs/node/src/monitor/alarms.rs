@@ -45,6 +45,8 @@ pub enum AlarmKind {
     SessionDrops,
     /// An upload to the object tier or a read from it has failed.
     ObjectTier,
+    /// The last backup of a server with a schedule has failed.
+    BackupFailed,
     /// The cluster has no leader that this node can reach.
     QuorumLost,
     /// A node of the cluster does not report to the leader.
@@ -90,6 +92,7 @@ impl AlarmKind {
             self,
             Self::StorageDamage
                 | Self::ObjectTier
+                | Self::BackupFailed
                 | Self::Clock
                 | Self::BackgroundDelay
                 | Self::SessionDrops

@@ -99,7 +99,8 @@ impl Kernel {
             && let Some(source) = backup::source(cluster, &self.engine)
         {
             let cluster_id = services.config.node().cluster_id.clone();
-            backup::start_schedule(&current.config, source, cluster_id, context);
+            let monitor = services.monitor.clone();
+            backup::start_schedule(&current.config, source, cluster_id, monitor, context);
         }
         Ok(())
     }

@@ -9,15 +9,19 @@ use std::time::Duration;
 use config::Config;
 use service::ServiceContext;
 use storage_object::backup::{
-    BackupError, BackupKind, BackupRequest, BackupSource, Repository, ShardCopy, UploadOptions,
+    BackupError, BackupKind, BackupRequest, BackupSource, Backups, OperationState, Repository,
+    ShardCopy, UploadOptions,
 };
 
+use crate::monitor::{AlarmKind, AlarmSample, HealthMonitor};
 use crate::registry::object_storage;
 
 /// The time after a start or a failover before the first backup, unless the interval is shorter.
 const FIRST_DELAY: Duration = Duration::from_secs(60);
 /// The time between two attempts, unless the interval is shorter.
 const RETRY_DELAY: Duration = Duration::from_secs(300);
+/// The time between two updates of the alarm.
+const ALARM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A source that fails if its kernel has closed. The next leader may be deleting unused parts by then.
 #[derive(Debug)]
@@ -39,17 +43,55 @@ impl BackupSource for WhileLeading {
     }
 }
 
+/// The alarm of one kernel. It ends with that kernel, because the next leader has its own.
+struct FailureAlarm(Arc<HealthMonitor>);
+
+impl FailureAlarm {
+    fn update(&self, load: f64, message: String) {
+        let sample = AlarmSample { kind: AlarmKind::BackupFailed, load, message };
+        self.0.alarms.update(driver::read_clocks().unix_ms, vec![sample]);
+    }
+
+    /// Reports the outcome of each backup that starts from now on.
+    async fn follow(self, backups: &Backups) {
+        let since_ms = driver::read_clocks().unix_ms;
+        let mut known_success_ms = backups.last_success_ms();
+        loop {
+            tokio::time::sleep(ALARM_INTERVAL).await;
+            let success_ms = backups.last_success_ms();
+            if let Some(latest) = backups.status()
+                && latest.kind == "create"
+                && latest.started_ms >= since_ms
+                && let OperationState::Failed(reason) = latest.state
+            {
+                self.update(2.0, reason);
+            } else if success_ms != known_success_ms {
+                self.update(0.0, "a backup has succeeded".to_owned());
+            }
+            known_success_ms = success_ms;
+        }
+    }
+}
+
+impl Drop for FailureAlarm {
+    fn drop(&mut self) {
+        self.update(0.0, "this node no longer runs the schedule".to_owned());
+    }
+}
+
 /// Starts the schedule, if one is configured. It ends with the tasks of the kernel.
 pub fn start_schedule(
     config: &Config,
     source: Arc<dyn BackupSource>,
     cluster_id: String,
+    monitor: Arc<HealthMonitor>,
     context: &ServiceContext,
 ) {
     let backups = object_storage::configured().and_then(|stores| stores.backups.as_ref());
     let Some((backups, interval)) = backups.zip(config.backup.interval.0) else { return };
     let interval = Duration::from_millis(interval.0);
     let kind = BackupKind::Scheduled { keep: config.backup.keep as usize };
+    context.spawn(FailureAlarm(monitor).follow(backups));
     context.spawn(async move {
         let (running, mut delay) = (Arc::new(()), FIRST_DELAY);
         loop {
