@@ -142,6 +142,11 @@ impl PartitionSource {
         }
     }
 
+    /// Returns `true` if a crash or a promotion has made the log skip all offsets in `from..to`.
+    pub(crate) fn has_skipped(&self, engine: &dyn Engine, from: u64, to: u64) -> bool {
+        engine.skipped_offsets(self.log()).iter().any(|gap| gap.start <= from && to <= gap.end)
+    }
+
     /// Returns the highest offset that a reader can reach. The last batch of a view can end with
     /// offsets of other subjects.
     pub(crate) fn max_read_offset(&self, engine: &dyn Engine) -> u64 {

@@ -555,8 +555,12 @@ fn read_item(
     };
     let end = if high_watermark > end { end } else { end.max(item.offset.min(log_end)) };
     outcome.unstable = high_watermark.saturating_sub(end);
+    // An error would make the client reset its position, by default past the new records.
+    let is_skipped = item.offset < start && source.has_skipped(engine, item.offset, start);
     let in_gap = item.offset < start
-        && (source.begins_in_gap(start) || is_compacted(&broker.lock().catalog, &item.stream));
+        && (is_skipped
+            || source.begins_in_gap(start)
+            || is_compacted(&broker.lock().catalog, &item.stream));
     let from = if in_gap { start } else { item.offset };
     outcome.start = start;
     outcome.end = end;
@@ -566,6 +570,9 @@ fn read_item(
     }
     let end = readable_end(item, &outcome);
     if from >= end || max_len == 0 {
+        if is_skipped && max_len > 0 {
+            outcome.batches.push(batch::control_filler(start - 1..=start - 1));
+        }
         return (outcome, true);
     }
     match read_batches(engine, item, source, from, max_len) {
