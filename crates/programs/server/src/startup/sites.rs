@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use node::cluster::sites::{PrimarySite, StandbySite};
 use node::os::systemd;
-use signal_hook::consts::{SIGHUP, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT};
 use signal_hook::iterator::Signals;
 
 use super::{StartError, system};
@@ -42,7 +42,8 @@ pub(super) fn start_primary(
     node: &cluster::Node,
 ) -> Result<Option<PrimarySite>, StartError> {
     let is_needed = !config.cluster.other_site.is_empty() && config.cluster.has_storage();
-    let shut_down = || drop(signal_hook::low_level::raise(SIGTERM));
+    // SIGTERM can start the lame duck mode, in which the node would acknowledge further writes.
+    let shut_down = || drop(signal_hook::low_level::raise(SIGINT));
     let site = is_needed.then(|| PrimarySite::start(config, node, shut_down));
     site.transpose().map_err(system("failed to serve the standby site"))
 }
