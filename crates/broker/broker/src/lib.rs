@@ -123,6 +123,6 @@ pub use tenants::daily_usage::DailyUsage;
 pub use tenants::dispatcher::TenantDispatcher;
 pub use tenants::host::{BrokerHost, HostedDispatcher};
 pub use tenants::overview::{PerTenant, TenantMemory, TenantStats, TenantUsage};
-pub use tenants::reconcile::promotion::promote_shard;
+pub use tenants::reconcile::promotion::{completed_moves, promote_shard};
 pub use tenants::reconcile::{ShardEngines, copy_metadata, reconcile_shards};
 pub use tenants::{OptionsFactory, TenantError, TenantEventSender, TenantId, TenantPorts, Tenants};

@@ -30,7 +30,7 @@ mod shard_copy;
 mod site;
 
 pub use consensus::{BoxFuture, Connection, Shard};
-pub use message::{ClusterInfo, Promotion, Status};
+pub use message::{ClusterInfo, MovedLogs, Promotion, Status};
 pub use peer::{Network, promote, status};
 pub use primary::{Primary, PrimaryNode};
 pub use site::{Standby, StandbyNode, StandbyOptions};

@@ -49,6 +49,9 @@ pub(crate) struct Point {
     pub(crate) positions: Positions,
 }
 
+/// The tenant and the new log id of each partition whose move is complete (ADR 148).
+pub type MovedLogs = Vec<(u32, u64)>;
+
 /// The decision to promote a standby site.
 #[derive(Clone, Debug, Wire)]
 pub struct Promotion {
@@ -56,6 +59,8 @@ pub struct Promotion {
     pub cluster: ClusterInfo,
     /// `true` if the last writes of that cluster can be missing.
     pub is_forced: bool,
+    /// The completed moves at the point of the promotion.
+    pub moved: MovedLogs,
 }
 
 /// The state of a standby site. The times are Unix milliseconds on the clock of its coordinator.
@@ -107,6 +112,10 @@ pub(crate) enum Request {
     Stage { stored: Positions, next: Positions },
     /// Applies the staged entries, and deletes the replicas of all other shards.
     Apply(Positions),
+    /// Applies the staged entries, and fails unless the node could serve these shards.
+    Check(Positions),
+    /// Is answered with the [`MovedLogs`] of the homes on these shards, after a check.
+    ListMoves(Positions),
     /// Makes a standby node a node of the new cluster.
     Detach(Promotion, Positions),
     /// Is answered with a [`Status`].

@@ -148,10 +148,16 @@ impl Primary {
             | Request::Stop { .. }
             | Request::Stage { .. }
             | Request::Apply(_)
+            | Request::Check(_)
+            | Request::ListMoves(_)
             | Request::Detach(..)
             | Request::Status
             | Request::Promote { .. } => {
-                let reason = format!("node \"{}\" is not a standby node", self.node.name());
+                let state = match self.node.replaced() {
+                    Some(_) => "has been promoted already",
+                    None => "is not a standby node",
+                };
+                let reason = format!("node \"{}\" {state}", self.node.name());
                 peer.answer::<()>(refuse(reason)).await
             }
         }

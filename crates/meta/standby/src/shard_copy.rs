@@ -123,7 +123,7 @@ impl ShardCopy {
             self.append_staged(target).await?;
         }
         if self.last() != Some(target) {
-            return refuse("its copy is incomplete");
+            return refuse("its copy is incomplete; undo any recent change of cluster.peers");
         }
         call(|done| replica.apply(target.index, done)).await?;
         if replica.purgeable(u64::MAX).is_some() {

@@ -13,7 +13,9 @@ use tokio::sync::{Mutex, watch};
 use wire::Wire;
 
 use crate::frame_file::FrameFile;
-use crate::message::{Description, Point, Positions, Promotion, Request, Status, decode, refuse};
+use crate::message::{
+    Description, MovedLogs, Point, Positions, Promotion, Request, Status, decode, refuse,
+};
 use crate::peer::{Network, Peer, describe_all};
 use crate::shard_copy::ShardCopy;
 
@@ -22,6 +24,9 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of rounds for which a planned promotion waits until the primary has stopped.
 const STOP_ROUNDS: u32 = 90;
+
+/// The number of rounds between two checks that the site could serve its shards.
+const CHECK_ROUNDS: u64 = 60;
 
 const STATE_FILE: &str = "state";
 const NEW_STATE_FILE: &str = "state.new";
@@ -33,6 +38,12 @@ pub trait StandbyNode: Send + Sync + fmt::Debug {
 
     /// Deletes the replicas of all other data shards. They are closed.
     fn retain(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>>;
+
+    /// Fails if the settings of the node do not suffice to serve these open replicas.
+    fn check(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>>;
+
+    /// Returns the moves that the homes in these open replicas have completed.
+    fn moves(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<MovedLogs>>;
 
     /// Prepares the closed replicas for a new cluster, and makes the node start as a part of it. The
     /// call is repeated after an interruption.
@@ -155,6 +166,10 @@ impl Standby {
             }
             Request::Stage { stored, next } => peer.answer_after(self.stage(stored, next)).await,
             Request::Apply(positions) => peer.answer_after(self.apply(&positions)).await,
+            Request::Check(positions) => peer.answer_after(self.check(&positions)).await,
+            Request::ListMoves(own) => {
+                peer.answer_after(self.options.node.moves(shards_of(&own))).await
+            }
             Request::Detach(promotion, own) => peer.answer_after(self.detach(promotion, own)).await,
             Request::Status => peer.answer(Ok(self.status())).await,
             Request::Promote { is_forced } => peer.answer_after(self.promote(is_forced)).await,
@@ -170,6 +185,11 @@ impl Standby {
     async fn open_copies(&self, copies: &mut Copies, positions: &Positions) -> io::Result<()> {
         if self.state().is_detaching {
             return refuse("the node is being promoted");
+        }
+        // Its replica of shard 0 would stay in the data directory, and keep it out of the new cluster.
+        if self.state().point.is_some() && !shards_of(positions).contains(&0) {
+            let name = &self.options.name;
+            return refuse(format!("node \"{name}\" must remain the first in cluster.peers"));
         }
         for &(shard, _) in positions {
             if let Entry::Vacant(entry) = copies.entry(shard) {
@@ -201,16 +221,27 @@ impl Standby {
         join_all(pulls).await.into_iter().try_fold(true, |all, has_point| Ok(all & has_point?))
     }
 
-    async fn apply(&self, positions: &Positions) -> io::Result<()> {
-        let mut copies = self.copies.lock().await;
-        self.open_copies(&mut copies, positions).await?;
+    async fn apply_staged(&self, copies: &mut Copies, positions: &Positions) -> io::Result<()> {
+        self.open_copies(copies, positions).await?;
         let mut applies = Vec::new();
         for (&shard, copy) in copies.iter_mut() {
             if let Some(&(_, target)) = positions.iter().find(|(own, _)| *own == shard) {
                 applies.push(async move { copy.apply(target).await.map_err(in_shard(shard)) });
             }
         }
-        join_all(applies).await.into_iter().collect::<io::Result<()>>()?;
+        join_all(applies).await.into_iter().collect()
+    }
+
+    /// Deletes nothing: after a change of the site's nodes, this one can have the only copy of other shards.
+    async fn check(&self, positions: &Positions) -> io::Result<()> {
+        let mut copies = self.copies.lock().await;
+        self.apply_staged(&mut copies, positions).await?;
+        self.options.node.check(shards_of(positions)).await
+    }
+
+    async fn apply(&self, positions: &Positions) -> io::Result<()> {
+        let mut copies = self.copies.lock().await;
+        self.apply_staged(&mut copies, positions).await?;
         let shards = shards_of(positions);
         for (_, removed) in copies.extract_if(.., |shard, _| !shards.contains(shard)) {
             removed.replica.close();
@@ -244,13 +275,18 @@ impl Standby {
             }
             network.sleep(ROUND_INTERVAL).await;
         }
-        loop {
+        for count in 0..u64::MAX {
             let next_round = network.sleep(ROUND_INTERVAL);
             let mut connections = self.connections.lock().await;
             if self.state().promotion.is_some() {
                 return;
             }
-            self.set_fault(self.round(&mut connections).await.err());
+            let must_check = count.is_multiple_of(CHECK_ROUNDS) || self.fault.borrow().is_some();
+            let fault = match self.round(&mut connections).await {
+                Ok(point) if must_check => self.check_site(&mut connections, &point).await.err(),
+                result => result.err(),
+            };
+            self.set_fault(fault);
             drop(connections);
             next_round.await;
         }
@@ -287,6 +323,12 @@ impl Standby {
         let answers = join_all(calls).await.into_iter().collect::<io::Result<_>>()?;
         connections.site = nodes;
         Ok(answers)
+    }
+
+    /// Fails unless every node has its shards at a point, and could serve them.
+    async fn check_site(&self, connections: &mut Connections, point: &Point) -> io::Result<()> {
+        let check = |node| Request::Check(self.share(&point.positions, node));
+        self.call_site::<()>(connections, check).await.map(drop)
     }
 
     async fn describe_primary(&self) -> io::Result<Vec<(Description, Peer)>> {
@@ -332,7 +374,9 @@ impl Standby {
                 "if the primary site is lost, make sure that it is stopped and use --force";
             io::Error::other(format!("{reason}; {advice}"))
         };
-        let cluster = self.round(connections).await.map_err(|it| refusal(it.to_string()))?.cluster;
+        let point = self.round(connections).await.map_err(|it| refusal(it.to_string()))?;
+        self.check_site(connections, &point).await?;
+        let cluster = point.cluster;
         let names: Vec<_> =
             self.describe_primary().await?.into_iter().map(|it| it.0.name).collect();
         if let Some(name) = cluster.nodes.iter().find(|name| !names.contains(name)) {
@@ -361,16 +405,20 @@ impl Standby {
         if !is_forced && self.state().promotion.is_none() {
             self.stop_primary(&mut connections).await?;
         }
-        let State { point: Some((point, _)), promotion, .. } = self.state() else {
+        let State { point: Some((point, complete_until_ms)), promotion, .. } = self.state() else {
             return refuse("the first copy of the primary site is not complete");
         };
         let share = |node| self.share(&point.positions, node);
-        if promotion.is_none() {
+        let promotion = if let Some(promotion) = promotion {
+            promotion
+        } else {
             // The decision is final, so every node must first show that it has its shards.
-            self.call_site::<()>(&mut connections, |node| Request::Apply(share(node))).await?;
-        }
-        let promotion =
-            promotion.unwrap_or(Promotion { cluster: point.cluster.clone(), is_forced });
+            self.check_site(&mut connections, &point).await?;
+            let list = |node| Request::ListMoves(share(node));
+            let moved = self.call_site::<MovedLogs>(&mut connections, list).await?.concat();
+            tracing::warn!(is_forced, complete_until_ms, "promoting this site");
+            Promotion { cluster: point.cluster.clone(), is_forced, moved }
+        };
         self.store(State { promotion: Some(promotion.clone()), ..self.state() })?;
         // The coordinator is the last one, because only it can repeat these steps.
         for (node, address) in self.options.site.iter().enumerate().rev() {

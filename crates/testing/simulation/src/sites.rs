@@ -10,7 +10,8 @@ use bytes::Bytes;
 use consensus::simulation::{Task, elapsed, sleep, spawn};
 use consensus::{BoxFuture, Connection, FrameReceiver, Shard};
 use standby::{
-    ClusterInfo, Network, Primary, PrimaryNode, Promotion, Standby, StandbyNode, StandbyOptions,
+    ClusterInfo, MovedLogs, Network, Primary, PrimaryNode, Promotion, Standby, StandbyNode,
+    StandbyOptions,
 };
 use storage::Engine;
 use storage::replica::Replica;
@@ -127,6 +128,21 @@ impl StandbyNode for Site {
         Box::pin(async { Ok(()) })
     }
 
+    fn check(&self, _: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn moves(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<MovedLogs>> {
+        let mut moved = Vec::new();
+        for shard in shards {
+            let engine: Arc<dyn Engine> = self.state().journals[&shard].reader();
+            moved.extend(
+                broker::completed_moves(&engine, ShardId(shard)).expect("the rows are intact"),
+            );
+        }
+        Box::pin(async { Ok(moved) })
+    }
+
     fn detach(&self, promotion: Promotion, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
         for shard in shards {
             let disk = Arc::new(self.state().disks[&shard].clone());
@@ -134,8 +150,14 @@ impl StandbyNode for Site {
             storage_journal::detach(disk.clone(), options()).expect("the replica is closed");
             let engine: Arc<dyn Engine> =
                 Arc::new(JournalEngine::open_inline(disk, options()).expect("it is detached"));
-            broker::promote_shard(&engine, ShardId(shard), &promotion.cluster.shards, true)
-                .expect("the disk works");
+            broker::promote_shard(
+                &engine,
+                ShardId(shard),
+                &promotion.cluster.shards,
+                true,
+                &promotion.moved,
+            )
+            .expect("the disk works");
             broker::rewrite_rows(
                 &*engine,
                 kafka::GROUP_MODULE,

@@ -169,7 +169,7 @@ pub fn open_replica(
     config: &Config,
     shard: u16,
     directory: &Path,
-) -> Result<Arc<dyn storage::replica::Replica>, EngineOpenError> {
+) -> Result<Arc<storage_journal::JournalReplica>, EngineOpenError> {
     let (files, mut options) = journal_parts(directory, &config.storage)?;
     #[cfg(feature = "standard")]
     if shard > 0 {

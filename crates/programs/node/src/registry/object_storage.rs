@@ -178,6 +178,16 @@ pub fn directory_id(config: &Config) -> Option<u64> {
     (found.stx_mask & StatxFlags::BTIME.bits() != 0 && id > 0).then_some(id)
 }
 
+/// Fails if an engine needs an object tier.
+pub(crate) fn check_no_objects(engine: &dyn Engine) -> Result<(), ObjectStorageError> {
+    let rows = ObjectRow::all(engine).map_err(|error| ObjectStorageError(error.to_string()))?;
+    if rows.iter().any(|row| row.delete_at_ms.is_none()) {
+        let text = "records are stored in an object tier, but tier.url is not set; set it again";
+        return Err(ObjectStorageError(text.to_owned()));
+    }
+    Ok(())
+}
+
 /// Returns the engine as a journal, if it is one.
 pub fn journal(engine: &Arc<dyn Engine>) -> Option<Arc<JournalEngine>> {
     let engine: Arc<dyn Any + Send + Sync> = engine.clone();
@@ -199,14 +209,7 @@ pub fn start_uploader(
 ) -> Result<(), ObjectStorageError> {
     let Some(mut uploader) = journal(engine).and_then(|journal| journal.uploader(engine.clone()))
     else {
-        let rows =
-            ObjectRow::all(&**engine).map_err(|error| ObjectStorageError(error.to_string()))?;
-        if rows.iter().any(|row| row.delete_at_ms.is_none()) {
-            let text =
-                "records are stored in an object tier, but tier.url is not set; set it again";
-            return Err(ObjectStorageError(text.to_owned()));
-        }
-        return Ok(());
+        return check_no_objects(&**engine);
     };
     if let Some((_, store)) = configured().and_then(|stores| stores.tier.as_ref()) {
         let writer = CatalogWriter::new(store.clone(), shard, cluster_id, redact_row);

@@ -15,7 +15,9 @@ use mq9::agents::SecretCipher;
 use security::Credential;
 
 #[cfg(feature = "standard")]
-pub(super) use self::keys::{check_replica, keys};
+pub(crate) use self::keys::check_replica;
+#[cfg(feature = "standard")]
+pub(super) use self::keys::keys;
 #[cfg(feature = "standard")]
 pub use self::keys::{key_check, load, prepare, report_wrong_key};
 

@@ -134,7 +134,8 @@ impl cluster::ShardStorage for ShardDirectories {
 
     fn open(&self, shard: u16) -> io::Result<Arc<dyn Replica>> {
         let path = self.create_shard(shard)?;
-        engines::open_replica(&self.config, shard, &path).map_err(|error| {
+        let opened = engines::open_replica(&self.config, shard, &path);
+        opened.map(|replica| replica as Arc<dyn Replica>).map_err(|error| {
             match error.is_damaged_replica {
                 true => io::Error::new(io::ErrorKind::InvalidData, error),
                 false => io::Error::other(error),

@@ -214,7 +214,8 @@ fn open_or_replace_replica(
             "failed to prepare data directory {name} for a cluster: {error}"
         ))
     })?;
-    let open = || engines::open_replica(config, 0, &config.data_dir);
+    let open =
+        || engines::open_replica(config, 0, &config.data_dir).map(|it| it as Arc<dyn Replica>);
     let damage = match open() {
         Err(error) if error.is_damaged_replica => error,
         opened => return Ok(opened?),

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_api::ShardId;
-use catalog::Catalog;
+use catalog::{Catalog, MovePhase};
 use storage::{Engine, LogId, Op, TenantEngine};
 
 use super::{skip_used_ids, write_pages};
 use crate::context::tables::{OpenError, StartedWrite, each_row, start_write, table};
 use crate::log_owners::load_catalog;
 use crate::sharding::shards::feed::row_op;
-use crate::tenants::{DELETING, NEXT, epoch_key, read_tenant_row};
+use crate::tenants::{DELETING, NEXT, TenantId, epoch_key, read_tenant_row};
 
 /// The number of offsets that a partition skips. A consumer that has read lost records would otherwise
 /// pass over the new records with their offsets.
@@ -23,8 +23,49 @@ const SKIPPED_OFFSETS: u64 = 1_000_000_000;
 /// The number of writes that can share one commit.
 const WRITES_MAX: usize = 256;
 
+/// The part of a tenant on one shard.
+struct Tenant {
+    number: TenantId,
+    engine: Arc<dyn Engine>,
+    home: ShardId,
+}
+
+fn tenants(engine: &Arc<dyn Engine>) -> Result<Vec<Tenant>, OpenError> {
+    let mut all = vec![Tenant { number: 0, engine: engine.clone(), home: ShardId::DEFAULT_HOME }];
+    each_row(&**engine, table::TENANTS, |key, value| {
+        let Some((_, number, home)) = read_tenant_row(&key, &value) else { return false };
+        if key != NEXT && number & DELETING == 0 {
+            let engine = Arc::new(TenantEngine::new(engine.clone(), number));
+            all.push(Tenant { number, engine, home: home.max(ShardId::DEFAULT_HOME) });
+        }
+        true
+    })?;
+    Ok(all)
+}
+
+/// Returns the tenant and the id of the copy for each move that a home on `shard` has completed. The new
+/// shard of a partition learns that later, and must not skip the offsets of an incomplete copy.
+///
+/// # Errors
+///
+/// Returns [`OpenError`] if a row cannot be decoded.
+pub fn completed_moves(
+    engine: &Arc<dyn Engine>,
+    shard: ShardId,
+) -> Result<Vec<(u32, u64)>, OpenError> {
+    let mut moved = Vec::new();
+    for tenant in tenants(engine)?.into_iter().filter(|tenant| tenant.home == shard) {
+        for stream in load_catalog(&*tenant.engine)?.streams() {
+            let done = stream.moves.all().iter().filter(|it| it.phase == MovePhase::Done);
+            moved.extend(done.map(|it| (tenant.number, it.copy)));
+        }
+    }
+    Ok(moved)
+}
+
 /// Prepares a detached replica of `shard`, which is one of `shards`. With `has_lost_writes`, it skips the
-/// offsets and producer ids that clients can know. It blocks, and can be repeated after an interruption.
+/// offsets and producer ids that clients can know, for which `moved` has the [`completed_moves`] of all
+/// shards. It blocks, and can be repeated after an interruption.
 ///
 /// # Errors
 ///
@@ -34,6 +75,7 @@ pub fn promote_shard(
     shard: ShardId,
     shards: &[u16],
     has_lost_writes: bool,
+    moved: &[(u32, u64)],
 ) -> Result<(), OpenError> {
     // The epochs of the new cluster start again.
     let reset = |id: &u16| row_op(table::NODE, &epoch_key(ShardId(*id)), Some(&[0; 8]));
@@ -41,21 +83,13 @@ pub fn promote_shard(
     if shard == ShardId::META || !has_lost_writes {
         return Ok(());
     }
-    let mut tenants = vec![(engine.clone(), ShardId::DEFAULT_HOME)];
-    each_row(&**engine, table::TENANTS, |key, value| {
-        let Some((_, number, home)) = read_tenant_row(&key, &value) else { return false };
-        if key != NEXT && number & DELETING == 0 {
-            let own: Arc<dyn Engine> = Arc::new(TenantEngine::new(engine.clone(), number));
-            tenants.push((own, home.max(ShardId::DEFAULT_HOME)));
-        }
-        true
-    })?;
-    for (engine, home) in tenants {
+    for Tenant { number, engine, home } in tenants(engine)? {
         let mut catalog = load_catalog(&*engine)?;
         if shard == home {
             skip_used_ids(&*engine, &mut catalog, &BTreeMap::from([(shard, engine.clone())]))?;
         }
-        for logs in logs_with_own_offsets(&catalog, shard, home).chunks(WRITES_MAX) {
+        let is_complete = |copy: u64| moved.contains(&(number, copy));
+        for logs in logs_with_own_offsets(&catalog, shard, home, is_complete).chunks(WRITES_MAX) {
             let writes: Vec<_> =
                 logs.iter().filter_map(|log| skip_offsets(&*engine, *log)).collect();
             writes.into_iter().try_for_each(StartedWrite::wait)?;
@@ -74,13 +108,20 @@ fn skip_offsets(engine: &dyn Engine, log: LogId) -> Option<StartedWrite> {
 }
 
 /// Returns the partitions on a shard, except those that take their offsets from an origin.
-fn logs_with_own_offsets(catalog: &Catalog, shard: ShardId, home: ShardId) -> Vec<LogId> {
+fn logs_with_own_offsets(
+    catalog: &Catalog,
+    shard: ShardId,
+    home: ShardId,
+    is_complete: impl Fn(u64) -> bool,
+) -> Vec<LogId> {
     let mut logs = Vec::new();
     for stream in catalog.streams() {
         let is_copy = stream.options.sources.as_ref().is_some_and(|it| it.is_mirror)
             || stream.retention.rules.as_ref().is_some_and(|rules| rules.is_copy);
-        for (index, &log) in stream.logs.iter().enumerate() {
-            if !is_copy && *stream.shards.get(index).unwrap_or(&home) == shard {
+        for (index, &log) in stream.logs.iter().enumerate().filter(|_| !is_copy) {
+            if let Some(moving) = stream.moves.current(log).filter(|it| is_complete(it.copy)) {
+                logs.extend((moving.to == shard).then_some(LogId(moving.copy)));
+            } else if *stream.shards.get(index).unwrap_or(&home) == shard {
                 logs.push(LogId(stream.moves.stored_log(log)));
             }
         }

@@ -155,6 +155,30 @@ fn detached_shards_keep_a_partition_if_one_has_stopped_at_an_earlier_step() {
 }
 
 #[test]
+fn forced_promotion_at_any_step_keeps_the_records_and_skips_the_offsets_once() {
+    for from in [HOME, OLD] {
+        for rounds in 1.. {
+            let mut lost = filled(from);
+            if !begin_move(&mut lost, rounds) {
+                break;
+            }
+            let engines: Vec<_> = (0..3).map(|at| lost.kernels[at].engine.clone()).collect();
+            let moved = broker::completed_moves(&engines[HOME], shard(HOME)).unwrap();
+            for (at, engine) in engines.iter().enumerate() {
+                broker::promote_shard(engine, shard(at), &[0, 1, 2, 3], true, &moved).unwrap();
+            }
+            let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
+            cluster.heal();
+            cluster.advance_seconds(16);
+            publish(&mut cluster, "second");
+            let values = visible(&mut cluster.kernels[NEW], "t");
+            assert_eq!(values, ["first", "second"], "{from} {rounds}");
+            assert_eq!(stored_records(&cluster, NEW), 1_000_000_002, "{from} {rounds}");
+        }
+    }
+}
+
+#[test]
 fn move_to_the_home_or_to_an_unknown_shard_is_refused() {
     let mut cluster = filled(OLD);
     for to in [HOME, 9] {

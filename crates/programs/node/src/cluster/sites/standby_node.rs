@@ -1,28 +1,29 @@
 //! The data directory of a standby node, from its initialization to its promotion.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::UNIX_EPOCH;
 
 use broker_api::ShardId;
 use cluster::{Node, PeerStream, Purpose, ShardStorage};
 use config::Config;
-use standby::{BoxFuture, Promotion, Standby, StandbyNode, StandbyOptions};
+use standby::{BoxFuture, MovedLogs, Promotion, Standby, StandbyNode, StandbyOptions};
 use storage::Engine;
 use storage::replica::Replica;
 use storage_journal::vfs::{Lock, RealFs, Vfs};
-use storage_journal::{JournalEngine, Options};
+use storage_journal::{JournalEngine, JournalReplica, Options};
 use storage_object::backup::LOCK_FILE;
 use tokio::runtime::Runtime;
 
 use super::{REPLACED_FILE, network, new_runtime, site_addresses};
 use crate::cluster::view::LEADER_EPOCH;
 use crate::registry::shard_directories::{INIT_FILE, ShardDirectories};
-use crate::registry::{conversion, engines, object_storage, protocols};
+use crate::registry::{conversion, engines, object_storage, protocols, secrets};
 
 /// The number of leader epochs that the old site can have used after the last point.
 const SKIPPED_LEADER_EPOCHS: u64 = 1 << 16;
@@ -78,6 +79,7 @@ pub fn initialize(config: &Config) -> io::Result<Option<PathBuf>> {
 struct Replicas {
     config: Arc<Config>,
     directories: Arc<ShardDirectories>,
+    opened: Arc<Mutex<BTreeMap<u16, Weak<JournalReplica>>>>,
     is_promoted: Arc<AtomicBool>,
 }
 
@@ -97,8 +99,13 @@ impl Replicas {
         }
     }
 
+    fn reader(&self, shard: u16) -> io::Result<Arc<dyn Engine>> {
+        let opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(opened.get(&shard).and_then(Weak::upgrade).ok_or(io::ErrorKind::NotFound)?.reader())
+    }
+
     fn promote_shard(&self, shard: u16, promotion: &Promotion) -> Result<(), Box<dyn Error>> {
-        let Promotion { cluster, is_forced } = promotion;
+        let Promotion { cluster, is_forced, moved } = promotion;
         let files = Arc::new(RealFs::open(self.path(shard)?)?);
         let without_tier = |options| Options { tier: None, ..options };
         let options = || engines::journal_options(&self.config.storage).map(without_tier);
@@ -107,7 +114,7 @@ impl Replicas {
         if let Some(tier) = object_storage::tier() {
             storage_journal::take_over_objects(&**tier.store(), &*engine)?;
         }
-        broker::promote_shard(&engine, ShardId(shard), &cluster.shards, *is_forced)?;
+        broker::promote_shard(&engine, ShardId(shard), &cluster.shards, *is_forced, moved)?;
         if *is_forced {
             protocols::fence_transactions(&*engine)?;
         }
@@ -127,7 +134,36 @@ impl Replicas {
 impl StandbyNode for Replicas {
     fn open(&self, shard: u16) -> BoxFuture<'static, io::Result<Arc<dyn Replica>>> {
         self.blocking(move |own| {
-            engines::open_replica(&own.config, shard, &own.path(shard)?).map_err(io::Error::other)
+            let replica = engines::open_replica(&own.config, shard, &own.path(shard)?)
+                .map_err(io::Error::other)?;
+            let mut opened = own.opened.lock().unwrap_or_else(PoisonError::into_inner);
+            opened.insert(shard, Arc::downgrade(&replica));
+            Ok(replica as Arc<dyn Replica>)
+        })
+    }
+
+    fn check(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<()>> {
+        self.blocking(move |own| {
+            for shard in shards {
+                let engine = own.reader(shard)?;
+                if shard == 0 {
+                    secrets::check_replica(&*engine).map_err(io::Error::other)?;
+                } else if object_storage::tier().is_none() {
+                    object_storage::check_no_objects(&*engine).map_err(io::Error::other)?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn moves(&self, shards: Vec<u16>) -> BoxFuture<'static, io::Result<MovedLogs>> {
+        self.blocking(move |own| {
+            let mut moved = Vec::new();
+            for shard in shards {
+                let found = broker::completed_moves(&own.reader(shard)?, ShardId(shard));
+                moved.extend(found.map_err(io::Error::other)?);
+            }
+            Ok(moved)
         })
     }
 
@@ -181,6 +217,7 @@ impl StandbySite {
             node: Arc::new(Replicas {
                 config: Arc::new(config.clone()),
                 directories: Arc::new(ShardDirectories::new(config)),
+                opened: Arc::default(),
                 is_promoted: is_promoted.clone(),
             }),
             network: network(config)?,
