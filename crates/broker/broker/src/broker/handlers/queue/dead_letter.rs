@@ -118,6 +118,9 @@ impl BrokerHandle {
             self.count_unmeasured(cx, copy.record.size());
             self.is_over_quota(cx, stream, &options)
         });
+        // The other rules of a stream do not apply to dead letters.
+        let rules = stream.as_ref().and_then(|stream| stream.record_rules.as_ref());
+        let stream_refuses = is_over_quota || rules.is_some_and(|rules| rules.is_copy);
         let has_queues = !queues.is_empty();
         let targets = {
             let state = self.broker.lock();
@@ -157,6 +160,8 @@ impl BrokerHandle {
             && !can_be_stored(&copy.address, shared_route(&route, &chained_routes), None);
         let cause = if is_over_quota {
             "the destination stream is over a storage quota"
+        } else if stream_refuses {
+            "the destination stream is a copy of a topic in another cluster"
         } else if has_destination || targets.rejected {
             QUEUE_FULL
         } else if is_cycle {
@@ -174,14 +179,14 @@ impl BrokerHandle {
             dead_letter: None,
         };
         let is_unrouted = match dead.is_kept {
-            true => is_refused || is_over_quota || !self.reserve_destinations(&mut routed),
-            false => is_cycle || (is_over_quota && routed.targets.accepted.is_empty()),
+            true => is_refused || stream_refuses || !self.reserve_destinations(&mut routed),
+            false => is_cycle || (stream_refuses && routed.targets.accepted.is_empty()),
         };
         if is_unrouted {
             let state = &mut *self.broker.lock();
             return state.queues.on_dead_letter_unrouted(cx, &mut state.timers, dead, cause);
         }
-        if is_over_quota {
+        if stream_refuses {
             // The queues still get their copies.
             count_lost_dead_letter(cx, &dead, cause);
             (routed.route, routed.chained_routes) = (Arc::default(), Vec::new());
