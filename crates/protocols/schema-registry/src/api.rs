@@ -463,7 +463,8 @@ impl<'a> Api<'a> {
         for reference in given {
             let mut subject = self.qualify(context_of(name), &reference.subject);
             self.require(Action::Describe, &subject)?;
-            let found = self.version(&subject, &reference.version.to_string(), false);
+            // A soft-deleted version of another registry can refer to a soft-deleted one.
+            let found = self.version(&subject, &reference.version.to_string(), self.flag("import"));
             let (number, version) = found
                 .or_else(|cause| error(42201, format!("Invalid reference: {}", cause.message)))?;
             // A client resolves a name without a context in the context of the referring schema.
@@ -557,7 +558,8 @@ impl<'a> Api<'a> {
             versions.push((number, old));
         }
         let (level, normalize) = (self.state.level(name).to_owned(), self.normalizes(name));
-        let job = AnalysisJob { schema: source(new)?, normalize, level, versions };
+        let is_import = self.flag("import");
+        let job = AnalysisJob { schema: source(new)?, is_import, normalize, level, versions };
         let analysis = (self.analyzer)(job)?;
         (new.canonical, new.forms) = (analysis.canonical, Some(analysis.forms));
         new.estimate_memory(analysis.validator_bytes);
@@ -625,9 +627,12 @@ impl<'a> Api<'a> {
             return error(42208, "invalid subject: the name of a context must be followed by one");
         }
         let (mut definition, wanted_id, wanted_version) = self.given(name)?;
+        // A schema that was deleted and registered again has two versions with one id.
+        let is_new_version = self.flag("import")
+            && wanted_version.is_some_and(|number| !subject.versions.contains_key(&number));
         let existing = |definition: &Definition| -> Result<Option<u32>> {
             let found = self.find(name, definition, false)?.map(|(_, version)| version.id);
-            Ok(found.filter(|id| wanted_id.is_none_or(|wanted| wanted == *id)))
+            Ok(found.filter(|id| !is_new_version && wanted_id.is_none_or(|wanted| wanted == *id)))
         };
         // Serializers register the same text at every start, which needs no job.
         let incompatibility = match (existing(&definition)?, wanted_id) {

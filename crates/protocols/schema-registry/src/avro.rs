@@ -171,11 +171,12 @@ fn can_be_enum_or_fixed(kind: &Value) -> bool {
 /// Removes what the library must not see. It expands the defaults in a record, which can take
 /// exponential time. Unlike Avro's Java library, it also lacks the type `error`, and checks logical
 /// types, documentation, and the content of a default for an enum or a fixed type.
-fn simplify(value: &mut Value) {
+fn simplify(value: &mut Value, checks_defaults: bool) {
     let takes_any_string = value.get("symbols").is_none() && can_be_enum_or_fixed(&value["type"]);
     if let Some(object) = value.as_object_mut() {
         object.retain(|key, value| match key.as_str() {
             "logicalType" | "doc" => false,
+            "default" if !checks_defaults => false,
             "default" if value.is_string() => !takes_any_string,
             "default" => !value.is_object() && !value.is_array(),
             _ => true,
@@ -183,9 +184,9 @@ fn simplify(value: &mut Value) {
         if object.contains_key("fields") && object.get("type").is_some_and(|kind| kind == "error") {
             object.insert("type".to_owned(), "record".into());
         }
-        object.values_mut().for_each(simplify);
+        object.values_mut().for_each(|value| simplify(value, checks_defaults));
     } else if let Some(items) = value.as_array_mut() {
-        items.iter_mut().for_each(simplify);
+        items.iter_mut().for_each(|item| simplify(item, checks_defaults));
     }
 }
 
@@ -257,11 +258,15 @@ impl AvroSchema {
         Ok(Self { root, named: builder.named, memory: memory + builder.name_bytes })
     }
 
-    pub(crate) fn parse(text: &str, imports: &[(&str, &str)]) -> Result<Self, String> {
+    pub(crate) fn parse(
+        text: &str,
+        imports: &[(&str, &str)],
+        checks_defaults: bool,
+    ) -> Result<Self, String> {
         let (schema, mut fields) = (Self::build(text, imports)?, Vec::new());
         for text in imports.iter().map(|(_, text)| *text).chain([text]) {
             let mut value = parse_json(text)?;
-            simplify(&mut value);
+            simplify(&mut value, checks_defaults);
             fields.push(json!({ "name": format!("f{}", fields.len()), "type": value }));
         }
         // In one record, the references are defined before the schema that uses them.
@@ -514,7 +519,7 @@ mod tests {
 
     fn record(fields: &str) -> AvroSchema {
         let text = format!(r#"{{"type":"record","name":"R","fields":[{fields}]}}"#);
-        AvroSchema::parse(&text, &[]).unwrap()
+        AvroSchema::parse(&text, &[], true).unwrap()
     }
 
     #[test]
@@ -546,7 +551,7 @@ mod tests {
                 .unwrap_err()
                 .contains("too deeply")
         );
-        let nulls = AvroSchema::parse(r#"{"type":"array","items":"null"}"#, &[]).unwrap();
+        let nulls = AvroSchema::parse(r#"{"type":"array","items":"null"}"#, &[], true).unwrap();
         assert!(
             nulls
                 .read(b"\xfe\xff\xff\xff\xff\xff\x7f\x00", &mut Steps::for_payload(0), None)
@@ -564,14 +569,14 @@ mod tests {
             { "name": "hash", "type": hash, "default": "" },
         ]);
         let text = json!({ "type": "error", "name": "R", "fields": fields }).to_string();
-        assert_eq!(AvroSchema::parse(&text, &[]).unwrap().can_read(&record("")), Ok(()));
+        assert_eq!(AvroSchema::parse(&text, &[], true).unwrap().can_read(&record("")), Ok(()));
     }
 
     #[test]
     fn avro_alias_of_a_type_has_a_namespace() {
         let fixed = |name: &str, alias: &str| {
             let value = json!({ "type": "fixed", "size": 1, "name": name, "aliases": [alias] });
-            AvroSchema::parse(&value.to_string(), &[]).unwrap()
+            AvroSchema::parse(&value.to_string(), &[], true).unwrap()
         };
         assert_eq!(fixed("b.New", "a.Old").can_read(&fixed("a.Old", "X")), Ok(()));
         assert!(fixed("b.New", "Old").can_read(&fixed("a.Old", "X")).is_err());
@@ -581,7 +586,7 @@ mod tests {
     fn avro_spellings_of_a_schema_have_one_normalized_form() {
         let normalized = |value: Value| {
             let text = value.to_string();
-            AvroSchema::parse(&text, &[]).unwrap().normalized(&text).unwrap()
+            AvroSchema::parse(&text, &[], true).unwrap().normalized(&text).unwrap()
         };
         let short = json!({ "type": "record", "name": "R", "namespace": "n", "aliases": ["B", "A"],
             "fields": [{ "name": "a", "type": ["int", "R"] }] });

@@ -21,6 +21,8 @@ const DECODED_TOTAL_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnalysisJob {
     pub(crate) schema: Source,
+    /// Whether the schema comes from another registry, which can have accepted invalid Avro defaults.
+    pub(crate) is_import: bool,
     /// Whether the schema is to be registered in its normalized form.
     pub(crate) normalize: bool,
     /// The compatibility level, which gives the directions of the comparison.
@@ -56,7 +58,7 @@ impl AnalysisJob {
     ///
     /// Returns the reason why the schema is invalid.
     pub fn run_unconfined(&self) -> Result<Analysis, String> {
-        let new = Parsed::new(&self.schema).map_err(shorten)?;
+        let new = Parsed::new(&self.schema, self.is_import).map_err(shorten)?;
         let canonical = new.canonical(&self.schema.text).map_err(shorten)?;
         Ok(Analysis {
             forms: self.forms(&new, &canonical).map_err(shorten)?,
@@ -157,11 +159,11 @@ enum Parsed {
 }
 
 impl Parsed {
-    fn new(source: &Source) -> Result<Self, String> {
+    fn new(source: &Source, is_import: bool) -> Result<Self, String> {
         let Source { format, text, imports } = source;
         let imports: &[_] = &Vec::from_iter(imports.iter().map(|(name, text)| (&**name, &**text)));
         Ok(match format {
-            Format::Avro => Self::Avro(AvroSchema::parse(text, imports)?),
+            Format::Avro => Self::Avro(AvroSchema::parse(text, imports, !is_import)?),
             Format::Json => Self::Json(JsonSchema::parse(text, imports)?),
             Format::Protobuf => Self::Protobuf(ProtobufSchema::parse(text, imports)?),
         })
@@ -173,7 +175,7 @@ impl Parsed {
         let imports = Vec::from_iter(source.imports.iter().map(|(name, text)| (&**name, &**text)));
         match source.format {
             Format::Avro => AvroSchema::build(&source.text, &imports).map(Self::Avro),
-            Format::Json | Format::Protobuf => Self::new(source),
+            Format::Json | Format::Protobuf => Self::new(source, false),
         }
     }
 

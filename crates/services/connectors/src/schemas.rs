@@ -59,7 +59,7 @@ impl Version {
             }
             stored => stored?,
         };
-        match local.call(Method::POST, format!("{subject}?deleted=true"), body).await {
+        match local.call(Method::POST, format!("{subject}?deleted=true&import=true"), body).await {
             Ok(equal)
                 if field(&equal, "schema") == field(&stored, "schema")
                     && field(&stored, "id") == self.id =>
