@@ -3,24 +3,26 @@
 import contextlib
 import functools
 import json
+import threading
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
+import pika
 import pytest
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
-from harness import librdkafka, nats
+from harness import amqp, librdkafka, mqtt, nats
 from harness.api import Api
 from harness.cluster import BalancedCluster
-from harness.kafka import RawClient, batch, bootstrap, has_leaders, produce
+from harness.kafka import RawClient, batch, has_leaders, produce
 from harness.kafka_broker import KafkaBroker
+from harness.kafka_copy import PATH, commit, committed, connector, contents
 from harness.server import HOST, Server
-from harness.tasks import ADMIN, administrator, set_up, table, wait_for_status
+from harness.tasks import ADMIN, Proxy, administrator, set_up, table, wait_for_status
 from harness.waiting import TIMEOUT, wait_until
 
-PATH = "connectors/move"
 KAFKA = functools.partial(KafkaBroker, more="log.cleaner.backoff.ms=200\n")
 SHARDED = functools.partial(BalancedCluster, data_shards=3)
 
@@ -40,37 +42,6 @@ def remote(start):
     librdkafka.new_topic(server, "orders")
     librdkafka.write(server, "orders", b"0", b"1")
     return server
-
-
-def connector(remote, topics=("orders",), **keys):
-    url = f"kafka://{bootstrap(remote)}"
-    return table("connector", name="move", type="source", url=url, from_=list(topics), keep_offsets=True, **keys)
-
-
-def consumer(server, group="unused"):
-    options = {"group.id": group, "enable.auto.commit": False, "enable.partition.eof": True, "fetch.wait.max.ms": 10}
-    return contextlib.closing(Consumer(librdkafka.settings(server, options | {"check.crcs": True})))
-
-
-def contents(server, topic, partition=0):
-    """Returns everything that a consumer sees of each record, and then the end of the partition."""
-    with consumer(server) as client:
-        client.assign([TopicPartition(topic, partition, OFFSET_BEGINNING)])
-        found = []
-        while not (one := client.poll(TIMEOUT)).error():
-            found.append((one.offset(), one.timestamp(), one.key(), one.value(), one.headers()))
-        assert one.error().code() == KafkaError._PARTITION_EOF, one.error()
-        return [*found, one.offset()]
-
-
-def commit(server, group, offset):
-    with consumer(server, group) as client:
-        client.commit(offsets=[TopicPartition("orders", 0, offset)], asynchronous=False)
-
-
-def committed(server, group):
-    with consumer(server, group) as client:
-        return client.committed([TopicPartition("orders", 0)], TIMEOUT)[0].offset
 
 
 def administer(server, operation, *arguments):
@@ -199,6 +170,27 @@ def test_copy_refuses_other_writers_until_it_is_promoted_by_force(start, remote)
     assert librdkafka.read_all(server, "orders") == [b"0", b"1", b"2", b"3"]
 
 
+def test_copy_refuses_mqtt_amqp_and_dead_letters(start, remote):
+    server = start(more=connector(remote))
+    wait_for_status(server, PATH, sent=2)
+    with mqtt.RawClient(server.address("mqtt")) as client:
+        client.connect()
+        client.send(mqtt.publish_packet("orders", b"x") * 10 + mqtt.publish_packet("orders", b"x", qos=1))
+        assert client.packet()[-1][2] >= 0x80
+    with amqp.connect(server.address("amqp")) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        route = {"x-dead-letter-exchange": "amq.topic", "x-dead-letter-routing-key": "orders"}
+        channel.queue_declare("expiring", durable=True, arguments=route | {"x-message-ttl": 0})
+        channel.queue_declare("dead", durable=True)
+        channel.queue_bind("dead", "amq.topic", "orders")
+        channel.basic_publish("", "expiring", b"dead", pika.BasicProperties(delivery_mode=2))
+        wait_until(lambda: channel.basic_get("dead", auto_ack=True)[2], "the bound queue gets the dead letter")
+        with pytest.raises(pika.exceptions.AMQPChannelError):
+            channel.basic_publish("amq.topic", "orders", b"x")
+    assert contents(server, "orders") == contents(remote, "orders")
+
+
 def test_promotion_waits_for_a_transaction_and_moves_no_group_back(start, remote, tmp_path):
     commit(remote, "moved", 1)
     transactions = librdkafka.transactional_producer(remote, "orders")
@@ -286,6 +278,46 @@ def test_schemas_keep_their_ids(start, remote, tmp_path):
     for path in ("schemas", "schemas?deleted=true", "config/orders-value"):
         assert registry(server, "GET", path) == registry(remote, "GET", path)
     assert register(server, "other", "Other") == last + 1
+
+
+@pytest.mark.parametrize("is_registered_again", [False, True])
+def test_deleted_schemas_can_be_copied_repeatedly(start, remote, is_registered_again, tmp_path):
+    authorization = set_up(remote).headers["Authorization"]
+    register(remote, "item", "Item")
+    register(remote, "order", "Order", "Item", references=[{"name": "Item", "subject": "item", "version": 1}])
+    for subject in ("order", "item"):
+        registry(remote, "DELETE", f"subjects/{subject}")
+    if is_registered_again:
+        register(remote, "item", "Item")
+    keys = {"schema_registry": registry_url(remote), "schema_registry_authorization": authorization}
+    server = start(more=connector(remote, **keys))
+    ctl = administrator(tmp_path, server)
+    for _ in range(2):
+        ctl.run("connector", "copy-schemas", "move")
+        for path in ("schemas", "schemas?deleted=true"):
+            assert registry(server, "GET", path) == registry(remote, "GET", path)
+
+
+def test_promotion_continues_after_its_request_when_registry_is_slow(start, remote):
+    register(remote, "orders-value", "Order", login={})
+    with contextlib.closing(Proxy((HOST, remote.ports["http"]))) as proxy:
+        answers = threading.Event()
+        proxy.admit = lambda _: answers.wait(60)
+        url = "http://{}:{}/schema-registry".format(*proxy.address)
+        server = start(more=connector(remote, schema_registry=url, timeout="60s"))
+        wait_for_status(server, PATH, sent=2)
+        assert promotion_error(server) == "pending"
+        answers.set()
+        wait_for_status(server, PATH, login=ADMIN, state="promoted")
+    assert registry(server, "GET", "subjects") == ["orders-value"]
+    assert "promote connector" in json.dumps(Api(server, **ADMIN).get("audit"))
+
+
+def test_import_accepts_an_invalid_avro_default(start):
+    server = start()
+    schema = json.dumps({"type": "record", "name": "A", "fields": [{"name": "a", "type": "string", "default": None}]})
+    assert registry(server, "POST", "subjects/a/versions?import=true", {"schema": schema, "id": 7}, {}) == {"id": 7}
+    assert registry(server, "POST", "subjects/a/versions", {"schema": schema}, {}) == {"id": 7}
 
 
 @pytest.mark.parametrize("subject", ["orders-value", "other"])

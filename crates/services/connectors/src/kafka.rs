@@ -9,7 +9,7 @@ mod source;
 
 use std::time::Duration;
 
-pub use self::copy::{PromoteError, TopicCopies};
+pub use self::copy::{CopyCommand, CopyCommands, CopyError, TopicCopies};
 pub(crate) use self::sink::KafkaSink;
 pub(crate) use self::source::{KafkaSource, probe};
 

@@ -35,7 +35,7 @@ mod transport;
 mod trial;
 mod webhook;
 
-pub use self::kafka::{PromoteError, TopicCopies};
+pub use self::kafka::{CopyCommand, CopyCommands, CopyError, TopicCopies};
 pub use connector::Connector;
 pub use definition::{Definition, Kind, Login, Mechanism, Remote, WebhookFormat};
 pub use schemas::{LocalRegistry, RegistryReply, copy_schemas};

@@ -4,6 +4,7 @@
 //! The state is stored with each topic. [`broker_api::RecordRules::is_copy`] keeps other writers out, and
 //! each partition has a checkpoint with its cursor. A topic with only the checkpoints is promoted.
 
+mod commands;
 mod groups;
 mod records;
 mod topics;
@@ -21,6 +22,7 @@ use service::task::{TaskError, TaskMonitor};
 use service::{LocalClient, ServiceContext};
 use tokio::sync::{Mutex, Notify};
 
+pub use self::commands::{CopyCommand, CopyCommands, CopyError};
 use self::groups::{Pass, copy_groups};
 use self::records::TopicCopy;
 use self::topics::{AppliedConfigs, copy_settings, find_copies, promote_topic};
@@ -31,24 +33,11 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for which the remote topics must get no record before they are promoted.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 
-/// The reason why topics were not promoted.
-#[derive(Debug)]
-pub enum PromoteError {
-    /// A copy lacks records, so a later attempt can succeed. Contains the description.
-    Behind(String),
-    /// A request has failed.
-    Failed(TaskError),
-}
-
-impl From<TaskError> for PromoteError {
-    fn from(error: TaskError) -> Self {
-        Self::Failed(error)
-    }
-}
-
 /// The copies of the topics of one connector.
 #[derive(Debug)]
 pub struct TopicCopies {
+    /// The operator's command that is in progress.
+    pub commands: CopyCommands,
     origin: Origin,
     /// Its lock also keeps older settings and offsets from overwriting those of a promotion.
     applied: Mutex<AppliedConfigs>,
@@ -81,8 +70,9 @@ impl TopicCopies {
     ) -> Self {
         let client_id =
             definition.remote.client_id.as_ref().unwrap_or(&definition.state_name).clone();
+        let commands = CopyCommands::new(monitor.clone());
         let origin = Origin { topics, client_id, definition, monitor, context };
-        Self { origin, applied: Mutex::default(), promoted: Notify::new() }
+        Self { commands, origin, applied: Mutex::default(), promoted: Notify::new() }
     }
 
     /// Copies until a failure, or until a topic is promoted or gets more partitions.
@@ -171,7 +161,7 @@ impl TopicCopies {
         &self,
         client: &LocalClient,
         copy_schemas: BoxFuture<'_, Result<(), TaskError>>,
-    ) -> Result<(), PromoteError> {
+    ) -> Result<(), CopyError> {
         let (origin, mut applied) = (&self.origin, self.applied.lock().await);
         let topics = copy_settings(origin, client, &mut applied).await?;
         if topics.is_empty() {
@@ -212,10 +202,10 @@ impl TopicCopies {
     }
 }
 
-async fn check_complete(copies: &mut [TopicCopy<'_>]) -> Result<(), PromoteError> {
+async fn check_complete(copies: &mut [TopicCopy<'_>]) -> Result<(), CopyError> {
     for copy in copies {
         if let Some(partition) = copy.find_incomplete().await? {
-            return Err(PromoteError::Behind(format!(
+            return Err(CopyError::Pending(format!(
                 "{partition} has records that are not copied yet; its producers must stop and end \
                  their transactions, and the connector must run"
             )));

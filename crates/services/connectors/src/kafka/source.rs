@@ -365,13 +365,18 @@ impl<'a> KafkaSource<'a> {
 
     /// Asks for the high watermark of each partition. It can be unknown if the cursor is out of range.
     pub(super) async fn high_watermarks(&mut self) -> Result<Vec<Option<u64>>, TaskError> {
+        let mut ends = vec![None; self.ends.len()];
         for leader in &mut self.leaders {
-            for index in leader.partitions.clone() {
-                let result = leader.fetch_batch(index, self.cursors[index].offset).await?;
-                self.ends[index] = u64::try_from(result.high_watermark).ok();
+            let cursor = |index: &usize| (*index, Cursor { epoch: None, ..self.cursors[*index] });
+            let cursors = leader.partitions.iter().map(cursor).collect();
+            let request = FetchRequest { max_bytes: 1, ..Default::default() };
+            for result in leader.fetch(request, cursors).await? {
+                if let Some(end) = ends.get_mut(result.partition_index.cast_unsigned() as usize) {
+                    *end = u64::try_from(result.high_watermark).ok();
+                }
             }
         }
-        Ok(self.ends.clone())
+        Ok(ends)
     }
 
     /// Logs that the source reads a topic or a partition again, or fails if it cannot.

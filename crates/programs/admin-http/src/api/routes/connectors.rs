@@ -7,8 +7,8 @@ use admin_api::{
 };
 use axum::http::Method;
 use config::RuleText;
-use connectors::{Definition, Kind, LocalRegistry, PromoteError, RegistryReply, Remote};
-use node::registry::rules::{Compiled, RuleKey, RuleKind};
+use connectors::{CopyCommand, CopyError, Definition, Kind, LocalRegistry, RegistryReply, Remote};
+use node::registry::rules::{Compiled, Rule, RuleKey, RuleKind};
 use service::task::InputRecord;
 
 use super::prelude::*;
@@ -67,7 +67,7 @@ async fn replay(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Stre
 }
 
 /// Makes the topics of a Kafka source with `keep_offsets` writable, after a last copy of their configs,
-/// groups and schemas. It fails with `pending` while a topic lacks records.
+/// groups and schemas. Repeat the request while it fails with `pending`.
 #[route(post, "/connectors/{name}/promote")]
 async fn promote(
     cx: ApiContext,
@@ -76,31 +76,12 @@ async fn promote(
 ) -> ApiResult<Json<StreamTaskStatus>> {
     cx.require_alter(DEFINITIONS)?;
     let rule = rules::find_own(&cx, KIND, &name, "promote").await?;
-    let (key, definition) = (&rule.key, rule.connector());
-    let copy = rule.topic_copies();
-    let copy = copy.ok_or_else(|| HttpError::conflict(format!("{key} has no `keep_offsets`")))?;
-    let last_schemas = async {
-        let Some(remote) = definition.as_deref().and_then(registry_of) else { return Ok(()) };
-        Box::pin(connectors::copy_schemas(remote, &CallerRegistry(&cx))).await
-    };
-    let result = match force {
-        true => copy.force_promote(cx.client()).await.map_err(PromoteError::Failed),
-        false => Box::pin(copy.promote(cx.client(), Box::pin(last_schemas))).await,
-    };
-    result.map_err(|error| match error {
-        PromoteError::Behind(reason) => HttpError::new(Code::Pending, reason),
-        PromoteError::Failed(error) => {
-            HttpError::conflict(format!("cannot promote {key}: {error}"))
-        }
-    })?;
-    cx.audit(
-        broker::AuditKind::Change,
-        format!("promote {key}{}", if force { " by force" } else { "" }),
-    );
+    let command = if force { CopyCommand::ForcePromote } else { CopyCommand::Promote };
+    run_command(cx, &rule, command).await?;
     Ok(rules::status(&rule).await)
 }
 
-/// Copies the schemas of a connector's `schema_registry` with their ids, as a promotion does.
+/// Copies the schemas of a connector's `schema_registry` with their ids. Repeat it while it is `pending`.
 #[route(post, "/connectors/{name}/copy-schemas")]
 async fn copy_schemas(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     cx.require_alter(DEFINITIONS)?;
@@ -110,8 +91,43 @@ async fn copy_schemas(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Sta
     let remote =
         remote.ok_or_else(|| HttpError::conflict(format!("{key} has no `schema_registry`")))?;
     cx.audit(broker::AuditKind::Change, format!("copy the schemas of {key} from {remote}"));
-    let result = Box::pin(connectors::copy_schemas(remote, &CallerRegistry(&cx))).await;
-    result.map(|()| StatusCode::NO_CONTENT).map_err(|error| HttpError::conflict(error.0))
+    run_command(cx, &rule, CopyCommand::CopySchemas).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Starts a command with the caller's permissions, or continues to wait for it.
+async fn run_command(cx: ApiContext, rule: &Arc<Rule>, command: CopyCommand) -> ApiResult<()> {
+    let (key, copy) = (&rule.key, rule.topic_copies());
+    let copy = copy.ok_or_else(|| HttpError::conflict(format!("{key} has no `keep_offsets`")))?;
+    let work = Box::pin(execute_command(cx, rule.clone(), command));
+    copy.commands.run(command, work).await.map_err(|error| match error {
+        CopyError::Pending(reason) => HttpError::new(Code::Pending, reason),
+        CopyError::Failed(error) => HttpError::conflict(format!("{key}: {error}")),
+    })
+}
+
+async fn execute_command(
+    cx: ApiContext,
+    rule: Arc<Rule>,
+    command: CopyCommand,
+) -> Result<(), CopyError> {
+    let (key, definition) = (&rule.key, rule.connector());
+    let copy = rule.topic_copies().expect("`run_command` has checked it");
+    let schemas = Box::pin(async {
+        let Some(remote) = definition.as_deref().and_then(registry_of) else { return Ok(()) };
+        Box::pin(connectors::copy_schemas(remote, &CallerRegistry(&cx))).await
+    });
+    match command {
+        CopyCommand::CopySchemas => schemas.await?,
+        CopyCommand::Promote => {
+            Box::pin(copy.promote(cx.client(), schemas)).await?;
+            cx.audit(broker::AuditKind::Change, format!("promote {key}"));
+        }
+        CopyCommand::ForcePromote => {
+            copy.force_promote(cx.client()).await?;
+            cx.audit(broker::AuditKind::Change, format!("promote {key} by force"));
+        }
+    }
+    Ok(())
 }
 
 fn registry_of(definition: &Definition) -> Option<&Remote> {

@@ -182,7 +182,9 @@ impl ConnectorCommand {
             }
             Self::CopySchemas(NameArgs { name }) => {
                 let resource = Resource::new(["connectors", name, "copy-schemas"]);
-                return cx.change(Method::POST, &resource, None::<&()>, "copied the schemas");
+                return wait(cx, || {
+                    cx.change(Method::POST, &resource, None::<&()>, "copied the schemas")
+                });
             }
             Self::Test { name, config, recent } => (name, config.as_deref(), recent),
         };
