@@ -53,6 +53,10 @@ const ELEMENT_BYTES_MAX: usize = 8 * 1024 * 1024;
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which an idle connection is closed (Kafka's `connections.max.idle.ms`).
 const IDLE_MAX: Duration = Duration::from_secs(600);
+/// The time after a Metadata response for which a shutdown keeps the connection open. If librdkafka
+/// 2.16 handles that response after the loss of its last broker, it cancels its return to the bootstrap
+/// servers (KIP-899), and never finds brokers at other addresses.
+const METADATA_LINGER: Duration = Duration::from_millis(250);
 /// Bodies up to this size are copied out of the read buffer, so that a long-running request does
 /// not keep the whole buffer alive.
 const DETACHED_MAX: usize = 64 * 1024;
@@ -81,6 +85,8 @@ pub struct KafkaSession {
     /// The client has sent a request that is not part of the handshake.
     is_established: bool,
     draining: bool,
+    /// The end of [`METADATA_LINGER`] for the last Metadata response.
+    linger_until: Option<Instant>,
     /// The next request in the buffer waits until `pending` is empty.
     is_next_deferred: bool,
     sasl: SaslState,
@@ -132,6 +138,7 @@ impl KafkaSession {
             active_at: now.instant,
             received_request: false,
             draining: false,
+            linger_until: None,
             is_next_deferred: false,
             sasl: SaslState::default(),
             shares: None,
@@ -312,10 +319,14 @@ impl KafkaSession {
     }
 
     /// Sends the completed responses at the front of the queue.
-    fn flush(&mut self, out: &mut Outbox) {
-        while let Some(InflightRequest { state: ResponseState::Ready(chunks), bytes, .. }) =
-            self.pending.front()
+    fn flush(&mut self, now: Now, out: &mut Outbox) {
+        while let Some(InflightRequest {
+            state: ResponseState::Ready(chunks), bytes, api, ..
+        }) = self.pending.front()
         {
+            if *api == ApiKey::Metadata {
+                self.linger_until = Some(now.instant + METADATA_LINGER);
+            }
             self.pending_bytes -= bytes;
             for chunk in chunks {
                 self.buffered_bytes -= chunk.len();
@@ -369,7 +380,7 @@ impl KafkaSession {
             self.received_request = true;
             let result =
                 self.request(now, frame, out).and_then(|()| self.fail_refused_batches(now, out));
-            self.flush(out);
+            self.flush(now, out);
             result?;
         }
         Ok(())
@@ -425,6 +436,7 @@ fn encode_response(
 
 impl Session for KafkaSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
+        self.linger_until.take_if(|until| *until <= now.instant);
         match input {
             Input::Bytes(buffer) => self.read(now, buffer, out)?,
             Input::Reply(token, reply) if token == LOOKUP_ID => {
@@ -436,7 +448,7 @@ impl Session for KafkaSession {
                 let result = self
                     .reply(now, token, reply, out)
                     .and_then(|()| self.fail_refused_batches(now, out));
-                self.flush(out);
+                self.flush(now, out);
                 result?;
             }
             Input::Notice(Notice::Draining) => self.draining = true,
@@ -475,7 +487,7 @@ impl Session for KafkaSession {
         if self.sasl == SaslState::Failed && self.pending.is_empty() {
             return Err(Close::Rejected("authentication failed".to_owned()));
         }
-        if self.draining && self.pending.is_empty() {
+        if self.draining && self.pending.is_empty() && self.linger_until.is_none() {
             return Err(Close::Draining);
         }
         if self.is_full() || self.draining {
@@ -489,7 +501,8 @@ impl Session for KafkaSession {
         let timeout = if self.received_request { IDLE_MAX } else { FIRST_REQUEST_TIMEOUT };
         let idle = self.active_at + timeout;
         let timeout = self.pending.is_empty().then(|| self.login_deadline.unwrap_or(idle));
-        self.client_throttle.paused_until.or(timeout)
+        let linger = self.linger_until.filter(|_| self.draining);
+        linger.or(self.client_throttle.paused_until).or(timeout)
     }
 
     fn client(&self) -> Option<broker_api::ClientDescription> {

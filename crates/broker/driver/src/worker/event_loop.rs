@@ -446,7 +446,11 @@ impl<R: BrokerApi> Worker<R> {
                 || connection.inbox.is_some()
                 || connection.has_deferred;
             let lingers = connection.session.is_none() && now < since + CLOSE_TIMEOUT;
-            busy || lingers || (connection.in_flight > 0 && now < since + CLOSE_TIMEOUT)
+            // A session can delay its own close with a short timer.
+            let deadline = connection.session.as_ref().and_then(|session| session.deadline());
+            let is_closing = deadline.is_some_and(|deadline| deadline < now + CLOSE_TIMEOUT);
+            let awaits_replies = connection.in_flight > 0 && now < since + CLOSE_TIMEOUT;
+            busy || lingers || is_closing || awaits_replies
         });
         !waiting || now >= since + DRAIN_TIMEOUT
     }

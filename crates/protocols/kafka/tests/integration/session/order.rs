@@ -141,6 +141,18 @@ fn shutdown_completes_inflight_requests_and_reads_no_more() {
 }
 
 #[test]
+fn shutdown_delays_the_close_after_a_metadata_response() {
+    let mut client = TestClient::new();
+    client.send(MetadataRequest::default(), 5).unwrap();
+    let (token, _) = client.take_request();
+    client.notice(Notice::Draining).unwrap();
+    client.reply(token, Reply::Streams(vec![stream("a", 1)])).unwrap();
+    assert!(matches!(client.response(), AnyResponse::Metadata(_)));
+    client.timeout(Duration::from_millis(249)).unwrap();
+    assert_eq!(client.timeout(Duration::from_millis(1)), Err(Close::Draining));
+}
+
+#[test]
 fn reply_to_a_completed_request_is_ignored() {
     let mut client = TestClient::new();
     client.send(MetadataRequest::default(), 5).unwrap();
