@@ -162,8 +162,12 @@ async fn find_source(
     shard: u16,
     target: Position,
 ) -> io::Result<Peer> {
-    let nodes = describe_all(network, primary, shard, target.index).await?.into_iter();
-    match nodes.filter(|(node, _)| node.has_entry).min_by_key(|(node, _)| node.is_leader) {
+    let mut nodes = describe_all(network, primary, shard, target.index).await?;
+    nodes.retain(|(node, _)| node.has_entry);
+    // The first node of the list would otherwise send all shards that it does not lead.
+    let first = usize::from(shard) % nodes.len().max(1);
+    nodes.rotate_left(first);
+    match nodes.into_iter().min_by_key(|(node, _)| node.is_leader) {
         Some((_, source)) => Ok(source),
         None => refuse("no node in cluster.other_site has it; list all nodes that store data"),
     }
