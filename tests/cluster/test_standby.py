@@ -8,6 +8,7 @@ import time
 from collections import defaultdict
 from datetime import datetime
 
+import confluent_kafka
 import pytest
 
 import operations
@@ -165,6 +166,38 @@ def test_planned_switch_and_its_reversal_lose_nothing(start):
         load.await_progress()
         sites.start_standby()
         assert "no write is missing" in sites.promote()
+
+
+@pytest.mark.slow
+def test_librdkafka_finds_the_new_site_when_its_last_response_was_metadata(start):
+    def deliver_one_record():
+        producer.begin_transaction()
+        producer.produce("events", b"record")
+        producer.commit_transaction(60)
+        waiting = list(consumers)
+
+        def have_all_received():
+            waiting[:] = [each for each in waiting if all(message.error() for message in each.consume(100, 0))]
+            return not waiting
+
+        wait_until(have_all_received, "every consumer receives the record", 20, interval=0.2)
+
+    sites = start(1, 1)
+    with kafka.RawClient(sites.nodes[0].address("kafka")) as wire:
+        kafka.create_topic(wire, "events")
+    common = {"bootstrap.servers": kafka.bootstrap(*sites.nodes), "log_level": 0}
+    producer = confluent_kafka.Producer(common | {"transactional.id": "writer"})
+    producer.init_transactions(60)
+    # A Metadata request then waits behind most fetches, and each fetch ends during the shutdown.
+    timing = {"topic.metadata.refresh.interval.ms": 200, "fetch.wait.max.ms": 200}
+    settings = common | timing | {"group.id": "unused", "enable.auto.commit": False}
+    with contextlib.ExitStack() as stack:
+        consumers = [stack.enter_context(contextlib.closing(confluent_kafka.Consumer(settings))) for _ in range(12)]
+        for consumer in consumers:
+            consumer.assign([confluent_kafka.TopicPartition("events", 0, 0)])
+        deliver_one_record()
+        sites.promote()
+        deliver_one_record()
 
 
 def test_site_that_was_cut_off_stops_and_keeps_its_records_for_rescue(start, tmp_path):
