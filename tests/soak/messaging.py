@@ -13,7 +13,7 @@ import robustmq_agents
 from nats.js.api import RetentionPolicy
 
 from activity import TIMEOUT, Activity, amqp_channel, jetstream, nats_url
-from harness import mqtt, rocketmq
+from harness import amqp10, mqtt, rocketmq
 from harness.mq9 import Mq9Client
 from operations import PERSISTENT
 
@@ -139,6 +139,27 @@ class Amqp(Exchange):
                     channel.basic_ack(delivery[0].delivery_tag)
 
 
+class Amqp10(Exchange):
+    """Qpid Proton, with a sender and a receiver on one queue."""
+
+    subject = "amqp10"
+    rate = 2
+
+    def use(self, node):
+        with amqp10.connect(node.address("amqp")) as connection:
+            connection.timeout = TIMEOUT
+            sender, receiver = amqp10.sender(connection, self.subject), amqp10.receiver(connection, self.subject)
+
+            def publish(data):
+                outcome = amqp10.send(sender, data)
+                assert outcome == "accepted", outcome
+
+            for _ in self.steps():
+                self.send(publish)
+                while self.is_behind():
+                    self.receive(amqp10.take(receiver)[0].body)
+
+
 class RocketMq(Exchange):
     """The gRPC client, with FIFO messages and a FIFO group."""
 
@@ -219,4 +240,4 @@ class Tasks(Exchange):
 
 
 def clients(workload):
-    return [kind(workload) for kind in (Mqtt, Kafka, Nats, Amqp, RocketMq, Mailbox, Tasks)]
+    return [kind(workload) for kind in (Mqtt, Kafka, Nats, Amqp, Amqp10, RocketMq, Mailbox, Tasks)]
