@@ -4,12 +4,12 @@ import contextlib
 import json
 import subprocess
 
-from harness import mqtt
+from harness import mqtt, tier
 from harness.api import Api
 from harness.cluster import Cluster
 from harness.ctl import Ctl
 from harness.terminal import Terminal
-from harness.waiting import wait_until
+from harness.waiting import let_time_pass, wait_until
 from operations import nats_client
 
 
@@ -43,6 +43,17 @@ def test_follower_counts_a_node_that_has_just_joined(tmp_path):
         cluster.settle()
         for node in followers:
             assert 'robust_cluster_node_answered{cluster_node="n4"} 1' in node.http("/metrics?scope=cluster")[1]
+
+
+def test_caches_of_replicas_are_not_part_of_the_memory_budget(sharded):
+    leader = sharded.balance()
+    with mqtt.Client(leader.address("mqtt")) as client:
+        for name in ("a", "b", "c"):
+            tier.create_stream(leader, name)
+            client.publish(name, "x", 1)
+    let_time_pass(2, "each shard measures its memory once per second")
+    assert any(node.metric("robust_storage_tail_cache_bytes") for node in sharded.nodes)
+    assert not any(node.metric('robust_memory_used_bytes{class="tail_cache"}') for node in sharded.nodes)
 
 
 def test_each_view_counts_all_nodes_and_names_a_silent_one(sharded, tmp_path):

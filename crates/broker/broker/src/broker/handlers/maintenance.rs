@@ -165,11 +165,15 @@ impl BrokerState {
         // All tenants share one engine, so these values are set and not added up.
         let commits = budget.used_by(MemoryClass::Commits);
         budget.set(MemoryClass::WriteQueue, stats.pending_bytes.saturating_sub(commits));
-        budget.set(MemoryClass::TailCache, metric("tail_cache_bytes") + metric("tier_cache_bytes"));
-        budget.set(MemoryClass::IndexCache, metric("index_cache_bytes"));
+        let shards = &cx.shared.shards;
+        // In a cluster, each replica has its own caches, which are not part of the budget.
+        if !shards.shard_channels.is_cluster() {
+            let batches = metric("tail_cache_bytes") + metric("tier_cache_bytes");
+            budget.set(MemoryClass::TailCache, batches);
+            budget.set(MemoryClass::IndexCache, metric("index_cache_bytes"));
+        }
         self.admission().account_memory(cx);
         cx.shared.resources.measure_index(cx.engine());
-        let shards = &cx.shared.shards;
         let shard_channels = if shards.tenant() == 0 { shards.shard_channels.memory() } else { 0 };
         budget.set_usage(MemoryClass::Routing, (routing + shard_channels) as u64);
         budget.set_usage(MemoryClass::Cursors, cursors as u64);
