@@ -48,6 +48,7 @@ class Activity(Client):
             except Exception as error:
                 if not self.stopping.is_set():
                     log.exception("%s has failed", self.name)
+                    print(f"{self.name} has failed, so the test will fail: {error!r}")
                     self.history.add("fatal", client=self.name, reason=repr(error))
                     self.stopping.wait(5)
 

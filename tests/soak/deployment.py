@@ -64,7 +64,7 @@ class Deployment:
 
     def _start(self, node_count):
         if node_count > 1:
-            self.cluster.found(node_count)
+            self.cluster.found(node_count).balance()
         else:
             node = self.cluster.add()
             node.is_clustered = False

@@ -153,8 +153,9 @@ class RocketMqRetries(Activity):
 
     def use(self, node):
         with (
-            rocketmq.RemotingClient(node.address("rocketmq_remoting")) as producer,
             rocketmq.simple_consumer(node.address("rocketmq"), "poison", "failing") as consumer,
+            # The producer connects last, because the server closes a new connection that stays silent.
+            rocketmq.RemotingClient(node.address("rocketmq_remoting")) as producer,
         ):
             for _ in self.steps():
                 assert producer.send("poison", BODY)["code"] == 0

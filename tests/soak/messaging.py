@@ -105,14 +105,23 @@ class Nats(Exchange):
     def prepare(self, node):
         with jetstream(node) as (run, js):
             run(js.add_stream(name="work", subjects=["work.>"], retention=RetentionPolicy.WORK_QUEUE))
+            run(js.add_consumer("work", durable_name="workers"))
+
+    @staticmethod
+    async def pull(js):
+        """Repeats a pull that a move has ended. The `fetch` of nats-py would wait for its timeout instead."""
+        while True:
+            message = await js._nc.request("$JS.API.CONSUMER.MSG.NEXT.work.workers", b"1", TIMEOUT, old_style=True)
+            if message.reply:
+                return message
+            assert message.headers["Description"] == "Leadership Change", message.headers
 
     def use(self, node):
         with jetstream(node) as (run, js):
-            consumer = run(js.pull_subscribe("work.>", "workers", "work"))
             for _ in self.steps():
                 self.send(lambda data: run(js.publish("work.new", data)).seq)
                 while self.is_behind():
-                    [message] = run(consumer.fetch(1, TIMEOUT))
+                    message = run(self.pull(js))
                     self.receive(message.data, message.metadata.sequence.stream)
                     run(message.ack_sync(TIMEOUT))
 

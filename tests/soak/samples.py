@@ -119,6 +119,7 @@ class Sampler:
         series = parse_metrics(page)
         metrics = totals(series)
         for name, allowance in (CLUSTER_NODE_GAUGES if node.is_clustered else NODE_GAUGES).items():
+            assert name in metrics, f"{node} has no metric robust_{name}"
             self.add(f"{node} {name}", metrics[name], allowance)
         self.add(f"{node} disk_bytes", disk_bytes(node.data), trend.DISK)
         self.add(f"{node} descriptors", len(os.listdir(process / "fd")), trend.COUNT)
