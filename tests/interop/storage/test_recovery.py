@@ -330,6 +330,20 @@ def test_one_command_recovers_a_wiped_disk(tmp_path, key):
         assert all(path.read_bytes() == content for path, content in before.items())
 
 
+def test_recovered_server_serves_and_raises_the_alarm_before_it_has_read_an_object(tmp_path):
+    with contextlib.closing(Site(tmp_path, {"object_store.encryption_key": "k" * 32})) as site:
+        site.fill()
+        site.await_catalog()
+        # A read of a named pipe never completes.
+        for path in list(site.store.rglob("*.pack")):
+            path.unlink()
+            os.mkfifo(path)
+        site.recover()
+        site.write([COUNT])
+        wait_until(lambda: "keep the old directories" in site.alarm(), "the alarm is raised")
+        site.kill()
+
+
 @pytest.fixture
 def lost_server(tmp_path):
     """A server without users that has uploaded a catalog and lost its disk."""

@@ -183,6 +183,12 @@ impl Uploader {
     pub fn spawn(mut self) -> io::Result<UploaderHandle> {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let handle = UploaderHandle(is_stopped.clone());
+        // The first step lists all objects. Without an alarm, the copy would look complete meanwhile.
+        if let Ok(Some(_)) = TierEpoch::origin(&*self.engine) {
+            let text = "objects may still have to be copied; keep the old directories of the store \
+                        until this alarm ends";
+            self.tier.set_warning(Some(text.to_owned()));
+        }
         thread::Builder::new().name("uploader".into()).spawn(move || {
             let mut failures = 0;
             while !is_stopped.load(Ordering::Acquire) {
