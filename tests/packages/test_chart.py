@@ -242,6 +242,7 @@ def test_only_storage_pods_wait_until_they_can_be_stopped():
         ("cluster.enabled=true,cluster.dataShards=13", "at most 12 shards"),
         ("cluster.enabled=true", "needs cluster.existingSecret"),
         ("restore.enabled=true,restore.parts=2", "number of storage nodes"),
+        ("cluster.enabled=true,cluster.existingSecret=s,restore.enabled=true,restore.parts=2", "the id of a backup"),
         ("serviceAccount.existingName=ours,serviceAccount.annotations.a=b", "annotate that account"),
     ],
 )

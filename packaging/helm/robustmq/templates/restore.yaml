@@ -4,6 +4,9 @@
 {{- if gt $parts (ternary .Values.cluster.replicas 1 $isCluster | int) }}
 {{- fail "restore.parts is larger than the number of storage nodes; lower it" }}
 {{- end }}
+{{- if and (gt $parts 1) (or (empty .Values.restore.arguments) (has "--from-tier" .Values.restore.arguments)) }}
+{{- fail "restore.parts needs the id of a backup in restore.arguments; --from-tier needs only one part" }}
+{{- end }}
 {{- $context := dict "Values" .Values "Chart" .Chart "Release" .Release "component" (ternary "storage" "" $isCluster) }}
 {{- range $index := until $parts }}
 {{- with $context }}
