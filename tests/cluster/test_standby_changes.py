@@ -7,11 +7,12 @@ import pytest
 import test_standby
 from harness import kafka, nats, tier
 from harness.api import Api
-from harness.cluster import SECRET, SETTLE_TIMEOUT
+from harness.cluster import SECRET, SETTLE_TIMEOUT, Node
 from harness.ctl import Ctl
 from harness.s3 import to_toml
 from harness.waiting import wait_until
 from sites import standby_command
+from test_moves import remove
 from test_shard_recovery import PASSWORD, USER
 from test_standby import STOPPED
 
@@ -128,7 +129,7 @@ def test_standby_without_the_object_tier_reports_it_and_does_not_stop_the_primar
 
 
 def test_promotion_needs_the_secret_and_stops_the_old_site_without_lame_duck_mode(start):
-    sites = start(1, 1, sections={"node": ["lame_duck_on_sigterm = true", 'lame_duck_grace_period = "1m"']})
+    sites = start(1, 1, sections={"node": ["lame_duck_on_sigterm = true", 'lame_duck_grace_period = "110s"']})
     old, new = sites.nodes
     settings = new.config.read_text()
     new.config.write_text(settings.replace(SECRET, SECRET.upper()))
@@ -137,3 +138,22 @@ def test_promotion_needs_the_secret_and_stops_the_old_site_without_lame_duck_mod
     with nats.RawClient(old.address("nats")):
         sites.promote("--force")
         wait_until(lambda: STOPPED in old.log(), "the old site stops serving", 20)
+
+
+def test_standby_follows_when_a_new_node_replaces_the_only_one(start, tmp_path):
+    sites = start(1, 1)
+    old, new = sites.nodes
+    tier.create_stream(old, "events")
+    added = Node(tmp_path / "a2", "a2", old.host, **sites.primary.options)
+    sites.primary.nodes.append(added)
+    new.settings["other_site"].append(added.cluster_address)
+    restart([new], [new])
+    added.peers = [old.cluster_address, added.cluster_address]
+    added.start()
+    sites.primary.hand_over(added)
+    remove(added, f"/nodes/{old.name}")
+    old.kill()
+    tier.Writer(added, "events").write(3)
+    sites.await_copy()
+    assert "no write is missing" in sites.promote()
+    tier.check_kafka(new, "events", 3)
