@@ -23,6 +23,8 @@ from sites import Sites
 
 CASES = ("none", "following", "down")
 BURSTS_PER_SECOND = 100
+# In seconds. A standby that is further behind has not caused its full cost.
+LAG_MAX = 5
 
 
 def produce(producer, rate, seconds):
@@ -76,6 +78,10 @@ def main():
     for case, (*costs, lag) in medians.items():
         cells = [f"{cost:.1f} ({cost / base - 1:+.1%})" for cost, base in zip(costs, medians["none"])]
         print(f"| {case} | {' | '.join(cells)} | {lag:.1f} s |")
+    baseline = [busiest for busiest, *_ in results["none"]]
+    print(f"\nThe rounds without a standby differ by {max(baseline) / min(baseline) - 1:.1%}.")
+    if medians["following"][-1] > LAG_MAX:
+        sys.exit("the result is invalid, because the standby did not keep up; lower --rate")
 
 
 if __name__ == "__main__":

@@ -205,7 +205,8 @@ class Proxy:
     def _read(self, source, chunks):
         idle_at = 0.0
         with contextlib.suppress(OSError):
-            while data := source.recv(4096):
+            # Small chunks keep a limited rate even, but cannot carry the traffic of a benchmark.
+            while data := source.recv(4096 if self.rate else 1 << 18):
                 idle_at = max(idle_at, time.monotonic()) + (len(data) / self.rate if self.rate else 0)
                 chunks.put((idle_at + self.delay, data))
         chunks.put((idle_at + self.delay, b""))
