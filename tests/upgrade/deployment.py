@@ -1,22 +1,20 @@
 """A single node or a cluster whose data directories can be packed into an archive and opened again."""
 
-import io
-import json
-import tarfile
 import time
-from pathlib import Path
 
+import archive
 from harness.api import Api
 from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.server import shifted_clock
 from harness.tasks import stream, table
 from harness.waiting import wait_until
 
-FIXTURES = Path(__file__).with_name("fixtures")
 TOPOLOGIES = ("single", "cluster")
 # The membership of a cluster contains the addresses of its nodes, so these must never change.
 HOST, FIRST_CLUSTER_PORT = "127.0.0.40", 7401
 DATA_SHARDS = 3
+# The tests expect no failover, so a busy machine must not cause one.
+TIMING = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
 ADMIN, PASSWORD = "admin", "a password for tests"
 # All state is written twice. The first copy is flushed to data files and a checkpoint, and the second stays in the WAL.
 COPIES = ("flushed", "logged")
@@ -28,6 +26,8 @@ preallocated_segments = 1
 flush_threshold_segments = 2
 dedicated_file_min_bytes = "64KiB"
 """
+SECURITY = f'\n[security]\nallowed_hosts = ["{HOST}"]\n'
+ENCRYPTION = 'encryption_key = "a-key-for-tests-with-more-than-32-characters"\n'
 CONFIG = STORAGE + table("stream", name="declared", filters=["declared"], partitions=1)
 for copy in COPIES:
     CONFIG += stream(f"{copy}-in") + stream(f"{copy}-out")
@@ -39,10 +39,10 @@ class Deployment:
 
     def __init__(self, directory, topology):
         self.is_cluster = topology == "cluster"
-        # The tests expect no failover, so a busy machine must not cause one.
-        settings = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
+        # The cluster encrypts its stored secrets, and the single node does not.
+        config = CONFIG + SECURITY + (ENCRYPTION if self.is_cluster else "")
         shards = DATA_SHARDS if self.is_cluster else 0
-        self.cluster = Cluster(directory, host=HOST, data_shards=shards, settings=settings, more=CONFIG)
+        self.cluster = Cluster(directory, host=HOST, data_shards=shards, settings=TIMING, more=config)
         self.nodes = [self.cluster.add() for _ in range(3 if self.is_cluster else 1)]
         for port, node in enumerate(self.nodes, FIRST_CLUSTER_PORT):
             node.cluster_address, node.is_clustered = f"{HOST}:{port}", self.is_cluster
@@ -107,22 +107,10 @@ class Deployment:
             assert node.stop() == 0, node.log()
 
     def pack(self, path):
-        """Writes the notes and the data directories of the stopped nodes, without owners and times."""
-        files = {"notes.json": json.dumps(self.notes | {"written_at": int(time.time())}, indent=2).encode()}
-        root = self.cluster.directory
-        for node in self.nodes:
-            files |= {str(file.relative_to(root)): file.read_bytes() for file in node.data.rglob("*") if file.is_file()}
-        with tarfile.open(path, "x:xz") as archive:
-            for name, content in sorted(files.items()):
-                assert bytes(root) not in content, f"{name} contains the path of the data directory"
-                member = tarfile.TarInfo(name)
-                member.size, member.mode = len(content), 0o600
-                archive.addfile(member, io.BytesIO(content))
+        archive.pack(path, self.cluster.directory, [node.data for node in self.nodes], self.notes)
 
     def unpack(self, path):
-        with tarfile.open(path) as archive:
-            archive.extractall(self.cluster.directory, filter="data")
-        self.notes = json.loads((self.cluster.directory / "notes.json").read_text())
+        self.notes = archive.unpack(path, self.cluster.directory)
 
     def close(self):
         self.cluster.close()

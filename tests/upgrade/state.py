@@ -1,20 +1,26 @@
 """Writes each kind of durable state. test_upgrade.py expects these names and values in every archive."""
 
+import base64
+import contextlib
 import json
+import uuid
 
 import confluent_kafka
 import pika
 from confluent_kafka.admin import AdminClient, NewTopic
 from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
+from proton import symbol, ulong
+from proton.reactor import Container, DurableSubscription
 
-from deployment import ADMIN, COPIES, PASSWORD
-from harness import amqp, kafka, librdkafka, mqtt
+from deployment import ADMIN, COPIES, HOST, PASSWORD
+from harness import amqp, amqp10, kafka, librdkafka, mqtt
 from harness.agents import AgentClient
 from harness.api import Api
+from harness.cluster import SETTLE_TIMEOUT, Node
 from harness.mq9 import Mq9Client
 from harness.nats import with_nats
 from harness.rocketmq import RemotingClient
-from harness.tasks import send
+from harness.tasks import payloads, send, table
 from harness.waiting import TIMEOUT, wait_until
 from operations import commit_offset
 
@@ -29,6 +35,15 @@ QUERY_OFFSET, UPDATE_OFFSET = 14, 15
 # The streams `declared` and `bulk` have a partition on every shard between them.
 BULK_PARTITIONS = [("declared", 0), *(("bulk", partition) for partition in range(PARTITIONS))]
 BULK_RECORDS = 64
+# AMQP 0-9-1 cannot express these values.
+AMQP10_FIELDS = {
+    "id": uuid.UUID(int=1),
+    "subject": "an order",
+    "properties": {"count": ulong(1 << 63)},
+    "body": {"items": [1, "two"]},
+}
+CHUNK = base64.b64encode(b"a part of a large value").decode()
+SITE_SETTINGS = '[sync]\nup = ["sales/#"]\n'
 
 
 def change(api, method, path, body=None):
@@ -48,6 +63,30 @@ def mqtt_client(deployment, session=None, user=None):
 
 def amqp_connection(deployment):
     return amqp.connect(deployment.address("amqp"), ADMIN, PASSWORD)
+
+
+def amqp10_connection(deployment):
+    container = Container()
+    container.container_id = "billing"
+    return amqp10.connect(deployment.address("amqp"), ADMIN, PASSWORD, container=container)
+
+
+def durable_subscription(connection, copy):
+    return connection.create_receiver(f"/topic/{copy}.news", name=copy, options=DurableSubscription())
+
+
+def shards_of(admin, stream):
+    return [partition.get("shard") for partition in admin.get(f"streams/{stream}")["partition_details"]]
+
+
+def move(admin, stream, partitions):
+    """Moves these partitions to shard 2, or from there to shard 3. Returns the shards of all partitions."""
+    shards = shards_of(admin, stream)
+    for partition in partitions:
+        shards[partition] = 3 if shards[partition] == 2 else 2
+        change(admin, "POST", f"streams/{stream}/move", {"partition": partition, "shard": shards[partition]})
+    wait_until(lambda: shards_of(admin, stream) == shards, f"{stream} has moved", SETTLE_TIMEOUT, interval=0.1)
+    return shards
 
 
 def schema_registry(deployment):
@@ -241,6 +280,88 @@ def write_pipeline(deployment, copy):
     pipeline_output(deployment, copy, "second")
 
 
+def write_amqp10(deployment, copy):
+    with amqp10_connection(deployment) as connection:
+        # The end of the connection keeps the subscription, whereas closing its link would delete it.
+        durable_subscription(connection, copy)
+        delay = {symbol("x-opt-delivery-delay"): HOUR * 1000}
+        for address, fields in [
+            (f"{copy}-typed", AMQP10_FIELDS),
+            (f"{copy}-later", {"body": "after an hour", "annotations": delay}),
+            (f"/topic/{copy}.news", {"body": "kept"}),
+        ]:
+            assert amqp10.send(amqp10.sender(connection, address), **fields) == "accepted"
+
+
+def write_copied_topic(deployment, copy):
+    """Copies the offsets 0 and 4 from another server. Markers and an aborted record leave gaps up to offset 6."""
+    admin, topic = deployment.admin(), f"{copy}-copied"
+    with contextlib.closing(Node(deployment.cluster.directory / topic, "origin", HOST)) as origin:
+        origin.is_clustered = False
+        origin.start()
+        wait_until(origin.is_ready, "the origin is ready", origin.start_timeout)
+        librdkafka.new_topic(origin, topic)
+        producer = librdkafka.transactional_producer(origin, topic)
+        librdkafka.commit(producer, topic, b"first")
+        librdkafka.abort(producer, topic, b"aborted")
+        librdkafka.commit(producer, topic, b"second")
+        url = f"kafka://{kafka.bootstrap(origin)}"
+        definition = table("connector", type="source", url=url, from_=[topic], keep_offsets=True)
+        change(admin, "PUT", f"connectors/{topic}", {"definition": definition})
+
+        def is_copied():
+            status = admin.get(f"connectors/{topic}")
+            return (status["sent"], status["backlog"]) == (2, 0)
+
+        wait_until(is_copied, "the topic is copied", SETTLE_TIMEOUT, interval=0.1)
+
+
+def write_conversation(deployment, copy):
+    """Leaves a task with a large value and a saved step, and a second one that waits for it."""
+    name = f"{copy}-writer"
+    with AgentClient(deployment) as client:
+        client.register(name)
+        chunk = client.ok("API.CHUNK.PUT", {"data": CHUNK})["id"]
+        client.headers = {"mq9-chunks": chunk}
+        for value in (f"$mq9.text.{chunk}$", "second"):
+            client.submit(name, value, context_id="chat", timeout_ms=7 * DAY * 1000)
+        client.ok(client.take(f"agent.{name}")["reply_to"], {"step": "outline", "result": ["a", "b"]})
+    return {"chunk": chunk}
+
+
+def write_workflow(deployment, copy):
+    with AgentClient(deployment) as client:
+        client.ok("API.PIPELINE.CREATE", {"name": copy, "steps": [{"name": "approval", "ask": "Publish it?"}]})
+        run = client.ok(f"API.PIPELINE.RUN.{copy}", {"input": "a draft", "timeout_ms": 7 * DAY * 1000})
+    return {"run_id": run["run_id"]}
+
+
+def write_rule(deployment, copy):
+    """Creates a pipeline at run time, and pauses it after it has remembered a value."""
+    admin, name = deployment.admin(), f"{copy}-changes"
+    for stream in (f"{copy}-readings", name):
+        change(admin, "PUT", f"streams/{stream}", {"filters": [f"{stream}/#"], "partitions": 1})
+    definition = table("pipeline", from_=f"{copy}-readings/#", to=f"{name}/all", on_change="payload", key_expiry="7d")
+    change(admin, "PUT", f"pipelines/{name}", {"definition": definition})
+    send(deployment, [(f"{copy}-readings/a", "on")])
+    wait_until(lambda: payloads(admin, name), "the rule has a result", interval=0.1)
+    change(admin, "POST", f"pipelines/{name}/pause")
+
+
+def write_fleet(deployment, copy):
+    admin = deployment.admin()
+    change(admin, "PUT", f"site-groups/{copy}", {"settings": SITE_SETTINGS, "sites": [f"{copy}-*"]})
+    change(admin, "PUT", f"users/{copy}-sensor", {"grants": GRANTS})
+    return {"secret": change(admin, "POST", f"users/{copy}-sensor/secret")["secret"]}
+
+
+def write_moves(deployment, copy):
+    """Moves partitions with transactions, a producer and a consumer. One of them leaves the home of its tenant."""
+    moved = {f"{copy}-payments": range(PARTITIONS), f"{copy}-numbers": [0], f"{copy}-orders": [0]}
+    admin = deployment.admin()
+    return {"shards": {stream: move(admin, stream, partitions) for stream, partitions in moved.items()}}
+
+
 WRITERS = [
     write_access,
     write_tenant,
@@ -254,6 +375,12 @@ WRITERS = [
     write_agent_tasks,
     write_schema,
     write_pipeline,
+    write_amqp10,
+    write_copied_topic,
+    write_conversation,
+    write_workflow,
+    write_rule,
+    write_fleet,
 ]
 
 
@@ -261,6 +388,8 @@ def write_copy(deployment, copy):
     notes = deployment.notes[copy] = {}
     for write in WRITERS:
         notes |= write(deployment, copy) or {}
+    if deployment.is_cluster:
+        notes |= write_moves(deployment, copy)
 
 
 def is_flushed(deployment):
@@ -272,6 +401,7 @@ def is_flushed(deployment):
 
 def write_all(deployment):
     flushed, logged = COPIES
+    deployment.create()
     change(Api(deployment.node), "POST", "setup", {"user": ADMIN, "password": PASSWORD})
     change(deployment.admin(), "PATCH", "config", {"nats.max_message_bytes": "2MiB"})
     write_copy(deployment, flushed)
@@ -279,3 +409,4 @@ def write_all(deployment):
     write_bulk(deployment, 0)
     wait_until(lambda: is_flushed(deployment), "every shard has flushed its WAL", 60, interval=0.1)
     write_copy(deployment, logged)
+    deployment.stop()

@@ -11,30 +11,27 @@ import pika
 import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 
+import archive
 import state
-from deployment import COPIES, FIXTURES, PASSWORD, TOPOLOGIES, Deployment
-from harness import amqp, kafka, librdkafka, nats
+from deployment import COPIES, PASSWORD, TOPOLOGIES, Deployment
+from harness import amqp, amqp10, kafka, librdkafka, nats, tasks
 from harness.agents import AgentClient
 from harness.api import Api
 from harness.mq9 import Mq9Client, payloads
 from harness.rocketmq import RemotingClient
 from harness.tasks import send
-from harness.waiting import TIMEOUT
+from harness.waiting import TIMEOUT, wait_until
 from operations import PERSISTENT, commit_offset, fetch_offset
 from state import DAY, HOUR, PARTITIONS, mqtt_client
-from write_fixtures import write_fixture
-
-ARCHIVES = sorted(path.name.removesuffix(".tar.xz") for path in FIXTURES.glob("*.tar.xz"))
+from write_fixtures import find_fixture
 
 
-@pytest.fixture(scope="module", params=ARCHIVES or [f"current-{topology}" for topology in TOPOLOGIES])
+@pytest.fixture(scope="module", params=archive.names(*TOPOLOGIES))
 def opened(request, tmp_path_factory):
     topology = request.param.rpartition("-")[2]
-    archive = (FIXTURES if ARCHIVES else tmp_path_factory.mktemp("archive")) / f"{request.param}.tar.xz"
-    if not ARCHIVES:
-        write_fixture(topology, archive)
+    packed = find_fixture(request.param, tmp_path_factory.mktemp("archive"))
     with contextlib.closing(Deployment(tmp_path_factory.mktemp(topology), topology)) as deployment:
-        deployment.unpack(archive)
+        deployment.unpack(packed)
         deployment.resume(2 * HOUR)
         yield deployment
 
@@ -86,9 +83,10 @@ def test_audit_log_keeps_its_events(deployment, copy):
     assert any(f"{copy}-viewers" in event["action"] for event in deployment.admin().all("audit"))
 
 
-def test_tenant_keeps_its_home_and_its_session(deployment, copy):
+def test_tenant_keeps_its_home_usage_and_session(deployment, copy):
     (tenant,) = [tenant for tenant in deployment.admin().all("tenants") if tenant["name"] == copy]
     assert bool(tenant.get("home_shard")) == deployment.is_cluster
+    assert sum(day["messages_in"] for day in deployment.admin().all(f"usage/daily?match={copy}")) == 1
     with mqtt_client(deployment, "device", f"{copy}-member") as device:
         device.publish("plant/2", "new", 1)
         assert bodies(device.take(2)) == [copy, "new"]
@@ -171,6 +169,8 @@ def test_idempotent_producer_keeps_its_sequence(deployment, copy):
 
 def test_transactions_keep_their_outcomes(deployment, copy):
     topic = f"{copy}-payments"
+    if deployment.is_cluster:
+        assert state.shards_of(deployment.admin(), topic) == deployment.notes[copy]["shards"][topic]
     with kafka.RawClient(deployment.address("kafka")) as wire:
         assert fetch_offset(wire, topic, topic) == 1
     producer = librdkafka.transactional_producer(deployment, topic)
@@ -261,6 +261,73 @@ def test_schema_keeps_its_id_and_gets_a_new_version(deployment, copy):
 def test_pipeline_continues_from_its_checkpoint(deployment, copy):
     send(deployment, [(f"{copy}-in/a", "new")])
     assert state.pipeline_output(deployment, copy, "new") == ["first", "second", "new"]
+
+
+def test_amqp10_message_keeps_its_types(deployment, copy):
+    with state.amqp10_connection(deployment) as connection:
+        (message,) = amqp10.take(amqp10.receiver(connection, f"{copy}-typed"))
+    assert {name: getattr(message, name) for name in state.AMQP10_FIELDS} == state.AMQP10_FIELDS
+
+
+def test_amqp10_delayed_message_reaches_its_queue(deployment, copy):
+    with state.amqp10_connection(deployment) as connection:
+        assert amqp10.take(amqp10.receiver(connection, f"{copy}-later"))[0].body == "after an hour"
+
+
+def test_durable_subscription_keeps_its_binding_and_backlog(deployment, copy):
+    with state.amqp10_connection(deployment) as connection:
+        amqp10.send(amqp10.sender(connection, f"/topic/{copy}.news"), "new")
+        messages = amqp10.take(state.durable_subscription(connection, copy), 2)
+    assert [message.body for message in messages] == ["kept", "new"]
+
+
+def test_copied_topic_keeps_its_offsets_and_waits_for_its_promotion(deployment, copy):
+    admin, topic = deployment.admin(), f"{copy}-copied"
+    data = kafka.batch([(None, b"new", [])], timestamp=deployment.now_ms())
+    with kafka.RawClient(deployment.address("kafka")) as wire:
+        assert "promote" in kafka.produce(wire, topic, data).error_message
+        state.change(admin, "POST", f"connectors/{topic}/promote", {"force": True})
+        assert kafka.produce(wire, topic, data).error_code == 0
+    found = {record["offset"]: record["value"]["text"] for record in tasks.records(admin, topic)}
+    assert found == {0: "first", 4: "second", 6: "new"}
+
+
+def test_conversation_keeps_its_order_large_value_and_saved_step(deployment, copy):
+    mailbox, chunk = f"agent.{copy}-writer", deployment.notes[copy]["chunk"]
+    with AgentClient(deployment) as client:
+        task = client.take(mailbox)
+        assert task["input"] == f"$mq9.text.{chunk}$"
+        assert client.ok(f"API.CHUNK.GET.{chunk}")["data"] == state.CHUNK
+        assert client.ok(task["reply_to"], {"step": "outline"})["result"] == ["a", "b"]
+        client.ok(task["reply_to"], {"output": "done"})
+        assert client.take(mailbox)["input"] == "second"
+
+
+def test_workflow_run_continues_with_its_answer(deployment, copy):
+    run_id = deployment.notes[copy]["run_id"]
+    with AgentClient(deployment) as client:
+        client.ok(f"API.RUN.INPUT.{run_id}", {"step": "approval", "input": "yes"})
+        run = client.ok(f"API.RUN.STATUS.{run_id}", {"wait_ms": 5000, "details": True})
+    assert (run["state"], run["input"], run["output"]) == ("completed", "a draft", "yes")
+
+
+def test_rule_keeps_its_pause_and_its_last_value(deployment, copy):
+    admin, name = deployment.admin(), f"{copy}-changes"
+    wait_until(lambda: admin.get(f"pipelines/{name}")["state"] == "paused", "the rule is loaded", interval=0.1)
+    send(deployment, [(f"{copy}-readings/a", "on"), (f"{copy}-readings/a", "off")])
+    state.change(admin, "POST", f"pipelines/{name}/resume")
+    wait_until(lambda: "off" in tasks.payloads(admin, name), "the rule has a new result", interval=0.1)
+    assert tasks.payloads(admin, name) == ["on", "off"]
+
+
+def test_site_group_keeps_its_settings(deployment, copy):
+    (group,) = [group for group in deployment.admin().all("site-groups") if group["name"] == copy]
+    assert (group["settings"], group["sites"]) == (state.SITE_SETTINGS, [f"{copy}-*"])
+
+
+def test_user_keeps_its_generated_secret(deployment, copy):
+    user = f"{copy}-sensor"
+    assert Api(deployment.node, user, deployment.notes[copy]["secret"]).get("whoami")["user"] == user
 
 
 def test_delayed_publishes_arrive_when_they_are_due(deployment):

@@ -1,4 +1,4 @@
-"""Writes the data directories of a single node and of a cluster with a given server, and packs them as fixtures."""
+"""Writes the stored formats of a single node, a cluster and their recovery with a given server, as fixtures."""
 
 import argparse
 import contextlib
@@ -9,20 +9,35 @@ from pathlib import Path
 
 sys.path += [str(Path(__file__).resolve().parents[1] / name) for name in ("interop", "cluster")]
 
-from deployment import FIXTURES, TOPOLOGIES, Deployment  # noqa: E402
+from archive import FIXTURES  # noqa: E402
+from deployment import TOPOLOGIES, Deployment  # noqa: E402
+from recovery import Recovery  # noqa: E402
 from state import write_all  # noqa: E402
 
 
-def write_fixture(topology, path):
-    with tempfile.TemporaryDirectory() as directory, contextlib.closing(Deployment(directory, topology)) as deployment:
-        try:
-            deployment.create()
-            write_all(deployment)
-            deployment.stop()
-        except BaseException:
-            print(deployment.cluster.log(), file=sys.stderr)
-            raise
-        deployment.pack(path)
+def write_fixture(kind, path):
+    with tempfile.TemporaryDirectory() as directory:
+        if kind == "recovery":
+            servers, write = Recovery(directory), Recovery.write
+        else:
+            servers, write = Deployment(directory, kind), write_all
+        with contextlib.closing(servers):
+            try:
+                write(servers)
+            except BaseException:
+                print(servers.cluster.log(), file=sys.stderr)
+                raise
+            servers.pack(path)
+
+
+def find_fixture(name, scratch):
+    """Returns the path of an archive. The build under test writes those of the version `current` into `scratch`."""
+    version, _, kind = name.rpartition("-")
+    if version != "current":
+        return FIXTURES / f"{name}.tar.xz"
+    path = scratch / f"{name}.tar.xz"
+    write_fixture(kind, path)
+    return path
 
 
 def main():
@@ -32,9 +47,9 @@ def main():
     options = parser.parse_args()
     os.environ["ROBUST_SERVER_BIN"] = str(options.server.resolve())
     FIXTURES.mkdir(exist_ok=True)
-    for topology in TOPOLOGIES:
-        path = FIXTURES / f"{options.version}-{topology}.tar.xz"
-        write_fixture(topology, path)
+    for kind in (*TOPOLOGIES, "recovery"):
+        path = FIXTURES / f"{options.version}-{kind}.tar.xz"
+        write_fixture(kind, path)
         print(f"wrote {path.name} ({path.stat().st_size // 1024} KiB)")
 
 
