@@ -120,7 +120,9 @@ impl ShardCopy {
             if let Some((_, sink)) = std::mem::take(&mut self.staged).snapshot {
                 call(|done| sink.install(done)).await?;
             }
-            self.append_staged(target).await?;
+            if self.files.exists(&self.file_name())? {
+                self.append_staged(target).await?;
+            }
         }
         if self.last() != Some(target) {
             return refuse("its copy is incomplete; undo any recent change of cluster.peers");
