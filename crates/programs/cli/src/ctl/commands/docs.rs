@@ -81,7 +81,7 @@ alias of `list`, `describe` and `info` are aliases of `show`, and `rm` is an ali
 
 A filter can use the MQTT spelling (`factory/+/temp`, `factory/#`) or the NATS spelling (`factory.*.temp`,
 `factory.>`). A filter that contains a `/` is read as MQTT. Mixed forms such as `factory/>` are rejected.
-Quote wildcards, so that the shell does not interpret them. Output always uses the MQTT spelling.
+Quote wildcards, so that the shell does not interpret them.
 
 Subjects follow the same rule, so `sensor.1` means `sensor/1`. Write a literal `.`, `*` or `>` as `%2E`, `%2A` or
 `%3E`: the MQTT topic `sensor.1` is `sensor%2E1`, and `calc/*` is `calc/%2A`. Output uses these escapes where they
