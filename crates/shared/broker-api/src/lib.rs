@@ -139,10 +139,10 @@ pub use source::{
     StreamSource, StreamSources,
 };
 pub use stream::{
-    Consumption, DELETED_RANGES_MAX, DeleteMarkers, FoundRecord, FoundRecords, GetRecords,
-    InspectStreams, LAST_PER_SUBJECT_MAX, LISTED_MAX, MessageTtl, PartitionContents, RecordBound,
-    RecordOrigin, RecordSelector, Republish, Rollup, STREAM_METADATA_BYTES_MAX, Stored,
-    StreamDetail, StreamDetails, StreamOptions, StreamPage, StreamSelector, StreamUsage,
+    Consumption, DEFAULT_STREAM, DELETED_RANGES_MAX, DeleteMarkers, FoundRecord, FoundRecords,
+    GetRecords, InspectStreams, LAST_PER_SUBJECT_MAX, LISTED_MAX, MessageTtl, PartitionContents,
+    RecordBound, RecordOrigin, RecordSelector, Republish, Rollup, STREAM_METADATA_BYTES_MAX,
+    Stored, StreamDetail, StreamDetails, StreamOptions, StreamPage, StreamSelector, StreamUsage,
     StreamViolation, StreamWrite,
 };
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};

@@ -8,8 +8,10 @@ use model::record::{Exchange, Record};
 use model::subject::Subject;
 use model::transform::SubjectTransform;
 
-use crate::{StreamDeclaration, StreamRef};
+use crate::{Retention, StreamDeclaration, StreamRef};
 
+/// The name of the stream for the messages that no other stream captures.
+pub const DEFAULT_STREAM: &str = "_default";
 /// Maximum size of [`StreamOptions::metadata`] in bytes.
 pub const STREAM_METADATA_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of subjects, and of deleted ranges, in a [`PartitionContents`].
@@ -26,13 +28,13 @@ pub struct StreamOptions {
     pub consumption: Consumption,
     /// Maximum number of shared consumers per partition.
     pub max_consumers: Option<u32>,
-    /// The time for which [`StreamWrite::message_id`] is remembered, in milliseconds. 0 disables
-    /// deduplication.
+    /// The time for which [`StreamWrite::message_id`] is remembered, in milliseconds. For 0, see
+    /// [`Self::effective_dedup_window_ms`].
     pub dedup_window_ms: u64,
     /// The time in milliseconds for which the write of a message without an acknowledgement may wait for
     /// others. Subscribers get it before that write. Only the buffer of a site has this option.
     pub flush_interval_ms: u32,
-    /// If `true`, an append beyond [`crate::Retention::max_per_subject`] is rejected.
+    /// If `true`, an append beyond [`Retention::max_per_subject`] is rejected.
     pub discard_new_per_subject: bool,
     /// If `true`, publishers can use [`StreamWrite::rollup`].
     pub allow_rollup: bool,
@@ -75,6 +77,24 @@ pub struct StreamOptions {
     pub compress: bool,
     /// Settings of the protocol that has created the stream. The broker only stores them.
     pub metadata: Bytes,
+}
+
+impl StreamOptions {
+    /// The default of [`Self::dedup_window_ms`], which is that of nats-server.
+    pub const DEFAULT_DEDUP_WINDOW_MS: u64 = 120_000;
+
+    /// Returns the time in milliseconds for which the stream `name` remembers message ids.
+    ///
+    /// A stream without its own window has the default, up to its age limit, because a gateway repeats
+    /// a publish with an id after a failover. The default stream and streams with sources have none,
+    /// because they combine unrelated messages, whose ids can be equal.
+    pub fn effective_dedup_window_ms(&self, name: &[u8], retention: &Retention) -> u64 {
+        if self.dedup_window_ms > 0 || self.sources.is_some() || name == DEFAULT_STREAM.as_bytes() {
+            return self.dedup_window_ms;
+        }
+        let max_age_ms = retention.max_age_ms.filter(|_| retention.cleanup.expires());
+        max_age_ms.unwrap_or(u64::MAX).min(Self::DEFAULT_DEDUP_WINDOW_MS)
+    }
 }
 
 /// The rule by which a stream publishes each record again after its commit, at most once.

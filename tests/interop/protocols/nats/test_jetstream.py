@@ -453,6 +453,16 @@ def test_kafka_partitions_are_streams(robustmq, js, token):
     assert js.get(ack["stream"], seq=ack["seq"])[1] == b"3"
 
 
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_kafka_topic_discards_a_repeated_message_id(robustmq, js, token, partitions):
+    with kafka.RawClient(robustmq.address("kafka")) as wire:
+        kafka.create_topic(wire, token, partitions)
+    first, repeated, other = (js.publish(token, b"x", {"Nats-Msg-Id": name}) for name in "aab")
+    assert repeated == first | {"duplicate": True}
+    assert other["seq"] == first["seq"] + 1
+    assert js.ok(f"STREAM.INFO.{first['stream']}")["config"]["duplicate_window"] == 120 * 10**9
+
+
 def test_protections_apply_to_every_protocol(robustmq, js, token):
     js.create(token, deny_delete=True, deny_purge=True)
     js.publish(f"{token}.a")

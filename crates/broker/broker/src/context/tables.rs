@@ -13,7 +13,7 @@ use super::write_scope::{CrossScopeWrite, assert_scope};
 /// Rows per read during recovery.
 pub(crate) const SCAN_PAGE_ROWS: usize = 10_000;
 /// The name of the default stream, which stores persistent messages that no other stream captures.
-pub(crate) const DEFAULT_STREAM: &[u8] = b"_default";
+pub(crate) const DEFAULT_STREAM: &[u8] = broker_api::DEFAULT_STREAM.as_bytes();
 /// The name of the spool, which stores records that only queues reference.
 pub(crate) const SPOOL: &[u8] = b"_spool";
 /// The prefix of the keys under which the table of rules has their secrets.

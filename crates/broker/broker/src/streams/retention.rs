@@ -138,7 +138,7 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
             false => DiscardPolicy::Old,
         },
         interest_based: retention.interest_based,
-        dedup_window_ms: stream.options.dedup_window_ms,
+        dedup_window_ms: stream.options.effective_dedup_window_ms(&stream.name, retention),
         local_max_age_ms: retention.local_max_age_ms,
         local_max_bytes: retention.local_max_bytes,
         erase_within_ms: retention.rules.as_ref().and_then(|rules| rules.erase_within_ms),

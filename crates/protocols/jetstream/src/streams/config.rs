@@ -23,7 +23,7 @@ use crate::json::{compact, duration_text, is_default, nanos_to_ms};
 use crate::name::StreamName;
 
 const MS: i64 = 1_000_000;
-const DEFAULT_DUPLICATE_WINDOW: i64 = 120_000 * MS;
+const DEFAULT_DUPLICATE_WINDOW: i64 = StreamOptions::DEFAULT_DEDUP_WINDOW_MS.cast_signed() * MS;
 /// The lowest `max_age` and `duplicate_window`.
 const DURATION_MIN: i64 = 100 * MS;
 const DESCRIPTION_BYTES_MAX: usize = 4 << 10;
@@ -476,7 +476,7 @@ impl StreamConfig {
 
     /// Returns the configuration of an existing stream, whichever protocol has created it.
     pub(crate) fn of(details: &StreamDetails) -> Self {
-        let StreamDeclaration { filters, retention, durability, options, .. } =
+        let StreamDeclaration { name, filters, retention, durability, options, .. } =
             &details.declaration;
         let mut stored: Self = serde_json::from_slice(&options.metadata).unwrap_or_default();
         if let Some(sources) = options.sources.as_ref().filter(|_| stored.mirror.is_none())
@@ -492,6 +492,7 @@ impl StreamConfig {
         // The limits of a stream that is only compacted have no effect.
         let active = |limit: Option<u64>| limit.filter(|_| retention.cleanup.expires());
         let is_bounded = retention.max_bytes.or(retention.max_records).is_some();
+        let window_ms = options.effective_dedup_window_ms(name, retention);
         Self {
             name: StreamName::of(details).to_string(),
             subjects: filters.iter().flat_map(subjects_of).collect(),
@@ -504,6 +505,7 @@ impl StreamConfig {
             max_msgs: from_limit(active(retention.max_records)),
             max_bytes: from_limit(active(retention.max_bytes)),
             max_age: from_ms(active(retention.max_age_ms), stored.max_age),
+            duplicate_window: from_ms(Some(window_ms), stored.duplicate_window),
             max_msgs_per_subject: from_limit(retention.max_per_subject),
             max_msg_size: from_limit(retention.max_message_bytes).try_into().unwrap_or(i32::MAX),
             discard: match (is_bounded, retention.discard_new) {

@@ -35,8 +35,6 @@ use crate::sources::{dropped_by, expect_all_records};
 const DOWNLOAD_STREAM: &str = broker_api::SYNC_DOWN_STREAM;
 /// The size limit of that stream in bytes, when it is created.
 const DOWNLOAD_STREAM_BYTES: u64 = 64 << 20;
-/// The time for which the streams of a site remember message ids. It is the default of JetStream.
-const DEDUP_WINDOW_MS: u64 = 120_000;
 /// The streams that a site creates.
 const OWN_STREAMS: [&str; 3] =
     [broker_api::SYNC_UP_STREAM, broker_api::SYNC_URGENT_STREAM, DOWNLOAD_STREAM];
@@ -630,7 +628,7 @@ async fn put_stream(
     let old = new.clone();
     set_limits(&mut new, is_new);
     if new.options.dedup_window_ms == 0 {
-        new.options.dedup_window_ms = DEDUP_WINDOW_MS;
+        new.options.dedup_window_ms = StreamOptions::DEFAULT_DEDUP_WINDOW_MS;
     }
     new.options.no_capture = filters.is_empty();
     new.options.sources = (!sources.is_empty())

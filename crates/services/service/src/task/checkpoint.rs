@@ -1,17 +1,14 @@
 //! The stored position of a task (ADR 54).
 
 use broker_api::{
-    Checkpoint, CopyOrigin, NewRecord, PartitionRef, ReadCheckpoint, Reply, Request, RequestError,
-    StreamRef, StreamViolation, WriteRecords, WriteRequest, WriteTarget,
+    Checkpoint, CopyOrigin, DEFAULT_STREAM, NewRecord, PartitionRef, ReadCheckpoint, Reply,
+    Request, RequestError, StreamRef, StreamViolation, WriteRecords, WriteRequest, WriteTarget,
 };
 use bytes::Bytes;
 use serde::Serialize;
 
 use crate::LocalClient;
 use crate::task::TaskError;
-
-/// The name of the default stream.
-pub(crate) const DEFAULT_STREAM: &str = "_default";
 
 /// Returns the first partition of the default stream, which every tenant has.
 pub fn default_partition() -> PartitionRef {

@@ -1,13 +1,12 @@
 //! The input of a task, its records, and the streams that store them.
 
-use broker_api::{RequestError, StreamRef, StreamSelector, StreamStatus};
+use broker_api::{DEFAULT_STREAM, RequestError, StreamRef, StreamSelector, StreamStatus};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
 use model::system_subjects::{AUDIT_STREAM, birth_of, is_audit_filter};
 
-use crate::task::checkpoint::DEFAULT_STREAM;
 use crate::task::{FilterSet, Rejected, TaskError};
 use crate::{LocalClient, calls};
 

@@ -7,7 +7,9 @@ use std::time::Duration;
 use crate::{Backoff, LocalClient, ServiceContext, now_ms};
 use admin_api::{StreamTaskState, StreamTaskStatus};
 use broker::Capture;
-use broker_api::{GetRecords, ReadRequest, RecordBound, RecordSelector, Reply, Request, StreamRef};
+use broker_api::{
+    DEFAULT_STREAM, GetRecords, ReadRequest, RecordBound, RecordSelector, Reply, Request, StreamRef,
+};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
@@ -15,7 +17,6 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
-use crate::task::checkpoint::DEFAULT_STREAM;
 use crate::task::health::Health;
 use crate::task::reader::find_wanted_streams;
 use crate::task::stream_input::StreamPosition;

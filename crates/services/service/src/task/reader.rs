@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use broker_api::{RequestError, StreamRef, StreamStatus};
+use broker_api::{DEFAULT_STREAM, RequestError, StreamRef, StreamStatus};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
-use crate::task::checkpoint::DEFAULT_STREAM;
 use crate::task::input::describe_stream;
 use crate::task::monitor::Cursor;
 use crate::task::stream_input::{Origin, ReaderContext, StreamInput, StreamPosition};

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use broker_api::{
-    FoundRecord, GetRecords, RecordBound, RecordSelector, RequestError, StreamRef, StreamStatus,
+    DEFAULT_STREAM, FoundRecord, GetRecords, RecordBound, RecordSelector, RequestError, StreamRef,
+    StreamStatus,
 };
 use model::filter::Filter;
 use model::record::Record;
 use model::system_subjects::is_server_event;
 use tokio::sync::{Notify, oneshot};
 
-use crate::task::checkpoint::DEFAULT_STREAM;
 use crate::task::{
     BATCH_BYTES_MAX, CheckpointSlot, Rejected, TaskError, TaskMonitor, default_partition,
     encode_position, find_streams,

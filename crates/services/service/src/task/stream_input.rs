@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use broker_api::{
-    Consumption, PartitionOffset, ReadRequest, Reply, Request, RequestError, StartPosition,
-    StreamDetails, StreamRef, StreamStatus, Tail,
+    Consumption, DEFAULT_STREAM, PartitionOffset, ReadRequest, Reply, Request, RequestError,
+    StartPosition, StreamDetails, StreamRef, StreamStatus, Tail,
 };
 use model::system_subjects::{AUDIT, AUDIT_STREAM, is_server_event};
 use serde::{Deserialize, Serialize};
 
-use crate::task::checkpoint::DEFAULT_STREAM;
 use crate::task::{CopyPosition, History, Input, InputRecord, Start, TaskError, TaskMonitor};
 use crate::{LocalClient, PendingReply, calls};
 
