@@ -55,6 +55,9 @@ def set_up(api):
 
 def comparable(api):
     exported = api.get("definitions")
+    # RabbitMQ 4 adds the default type to the arguments of a queue, and RobustMQ does not.
+    for queue in exported["queues"]:
+        queue["arguments"].setdefault("x-queue-type", "classic")
     return {
         section: sorted(
             json.dumps([item[field] for field in fields], sort_keys=True)
