@@ -14,7 +14,7 @@ from harness.ctl import Ctl
 from harness.kafka import kcat
 from harness.server import run_cli, shifted_clock
 from harness.sync import Network
-from harness.tasks import headers, payloads, records, send, stream, table, wait_for_status
+from harness.tasks import ADMIN, headers, payloads, records, send, set_up, stream, table, wait_for_status
 from harness.waiting import wait_until
 
 ALERTS = {
@@ -37,6 +37,17 @@ SUMS = {
 
 def results(server, name="out"):
     return [json.loads(payload) for payload in payloads(server, name)]
+
+
+def pause(server, name):
+    """Pauses a pipeline. After a restart, a cluster can move it to another node, where its counters start at 0."""
+    assert set_up(server).request("POST", f"pipelines/{name}/pause")[0] == 200
+    wait_for_status(server, f"pipelines/{name}", login=ADMIN, state="paused")
+
+
+def resume(server, name):
+    wait_for_status(server, f"pipelines/{name}", login=ADMIN, state="paused")
+    assert Api(server, **ADMIN).request("POST", f"pipelines/{name}/resume")[0] == 200
 
 
 def test_filter_publishes_matches_and_dead_letters_without_a_declared_stream(configured):
@@ -73,9 +84,12 @@ def test_several_filters_select_each_message_once_and_in_order(configured):
 def test_memory_budget_refuses_new_groups_and_keeps_the_others(configured):
     rule = table("pipeline", name="p", from_="in/#", group_by="payload", on_change="subject", text="''", to="out/all")
     server = configured('[memory]\nbudget = "64MiB"\n' + stream("in") + stream("out") + rule)
-    send(server, [("in/a", f"{group:01000}") for group in range(9_000)])
+    # In a new cluster, the pipeline can have failed before the shards of its streams had leaders.
+    failures = wait_for_status(server, "pipelines/p", state="running")["failures"]
+    # These groups exceed the limit even if their checkpoint uses the budget of another node.
+    send(server, [("in/a", f"{group:01000}") for group in range(13_000)])
     send(server, [("in/a", f"{0:01000}")])
-    status = wait_for_status(server, "pipelines/p", filtered=1, failures=0)
+    status = wait_for_status(server, "pipelines/p", filtered=1, failures=failures)
     assert status["sent"] > 4_000
     wait_until(lambda: wait_for_status(server, "pipelines/p")["dead_lettered"], "the last groups are refused")
 
@@ -117,16 +131,19 @@ def test_window_and_batch_close_when_the_input_is_idle(configured):
 
 
 def test_backlog_in_several_partitions_has_no_late_records(configured):
-    server = configured(table("stream", name="in", partitions=3) + stream("out"))
+    pipeline = table("pipeline", name="p", from_="in", window="1s", aggregate={"n": "count()"}, to="out/n")
+    server = configured(table("stream", name="in", partitions=3) + stream("out") + pipeline)
+    pause(server, "p")
     producer = Producer({"bootstrap.servers": "{}:{}".format(*server.address("kafka"))})
     for number in range(3001):
         producer.produce("in", b"{}", partition=number % 3, timestamp=1_000_000 + number * 10)
     assert producer.flush(20) == 0
-    server.more += table("pipeline", name="p", from_="in", window="1s", aggregate={"n": "count()"}, to="out/n")
     server.kill_and_restart()
-    wait_for_status(server, "pipelines/p", received=3001, dead_lettered=0)
-    wait_until(lambda: len(results(server)) >= 30, "the windows are closed")
-    assert [one["n"] for one in results(server)][:30] == [100] * 30
+    resume(server, "p")
+    wait_for_status(server, "pipelines/p", login=ADMIN, received=3001, dead_lettered=0)
+    admin = Api(server, **ADMIN)
+    wait_until(lambda: len(results(admin)) >= 30, "the windows are closed")
+    assert [one["n"] for one in results(admin)][:30] == [100] * 30
 
 
 def test_full_output_shows_backlog_and_loses_nothing(configured):
@@ -158,12 +175,14 @@ def test_records_removed_before_they_are_read_are_counted(configured):
     streams, pipeline = stream("in", max_records=2) + stream("out"), table("pipeline", **ALERTS)
     server = configured(streams + pipeline)
     wait_for_status(server, "pipelines/alerts", state="running")
+    pause(server, "alerts")
     server.more = streams
     server.kill_and_restart()
     send(server, [("in/a/temp", {"temp": 99})] * 5)
     server.more = streams + pipeline
     server.kill_and_restart()
-    wait_for_status(server, "pipelines/alerts", expired=3, sent=2)
+    resume(server, "alerts")
+    wait_for_status(server, "pipelines/alerts", login=ADMIN, expired=3, sent=2)
 
 
 def test_records_that_a_new_input_stream_has_removed_are_counted(configured):
@@ -171,15 +190,17 @@ def test_records_that_a_new_input_stream_has_removed_are_counted(configured):
     server = configured(stream("in") + stream("out") + pipeline)
     send(server, [("in/a", 0)])
     wait_for_status(server, "pipelines/p", sent=1)
+    pause(server, "p")
     server.more = ""
     server.kill_and_restart()
-    assert Api(server).request("DELETE", "streams/in")[0] == 204
+    assert Api(server, **ADMIN).request("DELETE", "streams/in")[0] == 204
     server.more = stream("in", max_records=2)
     server.kill_and_restart()
     send(server, [("in/a", 1)] * 5)
     server.more += pipeline
     server.kill_and_restart()
-    wait_for_status(server, "pipelines/p", expired=3, sent=2)
+    resume(server, "p")
+    wait_for_status(server, "pipelines/p", login=ADMIN, expired=3, sent=2)
 
 
 def test_pipeline_continues_when_a_new_stream_captures_its_output(configured):

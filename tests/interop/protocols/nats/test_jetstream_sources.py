@@ -134,14 +134,15 @@ def test_source_is_not_copied_again_after_purge_restart_and_updates(own_server):
         assert "error" not in js.update("S", sources=[source, {"name": "B"}], max_msgs=limit)
     js.publish("A.a", "updated")
     js.await_payloads("S", ["restarted", "updated"])
-    # On a data shard, the consumer from before the restart stays until it has been idle for 30 seconds.
-    before = js.info("A")["state"]["consumer_count"]
-    assert before == 1 or (before == 2 and IS_CLUSTER)
+    if IS_CLUSTER:
+        # Each change of the leader can leave a consumer on a data shard until it has been idle for 30 seconds.
+        wait_until(lambda: js.info("A")["state"]["consumer_count"] == 1, "the former consumers expire", 45)
+    assert js.info("A")["state"]["consumer_count"] == 1
     assert "error" not in js.update("S", sources=[{"name": "B"}])
     js.publish("A.a", "removed")
     js.publish("B.a", "last")
     js.await_payloads("S", ["restarted", "updated", "last"])
-    assert js.info("A")["state"]["consumer_count"] < before
+    assert js.info("A")["state"]["consumer_count"] == 0
 
 
 @pytest.mark.parametrize("retention", ["workqueue", "interest"])
