@@ -48,11 +48,18 @@ class ConsumerGroup:
         self.members.remove(member)
         member.close()
 
+    def assignments(self):
+        return [[(of.topic, of.partition) for of in member.assignment()] for member in self.members]
+
     def poll(self):
         """Polls each member once, and returns the sorted numbers of their partitions."""
         for member in self.members:
             self.values += [message.value() for message in member.consume(100, 0.01) if not message.error()]
-        owned = [[(of.topic, of.partition) for of in member.assignment()] for member in self.members]
+        # A partition can move between the calls to two members, because librdkafka has its own threads.
+        # Two equal readings show what the members owned at the same time.
+        owned = self.assignments()
+        while (again := self.assignments()) != owned:
+            owned = again
         assert len(set(sum(owned, []))) == len(sum(owned, [])), owned
         return sorted(map(len, owned))
 
