@@ -186,10 +186,15 @@ class Run(contextlib.ExitStack):
 
     def create_view(self):
         self.admin.publish(self.subject, b"first")
-        self.server.kafka.call(3, 1, array_of_one(text(self.dotted)))
+        # The server would close a shared connection that is idle during the other tests.
+        client = KafkaProbe(self.server.address("kafka"), "admin", self.server.tokens["admin"])
+        self.callback(client.wire.close)
+        client.call(3, 1, array_of_one(text(self.dotted)))
 
     def is_queued(self, queue):
         """Returns True if the administrator finds the message in a queue."""
+        # A data shard acknowledges a publish before it relays the message to the queue.
+        await_deliveries(self.server, self.admin.ping)
         return self.channel.basic_get(queue, auto_ack=True)[2] == PAYLOAD
 
     def is_published(self):
@@ -605,7 +610,6 @@ def broker(tmp_path_factory):
         }
         server.tokens = {user: body["token"] for user, (_, body) in created.items()}
         server.client_per_worker = [Mqtt(server, "admin") for _ in range(WORKERS * (3 if IS_CLUSTER else 1))]
-        server.kafka = KafkaProbe(server.address("kafka"), "admin", PASSWORD)
         server.channel = amqp.connect(server.address("amqp"), "admin", PASSWORD, heartbeat=0).channel()
         server.channel.confirm_delivery()
         yield server
