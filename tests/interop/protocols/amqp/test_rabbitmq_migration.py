@@ -94,7 +94,7 @@ def test_rabbitmqadmin_has_the_same_effect_on_both_servers(rabbit, configured, t
     )
     for name in (*lists.split(), "operator_policies", "vhost_limits"):
         api.rabbitmqadmin("list", name)
-    assert "| short" in api.rabbitmqadmin("list", "queues") and "4.2" in api.rabbitmqadmin("show", "overview")
+    assert "| short" in api.rabbitmqadmin("list", "queues") and "4.1" in api.rabbitmqadmin("show", "overview")
     api.rabbitmqadmin("export", tmp_path / "own.json")
     api.rabbitmqadmin("delete", "vhost", "name=/prod")
     api.rabbitmqadmin("import", tmp_path / "own.json")
