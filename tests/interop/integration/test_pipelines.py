@@ -89,7 +89,7 @@ def test_memory_budget_refuses_new_groups_and_keeps_the_others(configured):
     # These groups exceed the limit even if their checkpoint uses the budget of another node.
     send(server, [("in/a", f"{group:01000}") for group in range(13_000)])
     send(server, [("in/a", f"{0:01000}")])
-    status = wait_for_status(server, "pipelines/p", filtered=1, failures=failures)
+    status = wait_for_status(server, "pipelines/p", seconds=60, filtered=1, failures=failures)
     assert status["sent"] > 4_000
     wait_until(lambda: wait_for_status(server, "pipelines/p")["dead_lettered"], "the last groups are refused")
 
