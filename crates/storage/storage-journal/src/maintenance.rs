@@ -670,6 +670,8 @@ impl Maintenance {
         let damaged = self.read_state.quarantine.data_files();
         for (id, kind) in data_files {
             self.logs.remove(id);
+            self.live_records_after_merge.remove(id);
+            self.unmergeable.remove(id);
             self.finder.forget(*id);
             self.draining.forget(*id);
             self.read_state.data_files.remove(*id);
@@ -963,4 +965,26 @@ fn update_file_metrics(content: &ManifestState, counters: &Counters) {
         .dedicated_file_bytes
         .store(dedicated.map(|data_file| data_file.bytes).sum(), Ordering::Relaxed);
     counters.state_bytes.store(state, Ordering::Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::sim::SimFs;
+    use crate::open::open;
+    use crate::options::Options;
+
+    #[test]
+    fn file_that_is_removed_without_a_merge_leaves_no_merge_state() {
+        let mut dir = open(Arc::new(SimFs::new(1)), &Options::default()).expect("an empty disk");
+        let maintenance = &mut dir.maintenance;
+        let (removed, kept) = (FileId::new(1, 1), FileId::new(1, 2));
+        for id in [removed, kept] {
+            maintenance.live_records_after_merge.insert(id, 10);
+            maintenance.unmergeable.insert(id);
+        }
+        maintenance.after_save(&[(removed, DataFileKind::Pack)], &[]);
+        assert_eq!(maintenance.live_records_after_merge.keys().collect::<Vec<_>>(), [&kept]);
+        assert_eq!(maintenance.unmergeable.iter().collect::<Vec<_>>(), [&kept]);
+    }
 }
