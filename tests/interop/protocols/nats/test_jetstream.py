@@ -463,6 +463,27 @@ def test_kafka_topic_discards_a_repeated_message_id(robustmq, js, token, partiti
     assert js.ok(f"STREAM.INFO.{first['stream']}")["config"]["duplicate_window"] == 120 * 10**9
 
 
+def test_key_keeps_a_repeated_message_in_its_partition(robustmq, token):
+    with kafka.RawClient(robustmq.address("kafka")) as wire:
+        kafka.create_topic(wire, token, 3)
+    clients = [JetStream(robustmq) for _ in range(6)]
+    first, *repeated = (js.publish(token, b"x", {"Nats-Msg-Id": "a", "Kafka-Key": "k"}) for js in clients)
+    for js in clients:
+        js.raw.close()
+    assert repeated == [first | {"duplicate": True}] * 5
+
+
+def test_duplicate_without_a_reply_subject_is_counted_and_logged(own_server):
+    js = JetStream(own_server)
+    js.create("orders")
+    js.publish("orders.eu", headers={"Nats-Msg-Id": "a"})
+    block = "NATS/1.0\r\nNats-Msg-Id: a\r\n\r\n"
+    js.raw.send(f"HPUB orders.eu {len(block)} {len(block)}\r\n{block}\r\n")
+    wait_until(lambda: "a message with a repeated id" in own_server.log(), "the warning is logged")
+    assert "robust_broker_duplicates_discarded_total 1\n" in own_server.http("/metrics")[1]
+    js.raw.close()
+
+
 def test_protections_apply_to_every_protocol(robustmq, js, token):
     js.create(token, deny_delete=True, deny_purge=True)
     js.publish(f"{token}.a")

@@ -92,6 +92,8 @@ counters! {
     stored: Counter,
     /// Publishes rejected.
     publishes_rejected: Counter,
+    /// Publishes not stored because their stream already has the message id.
+    duplicates_discarded,
     /// Messages not retained because a limit on retained messages was reached.
     retained_messages_rejected,
     /// Requests rejected because they needed too much long-lived memory or matching work.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use broker_api::{Appended, Message, Reply, Stored};
 use model::filter::Filter;
+use model::log_throttle::LogThrottle;
 use model::record::Address;
 use storage::{FailedCondition, LogId, SubmitError, WriteMode, batch};
 
@@ -366,11 +367,21 @@ fn acknowledge_duplicate(
     pending: &PendingPublish,
     queued: &storage::Appended,
 ) {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
     settle_duplicate(cx, pending.durable_queues(), queued);
-    match pending.reply_to.zip(reported_position(pending)) {
-        Some((to, stored)) => cx.reply(to, Reply::Stored(Stored { duplicate: true, ..stored })),
-        None => reply_to_publisher(cx, pending),
+    add(&cx.shared.counters.duplicates_discarded, 1);
+    if let Some((to, stored)) = pending.reply_to.zip(reported_position(pending)) {
+        return cx.reply(to, Reply::Stored(Stored { duplicate: true, ..stored }));
     }
+    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
+        tracing::warn!(
+            subject = pending.message.subject().map(tracing::field::display),
+            suppressed,
+            "a stream has discarded a message with a repeated id, and its publisher is not told; \
+             give each new message its own id"
+        );
+    }
+    reply_to_publisher(cx, pending);
 }
 
 /// Removes the references to the spool copy of a record that its stream has skipped as a duplicate.
