@@ -14,12 +14,15 @@
 #![expect(unsafe_code, reason = "an allocator works with raw memory")]
 
 use std::alloc::{GlobalAlloc, Layout};
-use std::ffi::{c_int, c_long};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::cell::Cell;
+use std::ffi::{c_int, c_long, c_void};
+use std::slice::IterMut;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use libmimalloc_sys::{
-    mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_option_get, mi_option_set, mi_realloc,
-    mi_realloc_aligned, mi_zalloc, mi_zalloc_aligned,
+    mi_block_visit_fun, mi_collect, mi_free, mi_heap_area_t, mi_heap_t, mi_malloc,
+    mi_malloc_aligned, mi_option_get, mi_option_set, mi_realloc, mi_realloc_aligned, mi_zalloc,
+    mi_zalloc_aligned,
 };
 use rustix::mm::{Advice, madvise};
 
@@ -42,10 +45,34 @@ pub const SMALL_BUDGET_BYTES: u64 = 64 << 20;
 /// This is mimalloc's largest size class below `MI_MEDIUM_MAX_OBJ_SIZE`.
 const MEDIUM_BLOCK_BYTES: usize = 80 << 10;
 
+/// `MI_SMALL_SIZE_MAX`: larger allocations take mimalloc's slower path anyway.
+const FAST_PATH_BYTES: usize = 1024;
+/// The number of calls to [`purge_freed_memory`] in a trim period.
+const PURGES_PER_TRIM: usize = 4;
+/// A smaller free block has no whole page to return, because its start links the free list.
+const MIN_TRIMMED_BYTES: usize = 8 << 10;
+/// The maximum number of free blocks and unused ends of regions that one trim discards.
+const MAX_DISCARDS: usize = 256;
+/// A thread whose regions are larger is not trimmed, because the pause grows with its free lists.
+const MAX_TRIMMED_HEAP_BYTES: usize = 32 << 20;
+
 static IS_BUDGET_SMALL: AtomicBool = AtomicBool::new(false);
+static PURGES: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    /// The trim period in which this thread has last freed a large block.
+    static LAST_PERIOD: Cell<Option<usize>> = const { Cell::new(None) };
+}
 
 unsafe extern "C" {
     safe fn getpagesize() -> c_int;
+    fn mi_theap_get_default() -> *mut c_void;
+    fn mi_theap_visit_blocks(
+        heap: *mut c_void,
+        all: bool,
+        f: mi_block_visit_fun,
+        arg: *mut c_void,
+    ) -> bool;
 }
 
 /// mimalloc is faster than the system allocator, especially that of musl (ADR 7).
@@ -72,8 +99,9 @@ pub fn set_purge_delay(ms: c_long) -> c_long {
 }
 
 /// Returns the freed memory whose delay has ended to the operating system. Without this call, a server
-/// that becomes idle after a burst would keep it.
+/// that becomes idle after a burst would keep it. The calls also make all threads trim their heaps.
 pub fn purge_freed_memory() {
+    PURGES.fetch_add(1, Ordering::Relaxed);
     // SAFETY: any thread may call this at any time.
     unsafe { mi_collect(false) }
 }
@@ -98,7 +126,7 @@ const fn is_naturally_aligned(size: usize, align: usize) -> bool {
 ///
 /// # Safety
 ///
-/// `block` must be an allocated block of `size` bytes whose content is no longer needed.
+/// `block` must point to `size` bytes that the caller owns and whose content is no longer needed.
 #[cold]
 unsafe fn discard(block: *mut u8, size: usize) {
     let page = getpagesize() as usize;
@@ -107,6 +135,94 @@ unsafe fn discard(block: *mut u8, size: usize) {
     // SAFETY: the range is inside the block, and the pages stay mapped. If the call fails, mimalloc
     // purges them later.
     let _ = unsafe { madvise(block.add(skipped).cast(), length, Advice::LinuxDontNeed) };
+}
+
+/// Frees a block above [`FAST_PATH_BYTES`], and trims this thread's heap if a new period has begun.
+///
+/// # Safety
+///
+/// `block` must be an allocated block of `size` bytes that is no longer used.
+#[inline(never)]
+unsafe fn free_large(block: *mut u8, size: usize) {
+    // SAFETY: the caller owns the block until it is freed.
+    unsafe {
+        if is_discarded(size) {
+            discard(block, size);
+        }
+        mi_free(block.cast());
+    }
+    let period = PURGES.load(Ordering::Relaxed) / PURGES_PER_TRIM;
+    if LAST_PERIOD.replace(Some(period)).is_some_and(|last| last != period) {
+        trim();
+    }
+}
+
+/// Returns the free memory of this thread's heap to the kernel, which no other thread may do.
+/// mimalloc keeps each region resident up to its highest use, even when it is empty (ADR 7).
+#[cold]
+#[inline(never)]
+fn trim() {
+    let mut sizes = [0_usize; MAX_DISCARDS];
+    let mut slots = sizes.iter_mut();
+    let mut bytes = 0_usize;
+    // SAFETY: this thread owns the heap. Each block is allocated while it is discarded.
+    unsafe {
+        let heap = mi_theap_get_default();
+        mi_theap_visit_blocks(heap, false, Some(measure), (&raw mut bytes).cast());
+        if bytes > MAX_TRIMMED_HEAP_BYTES {
+            return;
+        }
+        mi_collect(true);
+        mi_theap_visit_blocks(heap, false, Some(visit), (&raw mut slots).cast());
+        // Allocating the free blocks finds them without any knowledge of mimalloc's free lists.
+        let blocks =
+            sizes.map(|size| if size > 0 { mi_malloc(size) } else { std::ptr::null_mut() });
+        // The reverse order restores the free lists, so that the same blocks are used next.
+        for (&block, &size) in blocks.iter().zip(&sizes).rev() {
+            if !block.is_null() {
+                discard(block.cast(), size);
+                mi_free(block);
+            }
+        }
+    }
+}
+
+/// Adds the size of a region to a sum, and ends the visit above [`MAX_TRIMMED_HEAP_BYTES`].
+unsafe extern "C" fn measure(
+    _heap: *const mi_heap_t,
+    area: *const mi_heap_area_t,
+    _block: *mut c_void,
+    _size: usize,
+    bytes: *mut c_void,
+) -> bool {
+    // SAFETY: mimalloc passes a valid area, and the argument that `trim` has given it.
+    let (area, bytes) = unsafe { (&*area, &mut *bytes.cast::<usize>()) };
+    *bytes += area.committed;
+    *bytes <= MAX_TRIMMED_HEAP_BYTES
+}
+
+/// Discards the unused end of a region, and records the sizes of its free blocks. Each takes a slot.
+unsafe extern "C" fn visit(
+    _heap: *const mi_heap_t,
+    area: *const mi_heap_area_t,
+    _block: *mut c_void,
+    size: usize,
+    slots: *mut c_void,
+) -> bool {
+    // SAFETY: mimalloc passes a valid area, and the argument that `trim` has given it.
+    let (area, slots) = unsafe { (&*area, &mut *slots.cast::<IterMut<'_, usize>>()) };
+    let &mi_heap_area_t { blocks, reserved, committed, used, .. } = area;
+    let unused = reserved.saturating_sub(committed);
+    if unused > 0 && slots.next().is_some() {
+        // SAFETY: there are no blocks beyond `committed`, and only this thread can add any.
+        unsafe { discard(blocks.byte_add(committed).cast(), unused) }
+    }
+    if size >= MIN_TRIMMED_BYTES {
+        // `used` counts blocks, although `libmimalloc-sys` documents it as bytes.
+        let free = (committed / size).saturating_sub(used);
+        slots.by_ref().take(free).for_each(|slot| *slot = size);
+    }
+    slots.len() > 0
 }
 
 // SAFETY: mimalloc's functions follow the contract of `malloc`, and `is_naturally_aligned` follows
@@ -139,9 +255,9 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        if is_discarded(layout.size()) {
+        if layout.size() > FAST_PATH_BYTES {
             // SAFETY: the caller guarantees that the block has this size and is no longer used.
-            unsafe { discard(block, layout.size()) }
+            return unsafe { free_large(block, layout.size()) };
         }
         // SAFETY: the caller guarantees that this allocator allocated the block.
         unsafe { mi_free(block.cast()) }
@@ -176,6 +292,8 @@ unsafe impl GlobalAlloc for Allocator {
 
 #[cfg(test)]
 mod tests {
+    use std::hint::black_box;
+
     use super::*;
 
     unsafe extern "C" {
@@ -228,6 +346,28 @@ mod tests {
                 Allocator.dealloc(block, layout);
             }
         }
+    }
+
+    #[test]
+    fn trim_returns_free_blocks_and_keeps_used_ones() {
+        let (size, page) = (60_000, getpagesize() as usize);
+        if 4 * page > size {
+            return;
+        }
+        let [before, mut freed, after] = [(); 3].map(|()| black_box(vec![1_u8; size]));
+        let middle = freed[size / 2..].as_mut_ptr().map_addr(|address| address / page * page);
+        let is_resident = || {
+            let mut resident = 0;
+            // SAFETY: `mincore` does not access the page.
+            assert_eq!(unsafe { mincore(middle, page, &raw mut resident) }, 0);
+            resident & 1 == 1
+        };
+        drop(freed);
+        assert!(is_resident());
+        (0..PURGES_PER_TRIM).for_each(|_| purge_freed_memory());
+        black_box(vec![1_u8; 2000]);
+        assert!(!is_resident());
+        assert!(before.iter().chain(&after).all(|&byte| byte == 1));
     }
 
     #[test]
