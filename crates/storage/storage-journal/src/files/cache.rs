@@ -61,10 +61,11 @@ impl DataFileCache {
         self.kinds.write().unwrap_or_else(PoisonError::into_inner).insert(id, kind);
     }
 
-    /// Prevents new readers from opening a file.
+    /// Prevents new readers from opening a file, and drops its cached indexes.
     pub(crate) fn remove(&self, id: FileId) {
         self.kinds.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
-        lock(&self.open).remove(&id);
+        lock(&self.open).remove_if(|&file| file == id);
+        lock(&self.indexes).remove_if(|&(file, _)| file == id);
     }
 
     /// Returns the file, opening it if necessary.
@@ -431,10 +432,12 @@ impl<K: Copy + Eq + Hash, V: Clone> BoundedCache<K, V> {
         self.stats.bytes = self.weight as u64;
     }
 
-    /// Removes an entry, in a time that is proportional to the number of entries.
-    fn remove(&mut self, key: &K) {
-        self.order.retain(|queued| queued != key);
-        self.evict(key);
+    /// Removes the matching entries, in a time that is proportional to the number of all entries.
+    fn remove_if(&mut self, matches: impl Fn(&K) -> bool) {
+        let mut order = std::mem::take(&mut self.order);
+        order.iter().filter(|&key| matches(key)).for_each(|key| self.evict(key));
+        order.retain(|key| !matches(key));
+        self.order = order;
     }
 
     fn evict(&mut self, key: &K) {
@@ -459,7 +462,7 @@ mod tests {
         cache.insert(3, 3, 1);
         assert_eq!((cache.get(&0), cache.get(&1)), (Some(0), None));
         assert_eq!(cache.weight, 3);
-        cache.remove(&0);
+        cache.remove_if(|&key| key == 0);
         cache.insert(2, 7, 2);
         assert_eq!((cache.get(&2), cache.weight), (Some(7), 3));
     }
@@ -468,8 +471,9 @@ mod tests {
     fn removed_entries_leave_nothing_in_a_cache_that_never_fills() {
         let mut cache = BoundedCache::new(3);
         for key in 0..100 {
-            cache.insert(key, key, 1);
-            cache.remove(&key);
+            cache.insert((key, 0), key, 1);
+            cache.insert((key, 1), key, 1);
+            cache.remove_if(|&(file, _)| file == key);
         }
         assert_eq!((cache.map.len(), cache.order.len(), cache.weight), (0, 0, 0));
     }
