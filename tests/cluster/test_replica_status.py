@@ -73,6 +73,15 @@ def prepare_hung_follower(cluster, flag):
     return home, leader, follower
 
 
+def test_new_cluster_accepts_a_client_once_it_is_ready_when_its_disk_is_slow(empty, tmp_path):
+    node = empty.add()
+    node.start(preloaded("slow_syncs", tmp_path) | {"SLOW_SYNCS_DIR": "/shards/1/"})
+    empty.initialize(node)
+    wait_until(node.is_ready, "the node is ready", 2 * SETTLE_TIMEOUT, interval=0.1)
+    with mqtt.Client(node.address("mqtt")) as client:
+        assert not client.code.is_failure
+
+
 def test_kafka_partition_has_no_leader_while_its_shard_has_none(sharded, tmp_path):
     flag = tmp_path / "hung"
     home, leader, follower = prepare_hung_follower(sharded, flag)

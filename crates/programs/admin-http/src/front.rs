@@ -31,6 +31,8 @@ use node::registry::object_storage;
 
 /// The time for which a request waits for a leader. A failover takes less.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// The time for which a new cluster accepts no clients while its data shards open their kernels.
+const FIRST_KERNELS_WAIT: Duration = Duration::from_secs(30);
 /// The time for which a node stays available without a leader, unless elections take longer.
 const FAILOVER_GRACE: Duration = Duration::from_secs(8);
 /// Interval at which a node reports the traffic that counts against rate quotas.
@@ -148,14 +150,27 @@ impl ClusterFront {
     }
 
     /// Waits until the first data shards of a new cluster exist, and have started their services.
+    /// A new kernel is reachable earlier, but refuses clients until it has the users of shard 0.
     pub async fn await_first_kernels(&self) {
         let mut view = self.node.view();
         let Ok(formed) = view.wait_for(|view| !view.is_forming).await.map(|it| it.clone()) else {
             return;
         };
+        let began = Instant::now();
         for shard in &formed.shards {
-            // A shard that takes longer must not keep the clients from the others.
-            let _ = self.connect_patiently(shard.id, &AdminRequest::Totals).await;
+            while let Err(error) = self.connect_patiently(shard.id, &AdminRequest::Totals).await {
+                // A shard that takes longer must not keep the clients from the others.
+                if !shard.is_active || began.elapsed() >= FIRST_KERNELS_WAIT {
+                    tracing::warn!(
+                        shard = shard.id,
+                        %error,
+                        "accepting clients although a shard has not opened its kernel; requests \
+                         for that shard fail until it has; check `robust-ctl cluster status`"
+                    );
+                    break;
+                }
+                sleep(RETRY_DELAY).await;
+            }
         }
     }
 
