@@ -423,10 +423,10 @@ impl Session {
         let Attaching { negotiated, clean, name, user, connack_properties, .. } = *attaching;
         let writer = negotiated.writer;
         let Reply::SessionAttached(attached) = reply else {
-            let cause = if let Reply::Error(error) = &reply {
-                ErrorClass::of(error)
+            let (cause, reason) = if let Reply::Error(error) = &reply {
+                (ErrorClass::of(error), format!("failed to attach the session: {error}"))
             } else {
-                ErrorClass::Other
+                (ErrorClass::Other, "failed to attach the session".to_owned())
             };
             let code = match cause {
                 ErrorClass::Permission => ReasonCode::NotAuthorized,
@@ -436,7 +436,7 @@ impl Session {
                     ReasonCode::ServerUnavailable
                 }
             };
-            return Err(reject(writer, code, "failed to attach the session", cx));
+            return Err(reject(writer, code, &reason, cx));
         };
         let present = attached.present && !clean;
         let code = ReasonCode::Success;

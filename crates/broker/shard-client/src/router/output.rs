@@ -164,6 +164,11 @@ impl ShardRouter {
                     self.connections.get(conn).is_some_and(|connection| connection.home() == shard);
                 if is_home && matches!(reply, Reply::Error(RequestError::PermissionDenied)) {
                     self.paths.emit(cx, conn, Output::Notice(Notice::Kicked));
+                } else if is_home
+                    && let Reply::Error(error) = &reply
+                    && let Some(suppressed) = self.log.admit(cx.now.unix_ms)
+                {
+                    tracing::warn!(%shard, suppressed, "a shard has refused a connection: {error}");
                 }
                 let is_unknown = matches!(reply, Reply::Error(RequestError::UnknownOutcome));
                 self.on_lost(cx, shard, conn, is_unknown);
