@@ -59,7 +59,8 @@ def module_server(request, tmp_path_factory):
 def show_log(request, server):
     report = getattr(request.node, "call_report", None)
     if server.is_robustmq and report is not None and report.failed:
-        print(f"--- end of the server's log ---\n{server.log()[-6000:]}")
+        for node in server.cluster.nodes if isinstance(server, BalancedCluster) else [server]:
+            print(f"--- end of {node.log_path} ---\n{node.log()[-6000:]}")
 
 
 @pytest.fixture
