@@ -7,6 +7,7 @@ docs/internals/cluster-testing.md describes the load and the verdict.
 
 import argparse
 import contextlib
+import importlib
 import logging
 import signal
 import sys
@@ -36,6 +37,9 @@ PACE = 0.3
 
 
 def soak_clients(workload):
+    # The harness imports this client at its first use. Beside the threads of the other clients, that can take as long
+    # as the wait for their first progress, because each file operation gives up the interpreter lock.
+    importlib.import_module("rocketmq")
     clients = all_clients(workload)
     # The JetStream client has created this stream without limits.
     retention = {"max_age_ms": 2 * RETENTION_SECONDS * 1000}
