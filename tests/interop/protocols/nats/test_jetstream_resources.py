@@ -104,5 +104,7 @@ def test_unread_responses_stay_within_the_memory_budget(small_server, subject):
     clients = [Wire(small_server) for _ in range(30)]
     for client in clients:
         client.raw.send(f"PUB $JS.API.{subject} {client.api} {len(body)}\r\n{body}\r\n" * 200)
-    time.sleep(4)
-    assert small_server.rss_bytes(peak=True) <= 1.5 * BUDGET
+    # The peak of the resident memory would include about 35 MiB of the program, which a new server soon releases.
+    for _ in range(400):
+        assert small_server.anonymous_bytes() <= 1.25 * BUDGET
+        time.sleep(0.01)
