@@ -32,7 +32,8 @@ def running(command, port, environment):
             return probe.connect_ex((HOST, port)) == 0
 
     try:
-        wait_until(is_listening, f"port {port} is open")
+        # The server first tests its object store, and a new SeaweedFS needs about 15 seconds to create its volumes.
+        wait_until(is_listening, f"port {port} is open", 30)
         yield
     finally:
         with contextlib.suppress(ProcessLookupError):
