@@ -2,11 +2,12 @@
 
 import contextlib
 import json
+import re
 import subprocess
 
 from harness import mqtt, tier
 from harness.api import Api
-from harness.cluster import Cluster
+from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
 from harness.terminal import Terminal
 from harness.waiting import let_time_pass, wait_until
@@ -54,6 +55,17 @@ def test_caches_of_replicas_are_not_part_of_the_memory_budget(sharded):
     let_time_pass(2, "each shard measures its memory once per second")
     assert any(node.metric("robust_storage_tail_cache_bytes") for node in sharded.nodes)
     assert not any(node.metric('robust_memory_used_bytes{class="tail_cache"}') for node in sharded.nodes)
+
+
+def test_metrics_of_emqx_count_running_and_stopped_nodes(sharded):
+    def counts():
+        # Only the leader of the default tenant's home reports these metrics.
+        pages = "".join(node.http("/metrics?compat=emqx")[1] for node in sharded.running())
+        return re.findall(r"^emqx_cluster_nodes_(\w+) (\d+)$", pages, re.MULTILINE)
+
+    wait_until(lambda: counts() == [("running", "3"), ("stopped", "0")], "all nodes run", SETTLE_TIMEOUT, 0.2)
+    sharded.others(sharded.settle())[0].kill()
+    wait_until(lambda: counts() == [("running", "2"), ("stopped", "1")], "one node is stopped", SETTLE_TIMEOUT, 0.2)
 
 
 def test_each_view_counts_all_nodes_and_names_a_silent_one(sharded, tmp_path):

@@ -146,6 +146,21 @@ impl MetricsSnapshot<'_> {
     fn uptime(&self) -> u64 {
         self.services.monitor.uptime().as_secs()
     }
+
+    /// Counts the nodes of the cluster. A single node counts itself.
+    fn nodes(&self) -> NodeCounts {
+        let Some(topology) = self.services.config.node().topology.get() else {
+            return NodeCounts { online: 1, offline: 0 };
+        };
+        let online = topology.nodes.iter().filter(|node| node.is_online).count() as u64;
+        NodeCounts { online, offline: topology.nodes.len() as u64 - online }
+    }
+}
+
+/// The numbers of nodes from which the leader does and does not hear.
+struct NodeCounts {
+    online: u64,
+    offline: u64,
 }
 
 fn read(counter: &model::counter::Counter) -> u64 {
@@ -356,8 +371,8 @@ const EMQX: &[Row] = &[
     gauge("emqx_suboptions_count", "subscriptions of all protocols, and bindings", |f| {
         f.all.stats.subscriptions
     }),
-    gauge("emqx_cluster_nodes_running", "1", |_| 1),
-    gauge("emqx_cluster_nodes_stopped", "0", |_| 0),
+    gauge("emqx_cluster_nodes_running", "nodes that are online", |f| f.nodes().online),
+    gauge("emqx_cluster_nodes_stopped", "nodes that are offline", |f| f.nodes().offline),
     counter("emqx_client_connected", "MQTT connections accepted", |f| {
         read(&f.totals.connections_accepted)
     }),

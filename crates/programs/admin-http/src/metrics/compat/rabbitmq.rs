@@ -199,8 +199,7 @@ pub(super) const ROWS: &[Row] = &[
         f.services.monitor.alarms.is_raised(AlarmKind::OpenFiles).into()
     }),
     gauge("rabbitmq_unreachable_cluster_peers_count", "nodes that are offline", |f| {
-        let topology = f.services.config.node().topology.get().unwrap_or_default();
-        topology.nodes.iter().filter(|node| !node.is_online).count() as u64
+        f.nodes().offline
     }),
     absent("erlang_*", NO_RUNTIME),
 ];
