@@ -369,6 +369,16 @@ def test_server_does_not_start_without_its_tier(tiered):
     assert run_cli("storage", "verify", "--data-dir", server.data).returncode == 0
 
 
+def test_dump_prints_the_local_records_after_the_evicted_ones(tiered):
+    server = filled(tiered())
+    librdkafka.write(server, "events", b"local")
+    server.kill()
+    done = run_cli("storage", "dump", "--data-dir", server.data, "--log", "events")
+    assert done.returncode == 0 and "only in the object tier" in done.stderr, done.stderr
+    offsets = [int(line.split()[2]) for line in done.stdout.splitlines()]
+    assert offsets[0] > 0 and offsets == list(range(offsets[0], COUNT + 1))
+
+
 def test_objects_are_encrypted_and_keys_rotate(s3, tiered):
     server = tiered({"object_store.encryption_key": KEY})
     writer = Writer(server, "events")

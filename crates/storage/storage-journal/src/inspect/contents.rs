@@ -46,6 +46,8 @@ pub struct LogSummary {
     pub mode: WriteMode,
     /// The visible offset range.
     pub bounds: Bounds,
+    /// The first visible offset on this disk. Lower ones are only in the object tier.
+    pub first_local: Offset,
     /// The retention policy.
     pub policy: RetentionPolicy,
     /// The number of extents in data files.
@@ -142,13 +144,15 @@ impl Contents {
     pub fn logs(&self) -> Vec<LogSummary> {
         let state = self.read_state.state();
         let summary = |log: LogId| {
-            let row = state.row(log)?;
+            let (row, bounds, extents) = (state.row(log)?, state.bounds(log)?, state.extents(log));
+            let evicted = extents.iter().take_while(|extent| extent.is_evicted());
             Some(LogSummary {
                 log,
                 mode: row.mode,
-                bounds: state.bounds(log)?,
+                bounds,
+                first_local: evicted.map(|extent| extent.last + 1).fold(bounds.first, u64::max),
                 policy: state.retention(log)?,
-                extents: state.extents(log).len(),
+                extents: extents.len(),
             })
         };
         state.logs().into_iter().filter_map(summary).collect()

@@ -123,10 +123,18 @@ struct Dump<'a, W> {
 
 impl<W: Write> Dump<'_, W> {
     fn records(&mut self, contents: &Contents, logs: &[LogId]) -> Result<(), CommandError> {
-        let first: BTreeMap<_, _> =
-            contents.logs().iter().map(|log| (log.log, log.bounds.first)).collect();
+        let summaries: BTreeMap<_, _> =
+            contents.logs().into_iter().map(|summary| (summary.log, summary)).collect();
         for log in logs {
-            let from = self.selector.from.max(first.get(log).copied().unwrap_or_default());
+            let summary = &summaries[log];
+            let from = self.selector.from.max(summary.first_local);
+            if from > self.selector.from.max(summary.bounds.first) {
+                print_error(&format!(
+                    "the records of log {} below offset {from} are only in the object tier, and are \
+                     not printed",
+                    log.0
+                ));
+            }
             let mut failed = None;
             let mut take = |batch: &StoredBatch| match self.batch(*log, from, batch) {
                 Ok(()) if self.remaining > 0 => ControlFlow::Continue(()),
