@@ -10,15 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pika
 import pytest
-from confluent_kafka import KafkaException, Producer, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from harness import amqp, librdkafka, mqtt, nats
 from harness.api import Api
 from harness.cluster import BalancedCluster
-from harness.kafka import RawClient, batch, has_leaders, produce
+from harness.kafka import RawClient, batch, fetch, has_leaders, produce
 from harness.kafka_broker import KafkaBroker
-from harness.kafka_copy import PATH, commit, committed, connector, contents
+from harness.kafka_copy import PATH, commit, committed, connector, consumer, contents
 from harness.server import HOST, Server
 from harness.tasks import ADMIN, Proxy, administrator, set_up, table, wait_for_status
 from harness.waiting import TIMEOUT, wait_until
@@ -139,6 +139,47 @@ def test_copy_splits_batches_that_exceed_one_write(start, remote):
     server = start(more=connector(remote))
     wait_for_status(server, PATH, sent=25_003, failures=0)
     assert contents(server, "orders") == contents(remote, "orders")
+
+
+def test_offset_before_the_first_committed_record_is_valid_unless_the_origin_has_deleted_it(start, remote):
+    librdkafka.abort(librdkafka.transactional_producer(remote, "orders"), "orders", b"aborted")
+    librdkafka.write(remote, "orders", b"4")
+    administer(remote, "delete_records", TopicPartition("orders", 0, 2))
+    server = start(more=connector(remote))
+    wait_for_status(server, PATH, sent=1)
+    with RawClient(server.address("kafka")) as wire:
+        errors = [fetch(wire, "orders", offset).error_code for offset in range(5)]
+    assert errors == [KafkaError.OFFSET_OUT_OF_RANGE] * 2 + [0] * 3
+    commit(server, "billing", 2)
+    with consumer(server, "billing") as client:
+        client.assign([TopicPartition("orders", 0)])
+        assert client.poll(TIMEOUT).value() == b"4"
+
+
+def test_remote_configs_replace_a_local_change(start, remote):
+    def retention():
+        return administer(server, "describe_configs", ConfigResource("topic", "orders"))[0]["retention.ms"].value
+
+    server = start(more=connector(remote))
+    wait_for_status(server, PATH, state="running", sent=2)
+    copied = retention()
+    administer(server, "alter_configs", ConfigResource("topic", "orders", set_config={"retention.ms": "9000000"}))
+    wait_until(lambda: retention() == copied, "the topic has the remote value again", 30, 0.5)
+
+
+def test_partition_that_exists_only_in_the_copy_prevents_the_promotion(start, remote):
+    server = start(more=connector(remote))
+    wait_for_status(server, PATH, state="running", sent=2)
+    librdkafka.add_partitions(server, "orders", 2)
+    wait_for_error(Api(server), "more partitions here than its origin")
+    assert promotion_error(server) == "conflict"
+
+
+def test_forced_promotion_fails_for_a_topic_without_a_copy(start, remote):
+    more = connector(remote)
+    remote.stop()
+    status, body = set_up(start(more=more)).request("POST", f"{PATH}/promote", {"force": True})
+    assert status == 409 and "topic orders has no copy" in body["error"]["message"]
 
 
 def test_copy_refuses_other_writers_until_it_is_promoted_by_force(start, remote):

@@ -59,6 +59,9 @@ pub enum WriteTarget {
     /// Record batches (format v2) are stored at their own offsets in a stream with
     /// [`crate::RecordRules::is_copy`], without their producers. They are not routed, and the request has
     /// no other records. The writer must be able to publish to the stream.
+    ///
+    /// The write that creates the checkpoint sets the start of the partition. A reader can begin at any
+    /// offset that a later write passes, also before the first record.
     Batches {
         /// The partition.
         partition: PartitionRef,

@@ -182,14 +182,20 @@ impl TopicCopies {
     ///
     /// # Errors
     ///
-    /// Fails if `client` cannot alter a topic.
+    /// Fails if a topic has no copy, or if `client` cannot alter it.
     pub async fn force_promote(&self, client: &LocalClient) -> Result<(), TaskError> {
         let _applied = self.applied.lock().await;
         self.make_writable(client).await
     }
 
     async fn make_writable(&self, client: &LocalClient) -> Result<(), TaskError> {
-        let (topics, _) = find_copies(&self.origin, client).await?;
+        let (topics, missing) = find_copies(&self.origin, client).await?;
+        if let Some(name) = missing.first() {
+            return Err(TaskError(format!(
+                "topic {name} has no copy here that this user can see; check the user's grants, or \
+                 remove the topic from `from`"
+            )));
+        }
         // The first round finds a missing permission before any topic has changed.
         for dry_run in [true, false] {
             for topic in &topics {

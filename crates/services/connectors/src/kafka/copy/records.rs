@@ -96,7 +96,11 @@ impl<'a> TopicCopy<'a> {
     /// Stores the result of one fetch, and returns the number of its records.
     pub(super) async fn advance(&mut self) -> Result<u64, TaskError> {
         let Self { origin, client, name, source, partitions } = self;
-        let fetched = source.poll(Cursor::read_batches, COPIED_BYTES_MAX).await?;
+        // The first write of a partition has no batches, so that it sets the remote log start.
+        let fetched = match partitions.iter().all(|partition| partition.stored.is_some()) {
+            true => source.poll(Cursor::read_batches, COPIED_BYTES_MAX).await?,
+            false => Vec::new(),
+        };
         let (mut batches, mut records, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0, 0);
         for (index, batch) in fetched {
             records += u64::from(storage::batch::count(&batch));

@@ -21,8 +21,15 @@ use crate::kafka::source::{bootstrap, check_code, read_metadata};
 /// The resource type of a topic in DescribeConfigs.
 const TOPIC_RESOURCE: i8 = 2;
 
-/// The settings that were last requested for each topic. The stored ones also have local defaults.
-pub(super) type AppliedConfigs = HashMap<String, Retention>;
+/// The last change of each topic's settings.
+pub(super) type AppliedConfigs = HashMap<String, AppliedConfig>;
+
+/// The settings that were requested, and the result, which also has local defaults.
+#[derive(Debug, PartialEq)]
+pub(super) struct AppliedConfig {
+    requested: Retention,
+    stored: Retention,
+}
 
 /// Returns the topics that are not promoted, and the names of those that do not exist here.
 pub(super) async fn find_copies<'a>(
@@ -76,14 +83,23 @@ pub(super) async fn copy_settings<'a>(
     }
     for LocalTopic { name, status } in &mut topics {
         let (wanted, _) = describe(origin, connection, name, &status.retention).await?;
+        if wanted.partitions < status.partitions {
+            return Err(TaskError(format!(
+                "topic {name} has more partitions here than its origin, so keys would change their \
+                 partition; delete the local topic to copy it again"
+            )));
+        }
         if wanted.partitions > status.partitions {
             let (stream, total) = (StreamRef::Id(status.id), wanted.partitions);
             let add = AddPartitions { stream, total, dry_run: false };
             *status = change(client, name, StreamRequest::AddPartitions(add)).await?;
         }
-        if applied.get(*name) != Some(&wanted.retention) {
-            *status = change(client, name, alter(status, wanted.retention.clone(), false)).await?;
-            applied.insert((*name).to_owned(), wanted.retention);
+        let mut config =
+            AppliedConfig { requested: wanted.retention, stored: status.retention.clone() };
+        if applied.get(*name) != Some(&config) {
+            *status = change(client, name, alter(status, config.requested.clone(), false)).await?;
+            config.stored = status.retention.clone();
+            applied.insert((*name).to_owned(), config);
         }
     }
     topics.sort_by_key(|topic| topic.name);

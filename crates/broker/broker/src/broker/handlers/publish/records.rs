@@ -147,12 +147,14 @@ fn passed_offsets(cx: &RequestContext<'_>, log: LogId, records: &[NewRecord]) ->
     passed
 }
 
-/// Adds the appends of [`WriteTarget::Batches`] to a write.
+/// Adds the appends of [`WriteTarget::Batches`] to a write. `is_first` is `true` if the write creates
+/// its checkpoint.
 fn plan_batches(
     cx: &RequestContext<'_>,
     to: &Destination,
     batches: &[Bytes],
     end: u64,
+    is_first: bool,
     write: &mut WriteBuilder,
 ) -> Result<(), RequestError> {
     if !to.is_copy() || to.stream.promoted.is_some() {
@@ -161,18 +163,24 @@ fn plan_batches(
         ));
     }
     let subject = subject_of_stream(&to.stream.name, None).ok_or(RequestError::InvalidName)?;
-    let (log, mut next, mut bytes) = (to.log, 0, 0);
+    let (log, mut next, mut bytes, mut first_record) = (to.log, 0, 0, end);
     for sent in batches {
         let (header, batch) = check_copied_batch(cx, sent)?;
         if header.base < next || header.last() >= end {
             return Err(RequestError::InvalidRecord("the offsets of the records must ascend"));
         }
         (next, bytes) = (header.last() + 1, bytes + batch.len());
+        first_record = first_record.min(header.base);
         write.ops.push(Op::Advance { log, end: header.base, is_exact: true });
         write.append_copied_batch(log, subject.clone(), batch);
         add(&cx.shared.counters.messages_in, header.count as usize);
     }
     write.ops.push(Op::Advance { log, end, is_exact: true });
+    // A log starts at its first record. The offsets before it would otherwise be out of range, although
+    // they are valid in the origin, and a consumer would then skip the whole partition by default.
+    let empty = cx.engine().bounds(log).filter(|bounds| bounds.records == 0 && !is_first);
+    let skipped = empty.map(|bounds| bounds.end..first_record).filter(|range| !range.is_empty());
+    write.ops.extend(skipped.map(|range| Op::NoteSkipped { log, ranges: vec![range] }));
     let (stream, messages, result) = (to.stream.clone(), Vec::new(), Ok(Committed::default()));
     write.push_copies(CopiedRecords { log, stream, messages, result, bytes }, batches.len());
     Ok(())
@@ -386,7 +394,8 @@ impl BrokerHandle {
             }
             WriteTarget::Batches { batches, end, .. } => {
                 debug_assert!(records.is_empty(), "a write has either batches or records");
-                plan_batches(cx, &to, &batches, end, &mut write)?;
+                let is_first = checkpoint.as_ref().is_some_and(|it| it.expected_version == Some(0));
+                plan_batches(cx, &to, &batches, end, is_first, &mut write)?;
             }
             WriteTarget::Copy { .. } if to.partition.is_default => {
                 return Err(RequestError::Reserved);
