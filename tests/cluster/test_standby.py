@@ -6,6 +6,7 @@ import re
 import struct
 import time
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 
 import confluent_kafka
@@ -166,6 +167,14 @@ def test_planned_switch_and_its_reversal_lose_nothing(start):
         load.await_progress()
         sites.start_standby()
         assert "no write is missing" in sites.promote()
+
+
+@pytest.mark.slow
+def test_command_that_waits_for_an_earlier_promotion_reports_its_success(start):
+    node = start(1, 1).standby.nodes[0]
+    with ThreadPoolExecutor() as pool:
+        for done in list(pool.map(standby_command, [node] * 2, ["promote"] * 2)):
+            assert done.returncode == 0 and "no write is missing" in done.stdout, done.stderr
 
 
 @pytest.mark.slow

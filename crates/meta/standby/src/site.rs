@@ -83,6 +83,8 @@ struct State {
 struct Connections {
     leader: Option<Peer>,
     site: Vec<Peer>,
+    /// `true` once a promotion has detached all nodes, which removes their state files.
+    are_detached: bool,
 }
 
 type Copies = BTreeMap<u16, ShardCopy>;
@@ -401,6 +403,10 @@ impl Standby {
 
     async fn promote(&self, is_forced: bool) -> io::Result<Status> {
         let mut connections = self.connections.lock().await;
+        // The request of an interrupted command continues, so its repetition can have waited for it.
+        if connections.are_detached {
+            return Ok(self.status());
+        }
         *connections = Connections::default();
         if !is_forced && self.state().promotion.is_none() {
             self.stop_primary(&mut connections).await?;
@@ -425,6 +431,7 @@ impl Standby {
             let mut peer = Peer::connect(&self.options.network, address).await?;
             peer.call::<()>(Request::Detach(promotion.clone(), share(node))).await?;
         }
+        connections.are_detached = true;
         Ok(self.status())
     }
 }
