@@ -362,7 +362,10 @@ impl Standby {
         let next = |node| self.share(&point.positions, node);
         let stage = |node| Request::Stage { stored: self.share(&stored, node), next: next(node) };
         if self.call_site::<bool>(connections, stage).await?.contains(&false) {
-            return refuse("the new copy of a shard has not caught up yet");
+            return refuse(
+                "the new copy of a shard has not caught up yet; if the shard is copied repeatedly, \
+                 raise cluster.retained_log_bytes and storage.erase_within on the primary site",
+            );
         }
         self.store(State { point: Some((point.clone(), now_ms)), ..self.state() })?;
         self.call_site::<()>(connections, |node| Request::Apply(next(node))).await?;
