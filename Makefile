@@ -74,7 +74,7 @@ cluster: quick-build ## make the quick build and start three nodes with three da
 
 quick-build: toolchain console ## build the programs into ./bin, and optimize only the message path
 	@test -x $(CARGO_TARGET_DIR)/debug/robust-server || \
-		echo 'The first build compiles about 500 crates, in 7 to 23 minutes on two cores. Later builds compile only what changed.'
+		echo 'The first build compiles about 500 crates, in 7 to 14 minutes on two cores. Later builds compile only what changed.'
 	cargo build --config .cargo/quick.toml $(BUILD_PROGRAMS)
 	@install -D -t bin $(addprefix $(CARGO_TARGET_DIR)/debug/,$(PROGRAMS))
 
