@@ -6,7 +6,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Runs a cluster (a preview) instead of a single node. Choose this at installation: an upgrade does not move the data.
+# Runs a cluster instead of a single node. Choose this at installation: an upgrade does not move the data.
 cluster:
   enabled: false
   # The nodes that store the data and vote. Before you lower this, remove the last ones with `robust-ctl cluster remove`.
