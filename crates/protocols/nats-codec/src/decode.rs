@@ -15,8 +15,8 @@ use crate::op::{ClientOp, Message, Publish, ServerOp, Subscribe, Unsubscribe};
 use crate::{DecodeError, Limits};
 
 const CLIENT_VERBS: &[&str] =
-    &["CONNECT ", "PUB ", "HPUB ", "SUB ", "UNSUB ", "PING", "PONG", "+OK", "-ERR "];
-const SERVER_VERBS: &[&str] = &["INFO ", "MSG ", "HMSG ", "PING", "PONG", "+OK", "-ERR "];
+    &["CONNECT ", "PUB ", "HPUB ", "SUB ", "UNSUB ", "PING", "PONG", "+OK", "-ERR"];
+const SERVER_VERBS: &[&str] = &["INFO ", "MSG ", "HMSG ", "PING", "PONG", "+OK", "-ERR"];
 
 /// Decodes the operations that a client sends.
 #[derive(Debug, Default)]

@@ -19,7 +19,7 @@ use crate::handshake::object;
 use crate::{DecodeError, Limits, Publish};
 
 const VERBS: &[&str] =
-    &["LMSG ", "HMSG ", "LS+ ", "LS- ", "PING", "PONG", "INFO ", "CONNECT ", "+OK", "-ERR "];
+    &["LMSG ", "HMSG ", "LS+ ", "LS- ", "PING", "PONG", "INFO ", "CONNECT ", "+OK", "-ERR"];
 
 /// Maximum number of queue groups of one message.
 pub const QUEUES_MAX: usize = 1024;

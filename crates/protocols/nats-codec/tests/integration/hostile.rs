@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use nats_codec::headers::Headers;
+use nats_codec::leaf::LeafDecoder;
 use nats_codec::{ClientDecoder, ClientOp, DecodeError, Limits, ServerDecoder};
 
 fn decode(bytes: &[u8]) -> Result<Option<ClientOp>, DecodeError> {
@@ -21,6 +22,14 @@ fn other_protocol_is_rejected_immediately() {
     for greeting in greetings {
         assert_eq!(decode(greeting), Err(DecodeError::UnknownOperation), "{greeting:?}");
     }
+}
+
+#[test]
+fn error_without_text_can_be_split_within_its_line_end() {
+    let (start, limits) = (|| BytesMut::from("-ERR\r"), Limits::default());
+    assert_eq!(ClientDecoder::default().decode(&mut start(), &limits), Ok(None));
+    assert_eq!(ServerDecoder::default().decode(&mut start(), &limits), Ok(None));
+    assert_eq!(LeafDecoder::default().decode(&mut start(), &limits), Ok(None));
 }
 
 #[test]
