@@ -23,7 +23,7 @@ PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cr
 ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_protocol hostile
 CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
-	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
+	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
 CORE_TESTS := $(ONE_WORKER_TESTS) rocketmq end_to_end
 CORE_CLUSTER_FILES := tests/cluster/test_failover.py tests/cluster/test_kafka_failover.py

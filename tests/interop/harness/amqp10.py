@@ -3,7 +3,8 @@
 import contextlib
 import uuid
 
-from proton import Delivery, Message
+from proton import Delivery, Message, symbol
+from proton.reactor import AtMostOnce, LinkOption
 from proton.utils import BlockingConnection
 
 from .waiting import TIMEOUT
@@ -49,3 +50,30 @@ def take(link, count=1):
         messages.append(message)
         link.accept()
     return messages
+
+
+class Paired(LinkOption):
+    def apply(self, link):
+        link.source.address = link.target.address = "/management"
+        link.properties = {symbol("paired"): True}
+
+
+class LinkPair:
+    """The two links for the management requests of RabbitMQ."""
+
+    def __init__(self, connection):
+        options = {"name": "management", "options": [AtMostOnce(), Paired()]}
+        self.connection = connection
+        self.requests = connection.create_sender("/management", **options)
+        self.responses = connection.create_receiver("/management", credit=10, **options)
+
+    def send(self, method, path, body=None):
+        request = Message(id=uuid.uuid4(), subject=method, address=path, reply_to="$me", body=body)
+        self.requests.link.send(request)
+        return request.id
+
+    def __call__(self, *request):
+        request_id = self.send(*request)
+        response = self.responses.receive()
+        assert response.correlation_id == request_id
+        return int(response.subject), response.body

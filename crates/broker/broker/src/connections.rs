@@ -227,13 +227,9 @@ impl ConnectionStates {
         Some(*table.remove(hasher.hash_one(conn), |c| c.id == conn, |c| hasher.hash_one(c.id))?)
     }
 
-    /// Returns the connections that `is_selected` accepts, each with its session.
-    pub(crate) fn with_sessions(
-        &self,
-        is_selected: impl Fn(ConnId) -> bool,
-    ) -> Vec<(ConnId, Option<SessionId>)> {
-        let subscription = self.table.iter().filter(|conn| is_selected(conn.id));
-        subscription.map(|conn| (conn.id, conn.session())).collect()
+    /// Returns the connections that have a state here.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ConnId> {
+        self.table.iter().map(|conn| conn.id)
     }
 
     /// Estimates the memory of the states in bytes. The router counts the subscriptions.

@@ -502,6 +502,7 @@ fn implied_change(command: &CoordinatorCommand) -> Option<AuditedChange> {
         Operation::DeleteSchema => "delete schema",
         Operation::Use
         | Operation::Transact
+        | Operation::Commit
         | Operation::Describe
         | Operation::DescribeTransaction
         | Operation::ReadSettings

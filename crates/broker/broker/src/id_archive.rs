@@ -88,7 +88,10 @@ pub(crate) fn transactional_id(request: &Request) -> Option<&Bytes> {
         return append.transaction.as_ref().map(|transaction| &transaction.id);
     }
     let Request::Service(ServiceRequest::Coordinator(command)) = request else { return None };
-    let has_id = matches!(command.operation, Operation::Transact | Operation::DescribeTransaction);
+    let has_id = matches!(
+        command.operation,
+        Operation::Transact | Operation::Commit | Operation::DescribeTransaction
+    );
     (has_id && !command.key.is_empty()).then_some(&command.key)
 }
 

@@ -226,6 +226,7 @@ impl SharedState {
     /// Returns the tenant and the identity of a connection.
     pub(crate) fn login(&self, conn: ConnId) -> Login {
         let principal = self.authorizer.principal(conn);
+        let membership = self.authorizer.membership(conn);
         Login {
             tenant: self.shards.tenant(),
             home: self.shards.home(),
@@ -236,7 +237,8 @@ impl SharedState {
             unverified_user: Bytes::new(),
             address: self.peers.address(conn),
             must_authenticate: !self.authorizer.is_authenticated(conn),
-            is_counted: self.authorizer.is_counted(conn),
+            is_counted: membership.is_counted,
+            has_selected_tenant: membership.has_selected_tenant,
         }
     }
 

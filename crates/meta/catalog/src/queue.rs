@@ -84,6 +84,7 @@ mod tests {
                 consumer_timeout_ms: Some(9),
                 is_stream: true,
                 max_age_ms: Some(10),
+                is_subscription: true,
             };
             let declaration = QueueDeclaration {
                 name: Bytes::from("q"),

@@ -18,6 +18,8 @@ pub(crate) use crate::exchange_arguments::{exchange, exchange_difference};
 
 /// The maximum TTL: ten years, as in RabbitMQ.
 pub const MILLISECONDS_MAX: i64 = 315_360_000_000;
+/// The queue argument with the address of the topic to which a JMS subscription belongs.
+pub const SUBSCRIPTION_TOPIC: &str = "subscription-topic";
 /// The delivery limit of a quorum queue without `x-delivery-limit`, as in RabbitMQ 4.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
 /// Maximum encoded size of the arguments of a queue, an exchange or a binding.
@@ -388,6 +390,7 @@ fn options(arguments: TableRef<'_>, kind: QueueType) -> Result<QueueOptions, Amq
         consumer_timeout_ms: number("x-consumer-timeout"),
         is_stream,
         max_age_ms: text("x-max-age").and_then(age_ms),
+        is_subscription: arguments.get(SUBSCRIPTION_TOPIC).is_some(),
     })
 }
 

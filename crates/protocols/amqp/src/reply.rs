@@ -51,6 +51,7 @@ impl OpenConnection {
             }
             Continuation::UpdateSecret => match reply {
                 Reply::Authenticated(identity) if self.client.is_user(&identity.user) => {
+                    self.client.set_identity(&identity);
                     cx.send(0, connection::UpdateSecretOk {});
                     Ok(())
                 }

@@ -6,7 +6,7 @@ use amqp_codec::{Frame, Limits, Method, decode};
 use broker_api::{Calls, Node, Now, Outbox, Seed};
 use bytes::BytesMut;
 
-pub use crate::arguments::MILLISECONDS_MAX;
+pub use crate::arguments::{MILLISECONDS_MAX, SUBSCRIPTION_TOPIC};
 pub use crate::bind::binding;
 use crate::connection::OpenConnection;
 pub use crate::dead_letter::{deaths, is_history, reason as death_reason};

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Instant;
 
-use amqp::rules::{AmqpError, Context, NameGenerator, TransientTopology};
+use amqp::rules::{AmqpError, Context, IMPERSONATOR, NameGenerator, TransientTopology};
 use amqp10_codec::frame::Frame;
 use amqp10_codec::send;
 use amqp10_codec::types::definitions::ConnectionError;
 use amqp10_codec::types::performatives::{self, Begin, End, Flow, Performative};
 use broker_api::{
-    Calls, Close, Delete, DeliveryTag, Node, Peer, QueueRequest, Reply, Request, RequestError,
-    RequestId, SessionRequest, Settle, Settlement, Task,
+    Authenticated, Calls, Close, Delete, DeliveryTag, Node, Peer, QueueRequest, Reply, Request,
+    RequestError, RequestId, SessionRequest, Settle, Settlement, Task,
 };
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
@@ -62,6 +62,15 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Records the result of a login or of its renewal.
+    pub(crate) fn set_identity(&mut self, identity: &Authenticated) {
+        if !identity.user.is_empty() {
+            self.user = identity.user.to_vec();
+            self.is_identified = true;
+        }
+        self.is_impersonator = identity.roles.iter().any(|role| role == IMPERSONATOR);
+    }
+
     /// Returns the settlement of the unsettled deliveries when the client itself ends their link.
     ///
     /// Qpid JMS first settles all messages that the application has seen, and releases the prefetched

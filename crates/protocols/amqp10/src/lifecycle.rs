@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use amqp::rules::{Context, IMPERSONATOR, RABBITMQ_VERSION, SaslResponse, read_sasl, requeue_all};
+use amqp::rules::{Context, RABBITMQ_VERSION, SaslResponse, read_sasl, requeue_all};
 use amqp_codec::LongStr;
 use amqp10_codec::frame::{self, AMQP_HEADER, FRAME_MIN, Frame, Layer, SASL_HEADER};
 use amqp10_codec::send;
@@ -170,10 +170,7 @@ impl Lifecycle {
             );
             return Err(Close::Rejected(format!("the login was refused: {cause}")));
         };
-        if !identity.user.is_empty() {
-            (self.client.user, self.client.is_identified) = (identity.user.to_vec(), true);
-        }
-        self.client.is_impersonator = identity.roles.iter().any(|role| role == IMPERSONATOR);
+        self.client.set_identity(&identity);
         send::put_sasl_outcome(cx.out.buffer(), SaslCode::Ok);
         self.stage = Stage::AmqpHeader;
         Ok(())

@@ -10,8 +10,8 @@ use amqp_codec::{Method, ReplyCode, ShortStr, Table, TableRef, exchange, queue};
 use amqp10_codec::message::{Properties, Property, Section, Sections};
 use amqp10_codec::value::{self, Items, Value, Writer};
 use broker_api::{
-    AccessRequest, Authenticate, BindTarget, Calls, Node, Now, QueueRequest, QueueStatus,
-    QueueType, Reply, RequestError,
+    AccessRequest, Authenticate, Authenticated, BindTarget, Calls, Node, Now, QueueRequest,
+    QueueStatus, QueueType, Reply, RequestError,
 };
 use bytes::{Bytes, BytesMut};
 use percent_encoding::percent_decode_str;
@@ -47,13 +47,15 @@ pub(crate) enum AccessError {
     Token(String),
 }
 
-/// A change of the resources that would not survive a change of the leader.
+/// A result of a request that the connection must remember: a change of the resources that would not
+/// survive a change of the leader, or a new login.
 #[derive(Debug)]
 pub(crate) enum Effect {
     None,
     TransientQueue(Bytes),
     QueueDeleted(Bytes),
     TransientExchange,
+    LoginRenewed(Authenticated),
 }
 
 enum Failure {
@@ -443,7 +445,7 @@ impl Handler {
     }
 
     /// Replaces the credentials of the connection before they expire.
-    async fn put_token(&self, body: Value<'_>) -> Outcome {
+    async fn put_token(&mut self, body: Value<'_>) -> Outcome {
         let token = body.as_bytes().ok_or_else(|| invalid("the body must be the token"))?;
         let credentials = SaslResponse::new(&self.caller.user, token).credentials();
         let request = Authenticate::new(credentials, self.caller.name.clone());
@@ -451,9 +453,10 @@ impl Handler {
         if let Reply::Authenticated(identity) = reply
             && (identity.user.is_empty() || identity.user == self.caller.user)
         {
+            self.effect = Effect::LoginRenewed(identity);
             return Ok(Success::NoContent);
         }
-        let text = "the new token was refused; it must be valid and name the same user";
+        let text = "the new token was refused; it must be valid and name the same user and tenant";
         Err(Failure::Refused(AccessError::Token(text.to_owned())))
     }
 }

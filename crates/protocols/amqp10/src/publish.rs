@@ -530,6 +530,7 @@ impl Connection {
                 Effect::TransientQueue(name) => this.transient.add_queue(&name),
                 Effect::QueueDeleted(name) => this.transient.remove_queue(&name),
                 Effect::TransientExchange => this.transient.add_exchange(),
+                Effect::LoginRenewed(identity) => this.client.set_identity(&identity),
             }
             this.known_nodes = KnownNodes::default();
             match response.message {

@@ -8,7 +8,7 @@
 //!
 //! `NAME` is the link name up to a `|`. `CLIENT` is the container id, or empty with the capability `global`.
 
-use amqp::rules::{AmqpError, Resource};
+use amqp::rules::{AmqpError, Resource, SUBSCRIPTION_TOPIC};
 use amqp_codec::{ReplyCode, ShortStr, Table, TableWriter, Value, queue};
 use amqp10_codec::types::messaging::{Source, TerminusDurability, TerminusExpiryPolicy};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
@@ -17,8 +17,6 @@ use crate::address::{Capabilities, has, symbols};
 use crate::error::invalid_field;
 use crate::link::{Attaching, Lifetime};
 
-/// The queue argument with the address of the topic.
-const TOPIC: &str = "subscription-topic";
 /// The characters that are escaped in the parts of an address, and of a queue name.
 const IN_ADDRESS: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 const IN_NAME: &AsciiSet = &IN_ADDRESS.add(b'.');
@@ -47,7 +45,9 @@ async fn topic_of(attaching: &Attaching, queue: &ShortStr) -> Result<Option<Stri
         found => found?.unwrap_or_default(),
     };
     let arguments = Table::checked(declaration.arguments).unwrap_or_default();
-    let Some(Value::LongStr(topic)) = arguments.view().get(TOPIC) else { return Ok(None) };
+    let Some(Value::LongStr(topic)) = arguments.view().get(SUBSCRIPTION_TOPIC) else {
+        return Ok(None);
+    };
     Ok(Some(String::from_utf8_lossy(topic).into_owned()))
 }
 
@@ -103,7 +103,8 @@ pub(crate) async fn open(
     if is_new {
         // The default type of the virtual host could be a stream, which has no position for a subscription.
         let arguments = TableWriter::new().with("x-queue-type", Value::LongStr(b"classic"));
-        let arguments = arguments.with(TOPIC, Value::LongStr(topic.as_bytes())).finish();
+        let arguments =
+            arguments.with(SUBSCRIPTION_TOPIC, Value::LongStr(topic.as_bytes())).finish();
         let declare = queue::Declare {
             queue: queue.clone(),
             durable,

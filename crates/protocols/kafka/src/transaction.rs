@@ -58,7 +58,23 @@ pub(crate) async fn add_offsets(request: AddOffsetsToTxnRequest, cx: TaskContext
 
 pub(crate) async fn end(request: EndTxnRequest, cx: TaskContext) -> RequestStatus {
     let error = |error_code| EndTxnResponse { error_code, ..Default::default() }.into();
-    forward(&request.transactional_id, &request, error, &cx).await
+    let id = &request.transactional_id;
+    if !request.committed || id.is_empty() {
+        return forward(id, &request, error, &cx).await;
+    }
+
+    let reply = cx.call(coordinate(id, Operation::Commit, command_of(&request, &cx))).await;
+    let code = match internal::body(reply, DENIED) {
+        Ok(body) => return RequestStatus::EncodedResponse(body),
+        Err(code) => code,
+    };
+    if code == DENIED {
+        // Clients treat the error as fatal and do not abort, so the transaction would block its
+        // readers until it times out. It still does if the transactional id itself is denied.
+        let abort = EndTxnRequest { committed: false, ..request.clone() };
+        cx.call(coordinate(id, Operation::Transact, command_of(&abort, &cx))).await;
+    }
+    error(code.number()).into()
 }
 
 /// Builds the response to AddPartitionsToTxn, calling `code` for each partition.

@@ -143,6 +143,9 @@ pub trait TransactionalIds {
     /// Returns `true` if the id is in memory. It is then not idle for a while.
     fn touch(&mut self, now: Now, id: &Bytes) -> bool;
 
+    /// Returns what the open transaction of an id has written, which is nothing if it has none.
+    fn uncommitted(&self, id: &Bytes) -> Uncommitted;
+
     /// Returns up to `limit` idle ids that follow `after`, in order. The result is empty while the
     /// coordinator has few ids in memory.
     fn idle(&self, now: Now, after: &Bytes, limit: usize) -> Vec<IdleId>;
@@ -158,6 +161,15 @@ pub trait TransactionalIds {
 
     /// Returns the latest [`IdleId::updated_ms`] of an expired id.
     fn expired_until_ms(&self, now: Now) -> i64;
+}
+
+/// The resources that the commit of a transaction changes. Each name occurs once.
+#[derive(Debug, Default)]
+pub struct Uncommitted {
+    /// The streams that get records.
+    pub streams: Vec<Bytes>,
+    /// The groups that get offsets.
+    pub groups: Vec<Bytes>,
 }
 
 /// A transactional id without an open transaction.

@@ -25,6 +25,11 @@ impl Handover {
         Self { memory: size_of::<Self>() + heap_bytes(state.len()) + of_messages, state, messages }
     }
 
+    /// Returns the messages that the state refers to.
+    pub fn messages(&self) -> &[Arc<Message>] {
+        &self.messages
+    }
+
     /// Returns the state and the messages.
     pub fn into_parts(self) -> (Bytes, Vec<Arc<Message>>) {
         (self.state, self.messages)

@@ -78,6 +78,7 @@ pub use consumer::{
 };
 pub use coordinator::{
     AuditedChange, Coordinator, Effects, GroupOffset, IdleId, Requester, TransactionalIds,
+    Uncommitted,
 };
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
 pub use destination::{Destination, Spread, StreamKey};

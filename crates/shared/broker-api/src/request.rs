@@ -616,6 +616,7 @@ impl QueueDeclaration {
             consumer_timeout_ms: None,
             is_stream: false,
             max_age_ms: None,
+            is_subscription: false,
         };
         self.options.as_deref().unwrap_or(&PLAIN)
     }
@@ -664,6 +665,9 @@ pub struct QueueOptions {
     pub is_stream: bool,
     /// The maximum age of the messages of a stream queue.
     pub max_age_ms: Option<u64>,
+    /// `true` if the queue holds the messages of a subscription, as in JMS. A consumer is then
+    /// cancelled when it loses the permission for one of the queue's bindings.
+    pub is_subscription: bool,
 }
 
 /// The behavior of a queue at its length limit (RabbitMQ's `x-overflow`).
@@ -879,4 +883,7 @@ pub enum Operation {
     DescribeTransaction,
     /// Changes the settings of the object. This needs the permission to delete it.
     Alter,
+    /// Commits the transaction of the id that the key names. This also needs the permissions for
+    /// everything that the transaction has written.
+    Commit,
 }

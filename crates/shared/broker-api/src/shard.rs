@@ -170,6 +170,8 @@ pub struct Login {
     pub must_authenticate: bool,
     /// `true` if the connection counts towards the connection quota of its user.
     pub is_counted: bool,
+    /// `true` if the client has selected the tenant, which is not that of its user or its port.
+    pub has_selected_tenant: bool,
 }
 
 /// A request of a router. The kernel trusts it, so no session may send one.

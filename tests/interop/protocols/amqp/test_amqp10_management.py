@@ -1,42 +1,14 @@
 """RabbitMQ's management over AMQP 1.0, with requests that Qpid Proton builds."""
 
-import uuid
-
 import pytest
-from proton import ConnectionException, Endpoint, Message, int32, symbol, uint, ulong
-from proton.reactor import AtMostOnce, LinkOption
+from proton import ConnectionException, Endpoint, int32, uint, ulong
 
-from harness.amqp10 import connect, send, sender
+from harness.amqp10 import LinkPair, connect, send, sender
 from harness.api import Api
 from harness.management import Management
 
 PROTOCOL = "amqp"
 PASSWORD = "correct horse battery"
-
-
-class Paired(LinkOption):
-    def apply(self, link):
-        link.source.address = link.target.address = "/management"
-        link.properties = {symbol("paired"): True}
-
-
-class LinkPair:
-    def __init__(self, connection):
-        options = {"name": "management", "options": [AtMostOnce(), Paired()]}
-        self.connection = connection
-        self.requests = connection.create_sender("/management", **options)
-        self.responses = connection.create_receiver("/management", credit=10, **options)
-
-    def send(self, method, path, body=None):
-        request = Message(id=uuid.uuid4(), subject=method, address=path, reply_to="$me", body=body)
-        self.requests.link.send(request)
-        return request.id
-
-    def __call__(self, *request):
-        request_id = self.send(*request)
-        response = self.responses.receive()
-        assert response.correlation_id == request_id
-        return int(response.subject), response.body
 
 
 @pytest.fixture

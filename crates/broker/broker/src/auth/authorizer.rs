@@ -9,6 +9,7 @@
 //! - Retained messages and wills are checked again on delivery, because their publisher may have
 //!   lost its permission.
 
+pub(crate) mod login;
 mod rates;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 
-use broker_api::{Authenticated, ConnId, Message, RequestError};
+use broker_api::{Authenticated, ConnId, Message};
 use bytes::Bytes;
 use catalog::Stream;
 use hashbrown::{HashMap, HashSet};
@@ -30,6 +31,7 @@ use security::{
     AccessPolicy, Action, Bans, Grantee, Identity, Permissions, Quota, ResourceKind, Symbol,
 };
 
+use self::login::{Membership, can_select_tenant, has_grant_in_tenant};
 use super::denies::{check_message, has_deny};
 use super::inboxes::{InboxName, Inboxes};
 use super::permissions::{can_receive, resource_of, symbols};
@@ -47,9 +49,7 @@ struct ConnectionAuth {
     quota: Arc<Quota>,
     /// The attached session.
     session: Option<SessionId>,
-    /// The connection counts towards its user's connection quota. HTTP requests do not, so that an
-    /// administrator whose quota is used up can still use the admin API.
-    counts: bool,
+    membership: Membership,
 }
 
 impl ConnectionAuth {
@@ -70,7 +70,7 @@ impl ConnectionAuth {
 
     /// Returns the user whose connection quota this connection counts towards.
     fn counted_user(&self) -> Option<Arc<str>> {
-        self.user().filter(|_| self.counts)
+        if self.membership.is_counted { self.user() } else { None }
     }
 
     /// Returns the index of the connection's kind in [`AuthState::account_connections`].
@@ -251,7 +251,10 @@ impl AuthState {
         for (conn, auth) in self.connections.iter_mut() {
             let Some(principal) = &auth.principal else { continue };
             // The admin API serves anonymous clients only until the first user exists.
-            if !auth.counts && principal.identity.is_anonymous() && policy.has_users() {
+            if !auth.membership.is_counted
+                && principal.identity.is_anonymous()
+                && policy.has_users()
+            {
                 affected.to_kick.push(*conn);
             }
             // Skip unaffected users quickly: most changes affect few, and all workers wait for this
@@ -265,10 +268,13 @@ impl AuthState {
             {
                 continue;
             }
-            // Kick a user who was moved to another tenant. An administrator who selected this
-            // tenant stays.
+            // A client cannot act in a tenant that a new login would not reach. As in RabbitMQ, it
+            // stays connected if no grant applies there any more.
             let is_moved =
                 policy.tenant(&principal.identity) != self.policy.tenant(&principal.identity);
+            let has_lost_tenant = auth.membership.has_selected_tenant
+                && !can_select_tenant(&policy, principal, &self.captures.tenant)
+                && has_grant_in_tenant(&policy, principal, &self.captures.tenant);
             // A replaced secret is revoked like a token. Any other new password closes only the links,
             // which reconnect whenever they are affected.
             let has_new_password = policy.password_id(&principal.identity)
@@ -277,7 +283,7 @@ impl AuthState {
             let user = self.policy.user(&principal.identity.user);
             let is_revoked =
                 has_new_password && user.is_some_and(|user| user.has_generated_secret());
-            if is_moved || is_revoked || !policy.is_active(&principal.identity) {
+            if is_moved || has_lost_tenant || is_revoked || !policy.is_active(&principal.identity) {
                 affected.to_kick.push(*conn);
             }
             let permissions = self.captures.compile(
@@ -353,7 +359,7 @@ pub(crate) struct AffectedConnections {
     conns: HashSet<ConnId>,
     /// The permissions of anonymous connections changed.
     anonymous: bool,
-    /// Connections whose users were deleted or moved to another tenant.
+    /// Connections whose users were deleted, or can no longer be in this tenant.
     pub(crate) to_kick: Vec<ConnId>,
 }
 
@@ -626,9 +632,13 @@ impl Authorizer {
 
     /// Marks a new connection as requiring authentication. `quota` applies until then.
     pub(crate) fn require_authentication(&self, conn: ConnId, quota: Quota) {
-        let (permissions, quota) = (Arc::new(Permissions::default()), Arc::new(quota));
-        let auth =
-            ConnectionAuth { principal: None, permissions, quota, session: None, counts: true };
+        let auth = ConnectionAuth {
+            principal: None,
+            permissions: Arc::new(Permissions::default()),
+            quota: Arc::new(quota),
+            session: None,
+            membership: Membership::CLIENT,
+        };
         self.write(|state| state.insert(conn, auth));
     }
 
@@ -643,110 +653,6 @@ impl Authorizer {
     /// Returns `true` if a connection has authenticated or does not need to.
     pub(crate) fn is_authenticated(&self, conn: ConnId) -> bool {
         self.read(|state| state.connections.get(&conn).is_none_or(|auth| auth.principal.is_some()))
-    }
-
-    /// Marks a connection as authenticated and returns its quota.
-    ///
-    /// `counts` says whether it counts towards the user's connection quota. `former` is the
-    /// connection whose session it is about to take over, which is not counted if it has the same
-    /// user.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the identity is banned or no longer valid, or if a connection quota is reached.
-    pub(crate) fn set_authenticated(
-        &self,
-        conn: ConnId,
-        former: Option<ConnId>,
-        identity: Identity,
-        client: Bytes,
-        address: Option<IpAddr>,
-        unix_ms: i64,
-        counts: bool,
-    ) -> Result<Quota, RequestError> {
-        self.log_in(conn, former, identity, client, address, unix_ms, counts, counts)
-    }
-
-    /// Like [`Self::set_authenticated`], for a connection whose quotas another shard has checked.
-    pub(crate) fn adopt(
-        &self,
-        conn: ConnId,
-        identity: Identity,
-        client: Bytes,
-        address: Option<IpAddr>,
-        unix_ms: i64,
-        counts: bool,
-    ) -> Result<(), RequestError> {
-        self.log_in(conn, None, identity, client, address, unix_ms, counts, false).map(drop)
-    }
-
-    /// Returns `true` if a connection counts towards its user's connection quota.
-    pub(crate) fn is_counted(&self, conn: ConnId) -> bool {
-        self.read(|state| state.connections.get(&conn).is_none_or(|auth| auth.counts))
-    }
-
-    fn log_in(
-        &self,
-        conn: ConnId,
-        former: Option<ConnId>,
-        identity: Identity,
-        client: Bytes,
-        address: Option<IpAddr>,
-        unix_ms: i64,
-        counts: bool,
-        is_limited: bool,
-    ) -> Result<Quota, RequestError> {
-        let client = Bytes::copy_from_slice(&client);
-        let is_of = |bans: &Bans| {
-            bans.has_user(&identity.user, unix_ms) || bans.has_client(&client, unix_ms)
-        };
-        if self.is_banned(is_of) {
-            return Err(RequestError::PermissionDenied);
-        }
-        self.write(|state| {
-            if !state.policy.is_active(&identity) {
-                return Err(RequestError::PermissionDenied);
-            }
-            // A connection that authenticates again does not count against itself.
-            let counted =
-                |conn: ConnId| state.connections.get(&conn).and_then(ConnectionAuth::counted_user);
-            let own = counted(conn);
-            let former = former.filter(|former| *former != conn).and_then(counted);
-            let leaving = u64::from(former.as_ref() == Some(&identity.user));
-            let all = state.authenticated - u64::from(own.is_some()) - leaving;
-            let is_full =
-                |limit: Option<u64>, count| is_limited && limit.is_some_and(|limit| count >= limit);
-            if is_full(state.tenant_quota(&state.policy).connections, all) {
-                return Err(RequestError::Limit("connections per tenant"));
-            }
-            if let Some(user) = &identity.account_user {
-                let kind = usize::from(user.is_leaf_node);
-                let own = state.connections.get(&conn).and_then(ConnectionAuth::account_kind);
-                let others = state.account_connections[kind] - u64::from(own == Some(kind));
-                if is_full(user.max_connections, others) {
-                    return Err(RequestError::Limit("connections per account"));
-                }
-            }
-            let quota = state.policy.quota(&identity).or(state.connection_quota);
-            let known = state.users.get(&identity.user);
-            let others = known.map_or(0, |user| user.connections)
-                - u64::from(own.as_ref() == Some(&identity.user))
-                - leaving;
-            if is_full(quota.connections, others) {
-                return Err(RequestError::Limit("connections per user"));
-            }
-            let permissions = state.captures.compile(&state.policy, &identity, &client, address);
-            let permissions = intern(known.map(|user| &user.permissions), permissions);
-            let shared_quota = intern(known.map(|user| &user.quota), quota);
-            let session = state.connections.get(&conn).and_then(|auth| auth.session);
-            let identity = intern(known.map(|user| &user.identity), identity);
-            let principal = Some(Arc::new(Principal { identity, client, address }));
-            state.insert(
-                conn,
-                ConnectionAuth { principal, permissions, quota: shared_quota, session, counts },
-            );
-            Ok(quota)
-        })
     }
 
     /// Returns the connections whose credentials have expired, each only once.
@@ -969,6 +875,7 @@ pub(crate) fn authenticated_reply(
 
 #[cfg(test)]
 mod tests {
+    use super::login::{LoginOrigin, NewLogin};
     use super::*;
 
     #[test]
@@ -979,9 +886,9 @@ mod tests {
             let conn = ConnId { worker: 0, slot, generation: 0 };
             let identity = Identity { builtin: false, ..Identity::builtin(user) };
             let client = Bytes::from(format!("client-{slot}"));
-            authorizer
-                .set_authenticated(conn, None, identity, client, None, 0, true)
-                .expect("room");
+            let origin = LoginOrigin::Assigned(Membership::CLIENT);
+            let login = NewLogin { identity, client, address: None, origin };
+            authorizer.log_in(conn, login, 0).expect("no quota is set");
             (
                 authorizer.permissions(conn),
                 authorizer

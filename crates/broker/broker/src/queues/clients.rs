@@ -126,17 +126,21 @@ impl Queues {
         consumers.map(|(number, queue)| (*number, *queue))
     }
 
-    /// Returns the connection, number and queue name of each consumer on a selected connection.
-    pub(crate) fn consumers_where(
-        &self,
-        selects: impl Fn(ConnId) -> bool,
-    ) -> Vec<(ConnId, u32, Bytes)> {
-        let conns = self.clients.0.keys().copied().filter(|conn| selects(*conn));
-        let consumers = conns.flat_map(|conn| self.consumers_of(conn).map(move |one| (conn, one)));
-        let named = |(conn, (number, queue))| {
-            Some((conn, number, self.get(queue)?.declaration.name.clone()))
-        };
-        consumers.filter_map(named).collect()
+    /// Returns the connections that use queues.
+    pub(crate) fn client_ids(&self) -> impl Iterator<Item = ConnId> {
+        self.clients.0.keys().copied()
+    }
+
+    /// Returns the number and the queue name of each consumer of a connection.
+    pub(crate) fn consumed_by(&self, conn: ConnId) -> Vec<(u32, Bytes)> {
+        let named = |(number, queue)| Some((number, self.get(queue)?.declaration.name.clone()));
+        self.consumers_of(conn).filter_map(named).collect()
+    }
+
+    /// Returns the names of the exclusive queues of a connection.
+    pub(crate) fn exclusive_to(&self, conn: ConnId) -> Vec<Bytes> {
+        let ids = self.clients.get(conn).into_iter().flat_map(|client| &client.exclusive);
+        ids.filter_map(|id| Some(self.get(*id)?.declaration.name.clone())).collect()
     }
 
     /// Sets the size of a prefetch window. A size of 0 means no limit.

@@ -102,13 +102,20 @@ impl Sessions {
             return false;
         }
         session.attached = true;
-        // The messages in a handover are not authorized again, so a restricted client receives them
-        // only if the policy has not changed since.
-        let left = session.handover.take();
-        self.memory.adjust(left.as_ref().map_or(0, |left| left.1.memory()), 0);
-        let left =
-            left.filter(|left| left.0 == authorizer.epoch() || !authorizer.is_restricted(conn));
-        reply.handover = left.map(|left| left.1);
+        let Some(left) = session.handover.take() else { return true };
+        let (epoch, handover) = *left;
+        self.memory.adjust(handover.memory(), 0);
+
+        // The protocol sends these messages without a further check. They were authorized under the
+        // policy of `epoch`, and for a token that can have had more permissions than this one.
+        let is_permitted = || {
+            let mut subjects = handover.messages().iter().filter_map(|message| message.subject());
+            epoch == authorizer.epoch()
+                && subjects.all(|subject| authorizer.can_receive(conn, subject))
+        };
+        if !authorizer.is_restricted(conn) || is_permitted() {
+            reply.handover = Some(handover);
+        }
         true
     }
 

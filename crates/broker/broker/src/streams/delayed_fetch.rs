@@ -157,7 +157,8 @@ impl DelayedFetches {
         }
     }
 
-    fn of_connection(&self, conn: ConnId) -> impl Iterator<Item = u64> {
+    /// Returns the ids of the fetches of a connection.
+    pub(crate) fn of_connection(&self, conn: ConnId) -> impl Iterator<Item = u64> {
         self.by_conn.range((conn, 0)..=(conn, u64::MAX)).map(|(_, id)| *id)
     }
 
@@ -213,9 +214,9 @@ impl DelayedFetches {
         self.map.get_mut(&id)
     }
 
-    /// Returns the id and connection of every delayed fetch.
-    pub(crate) fn connections(&self) -> impl Iterator<Item = (u64, ConnId)> {
-        self.map.iter().map(|(id, fetch)| (*id, fetch.conn))
+    /// Returns the connection of every delayed fetch.
+    pub(crate) fn connections(&self) -> impl Iterator<Item = ConnId> {
+        self.map.values().map(|fetch| fetch.conn)
     }
 
     /// Starts an attempt to complete a fetch. Bytes that are committed from now on are counted

@@ -114,8 +114,8 @@ impl TailReader {
 pub(crate) struct TailRead {
     /// The state of the reader from which the load has read.
     pub(crate) reader: Arc<TailReader>,
-    /// The version of the permissions with which the messages were selected.
-    pub(crate) epoch: u64,
+    /// The permissions with which the messages were selected.
+    pub(crate) permissions: Arc<Permissions>,
     pub(crate) result: Result<Option<TailBatch>, ReadError>,
 }
 

@@ -18,6 +18,7 @@ use security::{Action, DEFAULT_TENANT, Identity, RateLimit, ResourceKind};
 
 use self::routers::RouterConnections;
 use super::{TenantId, Tenants};
+use crate::auth::authorizer::login::{can_select_tenant, takes_tenant_of_port};
 use crate::auth::principal::Principal;
 use crate::broker::Broker;
 use crate::broker::dispatch::HELD_BYTES_MAX;
@@ -217,23 +218,20 @@ impl TenantDispatcher {
             None => {}
         }
         let authorizer = &self.tenants.first.shared.authorizer;
-        let (principal, area) = (authorizer.principal(conn), format!("tenants.{name}"));
-        let is_named = principal.as_ref().is_some_and(|it| {
-            let policy = authorizer.policy();
-            policy.permissions_in(name, &it.identity, &it.client, it.address).names_tenant()
-        });
-        let denied = (Action::Describe, ResourceKind::Admin, area.as_bytes());
-        if !is_named || authorizer.permissions(conn).denies(denied.0, denied.1, denied.2) {
-            self.first.authorize_admin(now, conn, Action::Describe, &area, sink)?;
-        }
-        let principal = principal.ok_or(RequestError::PermissionDenied)?;
+        let policy = authorizer.policy();
+        let principal = authorizer.principal(conn);
+        let Some(principal) = principal.filter(|user| can_select_tenant(&policy, user, name))
+        else {
+            let area = format!("tenants.{name}");
+            return Err(self.first.deny_admin(now, conn, Action::Describe, &area, sink));
+        };
         if conn.worker < self.tenants.workers {
             self.tenants.admit_connection(conn, tenant)?;
         }
+
         self.leave_tenant(now, conn, sink);
-        let (identity, client) = (Identity::clone(&principal.identity), principal.client.clone());
-        let entered = self
-            .assign(conn, tenant, |handle| handle.set_authenticated(now, conn, identity, client));
+        let entered =
+            self.assign(conn, tenant, |handle| handle.set_selected_by(now, conn, &principal));
         sink.set_rate_limit(conn, &self.rate_limits(conn));
         self.notify_publishing_blocked(conn, sink);
         if entered == Some(true) { Ok(()) } else { Err(RequestError::PermissionDenied) }
@@ -276,23 +274,15 @@ impl TenantDispatcher {
         if HAS_SHARDS && let EventKind::Shard(event) = event.0 {
             return self.on_shard_event(now, event, sink);
         }
-        // A connection must not leave a closed broker, because it may be the next one to be ended.
+        // Only a first login can move a connection. The tenant's authorizer checks a renewal. Nor may
+        // a connection leave a closed broker, because it may be the next one to be ended.
         if let Some((conn, identity)) = event.authenticated_identity()
+            && !self.handle(conn).has_user(conn)
             && !self.handle(conn).is_closed()
+            && !takes_tenant_of_port(identity)
         {
-            let own = self.tenants.tenant_of(identity);
-            // An external user without a tenant stays in the tenant of its port.
-            // The user of a NATS account is always in the account's tenant, whatever its name is.
-            let has_account = identity.account_user.is_some();
-            let has_no_tenant = own == Some(0) && !identity.builtin && !has_account;
-            let destination = if has_no_tenant { Some(tenant) } else { own };
-            // A user who has selected another tenant stays there when authenticating again.
-            if destination != Some(tenant)
-                && (has_account
-                    || !self.with_connection(conn, |handle| {
-                        handle.is_authenticated_as(conn, &identity.user)
-                    }))
-            {
+            let destination = self.tenants.tenant_of(identity);
+            if destination != Some(tenant) {
                 return self.switch_tenant(now, conn, tenant, destination, event, sink);
             }
         }
@@ -332,6 +322,8 @@ impl TenantDispatcher {
         };
         self.leave_tenant(now, conn, sink);
         let entered = self.assign(conn, to, |handle| {
+            // The login can still be refused, and must then not leave an anonymous client behind.
+            handle.require_authentication(conn);
             handle.mark_authenticating(conn);
             handle.on_event(now, login, sink);
         });

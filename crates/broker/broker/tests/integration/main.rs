@@ -48,6 +48,7 @@ mod queue_guarantees;
 mod queue_limits;
 mod queues;
 mod quotas;
+mod renewal;
 mod retained;
 mod retention;
 mod revocation;

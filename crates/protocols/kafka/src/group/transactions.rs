@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use broker_api::{
     Effects, IdleId, Now, Requester, SecureRandom, Seed, TransactionEnd, TransactionPart,
-    TransactionalIds,
+    TransactionalIds, Uncommitted,
 };
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -492,6 +492,23 @@ impl TransactionalIds for Transactions {
         let Some(transaction) = self.by_id.get_mut(&text(id)) else { return false };
         transaction.used_at = Some(now.instant);
         true
+    }
+
+    fn uncommitted(&self, id: &Bytes) -> Uncommitted {
+        let transaction = self.by_id.get(&text(id));
+        // A commit that is repeated after its decision changes nothing, and must get its result.
+        let Some(open) = transaction.filter(|it| it.state == TransactionState::Ongoing) else {
+            return Uncommitted::default();
+        };
+
+        // Both collections are sorted by these names.
+        let mut streams: Vec<_> =
+            open.partitions.iter().map(|(topic, _)| topic.bytes().clone()).collect();
+        let mut groups: Vec<_> =
+            open.offsets.keys().map(|(group, ..)| group.bytes().clone()).collect();
+        streams.dedup();
+        groups.dedup();
+        Uncommitted { streams, groups }
     }
 
     fn idle(&self, now: Now, after: &Bytes, limit: usize) -> Vec<IdleId> {

@@ -12,8 +12,10 @@ use security::{Action, Decision, Explanation, Identity, Permissions, ResourceKin
 use storage::LogId;
 
 use crate::auth::AuthEvent;
+use crate::auth::authorizer::login::{LoginOrigin, Membership, NewLogin};
 use crate::auth::denies::{check_queue, check_queue_sources};
 use crate::auth::permissions::{STREAM_ACTIONS, describe_permission};
+use crate::auth::principal::Principal;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::connections::ActiveSubscription;
@@ -227,21 +229,30 @@ impl BrokerHandle {
         identity: Identity,
         client: Bytes,
     ) -> bool {
-        self.permissions.invalidate(conn);
+        self.assign_identity(now, conn, identity, client, false)
+    }
+
+    /// Like [`Self::set_authenticated`], for a user of the default tenant that has selected this one.
+    pub(crate) fn set_selected_by(&mut self, now: Now, conn: ConnId, user: &Principal) -> bool {
+        let identity = Identity::clone(&user.identity);
+        self.assign_identity(now, conn, identity, user.client.clone(), true)
+    }
+
+    fn assign_identity(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        identity: Identity,
+        client: Bytes,
+        has_selected_tenant: bool,
+    ) -> bool {
         let shared = &self.broker.shared;
-        let has_socket = conn.worker < shared.workers.load(Ordering::Relaxed);
-        shared
-            .authorizer
-            .set_authenticated(
-                conn,
-                None,
-                identity,
-                client,
-                shared.peers.address(conn),
-                now.unix_ms,
-                has_socket,
-            )
-            .is_ok()
+        let is_counted = !shared.is_in_process(conn);
+        let origin = LoginOrigin::Assigned(Membership { is_counted, has_selected_tenant });
+        let login = NewLogin { identity, client, address: shared.peers.address(conn), origin };
+
+        self.permissions.invalidate(conn);
+        shared.authorizer.log_in(conn, login, now.unix_ms).is_ok()
     }
 
     /// Deletes a session and kicks its client, if one is connected. Returns `false` if the session
@@ -276,26 +287,6 @@ impl BrokerHandle {
         );
         self.run_deferred(&mut cx);
         found
-    }
-
-    /// Checks that a connection can read ([`Action::Describe`]) or change ([`Action::Alter`]) an
-    /// area of the admin API. A denial is recorded in the audit log.
-    ///
-    /// # Errors
-    ///
-    /// Returns a permission error if no grant allows the action.
-    pub fn authorize_admin(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        action: Action,
-        area: &str,
-        sink: &mut dyn ConnectionSink,
-    ) -> Result<(), RequestError> {
-        if self.can_administer(conn, action, area) {
-            return Ok(());
-        }
-        Err(self.deny_admin(now, conn, action, area, sink))
     }
 
     /// Records a denied administrative action, and returns its error.

@@ -10,6 +10,7 @@ use storage::{LogId, Op};
 
 use crate::auth::AuthEvent;
 use crate::auth::authenticator::LoginStatus;
+use crate::auth::authorizer::login::{LoginEffect, LoginOrigin, Membership, NewLogin};
 use crate::auth::bans::restore_bans;
 use crate::auth::policy_store::{refresh_policy, restore_policy};
 use crate::broker::Broker;
@@ -112,28 +113,32 @@ impl BrokerHandle {
         now: Now,
         conn: ConnId,
         login: Login,
+        sink: &mut dyn ConnectionSink,
     ) -> Result<(), RequestError> {
         self.permissions.invalidate(conn);
-        let authorizer = &self.broker.shared.authorizer;
-        match login.identity {
-            Some(identity) => {
-                if self.broker.shared.login_status(&identity) == LoginStatus::Revoked {
-                    return Err(RequestError::PermissionDenied);
-                }
-                authorizer.adopt(
-                    conn,
-                    identity,
-                    login.client,
-                    login.address,
-                    now.unix_ms,
-                    login.is_counted,
-                )?;
-                self.broker.shared.recheck_login(conn);
+        let shared = &self.broker.shared;
+        let Some(identity) = login.identity else {
+            if login.must_authenticate {
+                shared.authorizer.require_authentication(conn, Quota::default());
+            } else {
+                shared.authorizer.on_disconnect(conn);
             }
-            None if login.must_authenticate => {
-                authorizer.require_authentication(conn, Quota::default());
-            }
-            None => authorizer.on_disconnect(conn),
+            return Ok(());
+        };
+        if shared.login_status(&identity) == LoginStatus::Revoked {
+            return Err(RequestError::PermissionDenied);
+        }
+
+        let origin = LoginOrigin::Adopted(Membership {
+            is_counted: login.is_counted,
+            has_selected_tenant: login.has_selected_tenant,
+        });
+        let login = NewLogin { identity, client: login.client, address: login.address, origin };
+        let effect = shared.authorizer.log_in(conn, login, now.unix_ms)?;
+        shared.recheck_login(conn);
+
+        if effect == LoginEffect::PermissionsChanged {
+            self.with_context(now, sink, |handle, cx| handle.on_permissions_renewed(cx, conn));
         }
         Ok(())
     }

@@ -150,7 +150,7 @@ impl TenantDispatcher {
         self.tenants.first.shared.peers.insert(conn, login.address);
         self.with_connection(conn, |handle| {
             let (client, user) = (login.client.clone(), login.unverified_user.clone());
-            handle.adopt(now, conn, login).map(|()| {
+            handle.adopt(now, conn, login, sink).map(|()| {
                 handle.on_login(conn, sink);
                 if !user.is_empty() {
                     handle.on_unverified_login(conn, &client, &user);

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use broker_api::{Authenticate, Authenticated, ConnId, Credentials, Notice, Reply, RequestError};
 use bytes::Bytes;
-use security::{BanTarget, Change, Identity, Quota, RateLimit};
+use security::{BanTarget, Change, DEFAULT_TENANT, Identity, Quota, RateLimit};
 
 use crate::auth::AuthEvent;
 use crate::auth::audit::{AuditEvent, AuditKind};
@@ -12,6 +12,7 @@ use crate::auth::authenticator::{
     AuthCompletion, AuthRequest, AuthResult, Authenticator, LoginStatus,
 };
 use crate::auth::authorizer::authenticated_reply;
+use crate::auth::authorizer::login::{LoginEffect, LoginOrigin, NewLogin};
 use crate::auth::principal::Principal;
 use crate::auth::verified_login::{check_login, describe_login};
 use crate::broker::handle::BrokerHandle;
@@ -50,10 +51,9 @@ impl BrokerHandle {
         owner.after_shards_applied(move |_| events.post(worker, event));
     }
 
-    /// Returns `true` if a connection is authenticated as this user.
-    pub(crate) fn is_authenticated_as(&self, conn: ConnId, user: &str) -> bool {
-        let principal = self.broker.shared.authorizer.principal(conn);
-        !user.is_empty() && principal.is_some_and(|principal| *principal.identity.user == *user)
+    /// Returns `true` if a connection has logged in as a user, so that a further login is a renewal.
+    pub(crate) fn has_user(&self, conn: ConnId) -> bool {
+        self.broker.shared.authorizer.user(conn).is_some()
     }
 
     /// Returns `true` if a connection's authentication is in progress.
@@ -126,8 +126,10 @@ impl BrokerHandle {
             | Credentials::UserJwt(_)
             | Credentials::Sasl { .. } => None,
         };
+        // A renewal needs credentials, even on a listener that accepts anonymous clients.
         if let Some(user) = claimed_user
             && cx.shared.authorizer.is_authenticated(conn)
+            && !self.has_user(conn)
         {
             if let Err(error) = cx.shared.check_connection_share(conn, 1) {
                 return cx.reject(reply_to, error);
@@ -183,39 +185,16 @@ impl BrokerHandle {
                 let mut authenticated = authenticated_reply(&identity, last, cx.now.unix_ms);
                 authenticated.login = Some(Box::new(describe_login(&policy, &identity)));
                 authenticated.roles = policy.roles_of(&identity);
-                self.permissions.invalidate(conn);
-                let (authorizer, user) = (&cx.shared.authorizer, identity.user.clone());
-                // A reconnecting client takes its session over from a connection that may be dead.
-                let former = self.broker.lock().sessions.owner_of(&client);
-                let (address, now) = (cx.shared.peers.address(conn), cx.now.unix_ms);
-                // A client that logs in again already has its connection.
-                let admitted = match is_resumed || authorizer.principal(conn).is_some() {
-                    true => Ok(()),
-                    false => {
-                        cx.shared.check_connection_share(conn, 1 + u64::from(former.is_some()))
-                    }
-                };
-                let log_in = |()| {
-                    authorizer.set_authenticated(
-                        conn,
-                        former,
-                        identity,
-                        client.clone(),
-                        address,
-                        now,
-                        true,
-                    )
-                };
-                match admitted.and_then(log_in) {
-                    Ok(_) => {
-                        cx.sink.set_rate_limit(conn, &authorizer.rate_limits(conn));
-                        cx.shared.announce_login(conn, cx.sink);
-                        if cx.shared.audit.options.client_logins {
-                            cx.record(conn, AuditKind::Login, login_action(None), String::new());
-                        }
-                        cx.shared.recheck_login(conn);
+                let user = identity.user.clone();
+                let tenant = policy.tenant(&identity).to_owned();
+                match self.log_in(cx, conn, identity, client.clone(), is_resumed) {
+                    Ok(()) => {
                         cx.reply(reply_to, Reply::Authenticated(authenticated));
                         self.on_login(conn, cx.sink);
+                    }
+                    Err(error) if self.has_user(conn) => {
+                        cx.deny(conn, renewal_action(&user, &tenant));
+                        cx.reject(reply_to, error);
                     }
                     Err(error) => {
                         cx.shared.record_audit(failed_login(cx, conn, client, Some(&user)));
@@ -231,6 +210,42 @@ impl BrokerHandle {
             }
             AuthResult::Unavailable => cx.reject(reply_to, RequestError::StorageUnavailable),
         }
+    }
+
+    /// Gives a connection the identity that its credentials have proven. `is_resumed` is `true` if
+    /// the client has logged in with an earlier leader.
+    fn log_in(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        identity: Identity,
+        client: Bytes,
+        is_resumed: bool,
+    ) -> Result<(), RequestError> {
+        let shared = cx.shared;
+        // A reconnecting client takes its session over from a connection that may be dead.
+        let former = self.broker.lock().sessions.owner_of(&client);
+        let has_connection = is_resumed || shared.authorizer.principal(conn).is_some();
+        if !has_connection {
+            shared.check_connection_share(conn, 1 + u64::from(former.is_some()))?;
+        }
+
+        let address = shared.peers.address(conn);
+        let origin = LoginOrigin::Credentials { former };
+        let login = NewLogin { identity, client, address, origin };
+        let effect = shared.authorizer.log_in(conn, login, cx.now.unix_ms)?;
+        self.permissions.invalidate(conn);
+
+        cx.sink.set_rate_limit(conn, &shared.authorizer.rate_limits(conn));
+        shared.announce_login(conn, cx.sink);
+        if shared.audit.options.client_logins {
+            cx.record(conn, AuditKind::Login, login_action(None), String::new());
+        }
+        shared.recheck_login(conn);
+        if effect == LoginEffect::PermissionsChanged {
+            self.on_permissions_renewed(cx, conn);
+        }
+        Ok(())
     }
 
     /// Removes the authentication state of a closed connection.
@@ -291,6 +306,12 @@ fn failed_login(
     let actor = cx.shared.authorizer.principal(conn).unwrap_or_else(anonymous);
     let address = cx.shared.peers.address(conn);
     cx.audit_event(AuditKind::Denial, Some(&*actor), address, login_action(user))
+}
+
+/// Returns the audit-log text of a renewal. The default tenant has an empty name.
+fn renewal_action(user: &str, tenant: &str) -> String {
+    let tenant = if tenant.is_empty() { DEFAULT_TENANT } else { tenant };
+    format!("renew the login as {user} of tenant {tenant}")
 }
 
 /// Returns the audit-log text of an authentication attempt.

@@ -87,6 +87,7 @@ impl BrokerHandle {
             Request::Access(request) => check_access_request(&permissions, request),
             Request::Service(ServiceRequest::Coordinator(command)) => {
                 check_command(cx, conn, &permissions, command)
+                    .and_then(|()| self.check_commit(cx, &permissions, command))
             }
             // A site writes streams by name, which no permission for subjects would restrict.
             Request::Service(ServiceRequest::Call(call))
@@ -196,6 +197,33 @@ impl BrokerHandle {
             self.check_schedule(cx, permissions, write.schedule.as_ref())?;
         }
         cx.reply_target = target;
+        Ok(())
+    }
+
+    /// Checks the commit of a transaction like the writes that it has collected. The client can have
+    /// lost permissions since then, or can have another token.
+    fn check_commit(
+        &mut self,
+        cx: &RequestContext<'_>,
+        permissions: &Permissions,
+        command: &broker_api::CoordinatorCommand,
+    ) -> Result<(), String> {
+        if command.operation != Operation::Commit {
+            return Ok(());
+        }
+        let uncommitted = match self.broker.lock().coordinators.transactional_ids() {
+            Some((_, ids)) => ids.uncommitted(&command.key),
+            None => return Ok(()),
+        };
+
+        for name in uncommitted.streams {
+            let stream = StreamRef::Name(name);
+            self.permission_handler().check_stream(permissions, Action::Publish, &stream)?;
+            self.check_append_denies(cx, permissions, &stream)?;
+        }
+        for group in &uncommitted.groups {
+            check_permission(permissions, (Action::Consume, ResourceKind::Group, group))?;
+        }
         Ok(())
     }
 
@@ -630,6 +658,15 @@ fn check_not_inbox(
     }
 }
 
+/// Checks that a client could create a binding of its subscription again.
+pub(super) fn check_rebind(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+    // An inbox needs no grant, and its messages reach only the queues of its owner.
+    if is_inbox_filter(&binding.source, &binding.filter) {
+        return denies::check_binding(permissions, binding);
+    }
+    check_bind(permissions, binding)
+}
+
 /// Checks the creation of a filter view, which can later be granted in place of its subjects.
 fn check_declare_view(
     permissions: &Permissions,
@@ -662,7 +699,9 @@ fn check_command(
         Operation::Configure => settings(Action::Alter),
         Operation::AlterSchema => schema(Action::Alter),
         Operation::DeleteSchema => schema(Action::Delete),
-        Operation::Transact => check_transactional_id(permissions, &command.key),
+        Operation::Transact | Operation::Commit => {
+            check_transactional_id(permissions, &command.key)
+        }
         Operation::DescribeTransaction if command.key.is_empty() => {
             let (action, kind) = (Action::Describe, ResourceKind::TransactionalId);
             let is_allowed = permissions.allows_all(action, kind);

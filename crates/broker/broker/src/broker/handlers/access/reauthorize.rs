@@ -1,5 +1,5 @@
-//! Applies a policy change to existing connections. Each worker authorizes the state of its
-//! affected connections again.
+//! Applies a policy change or a renewed login to existing connections. Each worker authorizes the
+//! state of its affected connections again.
 //!
 //! ```text
 //! queue consumers                 are cancelled, and the client is notified
@@ -8,16 +8,25 @@
 //! sessions                        drop their buffered messages and read them again from the log
 //! protocol send queues            are filtered by the protocol session, which gets a notice
 //! subscriptions                   end if they are denied; others are left out of denied routes
+//! bindings of exclusive queues    are deleted if their connection could not create them again
 //! bindings, rules of streams      are deleted if their creator is denied
 //! options of exchanges            are suspended while their creator is denied
 //! ```
+//!
+//! Publishes and open transactions need no step here, because each publish and each commit is
+//! authorized.
 
-use broker_api::{Binding, ConnId, Message, Notice, Scope, SessionAttached};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use broker_api::{BindTarget, Binding, ConnId, Message, Notice, Scope, SessionAttached};
 use bytes::Bytes;
+use catalog::Catalog;
 use model::filter::Filter;
 use security::{Action, Permissions, ResourceKind};
 use storage::WriteMode;
 
+use super::authorize::check_rebind;
 use crate::auth::authorizer::AffectedConnections;
 use crate::auth::creators::{Creators, RouteKey};
 use crate::auth::denies;
@@ -45,74 +54,152 @@ impl BrokerHandle {
         cx: &mut RequestContext<'_>,
         affected: &AffectedConnections,
     ) {
-        let broker = self.broker.clone();
-        let shared = cx.shared;
-        let worker = cx.worker;
-        let is_affected =
-            |conn: ConnId| conn.worker == worker && shared.authorizer.is_affected(affected, conn);
         Self::revoke_direct_routes(cx, affected);
-        broker.lock().remove_denied_routes(cx);
-        let connections = broker.lock().connections.with_sessions(is_affected);
-        for (conn, _) in &connections {
-            // What a link was told depends on its permissions, so it must connect again.
-            if shared.router.is_link(*conn) {
-                cx.sink.notice(*conn, Notice::Kicked);
-            }
-            let permissions = self.permissions.get(&shared.authorizer, *conn);
-            for number in
-                broker.lock().session_handler().end_denied_subscriptions(cx, *conn, &permissions)
-            {
-                cx.sink.notice(*conn, Notice::ConsumerCancelled(number));
-            }
+        self.broker.lock().remove_denied_routes(cx);
+
+        let authorizer = &cx.shared.authorizer;
+        let mut conns = self.broker.lock().receivers_on(cx.worker);
+        conns.retain(|conn| authorizer.is_affected(affected, *conn));
+        // The rate limits also apply to the connections that only publish.
+        conns.extend(authorizer.logged_in(affected, cx.worker));
+        for conn in conns {
+            self.reauthorize_connection(cx, conn);
+            cx.sink.set_rate_limit(conn, &authorizer.rate_limits(conn));
         }
-        let consumers = broker.lock().queues.consumers_where(is_affected);
-        for (conn, number, queue) in consumers {
-            let permissions = self.permissions.get(&shared.authorizer, conn);
-            let checked = match can_consume(&permissions, &queue) {
-                true => denies::check_queue_sources(&broker.lock().catalog, &permissions, &queue),
-                false => Err(describe_permission((Action::Consume, ResourceKind::Queue, &queue))),
-            };
-            if let Err(denied_action) = checked {
-                broker.lock().queue_handler().cancel(cx, conn, number);
-                cx.sink.notice(conn, Notice::ConsumerCancelled(number));
-                cx.deny(conn, denied_action);
-            }
+        self.broker.lock().consumers.on_policy_changed(cx);
+    }
+
+    /// Applies the other permissions of a renewed login. Any client can renew its login, so this
+    /// visits only the state of its own connection.
+    pub(crate) fn on_permissions_renewed(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        cx.shared.router.invalidate();
+        self.reauthorize_connection(cx, conn);
+        self.broker.lock().consumers.on_policy_changed(cx);
+
+        // A waiting call has the identity with which it has started, so it must end.
+        if let Some(services) = &cx.shared.services {
+            services.on_disconnect(conn);
         }
-        broker.lock().consumers.on_policy_changed(cx);
-        self.reauthorize_fetches(cx, is_affected);
-        self.reauthorize_tail_readers(cx, is_affected);
-        let subscribers = connections.iter().map(|(conn, _)| *conn);
-        for conn in shared.authorizer.logged_in(affected, worker).into_iter().chain(subscribers) {
-            cx.sink.set_rate_limit(conn, &shared.authorizer.rate_limits(conn));
+    }
+
+    /// Ends everything that a connection of this worker is no longer permitted to do.
+    fn reauthorize_connection(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        debug_assert_eq!(conn.worker, cx.worker, "a worker caches only its own permissions");
+        let permissions = self.permissions.get(&cx.shared.authorizer, conn);
+
+        // What a link was told depends on its permissions, so it must connect again.
+        if cx.shared.router.is_link(conn) {
+            cx.sink.notice(conn, Notice::Kicked);
         }
-        for (conn, session) in connections {
-            if let Some(session) = session {
-                let state = &mut *broker.lock();
-                let allowed = |message: &Message| {
-                    message
-                        .subject()
-                        .is_none_or(|subject| shared.authorizer.can_receive(conn, subject))
-                };
-                let (connections, commits) = (&state.connections, &state.commits);
-                state.sessions.reread_pending(cx, connections, commits, session, allowed);
-            }
-            let permissions = self.permissions.get(&shared.authorizer, conn);
-            if !permissions.allows_all(Action::Consume, ResourceKind::Subject) {
-                cx.sink.notice(conn, Notice::PermissionsReduced(Scope(permissions)));
-            }
+
+        let mut state = self.broker.lock();
+        let mut ended = state.session_handler().end_denied_subscriptions(cx, conn, &permissions);
+        // The consumers come first, because their check needs the bindings.
+        ended.extend(state.cancel_denied_consumers(cx, conn, &permissions));
+        state.unbind_exclusive_queues(cx, conn, &permissions);
+        drop(state);
+        for number in ended {
+            cx.sink.notice(conn, Notice::ConsumerCancelled(number));
         }
+
+        self.reauthorize_fetches(cx, conn);
+        self.reauthorize_tail_readers(cx, conn);
+        self.broker.lock().drop_denied_deliveries(cx, conn, permissions);
     }
 
     /// Ends this worker's waiting reads that a deny for a new origin of their stream covers.
     pub(crate) fn reauthorize_readers(&mut self, cx: &mut RequestContext<'_>) {
-        let worker = cx.worker;
-        let is_affected = |conn: ConnId| conn.worker == worker;
-        self.reauthorize_fetches(cx, is_affected);
-        self.reauthorize_tail_readers(cx, is_affected);
+        let mut conns: BTreeSet<ConnId> = self.broker.lock().readers().collect();
+        conns.retain(|conn| conn.worker == cx.worker);
+        for conn in conns {
+            self.reauthorize_fetches(cx, conn);
+            self.reauthorize_tail_readers(cx, conn);
+        }
     }
 }
 
 impl BrokerState {
+    /// Returns the connections that wait for the records of a stream, possibly more than once.
+    fn readers(&self) -> impl Iterator<Item = ConnId> {
+        let tail_readers = self.tail_readers.iter().map(|((conn, _), _)| conn);
+        self.fetches.connections().chain(tail_readers)
+    }
+
+    /// Returns the connections of a worker that can receive messages without a further request.
+    fn receivers_on(&self, worker: u16) -> BTreeSet<ConnId> {
+        let all = self.connections.ids().chain(self.queues.client_ids()).chain(self.readers());
+        all.filter(|conn| conn.worker == worker).collect()
+    }
+
+    /// Cancels the queue consumers that a connection could not start again, and returns their numbers.
+    fn cancel_denied_consumers(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        permissions: &Permissions,
+    ) -> Vec<u32> {
+        let mut cancelled = Vec::new();
+        for (number, queue) in self.queues.consumed_by(conn) {
+            if let Err(denied_action) = check_consumer(&self.catalog, permissions, &queue) {
+                self.queue_handler().cancel(cx, conn, number);
+                cx.deny(conn, denied_action);
+                cancelled.push(number);
+            }
+        }
+        cancelled
+    }
+
+    /// Deletes the bindings of a connection's exclusive queues that it could not create again. Unlike
+    /// other bindings, these serve nobody else.
+    fn unbind_exclusive_queues(
+        &mut self,
+        cx: &RequestContext<'_>,
+        conn: ConnId,
+        permissions: &Permissions,
+    ) {
+        let mut denied = Vec::new();
+        for queue in self.queues.exclusive_to(conn) {
+            for binding in self.catalog.bindings_to(&BindTarget::Queue(queue)) {
+                if let Err(denied_action) = check_rebind(permissions, binding) {
+                    cx.deny(conn, denied_action);
+                    denied.push(binding.clone());
+                }
+            }
+        }
+        if !denied.is_empty() {
+            self.delete_bindings(cx, &denied);
+        }
+    }
+
+    fn delete_bindings(&mut self, cx: &RequestContext<'_>, bindings: &[Binding]) {
+        for ops in self.queue_handler().unbind(cx, bindings).chunks(SCAN_PAGE_ROWS) {
+            cx.submit_detached(ops.to_vec(), WriteMode::Durable);
+        }
+    }
+
+    /// Removes the denied messages from those that wait for a connection, in its session here and in
+    /// the send queue of its protocol.
+    fn drop_denied_deliveries(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        permissions: Arc<Permissions>,
+    ) {
+        // A connection that has never subscribed or consumed has no such messages.
+        let Some(connection) = self.connections.get(conn) else { return };
+
+        if let Some(session) = connection.session() {
+            let authorizer = &cx.shared.authorizer;
+            let is_allowed = |message: &Message| {
+                message.subject().is_none_or(|subject| authorizer.can_receive(conn, subject))
+            };
+            self.sessions.reread_pending(cx, &self.connections, &self.commits, session, is_allowed);
+        }
+        if !permissions.allows_all(Action::Consume, ResourceKind::Subject) {
+            cx.sink.notice(conn, Notice::PermissionsReduced(Scope(permissions)));
+        }
+    }
+
     /// Restores what authorization knows about streams and routes. It also completes a policy
     /// change that a crash has interrupted.
     pub(crate) fn restore_authorization(
@@ -155,9 +242,7 @@ impl BrokerState {
             true
         };
         let denied: Vec<Binding> = self.catalog.bindings().filter(is_denied).cloned().collect();
-        for ops in self.queue_handler().unbind(cx, &denied).chunks(SCAN_PAGE_ROWS) {
-            cx.submit_detached(ops.to_vec(), WriteMode::Durable);
-        }
+        self.delete_bindings(cx, &denied);
         let exchanges = self.catalog.exchanges_after(b"").filter(|declared| {
             self.policies.exchange(&cx.shared.protocols.0, declared).options.is_some()
         });
@@ -181,6 +266,29 @@ impl BrokerState {
             cx.shared.submit_as(kind, ops, WriteMode::Durable, cx.worker, |_| EventKind::Noop);
         }
     }
+}
+
+/// Checks that a client can continue to consume a queue.
+fn check_consumer(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    queue: &Bytes,
+) -> Result<(), String> {
+    if !can_consume(permissions, queue) {
+        return Err(describe_permission((Action::Consume, ResourceKind::Queue, queue)));
+    }
+    denies::check_queue_sources(catalog, permissions, queue)?;
+
+    // The consumer of a subscription has bound the queue itself, with a permission that it still needs.
+    let is_subscription = catalog.queue(queue).is_some_and(|queue| {
+        queue.declaration.exclusive || queue.declaration.options().is_subscription
+    });
+    if is_subscription {
+        for binding in catalog.bindings_to(&BindTarget::Queue(queue.clone())) {
+            check_rebind(permissions, binding)?;
+        }
+    }
+    Ok(())
 }
 
 impl SessionHandler<'_> {

@@ -340,17 +340,10 @@ impl ReadHandler<'_> {
 
 impl BrokerHandle {
     /// Completes the delayed fetches that have lost the permission for one of their partitions.
-    pub(crate) fn reauthorize_fetches(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        is_affected: impl Fn(ConnId) -> bool,
-    ) {
+    pub(crate) fn reauthorize_fetches(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
         let broker = self.broker.clone();
-        let waiting: Vec<(u64, ConnId)> = {
-            let state = broker.lock();
-            state.fetches.connections().filter(|(_, conn)| is_affected(*conn)).collect()
-        };
-        for (id, _) in waiting {
+        let waiting: Vec<u64> = broker.lock().fetches.of_connection(conn).collect();
+        for id in waiting {
             let mut state = broker.lock();
             let BrokerState { catalog, fetches, timers, .. } = &mut *state;
             if fetches.get(id).is_some_and(|fetch| !is_allowed(cx, catalog, fetch))

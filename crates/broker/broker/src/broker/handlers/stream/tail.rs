@@ -174,7 +174,6 @@ impl ReadHandler<'_> {
                 Some(_) | None => return 0,
             }
         };
-        let epoch = cx.shared.authorizer.epoch();
         let permissions = cx.shared.authorizer.permissions(conn);
         let result = reader.read(cx.counters(), &permissions);
         if !matches!(result, Err(ReadError::NotResident)) || cx.loader().is_full() {
@@ -186,7 +185,7 @@ impl ReadHandler<'_> {
             let shared = cx.shared.clone();
             cx.load(REPLY_BYTES, move |_, _| {
                 let result = reader.read(&shared.counters, &permissions);
-                StreamEvent::TailLoaded(key, Box::new(TailRead { reader, epoch, result }))
+                StreamEvent::TailLoaded(key, Box::new(TailRead { reader, permissions, result }))
             });
         }
         0
@@ -196,7 +195,7 @@ impl ReadHandler<'_> {
     /// have changed since the load began.
     pub(crate) fn on_tail_loaded(&self, cx: &mut RequestContext<'_>, key: TailKey, read: TailRead) {
         let was_polled = self.broker.lock().tail_readers.end_load(key);
-        let is_valid = read.epoch == cx.shared.authorizer.epoch();
+        let is_valid = read.permissions == cx.shared.authorizer.permissions(key.0);
         if is_valid {
             self.finish_tail_read(cx, key, &read.reader, read.result);
         }
@@ -248,19 +247,13 @@ impl ReadHandler<'_> {
 }
 
 impl BrokerHandle {
-    /// Fails the tail readers that have lost their permission.
-    pub(crate) fn reauthorize_tail_readers(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        is_affected: impl Fn(ConnId) -> bool,
-    ) {
-        let waiting: Vec<(TailKey, Arc<TailReader>)> = {
-            let state = self.broker.lock();
-            let affected = state.tail_readers.iter().filter(|((conn, _), _)| is_affected(*conn));
-            affected.map(|(key, reader)| (key, reader.clone())).collect()
-        };
-        for (key, reader) in waiting {
-            let permissions = self.permissions.get(&cx.shared.authorizer, key.0);
+    /// Fails the tail readers of a connection that have lost their permission.
+    pub(crate) fn reauthorize_tail_readers(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        let waiting = self.broker.lock().tail_readers.of_connection(conn);
+        for key in waiting {
+            // Another worker can have replied meanwhile.
+            let Some(reader) = self.broker.lock().tail_readers.get(key).cloned() else { continue };
+            let permissions = self.permissions.get(&cx.shared.authorizer, conn);
             if let Err(denied_action) = self.permission_handler().check_access(
                 &permissions,
                 &reader.stream,

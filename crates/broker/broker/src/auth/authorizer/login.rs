@@ -1,0 +1,245 @@
+//! Gives a connection its identity, at its first login and at each renewal (ADR 21).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use broker_api::{ConnId, RequestError};
+use bytes::Bytes;
+use security::{AccessPolicy, Action, Bans, Decision, Identity, Quota, ResourceKind};
+
+use super::{AuthState, Authorizer, ConnectionAuth, intern};
+use crate::auth::principal::Principal;
+
+/// A verified identity that a connection is about to get.
+#[derive(Debug)]
+pub(crate) struct NewLogin {
+    pub(crate) identity: Identity,
+    /// The client id.
+    pub(crate) client: Bytes,
+    /// The client's address, if it is known.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) origin: LoginOrigin,
+}
+
+/// The way in which a connection gets its identity, which decides the checks that apply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LoginOrigin {
+    /// The client has presented credentials. If it has a user already, this is a renewal.
+    Credentials {
+        /// The connection whose session it is about to take over. That one does not count towards
+        /// the quotas if it has the same user.
+        former: Option<ConnId>,
+    },
+    /// The I/O layer has verified the identity, or the client has selected this tenant.
+    Assigned(Membership),
+    /// Another shard has made all checks that depend on the other connections.
+    Adopted(Membership),
+}
+
+/// The relation between a connection and its tenant.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Membership {
+    /// The connection counts towards the connection quotas. HTTP requests do not, so that an
+    /// administrator whose quota is used up can still use the admin API.
+    pub(crate) is_counted: bool,
+    /// The client is a user of the default tenant that has selected this one. It can stay only as
+    /// long as it could select it again.
+    pub(crate) has_selected_tenant: bool,
+}
+
+impl Membership {
+    /// A network client in the tenant of its user or of its port.
+    pub(crate) const CLIENT: Self = Self { is_counted: true, has_selected_tenant: false };
+}
+
+/// The effect of a login on what the connection already does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoginEffect {
+    /// It is the first login, or a renewal with the same permissions.
+    None,
+    /// The consumers, subscriptions and reads of the connection must be authorized again.
+    PermissionsChanged,
+}
+
+/// Returns `true` if a user of the default tenant can select a named tenant. It needs
+/// `describe admin tenants.NAME`, or an allow grant with `in NAME`.
+pub(crate) fn can_select_tenant(
+    policy: &AccessPolicy,
+    principal: &Principal,
+    tenant: &str,
+) -> bool {
+    let Principal { identity, client, address } = principal;
+    let permissions_in = |tenant| policy.permissions_in(tenant, identity, client, *address);
+    let area = format!("tenants.{tenant}");
+    match permissions_in("").decide(Action::Describe, ResourceKind::Admin, area.as_bytes()) {
+        Decision::Allowed => true,
+        Decision::Denied => false,
+        Decision::NoMatch => permissions_in(tenant).names_tenant(),
+    }
+}
+
+/// Returns `true` if a grant allows a user anything in a tenant.
+pub(super) fn has_grant_in_tenant(
+    policy: &AccessPolicy,
+    principal: &Principal,
+    tenant: &str,
+) -> bool {
+    let Principal { identity, client, address } = principal;
+    let permissions = policy.permissions_in(tenant, identity, client, *address);
+    ResourceKind::ALL.into_iter().any(|kind| permissions.has_any_allow(kind))
+}
+
+/// Returns `true` if an identity has no tenant of its own, and so belongs to the tenant of its port.
+/// A built-in user and the user of a NATS account always have one, which can be the default tenant.
+pub(crate) fn takes_tenant_of_port(identity: &Identity) -> bool {
+    identity.tenant.is_empty() && !identity.builtin && identity.account_user.is_none()
+}
+
+impl Authorizer {
+    /// Gives a connection an identity, and compiles its permissions.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RequestError::Limit`] if a connection quota is reached. Returns
+    /// [`RequestError::PermissionDenied`] if the identity is banned or no longer valid, or if it
+    /// cannot renew the connection's login. The connection then keeps its former identity.
+    pub(crate) fn log_in(
+        &self,
+        conn: ConnId,
+        login: NewLogin,
+        unix_ms: i64,
+    ) -> Result<LoginEffect, RequestError> {
+        let is_banned = |bans: &Bans| {
+            bans.has_user(&login.identity.user, unix_ms) || bans.has_client(&login.client, unix_ms)
+        };
+        if self.is_banned(is_banned) {
+            return Err(RequestError::PermissionDenied);
+        }
+        self.write(|state| state.log_in(conn, login))
+    }
+
+    /// Returns the relation between a connection and this tenant.
+    pub(crate) fn membership(&self, conn: ConnId) -> Membership {
+        self.read(|state| state.membership(conn))
+    }
+}
+
+impl AuthState {
+    fn membership(&self, conn: ConnId) -> Membership {
+        self.connections.get(&conn).map_or(Membership::CLIENT, |auth| auth.membership)
+    }
+
+    fn log_in(&mut self, conn: ConnId, login: NewLogin) -> Result<LoginEffect, RequestError> {
+        let NewLogin { identity, client, address, origin } = login;
+        if !self.policy.is_active(&identity) {
+            return Err(RequestError::PermissionDenied);
+        }
+        let known = self.users.get(&identity.user);
+        let identity = intern(known.map(|user| &user.identity), identity);
+        // The client id must not keep a read buffer alive.
+        let principal = Principal { identity, client: Bytes::copy_from_slice(&client), address };
+        let identity = &*principal.identity;
+        let quota = self.policy.quota(identity).or(self.connection_quota);
+
+        let membership = match origin {
+            LoginOrigin::Credentials { former } => {
+                self.check_renewal(conn, &principal)?;
+                self.check_connection_quotas(conn, former, identity, &quota)?;
+                self.membership(conn)
+            }
+            LoginOrigin::Assigned(membership) => {
+                if membership.is_counted {
+                    self.check_connection_quotas(conn, None, identity, &quota)?;
+                }
+                membership
+            }
+            LoginOrigin::Adopted(membership) => membership,
+        };
+
+        let permissions = self.captures.compile(&self.policy, identity, &client, address);
+        let permissions = intern(known.map(|user| &user.permissions), permissions);
+        let quota = intern(known.map(|user| &user.quota), quota);
+
+        // What a client did anonymously needs no new check, because it could also do that on
+        // another connection.
+        let before = self.connections.get(&conn);
+        let effect = match before {
+            Some(auth) if auth.user().is_some() && auth.permissions != permissions => {
+                LoginEffect::PermissionsChanged
+            }
+            Some(_) | None => LoginEffect::None,
+        };
+        let session = before.and_then(|auth| auth.session);
+        let principal = Some(Arc::new(principal));
+        self.insert(conn, ConnectionAuth { principal, permissions, quota, session, membership });
+        Ok(effect)
+    }
+
+    /// Checks that new credentials can replace those of a connection that has a user. They must name
+    /// the same user in the same tenant, and a first login with them must be able to get here.
+    fn check_renewal(&self, conn: ConnId, renewed: &Principal) -> Result<(), RequestError> {
+        let first = self.connections.get(&conn).and_then(|auth| auth.principal.as_ref());
+        let Some(first) = first else { return Ok(()) };
+        if first.identity.is_anonymous() {
+            return Ok(());
+        }
+
+        // An identity provider can give one user name to different tenants, and so can NATS accounts.
+        let own_tenant = self.policy.tenant(&renewed.identity);
+        let is_same_user = first.identity.user == renewed.identity.user
+            && self.policy.tenant(&first.identity) == own_tenant
+            && account_of(&first.identity) == account_of(&renewed.identity);
+
+        let tenant = self.captures.tenant.as_str();
+        let can_enter_tenant = if self.membership(conn).has_selected_tenant {
+            can_select_tenant(&self.policy, renewed, tenant)
+        } else {
+            own_tenant == tenant || takes_tenant_of_port(&renewed.identity)
+        };
+
+        if is_same_user && can_enter_tenant { Ok(()) } else { Err(RequestError::PermissionDenied) }
+    }
+
+    /// Checks the connection quotas of the tenant, the NATS account and the user.
+    fn check_connection_quotas(
+        &self,
+        conn: ConnId,
+        former: Option<ConnId>,
+        identity: &Identity,
+        quota: &Quota,
+    ) -> Result<(), RequestError> {
+        let is_reached = |limit: Option<u64>, count: u64| limit.is_some_and(|limit| count >= limit);
+        let counted_user = |conn: ConnId| self.connections.get(&conn)?.counted_user();
+
+        // Neither a connection that logs in again nor the one that it replaces counts against it.
+        let own = counted_user(conn);
+        let former = former.filter(|former| *former != conn).and_then(counted_user);
+        let leaving = u64::from(former.as_ref() == Some(&identity.user));
+
+        let in_tenant = self.authenticated - u64::from(own.is_some()) - leaving;
+        if is_reached(self.tenant_quota(&self.policy).connections, in_tenant) {
+            return Err(RequestError::Limit("connections per tenant"));
+        }
+
+        if let Some(user) = &identity.account_user {
+            let kind = usize::from(user.is_leaf_node);
+            let own_kind = self.connections.get(&conn).and_then(ConnectionAuth::account_kind);
+            let in_account = self.account_connections[kind] - u64::from(own_kind == Some(kind));
+            if is_reached(user.max_connections, in_account) {
+                return Err(RequestError::Limit("connections per account"));
+            }
+        }
+
+        let connected = self.users.get(&identity.user).map_or(0, |user| user.connections);
+        let of_user = connected - u64::from(own.as_ref() == Some(&identity.user)) - leaving;
+        if is_reached(quota.connections, of_user) {
+            return Err(RequestError::Limit("connections per user"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the public key of the NATS account that has issued an identity.
+fn account_of(identity: &Identity) -> Option<&str> {
+    identity.account_user.as_ref().map(|user| user.account.as_str())
+}
