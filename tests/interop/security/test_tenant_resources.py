@@ -66,6 +66,20 @@ def test_tenant_leaves_connections_to_the_others(tmp_path):
         assert nats(server, "acme").publish("a"), "a quota replaces the share"
 
 
+def test_tenant_cannot_store_what_is_large_once_compiled(tmp_path):
+    fields = "".join(f"select.f{number} = \"'{'x' * 2_000}'\"\n" for number in range(30))
+    bodies = {
+        "users/u{}@acme": ({"grants": ["allow all queue ${regex:(?:a{999}){7}}"]}, "steps to check"),
+        "policies/user/p{}": ({"pattern": "^(?=.*a.{20}!)", "definition": {"max-length": 1}}, "memory for policy"),
+        "pipelines/p{}": ({"definition": f'from = "in"\nto = "out"\n{fields}'}, "256 KiB"),
+    }
+    with two_tenants(tmp_path) as (server, _):
+        acme = Api(server, "acme", PASSWORD)
+        for path, (body, reason) in bodies.items():
+            answers = (acme.request("PUT", path.format(number), body) for number in range(10))
+            assert reason in str(next((answer for answer in answers if answer[0] >= 400), "all were stored"))
+
+
 def test_tenant_leaves_disk_space_to_the_others(tmp_path):
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256m", "tmpfs", tmp_path], check=False).returncode:
         pytest.skip("no permission to mount a tmpfs")
@@ -83,7 +97,7 @@ def test_tenant_leaves_disk_space_to_the_others(tmp_path):
         assert next(count for count in range(2_000) if is_blocked()) > 600
         assert beta.request("POST", "messages", MESSAGE)[0] < 300
         wait_until(lambda: is_blocked() and "its share of the disk" in server.log(), "the log has the reason")
-        large = {"grants": [f"deny all queue ${{regex:a{number}}}" for number in range(150)]}
+        large = {"grants": [f"deny all queue a{number}" for number in range(2_500)]}
         assert "storage is full" in str(acme.request("PUT", "users/large@acme", large))
         assert acme.request("DELETE", "streams/a")[0] < 300
         wait_until(lambda: not is_blocked(), "the tenant can publish again")

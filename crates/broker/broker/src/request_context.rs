@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use broker_api::{AuditedChange, ConnId, Message, Now, Reply, RequestId, ShardId};
+use broker_api::{AuditedChange, ConnId, Message, Now, Reply, RequestError, RequestId, ShardId};
 use catalog::Catalog;
 use model::budget::MemoryAccount;
 use model::limits::SizeLimit;
@@ -14,6 +14,7 @@ use security::{Action, Identity, Permissions};
 use storage::{Bounds, Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
 
 use crate::auth::audit::{Actor, AuditEvent, AuditKind};
+use crate::auth::permissions::check_matching_cost;
 use crate::auth::principal::Principal;
 use crate::cleanup::WorkBudget;
 use crate::context::batch_cache::BatchCache;
@@ -110,7 +111,7 @@ impl RequestContext<'_> {
     }
 
     /// Fails if the earlier messages of a batch or transaction have used up the work for schemas.
-    pub(crate) fn check_schema_steps(&self) -> Result<(), broker_api::RequestError> {
+    pub(crate) fn check_schema_steps(&self) -> Result<(), RequestError> {
         static THROTTLE: LogThrottle = LogThrottle::new(10);
         const REASON: &str =
             "checking the batch against its schema takes too long; send smaller batches";
@@ -120,7 +121,7 @@ impl RequestContext<'_> {
         if let Some(suppressed) = THROTTLE.admit(self.now.unix_ms) {
             tracing::warn!(suppressed, "rejected a batch: {REASON}");
         }
-        Err(broker_api::RequestError::InvalidRecord(REASON))
+        Err(RequestError::InvalidRecord(REASON))
     }
 
     /// Returns the identity and address of a connection, for an administrative action.
@@ -273,6 +274,17 @@ impl RequestContext<'_> {
         }
     }
 
+    /// Applies [`check_matching_cost`] to the requester. Internal work has no limit.
+    pub(crate) fn check_matching_cost(
+        &self,
+        name_bytes: impl FnOnce() -> usize,
+    ) -> Result<(), RequestError> {
+        match &self.permissions {
+            Some(permissions) => check_matching_cost(&self.shared.tenant, permissions, name_bytes),
+            None => Ok(()),
+        }
+    }
+
     /// Returns whether the requester may perform `action` on the stream or view called `name`.
     pub(crate) fn can_access_stream(&self, catalog: &Catalog, action: Action, name: &[u8]) -> bool {
         self.permissions
@@ -301,7 +313,7 @@ impl RequestContext<'_> {
         read: impl FnOnce(&dyn Engine, &BatchCache) -> E + Send + 'static,
     ) {
         if self.shared.loader.is_full() {
-            self.reject(reply_to, broker_api::RequestError::StorageUnavailable);
+            self.reject(reply_to, RequestError::StorageUnavailable);
         } else {
             self.load(bytes, read);
         }

@@ -23,6 +23,8 @@ use crate::routing::groups::is_shared_queue;
 /// Maximum of [`ResourcePolicies::match_cost`] in KiB. It bounds the time for which the declaration
 /// of a queue or exchange holds the broker's lock.
 pub(crate) const MATCH_COST_KIB_MAX: usize = 128;
+/// Maximum of [`ResourcePolicies::memory`] in MiB, for each 1,024 policies that a tenant can have.
+pub(crate) const MEMORY_MIB_MAX: usize = 16;
 
 /// Returns `true` if the pattern of a policy matches a name within its limit of steps.
 fn matches(policy: &ResourcePolicy, name: &[u8]) -> bool {
@@ -57,6 +59,11 @@ impl ResourcePolicies {
     /// Returns the work of matching a name against all patterns, as their compiled size in bytes.
     pub(crate) fn match_cost(&self) -> usize {
         self.0.iter().map(|policy| policy.pattern.match_cost()).sum()
+    }
+
+    /// Estimates the memory of all patterns in bytes, including the caches of their matches.
+    pub(crate) fn memory(&self) -> usize {
+        self.0.iter().map(|policy| policy.pattern.memory()).sum()
     }
 
     /// Returns the policies with one of them replaced or removed, and the operation that stores this.

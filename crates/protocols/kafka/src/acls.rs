@@ -8,6 +8,10 @@
 //! host        *, an address or a network
 //! ```
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
 use broker_api::{AccessRequest, Reply, RequestError};
 use kafka_codec::messages::create_acls_request::AclCreation;
 use kafka_codec::messages::create_acls_response::AclCreationResult;
@@ -21,7 +25,7 @@ use kafka_codec::messages::{
 use kafka_codec::{ErrorCode, Text};
 use security::{
     AccessPolicy, Action, Actions, Change, ChangeError, EVERYONE, Effect, Grant, Grantee, Pattern,
-    ResourceKind,
+    ResourceKind, Role,
 };
 
 use crate::task::TaskContext;
@@ -39,6 +43,11 @@ const ALLOW: i8 = 3;
 /// The fixed resource name of the cluster.
 const CLUSTER: &str = "kafka-cluster";
 const WILDCARD: &str = "*";
+
+/// Maximum number of comparisons of a filter with an ACL in one DeleteAcls request, and the number
+/// of filters that a request can always have.
+const COMPARISONS_MAX: usize = 4_000_000;
+const FILTERS_MIN: usize = 16;
 
 const RESOURCES: [(i8, ResourceKind); 4] = [
     (2, ResourceKind::Stream),
@@ -66,7 +75,7 @@ const LABELS: [(i8, Action, &str); 2] =
 
 /// One Kafka ACL binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Acl {
+struct Acl<'a> {
     grantee: Grantee,
     resource: i8,
     name: String,
@@ -74,10 +83,10 @@ struct Acl {
     operation: i8,
     effect: i8,
     /// The grant from which this ACL is derived.
-    grant: Grant,
+    grant: &'a Grant,
 }
 
-impl Acl {
+impl Acl<'_> {
     fn host(&self) -> Text {
         self.grant.network.map_or_else(|| WILDCARD.into(), |network| network.to_string().into())
     }
@@ -107,7 +116,7 @@ fn parse_host(host: &str) -> Result<Option<security::IpNet>, &'static str> {
 }
 
 /// Converts a grant to ACLs. Returns no ACL if Kafka cannot express the grant.
-fn grant_to_acls(grantee: &Grantee, grant: &Grant) -> Vec<Acl> {
+fn grant_to_acls<'a>(grantee: &Grantee, grant: &'a Grant) -> Vec<Acl<'a>> {
     let Some((resource, kind)) = RESOURCES.into_iter().find(|(_, kind)| *kind == grant.kind) else {
         return Vec::new();
     };
@@ -130,7 +139,7 @@ fn grant_to_acls(grantee: &Grantee, grant: &Grant) -> Vec<Acl> {
         pattern_type,
         operation,
         effect,
-        grant: grant.clone(),
+        grant,
     };
     if grant.actions == kind.actions() {
         return vec![to_acl(ALL)];
@@ -152,21 +161,12 @@ fn grant_to_acls(grantee: &Grantee, grant: &Grant) -> Vec<Acl> {
     acls
 }
 
-fn all_acls(policy: &AccessPolicy) -> Vec<Acl> {
-    let mut found = Vec::new();
-    for user in policy.users_after("") {
-        let grantee = Grantee::User(user.name.clone());
-        found.extend(
-            user.grants.iter().filter(is_plain).flat_map(|grant| grant_to_acls(&grantee, grant)),
-        );
-    }
-    for role in policy.roles() {
-        let grantee = Grantee::Role(role.name.clone());
-        found.extend(
-            role.grants.iter().filter(is_plain).flat_map(|grant| grant_to_acls(&grantee, grant)),
-        );
-    }
-    found
+fn all_acls<'a>(policy: &'a AccessPolicy, roles: &'a [Arc<Role>]) -> impl Iterator<Item = Acl<'a>> {
+    let users = policy.users_after("").map(|it| (Grantee::User(it.name.clone()), &it.grants));
+    let roles = roles.iter().map(|it| (Grantee::Role(it.name.clone()), &it.grants));
+    users.chain(roles).flat_map(|(grantee, grants)| {
+        grants.iter().filter(is_plain).flat_map(move |grant| grant_to_acls(&grantee, grant))
+    })
 }
 
 /// The filter of a DescribeAcls or DeleteAcls request.
@@ -181,7 +181,7 @@ struct AclFilter<'a> {
 }
 
 impl AclFilter<'_> {
-    fn matches(&self, acl: &Acl) -> bool {
+    fn matches(&self, acl: &Acl<'_>) -> bool {
         let name_matches = |name: &str| match self.pattern_type {
             ANY => acl.name == name,
             MATCH => match acl.pattern_type {
@@ -219,12 +219,13 @@ pub(crate) async fn describe(
         operation: request.operation,
         effect: request.permission_type,
     };
-    let mut found: Vec<Acl> =
-        all_acls(&policy).into_iter().filter(|acl| acl_filter.matches(acl)).collect();
+    let roles = policy.roles();
+    let mut found: Vec<_> =
+        all_acls(&policy, &roles).filter(|acl| acl_filter.matches(acl)).collect();
     found.sort_by(|a, b| {
         (a.resource, &a.name, a.pattern_type).cmp(&(b.resource, &b.name, b.pattern_type))
     });
-    let same = |a: &Acl, b: &Acl| {
+    let same = |a: &Acl<'_>, b: &Acl<'_>| {
         (a.resource, &a.name, a.pattern_type) == (b.resource, &b.name, b.pattern_type)
     };
     let resources = found
@@ -331,7 +332,15 @@ pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> Delet
         let filter_results = vec![failed; request.filters.len()];
         return DeleteAclsResponse { filter_results, ..Default::default() };
     };
-    let (mut filter_results, changes) = plan_deletion(&request.filters, &policy);
+    let Some((mut filter_results, changes)) = plan_deletion(&request.filters, &policy) else {
+        let failed = DeleteAclsFilterResult {
+            error_code: ErrorCode::InvalidRequest.into(),
+            error_message: Some("too many filters for this many ACLs; send fewer at a time".into()),
+            ..Default::default()
+        };
+        let filter_results = vec![failed; request.filters.len()];
+        return DeleteAclsResponse { filter_results, ..Default::default() };
+    };
     if !changes.is_empty() {
         let reply = cx.call(AccessRequest::ChangePolicy(changes)).await;
         let failure = change_results(reply, 1).into_iter().find(|(code, _)| *code != 0);
@@ -344,14 +353,22 @@ pub(crate) async fn delete(request: DeleteAclsRequest, cx: TaskContext) -> Delet
     DeleteAclsResponse { filter_results, ..Default::default() }
 }
 
-/// Returns the ACLs that each filter matches, and the changes that remove them.
+/// Returns the ACLs that each filter matches, and the changes that remove them. Returns `None` if
+/// that would take too many comparisons.
 fn plan_deletion(
     filters: &[DeleteAclsFilter],
     policy: &AccessPolicy,
-) -> (Vec<DeleteAclsFilterResult>, Vec<Change>) {
+) -> Option<(Vec<DeleteAclsFilterResult>, Vec<Change>)> {
+    let roles = policy.roles();
+    let mut remaining: Vec<_> = all_acls(policy, &roles).collect();
+    if filters.len() > FILTERS_MIN && filters.len() * remaining.len() > COMPARISONS_MAX {
+        return None;
+    }
+
     let mut results = Vec::new();
-    let mut remaining = all_acls(policy);
-    let mut removals: Vec<(Acl, Option<Grant>)> = Vec::new();
+    let mut removals: Vec<(Acl<'_>, Option<Grant>)> = Vec::new();
+    #[expect(clippy::mutable_key_type, reason = "a compiled pattern is not hashed")]
+    let mut removal_indexes = HashMap::<_, usize>::new();
     for filter in filters {
         let acl_filter = AclFilter {
             resource: filter.resource_type_filter,
@@ -362,7 +379,7 @@ fn plan_deletion(
             operation: filter.operation,
             effect: filter.permission_type,
         };
-        let found: Vec<Acl> = remaining.extract_if(.., |acl| acl_filter.matches(acl)).collect();
+        let found: Vec<_> = remaining.extract_if(.., |acl| acl_filter.matches(acl)).collect();
         let matching_acls = found.iter().map(|acl| DeleteAclsMatchingAcl {
             resource_type: acl.resource,
             resource_name: acl.name.as_str().into(),
@@ -377,15 +394,14 @@ fn plan_deletion(
         results.push(DeleteAclsFilterResult { matching_acls, ..Default::default() });
         for acl in found {
             // Several ACLs can be derived from the same grant.
-            let same = |(other, _): &&mut (Acl, Option<Grant>)| {
-                other.grantee == acl.grantee && other.grant == acl.grant
-            };
-            match removals.iter_mut().find(same) {
-                Some((_, rest)) => {
+            match removal_indexes.entry((acl.grantee.id(), acl.grant)) {
+                Entry::Occupied(index) => {
+                    let (_, rest) = &mut removals[*index.get()];
                     *rest = rest.as_ref().and_then(|g| remove_operation(g, acl.operation))
                 }
-                None => {
-                    let rest = remove_operation(&acl.grant, acl.operation);
+                Entry::Vacant(index) => {
+                    index.insert(removals.len());
+                    let rest = remove_operation(acl.grant, acl.operation);
                     removals.push((acl, rest));
                 }
             }
@@ -395,11 +411,11 @@ fn plan_deletion(
         .into_iter()
         .flat_map(|(acl, rest)| {
             let rest = rest.map(|grant| Change::Grant(acl.grantee.clone(), grant));
-            [Some(Change::Revoke(acl.grantee, acl.grant)), rest]
+            [Some(Change::Revoke(acl.grantee, acl.grant.clone())), rest]
         })
         .flatten()
         .collect();
-    (results, changes)
+    Some((results, changes))
 }
 
 /// Returns `false` for a grant with a condition that an ACL cannot express.
@@ -469,9 +485,10 @@ mod tests {
 
     fn acls_of(grant: &str) -> Vec<(i8, String, i8, i8, i8)> {
         let grantee = Grantee::User("ada".to_owned());
-        let acls = grant_to_acls(&grantee, &grant.parse().expect(grant));
+        let grant = grant.parse().expect(grant);
+        let acls = grant_to_acls(&grantee, &grant);
         let key_of =
-            |acl: Acl| (acl.resource, acl.name, acl.pattern_type, acl.operation, acl.effect);
+            |acl: Acl<'_>| (acl.resource, acl.name, acl.pattern_type, acl.operation, acl.effect);
         acls.into_iter().map(key_of).collect()
     }
 
@@ -548,7 +565,7 @@ mod tests {
                 operation: ANY,
                 effect: ANY,
             };
-            all_acls(&policy).iter().filter(|acl| acl_filter.matches(acl)).count()
+            all_acls(&policy, &policy.roles()).filter(|acl| acl_filter.matches(acl)).count()
         };
         assert_eq!(count(Some("orders"), MATCH), 3);
         assert_eq!(count(Some("orders"), LITERAL), 1);

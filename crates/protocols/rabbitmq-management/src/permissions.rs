@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use admin_api::User;
-use security::{Action, Actions, DEFAULT_TENANT, Effect, Grant, NameRegex, Pattern, ResourceKind};
+use security::{
+    Action, Actions, DEFAULT_TENANT, Effect, Grant, KeyCondition, NameRegex, Pattern, ResourceKind,
+};
 use serde_json::{Value, json};
 
 use crate::access::user;
@@ -69,7 +71,7 @@ fn topic_grants(vhost: &str, body: &Value) -> ApiResult<Vec<Grant>> {
             pattern: pattern.clone(),
             network: None,
             tenant: Some(vhost.to_owned()),
-            unless_key: Some(required(body, permission)?.to_owned()),
+            unless_key: Some(required(body, permission)?.parse().map_err(ApiError::invalid)?),
             label: None,
         })
     };
@@ -124,7 +126,7 @@ pub(crate) fn views(user: &User, is_topic: bool, only: Option<&str>) -> Vec<Valu
             let view = all.entry((vhost.to_owned(), exchange)).or_insert(new);
             for (permission, action) in [(WRITE, Action::Publish), (READ, Action::Consume)] {
                 if grant.actions.has(action) {
-                    view[permission] = json!(grant.unless_key);
+                    view[permission] = json!(grant.unless_key.as_ref().map(KeyCondition::as_str));
                 }
             }
         } else if let (false, Some((permission, regex))) = (is_topic, permission_of(&grant)) {

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 use thiserror::Error;
 
-use crate::{IpNet, NameRegex, Pattern, PatternError};
+use crate::memory::heap_bytes;
+use crate::pattern::Variables;
+use crate::{IpNet, KeyCondition, NameRegex, Pattern, PatternError};
 
 /// The name by which grants and clients refer to the default tenant.
 pub const DEFAULT_TENANT: &str = "/";
@@ -45,7 +47,7 @@ pub enum Action {
 }
 
 impl Action {
-    const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 7] = [
         Self::Publish,
         Self::Consume,
         Self::Create,
@@ -222,7 +224,7 @@ pub struct Grant {
     /// the default tenant select it.
     pub tenant: Option<String>,
     /// A regular expression for the routing keys and binding keys that a deny grant spares.
-    pub unless_key: Option<String>,
+    pub unless_key: Option<KeyCondition>,
     /// The name under which a protocol has created and reports the grant. It has no effect.
     pub label: Option<String>,
 }
@@ -306,12 +308,37 @@ impl FromStr for Grant {
             return Err(GrantError::UnsupportedAction(kind, action));
         }
         let pattern = pattern.parse()?;
+        let unless_key = unless_key.map(|text| text.parse::<KeyCondition>());
+        let unless_key = unless_key.transpose().map_err(PatternError::from)?;
         let grant = Self { effect, actions, kind, pattern, network, tenant, unless_key, label };
         grant.check_expressions().map(|()| grant)
     }
 }
 
 impl Grant {
+    /// Estimates the memory of the grant in bytes, including its compiled regular expression.
+    pub fn memory(&self) -> usize {
+        let text = self.pattern.text_len();
+        size_of::<Self>()
+            + heap_bytes(text)
+            + heap_bytes(2 * text)
+            + self.pattern.regex().map_or(0, NameRegex::memory)
+            + self.unless_key.as_ref().map_or(0, KeyCondition::memory)
+            + self.unshared_heap_bytes()
+    }
+
+    /// Estimates the heap memory that each clone has for itself, in bytes.
+    pub(crate) fn unshared_heap_bytes(&self) -> usize {
+        self.tenant.iter().chain(&self.label).map(|text| heap_bytes(text.len())).sum()
+    }
+
+    /// Returns how often the pattern and the condition on keys name the user and the client id.
+    pub(crate) fn variables(&self) -> Variables {
+        let own = self.pattern.variables();
+        let of_keys = self.unless_key.as_ref().map(KeyCondition::variables).unwrap_or_default();
+        Variables { users: own.users + of_keys.users, clients: own.clients + of_keys.clients }
+    }
+
     fn check_expressions(&self) -> Result<(), GrantError> {
         let is_exchange = self.kind == ResourceKind::Exchange;
         // A deny for streams must also stand for their subjects, which an expression cannot.
@@ -320,7 +347,9 @@ impl Grant {
         if self.pattern.regex().is_some() && !has_names {
             return Err(GrantError::RegexKind);
         }
-        let Some(keys) = &self.unless_key else { return Ok(()) };
+        if self.unless_key.is_none() {
+            return Ok(());
+        }
         let is_shared = self.kind == ResourceKind::Subject && self.pattern == Pattern::everything();
         let others = self.actions.without([Action::Publish, Action::Consume]);
         if self.effect == Effect::Allow
@@ -329,7 +358,6 @@ impl Grant {
         {
             return Err(GrantError::KeyCondition);
         }
-        NameRegex::expand(keys, ["x"; 3]).map_err(PatternError::from)?;
         Ok(())
     }
 }
@@ -351,7 +379,11 @@ impl fmt::Display for Grant {
         if let Some(network) = self.network {
             write!(f, "from {network} ")?;
         }
-        let clauses = [("in", &self.tenant), ("unless-key", &self.unless_key), ("as", &self.label)];
+        let clauses = [
+            ("in", self.tenant.as_deref()),
+            ("unless-key", self.unless_key.as_ref().map(KeyCondition::as_str)),
+            ("as", self.label.as_deref()),
+        ];
         for (keyword, argument) in clauses {
             if let Some(text) = argument {
                 write!(f, "{keyword} {} ", text.replace('%', "%25").replace(' ', "%20"))?;
@@ -401,7 +433,7 @@ mod tests {
             r"deny in my%20app%2520 unless-key ^a%20b\. as Write publish exchange ${regex:^x y}";
         let grant: Grant = text.parse().expect("a grant");
         assert_eq!(grant.tenant.as_deref(), Some("my app%20"));
-        assert_eq!(grant.unless_key.as_deref(), Some(r"^a b\."));
+        assert_eq!(grant.unless_key.as_ref().map(KeyCondition::as_str), Some(r"^a b\."));
         assert_eq!(grant.to_string(), text);
         for invalid in [
             "allow unless-key a publish exchange x",

@@ -3,6 +3,7 @@
 //! ```text
 //! pattern        glob patterns over subjects and resource names
 //! name_regex     regular expressions over names and routing keys
+//! key_condition  the expression of `unless-key`, with its variables
 //! grant          allow|deny ACTIONS KIND PATTERN
 //! user           users and roles, with their grants and credentials
 //! account_user   the limits and further permissions of a NATS user JWT
@@ -12,6 +13,10 @@
 //! quota          resource and rate limits of users, roles and tenants
 //! policy         all users and roles; resolves an identity to its permissions
 //! permissions    the compiled permissions of one client, checked on every request
+//! rule           one compiled grant, and the limit on the work of one check
+//! compiler       the rules and stream filters that the clients of a tenant share
+//! cost           the memory and the steps of compiled grants, and their limits in a tenant
+//! memory         estimates of memory, and the count of compiled permissions
 //! credential     stored passwords, tokens and nkeys
 //! generated      the form of the secrets and tokens that the server generates
 //! password_hash  the hash formats of this server, Mosquitto, RabbitMQ and EMQX
@@ -24,17 +29,22 @@
 mod account_user;
 mod ban;
 mod change;
+mod compiler;
+mod cost;
 mod credential;
 mod edit;
 mod generated;
 mod grant;
+mod key_condition;
 mod login_methods;
+mod memory;
 mod name_regex;
 mod password_hash;
 mod pattern;
 mod permissions;
 mod policy;
 mod quota;
+mod rule;
 mod scram;
 mod tenant_admin;
 mod user;
@@ -42,12 +52,14 @@ mod user;
 pub use account_user::{AccountUser, QueuePermission, ResponsePermission};
 pub use ban::{Ban, BanError, BanTarget, Bans, IpNet};
 pub use change::{Change, ChangeError, Grantee};
+pub use compiler::PermissionsCompiler;
 pub use credential::{
     Credential, CredentialError, Mechanism, SALT_BYTES, SCRAM_ITERATIONS, check_new_password,
 };
 pub use edit::Edit;
 pub use generated::{generated_secret, is_generated_secret};
 pub use grant::{Action, Actions, DEFAULT_TENANT, Effect, Grant, GrantError, ResourceKind};
+pub use key_condition::KeyCondition;
 pub use login_methods::{LoginMethod, LoginMethods};
 pub use name_regex::{NameRegex, RegexError};
 pub use password_hash::PasswordHash;

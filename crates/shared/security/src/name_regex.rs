@@ -6,10 +6,12 @@ mod lookaround;
 
 use std::hash::{Hash, Hasher};
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use regex_lite::{Regex, RegexBuilder};
 use thiserror::Error;
+
+use crate::memory::heap_bytes;
 
 /// Maximum length of an expression in bytes.
 const TEXT_MAX: usize = 4096;
@@ -19,6 +21,11 @@ const COMPILED_MAX: usize = 256 << 10;
 const SMALL_COMPILED_MAX: usize = 32 << 10;
 /// Maximum number of groups that remain capturing. A match needs memory for each in every state.
 const CAPTURES_MAX: usize = 4;
+/// The compiled size of one state in bytes.
+pub(crate) const STATE_BYTES: usize = 32;
+/// The steps for one byte of a name that an active state takes, and those of the search itself.
+const STATE_STEPS: usize = 2;
+const SEARCH_STEPS: usize = 6;
 
 /// A regular expression that matches anywhere in a name, unless it is anchored. The empty expression
 /// matches nothing. Only [`NameRegex::parse_policy`] supports other lookarounds than a leading
@@ -31,12 +38,43 @@ pub struct NameRegex(Arc<Compiled>);
 struct Compiled {
     text: String,
     /// The content of the leading negative lookahead.
-    excluded: Option<Regex>,
-    /// `None` for the empty expression.
-    included: Option<Regex>,
+    excluded: Option<Automaton>,
+    /// `None` for the empty expression, and for those that match every name.
+    included: Option<Automaton>,
+    /// See [`NameRegex::steps`].
+    steps: usize,
     /// If present, it replaces the other two expressions.
     #[cfg(feature = "lookaround")]
     lookaround: Option<lookaround::Lookaround>,
+}
+
+struct Automaton {
+    regex: Regex,
+    /// A bound on the compiled size in bytes.
+    size: usize,
+    /// Held while a thread uses the cache of `regex`.
+    cache_lock: Mutex<()>,
+}
+
+impl Automaton {
+    fn is_match(&self, name: &str) -> bool {
+        // The library would keep a cache for each thread that has matched at the same time. A clone
+        // shares the states, and frees its own cache.
+        match self.cache_lock.try_lock() {
+            Ok(_guard) => self.regex.is_match(name),
+            Err(_) => self.regex.clone().is_match(name),
+        }
+    }
+
+    fn memory(&self) -> usize {
+        memory_of(self.size) + self.size * (self.regex.captures_len() - 1)
+    }
+}
+
+/// Estimates the memory of an automaton with this compiled size. The vector of its states can be half
+/// empty, and its cache is about twice as large as the states.
+pub(crate) const fn memory_of(size: usize) -> usize {
+    768 + 4 * size
 }
 
 /// The reason why a regular expression is invalid.
@@ -65,15 +103,15 @@ impl NameRegex {
             return lookaround.regex.is_match(name).ok();
         }
         let name = String::from_utf8_lossy(name);
-        let matches = |regex: &Option<Regex>| regex.as_ref().is_some_and(|it| it.is_match(&name));
+        let matches =
+            |regex: &Option<Automaton>| regex.as_ref().is_some_and(|it| it.is_match(&name));
         Some(!matches(&self.0.excluded) && matches(&self.0.included))
     }
 
     /// Returns a bound on the work of matching one byte of a name, as a compiled size in bytes. It is
     /// 0 for an anchored expression without repetitions, groups or alternatives before a final `.*`,
-    /// which has only one way to match. This compiles the expression several times.
+    /// which has only one way to match.
     pub fn match_cost(&self) -> usize {
-        const PRECISION: usize = 64;
         #[cfg(feature = "lookaround")]
         if let Some(lookaround) = &self.0.lookaround {
             return lookaround.cost;
@@ -81,38 +119,54 @@ impl NameRegex {
         let text = self.as_str();
         let head = text.strip_suffix(".*").unwrap_or(text);
         let is_fixed = head.starts_with('^') && !head.contains(['*', '+', '?', '{', '|', '(']);
-        if is_fixed || self.is_everything() {
-            return 0;
+        if is_fixed { 0 } else { self.size() }
+    }
+
+    /// Returns a bound on the work of matching one byte of a name, in the unit of wildcard patterns.
+    pub(crate) fn steps(&self) -> usize {
+        self.0.steps
+    }
+
+    /// Returns a bound on the compiled size in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.automata().map(|automaton| automaton.size).sum()
+    }
+
+    /// Estimates the memory of the expression in bytes, including the cache of its matches.
+    pub fn memory(&self) -> usize {
+        let own = heap_bytes(size_of::<Compiled>()) + 2 * heap_bytes(self.as_str().len());
+        #[cfg(feature = "lookaround")]
+        if let Some(lookaround) = &self.0.lookaround {
+            return own + lookaround.memory;
         }
-        // The library reports only whether an expression fits a size limit.
-        let (mut too_small, mut enough) = (0, COMPILED_MAX);
-        while enough - too_small > PRECISION {
-            let size = usize::midpoint(too_small, enough);
-            match Self::compile(text, size) {
-                Ok(_) => enough = size,
-                Err(_) => too_small = size,
-            }
-        }
-        if self.0.excluded.is_some() { 2 * enough } else { enough }
+        own + self.automata().map(Automaton::memory).sum::<usize>()
+    }
+
+    fn automata(&self) -> impl Iterator<Item = &Automaton> {
+        self.0.excluded.iter().chain(&self.0.included)
     }
 
     /// Returns `true` for the usual expressions that match every name.
     pub(crate) fn is_everything(&self) -> bool {
-        matches!(self.as_str(), ".*" | "^.*" | "^.*$")
+        is_everything(self.as_str())
     }
 
     /// Compiles an expression over routing keys, with `{username}`, `{vhost}` and `{client_id}`
-    /// replaced by literal text.
+    /// replaced by literal text. It fails if the compiled size exceeds `size_limit`.
     pub(crate) fn expand(
         text: &str,
         [user, tenant, client]: [&str; 3],
+        size_limit: usize,
     ) -> Result<Self, RegexError> {
-        let variables = [("{username}", user), ("{vhost}", tenant), ("{client_id}", client)];
-        let expanded = variables.into_iter().fold(text.to_owned(), |text, (name, value)| {
+        let mut expanded = text.to_owned();
+        for (name, value) in [("{username}", user), ("{vhost}", tenant), ("{client_id}", client)] {
+            if expanded.matches(name).count() * value.len() > TEXT_MAX {
+                return Err(too_long());
+            }
             // Escaping also keeps a value from being taken for a later variable.
-            text.replace(name, &regex_lite::escape(value))
-        });
-        expanded.parse()
+            expanded = expanded.replace(name, &regex_lite::escape(value));
+        }
+        Self::compile(&expanded, size_limit.min(COMPILED_MAX))
     }
 }
 
@@ -153,39 +207,96 @@ impl NameRegex {
 
     fn compile(text: &str, size_limit: usize) -> Result<Self, RegexError> {
         if text.len() > TEXT_MAX {
-            return Err(RegexError(format!("it is longer than {TEXT_MAX} bytes")));
+            return Err(too_long());
         }
         let compile = |text: &str| build(text, size_limit).map(Some);
         let (excluded, included) = match split_lookahead(text) {
             Some((excluded, rest)) => {
                 (compile(&format!("^(?:{excluded})"))?, compile(&format!("^{rest}"))?)
             }
-            None if text.is_empty() => (None, None),
+            None if text.is_empty() || is_everything(text) => (None, None),
             None => (None, compile(text)?),
         };
+        let steps = excluded.iter().chain(&included).map(steps_of).sum();
         Ok(Self(Arc::new(Compiled {
             text: text.to_owned(),
             excluded,
             included,
+            steps,
             #[cfg(feature = "lookaround")]
             lookaround: None,
         })))
     }
 }
 
-fn build(text: &str, size_limit: usize) -> Result<Regex, RegexError> {
-    let build = |text: &str| RegexBuilder::new(text).size_limit(size_limit).build();
-    let regex = build(text).map_err(|error| RegexError(error.to_string()))?;
-    let captures = regex.captures_len() - 1;
+fn too_long() -> RegexError {
+    RegexError(format!("it is longer than {TEXT_MAX} bytes"))
+}
+
+fn is_everything(text: &str) -> bool {
+    matches!(text, ".*" | "^.*" | "^.*$")
+}
+
+/// Computes [`NameRegex::steps`]. A list of names has one active state for each of them. In any other
+/// expression, all states can be active.
+fn steps_of(automaton: &Automaton) -> usize {
+    let text = automaton.regex.as_str();
+    // The first position of a name decides these.
+    if matches!(text, "^" | "^$" | "^(?:.*)") {
+        return 0;
+    }
+    let states = listed_names(text).unwrap_or(automaton.size / STATE_BYTES);
+    SEARCH_STEPS + states * STATE_STEPS
+}
+
+/// Returns the number of alternatives of an anchored list of names and prefixes, such as `^a.*`,
+/// `^a$|^b.*` or `^app\.(a|b.*)$`. Returns `None` for any other expression.
+fn listed_names(text: &str) -> Option<usize> {
+    let is_fixed = |text: &str| !text.contains(['*', '+', '?', '{', '|', '(', ')']);
+    let is_name = |text: &str| {
+        let text = text.strip_suffix('$').unwrap_or(text);
+        is_fixed(text.strip_suffix(".*").or(text.strip_suffix(".+")).unwrap_or(text))
+    };
+
+    let Some((head, rest)) = text.split_once('(') else {
+        let is_list = text.split('|').all(|name| name.starts_with('^') && is_name(name));
+        return is_list.then(|| text.split('|').count());
+    };
+    // The parenthesis must open a group, or else the alternatives would not be anchored.
+    let is_group = head.starts_with('^') && !head.ends_with('\\') && !head.contains('[');
+    let (names, tail) = rest.strip_prefix("?:").unwrap_or(rest).rsplit_once(')')?;
+    let is_list = is_group
+        && is_fixed(head)
+        && names.split('|').all(is_name)
+        && matches!(tail, "" | "$" | ".*" | ".*$");
+    is_list.then(|| names.split('|').count())
+}
+
+fn build(text: &str, size_limit: usize) -> Result<Automaton, RegexError> {
+    let automaton = build_measured(text, size_limit)?;
+    let captures = automaton.regex.captures_len() - 1;
     if captures <= CAPTURES_MAX {
-        return Ok(regex);
+        return Ok(automaton);
     }
     // The library's counts prove that every group was changed, and nothing else.
     let (plain, changed) = without_captures(text);
-    let plain = build(&plain).ok().filter(|plain| changed == captures && plain.captures_len() == 1);
-    plain.ok_or_else(|| {
+    let is_plain = |plain: &Automaton| changed == captures && plain.regex.captures_len() == 1;
+    build_measured(&plain, size_limit).ok().filter(is_plain).ok_or_else(|| {
         RegexError(format!("it has more than {CAPTURES_MAX} groups; write them as (?:...)"))
     })
+}
+
+/// The library reports only whether an expression fits a size limit, so this raises the limit until
+/// it does. The first one is enough for literal text.
+fn build_measured(text: &str, size_limit: usize) -> Result<Automaton, RegexError> {
+    let mut size = size_limit.min((text.len() + 4) * STATE_BYTES);
+    loop {
+        match RegexBuilder::new(text).size_limit(size).build() {
+            Ok(regex) => return Ok(Automaton { regex, size, cache_lock: Mutex::default() }),
+            Err(error) if size == size_limit => return Err(RegexError(error.to_string())),
+            Err(_) => size = size_limit.min(size + size / 2),
+        }
+    }
 }
 
 /// Replaces the start of each capturing group with `(?:`, and returns the number of replacements.
@@ -265,7 +376,7 @@ mod tests {
     #[test]
     fn many_groups_do_not_capture() {
         let text = r"^(a)(?<n>b)(?:c)\([[:digit:](](é|e)".to_owned() + &"()".repeat(1_000);
-        assert_eq!(build(&text, COMPILED_MAX).unwrap().captures_len(), 1);
+        assert_eq!(build(&text, COMPILED_MAX).unwrap().regex.captures_len(), 1);
         assert!(matches(&text, "abc((é") && !matches(&text, "abc(?é"));
         assert!(build("()()()()()[](]", COMPILED_MAX).is_err());
     }
@@ -294,8 +405,25 @@ mod tests {
     }
 
     #[test]
+    fn list_of_names_takes_steps_only_for_its_alternatives() {
+        for (list, names) in [("^a.*", 1), ("^a$|^b.*", 2), (r"^app\.(?:a|b.*|[cd])$", 3)] {
+            assert_eq!(listed_names(list), Some(names), "{list}");
+        }
+        for other in ["a", "^a|b", "^(a.*)aa", "^(a|b)*", r"^\(a|b\)", "^[(]a|b[)]", "^(a)|(b)"] {
+            assert_eq!(listed_names(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn memory_covers_the_states_of_a_short_expression() {
+        let regex: NameRegex = "(?:a{999}){7}".parse().expect("valid");
+        assert!(regex.memory() > 3 * 6_993 * STATE_BYTES);
+    }
+
+    #[test]
     fn variables_are_literal_text() {
-        let regex = NameRegex::expand("^{username}-", [".*{vhost}", "v", ""]).expect("valid");
+        let regex =
+            NameRegex::expand("^{username}-", [".*{vhost}", "v", ""], COMPILED_MAX).expect("valid");
         assert!(regex.is_match(b".*{vhost}-1") && !regex.is_match(b"av-1"));
     }
 }

@@ -22,6 +22,9 @@ use subtle::ConstantTimeEq;
 /// Maximum number of PBKDF2 rounds, and maximum bcrypt cost. More would let logins exhaust the CPU.
 const ROUNDS_MAX: u32 = 2_000_000;
 const BCRYPT_COST_MAX: u32 = 13;
+/// The same limits for the administrator of a tenant. The first one also applies to SCRAM keys.
+pub(crate) const TENANT_ROUNDS_MAX: u32 = 50_000;
+const TENANT_BCRYPT_COST_MAX: u32 = 10;
 /// The number of characters of a bcrypt salt.
 const BCRYPT_SALT_LENGTH: usize = 22;
 /// Maximum argon2 memory for one verification, in KiB.
@@ -111,10 +114,14 @@ impl PasswordHash {
     /// Returns `true` if a verification takes much longer than that of the server's own hashes.
     pub(crate) fn is_costly(&self) -> bool {
         match &self.algorithm {
-            HashAlgorithm::Pbkdf2(_, rounds) => *rounds > 50_000,
-            HashAlgorithm::Bcrypt(text) => {
-                text.parse::<bcrypt::HashParts>().is_ok_and(|it| it.get_cost() > 10)
+            HashAlgorithm::Pbkdf2(function, rounds) => {
+                // All rounds are repeated for each block of the result.
+                let blocks = self.hash.len().div_ceil((function.digest)(b"").len());
+                *rounds as usize * blocks > TENANT_ROUNDS_MAX as usize
             }
+            HashAlgorithm::Bcrypt(text) => text
+                .parse::<bcrypt::HashParts>()
+                .is_ok_and(|it| it.get_cost() > TENANT_BCRYPT_COST_MAX),
             HashAlgorithm::SaltFirst(_) | HashAlgorithm::SaltLast(_) | HashAlgorithm::Argon2(_) => {
                 false
             }

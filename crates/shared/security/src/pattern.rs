@@ -12,13 +12,15 @@
 //!
 //! The separator is `/` for subjects and `.` for names. A filter is matched as a set of names: its
 //! wildcards are [`Symbol`]s that only a wildcard of the pattern can absorb. Matching simulates an
-//! NFA, so it takes O(pattern × name) time.
+//! NFA and visits only its active states, whose number [`Glob::steps`] bounds.
 
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::memory::heap_bytes;
 use crate::{NameRegex, RegexError};
 
 /// Maximum length of a pattern in bytes.
@@ -26,16 +28,29 @@ const TEXT_MAX: usize = 1024;
 /// Names up to this length are matched by backtracking, which does not allocate but is quadratic in
 /// the worst case.
 const SHORT: usize = 128;
+/// Maximum length of the value of a variable in bytes. A client chooses its id, and each variable
+/// of each grant copies it.
+pub(crate) const VALUE_BYTES_MAX: usize = 256;
+/// The steps that one active state of the NFA takes for a byte. Skipping a byte is one step.
+pub(crate) const STATE_STEPS: usize = 4;
 
 /// A parsed glob pattern. The separator and the variables are bound later.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
 #[display("{text}")]
 pub struct Pattern {
-    text: String,
-    pieces: Vec<Piece>,
+    text: Arc<str>,
+    pieces: Arc<[Piece]>,
+    variables: Variables,
     /// If set, it replaces the pieces.
     regex: Option<NameRegex>,
+}
+
+/// How often a pattern or an expression contains each variable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Variables {
+    pub(crate) users: u16,
+    pub(crate) clients: u16,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -49,6 +64,12 @@ enum Piece {
     All,
     User,
     Client,
+}
+
+/// The result of [`Pattern::shape`].
+pub(crate) struct Shape {
+    pub(crate) levels: usize,
+    pub(crate) after_prefix: usize,
 }
 
 /// The reason why the text of a pattern is invalid.
@@ -102,7 +123,7 @@ impl FromStr for Pattern {
         }
         if let Some(regex) = text.strip_prefix("${regex:").and_then(|rest| rest.strip_suffix('}')) {
             let regex = Some(regex.parse()?);
-            return Ok(Self { text: text.to_owned(), pieces: Vec::new(), regex });
+            return Ok(Self::new(text, &[], regex));
         }
         if text.len() > TEXT_MAX {
             return Err(PatternError::TooLong);
@@ -137,7 +158,7 @@ impl FromStr for Pattern {
             pieces.extend(piece);
             rest = &rest[taken..];
         }
-        Ok(Self { text: text.to_owned(), pieces, regex: None })
+        Ok(Self::new(text, &pieces, None))
     }
 }
 
@@ -151,11 +172,20 @@ impl TryFrom<String> for Pattern {
 
 impl From<Pattern> for String {
     fn from(pattern: Pattern) -> Self {
-        pattern.text
+        pattern.to_string()
     }
 }
 
 impl Pattern {
+    fn new(text: &str, pieces: &[Piece], regex: Option<NameRegex>) -> Self {
+        let mut variables = Variables::default();
+        for piece in pieces {
+            variables.users += u16::from(*piece == Piece::User);
+            variables.clients += u16::from(*piece == Piece::Client);
+        }
+        Self { text: text.into(), pieces: pieces.into(), variables, regex }
+    }
+
     /// Returns the pattern that matches exactly `text`.
     ///
     /// # Errors
@@ -178,7 +208,7 @@ impl Pattern {
     ///
     /// Returns [`PatternError`] if the text is empty or too long.
     pub fn prefixed(text: &str) -> Result<Self, PatternError> {
-        let mut escaped = Self::literal(text)?.text;
+        let mut escaped = Self::literal(text)?.to_string();
         if escaped.ends_with(['.', '/']) {
             escaped.insert(escaped.len() - 1, '\\');
         }
@@ -188,7 +218,12 @@ impl Pattern {
 
     /// Returns the pattern that matches every name.
     pub fn everything() -> Self {
-        Self { text: "**".to_owned(), pieces: vec![Piece::All], regex: None }
+        Self::new("**", &[Piece::All], None)
+    }
+
+    /// Returns `true` for `**`.
+    pub(crate) fn is_everything(&self) -> bool {
+        *self.pieces == [Piece::All]
     }
 
     /// Returns the regular expression of a pattern of the form `${regex:R}`.
@@ -242,16 +277,54 @@ impl Pattern {
         self.text.len()
     }
 
-    /// Returns `true` if the pattern contains `${client}`.
-    pub(crate) fn depends_on_client_id(&self) -> bool {
-        self.pieces.contains(&Piece::Client)
+    /// Returns the numbers of `${user}` and `${client}` in the pattern.
+    pub(crate) fn variables(&self) -> Variables {
+        self.variables
+    }
+
+    /// Returns `true` if the patterns begin with different text, so that neither covers the other.
+    pub(crate) fn differs_in_prefix(&self, other: &Self) -> bool {
+        let literal = |piece: &Piece| match piece {
+            Piece::Byte(byte) | Piece::Plain(byte) => Some(*byte),
+            Piece::Run | Piece::All | Piece::User | Piece::Client => None,
+        };
+        let own = self.pieces.iter().map_while(literal);
+        own.zip(other.pieces.iter().map_while(literal)).any(|(own, other)| own != other)
+    }
+
+    /// Returns [`Glob::steps`] for the worst values of the variables.
+    pub(crate) fn steps(&self, separator: u8) -> usize {
+        // A variable in the text that a wildcard searches for can repeat the first byte of that text.
+        let mut searched_variables = 0;
+        let mut is_searched = false;
+        for piece in &*self.pieces {
+            match piece {
+                Piece::Run | Piece::All => is_searched = true,
+                Piece::Byte(byte) | Piece::Plain(byte) => is_searched &= *byte != separator,
+                Piece::User | Piece::Client => searched_variables += usize::from(is_searched),
+            }
+        }
+
+        let steps = self.bind(b"x", b"x", separator).map_or(0, |glob| glob.steps);
+        steps + searched_variables * VALUE_BYTES_MAX
+    }
+
+    /// Returns the number of levels and the number of bytes and wildcards after the literal prefix.
+    pub(crate) fn shape(&self, separator: u8) -> Shape {
+        let is_separator = |piece: &&Piece| matches!(piece, Piece::Byte(byte) | Piece::Plain(byte) if *byte == separator);
+        let is_wildcard = |piece: &Piece| matches!(piece, Piece::Run | Piece::All);
+        let prefix = self.pieces.iter().position(is_wildcard).unwrap_or(self.pieces.len());
+        Shape {
+            levels: 1 + self.pieces.iter().filter(is_separator).count(),
+            after_prefix: self.pieces.len() - prefix,
+        }
     }
 
     /// Substitutes the variables. Returns `None` if a value is not a safe substitution.
     pub(crate) fn bind(&self, user: &[u8], client: &[u8], separator: u8) -> Option<Glob> {
         if let Some(regex) = &self.regex {
             let only = (!regex.is_everything()).then(|| regex.clone());
-            return Some(Glob { only, ..Glob::everything(separator) });
+            return Some(Glob { only, steps: regex.steps(), ..Glob::everything(separator) });
         }
         let mut atoms = Vec::new();
         for (at, piece) in self.pieces.iter().enumerate() {
@@ -291,7 +364,7 @@ impl Pattern {
 /// protocol.
 fn is_valid_substitution(id: &[u8]) -> bool {
     let foreign = |byte: &u8| byte.is_ascii_control() || b"/.+#*>".contains(byte);
-    !id.is_empty() && !id.iter().any(foreign)
+    (1..=VALUE_BYTES_MAX).contains(&id.len()) && !id.iter().any(foreign)
 }
 
 /// A pattern with its variables and separator bound, ready for matching.
@@ -302,6 +375,8 @@ pub(crate) struct Glob {
     /// The rest of the pattern.
     atoms: Box<[Atom]>,
     separator: u8,
+    /// A bound on the work for each byte of a name after the prefix.
+    steps: usize,
     /// If set, the glob matches the names that this expression matches. Filters are never compared
     /// with such a glob.
     only: Option<NameRegex>,
@@ -326,13 +401,15 @@ impl Glob {
             Atom::Run | Atom::All | Atom::Below => None,
         };
         let prefix: Box<[u8]> = atoms.iter().map_while(literal).collect();
-        let atoms = atoms[prefix.len()..].into();
-        Self { prefix, atoms, separator, only: None, unless_key: None }
+        let atoms = &atoms[prefix.len()..];
+        let steps = steps_of(atoms, separator);
+        Self { prefix, atoms: atoms.into(), separator, steps, only: None, unless_key: None }
     }
 
     /// Returns the glob of the subjects whose routing keys do not match.
     pub(crate) fn unless_key(regex: NameRegex) -> Self {
-        Self { unless_key: Some(regex), ..Self::everything(b'/') }
+        let steps = regex.steps() + STATE_STEPS;
+        Self { unless_key: Some(regex), steps, ..Self::everything(b'/') }
     }
 
     /// Returns the glob that matches every name.
@@ -377,6 +454,28 @@ impl Glob {
     /// Returns the literal text with which every match begins.
     pub(crate) fn prefix(&self) -> &[u8] {
         &self.prefix
+    }
+
+    /// Returns a bound on the work for each byte of a name. It is 0 for a name or a prefix, whose
+    /// cost does not depend on the name.
+    pub(crate) fn steps(&self) -> usize {
+        self.steps
+    }
+
+    /// Returns `true` unless a filter begins with other text than every match.
+    pub(crate) fn agrees_with_prefix(&self, filter: &[Symbol]) -> bool {
+        let literal = |symbol: &Symbol| match symbol {
+            Symbol::Byte(byte) => Some(*byte),
+            Symbol::One | Symbol::Rest | Symbol::Any => None,
+        };
+        filter.iter().map_while(literal).zip(&*self.prefix).all(|(byte, own)| byte == *own)
+    }
+
+    /// Estimates the heap memory in bytes, without the expression of a pattern, which its grant has.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        heap_bytes(self.prefix.len())
+            + heap_bytes(size_of_val(&*self.atoms))
+            + self.unless_key.as_ref().map_or(0, NameRegex::memory)
     }
 
     pub(crate) fn is_everything(&self) -> bool {
@@ -466,28 +565,14 @@ impl Glob {
     }
 
     fn run(&self, symbols: impl Iterator<Item = Symbol>) -> bool {
-        let mut states = States::at_start(self.atoms.len());
-        self.skip_empty(&mut states);
-        for symbol in symbols {
-            let mut next = States::none(self.atoms.len());
-            for at in states.iter() {
-                let Some(atom) = self.atoms.get(at) else { continue };
-                match (atom, symbol) {
-                    (Atom::Byte(expected), Symbol::Byte(byte)) if *expected == byte => {
-                        next.add(at + 1)
-                    }
-                    (Atom::Run, Symbol::Byte(byte)) if byte != self.separator => next.add(at),
-                    (Atom::Run, Symbol::One) | (Atom::All, _) | (Atom::Below, Symbol::Rest) => {
-                        next.add(at);
-                    }
-                    (Atom::Below, Symbol::Byte(byte)) if byte == self.separator => next.add(at + 1),
-                    _ => {}
-                }
-            }
-            self.skip_empty(&mut next);
-            states = next;
-        }
-        states.has(self.atoms.len())
+        let atoms = &*self.atoms;
+        simulate(atoms, self.separator, symbols, |next, at, symbol| match (atoms.get(at), symbol) {
+            (_, Symbol::Byte(byte)) => next.consume(at, byte),
+            (Some(Atom::Run), Symbol::One)
+            | (Some(Atom::All), _)
+            | (Some(Atom::Below), Symbol::Rest) => next.add(at),
+            _ => {}
+        })
     }
 
     /// Returns `true` if the glob might match a name that `filter` matches. False positives are
@@ -497,70 +582,98 @@ impl Glob {
         if let Some(regex) = &self.unless_key {
             return is_other_subject(regex, filter.iter().copied());
         }
-        let prefix = self.prefix.iter().map(|byte| Atom::Byte(*byte));
-        let atoms: Box<[Atom]> = prefix.chain(self.atoms.iter().copied()).collect();
-        let whole = Self { atoms, ..Self::everything(self.separator) };
-        whole.intersects(filter)
-    }
-
-    fn intersects(&self, filter: &[Symbol]) -> bool {
-        let end = self.atoms.len();
-        let mut states = States::at_start(end);
-        self.skip_empty(&mut states);
-        for symbol in filter {
-            let mut next = States::none(end);
-            for at in states.iter() {
-                match symbol {
-                    Symbol::Byte(byte) => match self.atoms.get(at) {
-                        Some(Atom::Byte(expected)) if expected == byte => next.add(at + 1),
-                        Some(Atom::Below) if *byte == self.separator => next.add(at + 1),
-                        Some(Atom::Run) if *byte != self.separator => next.add(at),
-                        Some(Atom::All) => next.add(at),
-                        Some(Atom::Byte(_) | Atom::Below | Atom::Run) | None => {}
-                    },
-                    Symbol::One => {
-                        // One token can advance to any position up to the next separator.
-                        for to in at..=end {
-                            next.add(to);
-                            let stops = match self.atoms.get(to) {
-                                Some(Atom::Byte(byte)) => *byte == self.separator,
-                                Some(Atom::Below) => true,
-                                Some(Atom::Run | Atom::All) | None => false,
-                            };
-                            if stops {
-                                break;
-                            }
-                        }
-                    }
-                    // Further tokens begin with a separator.
-                    Symbol::Rest => match self.atoms.get(at) {
-                        Some(Atom::Byte(byte)) if *byte != self.separator => next.add(at),
-                        Some(Atom::Run) | None => next.add(at),
-                        Some(Atom::Byte(_) | Atom::Below | Atom::All) => {
-                            (at..=end).for_each(|to| next.add(to));
-                        }
-                    },
-                    Symbol::Any => (at..=end).for_each(|to| next.add(to)),
-                }
-            }
-            self.skip_empty(&mut next);
-            states = next;
+        if !self.agrees_with_prefix(filter) {
+            return false;
         }
-        states.has(end)
-    }
 
-    /// Adds the states that are reachable without consuming input (the epsilon closure).
-    fn skip_empty(&self, states: &mut States) {
-        for (at, atom) in self.atoms.iter().enumerate() {
-            if states.has(at) {
-                match atom {
-                    Atom::Run | Atom::All => states.add(at + 1),
-                    Atom::Below => states.add(self.atoms.len()),
-                    Atom::Byte(_) => {}
-                }
+        let is_literal = |symbol: &&Symbol| matches!(symbol, Symbol::Byte(_));
+        let common = filter.iter().take(self.prefix.len()).take_while(is_literal).count();
+        let prefix = self.prefix[common..].iter().map(|byte| Atom::Byte(*byte));
+        let atoms: Vec<Atom> = prefix.chain(self.atoms.iter().copied()).collect();
+        intersects(&atoms, self.separator, &filter[common..])
+    }
+}
+
+/// Returns `true` if the atom after a `*` makes it consume the rest of its level.
+fn ends_level(next: Option<&Atom>, separator: u8) -> bool {
+    match next {
+        None | Some(Atom::Below) => true,
+        Some(Atom::Byte(byte)) => *byte == separator,
+        Some(Atom::Run | Atom::All) => false,
+    }
+}
+
+/// Computes [`Glob::steps`]. All the `*` that end their levels together skip each byte once. Any other
+/// wildcard stays active while it searches for the text after it, and that text has at most one
+/// active state for each occurrence of its first byte.
+fn steps_of(atoms: &[Atom], separator: u8) -> usize {
+    let mut skips = false;
+    let mut is_level_known = true;
+    let mut states = 0;
+    for (at, atom) in atoms.iter().enumerate() {
+        let rest = &atoms[at + 1..];
+        match atom {
+            Atom::Byte(_) | Atom::Below => {}
+            Atom::All if rest.is_empty() => {}
+            Atom::Run if is_level_known && ends_level(rest.first(), separator) => skips = true,
+            Atom::Run | Atom::All => {
+                is_level_known &= *atom == Atom::Run;
+                let text = rest.iter().take_while(|atom| matches!(atom, Atom::Byte(_)));
+                states += 1 + text.filter(|atom| Some(*atom) == rest.first()).count();
             }
         }
     }
+    usize::from(skips) + states * STATE_STEPS
+}
+
+/// Returns `true` if the atoms might match a name that `filter` matches.
+fn intersects(atoms: &[Atom], separator: u8, filter: &[Symbol]) -> bool {
+    simulate(atoms, separator, filter.iter().copied(), |next, at, symbol| match symbol {
+        Symbol::Byte(byte) => next.consume(at, byte),
+        // An earlier state of the same level has added these positions.
+        Symbol::One if next.first_new() > at => {}
+        Symbol::One => {
+            // One token can advance to any position up to the next separator.
+            let length = atoms[at..].iter().position(|atom| ends_level(Some(atom), separator));
+            next.add_range(at, length.map_or(atoms.len(), |length| at + length));
+        }
+        // Further tokens begin with a separator.
+        Symbol::Rest => match atoms.get(at) {
+            Some(Atom::Byte(byte)) if *byte != separator => next.add(at),
+            Some(Atom::Run) | None => next.add(at),
+            Some(Atom::Byte(_) | Atom::Below | Atom::All) => next.add_range(at, atoms.len()),
+        },
+        Symbol::Any => next.add_range(at, atoms.len()),
+    })
+}
+
+/// Returns `true` if the NFA of the atoms accepts the symbols. `step` adds the states that follow
+/// from one state and one symbol.
+fn simulate(
+    atoms: &[Atom],
+    separator: u8,
+    mut symbols: impl Iterator<Item = Symbol>,
+    step: impl Fn(&mut States<'_>, usize, Symbol),
+) -> bool {
+    let mut states = States { atoms, separator, active: Vec::new() };
+    let mut previous = Vec::new();
+    states.add(0);
+
+    while !states.active.is_empty() && !states.accepts_any_rest() {
+        let symbol = if states.skips_level() {
+            symbols.find(|symbol| !matches!(symbol, Symbol::Byte(byte) if *byte != separator))
+        } else {
+            symbols.next()
+        };
+        let Some(symbol) = symbol else { break };
+
+        std::mem::swap(&mut previous, &mut states.active);
+        states.active.clear();
+        for at in &previous {
+            step(&mut states, *at, symbol);
+        }
+    }
+    states.active.iter().any(|at| matches!(atoms.get(*at), None | Some(Atom::Below)))
 }
 
 /// Returns the routing key of a subject, or the binding key of a filter.
@@ -588,30 +701,60 @@ fn is_other_subject(regex: &NameRegex, symbols: impl Iterator<Item = Symbol>) ->
     !key.starts_with("_INBOX.") && !regex.is_match(key.as_bytes())
 }
 
-/// A set of NFA states: positions in a glob, from 0 to its length.
-struct States(Vec<bool>);
+/// The active states of an NFA: positions in its atoms, from 0 to their number.
+///
+/// The states are visited in ascending order, and each adds adjacent positions that begin at its own
+/// or at the next one. A position that is not above the last active one is therefore active already.
+struct States<'a> {
+    atoms: &'a [Atom],
+    separator: u8,
+    active: Vec<usize>,
+}
 
-impl States {
-    fn none(length: usize) -> Self {
-        Self(vec![false; length + 1])
+impl States<'_> {
+    /// Returns the position after the last active one.
+    fn first_new(&self) -> usize {
+        self.active.last().map_or(0, |last| last + 1)
     }
 
-    fn at_start(length: usize) -> Self {
-        let mut states = Self::none(length);
-        states.add(0);
-        states
+    /// Adds a state, and those that follow from it without input (the epsilon closure).
+    fn add(&mut self, mut at: usize) {
+        if at < self.first_new() {
+            return;
+        }
+        self.active.push(at);
+        while matches!(self.atoms.get(at), Some(Atom::Run | Atom::All)) {
+            at += 1;
+            self.active.push(at);
+        }
     }
 
-    fn add(&mut self, at: usize) {
-        self.0[at] = true;
+    /// Adds the states from `first` to `last`, which is not a wildcard.
+    fn add_range(&mut self, first: usize, last: usize) {
+        let first = first.max(self.first_new());
+        self.active.extend(first..=last);
     }
 
-    fn has(&self, at: usize) -> bool {
-        self.0[at]
+    /// Adds the states that follow from the state `at` and a literal byte.
+    fn consume(&mut self, at: usize, byte: u8) {
+        match self.atoms.get(at) {
+            Some(Atom::Byte(expected)) if *expected == byte => self.add(at + 1),
+            Some(Atom::Below) if byte == self.separator => self.add(at + 1),
+            Some(Atom::Run) if byte != self.separator => self.add(at),
+            Some(Atom::All) => self.add(at),
+            Some(Atom::Byte(_) | Atom::Below | Atom::Run) | None => {}
+        }
     }
 
-    fn iter(&self) -> impl Iterator<Item = usize> {
-        self.0.iter().enumerate().filter(|(_, on)| **on).map(|(at, _)| at)
+    /// Returns `true` if a final `**` is active.
+    fn accepts_any_rest(&self) -> bool {
+        matches!(self.active[..], [.., at, _] if self.atoms[at..] == [Atom::All])
+    }
+
+    /// Returns `true` if no byte before the next separator changes the states.
+    fn skips_level(&self) -> bool {
+        let [at, next] = self.active[..] else { return false };
+        self.atoms[at] == Atom::Run && ends_level(self.atoms.get(next), self.separator)
     }
 }
 
@@ -678,6 +821,24 @@ mod tests {
     }
 
     #[test]
+    fn long_value_is_not_substituted() {
+        let pattern: Pattern = "c/${client}".parse().expect("valid");
+        assert!(pattern.bind(b"", &[b'a'; VALUE_BYTES_MAX], b'/').is_some());
+        assert!(pattern.bind(b"", &[b'a'; VALUE_BYTES_MAX + 1], b'/').is_none());
+    }
+
+    #[test]
+    fn steps_grow_with_the_ways_to_match() {
+        let steps = |text: &str| text.parse::<Pattern>().expect(text).steps(b'/');
+        assert_eq!(["a/b", "a/**", "a**", "${user}/**"].map(steps), [0; 4]);
+        assert_eq!(["a/*/b/*", "dev-*/**", "*/${client}"].map(steps), [1; 3]);
+        assert_eq!(["*-events", "**/status"].map(steps), [8; 2]);
+        for slow in ["*a".repeat(50), format!("**{}b", "a".repeat(100)), "*${client}b".to_owned()] {
+            assert!(steps(&slow) > 256, "{slow}");
+        }
+    }
+
+    #[test]
     fn pattern_errors_show_the_correct_syntax() {
         let error = |text: &str| text.parse::<Pattern>().expect_err(text).to_string();
         assert!(error("a/+/b").contains("* (one level)"));
@@ -732,7 +893,25 @@ mod tests {
             for name in names {
                 let expected = oracle(&letters, name.as_bytes());
                 prop_assert_eq!(matches(&pattern, &name), expected, "{} {}", pattern, name);
+                // Only long names and filters reach the NFA.
+                let literal: Vec<_> = name.bytes().map(Symbol::Byte).collect();
+                prop_assert_eq!(glob(&pattern).covers(&literal), expected, "{} {}", pattern, name);
+                prop_assert_eq!(glob(&pattern).overlaps(&literal), expected, "{} {}", pattern, name);
             }
+        }
+
+        #[test]
+        fn steps_bound_the_visited_states(pattern in "[ab/*]{1,12}", name in "[ab/]{200}") {
+            prop_assume!(!pattern.contains("***"));
+            let glob = glob(&pattern);
+            let visits = std::cell::Cell::new(0);
+            simulate(&glob.atoms, b'/', name.bytes().map(Symbol::Byte), |next, at, symbol| {
+                visits.set(visits.get() + 1);
+                if let Symbol::Byte(byte) = symbol {
+                    next.consume(at, byte);
+                }
+            });
+            prop_assert!(visits.get() <= glob.steps * name.len() + 2 * glob.atoms.len() + 1);
         }
 
         #[test]

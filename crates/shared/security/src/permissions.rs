@@ -1,14 +1,22 @@
 //! The compiled permissions of one client. They are checked on every request, so unrestricted
 //! actions have a fast path.
 
+use std::any::Any;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use crate::compiler::Origin;
+use crate::cost::{Holder, compiled_bytes};
+use crate::memory::{Charge, heap_bytes};
 use crate::pattern::{Glob, routing_key};
+use crate::rule::{self, Rule, is_too_long};
 use crate::{
-    AccountUser, Action, Actions, DEFAULT_TENANT, Effect, Grant, NameRegex, Pattern, ResourceKind,
-    Symbol,
+    AccountUser, Action, Actions, DEFAULT_TENANT, Effect, Grant, NameRegex, Pattern,
+    PermissionsCompiler, ResourceKind, Symbol,
 };
+
+/// The memory up to which a client has its own copy of stored grants, which is the fastest to check.
+const COPIED_BYTES_MAX: usize = 8 << 10;
 
 /// The streams that store the registrations, tasks and runs of all agents, and their large values.
 const AGENT_STREAMS: [&str; 3] = ["mq9.mail", "mq9.agents", "mq9.values"];
@@ -64,7 +72,23 @@ pub struct Permissions {
     keys: Vec<KeyRule>,
     /// Set for a [`AccountUser`]. The encoding omits it for the same reason.
     account_user: Option<Box<AccountUserRules>>,
+    /// The further rules of large users and roles. The bit sets in `kinds` include them.
+    shared: Vec<SharedPart>,
+    charge: Charge,
 }
+
+/// Rules that the clients of a user or role share. They have no shared parts themselves.
+#[derive(Debug)]
+struct SharedPart(Arc<Permissions>);
+
+/// The compiler keeps equal rules in one allocation, so their addresses are enough to compare them.
+impl PartialEq for SharedPart {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for SharedPart {}
 
 /// The rules of a [`AccountUser`] that are not grants.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -101,23 +125,14 @@ struct KindRules {
     deny: Vec<Rule>,
 }
 
-#[derive(Debug, PartialEq, Eq, wire::Wire)]
-struct Rule {
-    grant: Grant,
-    /// The actions of the grant, and those that it implies.
-    actions: Actions,
-    glob: Glob,
-    source: Arc<str>,
-}
-
-impl Rule {
-    /// Describes the grant and its source.
-    fn reason(&self) -> String {
-        format!("{} ({})", self.grant, self.source)
-    }
-}
-
 impl KindRules {
+    fn with_effect(&self, effect: Effect) -> &[Rule] {
+        match effect {
+            Effect::Allow => &self.allow,
+            Effect::Deny => &self.deny,
+        }
+    }
+
     /// Computes the bit sets from the rules.
     fn summarize(&mut self) {
         (self.unrestricted, self.denied) = (0, 0);
@@ -154,6 +169,10 @@ pub(crate) struct PermissionsBuilder<'a> {
     pub(crate) address: Option<IpAddr>,
     /// The tenant in which the permissions apply, as grants name it.
     pub(crate) tenant: &'a str,
+    /// Without it, all rules are copied, and denies for streams do not extend to subjects.
+    pub(crate) compiler: Option<&'a PermissionsCompiler>,
+    /// The estimated memory of the stored grants that were copied.
+    copied_bytes: usize,
 }
 
 impl<'a> PermissionsBuilder<'a> {
@@ -165,10 +184,49 @@ impl<'a> PermissionsBuilder<'a> {
             include_allow_rules: true,
             address: None,
             tenant: DEFAULT_TENANT,
+            compiler: None,
+            copied_bytes: 0,
         }
     }
 
-    pub(crate) fn add(&mut self, source: &str, grants: &[Grant]) {
+    /// Adds the grants of a stored user or role, which is `origin`.
+    pub(crate) fn add_stored(
+        &mut self,
+        source: &str,
+        origin: &Arc<impl Any + Send + Sync>,
+        grants: &[Grant],
+        holder: Holder,
+    ) {
+        let Some(compiler) = self.compiler else { return self.add(source, grants) };
+        let add_bytes = |sum: usize, grant| {
+            Some(sum + compiled_bytes(grant)).filter(|sum| *sum <= COPIED_BYTES_MAX)
+        };
+        if let Some(copied_bytes) = grants.iter().try_fold(self.copied_bytes, add_bytes) {
+            self.copied_bytes = copied_bytes;
+            return self.add(source, grants);
+        }
+
+        self.add(source, grants.iter().filter(|grant| holder.is_per_client(grant)));
+        for effect in [Effect::Deny, Effect::Allow] {
+            let is_shared = |grant: &&Grant| grant.effect == effect && !holder.is_per_client(grant);
+            let is_included = effect == Effect::Deny || self.include_allow_rules;
+            if !is_included || !grants.iter().any(|grant| is_shared(&grant)) {
+                continue;
+            }
+            let compile = || {
+                let mut part = Self::new(self.user, b"");
+                part.tenant = self.tenant;
+                part.compiler = self.compiler;
+                part.add(source, grants.iter().filter(is_shared));
+                part.finish()
+            };
+            let origin = Arc::downgrade(origin);
+            let part = compiler.shared(source, effect, origin as Origin, compile);
+            self.permissions.shared.push(SharedPart(part));
+        }
+    }
+
+    pub(crate) fn add<'g>(&mut self, source: &str, grants: impl IntoIterator<Item = &'g Grant>) {
         let source: Arc<str> = source.into();
         for grant in grants {
             if !self.include_allow_rules && grant.effect == Effect::Allow {
@@ -193,7 +251,7 @@ impl<'a> PermissionsBuilder<'a> {
                 };
             if let Some(keys) = grant.unless_key.as_ref().filter(|_| applies) {
                 let [user, client] = [self.user, self.client].map(String::from_utf8_lossy);
-                let spared = NameRegex::expand(keys, [&user, self.tenant, &client]).ok();
+                let spared = keys.compile([&user, self.tenant, &client]);
                 if spared.as_ref().is_some_and(NameRegex::is_everything) {
                     continue;
                 }
@@ -211,7 +269,7 @@ impl<'a> PermissionsBuilder<'a> {
             };
             // A deny for other addresses stays without actions, for `depends_on_address`.
             let actions = if applies { actions_of(grant) } else { Actions::default() };
-            rules.push(Rule { grant: grant.clone(), actions, glob, source: source.clone() });
+            rules.push(Rule::new(grant, actions, glob, &source));
             if !applies {
                 continue;
             }
@@ -256,19 +314,45 @@ impl<'a> PermissionsBuilder<'a> {
             .iter()
             .filter(|_| actions != Actions::default())
             .filter_map(|name| name.parse::<Pattern>().ok()?.bind(b"", b"", kind.separator()));
-        let rule = |glob| Rule { grant: grant.clone(), actions, glob, source: source.clone() };
+        let rule = |glob| Rule::new(grant, actions, glob, source);
         self.permissions.kinds[kind as usize].deny.extend(globs.map(rule));
     }
 
-    pub(crate) fn finish(mut self) -> Permissions {
-        self.permissions.kinds.iter_mut().for_each(KindRules::summarize);
-        self.permissions
+    pub(crate) fn finish(self) -> Permissions {
+        let mut permissions = self.permissions;
+        if let Some(compiler) = self.compiler {
+            let kinds = &mut permissions.kinds;
+            let implied = compiler.implied_denies(&kinds[ResourceKind::Stream as usize].deny);
+            kinds[ResourceKind::Subject as usize].deny.extend(implied);
+            permissions.charge = compiler.charge(permissions.own_memory());
+        }
+
+        for (kind, rules) in permissions.kinds.iter_mut().enumerate() {
+            rules.allow.shrink_to_fit();
+            rules.deny.shrink_to_fit();
+            rules.summarize();
+            for SharedPart(part) in &permissions.shared {
+                rules.unrestricted |= part.kinds[kind].unrestricted;
+                rules.denied |= part.kinds[kind].denied;
+            }
+            rules.unrestricted &= !rules.denied;
+        }
+        permissions
     }
 }
 
 impl wire::Wire for Permissions {
     fn encode(&self, out: &mut wire::Encoder) {
-        out.list(&self.kinds);
+        if self.shared.is_empty() {
+            out.list(&self.kinds);
+            return;
+        }
+        let joined = ResourceKind::ALL.map(|kind| KindRules {
+            allow: self.rules(Effect::Allow, kind).cloned().collect(),
+            deny: self.rules(Effect::Deny, kind).cloned().collect(),
+            ..KindRules::default()
+        });
+        out.list(&joined);
     }
 
     /// A resource kind that the sender does not know has no rules.
@@ -320,11 +404,11 @@ impl Permissions {
                 return !named.any(|rule| rule.groups.matches(queue));
             }
         }
-        !self.kinds[ResourceKind::Subject as usize].allow.iter().any(|rule| {
-            rule.actions.has(Action::Consume)
-                && &*rule.source != QUEUE_PERMISSION
-                && rule.glob.covers(filter)
-        })
+        let kind = ResourceKind::Subject;
+        let is_too_long = self.is_filter_too_long(Action::Consume, kind, filter);
+        !self
+            .rules_for(Effect::Allow, Action::Consume, kind)
+            .any(|rule| &*rule.source != QUEUE_PERMISSION && rule.covers(filter, is_too_long))
     }
 
     /// Returns `true` if a permission depends on the queue group of a subscription.
@@ -343,39 +427,92 @@ impl Permissions {
         self
     }
 
-    /// Extends every deny grant for streams to the subjects that those streams stand for (ADR 38).
-    ///
-    /// A stream name stands for the subject with the same tokens, and `to_subject` converts the
-    /// text of one token. `captures` has the name and one filter of each stream that captures other
-    /// subjects.
-    pub fn extend_stream_denies<'a>(
-        &mut self,
-        to_subject: impl Fn(&[u8]) -> Vec<u8> + Copy,
-        captures: &(impl Iterator<Item = (&'a [u8], &'a [Symbol])> + Clone),
-    ) {
-        let responses = self.account_user.as_mut().and_then(|rules| rules.responses.as_mut());
-        if let Some(responses) = responses.and_then(Arc::get_mut) {
-            responses.extend_stream_denies(to_subject, captures);
+    /// Estimates the memory in bytes, without the shared parts.
+    fn own_memory(&self) -> usize {
+        let rules = self.kinds.iter().flat_map(|kind| kind.allow.iter().chain(&kind.deny));
+        let of_key_rule = |rule: &KeyRule| {
+            size_of::<KeyRule>()
+                + rule.exchanges.heap_bytes()
+                + rule.spared.as_ref().map_or(0, NameRegex::memory)
+        };
+        heap_bytes(size_of::<Self>())
+            + heap_bytes(size_of_val(&*self.shared))
+            + rules.map(Rule::memory).sum::<usize>()
+            + self.keys.iter().map(of_key_rule).sum::<usize>()
+    }
+
+    /// Iterates over the client's own rules and the shared ones.
+    fn parts(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.shared.iter().map(|part| &*part.0))
+    }
+
+    fn rules(&self, effect: Effect, kind: ResourceKind) -> impl Iterator<Item = &Rule> {
+        self.parts().flat_map(move |part| part.kinds[kind as usize].with_effect(effect))
+    }
+
+    fn rules_for(
+        &self,
+        effect: Effect,
+        action: Action,
+        kind: ResourceKind,
+    ) -> impl Iterator<Item = &Rule> {
+        self.rules(effect, kind).filter(move |rule| rule.actions.has(action))
+    }
+
+    fn key_rules(&self, action: Action) -> impl Iterator<Item = &KeyRule> {
+        self.parts().flat_map(|part| &part.keys).filter(move |rule| rule.actions.has(action))
+    }
+
+    /// Returns the steps for one byte of a name, of the globs that `can_match` selects.
+    #[cold]
+    fn steps(
+        &self,
+        action: Action,
+        kind: ResourceKind,
+        can_match: &dyn Fn(&Glob) -> bool,
+    ) -> usize {
+        let denies = self.rules_for(Effect::Deny, action, kind);
+        let globs = denies.chain(self.rules_for(Effect::Allow, action, kind)).flat_map(Rule::globs);
+        globs.filter(|glob| glob.steps() > 0 && can_match(glob)).map(Glob::steps).sum()
+    }
+
+    #[inline]
+    fn is_name_too_long(&self, action: Action, kind: ResourceKind, name: &[u8]) -> bool {
+        is_too_long(name.len(), || self.steps(action, kind, &|it| name.starts_with(it.prefix())))
+    }
+
+    fn is_filter_too_long(&self, action: Action, kind: ResourceKind, filter: &[Symbol]) -> bool {
+        is_too_long(filter.len(), || self.steps(action, kind, &|it| it.agrees_with_prefix(filter)))
+    }
+
+    /// Returns the first rule with this effect that matches a name. This is the message path, where
+    /// plain loops take fewer instructions than the iterators above.
+    #[inline]
+    fn matching_rule(
+        &self,
+        effect: Effect,
+        action: Action,
+        kind: ResourceKind,
+        name: &[u8],
+        is_too_long: bool,
+    ) -> Option<&Rule> {
+        let mut part = self;
+        let mut shared = self.shared.iter();
+        loop {
+            for rule in part.kinds[kind as usize].with_effect(effect) {
+                if rule.actions.has(action) && rule.matches(name, is_too_long) {
+                    return Some(rule);
+                }
+            }
+            part = &shared.next()?.0;
         }
-        let separator = ResourceKind::Subject.separator();
-        let mut implied = Vec::new();
-        for Rule { grant, actions, glob, source } in &self.kinds[ResourceKind::Stream as usize].deny
-        {
-            let named = glob.converted(separator, to_subject);
-            let captured = captures.clone().filter(|(name, _)| glob.matches(name));
-            let captured = captured.map(|(_, filter)| Glob::of_filter(filter, separator));
-            implied.extend(std::iter::once(named).chain(captured).map(|glob| Rule {
-                grant: grant.clone(),
-                actions: *actions,
-                glob,
-                source: source.clone(),
-            }));
-        }
-        if !implied.is_empty() {
-            let subjects = &mut self.kinds[ResourceKind::Subject as usize];
-            subjects.deny.extend(implied);
-            subjects.summarize();
-        }
+    }
+
+    /// Returns a bound on the steps that one check of this kind takes for each byte of a name. It is 0
+    /// if the grants have only names and prefixes.
+    pub fn steps_per_byte(&self, kind: ResourceKind) -> usize {
+        let actions = kind.actions().iter().filter(|action| !self.allows_all(*action, kind));
+        actions.map(|action| self.steps(action, kind, &|_| true)).max().unwrap_or(0)
     }
 
     /// Returns `true` if a grant denies `action` on some resource of this kind.
@@ -390,18 +527,22 @@ impl Permissions {
 
     /// Returns `true` if a grant allows any action on some resource of this kind.
     pub fn has_any_allow(&self, kind: ResourceKind) -> bool {
-        !self.kinds[kind as usize].allow.is_empty()
+        self.rules(Effect::Allow, kind).next().is_some()
     }
 
     /// Returns `true` if a grant allows more than describing on some resource of this kind.
     pub fn has_allow_beyond_describe(&self, kind: ResourceKind) -> bool {
         let describe = Actions::of([Action::Describe]);
-        self.kinds[kind as usize].allow.iter().any(|rule| rule.actions != describe)
+        self.rules(Effect::Allow, kind).any(|rule| rule.actions != describe)
     }
 
     /// Returns `true` if a grant denies `action` on the named resource.
     pub fn denies(&self, action: Action, kind: ResourceKind, name: &[u8]) -> bool {
-        self.deny_rules(action, kind).any(|rule| rule.glob.matches(name))
+        if !self.has_deny(action, kind) {
+            return false;
+        }
+        let is_too_long = self.is_name_too_long(action, kind, name);
+        self.matching_rule(Effect::Deny, action, kind, name, is_too_long).is_some()
     }
 
     /// Returns `true` if a grant denies `action` on a named exchange for the routing key or binding
@@ -412,34 +553,50 @@ impl Permissions {
         exchange: &[u8],
         key: impl Fn() -> Vec<Symbol>,
     ) -> bool {
-        let is_spared = |keys: &NameRegex| keys.is_match(routing_key(key().into_iter()).as_bytes());
-        self.keys.iter().any(|rule| {
-            rule.actions.has(action)
-                && rule.exchanges.matches(exchange)
-                && !rule.spared.as_ref().is_some_and(is_spared)
-        })
+        if self.keys.is_empty() && self.shared.is_empty() {
+            return false;
+        }
+        let steps = || self.key_rules(action).map(|rule| rule.exchanges.steps()).sum();
+        let is_name_too_long = is_too_long(exchange.len(), steps);
+        let applies =
+            |it: &&KeyRule| rule::matches(&it.exchanges, exchange, Effect::Deny, is_name_too_long);
+        let rules: Vec<_> = self.key_rules(action).filter(applies).collect();
+        if rules.is_empty() {
+            return false;
+        }
+
+        let key = routing_key(key().into_iter());
+        let steps = || rules.iter().flat_map(|rule| &rule.spared).map(NameRegex::steps).sum();
+        let is_spared = |keys: &NameRegex| keys.is_match(key.as_bytes());
+        is_too_long(key.len(), steps)
+            || rules.iter().any(|rule| !rule.spared.as_ref().is_some_and(is_spared))
     }
 
     /// Returns `true` if a grant denies `action` on a named exchange for some keys.
     pub fn has_key_deny(&self, action: Action) -> bool {
-        self.keys.iter().any(|rule| rule.actions.has(action))
+        let has_own = |part: &Self| part.keys.iter().any(|rule| rule.actions.has(action));
+        has_own(self) || self.shared.iter().any(|part| has_own(&part.0))
     }
 
     /// Returns `true` if an allow grant names the tenant for which these permissions were compiled.
     pub fn names_tenant(&self) -> bool {
-        self.kinds.iter().flat_map(|kind| &kind.allow).any(|rule| rule.grant.tenant.is_some())
+        let kinds = self.parts().flat_map(|part| &part.kinds);
+        kinds.flat_map(|kind| &kind.allow).any(|rule| rule.grant.tenant.is_some())
     }
 
     /// Returns `true` if one grant denies `action` on every subject that a filter matches.
     pub fn denies_all_subjects(&self, action: Action, filter: &[Symbol]) -> bool {
-        self.deny_rules(action, ResourceKind::Subject).any(|rule| rule.glob.covers(filter))
+        let kind = ResourceKind::Subject;
+        let is_too_long = self.is_filter_too_long(action, kind, filter);
+        self.rules_for(Effect::Deny, action, kind).any(|rule| rule.covers(filter, is_too_long))
     }
 
     /// Returns `true` if `action` may be allowed on a subject that a filter matches. False positives
     /// are possible.
     pub fn allows_some_subject(&self, action: Action, filter: &[Symbol]) -> bool {
-        let mut rules = self.kinds[ResourceKind::Subject as usize].allow.iter();
-        rules.any(|rule| rule.actions.has(action) && rule.glob.overlaps(filter))
+        let kind = ResourceKind::Subject;
+        let is_too_long = self.is_filter_too_long(action, kind, filter);
+        self.rules_for(Effect::Allow, action, kind).any(|rule| rule.overlaps(filter, is_too_long))
             && !self.denies_all_subjects(action, filter)
     }
 
@@ -451,23 +608,20 @@ impl Permissions {
         filter: &[Symbol],
         is_excluded: impl Fn(&[u8]) -> bool,
     ) -> Option<String> {
+        let kind = ResourceKind::Subject;
+        let is_too_long = self.is_filter_too_long(action, kind, filter);
         let overlaps =
-            |rule: &&Rule| !is_excluded(rule.glob.prefix()) && rule.glob.overlaps(filter);
-        self.deny_rules(action, ResourceKind::Subject).find(overlaps).map(Rule::reason)
-    }
-
-    fn deny_rules(&self, action: Action, kind: ResourceKind) -> impl Iterator<Item = &Rule> {
-        self.kinds[kind as usize].deny.iter().filter(move |rule| rule.actions.has(action))
+            |glob: &Glob| !is_excluded(glob.prefix()) && rule::overlaps(glob, filter, is_too_long);
+        let mut denies = self.rules_for(Effect::Deny, action, kind);
+        denies.find(|rule| rule.globs().any(overlaps)).map(Rule::reason)
     }
 
     /// Returns `true` if a grant uses `${client}`, so other clients of the same user can have
     /// different permissions.
     pub fn depends_on_client_id(&self) -> bool {
-        let rules = self.kinds.iter().flat_map(|kind| kind.allow.iter().chain(&kind.deny));
-        rules.into_iter().any(|Rule { grant, .. }| {
-            grant.pattern.depends_on_client_id()
-                || grant.unless_key.as_ref().is_some_and(|keys| keys.contains("{client_id}"))
-        })
+        // No shared rule depends on the client id or on the address.
+        let mut rules = self.kinds.iter().flat_map(|kind| kind.allow.iter().chain(&kind.deny));
+        rules.any(|rule| rule.grant.variables().clients > 0)
     }
 
     /// Returns `true` if the client would have other permissions if its address were unknown.
@@ -499,13 +653,12 @@ impl Permissions {
         if self.allows_all(action, kind) {
             return FilterCoverage::Full;
         }
-        let KindRules { allow, deny, .. } = &self.kinds[kind as usize];
-        let has_action = |rule: &&Rule| rule.actions.has(action);
-        if !allow.iter().filter(has_action).any(|rule| rule.glob.covers(filter))
-            || deny.iter().filter(has_action).any(|rule| rule.glob.covers(filter))
-        {
+        let is_too_long = self.is_filter_too_long(action, kind, filter);
+        let rules = |effect| self.rules_for(effect, action, kind);
+        let covers = |rule: &Rule| rule.covers(filter, is_too_long);
+        if !rules(Effect::Allow).any(covers) || rules(Effect::Deny).any(covers) {
             FilterCoverage::None
-        } else if deny.iter().filter(has_action).any(|rule| rule.glob.overlaps(filter)) {
+        } else if rules(Effect::Deny).any(|rule| rule.overlaps(filter, is_too_long)) {
             FilterCoverage::Partial
         } else {
             FilterCoverage::Full
@@ -515,13 +668,17 @@ impl Permissions {
     /// Like [`Permissions::decide`], and also reports the deciding grant.
     pub fn explain(&self, action: Action, kind: ResourceKind, name: &[u8]) -> Explanation {
         let (decision, rule) = self.deciding_rule(action, kind, name);
-        let reason = match rule {
+        let mut reason = match rule {
             Some(rule) => rule.reason(),
             None => {
                 let name = String::from_utf8_lossy(name);
                 format!("no grant allows {} {} {name}", action.as_str(), kind.as_str())
             }
         };
+        if decision != Decision::Allowed && self.is_name_too_long(action, kind, name) {
+            reason
+                .push_str("; the name is too long for the wildcards and expressions of the grants");
+        }
         Explanation { decision, reason }
     }
 
@@ -531,14 +688,15 @@ impl Permissions {
         kind: ResourceKind,
         name: &[u8],
     ) -> (Decision, Option<&Rule>) {
-        let KindRules { allow, deny, .. } = &self.kinds[kind as usize];
-        for (rules, decision) in [(deny, Decision::Denied), (allow, Decision::Allowed)] {
-            for rule in rules {
-                if rule.actions.has(action) && rule.glob.matches(name) {
-                    return (decision, Some(rule));
-                }
-            }
+        let is_too_long = self.is_name_too_long(action, kind, name);
+        if self.has_deny(action, kind)
+            && let Some(rule) = self.matching_rule(Effect::Deny, action, kind, name, is_too_long)
+        {
+            return (Decision::Denied, Some(rule));
         }
-        (Decision::NoMatch, None)
+        match self.matching_rule(Effect::Allow, action, kind, name, is_too_long) {
+            Some(rule) => (Decision::Allowed, Some(rule)),
+            None => (Decision::NoMatch, None),
+        }
     }
 }

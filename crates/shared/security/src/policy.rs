@@ -8,9 +8,12 @@ use std::sync::Arc;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use thiserror::Error;
 
+use crate::cost::Holder;
 use crate::credential::token_digest;
 use crate::permissions::{Permissions, PermissionsBuilder};
-use crate::{AccountUser, Credential, Grant, Grantee, Quota, ResourceKind, Role, User};
+use crate::{
+    AccountUser, Credential, Grant, Grantee, PermissionsCompiler, Quota, ResourceKind, Role, User,
+};
 
 /// The built-in role with all permissions. It cannot be changed.
 pub const ADMIN: &str = "admin";
@@ -478,7 +481,31 @@ impl AccessPolicy {
         client: &[u8],
         address: Option<IpAddr>,
     ) -> Permissions {
-        let compile = |grants: &[Grant]| self.compile(tenant, identity, grants, client, address);
+        self.compile_with_responses(tenant, None, identity, client, address)
+    }
+
+    /// Like [`Self::permissions_in`], in the tenant of a compiler. The denies for streams also apply to
+    /// their subjects, and clients share the rules of large users and roles.
+    pub fn compile_with(
+        &self,
+        compiler: &PermissionsCompiler,
+        identity: &Identity,
+        client: &[u8],
+        address: Option<IpAddr>,
+    ) -> Permissions {
+        self.compile_with_responses(compiler.tenant(), Some(compiler), identity, client, address)
+    }
+
+    fn compile_with_responses(
+        &self,
+        tenant: &str,
+        compiler: Option<&PermissionsCompiler>,
+        identity: &Identity,
+        client: &[u8],
+        address: Option<IpAddr>,
+    ) -> Permissions {
+        let compile =
+            |grants: &[Grant]| self.compile(tenant, compiler, identity, grants, client, address);
         let permissions = compile(&identity.grants);
         if identity.account_user.as_ref().is_none_or(|user| user.responses.is_none()) {
             return permissions;
@@ -496,6 +523,7 @@ impl AccessPolicy {
     fn compile(
         &self,
         tenant: &str,
+        compiler: Option<&PermissionsCompiler>,
         identity: &Identity,
         grants: &[Grant],
         client: &[u8],
@@ -506,6 +534,7 @@ impl AccessPolicy {
             rules.tenant = tenant;
         }
         rules.address = address;
+        rules.compiler = compiler;
         let is_active = self.is_active(identity);
         if !is_active && identity.builtin {
             return rules.finish();
@@ -518,7 +547,7 @@ impl AccessPolicy {
             if let Some(role) = self.role(name) {
                 rules.include_allow_rules =
                     allows && identity.scope.as_ref().is_none_or(|scope| scope.contains(name));
-                rules.add(&format!("role {name}"), &role.grants);
+                rules.add_stored(&format!("role {name}"), &role, &role.grants, Holder::Role);
             }
         }
         let allows = is_active && identity.scope.is_none();
@@ -526,7 +555,7 @@ impl AccessPolicy {
         if let Some(role) = self.roles.get(EVERYONE)
             && !crate::is_service_name(&identity.user)
         {
-            rules.add("role *", &role.grants);
+            rules.add_stored("role *", role, &role.grants, Holder::Role);
         }
         rules.include_allow_rules = allows;
         rules.add("the credentials", grants);
@@ -535,7 +564,7 @@ impl AccessPolicy {
         }
         if let Some(user) = user {
             rules.include_allow_rules &= identity.builtin;
-            rules.add(&format!("user {}", user.name), &user.grants);
+            rules.add_stored(&format!("user {}", user.name), user, &user.grants, Holder::User);
         }
         rules.finish()
     }
@@ -569,7 +598,7 @@ impl wire::Wire for AccessPolicy {
 }
 
 /// Returns `true` if both are the same allocation or both are `None`.
-fn is_shared<T>(one: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
+pub(crate) fn is_shared<T>(one: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
     one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
 }
 

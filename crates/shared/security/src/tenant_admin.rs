@@ -4,11 +4,17 @@
 //! that such an administrator creates therefore end with `@TENANT`. A role belongs to a tenant if it has
 //! such a name and all its grants apply only there.
 
-use std::collections::BTreeSet;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 
+use crate::cost::{GrantCost, Holder, compiled_bytes};
+use crate::memory::heap_bytes;
+use crate::password_hash::TENANT_ROUNDS_MAX;
+use crate::pattern::STATE_STEPS;
+use crate::policy::is_shared;
 use crate::{
-    ADMIN, AccessPolicy, Action, Change, ChangeError, Credential, EVERYONE, Edit, Effect, Grant,
-    Grantee, Identity, PasswordHash, ResourceKind, Role, User,
+    ADMIN, AccessPolicy, Action, Actions, Change, ChangeError, Credential, EVERYONE, Edit, Effect,
+    Grant, Grantee, Identity, PasswordHash, ResourceKind, Role, User,
 };
 
 /// The estimated memory up to which the administrators of a tenant can add users, roles and grants.
@@ -16,10 +22,14 @@ const TENANT_BYTES_MAX: usize = 64 << 20;
 /// The same limit while the tenant has used up its storage.
 const FULL_TENANT_BYTES_MAX: usize = 1 << 20;
 
-/// The estimated memory of a user or role, of a grant, and of a regular expression.
-const GRANTEE_BYTES: usize = 1 << 10;
-const GRANT_BYTES: usize = 256;
-const REGEX_BYTES: usize = 8 << 10;
+/// The estimated memory of a user or role, and of a credential with its entry in the index.
+const GRANTEE_BYTES: usize = 512;
+const CREDENTIAL_BYTES: usize = 384;
+
+/// Maximum number of steps for the changes of one request, which Kafka's requests take on a worker.
+const REQUEST_STEPS_MAX: usize = 128 << 20;
+/// The steps of looking at one grant.
+const GRANT_STEPS: usize = 8;
 
 /// Returns `true` if an `admin` grant for this area has an effect for the user of a tenant. Every
 /// request of such an area must confine itself to the caller's tenant.
@@ -52,8 +62,12 @@ fn is_role_of(role: &Role, tenant: &str) -> bool {
 }
 
 fn is_costly(credential: &Credential) -> bool {
-    let Credential::Password { hash } = credential else { return false };
-    PasswordHash::parse(hash).is_some_and(|hash| hash.is_costly())
+    match credential {
+        Credential::Password { hash } => PasswordHash::parse(hash).is_some_and(|it| it.is_costly()),
+        // A login with a plain password derives the keys again.
+        Credential::Scram { iterations, .. } => *iterations > TENANT_ROUNDS_MAX,
+        Credential::Token { .. } | Credential::Nkey { .. } | Credential::AccessKey { .. } => false,
+    }
 }
 
 fn deny<T>(reason: impl Into<String>) -> Result<T, ChangeError> {
@@ -61,7 +75,10 @@ fn deny<T>(reason: impl Into<String>) -> Result<T, ChangeError> {
 }
 
 fn cost_denial<T>(user: &str) -> Result<T, ChangeError> {
-    deny(format!("the hash of user {user} is too costly; set a new password"))
+    deny(format!(
+        "the hash of user {user} is too costly; set a new password, or use at most \
+         {TENANT_ROUNDS_MAX} iterations"
+    ))
 }
 
 fn quota_denial<T>() -> Result<T, ChangeError> {
@@ -112,19 +129,85 @@ impl AccessPolicy {
             .collect()
     }
 
-    /// Estimates the memory of a tenant's users and roles in bytes.
-    fn tenant_bytes(&self, tenant: &str) -> usize {
-        let of_grant = |grant: &Grant| {
-            let expressions = usize::from(grant.pattern.regex().is_some())
-                + usize::from(grant.unless_key.is_some());
-            GRANT_BYTES + 4 * grant.pattern.text_len() + expressions * REGEX_BYTES
+    /// Estimates the memory of a tenant's users and roles.
+    fn tenant_size(&self, tenant: &str) -> TenantSize {
+        let of_names = |names: &[String]| -> usize {
+            names.iter().map(|name| size_of::<String>() + heap_bytes(name.len())).sum()
         };
-        let roles = self.roles();
-        let of_roles = roles.iter().filter(|it| is_role_of(it, tenant)).map(|role| &role.grants);
+        let of_grantee = |name: &str, grants: &[Grant]| {
+            let of_grants = grants.iter().map(|grant| grant.memory() + compiled_bytes(grant));
+            GRANTEE_BYTES + 2 * name.len() + of_grants.sum::<usize>()
+        };
+
+        let mut size = TenantSize::default();
+        for role in self.roles().iter().filter(|role| is_role_of(role, tenant)) {
+            size.bytes += of_grantee(&role.name, &role.grants);
+        }
         let users = self.users_after("").chain(self.deleted_users());
-        let all =
-            users.filter(|user| user.tenant == tenant).map(|user| &user.grants).chain(of_roles);
-        all.map(|grants| GRANTEE_BYTES + grants.iter().map(of_grant).sum::<usize>()).sum()
+        for user in users.filter(|user| user.tenant == tenant) {
+            size.bytes += of_grantee(&user.name, &user.grants) + of_names(&user.roles);
+            for credential in &user.credentials {
+                size.credential_bytes += CREDENTIAL_BYTES + user.name.len();
+                size.credential_bytes += match credential {
+                    Credential::Password { hash } => hash.len(),
+                    Credential::Token { name, roles, .. } => {
+                        name.len() + roles.as_deref().map_or(0, of_names)
+                    }
+                    Credential::Scram { .. }
+                    | Credential::Nkey { .. }
+                    | Credential::AccessKey { .. } => 0,
+                };
+            }
+        }
+        size
+    }
+}
+
+/// The memory of a tenant's users and roles.
+#[derive(Default)]
+struct TenantSize {
+    /// Everything except the credentials, with one compiled copy of each grant.
+    bytes: usize,
+    credential_bytes: usize,
+}
+
+impl TenantSize {
+    fn total(&self) -> usize {
+        self.bytes + self.credential_bytes
+    }
+}
+
+/// The costs of the users and roles of a policy in one tenant. Each role is measured once.
+struct Costs<'a> {
+    policy: &'a AccessPolicy,
+    tenant: &'a str,
+    roles: RefCell<BTreeMap<String, GrantCost>>,
+}
+
+impl<'a> Costs<'a> {
+    fn new(policy: &'a AccessPolicy, tenant: &'a str) -> Self {
+        Self { policy, tenant, roles: RefCell::default() }
+    }
+
+    fn of_grants(&self, grants: &[Grant], holder: Holder) -> GrantCost {
+        GrantCost::of(grants.iter().filter(|grant| applies_in(grant, self.tenant)), holder)
+    }
+
+    fn of_role(&self, name: &str) -> GrantCost {
+        let measure = || match self.policy.role(name) {
+            Some(role) => self.of_grants(&role.grants, Holder::Role),
+            None => GrantCost::default(),
+        };
+        *self.roles.borrow_mut().entry(name.to_owned()).or_insert_with(measure)
+    }
+
+    fn of_user(&self, name: &str) -> GrantCost {
+        let Some(user) = self.policy.user(name) else { return GrantCost::default() };
+        let mut cost = self.of_grants(&user.grants, Holder::User);
+        for role in &user.roles {
+            cost += &self.of_role(role);
+        }
+        cost
     }
 }
 
@@ -137,6 +220,10 @@ pub struct TenantAdministrator<'a> {
     allows: Vec<Grant>,
     /// The denies that not every client has.
     denies: Vec<Grant>,
+    /// The roles that the users of the tenant had before the changes.
+    assigned_roles: OnceCell<BTreeSet<&'a str>>,
+    /// The work of all changes so far.
+    steps: Cell<usize>,
 }
 
 impl<'a> TenantAdministrator<'a> {
@@ -153,7 +240,15 @@ impl<'a> TenantAdministrator<'a> {
         allows.retain(|grant| grant.effect == Effect::Allow && policy.is_active(identity));
         let mut denies = grants_in(policy, tenant, &all.roles, &all.grants);
         denies.retain(|grant| grant.effect == Effect::Deny);
-        Some(Self { identity, tenant, before: policy, allows, denies })
+        Some(Self {
+            identity,
+            tenant,
+            before: policy,
+            allows,
+            denies,
+            assigned_roles: OnceCell::new(),
+            steps: Cell::new(0),
+        })
     }
 
     /// Like [`AccessPolicy::change`], within the administrator's tenant and permissions. The users and
@@ -167,6 +262,7 @@ impl<'a> TenantAdministrator<'a> {
         policy: &mut AccessPolicy,
         change: Change,
     ) -> Result<Grantee, ChangeError> {
+        self.spend(0)?;
         let is_own = |name: &str| self.identity.builtin && *name == *self.identity.user;
         match &change {
             Change::Edit(name, Edit::Password(new))
@@ -199,21 +295,87 @@ impl<'a> TenantAdministrator<'a> {
         }
     }
 
-    /// Checks the size of the tenant's users and roles after some changes. `is_full` means that the
-    /// tenant has used up its quota or its share of the disk.
+    /// Checks the result of all changes of a request. `memory_quota` is that of the tenant in bytes, and
+    /// `is_full` means that the tenant has used up its quota or its share of the disk.
     ///
     /// # Errors
     ///
-    /// Returns [`ChangeError::Denied`] if they have grown beyond their limit.
-    pub fn check_size(&self, after: &AccessPolicy, is_full: bool) -> Result<(), ChangeError> {
-        let bytes = after.tenant_bytes(self.tenant);
-        let (bytes_max, remedy) = match is_full {
-            true => (FULL_TENANT_BYTES_MAX, "its storage is full, so delete messages first"),
-            false => (TENANT_BYTES_MAX, "delete some"),
-        };
-        if bytes > bytes_max && bytes > self.before.tenant_bytes(self.tenant) {
+    /// Returns [`ChangeError::Denied`] if the users and roles have grown beyond a limit, or if the
+    /// changes took too many steps. The caller must then discard all of them, because the removal of a
+    /// deny can depend on a later change that replaces it.
+    pub fn check_limits(
+        &self,
+        after: &AccessPolicy,
+        memory_quota: u64,
+        is_full: bool,
+    ) -> Result<(), ChangeError> {
+        self.spend(0)?;
+        self.check_size(after, memory_quota, is_full)?;
+        self.check_costs(after)
+    }
+
+    fn check_size(
+        &self,
+        after: &AccessPolicy,
+        memory_quota: u64,
+        is_full: bool,
+    ) -> Result<(), ChangeError> {
+        let size = after.tenant_size(self.tenant);
+        let before = || self.before.tenant_size(self.tenant);
+        let exceeded = |bytes_max: usize, remedy: &str| {
             let limit = bytes_max >> 20;
-            return deny(format!("the users and roles of the tenant exceed {limit} MiB; {remedy}"));
+            deny(format!("the users and roles of the tenant exceed {limit} MiB; {remedy}"))
+        };
+
+        // The users of a full tenant can still replace their credentials.
+        if is_full && size.bytes > FULL_TENANT_BYTES_MAX && size.bytes > before().bytes {
+            return exceeded(
+                FULL_TENANT_BYTES_MAX,
+                "its storage is full, so delete messages first",
+            );
+        }
+        let quota = usize::try_from(memory_quota).unwrap_or(usize::MAX);
+        let bytes_max = quota.clamp(FULL_TENANT_BYTES_MAX, TENANT_BYTES_MAX);
+        if size.total() > bytes_max && size.total() > before().total() {
+            return exceeded(bytes_max, "delete some");
+        }
+        Ok(())
+    }
+
+    /// Checks the costs of the changed roles, and of the users who have changed or have such a role.
+    fn check_costs(&self, after: &AccessPolicy) -> Result<(), ChangeError> {
+        let old = Costs::new(self.before, self.tenant);
+        let new = Costs::new(after, self.tenant);
+
+        let mut changed_roles = BTreeSet::new();
+        for name in after.roles_of_tenant(self.tenant) {
+            if is_shared(after.stored_role(&name), self.before.stored_role(&name)) {
+                continue;
+            }
+            if let Some(excess) = new.of_role(&name).excess_over(|| old.of_role(&name)) {
+                return deny(format!("the grants of role {name} {excess}"));
+            }
+            changed_roles.insert(name);
+        }
+
+        for user in after.users_after("").filter(|user| user.tenant == self.tenant) {
+            let name = &user.name;
+            let has_changed_role = user.roles.iter().any(|role| changed_roles.contains(role));
+            if is_shared(Some(user), self.before.user(name)) && !has_changed_role {
+                continue;
+            }
+            if let Some(excess) = new.of_user(name).excess_over(|| old.of_user(name)) {
+                return deny(format!("the grants of user {name} and its roles {excess}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts work against the limit of the request.
+    fn spend(&self, steps: usize) -> Result<(), ChangeError> {
+        self.steps.set(self.steps.get().saturating_add(steps));
+        if self.steps.get() > REQUEST_STEPS_MAX {
+            return deny("the request is too costly to check; send fewer changes at a time");
         }
         Ok(())
     }
@@ -228,6 +390,8 @@ impl<'a> TenantAdministrator<'a> {
         // The change runs on a policy with only this user, and its result is checked.
         let mut draft = AccessPolicy::default();
         if let Some(old) = &old {
+            // Each change copies the user, which takes about one step for each compiled byte.
+            self.spend(old.grants.iter().map(compiled_bytes).sum())?;
             // A new password would give the administrator the permissions of the user.
             self.check_user(policy, old)?;
             draft.share_user(old);
@@ -249,6 +413,7 @@ impl<'a> TenantAdministrator<'a> {
         self.tenant.clone_into(&mut new.tenant);
         if old.is_none() {
             self.check_new_name(name, policy.user(name).is_some())?;
+            self.spend(self.denies.len() * new.grants.len() * GRANT_STEPS)?;
             let missing: Vec<_> =
                 self.denies.iter().filter(|it| !new.grants.contains(it)).cloned().collect();
             new.grants.extend(missing);
@@ -324,11 +489,11 @@ impl<'a> TenantAdministrator<'a> {
         old: &[String],
         new: &[String],
     ) -> Result<(), ChangeError> {
-        let is_assigned = |name: &String| {
-            self.before
-                .users_after("")
-                .any(|user| user.tenant == self.tenant && user.roles.contains(name))
+        let assigned = || {
+            let users = self.before.users_after("").filter(|user| user.tenant == self.tenant);
+            users.flat_map(|user| &user.roles).map(String::as_str).collect()
         };
+        let is_assigned = |name: &str| self.assigned_roles.get_or_init(assigned).contains(name);
         for name in old.iter().chain(new).filter(|it| old.contains(it) != new.contains(it)) {
             let is_own = policy.role(name).is_some_and(|role| is_role_of(&role, self.tenant));
             if name != ADMIN && !is_own && !is_assigned(name) {
@@ -343,17 +508,21 @@ impl<'a> TenantAdministrator<'a> {
 
     /// Checks that a user has no permission that the administrator lacks.
     fn check_user(&self, policy: &AccessPolicy, user: &User) -> Result<(), ChangeError> {
-        let grants = grants_in(policy, self.tenant, &user.roles, &user.grants);
+        let roles: Vec<_> = user.roles.iter().filter_map(|name| policy.role(name)).collect();
+        let count = user.grants.len() + roles.iter().map(|role| role.grants.len()).sum::<usize>();
+        self.spend(count * (1 + self.denies.len()) * GRANT_STEPS)?;
+
+        let all = roles.iter().flat_map(|role| &role.grants).chain(&user.grants);
+        let grants: Vec<_> = all.filter(|grant| applies_in(grant, self.tenant)).collect();
         let elsewhere = user.grants.iter().filter(|grant| !applies_in(grant, self.tenant));
-        let allows = grants.iter().filter(|grant| grant.effect == Effect::Allow);
+        let allows = grants.iter().copied().filter(|grant| grant.effect == Effect::Allow);
         allows.chain(elsewhere).try_for_each(|grant| self.check_grant(grant))?;
         // A deny with a variable means something else for another user.
-        let is_shared = |own: &Grant| {
-            let has_variable = own.pattern.bind(b"", b"", own.kind.separator()).is_none()
-                || own.unless_key.as_ref().is_some_and(|keys| keys.contains("{username}"));
-            grants.contains(own) && !has_variable
+        let is_inherited = |own: &Grant| {
+            let has_variable = own.variables().users > 0 || own.pattern.variables().clients > 0;
+            grants.contains(&own) && !has_variable
         };
-        match self.denies.iter().find(|own| !is_shared(own)) {
+        match self.denies.iter().find(|own| !is_inherited(own)) {
             Some(own) => deny(format!("user {} is not bound by your `{own}`", user.name)),
             None => Ok(()),
         }
@@ -361,17 +530,37 @@ impl<'a> TenantAdministrator<'a> {
 
     /// Checks that the administrator is allowed everything that a grant names.
     fn check_grant(&self, grant: &Grant) -> Result<(), ChangeError> {
-        let covers = |own: &Grant, action| {
-            own.kind == grant.kind
-                && own.actions.has(action)
-                && (own.network.is_none() || own.network == grant.network)
-                && own.pattern.covers(&grant.pattern, grant.kind.separator())
-        };
-        let is_held = |action| self.allows.iter().any(|own| covers(own, action));
-        match applies_in(grant, self.tenant) && grant.actions.iter().all(is_held) {
-            true => Ok(()),
-            false => deny(format!("`{grant}` exceeds your own grants in tenant {}", self.tenant)),
+        let mut missing = grant.actions;
+        for own in &self.allows {
+            self.spend(GRANT_STEPS)?;
+            let applies = own.kind == grant.kind
+                && own.actions.iter().any(|action| missing.has(action))
+                && (own.network.is_none() || own.network == grant.network);
+            if applies && self.covers(own, grant)? {
+                missing = missing.without(own.actions.iter());
+            }
+            if missing == Actions::default() && applies_in(grant, self.tenant) {
+                return Ok(());
+            }
         }
+        deny(format!("`{grant}` exceeds your own grants in tenant {}", self.tenant))
+    }
+
+    /// Returns `true` if the pattern of `own` matches every name that the one of `grant` matches.
+    fn covers(&self, own: &Grant, grant: &Grant) -> Result<bool, ChangeError> {
+        if own.pattern.is_everything() {
+            return Ok(true);
+        }
+        self.spend(own.pattern.text_len().min(grant.pattern.text_len()))?;
+        if own.pattern.differs_in_prefix(&grant.pattern) {
+            return Ok(false);
+        }
+
+        // Binding the pattern and allocating its states cost about as much as 64 more bytes.
+        let separator = grant.kind.separator();
+        let bytes = own.pattern.text_len() + grant.pattern.text_len() + 64;
+        self.spend(bytes * (STATE_STEPS + own.pattern.steps(separator)))?;
+        Ok(own.pattern.covers(&grant.pattern, separator))
     }
 }
 
@@ -385,7 +574,7 @@ fn grants_in(policy: &AccessPolicy, tenant: &str, roles: &[String], own: &[Grant
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Quota;
+    use crate::{Mechanism, Quota};
 
     fn grants(texts: &[&str]) -> Vec<Grant> {
         texts.iter().map(|text| text.parse().expect("a grant")).collect()
@@ -408,7 +597,8 @@ mod tests {
     fn is_denied(policy: &mut AccessPolicy, change: Change) -> bool {
         let (before, identity) = (policy.clone(), Identity::builtin("boss"));
         let boss = TenantAdministrator::of(&before, &identity).expect("a user of a tenant");
-        let result = boss.change(policy, change).and_then(|_| boss.check_size(policy, false));
+        let result =
+            boss.change(policy, change).and_then(|_| boss.check_limits(policy, u64::MAX, false));
         assert!(matches!(result, Ok(()) | Err(ChangeError::Denied(_))), "{result:?}");
         result.is_err()
     }
@@ -498,12 +688,138 @@ mod tests {
         ));
     }
 
+    fn numbered(count: usize, text: &str) -> Vec<Grant> {
+        let grant = |number: usize| text.replace('N', &number.to_string()).parse().expect(text);
+        (0..count).map(grant).collect()
+    }
+
+    fn policy_of_admin() -> AccessPolicy {
+        let mut policy = AccessPolicy::default();
+        policy.put_user(User { roles: vec![ADMIN.to_owned()], ..user("boss", &[]) }).expect("room");
+        policy
+    }
+
+    fn put_user(name: &str, grants: Vec<Grant>) -> Change {
+        Change::PutUser(User { grants, ..user(name, &[]) })
+    }
+
+    fn put_role(name: &str, grants: Vec<Grant>) -> Change {
+        Change::PutRole(Role { name: name.to_owned(), grants })
+    }
+
     #[test]
-    fn users_of_a_tenant_have_a_size_limit() {
-        let grants = vec![grants(&["deny all queue ${regex:a}"]).remove(0); 8_000];
-        assert!(is_denied(
-            &mut policy(&[]),
-            Change::PutUser(User { grants, ..user("a@acme", &[]) })
-        ));
+    fn ordinary_grants_are_accepted_and_costly_ones_are_refused() {
+        let repeated = format!("allow publish subject {}N*", "*a".repeat(100));
+        let deep = format!("deny consume subject {}N", "a/".repeat(100));
+        for (text, ordinary, costly) in [
+            ("allow all stream orders.region-N", 2_000, 4_000),
+            ("deny all subject plant/line-N/secret", 1_000, 2_000),
+            ("allow all subject plant/*/metric-N", 400, 600),
+            ("allow all queue *-events-N", 30, 100),
+            ("allow all subject devices/${client}/N", 50, 200),
+            ("allow from 10.0.0.0/8 all stream sN", 150, 400),
+            (r"allow all queue ${regex:^(amq\.gen.*|amq\.default|app-N\..*)$}", 30, 100),
+            ("allow all queue ${regex:^app-[a-z]+-N}", 5, 100),
+            ("allow all queue ${regex:(?:.?){200}N}", 0, 1),
+            (r"deny unless-key ^{username}\..* publish exchange eN", 0, 100),
+            ("deny unless-key (?:.?){200}N publish subject **", 0, 1),
+            (&repeated, 0, 1),
+            (&deep, 1, 10),
+        ] {
+            for put in [put_user, put_role] {
+                let is_refused =
+                    |count| is_denied(&mut policy_of_admin(), put("a@acme", numbered(count, text)));
+                assert!(!is_refused(ordinary) && is_refused(costly), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn topic_permissions_of_rabbitmq_are_accepted() {
+        let mut grants = numbered(30, r"deny unless-key ^{username}\..* publish exchange eN");
+        grants.extend(numbered(100, "deny unless-key ^(?!.*) publish exchange closed-N"));
+        assert!(!is_denied(&mut policy_of_admin(), put_user("a@acme", grants)));
+    }
+
+    #[test]
+    fn grants_of_roles_count_for_each_of_their_users() {
+        let text = "allow all subject */N";
+        let mut policy = policy_of_admin();
+        for name in ["a@acme", "b@acme"] {
+            assert!(!is_denied(&mut policy, put_role(name, numbered(200, text))));
+        }
+        let with = |roles: &[&str]| {
+            let roles = roles.iter().map(|role| (*role).to_owned()).collect();
+            Change::PutUser(User { roles, ..user("u@acme", &[]) })
+        };
+        assert!(is_denied(&mut policy.clone(), with(&["a@acme", "b@acme", "a@acme"])));
+        assert!(!is_denied(&mut policy, with(&["a@acme", "b@acme"])));
+        assert!(is_denied(&mut policy, put_role("b@acme", numbered(400, text))));
+    }
+
+    #[test]
+    fn costly_grants_from_the_administrator_of_the_server_can_be_reduced() {
+        let text = "allow all subject */N";
+        let mut policy = policy_of_admin();
+        policy.change(put_user("a@acme", numbered(1_000, text))).expect("valid");
+        assert!(is_denied(&mut policy.clone(), put_user("a@acme", numbered(1_001, text))));
+        assert!(!is_denied(&mut policy, put_user("a@acme", numbered(999, text))));
+    }
+
+    /// Applies the changes of one request, and returns the result of checking them together.
+    fn request(changes: impl Iterator<Item = Change>, quota: u64) -> Result<(), ChangeError> {
+        let before = policy_of_admin();
+        let identity = Identity::builtin("boss");
+        let boss = TenantAdministrator::of(&before, &identity).expect("a user of a tenant");
+        let mut policy = before.clone();
+        changes.for_each(|change| drop(boss.change(&mut policy, change)));
+        boss.check_limits(&policy, quota, false)
+    }
+
+    #[test]
+    fn request_with_too_much_work_fails_as_a_whole() {
+        let acls = |count| {
+            let grant = |grant| Change::Grant(Grantee::User("a@acme".to_owned()), grant);
+            numbered(count, "allow consume stream sN").into_iter().map(grant)
+        };
+        assert_eq!(request(acls(500), u64::MAX), Ok(()));
+        assert!(request(acls(2_000), u64::MAX).is_err());
+    }
+
+    #[test]
+    fn expressions_and_credentials_count_towards_the_size_of_a_tenant() {
+        let long = numbered(1, &format!("allow all queue ${{regex:^{}}}", "a".repeat(4_000)));
+        let expression = User { grants: long, ..user("", &[]) };
+        let token = |name: &str| Credential::Token {
+            name: String::new(),
+            sha256: name.into(),
+            expires_ms: None,
+            roles: Some(vec!["r".repeat(128); 64]),
+        };
+        let with_expression = |name: String| User { name, ..expression.clone() };
+        let with_tokens =
+            |name: String| User { credentials: vec![token(&name); 16], ..user(&name, &[]) };
+
+        for make in [&with_expression as &dyn Fn(String) -> User, &with_tokens] {
+            let users = |count| (0..count).map(|it| Change::PutUser(make(format!("{it}@acme"))));
+            assert_eq!(request(users(3), 4 << 20), Ok(()));
+            assert!(request(users(30), 4 << 20).is_err());
+        }
+    }
+
+    #[test]
+    fn scram_keys_have_the_limit_on_rounds() {
+        for (rounds, is_costly) in [(TENANT_ROUNDS_MAX, false), (TENANT_ROUNDS_MAX + 1, true)] {
+            let keys = Credential::scram_salted(Mechanism::Sha256, &[0; 32], &[0; 16], rounds);
+            let change = Change::PutScram("a@acme".to_owned(), vec![keys.expect("valid")]);
+            assert_eq!(is_denied(&mut policy(&[]), change), is_costly);
+        }
+    }
+
+    #[test]
+    fn rounds_count_for_each_block_of_a_hash() {
+        let hash = |length| format!("$pbkdf2-md5$50000$c2FsdA==${}==", "A".repeat(length));
+        let is_refused = |length| is_costly(&Credential::imported(&hash(length)).expect("valid"));
+        assert!(!is_refused(22) && is_refused(86));
     }
 }

@@ -6,7 +6,7 @@ use thiserror::Error;
 use crate::{Credential, Grant};
 
 /// Maximum length of a user or role name in bytes.
-const NAME_MAX: usize = 128;
+pub(crate) const NAME_MAX: usize = 128;
 /// Maximum number of grants per user or role. The permissions in one virtual host take up to ten.
 const GRANTS_MAX: usize = 8192;
 /// Maximum number of roles per user.
@@ -178,6 +178,9 @@ impl User {
         bounded("roles", self.roles.len(), ROLES_MAX)?;
         bounded("credentials", self.credentials.len(), CREDENTIALS_MAX)?;
         for (index, credential) in self.credentials.iter().enumerate() {
+            if let Credential::Token { roles: Some(roles), .. } = credential {
+                bounded("roles of a token", roles.len(), ROLES_MAX)?;
+            }
             let same = |other: &Credential| match credential {
                 Credential::Token { .. } => false,
                 Credential::Nkey { .. } | Credential::AccessKey { .. } => other == credential,
@@ -232,7 +235,11 @@ mod tests {
         user.credentials =
             vec![Credential::token("a", b"1", None), Credential::token("b", b"2", None)];
         assert_eq!(user.check(), Ok(()));
-        user.credentials.extend([password.clone(), password]);
+        if let Credential::Token { roles, .. } = &mut user.credentials[1] {
+            *roles = Some(vec!["r".to_owned(); ROLES_MAX + 1]);
+        }
+        assert_eq!(user.check(), Err(UserError::TooMany("roles of a token", ROLES_MAX)));
+        user.credentials = vec![password.clone(), password];
         assert_eq!(user.check(), Err(UserError::Duplicate("password")));
     }
 }

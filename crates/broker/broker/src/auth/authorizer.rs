@@ -12,7 +12,7 @@
 pub(crate) mod login;
 mod rates;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
@@ -28,7 +28,8 @@ use model::render;
 use model::sharded::ShardedMap;
 use model::subject::Subject;
 use security::{
-    AccessPolicy, Action, Bans, Grantee, Identity, Permissions, Quota, ResourceKind, Symbol,
+    AccessPolicy, Action, Bans, Grantee, Identity, Permissions, PermissionsCompiler, Quota,
+    ResourceKind,
 };
 
 use self::login::{Membership, can_select_tenant, has_grant_in_tenant};
@@ -98,15 +99,30 @@ struct ConnectedUser {
     quota: Arc<Quota>,
 }
 
-/// The filters of the streams and named views that have other subjects than that of their name.
-#[derive(Debug, Default)]
+/// Compiles the permissions of a tenant's clients. It has the filters of the streams and named views
+/// that have other subjects than that of their name.
+#[derive(Debug)]
 struct Captures {
-    filters: BTreeMap<Bytes, Vec<Vec<Symbol>>>,
+    compiler: PermissionsCompiler,
     /// The tenant of the streams, in which the compiled permissions apply.
     tenant: String,
 }
 
+impl Default for Captures {
+    fn default() -> Self {
+        Self::new("")
+    }
+}
+
 impl Captures {
+    fn new(tenant: &str) -> Self {
+        let compiler = PermissionsCompiler::new(tenant, |token| {
+            let subject = render::stream_name::parse(token);
+            subject.map_or_else(|_| token.to_vec(), |subject| subject.as_bytes().to_vec())
+        });
+        Self { compiler, tenant: tenant.to_owned() }
+    }
+
     /// Compiles the permissions of a client. Its denies for streams also apply to their subjects.
     fn compile(
         &self,
@@ -115,27 +131,17 @@ impl Captures {
         client: &[u8],
         address: Option<IpAddr>,
     ) -> Permissions {
-        let mut permissions = policy.permissions_in(&self.tenant, identity, client, address);
-        let to_subject = |token: &[u8]| {
-            let subject = render::stream_name::parse(token);
-            subject.map_or_else(|_| token.to_vec(), |subject| subject.as_bytes().to_vec())
-        };
-        let filters = self
-            .filters
-            .iter()
-            .flat_map(|(name, filters)| filters.iter().map(move |filter| (&name[..], &filter[..])));
-        permissions.extend_stream_denies(to_subject, &filters);
-        permissions
+        policy.compile_with(&self.compiler, identity, client, address)
     }
 
     /// Adds a stream. Returns `false` if nothing has changed.
     fn add(&mut self, stream: &Stream) -> bool {
         let named = render::stream_name::parse(&stream.name).ok();
-        if stream.filters.is_empty() || (named.is_some() && stream.single_subject() == named) {
-            return self.filters.remove(&stream.name).is_some();
+        if named.is_some() && stream.single_subject() == named {
+            return self.compiler.set_captures(&stream.name, &[]);
         }
         let filters: Vec<_> = stream.filters.iter().map(symbols).collect();
-        self.filters.insert(stream.name.clone(), filters.clone()) != Some(filters)
+        self.compiler.set_captures(&stream.name, &filters)
     }
 }
 
@@ -393,7 +399,7 @@ impl Authorizer {
         default_quota: Quota,
         tenant: &str,
     ) -> Self {
-        let captures = Captures { tenant: tenant.to_owned(), ..Captures::default() };
+        let captures = Captures::new(tenant);
         let tenant = (!tenant.is_empty()).then(|| Grantee::Tenant(tenant.to_owned()));
         let authorizer = Self {
             state: RwLock::new(AuthState {
@@ -488,7 +494,7 @@ impl Authorizer {
 
     /// Reverses [`Self::add_streams`] for a deleted stream.
     pub(crate) fn remove_stream(&self, name: &[u8]) -> Option<AffectedConnections> {
-        self.change_captures(|captures| captures.filters.remove(name).is_some())
+        self.change_captures(|captures| captures.compiler.set_captures(name, &[]))
     }
 
     fn change_captures(
@@ -588,7 +594,7 @@ impl Authorizer {
 
     /// Estimates the memory of the authentication state of all connections in bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.read(|state| state.memory) + self.inboxes.memory()
+        self.read(|state| state.memory + state.captures.compiler.memory()) + self.inboxes.memory()
     }
 
     /// Returns the quota that all users of the tenant share.
@@ -850,7 +856,15 @@ fn filter_inbox_route(state: &AuthState, owner: Option<&str>, route: &mut Route)
 }
 
 fn filter_route(state: &AuthState, subject: &Subject, route: &mut Route) {
-    let allowed = |conn| can_receive(state.permissions(conn), subject);
+    // The connections of a user share their permissions, which then need only one check.
+    let mut last: Option<(&Arc<Permissions>, bool)> = None;
+    let mut allowed = |conn| {
+        let permissions = state.permissions(conn);
+        match last {
+            Some((checked, is_allowed)) if Arc::ptr_eq(checked, permissions) => is_allowed,
+            Some(_) | None => last.insert((permissions, can_receive(permissions, subject))).1,
+        }
+    };
     route.live.retain(|target| allowed(target.conn));
     for group in &mut route.groups {
         group.members.retain(|member| allowed(member.conn));

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use broker_api::RequestError;
 pub(crate) use broker_api::can_receive;
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
@@ -56,6 +57,37 @@ impl PermissionChecks for Permissions {
             && !self.has_deny(action, ResourceKind::Queue)
             && (action != Action::Consume || !self.has_deny(action, ResourceKind::Exchange))
     }
+}
+
+/// Checks that the wildcards and expressions of a client's grants can be matched against the names of
+/// one request in about 0.2 seconds. `name_bytes` returns the total length of these names.
+///
+/// The grants of the default tenant are not limited, because only the server's administrators give them.
+pub(crate) fn check_matching_cost(
+    tenant: &str,
+    permissions: &Permissions,
+    name_bytes: impl FnOnce() -> usize,
+) -> Result<(), RequestError> {
+    const STEPS_MAX: usize = 32 << 20;
+    /// Fewer bytes cannot reach the limit with the grants that the administrator of a tenant can give.
+    const UNCHECKED_BYTES_MAX: usize = 16 << 10;
+    const KINDS: [ResourceKind; 4] =
+        [ResourceKind::Subject, ResourceKind::Stream, ResourceKind::Queue, ResourceKind::Exchange];
+
+    if tenant.is_empty() {
+        return Ok(());
+    }
+    let name_bytes = name_bytes();
+    if name_bytes <= UNCHECKED_BYTES_MAX {
+        return Ok(());
+    }
+
+    let steps_per_byte: usize =
+        KINDS.into_iter().map(|kind| permissions.steps_per_byte(kind)).sum();
+    if steps_per_byte.saturating_mul(name_bytes) > STEPS_MAX {
+        return Err(RequestError::Limit("permission steps per request"));
+    }
+    Ok(())
 }
 
 /// Returns the name under which grants know a resource.

@@ -80,12 +80,16 @@ pub(crate) fn check(
     }
 }
 
-/// Sets the quota of a tenant's account. Without a configured quota, the default tenant, whose name
-/// is empty, gets the whole budget.
+/// Sets the quota of a tenant's account.
 pub(crate) fn set_quota(account: &MemoryAccount, tenant: &str, configured: Option<u64>) {
-    let budget = account.limit();
+    account.set_quota(quota_of(account.limit(), tenant, configured));
+}
+
+/// Returns the memory quota of a tenant in bytes. Without a configured quota, the default tenant, whose
+/// name is empty, gets the whole budget.
+pub(crate) fn quota_of(budget: u64, tenant: &str, configured: Option<u64>) -> u64 {
     let default = if tenant.is_empty() { budget } else { budget / 100 * TENANT_SHARE };
-    account.set_quota(configured.unwrap_or(default));
+    configured.unwrap_or(default)
 }
 
 #[cfg(test)]

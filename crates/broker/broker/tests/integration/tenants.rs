@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use broker::{Ban, Change, TenantError};
 use broker_api::{
-    AccessRequest, ConnId, Declare, Notice, Publish, QueueOptions, QueueRequest, Reply, Request,
-    RequestError,
+    AccessRequest, AtomicPublish, ConnId, Declare, Notice, Publish, QueueOptions, QueueRequest,
+    Read, ReadRequest, Reply, Request, RequestError, StreamRef, StreamRequest, WriteRequest,
 };
 use model::budget::{MemoryBudget, MemoryClass};
 use model::record::{Address, DeliveryGuarantee};
@@ -322,4 +322,39 @@ fn tenants_record_their_clean_shutdown_together() {
         engine.release_all();
     }
     shutdown.join().unwrap();
+}
+
+#[test]
+fn request_with_many_names_is_refused_if_the_grants_make_it_slow() {
+    let (mut broker, [ada, ben, _]) = setup();
+    let costly = (0..50).map(|number| format!("deny all subject *-{number}").parse().unwrap());
+    let mut user = User::clone(broker.inner.policy().user("ada").unwrap());
+    user.grants.extend(costly);
+    broker.inner.change_policy(Change::PutUser(user), "root", 1).unwrap();
+    broker.run_until_idle();
+    let requests = |count: usize| {
+        let names = (0..count).map(|number| format!("{number:0200}"));
+        let streams = names.clone().map(|name| StreamRef::Name(name.into()));
+        let publishes = names.map(|name| message(&name, "", DeliveryGuarantee::AtMostOnce));
+        let atomic = AtomicPublish { publishes: publishes.collect(), ..AtomicPublish::default() };
+        [
+            Request::Write(WriteRequest::PublishAtomic(atomic.into())),
+            Request::Read(ReadRequest::Batches(Read::permission_check(streams.clone()))),
+            Request::Stream(StreamRequest::Describe {
+                streams: Some(streams.collect()),
+                create: false,
+            }),
+        ]
+    };
+
+    for (client, count, is_refused) in [(ada, 1_000, true), (ada, 100, false), (ben, 1_000, false)]
+    {
+        for request in requests(count) {
+            let reply = broker.request(client, request);
+
+            let limit = RequestError::Limit("permission steps per request");
+            let is_limit = matches!(reply, Some(Reply::Error(error)) if error == limit);
+            assert_eq!(is_limit, is_refused, "{count} names of {client:?}");
+        }
+    }
 }

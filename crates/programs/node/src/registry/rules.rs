@@ -22,6 +22,9 @@ use super::secrets::{decrypt, encrypt};
 
 /// Maximum number of pipelines and connectors of a tenant that are created at run time.
 const RULES_MAX: usize = 128;
+/// Maximum size of the definitions of a named tenant's pipelines in bytes. A compiled expression can
+/// take a hundred times the memory of its text.
+const PIPELINE_TEXT_BYTES_MAX: usize = 256 << 10;
 /// The attempts to delete the state of a rule, whose last commit can still be in flight.
 const CLEANUP_ATTEMPTS: u32 = 30;
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(100);
@@ -506,6 +509,7 @@ impl Rules {
             self.all().await.into_iter().partition(|it| it.key == key);
         let old = old.first();
         check_conflicts(&key, &compiled, old.map(|old| &**old), &others, create_only)?;
+        check_pipeline_text(&key, &text, &others)?;
         let state_name = match old.and_then(|old| old.stored.as_ref()) {
             Some(stored) => stored.state_name.clone(),
             None => format!("{}.{:08x}", key.name, getrandom::u32().map_err(unavailable)?),
@@ -619,6 +623,26 @@ fn check_conflicts(
         Some(_) => conflict("other pipelines feed the output back into this pipeline"),
         None => Ok(()),
     }
+}
+
+/// Checks the size of the definitions that a tenant's pipelines have with a new or changed one.
+fn check_pipeline_text(
+    key: &RuleKey,
+    text: &RuleText,
+    others: &[Arc<Rule>],
+) -> Result<(), RuleError> {
+    if key.tenant.is_empty() || key.kind != RuleKind::Pipeline {
+        return Ok(());
+    }
+    let own = others.iter().filter(|it| it.key.tenant == key.tenant && it.key.kind == key.kind);
+    let texts = own.filter_map(|rule| rule.text()).chain([text]);
+    if texts.map(|text| text.public.len()).sum::<usize>() > PIPELINE_TEXT_BYTES_MAX {
+        return Err(RuleError::Conflict(format!(
+            "the definitions of the tenant's pipelines would exceed {} KiB; shorten or delete some",
+            PIPELINE_TEXT_BYTES_MAX >> 10
+        )));
+    }
+    Ok(())
 }
 
 async fn store(

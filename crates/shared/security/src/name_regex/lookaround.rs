@@ -13,24 +13,37 @@ const LOOKAROUND_WEIGHT: usize = 32;
 const COST_PER_WEIGHT: usize = 64;
 /// Maximum size of each automaton that matches a part of the expression, in bytes.
 const PART_BYTES_MAX: usize = 32 << 10;
+/// The size up to which the library caches the states of each of these automata, and the size of a state.
+const CACHE_BYTES_MAX: usize = 2 << 20;
+const CACHED_STATE_BYTES: usize = 256;
 
 pub(super) struct Lookaround {
     pub(super) regex: Regex,
     /// See [`super::NameRegex::match_cost`].
     pub(super) cost: usize,
+    /// See [`super::NameRegex::memory`]. It includes the caches of one thread.
+    pub(super) memory: usize,
 }
 
 impl Lookaround {
     pub(super) fn new(text: &str) -> Result<Self, String> {
         let tree = Expr::parse_tree(text).map_err(|error| error.to_string())?;
-        let cost = weight(&tree.expr, false)? * COST_PER_WEIGHT;
+        let weight = weight(&tree.expr, false)?;
+        let cost = weight * COST_PER_WEIGHT;
+
+        // Each choice can double the number of states, as in `.*a.{20}`.
+        let states = weight << choices(&tree.expr).min(16);
+        let parts = 1 + weight / LOOKAROUND_WEIGHT;
+        let caches = states.saturating_mul(CACHED_STATE_BYTES).min(parts * CACHE_BYTES_MAX);
+        let memory = parts * PART_BYTES_MAX + caches;
+
         let regex = RegexBuilder::new(text)
             .bytes_mode(BytesMode::Ascii)
             .backtrack_limit(STEPS_MAX)
             .delegate_size_limit(PART_BYTES_MAX)
             .delegate_dfa_size_limit(PART_BYTES_MAX)
             .build();
-        Ok(Self { regex: regex.map_err(|error| error.to_string())?, cost })
+        Ok(Self { regex: regex.map_err(|error| error.to_string())?, cost, memory })
     }
 }
 
@@ -53,13 +66,25 @@ fn weight(expr: &Expr, is_in_lookaround: bool) -> Result<usize, String> {
         sum += weight(child, is_in_lookaround || is_lookaround)?;
     }
     if let Expr::Repeat { lo, hi, .. } = *expr {
-        let copies = if hi == usize::MAX { lo } else { hi.max(lo) };
-        sum = sum.saturating_mul(copies.max(1));
+        sum = sum.saturating_mul(copies(lo, hi));
     }
     if sum > WEIGHT_MAX {
         return Err("it is too large for a pattern with lookarounds; use several policies".into());
     }
     Ok(sum)
+}
+
+/// Returns the number of classes and alternatives of an expression whose counted repetitions are
+/// written out. Its weight must have been checked.
+fn choices(expr: &Expr) -> usize {
+    let is_choice = matches!(expr, Expr::Any { .. } | Expr::Delegate { .. } | Expr::Alt(_));
+    let sum = usize::from(is_choice) + expr.children_iter().map(choices).sum::<usize>();
+    if let Expr::Repeat { lo, hi, .. } = *expr { sum * copies(lo, hi) } else { sum }
+}
+
+/// Returns how often a repetition is written out.
+fn copies(lo: usize, hi: usize) -> usize {
+    if hi == usize::MAX { lo.max(1) } else { hi.max(lo).max(1) }
 }
 
 #[cfg(test)]
@@ -84,6 +109,13 @@ mod tests {
             assert_eq!(try_match(pattern, &format!("{name}.job")), Some(true), "{pattern}");
             assert_eq!(try_match(pattern, &format!("{name}.dlq")), Some(false), "{pattern}");
         }
+    }
+
+    #[test]
+    fn memory_includes_the_states_that_matches_can_cache() {
+        let memory = |pattern: &str| NameRegex::parse_policy(pattern).expect(pattern).memory();
+        assert!(memory("^((?!dlq).)*$") < 128 << 10);
+        assert!(memory("^(?=.*a.{20}!)") > 2 << 20);
     }
 
     #[test]

@@ -57,7 +57,6 @@ impl Broker {
         let before = self.policy();
         let mut policy = before.clone();
         let confined = TenantAdministrator::of(&before, &actor.identity);
-        let mut ops: Vec<Op> = Vec::new();
         let mut done = Vec::new();
         let mut results = Vec::with_capacity(changes.len());
         for change in changes {
@@ -74,20 +73,26 @@ impl Broker {
                 });
             }
             if let Ok(grantee) = &changed {
-                ops.extend(grantee_rows(&policy, grantee));
                 done.push((action, grantee.clone()));
             }
             results.push(changed.map(|_| ()));
         }
-        if ops.is_empty() {
+        if done.is_empty() {
             return results;
         }
-        let allowed =
-            policy.check_self_lockout(&actor.identity, &before).map_err(ChangeError::from);
+        let allowed = confined.map_or(Ok(()), |administrator| {
+            let tenant = before.tenant(&actor.identity);
+            let configured = before.quota_of(&Grantee::Tenant(tenant.to_owned())).memory_bytes;
+            let quota =
+                memory::quota_of(self.shared.resources.budget().limit(), tenant, configured);
+            administrator.check_limits(&policy, quota, self.is_full(tenant))
+        });
         let stored = allowed.and_then(|()| {
-            if let Some(administrator) = &confined {
-                administrator.check_size(&policy, self.is_full(before.tenant(&actor.identity)))?;
-            }
+            policy.check_self_lockout(&actor.identity, &before)?;
+
+            // A row has the whole user or role, so it is written once for all its changes.
+            let changed: BTreeSet<_> = done.iter().map(|(_, grantee)| grantee).collect();
+            let ops = changed.into_iter().flat_map(|it| grantee_rows(&policy, it)).collect();
             let mut described = BTreeSet::new();
             let events = done.into_iter().map(|(action, grantee)| {
                 let mut event = AuditEvent::done(actor, unix_ms, action);

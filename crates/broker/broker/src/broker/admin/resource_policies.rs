@@ -20,7 +20,7 @@ use crate::context::tables::{change_error, write_blocking};
 use crate::queues::consumers::ConsumedQueue;
 use crate::queues::declare::read_sizes;
 use crate::request_context::RequestContext;
-use crate::resource_policies::{MATCH_COST_KIB_MAX, ResourcePolicies};
+use crate::resource_policies::{MATCH_COST_KIB_MAX, MEMORY_MIB_MAX, ResourcePolicies};
 
 /// The number of queues or exchanges that are changed while the broker's lock is held.
 const SLICE: usize = 256;
@@ -67,6 +67,11 @@ impl Broker {
         if !is_removal && after.match_cost() > MATCH_COST_KIB_MAX << 10 {
             let what = "KiB of compiled policy patterns, not counting plain prefixes such as ^jobs";
             return Err(UserError::TooMany(what, MATCH_COST_KIB_MAX).into());
+        }
+        let memory_mib_max = MEMORY_MIB_MAX * max.div_ceil(1024).max(1);
+        if after.memory() > before.memory() && after.memory().div_ceil(1 << 20) > memory_mib_max {
+            let what = "MiB of memory for policy patterns";
+            return Err(UserError::TooMany(what, memory_mib_max).into());
         }
         // An operator policy defines no routes.
         let record_author = |creators: &mut Creators, ops: &mut Vec<_>| match (id, is_removal) {

@@ -135,13 +135,28 @@ impl StreamHandler<'_> {
         create: bool,
         remote: &HashSet<Subject>,
     ) {
+        let name_bytes =
+            |stream: &StreamRef| stream_name(self.catalog, stream).map_or(0, |name| name.len());
+        if let Some(streams) = &streams
+            && let Err(error) = cx.check_matching_cost(|| streams.iter().map(name_bytes).sum())
+        {
+            return cx.reject(reply_to, error);
+        }
+
         let mut ops = Vec::new();
         let statuses = match streams {
             None if create && self.list_subjects(cx, reply_to) => return,
-            None => all_streams(self.catalog, &cx.shared.shards)
-                .into_iter()
-                .filter(|status| cx.can_access_stream(self.catalog, Action::Describe, &status.name))
-                .collect(),
+            None => {
+                let all = all_streams(self.catalog, &cx.shared.shards);
+                if let Err(error) =
+                    cx.check_matching_cost(|| all.iter().map(|it| it.name.len()).sum())
+                {
+                    return cx.reject(reply_to, error);
+                }
+                all.into_iter()
+                    .filter(|it| cx.can_access_stream(self.catalog, Action::Describe, &it.name))
+                    .collect()
+            }
             Some(streams) if streams.len() > DESCRIBE_MAX => {
                 return cx.reject(reply_to, RequestError::Limit("streams per request"));
             }

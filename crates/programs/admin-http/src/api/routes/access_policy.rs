@@ -9,6 +9,10 @@ use super::prelude::*;
 use crate::api::encoding::{filter, spelled};
 use config::spelling;
 
+/// Maximum memory of one list of grants from the administrator of a tenant. It ends the parsing, because
+/// a short regular expression can be large once it is compiled.
+const TENANT_GRANTS_BYTES_MAX: usize = 8 << 20;
+
 define_routes!(check);
 
 /// Formats grants as text.
@@ -16,14 +20,31 @@ pub(super) fn texts_of(grants: &[Grant]) -> Vec<String> {
     grants.iter().map(Grant::to_string).collect()
 }
 
-/// Parses grants. A subject pattern in NATS spelling is converted or rejected, because it would not
-/// match as intended.
-pub(super) fn grants_of(texts: &[String]) -> ApiResult<Vec<Grant>> {
-    let parse = |text: &String| {
-        let grant = spelling::grant(text);
-        grant.map_err(|reason| HttpError::invalid(format!("invalid grant {text:?}: {reason}")))
-    };
-    texts.iter().map(parse).collect()
+/// Parses the grants of a request.
+pub(super) fn grants_of(cx: &ApiContext, texts: &[String]) -> ApiResult<Vec<Grant>> {
+    let is_confined = cx.confined_to().is_some();
+    parse_grants(texts, if is_confined { TENANT_GRANTS_BYTES_MAX } else { usize::MAX })
+}
+
+/// Parses grants that take at most `bytes_max` of memory. A subject pattern in NATS spelling is
+/// converted or rejected, because it would not match as intended.
+fn parse_grants(texts: &[String], bytes_max: usize) -> ApiResult<Vec<Grant>> {
+    let mut grants = Vec::new();
+    let mut bytes = 0;
+    for text in texts {
+        let grant = spelling::grant(text)
+            .map_err(|reason| HttpError::invalid(format!("invalid grant {text:?}: {reason}")))?;
+
+        bytes += grant.memory();
+        if bytes > bytes_max {
+            return Err(HttpError::invalid(format!(
+                "the grants take more than {} MiB of memory; use fewer or smaller regular expressions",
+                bytes_max >> 20
+            )));
+        }
+        grants.push(grant);
+    }
+    Ok(grants)
 }
 
 /// Durably changes the access policy on behalf of the caller.
@@ -92,6 +113,16 @@ async fn check(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn grants_of(texts: &[String]) -> ApiResult<Vec<Grant>> {
+        parse_grants(texts, TENANT_GRANTS_BYTES_MAX)
+    }
+
+    #[test]
+    fn parsing_ends_at_the_memory_limit() {
+        let texts = vec!["allow consume queue ${regex:(?:a{999}){7}}".to_owned(); 40_000];
+        assert!(format!("{:?}", grants_of(&texts).unwrap_err()).contains("8 MiB"));
+    }
 
     #[test]
     fn dotted_pattern_is_rejected_only_in_subject_grants() {

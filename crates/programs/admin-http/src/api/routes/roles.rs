@@ -39,7 +39,7 @@ async fn put(
     Body(to): Body<RoleSpec>,
 ) -> ApiResult<Json<Role>> {
     cx.require_alter(AREA)?;
-    let role = security::Role { name: name.clone(), grants: grants_of(&to.grants)? };
+    let role = security::Role { name: name.clone(), grants: grants_of(&cx, &to.grants)? };
     change(&cx, Change::PutRole(role)).await?;
     let role =
         cx.broker().policy().role(&name).ok_or_else(|| HttpError::not_found("role", &name))?;

@@ -104,7 +104,7 @@ async fn put(
         #[cfg(feature = "standard")]
         super::mailboxes::check_unused_names(&cx, &tenant, vec![name.clone()]).await?;
     }
-    let (enabled, grants) = (to.enabled, grants_of(&to.grants)?);
+    let (enabled, grants) = (to.enabled, grants_of(&cx, &to.grants)?);
     let nkeys = to.nkeys.map(|keys| keys.iter().map(|key| Credential::nkey(key)).collect());
     let nkeys = nkeys
         .transpose()
@@ -272,7 +272,7 @@ async fn change_grants(
     Body(GrantChanges { remove, add }): Body<GrantChanges>,
 ) -> ApiResult<StatusCode> {
     cx.require_alter(AREA)?;
-    let edit = Edit::Grants { remove: grants_of(&remove)?, add: grants_of(&add)? };
+    let edit = Edit::Grants { remove: grants_of(&cx, &remove)?, add: grants_of(&cx, &add)? };
     change(&cx, Change::Edit(name, edit)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -11,15 +11,15 @@ use broker_api::{
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
-use model::record::Exchange;
+use model::record::{Address, Exchange};
 use model::system_subjects::{AUDIT_STREAM, is_audit_filter};
 use security::{Action, Decision, FilterCoverage, Identity, Permissions, ResourceKind};
 
 use crate::auth::denies;
 use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
-    PermissionChecks, RequiredPermission, describe_permission, grant_name, is_inbox, is_reserved,
-    resource_of, symbols,
+    PermissionChecks, RequiredPermission, check_matching_cost, describe_permission, grant_name,
+    is_inbox, is_reserved, resource_of, symbols,
 };
 use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::BrokerHandle;
@@ -73,7 +73,10 @@ impl BrokerHandle {
         }
         let result = match request {
             Request::Publish(publish) => self.check_publish(cx, conn, &permissions, publish),
-            Request::Write(request) => self.check_write_request(cx, conn, &permissions, request),
+            Request::Write(request) => {
+                check_matching_cost(&cx.shared.tenant, &permissions, || address_bytes(request))?;
+                self.check_write_request(cx, conn, &permissions, request)
+            }
             Request::Read(request) => {
                 self.permission_handler().check_read_request(&permissions, request)
             }
@@ -504,6 +507,22 @@ impl PermissionHandler<'_> {
     ) -> Result<(), String> {
         let permit = gate::authorize(&self.broker.lock().catalog, permissions, stream, access);
         permit.map(drop).map_err(|denied| denied.0)
+    }
+}
+
+/// Returns the total length of the addresses of a write with many messages.
+fn address_bytes(request: &WriteRequest) -> usize {
+    let name_bytes = |to: &Address| resource_of(to).map_or(0, |(_, name)| name.len());
+    let publish_bytes = |publish: &Publish| {
+        let extra_bytes: usize = publish.extras.extra_addresses.iter().map(name_bytes).sum();
+        name_bytes(&publish.to) + extra_bytes
+    };
+    if let WriteRequest::PublishAtomic(atomic) = request {
+        atomic.publishes.iter().map(publish_bytes).sum()
+    } else if let WriteRequest::Records(write) = request {
+        write.records.iter().map(|new| name_bytes(&new.to)).sum()
+    } else {
+        0
     }
 }
 

@@ -112,6 +112,10 @@ impl ReadHandler<'_> {
         if read.items.len() > ITEMS_MAX {
             return cx.reject(reply_to, RequestError::Limit("partitions per fetch"));
         }
+        if let Err(error) = cx.check_matching_cost(|| self.name_bytes(&read.items)) {
+            return cx.reject(reply_to, error);
+        }
+
         let items = self.sources(cx, conn, read.items);
         for (_, source) in &items {
             if let Ok(PartitionSource::View { subject, .. }) = source {
@@ -291,6 +295,13 @@ impl ReadHandler<'_> {
             fetch.download_rounds += 1;
         }
         self.try_complete_fetch(cx, id);
+    }
+
+    /// Returns the total length of the names that a fetch is authorized for.
+    fn name_bytes(&self, items: &[ReadItem]) -> usize {
+        let state = self.broker.lock();
+        let names = items.iter().filter_map(|item| stream_name(&state.catalog, &item.stream));
+        names.map(Bytes::len).sum()
     }
 
     /// Authorizes and resolves each requested partition. Denials are recorded in the audit log.
