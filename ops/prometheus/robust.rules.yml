@@ -315,6 +315,14 @@ groups:
         annotations:
           summary: "The standby site is more than 30 seconds behind"
           runbook_url: docs/guides/monitor/runbook.md#robuststandbylag
+      - alert: RobustClockSkew
+        expr: robust_alarm{alarm="clock_skew"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The system clock of a node differs from those of the other nodes"
+          runbook_url: docs/guides/monitor/runbook.md#robustclockskew
       - alert: RobustDiscardedWrites
         expr: robust_alarm{alarm="discarded_writes"} == 1
         for: 0m

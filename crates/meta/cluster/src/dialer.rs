@@ -2,13 +2,14 @@
 
 use std::io;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use consensus::{BoxFuture, Channel, Connection, Member, NodeId, Transport};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use crate::clocks::SystemClocks;
 use crate::level::{LEVELS, check_common};
 use crate::message::{Acceptance, ClusterId, Hello, Purpose, Service, Welcome};
 use crate::metrics::Counters;
@@ -30,6 +31,7 @@ pub(crate) struct Dialer {
     pub(crate) tls: TlsConnector,
     pub(crate) timeout: Duration,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) clocks: Arc<SystemClocks>,
 }
 
 impl Dialer {
@@ -43,6 +45,7 @@ impl Dialer {
             tls: tls.client.into(),
             timeout,
             counters: Arc::default(),
+            clocks: Arc::default(),
         })
     }
 
@@ -52,12 +55,16 @@ impl Dialer {
             let server_name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
             let mut stream = PeerStream::new(self.tls.connect(server_name, socket).await?);
             let cluster_id = self.cluster_id.get().copied();
+            let asked = Instant::now();
             stream
                 .send(&Hello { name: self.name.clone(), cluster_id, service, levels: LEVELS })
                 .await?;
             let welcome: Welcome = stream.receive().await?;
-            let Acceptance { name, levels } = welcome.map_err(io::Error::other)?;
+            let Acceptance { name, levels, clock } = welcome.map_err(io::Error::other)?;
             check_common((&name, levels), (&self.name, LEVELS)).map_err(io::Error::other)?;
+            if name != self.name {
+                self.clocks.record(&name, clock, asked);
+            }
             stream.peer_name = name;
             Ok(stream)
         });

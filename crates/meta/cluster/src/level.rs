@@ -6,7 +6,7 @@
 use wire::Wire;
 
 /// The levels of this build. Lower ones are those of the development builds before version 0.1.0.
-pub(crate) const LEVELS: Levels = Levels { lowest: 7, highest: 7 };
+pub(crate) const LEVELS: Levels = Levels { lowest: 8, highest: 8 };
 
 /// The feature levels at which a node can work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]

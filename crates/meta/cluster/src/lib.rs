@@ -16,6 +16,7 @@
 //! removal       the replicas that must not join again
 //! state         what the tasks of a node share
 //! dialer        opens connections
+//! clocks        compares the system clock with those of the other nodes
 //! registry      the last report of each node
 //! health        readiness, safe stops and the connectivity of leaders (ADR 117)
 //! zones         spreads the votes of shard 0 over zones
@@ -31,6 +32,7 @@
 
 mod balance;
 mod balancer;
+mod clocks;
 mod dialer;
 mod discovery;
 mod disk;
@@ -61,6 +63,7 @@ mod view;
 mod zones;
 
 pub use balance::DATA_SHARDS_MAX;
+pub use clocks::SystemClocks;
 pub use consensus::{Leadership, Timing};
 pub use dialer::SiteDialer;
 pub use disk::DiskSpace;

@@ -154,7 +154,11 @@ fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
     };
     match refusal {
         Some(reason) => Err(format!("node \"{}\" {reason}", state.own.name)),
-        None => Ok(Acceptance { name: state.own.name.clone(), levels: LEVELS }),
+        None => Ok(Acceptance {
+            name: state.own.name.clone(),
+            levels: LEVELS,
+            clock: state.dialer.clocks.own(),
+        }),
     }
 }
 
@@ -170,6 +174,7 @@ async fn answer(state: &NodeState, mut stream: PeerStream) -> io::Result<()> {
                 stream.send(&replicas::transfer(state, shard, node.as_deref()).await).await?;
             }
             ControlRequest::Leader => stream.send(&state.current_view().leader).await?,
+            ControlRequest::Ping => stream.send(&state.dialer.clocks.own()).await?,
             ControlRequest::SetDraining(is_draining) => {
                 state.is_draining.send_replace(is_draining);
                 state.refresh.notify_waiters();

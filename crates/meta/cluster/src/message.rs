@@ -3,6 +3,7 @@
 use consensus::NodeId;
 use wire::Wire;
 
+use crate::clocks::ClockReading;
 use crate::level::Levels;
 use crate::operation::{Operation, OperationError};
 use crate::table::ShardTable;
@@ -51,6 +52,7 @@ pub(crate) struct Hello {
 pub(crate) struct Acceptance {
     pub(crate) name: String,
     pub(crate) levels: Levels,
+    pub(crate) clock: Option<ClockReading>,
 }
 
 /// The answer to a [`Hello`]. The error is the reason for a refusal, which every build can read.
@@ -77,6 +79,8 @@ pub(crate) enum ControlRequest {
     Transfer(u16, Option<String>),
     /// Is answered with the name of the leader of shard 0, as an `Option<String>`.
     Leader,
+    /// Tests the connection. Is answered with an `Option<ClockReading>`.
+    Ping,
 }
 
 pub(crate) type OperationResult = Result<(), OperationError>;

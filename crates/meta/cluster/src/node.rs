@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
+use crate::clocks::SystemClocks;
 use crate::dialer::Dialer;
 use crate::message::{Purpose, Service};
 use crate::metrics::NodeMetrics;
@@ -206,6 +207,11 @@ impl Node {
         self.state.timing
     }
 
+    /// Returns the system clocks that this node knows.
+    pub fn clocks(&self) -> Arc<SystemClocks> {
+        self.state.dialer.clocks.clone()
+    }
+
     /// Returns the state of the cluster, which is replaced several times per second.
     pub fn view(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.state.view.subscribe()
@@ -300,9 +306,11 @@ async fn start_tasks(
         tls: tls.client.into(),
         timeout: timing.lease(),
         counters: Arc::default(),
+        clocks: Arc::default(),
     };
     let mut shard = None;
     if let Some(replica) = replica.clone() {
+        dialer.clocks.set_trusted(replica.clocks().wall_ms);
         let new_id = getrandom::u64().map_err(io::Error::other)?;
         let transport = Arc::new(dialer.clone());
         let started = Shard::start(ShardOptions { replica, transport, timing, new_id }).await?;

@@ -1,10 +1,12 @@
 //! Finds the nodes with data shards that this node cannot connect to (ADR 117).
 //!
-//! Any of them can become a leader, so all are tested. A cluster without data shards tests none.
+//! Any of them can become a leader, so all are tested. A cluster without data shards reports none. The
+//! answers have the system clocks, for which the other storage nodes are asked too.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::task::JoinSet;
 
@@ -19,9 +21,15 @@ pub(crate) async fn run(state: Arc<NodeState>) {
     loop {
         tokio::time::sleep(state.until_tick()).await;
         let view = state.current_view();
-        let is_tested = |node: &&NodeView| {
-            let can_lead = node.roles.engine && node.replica != ReplicaRole::None;
-            can_lead && !view.shards.is_empty() && node.name != state.own.name
+        // Without a leader, the view can lack some nodes.
+        if view.leader.is_some() {
+            state.dialer.clocks.retain(|name| view.node(name).is_some());
+        }
+
+        let is_tested =
+            |node: &&NodeView| node.replica != ReplicaRole::None && node.name != state.own.name;
+        let can_lead = |name: &str| {
+            !view.shards.is_empty() && view.node(name).is_some_and(|node| node.roles.engine)
         };
         let mut pings = JoinSet::new();
         for NodeView { name, address, .. } in view.nodes.iter().filter(is_tested) {
@@ -34,7 +42,8 @@ pub(crate) async fn run(state: Arc<NodeState>) {
         for (name, result) in pings.join_all().await {
             match result {
                 Ok(stream) => drop(streams.insert(name, stream)),
-                Err(_) => unreachable.push(name),
+                Err(_) if can_lead(&name) => unreachable.push(name),
+                Err(_) => {}
             }
         }
         unreachable.sort_unstable();
@@ -55,8 +64,10 @@ async fn ping(
             Some(stream) => stream,
             None => state.dialer.dial(&address, Service::Control).await?,
         };
-        // Any request tests the connection, and this one is the cheapest.
-        stream.call::<Option<String>>(&ControlRequest::Leader).await.map(|_| stream)
+        let asked = Instant::now();
+        let clock = stream.call(&ControlRequest::Ping).await?;
+        state.dialer.clocks.record(&stream.peer_name, clock, asked);
+        Ok(stream)
     };
     within(state.timing.lease(), Box::pin(pinging)).await
 }

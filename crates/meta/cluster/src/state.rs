@@ -219,7 +219,7 @@ impl NodeState {
         let replicas = lock(&self.replicas).iter().map(|(id, own)| own.report(*id)).collect();
         let has_leader = self.current_view().leader.is_some();
         let (unreachable, serving) = (lock(&self.unreachable).clone(), *lock(&self.serving));
-        let own = self.own.clone();
+        let own = NodeView { clock_skew_secs: self.dialer.clocks.skew_secs(), ..self.own.clone() };
         let node =
             NodeView { has_leader, unreachable, serving, is_draining, fault, replicas, ..own };
         Report { node, wants_to_join }

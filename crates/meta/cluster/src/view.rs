@@ -147,6 +147,8 @@ pub struct NodeView {
     pub has_leader: bool,
     /// The nodes with data shards that it cannot connect to.
     pub unreachable: Vec<String>,
+    /// The seconds by which its system clock is ahead of the majority, or 0 if they agree.
+    pub clock_skew_secs: i64,
     /// The state of its service to clients.
     pub serving: ServingState,
     /// `true` if it is being drained.

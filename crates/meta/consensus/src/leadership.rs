@@ -23,10 +23,11 @@ use storage::Engine;
 use storage::replica::{PlannedGroup, Proposer};
 use tokio::sync::{mpsc, watch};
 
+use crate::downtime;
 use crate::local::{Local, lock};
 use crate::raft_types::{LeaderId, LogId, Proposal, Runtime};
 use crate::state_machine::Raft;
-use crate::transport::NodeId;
+use crate::transport::{NodeId, Transport};
 
 /// The interval at which a leader without a quorum checks whether one has answered it.
 const QUORUM_POLL: Duration = Duration::from_millis(5);
@@ -143,6 +144,7 @@ fn leader_within<C: Runtime>(metrics: &RaftMetrics<C>, lease: Duration) -> Optio
 pub(crate) async fn run<C: Runtime>(
     raft: &Raft<C>,
     local: &Local,
+    transport: &Arc<dyn Transport>,
     current: &watch::Sender<Option<Leadership>>,
 ) {
     let (metrics, mut roles) = (raft.metrics(), raft.server_metrics());
@@ -163,8 +165,15 @@ pub(crate) async fn run<C: Runtime>(
         }
         match raft.client_write(Proposal::Epoch).await {
             Ok(response) => {
-                let reason = run_epoch(raft, local, current, response.log_id).await;
-                tracing::warn!(epoch = response.log_id.index, "stopped leading: {reason}");
+                let entry = response.log_id;
+                let is_leading = || {
+                    leader_with_quorum(&metrics.borrow_watched(), local) == Some(entry.leader_id)
+                };
+                let measuring = Box::pin(downtime::measure(raft, local, transport, is_leading));
+                let Some(elapsed_ms) = measuring.await else { continue };
+
+                let reason = run_epoch(raft, local, current, entry, elapsed_ms).await;
+                tracing::warn!(epoch = entry.index, "stopped leading: {reason}");
                 follows_epoch = true;
             }
             Err(error) => {
@@ -210,12 +219,13 @@ async fn run_epoch<C: Runtime>(
     local: &Local,
     current: &watch::Sender<Option<Leadership>>,
     entry: LogId,
+    elapsed_ms: i64,
 ) -> &'static str {
     let (proposer, groups) = mpsc::unbounded_channel();
     let (confirmations, waiting) = mpsc::unbounded_channel();
     let ((successors, successor), notice) = (mpsc::channel(1), watch::Sender::new(false));
     let (epoch, leader) = (entry.index, entry.leader_id);
-    let engine = local.replica.lead(epoch, Arc::new(QueuedProposer(proposer)));
+    let engine = local.replica.lead(epoch, elapsed_ms, Arc::new(QueuedProposer(proposer)));
     let _guard = EpochGuard { local, current };
     *lock(&local.successors) = Some(successors);
     tracing::info!(term = leader.term.number, epoch, "this node is the leader");

@@ -12,6 +12,7 @@
 //! network        outgoing calls; server answers them
 //! repair         fetches damaged records from other replicas
 //! rollback       detects replicas that have forgotten committed entries
+//! downtime       the time since the last group, as a majority has measured it
 //! client         one pipelined connection
 //! log_store      openraft's log on the replica; state_machine applies it
 //! local          the replica, and the node's id and vote
@@ -24,6 +25,7 @@
 
 mod backend;
 mod client;
+mod downtime;
 mod error;
 mod history;
 mod housekeeping;

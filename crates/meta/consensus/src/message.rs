@@ -114,6 +114,8 @@ pub(crate) enum Request {
         start: u64,
         last: WireLogId,
     },
+    /// Asks for the time since the receiver's last group.
+    Elapsed,
 }
 
 impl Request {
@@ -178,6 +180,11 @@ pub(crate) enum Response {
     },
     Witness {
         is_witness: bool,
+    },
+    /// See [`storage::replica::ReplicaClocks`].
+    Elapsed {
+        last_group_ms: i64,
+        elapsed_ms: i64,
     },
 }
 

@@ -145,6 +145,7 @@ impl Peer {
                 | Response::History { .. }
                 | Response::Records { .. }
                 | Response::Witness { .. }
+                | Response::Elapsed { .. }
                 | Response::Ready
                 | Response::Installed(_)) => Err(unreachable(other.unexpected())),
             }

@@ -19,7 +19,7 @@ use crate::raft_types::{Runtime, SnapshotMeta, Vote, entry_id};
 use crate::state_machine::{Raft, Snapshot, SnapshotData};
 use crate::transport::{Connection, Transport};
 use crate::witness::{self, Tail};
-use crate::{repair, rollback};
+use crate::{downtime, repair, rollback};
 
 /// Answers requests until the connection ends.
 pub(crate) async fn serve<C: Runtime>(
@@ -111,6 +111,7 @@ fn answer<'a, C: Runtime>(
                 let tail = Tail { start, last: last.into() };
                 Ok(Response::Witness { is_witness: witness::is_witness(local, &history, tail) })
             }
+            Request::Elapsed => Ok(downtime::answer(local)),
             Request::Snapshot { .. } => {
                 Err(io::Error::other("a snapshot needs its own connection"))
             }

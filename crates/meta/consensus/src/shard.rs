@@ -289,7 +289,7 @@ async fn supervise<C: Runtime>(
     let running = Box::pin(async {
         tokio::select! {
             biased;
-            () = leadership::run(raft, local, &current) => {
+            () = leadership::run(raft, local, &backend.transport, &current) => {
                 backend.status().failure.unwrap_or_else(|| "the Raft task has panicked".to_owned())
             }
             failure = housekeeping::run(&backend) => failure,

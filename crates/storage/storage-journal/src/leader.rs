@@ -45,8 +45,8 @@ pub(crate) struct EpochStart {
     pub(crate) epoch: u64,
     /// The sequence number of the first group.
     pub(crate) sequence: u64,
-    /// The clock of the shard minus the engine clock of this node.
-    pub(crate) clock_offset_ms: i64,
+    /// The clock of the shard at the start.
+    pub(crate) clock_ms: i64,
     pub(crate) proposer: Arc<dyn Proposer>,
     /// `true` while the disks of a quorum are full.
     pub(crate) is_quorum_full: Arc<AtomicBool>,
@@ -58,6 +58,7 @@ pub(crate) struct EpochStart {
 #[derive(Debug)]
 pub(crate) struct Leader {
     start: EpochStart,
+    started: Instant,
     read_state: Arc<ReadState>,
     status: Arc<WriterStatus>,
     queue: WriteQueue,
@@ -173,6 +174,7 @@ impl Leader {
             flight: Mutex::default(),
             flight_changed: Condvar::new(),
             start,
+            started: Instant::now(),
             read_state,
             status,
         }
@@ -203,9 +205,11 @@ impl Leader {
         self.start.epoch
     }
 
-    /// Returns the clock of the shard.
+    /// Returns the clock of the shard. It does not follow the engine clock of this node, which adds
+    /// the downtime late if the system clock was implausible at the start.
     pub(crate) fn clock_ms(&self) -> i64 {
-        self.read_state.clocks().engine_ms.saturating_add(self.start.clock_offset_ms)
+        let passed_ms = i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX);
+        self.start.clock_ms.saturating_add(passed_ms)
     }
 
     /// Returns the health of this node's disk, or `Full` if the disks of a quorum are full.

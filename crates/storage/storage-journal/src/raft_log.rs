@@ -53,10 +53,30 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// Returns the clock of the shard minus the local engine clock, which is now `local_ms`. Since
-    /// the last group was appended, both have advanced alike, so the skew between nodes is irrelevant.
-    pub(crate) fn clock_offset_ms(&self, local_ms: i64) -> i64 {
-        self.clock_ms.saturating_sub(self.local_clock_ms.min(local_ms))
+    /// Returns the time since the last group on the engine clock of this node, which is now `local_ms`.
+    pub(crate) fn elapsed_ms(&self, local_ms: i64) -> i64 {
+        local_ms.saturating_sub(self.local_clock_ms).max(0)
+    }
+
+    /// Returns `true` unless the clocks are still unset, because no group has been applied.
+    pub(crate) fn has_clock(&self) -> bool {
+        self.clock_ms != 0
+    }
+
+    /// Takes over the clocks of the next group, which was appended at `appended_ms`.
+    ///
+    /// A group that `can_be_late` may have been planned before a downtime and delivered after it. It is
+    /// dated by its distance from the previous group, so that the downtime still counts. That distance
+    /// is real time only within one epoch.
+    fn advance_clocks(&mut self, clock_ms: i64, appended_ms: i64, can_be_late: bool) {
+        let continues_epoch = self.next_group.is_some_and(|next| next.sequence > 0);
+        self.local_clock_ms = if can_be_late && continues_epoch {
+            let distance_ms = clock_ms.saturating_sub(self.clock_ms);
+            self.local_clock_ms.saturating_add(distance_ms).min(appended_ms)
+        } else {
+            appended_ms
+        };
+        self.clock_ms = clock_ms;
     }
 }
 
@@ -184,6 +204,9 @@ pub(crate) struct RaftLog {
     pub(crate) metadata: Bytes,
     pub(crate) purged: Option<EntryId>,
     pub(crate) unapplied: VecDeque<(DecodedEntry, Placement)>,
+    /// `true` from a vote until the next epoch. The groups in between come from a later leader than the
+    /// one that has planned them.
+    pub(crate) has_voted: bool,
     /// `true` if entries were left out, so that no later group has the state that it needs.
     has_gap: bool,
 }
@@ -254,8 +277,10 @@ impl RaftLog {
         }
         let position = &mut self.position;
         if let Some(header) = decoded.header.filter(|_| decoded.is_effective) {
-            (position.clock_ms, position.local_clock_ms) =
-                (header.clock_ms, placement.local_clock_ms);
+            position.advance_clocks(header.clock_ms, placement.local_clock_ms, self.has_voted);
+        }
+        if matches!(decoded.entry.payload, EntryPayload::Epoch) {
+            self.has_voted = false;
         }
         position.next_group = decoded.next_group().or(position.next_group);
         (position.applied, position.lsn) = (Some(id), placement.lsn);

@@ -32,12 +32,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use storage::replica::{
-    Entry, EntryId, Proposer, RecordRange, Replica, ReplicaCallback, ReplicaError, ReplicaHealth,
-    ReplicaState, SnapshotSink, SnapshotSource,
+    Entry, EntryId, Proposer, RecordRange, Replica, ReplicaCallback, ReplicaClocks, ReplicaError,
+    ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource,
 };
 use storage::{Damage, Engine, EngineStats, Health, Metric, Offset};
 
-pub use self::detach::detach;
+pub use self::detach::{detach, detach_without_downtime};
 pub use self::install::{is_journal_file, is_standalone, set_aside};
 use self::shared::{Operation, Shared};
 use self::worker::{Executor, Worker};
@@ -139,6 +139,17 @@ impl Replica for JournalReplica {
         self.shared.health()
     }
 
+    fn clocks(&self) -> ReplicaClocks {
+        let front = self.shared.lock();
+        let position = front.view.position;
+        let now = front.parts.read_state.clocks();
+        ReplicaClocks {
+            last_group_ms: position.clock_ms,
+            elapsed_ms: position.elapsed_ms(now.engine_ms),
+            wall_ms: now.wall_ms,
+        }
+    }
+
     fn stored_bytes(&self) -> std::collections::BTreeMap<u32, storage::StoredBytes> {
         let parts = self.shared.lock().parts.clone();
         JournalEngine::replicated(parts, None, self.shared.is_inline).stored_bytes()
@@ -211,7 +222,7 @@ impl Replica for JournalReplica {
         });
     }
 
-    fn lead(&self, epoch: u64, proposer: Arc<dyn Proposer>) -> Arc<dyn Engine> {
+    fn lead(&self, epoch: u64, elapsed_ms: i64, proposer: Arc<dyn Proposer>) -> Arc<dyn Engine> {
         self.resign();
         let (shared, mut front) = (&self.shared, self.shared.lock());
         let (parts, position) = (front.parts.clone(), front.view.position);
@@ -221,7 +232,7 @@ impl Replica for JournalReplica {
             let start = EpochStart {
                 epoch,
                 sequence: next.sequence,
-                clock_offset_ms: position.clock_offset_ms(parts.read_state.clocks().engine_ms),
+                clock_ms: position.clock_ms.saturating_add(elapsed_ms),
                 proposer,
                 is_quorum_full: shared.is_quorum_full.clone(),
                 is_inline: shared.is_inline,

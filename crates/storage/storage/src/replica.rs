@@ -84,6 +84,18 @@ pub struct ReplicaState {
     pub has_data: bool,
 }
 
+/// The clocks of a replica (ADR 65).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaClocks {
+    /// The clock of the shard in the last applied group, or 0 before the first one.
+    pub last_group_ms: i64,
+    /// The time since that group. It includes the downtime of this node as its own system clock has
+    /// measured it, so it can be wrong by days.
+    pub elapsed_ms: i64,
+    /// See [`Engine::wall_ms`].
+    pub wall_ms: i64,
+}
+
 /// The condition of a replica's disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ReplicaHealth {
@@ -155,6 +167,9 @@ pub trait Replica: Send + Sync + fmt::Debug {
     /// Returns the condition of the disk. This call is cheap.
     fn health(&self) -> ReplicaHealth;
 
+    /// Reads the clocks.
+    fn clocks(&self) -> ReplicaClocks;
+
     /// Collects the engine's statistics.
     fn stats(&self) -> EngineStats;
 
@@ -191,7 +206,9 @@ pub trait Replica: Send + Sync + fmt::Debug {
 
     /// Returns the engine of an epoch whose entry has been applied. Its writes are proposed, and
     /// complete when they are applied. A write that the planner rejects also waits for a group.
-    fn lead(&self, epoch: u64, proposer: Arc<dyn Proposer>) -> Arc<dyn Engine>;
+    ///
+    /// The clock of the engine starts `elapsed_ms` after [`ReplicaClocks::last_group_ms`].
+    fn lead(&self, epoch: u64, elapsed_ms: i64, proposer: Arc<dyn Proposer>) -> Arc<dyn Engine>;
 
     /// Ends the epoch of [`Replica::lead`]. Proposed writes fail with
     /// [`crate::SubmitError::InDoubt`], and all others with [`crate::SubmitError::NotLeader`].

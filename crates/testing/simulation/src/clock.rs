@@ -15,6 +15,9 @@ const START_MS: i64 = 1_800_000_000_000;
 /// The monotonic time at which every run starts.
 const UPTIME: Duration = Duration::from_secs(1_000_000);
 
+/// One hour in milliseconds.
+pub(crate) const HOUR_MS: i64 = 3_600_000;
+
 /// The clocks of one machine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reading {

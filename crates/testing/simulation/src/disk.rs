@@ -11,16 +11,20 @@ use bytes::Bytes;
 use consensus::simulation::{elapsed, sleep};
 use storage::replica::{
     Entry, EntryId, EntryPayload, PlannedGroup, Proposer, RecordRange, Replica, ReplicaCallback,
-    ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource,
+    ReplicaClocks, ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource,
 };
 use storage::{Damage, Engine, EngineStats, Offset};
 use storage_journal::JournalReplica;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
+use crate::clock::HOUR_MS;
 use crate::world::{EntryKind, PlantedFault, Process};
 
 /// The replicas compare their digests at the multiples of this index.
 const DIGEST_INTERVAL: u64 = 100;
+
+/// The gain of a shard's clock that is tolerated, because every failover rounds the time.
+const EARLY_MS_MAX: i64 = 1_000;
 
 type Completion = (Duration, Box<dyn FnOnce() + Send>);
 
@@ -65,6 +69,24 @@ impl SimulatedReplica {
     fn journal(&self) -> &JournalReplica {
         self.process.enter();
         &self.inner
+    }
+
+    /// Checks that a new epoch does not start ahead of the virtual time, which would expire data early.
+    fn check_clock(&self, own: ReplicaClocks, elapsed_ms: i64) {
+        let world = &self.process.world;
+        if own.elapsed_ms - elapsed_ms >= HOUR_MS {
+            world.count("leaders whose downtime is overruled");
+        }
+
+        let offset_ms = own.last_group_ms + elapsed_ms - elapsed().as_millis() as i64;
+        // Before the first group, the clock can start anywhere.
+        if own.last_group_ms == 0 {
+            world.state().shards[self.shard].clock_offset_ms = offset_ms;
+        }
+        let early_ms = offset_ms - world.state().shards[self.shard].clock_offset_ms;
+        if early_ms > EARLY_MS_MAX {
+            world.fail(format!("the records of {:?} expire {early_ms} ms early", self.shard));
+        }
     }
 
     /// Returns a callback that passes its result on after the time of a sync.
@@ -134,6 +156,10 @@ impl Replica for SimulatedReplica {
         self.journal().health()
     }
 
+    fn clocks(&self) -> ReplicaClocks {
+        self.journal().clocks()
+    }
+
     fn stats(&self) -> EngineStats {
         self.journal().stats()
     }
@@ -191,10 +217,20 @@ impl Replica for SimulatedReplica {
         self.journal().purge(id, self.after_sync(done));
     }
 
-    fn lead(&self, epoch: u64, inner: Arc<dyn Proposer>) -> Arc<dyn Engine> {
+    fn lead(&self, epoch: u64, elapsed_ms: i64, inner: Arc<dyn Proposer>) -> Arc<dyn Engine> {
+        let own = self.clocks();
+        let elapsed_ms = match self.process.world.planted {
+            Some(PlantedFault::OwnDowntime) => own.elapsed_ms,
+            _ => elapsed_ms,
+        };
+        self.check_clock(own, elapsed_ms);
+
         let (process, has_gap) = (self.process.clone(), AtomicBool::new(false));
-        self.journal()
-            .lead(epoch, Arc::new(LossyProposer { inner, process, shard: self.shard, has_gap }))
+        self.journal().lead(
+            epoch,
+            elapsed_ms,
+            Arc::new(LossyProposer { inner, process, shard: self.shard, has_gap }),
+        )
     }
 
     fn resign(&self) {

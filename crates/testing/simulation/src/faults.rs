@@ -8,7 +8,7 @@ use storage::replica::Replica;
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::vfs::Vfs;
 
-use crate::clock::wait_until;
+use crate::clock::{HOUR_MS, wait_until};
 use crate::world::{Machine, NODES, PlantedFault, World};
 use crate::{damage, node, operator};
 
@@ -63,7 +63,9 @@ const SEVERE: [Fault; 10] = [
 pub(crate) async fn inject_random(world: &World) {
     // A planted fault shows only under certain faults, so a run with one concentrates on those.
     let first = match world.planted {
-        Some(PlantedFault::EarlyAcknowledgement) => Fault::PowerLossOfAll,
+        Some(PlantedFault::EarlyAcknowledgement | PlantedFault::OwnDowntime) => {
+            Fault::PowerLossOfAll
+        }
         Some(PlantedFault::AppliedGap) => Fault::RefusedProposal,
         Some(PlantedFault::IgnoredEpochEnd | PlantedFault::UnconfirmedRead) => {
             world.choose(&[Fault::LeadershipTransfer, Fault::Isolation, Fault::Pause])
@@ -105,6 +107,7 @@ async fn inject(world: &World, fault: Fault) {
     match fault {
         Fault::Kill => {
             node::stop(world, any, CrashModel::Kill);
+            step_clock(world, any);
             sleep(length).await;
             node::start(world, any);
         }
@@ -143,10 +146,7 @@ async fn inject(world: &World, fault: Fault) {
         Fault::CorruptDisk | Fault::WipedDisk => {
             target.replace_disk(matches!(fault, Fault::CorruptDisk)).await;
         }
-        Fault::ClockJump => {
-            let skew_ms = world.choose(&[-3_600_000, -5_000, 5_000, 3_600_000]);
-            set(any, &|machine| machine.skew_ms = skew_ms);
-        }
+        Fault::ClockJump => step_clock(world, any),
         Fault::Demotion => {
             set(storage, &|machine| machine.is_demoted = true);
             sleep(length).await;
@@ -170,6 +170,25 @@ async fn inject(world: &World, fault: Fault) {
         Fault::RefusedProposal => refuse_proposal(world, shard).await,
         Fault::ReplicaMove => operator::move_replica(world, shard, storage),
     }
+}
+
+/// Gives each machine its own wrong time.
+pub(crate) fn set_wrong_clocks(world: &World) {
+    for node in 0..NODES {
+        let skew_ms = world.below(4 * HOUR_MS as usize) as i64 - 2 * HOUR_MS;
+        world.state().machines[node].skew_ms = skew_ms;
+    }
+}
+
+/// Steps the wall clock of a machine, which can be running or stopped.
+fn step_clock(world: &World, node: usize) {
+    let is_fast = world.state().fast_node == node;
+    let step_ms = match is_fast {
+        true => world.choose(&[-HOUR_MS, 5_000, 2 * HOUR_MS, 8 * HOUR_MS]),
+        false => world.choose(&[-8 * HOUR_MS, -5_000, 0, 0]),
+    };
+    world.note(format!("the clock of node {node} steps by {step_ms} ms"));
+    world.state().machines[node].skew_ms += step_ms;
 }
 
 async fn refuse_proposal(world: &World, shard: ShardId) {
@@ -245,6 +264,7 @@ impl Target<'_> {
         for &node in nodes {
             node::stop(world, node, CrashModel::Power);
             world.state().machines[node].is_disk_faulty = false;
+            step_clock(world, node);
         }
         for &node in nodes {
             sleep(self.length / nodes.len() as u32).await;

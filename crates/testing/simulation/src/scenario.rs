@@ -92,6 +92,7 @@ async fn scenario(world: &World, seed: u64) {
     let passed = Reading::new(0).enter().instant - before.instant;
     assert_eq!(passed, Duration::from_millis(1), "`Instant::now` must return virtual time");
 
+    faults::set_wrong_clocks(world);
     operator::publish_topology(world);
     (0..NODES).for_each(|node| node::start(world, node));
     for shard in world.shards() {

@@ -147,7 +147,8 @@ impl StandbyNode for Site {
         for shard in shards {
             let disk = Arc::new(self.state().disks[&shard].clone());
             let options = || journal_options(&self.primary);
-            storage_journal::detach(disk.clone(), options()).expect("the replica is closed");
+            storage_journal::detach_without_downtime(disk.clone(), options())
+                .expect("the replica is closed");
             let engine: Arc<dyn Engine> =
                 Arc::new(JournalEngine::open_inline(disk, options()).expect("it is detached"));
             broker::promote_shard(

@@ -65,6 +65,8 @@ pub enum PlantedFault {
     UnconfirmedRead,
     /// ADR 92: a new kernel does not find the positions that the relay has stored.
     LostRelayPosition,
+    /// ADR 65: a new leader counts the downtime that its own clock has measured.
+    OwnDowntime,
 }
 
 /// The meaning of a log entry for the rule that skips groups.
@@ -227,6 +229,8 @@ pub(crate) struct ShardState {
     pub(crate) committed: BTreeMap<u64, EntryKind>,
     /// The number of kernels that it has had.
     pub(crate) kernels: u64,
+    /// The clock of the shard minus the virtual time, in the epoch of its first group.
+    pub(crate) clock_offset_ms: i64,
 }
 
 pub(crate) struct State {
@@ -239,6 +243,8 @@ pub(crate) struct State {
     /// The violations that are not visible to clients.
     pub(crate) failures: Vec<String>,
     pub(crate) counts: BTreeMap<&'static str, u64>,
+    /// The only node whose clock can step forward. The clocks of a majority must not overstate a downtime.
+    pub(crate) fast_node: usize,
     pub(crate) is_healed: bool,
     pub(crate) is_writing: bool,
     random: Random,
@@ -276,6 +282,7 @@ impl World {
             times: Vec::new(),
             failures: Vec::new(),
             counts: BTreeMap::new(),
+            fast_node: 0,
             is_healed: false,
             is_writing: true,
             random: Random::new(seed.into()),
@@ -291,7 +298,8 @@ impl World {
                 PlantedFault::EarlyAcknowledgement
                 | PlantedFault::AppliedGap
                 | PlantedFault::IgnoredEpochEnd
-                | PlantedFault::UnconfirmedRead,
+                | PlantedFault::UnconfirmedRead
+                | PlantedFault::OwnDowntime,
             ) => 1,
         };
         // The planted faults do not involve workers, and their tests run many seeds.
@@ -299,6 +307,7 @@ impl World {
             None => WORKERS[(seed % WORKERS.len() as u64) as usize],
             Some(_) => 1,
         };
+        state.fast_node = (state.random.next_u64() % NODES as u64) as usize;
         let tenant_home = (data_shards > 1 && state.random.below(3) == 0).then_some(ShardId(2));
         let (state, topology) = (Arc::new(Mutex::new(state)), CurrentTopology::pending());
         Self {

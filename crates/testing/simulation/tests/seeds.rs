@@ -4,13 +4,14 @@ use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, Stabl
 use simulation::{PlantedFault, run, run_promotion};
 
 /// The situations that the seeds must reach.
-const COVERAGE: [&str; 20] = [
+const COVERAGE: [&str; 21] = [
     "complete handovers",
     "AMQP deliveries",
     "telemetry messages",
     "failovers",
     "resumed connections",
     "outputs between workers",
+    "leaders whose downtime is overruled",
     "snapshots",
     "purges",
     "equal digests",
@@ -86,4 +87,11 @@ fn relay_that_forgets_its_position_is_detected() {
 #[test]
 fn read_without_a_quorum_is_detected() {
     assert_detected(PlantedFault::UnconfirmedRead, &[NoStaleRead]);
+}
+
+#[test]
+fn downtime_of_one_wrong_clock_is_detected() {
+    let mut failures =
+        (0..400).flat_map(|seed| run(seed, Some(PlantedFault::OwnDowntime)).failures);
+    assert!(failures.any(|failure| failure.contains("ms early")));
 }

@@ -175,11 +175,6 @@ pub(crate) struct ExpiryPass {
     pub(crate) has_failed: bool,
 }
 
-/// Returns the wall-clock time by which deadlines are measured, in Unix milliseconds.
-pub(crate) fn wall_ms(cx: &impl Context) -> i64 {
-    cx.engine().wall_ms().unwrap_or(cx.now().unix_ms)
-}
-
 impl RecordExpiry {
     pub(crate) fn new(partitions: Arc<Partitions>) -> Self {
         Self { logs: HashMap::new(), partitions, started_ms: None, memory: 0 }
@@ -198,7 +193,7 @@ impl RecordExpiry {
             self.forget_log(timers, log);
             return None;
         }
-        let (engine, unix_ms, rules) = (cx.engine(), wall_ms(cx), DeadlineRules::of(stream));
+        let (engine, unix_ms, rules) = (cx.engine(), cx.now().unix_ms, DeadlineRules::of(stream));
         let started_ms = *self.started_ms.get_or_insert(unix_ms);
         let state = self.logs.entry(log).or_insert_with(|| {
             self.memory += LOG_BYTES;
@@ -277,7 +272,7 @@ impl RecordExpiry {
         // The registration precedes the check for new records, so no commit can be missed.
         self.partitions.update(log, |state| state.awaits_deadline = index.awaits_records());
         let for_records = index.is_behind(cx.engine(), log).then_some(INTERVAL_MS);
-        let wait_ms = index.wait_ms(cx.engine().clock_ms(), wall_ms(cx));
+        let wait_ms = index.wait_ms(cx.engine().clock_ms(), cx.now().unix_ms);
         if let Some(wait_ms) = wait_ms.into_iter().chain(for_records).min() {
             self.set_timer(cx, timers, log, wait_ms);
         }

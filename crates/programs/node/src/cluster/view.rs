@@ -270,7 +270,7 @@ pub fn discarded_writes_sample(entries: u64) -> AlarmSample {
 #[derive(Debug, Default)]
 pub struct AlarmSampler {
     /// The time since which each condition has held.
-    since: [Option<Instant>; 5],
+    since: [Option<Instant>; 6],
 }
 
 impl AlarmSampler {
@@ -303,6 +303,7 @@ impl AlarmSampler {
             (AlarmKind::ReplicaLag, lagging, "no replica is known to be behind"),
             (AlarmKind::ReplicaFault, faults, "no replica is known to have a fault"),
             (AlarmKind::ShardLeader, leaderless, "every data shard has a leader"),
+            (AlarmKind::ClockSkew, list(describe_clock), "no clock is known to be wrong"),
         ];
         let mut samples = Vec::new();
         for ((kind, problem, fine), since) in conditions.into_iter().zip(&mut self.since) {
@@ -314,4 +315,21 @@ impl AlarmSampler {
         }
         samples
     }
+}
+
+/// Describes the system clock of a node, if it is wrong.
+fn describe_clock(node: &NodeView) -> Option<String> {
+    if !node.is_online || node.clock_skew_secs == 0 {
+        return None;
+    }
+    let distance = match node.clock_skew_secs.unsigned_abs() {
+        seconds @ ..120 => format!("{seconds} seconds"),
+        seconds => format!("{} minutes", (seconds + 30) / 60),
+    };
+    let direction = if node.clock_skew_secs < 0 { "behind" } else { "ahead of" };
+    Some(format!(
+        "the system clock of node {} is {distance} {direction} the other nodes; correct it, and \
+         check its time synchronization",
+        node.name
+    ))
 }

@@ -65,6 +65,8 @@ pub enum AlarmKind {
     MoveStalled,
     /// The standby site is far behind, or does not answer.
     StandbyLag,
+    /// The system clock of a node differs from those of the majority.
+    ClockSkew,
     /// This site, or a site of this hub, has dropped records.
     SyncDrops,
     /// Several servers use the name of one site.
@@ -105,6 +107,7 @@ impl AlarmKind {
                 | Self::RelayBacklog
                 | Self::MoveStalled
                 | Self::StandbyLag
+                | Self::ClockSkew
                 | Self::SyncDrops
                 | Self::DuplicateSite
                 | Self::SiteSilent

@@ -21,7 +21,8 @@ pub(super) struct ShardLeaders<'a> {
 impl<'a> ShardLeaders<'a> {
     pub(super) fn new(parts: LeaderParts<'a>) -> Self {
         let shards = parts.front.shards.clone();
-        driver::set_wall_clock(move || shards.wall_ms());
+        let clocks = parts.front.node.clocks();
+        driver::set_wall_clock(move || Some(clocks.unix_ms(shards.wall_ms())));
         Self { parts, leaders: Mutex::default() }
     }
 

@@ -19,6 +19,26 @@ use crate::wal::segment;
 ///
 /// Returns [`OpenError`] if the directory is in use, is damaged or cannot be written.
 pub fn detach(vfs: Arc<dyn Vfs>, options: Options) -> Result<(), OpenError> {
+    detach_as(vfs, options, Downtime::Counted)
+}
+
+/// Like [`detach`], but the engine clock continues at the last group. A standby site has one copy of
+/// a shard, so no majority could correct the downtime that a wrong system clock has measured.
+///
+/// # Errors
+///
+/// See [`detach`].
+pub fn detach_without_downtime(vfs: Arc<dyn Vfs>, options: Options) -> Result<(), OpenError> {
+    detach_as(vfs, options, Downtime::Ignored)
+}
+
+/// The effect of the time since the last group on the engine clock.
+enum Downtime {
+    Counted,
+    Ignored,
+}
+
+fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<(), OpenError> {
     let _lock = open::lock(vfs.as_ref())?;
     if !segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
         return Ok(());
@@ -35,6 +55,13 @@ pub fn detach(vfs: Arc<dyn Vfs>, options: Options) -> Result<(), OpenError> {
     // A single node cannot replay entries, so one checkpoint replaces all of them.
     let failed = |reason| OpenError::NotWritable(std::io::Error::other(reason));
     store.flush_all().map_err(failed)?;
-    let offset_ms = store.log.position.clock_offset_ms(read_state.clocks().engine_ms);
+
+    let position = store.log.position;
+    let local_ms = read_state.clocks().engine_ms;
+    let elapsed_ms = match downtime {
+        Downtime::Ignored if position.has_clock() => 0,
+        Downtime::Counted | Downtime::Ignored => position.elapsed_ms(local_ms),
+    };
+    let offset_ms = position.clock_ms.saturating_add(elapsed_ms).saturating_sub(local_ms);
     store.writer.roll_as(false, offset_ms).map_err(|error| failed(error.to_string()))
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The files follow each other, and every file has at least one chunk. `clock_ms` is the engine
-//! clock of the sender, which the receiver continues.
+//! clock of the sender at its last group, which the receiver continues.
 
 use std::collections::VecDeque;
 use std::io;
@@ -110,7 +110,11 @@ impl Export {
             chunk.put_u8(VERSION);
             rows::encode_position(&mut chunk, &self.position);
             chunk.put_u64_le(self.set.lsn());
-            chunk.put_i64_le(self.read_state.clocks().engine_ms);
+            // The downtime that this node has measured since then must not get a second vote.
+            chunk.put_i64_le(match self.position.has_clock() {
+                true => self.position.local_clock_ms,
+                false => self.read_state.clocks().engine_ms,
+            });
             put_length(&mut chunk, files.len());
         }
         self.crc = crc32c::crc32c_append(self.crc, chunk.get(4..).unwrap_or_default());

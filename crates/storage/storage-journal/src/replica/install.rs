@@ -42,7 +42,7 @@ pub(super) struct CopyHeader {
     pub(super) position: Position,
     /// The last group in its WAL.
     pub(super) last_lsn: u64,
-    /// The engine clock of the sender.
+    /// The engine clock of the sender at its last group.
     pub(super) clock_ms: i64,
 }
 

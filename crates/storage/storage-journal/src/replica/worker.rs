@@ -489,6 +489,7 @@ impl Worker {
         if is_written {
             let Store { log, parts, .. } = &mut self.store;
             log.set_metadata(&mut parts.read_state.state_mut(), metadata.clone());
+            log.has_voted = true;
         }
         Ok(is_written)
     }

@@ -223,8 +223,9 @@ impl CatalogUploads {
             return Ok(());
         }
         let tier = read_state.tier().filter(|_| !tails.is_empty());
-        self.store
-            .replace(epoch, &CatalogSnapshot { tables, tails, clocks: read_state.clocks() })?;
+        // The rows have the times of the shard, from which the engine clock of this node can differ.
+        let clocks = Clocks { engine_ms: engine.clock_ms(), ..read_state.clocks() };
+        self.store.replace(epoch, &CatalogSnapshot { tables, tails, clocks })?;
         let limit = tier.map_or(Duration::MAX, |tier| match tier.options.erase_within_ms {
             Some(limit_ms) => Duration::from_millis(limit_ms / 4),
             None => tier.options.delete_delay,

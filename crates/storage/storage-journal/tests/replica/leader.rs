@@ -26,7 +26,7 @@ fn lead_alone(replica: &Arc<JournalReplica>) -> Arc<dyn Engine> {
     wait(|done| replica.append(vec![entry(1, 0, EntryPayload::Epoch)], done)).expect("appends");
     wait(|done| replica.apply(0, done)).expect("applies");
     let (sender, groups) = mpsc::channel();
-    let engine = replica.lead(0, Arc::new(Channel(sender)));
+    let engine = replica.lead(0, 0, Arc::new(Channel(sender)));
     let replica = replica.clone();
     std::thread::spawn(move || {
         for (group, index) in groups.into_iter().zip(1..) {

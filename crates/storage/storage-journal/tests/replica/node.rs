@@ -94,7 +94,7 @@ impl Proposer for Proposals {
 pub(crate) struct Node {
     pub(crate) disk: SimFs,
     pub(crate) replica: JournalReplica,
-    proposals: Arc<Proposals>,
+    pub(crate) proposals: Arc<Proposals>,
 }
 
 impl Node {
@@ -152,7 +152,7 @@ impl Node {
     pub(crate) fn lead(&self) -> Arc<dyn Engine> {
         let epoch = self.next_index();
         self.follow(&[entry(1, epoch, EntryPayload::Epoch)]);
-        self.replica.lead(epoch, self.proposals.clone())
+        self.replica.lead(epoch, self.replica.clocks().elapsed_ms, self.proposals.clone())
     }
 
     /// Takes the oldest proposal as the next entry.

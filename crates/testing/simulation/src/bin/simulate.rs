@@ -12,7 +12,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 const USAGE: &str =
-    "usage: simulate FIRST..END [--log] [--replay] [--standby] [--break-rule 1|3|4|6|relay]
+    "usage: simulate FIRST..END [--log] [--replay] [--standby] [--break-rule 1|3|4|6|relay|clock]
 
   --log         print the history and the logs of the nodes
   --replay      run each seed twice and compare the reports
@@ -44,6 +44,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
                     "4" => PlantedFault::IgnoredEpochEnd,
                     "6" => PlantedFault::UnconfirmedRead,
                     "relay" => PlantedFault::LostRelayPosition,
+                    "clock" => PlantedFault::OwnDowntime,
                     _ => return None,
                 });
             }

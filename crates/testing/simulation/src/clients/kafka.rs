@@ -92,8 +92,10 @@ async fn connect(client: &Client, node: Option<usize>) -> Option<Socket> {
 pub(super) async fn create_topic(client: &Client, topic: &str, partitions: u32) {
     let (name, count, timeout_ms) =
         (string(topic), partitions.to_be_bytes(), 5_000_i32.to_be_bytes());
-    // One replica, no assignments and no settings.
-    let parts: [&[u8]; 7] = [&ONE, &name, &count, &[0, 1], &[0; 8], &timeout_ms, &[0]];
+    // A run is far shorter than the retention, so only a wrong clock can make a record expire.
+    let settings = [&ONE[..], &string("retention.ms"), &string("3600000")].concat();
+    // One replica and no assignments.
+    let parts: [&[u8]; 8] = [&ONE, &name, &count, &[0, 1], &[0; 4], &settings, &timeout_ms, &[0]];
     loop {
         let mut socket = client.connect("kafka", None).await;
         let answer = call(&mut socket, CREATE_TOPICS, &parts).await;
@@ -165,7 +167,8 @@ pub(super) fn encode_batch(payload: &str, producer: Producer) -> Vec<u8> {
     // The base offset, the length, the leader epoch, the magic byte, the checksum, the attributes
     // and the last offset delta.
     let mut out = [&[0; 12][..], &MINUS_ONE_32, &[2], &[0; 10]].concat();
-    out.extend([1_800_000_000_000_i64.to_be_bytes(); 2].concat());
+    // The timestamps are old, because a node whose clock is behind would refuse current ones.
+    out.extend([1_700_000_000_000_i64.to_be_bytes(); 2].concat());
     out[22] = u8::from(producer.is_transactional) << 4;
     out.put_i64(producer.id);
     out.put_i16(producer.epoch);

@@ -109,7 +109,7 @@ impl Replicas {
         let files = Arc::new(RealFs::open(self.path(shard)?)?);
         let without_tier = |options| Options { tier: None, ..options };
         let options = || engines::journal_options(&self.config.storage).map(without_tier);
-        storage_journal::detach(files.clone(), options()?)?;
+        storage_journal::detach_without_downtime(files.clone(), options()?)?;
         let engine: Arc<dyn Engine> = Arc::new(JournalEngine::open(files, options()?)?);
         if let Some(tier) = object_storage::tier() {
             storage_journal::take_over_objects(&**tier.store(), &*engine)?;

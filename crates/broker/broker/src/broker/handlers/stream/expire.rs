@@ -9,7 +9,7 @@ use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
-use crate::streams::expiry::{ExpiryPass, PASS_BYTES, wall_ms};
+use crate::streams::expiry::{ExpiryPass, PASS_BYTES};
 use crate::streams::measurement::{Measurement, MeasurementWaiter};
 
 impl StreamHandler<'_> {
@@ -31,7 +31,7 @@ impl StreamHandler<'_> {
         let stream = stream.filter(|_| cx.shared.shards.is_local(log));
         let pass = stream.and_then(|stream| self.expiry.start(cx, self.timers, stream, log));
         let Some(mut pass) = pass else { return };
-        let (unix_ms, protocols) = (wall_ms(cx), cx.shared.protocols.0.clone());
+        let (unix_ms, protocols) = (cx.now.unix_ms, cx.shared.protocols.0.clone());
         cx.load(PASS_BYTES, move |engine, cache| {
             pass.run(engine, cache, &protocols, unix_ms);
             StreamEvent::ExpirySelected(Box::new(pass))
