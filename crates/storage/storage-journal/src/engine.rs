@@ -92,6 +92,7 @@ impl JournalEngine {
     pub fn open(vfs: Arc<dyn Vfs>, options: Options) -> Result<Self, OpenError> {
         let OpenedDir { mut writer, read_state, mut maintenance, lock } =
             open(vfs.clone(), &options)?;
+        maintenance.create_reserves();
         let (status, pool, pins) = (writer.status(), writer.pool(), maintenance.pins());
         let queue = Arc::new(WriteQueue::new(
             options,
@@ -224,7 +225,7 @@ impl JournalEngine {
                 let callback: CommitCallback = Box::new(move |result| {
                     lock_mutex(&results).insert((group, index), result);
                 });
-                batch.push((write, callback), class);
+                batch.push(write, callback, class);
             }
             writer.commit(batch);
         }
@@ -315,7 +316,7 @@ impl Engine for JournalEngine {
             WriterMode::Inline(writer, _) => {
                 let mut batch = WriteGroup::default();
                 let class = WriteClass::of(&write);
-                batch.push((write, done), class);
+                batch.push(write, done, class);
                 let mut writer = lock_mutex(writer);
                 writer.commit(batch);
                 writer.await_sync();

@@ -25,7 +25,7 @@ use crate::options::Options;
 use crate::read_state::ReadState;
 use crate::status::WriterStatus;
 use crate::writer::encode::{self, EncodedStep};
-use crate::writer::in_flight::{FinishedWrites, WriteGroup, WriteResult};
+use crate::writer::in_flight::{FinishedWrites, GroupWrite, WriteGroup, WriteResult};
 use crate::writer::queue::{NextAction, WaitOptions, WriteQueue};
 
 /// The maximum number of groups that are proposed and not yet completed.
@@ -276,12 +276,8 @@ impl Leader {
     /// Rejects the data writes of a group if a disk is full. Returns `true` if writes remain.
     fn admit(&self, batch: &mut WriteGroup) -> bool {
         if self.health() == Health::Full && batch.has_data() {
-            for (_, done) in batch.writes.split_off(batch.controls) {
-                Metrics::count(&self.status.metrics.rejected_full);
-                done(Err(SubmitError::Full));
-            }
-            batch.requests = batch.controls;
-            self.flight().finished.data_bytes += std::mem::take(&mut batch.data_bytes);
+            let released = batch.reject_data(&self.status.metrics);
+            self.flight().finished.data_bytes += released;
         }
         !batch.writes.is_empty()
     }
@@ -329,8 +325,8 @@ impl Leader {
         let before = previous.pending.as_ref().filter(|_| is_overlapped);
         let mut planner =
             Planner::after(&state, 0, clock_ms, before).with_epochs(self.log_epoch_seed);
-        planner.expect(writes.iter().map(|(write, _)| write));
-        let plan = |(write, done)| (planner.submit(as_durable(write)), done);
+        planner.expect(writes.iter().map(|one| &one.write));
+        let plan = |one: GroupWrite| (planner.submit(as_durable(one.write)), one.done);
         let results = writes.into_iter().map(plan).collect();
         let (plan, pending) = planner.finish_with_pending();
         let totals = FinishedWrites { data_bytes, control_bytes, completed: requests, waiting: 0 };

@@ -24,6 +24,7 @@ mod eviction;
 pub(crate) mod flush;
 pub(crate) mod merge;
 mod pass;
+mod reserves;
 mod scan;
 mod table_copies;
 pub(crate) mod tail;
@@ -61,10 +62,6 @@ use crate::read_state::{Counters, ReadState, SavedCheckpoint};
 use crate::status::WriterStatus;
 use crate::wal::Segments;
 use crate::wal::pool::SegmentPool;
-use crate::wal::reserve::ReserveDemand;
-
-/// The size of a flush for which a replica that has written little reserves space.
-const SMALL_FLUSH_BYTES: u64 = 2 << 20;
 
 /// The maximum number of dedicated files that one flush or merge creates.
 pub(crate) const DEDICATED_FILES_MAX: usize = 64;
@@ -263,8 +260,7 @@ impl Maintenance {
         }
         self.not_before = None;
         // Under continuous writes there may be no idle step before the disk is full.
-        let lacks_reserve = self.pool.reserve.bytes() == 0 && self.pool.has_reserve();
-        if lacks_reserve && self.last_segment_to_flush().is_some() {
+        if self.pool.has_reserve() && self.last_segment_to_flush().is_some() {
             self.grow_reserve();
         }
         let mut done = self.next_step(sync_barrier);
@@ -285,62 +281,6 @@ impl Maintenance {
             self.on_step_failed(&error);
             false
         })
-    }
-
-    /// Releases the reserve file if the step justifies it. Returns `true` if space was released.
-    fn try_release_reserve(&mut self, error: &MaintenanceError) -> bool {
-        if self.optional {
-            self.no_tiers_before = Some(Instant::now() + TIERS_RETRY);
-            return false;
-        }
-        let released = self.pool.release_reserve();
-        if released {
-            tracing::info!(%error, "disk is full; releasing the reserve file so that maintenance can free space");
-            let wall_ms = self.read_state.clocks().wall_ms;
-            self.status.health_state.set_full(&io::ErrorKind::StorageFull.into(), wall_ms);
-            self.update_reserve_metric();
-        }
-        released
-    }
-
-    /// Restores or grows the reserve file while there is no other work.
-    fn maintain_reserve(&mut self) -> Result<(), MaintenanceError> {
-        if !self.pool.has_reserve() {
-            return Ok(());
-        }
-        if self.pool.reserve.is_released() {
-            if let Err(error) = self.pool.reserve.restore() {
-                tracing::debug!(%error, "failed to restore the reserve file");
-            }
-            self.update_reserve_metric();
-            return Ok(());
-        }
-        if self.manifest.is_none() {
-            self.start_boot()?;
-        }
-        self.grow_reserve();
-        Ok(())
-    }
-
-    /// Grows the reserve file to the size of the largest step, unless it has been released.
-    fn grow_reserve(&self) {
-        let data_files = self.manifest.as_ref().map(|manifest| &manifest.content().data_files);
-        let largest = data_files.into_iter().flatten().map(|(_, data_file)| data_file.bytes).max();
-        let flush = self.options.segments as u64 * self.read_state.segment_bytes();
-        let need = ReserveDemand {
-            flush: if self.pool.has_small_reserve() { flush.min(SMALL_FLUSH_BYTES) } else { flush },
-            data_file: largest.unwrap_or_default(),
-            state: self.read_state.counters.state_bytes.load(Ordering::Relaxed),
-        };
-        if let Err(error) = self.pool.reserve.grow_for(need) {
-            tracing::debug!(%error, "failed to grow the reserve file");
-        }
-        self.update_reserve_metric();
-    }
-
-    fn update_reserve_metric(&self) {
-        let bytes = self.pool.reserve.bytes();
-        self.read_state.counters.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Frees the subjects of which only a search can tell that they have no record left. After a

@@ -6,8 +6,9 @@
 //! ```
 //!
 //! A group is applied only when it is as durable as its strictest write requires, so readers never
-//! see a durable write that a crash could undo. If the disk is full, the group is rejected and
-//! leaves no trace. After a failed fsync the writer is poisoned and rejects all writes.
+//! see a durable write that a crash could undo. If the disk is full, the data writes of the group
+//! are rejected and leave no trace, and its control writes are planned again without them. After a
+//! failed fsync the writer is poisoned and rejects all writes.
 //!
 //! The writer syncs small groups itself. If a group is large or more writes are queued, it passes
 //! the fsync to a second thread. Meanwhile it plans the next group on top of the one in flight and
@@ -36,7 +37,7 @@ use std::time::{Duration, Instant};
 
 use storage::state::State;
 use storage::state::planner::{PlanStep, Planner};
-use storage::{Health, Op, SubmitError, WriteMode};
+use storage::{Health, Op, SubmitError, WriteBatch, WriteMode};
 
 use crate::clock::Clock;
 use crate::files::cache::DataFileCache;
@@ -50,15 +51,16 @@ use crate::random::Random;
 use crate::read_state::{Counters, ReadState, shares_buffer};
 use crate::status::WriterStatus;
 use crate::wal::durable_mark::DurableMark;
-use crate::wal::pool::SegmentPool;
+use crate::wal::pool::{RESERVE, SegmentPool};
 use crate::wal::recovery::{OpenError, RecoveryOptions};
 use crate::wal::{
     AllocPriority, BatchLocation, Clocks, GroupPosition, Segments, SyncJob, Wal, WalOptions,
     WriteError,
 };
 use crate::write_throttle::WriteThrottle;
+use crate::writer::classify::WriteClass;
 use crate::writer::encode::EncodedStep;
-use crate::writer::in_flight::{FinishedWrites, InFlightGroup, WriteGroup};
+use crate::writer::in_flight::{FinishedWrites, GroupWrite, InFlightGroup, WriteGroup};
 use crate::writer::queue::OVERLAP_BYTES;
 use crate::writer::replay::RecoverWal;
 use crate::writer::sync_latency::SyncLatency;
@@ -218,9 +220,6 @@ impl WalWriter {
     pub(crate) fn commit(&mut self, batch: WriteGroup) {
         self.release_segments();
         self.seal_if_requested();
-        if self.in_flight.as_ref().is_some_and(|(before, _)| before.pending_state.is_none()) {
-            self.await_sync();
-        }
         if self.closed || self.wal.poisoned() {
             self.await_sync();
             self.finished.data_bytes += batch.data_bytes;
@@ -232,23 +231,62 @@ impl WalWriter {
             self.finished.control_bytes += batch.control_bytes;
             return;
         }
+        self.commit_admitted(batch);
+    }
+
+    /// Plans and writes a group, and starts its fsync.
+    fn commit_admitted(&mut self, batch: WriteGroup) {
         let more = batch.more;
         // One other group, such as a reader's position, does not end a series of delayed ones.
         let delay_ms = batch.delay_ms.max(self.previous_delay_ms);
         (self.previous_delay_ms, self.wal.skips_zeros) = (batch.delay_ms, delay_ms > 0);
+
+        // Planning consumes the writes, and the control writes must survive a lack of space for data.
+        let (priority, control_writes) = match batch.has_data() {
+            true => (AllocPriority::Data, batch.copy_control_writes()),
+            false => (AllocPriority::Control, Vec::new()),
+        };
         let (mut in_flight, steps) = self.plan(batch);
-        if let Err(error) = self.write_group(&mut in_flight, steps) {
+        if let Err(error) = self.write_group(&mut in_flight, steps, priority) {
             self.await_sync();
             // The results were planned on top of the previous group, which may have been lost.
-            let lost = self.wal.poisoned();
-            return self.reject(in_flight, if lost { &SubmitError::Poisoned } else { &error });
+            let error = if self.wal.poisoned() { SubmitError::Poisoned } else { error };
+            if error == SubmitError::Full && !control_writes.is_empty() {
+                return self.commit_without_data(in_flight, control_writes);
+            }
+            return self.reject(in_flight, &error);
         }
+
         if delay_ms > 0 && in_flight.group.frames() > 0 {
             // The next group of the series makes a commit marker unnecessary.
             let pause = Duration::from_millis(2 * u64::from(delay_ms));
             self.commit_marker_at = self.commit_marker_at.map(|at| at + pause);
         }
         self.start_sync(in_flight, more);
+    }
+
+    /// Rejects the data writes of a group for which the disk had no space, and commits the copies of
+    /// its control writes. Their first plan is void, because it can depend on the rejected writes.
+    fn commit_without_data(&mut self, mut failed: InFlightGroup, copies: Vec<(usize, WriteBatch)>) {
+        let mut batch = WriteGroup { since: failed.since, ..WriteGroup::default() };
+        let mut copies = copies.into_iter().peekable();
+        for (index, (planned, done)) in std::mem::take(&mut failed.results).into_iter().enumerate()
+        {
+            match copies.next_if(|(at, _)| *at == index) {
+                Some((_, write)) => {
+                    let class = WriteClass::of(&write);
+                    batch.push(write, done, class);
+                }
+                None => failed.results.push((planned, done)),
+            }
+        }
+        debug_assert!(!batch.has_data(), "only control writes are copied");
+
+        // The new group releases the queue capacity of the control writes.
+        failed.bytes.1 -= batch.control_bytes;
+        failed.requests -= batch.requests;
+        self.reject(failed, &SubmitError::Full);
+        self.commit_admitted(batch);
     }
 
     /// Rejects the data writes of a group while the disk is full, and returns the rest.
@@ -262,31 +300,24 @@ impl WalWriter {
         if self.retry_at.is_none_or(|at| at <= now) && self.retry_after_disk_full() {
             return batch;
         }
-        let data = batch.writes.split_off(batch.controls);
-        batch.requests = batch.controls;
-        self.finished.data_bytes += std::mem::take(&mut batch.data_bytes);
-        for (_, done) in data {
-            Metrics::count(&self.status.metrics.rejected_full);
-            done(Err(SubmitError::Full));
-        }
+        self.finished.data_bytes += batch.reject_data(&self.status.metrics);
         batch
     }
 
     /// Plans a group on top of the one in flight.
-    fn plan(&mut self, batch: WriteGroup) -> (InFlightGroup, Vec<Vec<PlanStep>>) {
+    fn plan(&mut self, batch: WriteGroup) -> (InFlightGroup, Vec<PlanStep>) {
         let mut group = self.spare.pop().unwrap_or_default();
         group.reserve(batch.data_bytes + batch.control_bytes);
         let mut in_flight = InFlightGroup {
             results: Vec::with_capacity(batch.writes.len()),
             requests: batch.requests,
-            controls: batch.controls,
             group,
             urgent: batch.urgent,
             since: batch.since,
             bytes: (batch.data_bytes, batch.control_bytes),
             ..InFlightGroup::default()
         };
-        let before = self.in_flight.as_ref().and_then(|(before, _)| before.pending_state.as_ref());
+        let before = self.in_flight.as_ref().map(|(before, _)| &before.pending_state);
         if before.is_some() {
             Metrics::count(&self.status.metrics.overlapped);
         }
@@ -294,80 +325,48 @@ impl WalWriter {
         let state = self.read_state.state();
         let mut planner =
             Planner::after(&state, LEASE, clock_ms, before).with_epochs(self.options.epoch_seed);
-        planner.expect(batch.writes.iter().map(|(write, _)| write));
-        let mut control_steps = 0;
+        planner.expect(batch.writes.iter().map(|one| &one.write));
         let mut rejected = false;
-        for (index, (write, done)) in batch.writes.into_iter().enumerate() {
+        for GroupWrite { write, done, .. } in batch.writes {
             let waits = write.mode == WriteMode::Durable || write.ops.iter().any(is_append);
             let planned = planner.submit(write);
             rejected |= waits && planned.is_err();
             in_flight.results.push((planned, done));
-            if index + 1 == batch.controls {
-                control_steps = planner.steps();
-                in_flight.control_removals = planner.removals();
-            }
         }
         let (plan, pending_state) = planner.finish_with_pending();
         // A rejection reveals state, so that state must be durable before the reply is sent.
         in_flight.sync = plan.sync || rejected;
-        in_flight.pending_state = Some(pending_state);
+        in_flight.pending_state = pending_state;
         in_flight.removals = plan.removals;
-        let mut steps = plan.steps;
-        let data = steps.split_off(control_steps.min(steps.len()));
-        (in_flight, vec![steps, data])
+        (in_flight, plan.steps)
     }
 
-    /// Writes a group. If the disk is too full for all of it, writes only its control writes.
+    /// Encodes the steps of a group and writes it.
     fn write_group(
         &mut self,
         in_flight: &mut InFlightGroup,
-        parts: Vec<Vec<PlanStep>>,
+        steps: Vec<PlanStep>,
+        priority: AllocPriority,
     ) -> Result<(), SubmitError> {
-        let mut marks = Vec::with_capacity(parts.len());
         // A full log in memory would otherwise write a block for each record that it discards.
-        let is_transient = !in_flight.sync && parts.iter().flatten().all(encode::is_transient);
-        for steps in parts {
-            if is_transient {
-                let unwritten = |step| EncodedStep { step, start: 0, length: 0 };
-                in_flight.framed.extend(steps.into_iter().map(unwritten));
-            } else {
-                encode::encode_steps(&mut in_flight.group, steps, &mut in_flight.framed)
-                    .map_err(|_| SubmitError::Bound("a WAL frame is too long"))?;
-            }
-            marks.push((in_flight.group.mark(), in_flight.framed.len()));
+        if !in_flight.sync && steps.iter().all(encode::is_transient) {
+            let unwritten = |step| EncodedStep { step, start: 0, length: 0 };
+            in_flight.framed.extend(steps.into_iter().map(unwritten));
+        } else {
+            encode::encode_steps(&mut in_flight.group, steps, &mut in_flight.framed)
+                .map_err(|_| SubmitError::Bound("a WAL frame is too long"))?;
         }
-        let has_data = in_flight.controls < in_flight.results.len();
-        let priority = if has_data { AllocPriority::Data } else { AllocPriority::Control };
-        let error = match self.write(&mut in_flight.group, priority) {
+
+        let has_data = priority == AllocPriority::Data;
+        match self.write(&mut in_flight.group, priority) {
             Ok(placed) => {
                 in_flight.placed = Some(placed);
                 if has_data && !self.wal.pool.reserve.is_released() {
                     self.status.health_state.clear_full(self.clocks().wall_ms);
                 }
-                return Ok(());
-            }
-            Err(error) if has_data => self.on_write_error(&error),
-            Err(error) => return Err(self.on_control_write_error(&error)),
-        };
-        let Some(((bytes, frames), framed)) = marks.first().copied() else { return Err(error) };
-        if error != SubmitError::Full || in_flight.controls == 0 {
-            return Err(error);
-        }
-        in_flight.group.rewind(bytes, frames);
-        in_flight.framed.truncate(framed);
-        // The next group must not be planned on top of the rejected writes.
-        in_flight.pending_state = None;
-        in_flight.removals = in_flight.control_removals;
-        for (result, _) in in_flight.results.iter_mut().skip(in_flight.controls) {
-            if result.is_ok() {
-                *result = Err(SubmitError::Full);
-            }
-        }
-        match self.write(&mut in_flight.group, AllocPriority::Control) {
-            Ok(placed) => {
-                in_flight.placed = Some(placed);
                 Ok(())
             }
+            Err(error) if has_data => Err(self.on_write_error(&error)),
             Err(error) => Err(self.on_control_write_error(&error)),
         }
     }
@@ -464,20 +463,28 @@ impl WalWriter {
         {
             return;
         }
-        match self.roll(AllocPriority::Data) {
+        if self.seal(AllocPriority::Data) {
+            self.read_state.wants_seal.store(false, Ordering::Release);
+            self.read_state.maintenance_signal.notify();
+        }
+    }
+
+    /// Starts a new segment and lets maintenance flush the current one. Returns `true` on success.
+    fn seal(&mut self, priority: AllocPriority) -> bool {
+        match self.roll(priority) {
             Ok(()) => {
                 // Commit markers are never applied. A replica settles its segments itself.
                 if !self.read_state.is_replica() {
                     self.read_state.state_mut().begin(self.wal.written_lsn());
                 }
-                self.read_state.wants_seal.store(false, Ordering::Release);
-                self.read_state.maintenance_signal.notify();
+                return true;
             }
             Err(WriteError::NotWritten(error)) => {
                 tracing::debug!(%error, "failed to seal the current WAL segment");
             }
             Err(WriteError::TooLong(_) | WriteError::Poisoned) => self.poison(),
         }
+        false
     }
 
     /// Checks for a wall clock step when no group is about to be written.
@@ -599,12 +606,9 @@ impl WalWriter {
         for (planned, done) in results {
             done(match outcome {
                 Ok(()) => planned,
-                // A rejection may be based on state that is now lost, so do not reveal it.
-                Err(SubmitError::Poisoned) if planned != Err(SubmitError::Full) => {
-                    Err(SubmitError::InDoubt)
-                }
-                // The write's own error is more specific than the error of its group.
-                Err(error) => planned.and_then(|_| Err(error.clone())),
+                Err(SubmitError::Poisoned) => Err(SubmitError::InDoubt),
+                // The write's own error can be based on an earlier write of the group, which is lost.
+                Err(error) => Err(error.clone()),
             });
         }
         if let Some(since) = since {
@@ -702,26 +706,56 @@ impl WalWriter {
     fn retry_after_disk_full(&mut self) -> bool {
         self.retry_at = Some(Instant::now() + self.options.full_retry_interval);
         self.await_sync();
-        // Data writes must not use the space that was released for maintenance.
-        if self.wal.poisoned() || self.wal.pool.reserve.is_released() {
+        if self.wal.poisoned() {
             return false;
         }
-        let found = self.wal.pool.restore_reserve().map_err(WriteError::NotWritten);
-        let found = found.and_then(|()| {
-            if self.wal.wants_roll(RESUME_BYTES.min(self.wal.half_segment())) {
+
+        // Data writes must not use the space that was released for maintenance.
+        if !self.wal.pool.reserve.is_released() {
+            match self.allocate_for_data() {
+                Ok(()) => return true,
+                Err(error) => tracing::debug!(%error, "disk is still full"),
+            }
+        }
+        if self.wal.poisoned() {
+            self.poison();
+        } else {
+            self.seal_on_full_disk();
+        }
+        false
+    }
+
+    /// Returns the space that data writes need in order to resume.
+    fn resume_bytes(&self) -> usize {
+        RESUME_BYTES.min(self.wal.half_segment())
+    }
+
+    /// Restores the reserved segments, and allocates the space with which data writes resume.
+    fn allocate_for_data(&mut self) -> Result<(), WriteError> {
+        self.wal.pool.restore_reserve().map_err(WriteError::NotWritten)?;
+        let bytes = self.resume_bytes();
+        if self.wal.wants_roll(bytes) {
+            self.roll(AllocPriority::Data)?;
+        }
+        match self.wal.grow(bytes, AllocPriority::Data) {
+            // The space that maintenance has freed can be in a recycled segment.
+            Err(WriteError::NotWritten(_)) if self.wal.pool.len() > RESERVE => {
                 self.roll(AllocPriority::Data)?;
+                self.wal.grow(bytes, AllocPriority::Data)
             }
-            self.wal.grow(RESUME_BYTES.min(self.wal.half_segment()), AllocPriority::Data)
-        });
-        match found {
-            Ok(()) => true,
-            Err(error) => {
-                tracing::debug!(%error, "disk is still full");
-                if self.wal.poisoned() {
-                    self.poison();
-                }
-                false
-            }
+            grown => grown,
+        }
+    }
+
+    /// Continues in a small reserved segment, because the current one can hold all the data, and
+    /// deleting that frees no space until it is sealed. A reserved segment of the full size would
+    /// cost more space than this can free.
+    fn seal_on_full_disk(&mut self) {
+        let pool = &self.wal.pool;
+        let is_affordable = pool.has_small_reserve() && pool.len() >= RESERVE;
+        let is_worthwhile = self.wal.position() > self.resume_bytes() as u64;
+        if is_affordable && is_worthwhile && self.seal(AllocPriority::Reserved) {
+            self.read_state.maintenance_signal.notify();
         }
     }
 
@@ -841,7 +875,7 @@ impl WalWriter {
         let steps: Vec<_> = mutations.into_iter().map(PlanStep::Mutation).collect();
         if !self.wal.poisoned() {
             let mut in_flight = InFlightGroup { sync: true, ..InFlightGroup::default() };
-            match self.write_group(&mut in_flight, vec![steps]) {
+            match self.write_group(&mut in_flight, steps, AllocPriority::Control) {
                 Ok(()) => self.start_sync(in_flight, false),
                 Err(error) => {
                     tracing::warn!(%error, "failed to close the journal cleanly; the next startup runs crash \

@@ -172,6 +172,12 @@ impl SimFs {
         self.disk().capacity = bytes;
     }
 
+    /// Makes the disk report its free space and this total size. Other files use the part of it that
+    /// exceeds the capacity.
+    pub fn report_size(&self, bytes: u64) {
+        self.disk().reported_bytes = Some(bytes);
+    }
+
     /// Returns the bytes used by files that have a name or are open, in whole blocks.
     pub fn used_bytes(&self) -> usize {
         self.disk().used_bytes()

@@ -142,7 +142,7 @@ impl Store {
         wake: impl Fn() + Send + 'static,
     ) -> Result<(), OpenError> {
         let Some(mut maintenance) = self.maintenance.take() else { return Ok(()) };
-        self.parts.pool.reserve_early();
+        maintenance.create_reserves();
         let preallocator = SegmentPreallocator::start(self.writer.pool());
         let preallocator = preallocator.map_err(OpenError::Thread)?;
         let (parts, progress) = (self.parts.clone(), self.progress.clone());

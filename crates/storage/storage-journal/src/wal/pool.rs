@@ -14,8 +14,8 @@
 //! The last two files are reserved for control writes, so that space can still be freed on a full
 //! disk. While the maintenance reserve is released, the pool keeps only those two.
 //!
-//! Files are prepared only once the WAL is in real use. Until then, a replica keeps two small
-//! reserved files, because it must write to elect a leader and to delete data on a full disk.
+//! Files of the full size are prepared only once the WAL is in real use and the disk has room for
+//! them. Until then, the pool keeps two small reserved files and recycles nothing.
 
 use std::io;
 use std::sync::atomic::AtomicU64;
@@ -31,6 +31,9 @@ pub(crate) const RESERVE: usize = 2;
 /// A small file gets its usual size if the free space would hold this many, because all replicas
 /// of a node share one disk.
 const AMPLE_FILES: u64 = 64;
+/// The pool becomes active only if the free space would hold this many files of the full size.
+/// Otherwise the reserved ones could keep all the space that deletions free.
+const ACTIVATION_FILES: u64 = 2 * RESERVE as u64;
 /// The number of zero bytes that one step writes and syncs.
 const CHUNK_BYTES: u64 = 256 << 10;
 /// The delay after a failed allocation.
@@ -102,8 +105,8 @@ struct PoolState {
     released: Vec<Arc<Segment>>,
     /// `true` once the WAL is in real use. Until then no files are preallocated.
     active: bool,
-    /// `true` if small reserved files are kept until the pool is active.
-    reserves_early: bool,
+    /// The preferred size of the small reserved files, if any are kept until the pool is active.
+    early_bytes: Option<u64>,
     /// `true` once segments are being released. From then on only reserved files are newly created,
     /// and the others are recycled.
     recycling: bool,
@@ -200,32 +203,38 @@ impl SegmentPool {
         }
     }
 
-    /// Starts preallocation, because the WAL is in real use.
+    /// Starts preallocation because the WAL is in real use, unless the disk is nearly full.
     pub(crate) fn activate(&self) {
-        let mut state = self.state();
-        if !state.active {
+        if self.state().active {
+            return;
+        }
+        let needed = ACTIVATION_FILES * self.options.file_bytes;
+        if self.vfs.space().is_none_or(|space| space.available >= needed) {
+            let mut state = self.state();
             state.active = true;
             self.notify(&mut state);
         }
     }
 
-    /// Keeps small reserved files until the pool is active.
-    pub(crate) fn reserve_early(&self) {
+    /// Keeps small reserved files until the pool is active. Those of a replica are larger, because
+    /// they must also hold the entries that its leader has already planned.
+    pub(crate) fn reserve_early(&self, is_replica: bool) {
+        let [preferred, least] = self.options.small_sizes();
         let mut state = self.state();
-        state.reserves_early = true;
+        state.early_bytes = Some(if is_replica { preferred } else { least });
         self.notify(&mut state);
     }
 
     /// Returns `true` while the pool keeps only small reserved files.
     pub(crate) fn has_small_reserve(&self) -> bool {
         let state = self.state();
-        state.reserves_early && !state.active
+        state.early_bytes.is_some() && !state.active
     }
 
     /// Returns `true` if the pool keeps reserved files, of any size.
     pub(crate) fn has_reserve(&self) -> bool {
         let state = self.state();
-        state.active || state.reserves_early
+        state.active || state.early_bytes.is_some()
     }
 
     /// Releases the maintenance reserve and all unreserved free files. Returns `false` if there is
@@ -316,8 +325,12 @@ impl SegmentPool {
         let most = self.capacity();
         let (missing, lacks_reserve) = {
             let state = self.state();
-            if !(state.active || state.reserves_early) || state.closed {
+            if !(state.active || state.early_bytes.is_some()) || state.closed {
                 return PoolStep::Idle(None);
+            }
+            // One file would take most of the space that a small reserve has released.
+            if !state.active && self.reserve.is_released() {
+                return PoolStep::Idle(Some(now + RETRY));
             }
             if let Some(time) = state.not_before.filter(|time| *time > now) {
                 return PoolStep::Idle(Some(time));
@@ -328,7 +341,7 @@ impl SegmentPool {
             (lacks_reserve || more, lacks_reserve)
         };
         // A file from a nearly full disk is replaced when there is space again.
-        let [preferred, _] = self.options.small_sizes();
+        let preferred = self.state().early_bytes.unwrap_or_default();
         let is_undersized = self.state().free.iter().any(|free| free.length < preferred);
         let is_needed = lacks_reserve
             || missing && self.has_spare_disk_space()
@@ -359,7 +372,8 @@ impl SegmentPool {
         if !self.has_small_reserve() {
             return self.options.file_bytes;
         }
-        let [preferred, least] = self.options.small_sizes();
+        let [_, least] = self.options.small_sizes();
+        let preferred = self.state().early_bytes.unwrap_or(least);
         let is_ample = |space: vfs::DiskSpace| space.available / AMPLE_FILES >= preferred;
         if self.vfs.space().is_none_or(is_ample) { preferred } else { least }
     }
@@ -433,7 +447,7 @@ impl SegmentPool {
     fn recycle(&self, segment: Arc<Segment>, erased_below: u64) {
         let name = segment::name(segment.header.sequence);
         let (length, filled) = (segment.length(), segment.filled());
-        let has_capacity = self.len() < self.capacity();
+        let has_capacity = self.len() < self.capacity() && !self.has_small_reserve();
         // A second name means that the segment has become a data file.
         let useful = self.options.rewrites
             && self.options.fits(length)
@@ -532,11 +546,11 @@ mod tests {
     fn small_reserve_survives_a_restart_and_is_replaced_at_the_activation() {
         let sim = Arc::new(SimFs::new(1));
         let (pool, _) = SegmentPool::open(sim.clone(), OPTIONS, Vec::new());
-        pool.reserve_early();
+        pool.reserve_early(true);
         assert_eq!(settled_bytes(&pool), 48 << 10);
         drop(pool);
         let (pool, useless) = SegmentPool::open(sim.clone(), OPTIONS, sim.list("").expect("alive"));
-        pool.reserve_early();
+        pool.reserve_early(true);
         assert_eq!((settled_bytes(&pool), useless.len()), (48 << 10, 0));
         pool.activate();
         assert_eq!((settled_bytes(&pool), sim.used_bytes()), (192 << 10, 192 << 10));

@@ -4,7 +4,8 @@
 //! deleted. Data writes are then rejected until it has been recreated, so that they cannot use the
 //! released space.
 //!
-//! If the disk never had enough space for the file, the engine runs without it.
+//! Every start creates a small file if there is none, and maintenance enlarges it while the disk has
+//! space for that.
 
 use std::io;
 use std::sync::Arc;
@@ -38,6 +39,8 @@ pub(crate) struct ReserveDemand {
     pub(crate) data_file: u64,
     /// The total size of the state tables.
     pub(crate) state: u64,
+    /// The size of the first manifest, or 0 if that exists.
+    pub(crate) manifest: u64,
 }
 
 impl ReserveDemand {
@@ -48,7 +51,7 @@ impl ReserveDemand {
         let needed = self.flush.max(self.data_file / 2) + 2 * self.state + MARGIN;
         let most =
             space.map_or(u64::MAX, |space| (space.total / 20).max(BYTES_MAX).min(space.total / 16));
-        needed.min(most) & !4095
+        (needed.min(most) + self.manifest) & !4095
     }
 }
 
@@ -100,6 +103,18 @@ impl Reserve {
         Ok(())
     }
 
+    /// Creates the file for `need`, unless it exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error. The reserve then counts as released.
+    pub(crate) fn create_for(&self, need: ReserveDemand) -> io::Result<()> {
+        if self.bytes() == 0 {
+            self.released_bytes.store(need.bytes(self.vfs.space()), Ordering::Release);
+        }
+        self.restore()
+    }
+
     /// Grows the file to cover `need`, if that takes at most a quarter of the free space.
     ///
     /// # Errors
@@ -138,7 +153,8 @@ mod tests {
     use super::*;
     use crate::fs::sim::SimFs;
 
-    const NEED: ReserveDemand = ReserveDemand { flush: 100 << 10, data_file: 0, state: 0 };
+    const NEED: ReserveDemand =
+        ReserveDemand { flush: 100 << 10, data_file: 0, state: 0, manifest: 0 };
 
     #[test]
     fn reserve_stays_released_until_space_is_available() {
@@ -163,7 +179,8 @@ mod tests {
     #[test]
     fn reserve_size_follows_demand_and_disk_size() {
         let on = |total| Some(DiskSpace { total, available: total, rewrites: true });
-        let need = ReserveDemand { flush: 256 << 20, data_file: 4 << 30, state: 10 << 20 };
+        let need =
+            ReserveDemand { flush: 256 << 20, data_file: 4 << 30, state: 10 << 20, manifest: 0 };
         let exact = (2 << 30) + (20 << 20) + MARGIN;
         assert_eq!(need.bytes(None), exact);
         assert_eq!(need.bytes(on(1 << 40)), exact);

@@ -6,17 +6,25 @@ use storage::state::planner::PendingState;
 use storage::{CommitCallback, Committed, SubmitError, WriteBatch};
 
 use crate::format::group::GroupBuilder;
+use crate::metrics::Metrics;
 use crate::wal::GroupPosition;
 use crate::writer::classify::WriteClass;
 use crate::writer::encode::EncodedStep;
 
-/// The writes that are committed as one group.
+/// One write of a group.
+pub(crate) struct GroupWrite {
+    pub(crate) write: WriteBatch,
+    pub(crate) done: CommitCallback,
+    is_control: bool,
+}
+
+/// The writes that are committed as one group. Control writes and data writes can be in any order.
 #[derive(Default)]
 pub(crate) struct WriteGroup {
-    pub(crate) writes: Vec<(WriteBatch, CommitCallback)>,
+    pub(crate) writes: Vec<GroupWrite>,
     /// The sum of [`WriteClass::requests`].
     pub(crate) requests: usize,
-    /// The number of leading control writes.
+    /// The number of control writes.
     pub(crate) controls: usize,
     /// The queue capacity that the control writes use, in bytes.
     pub(crate) control_bytes: usize,
@@ -33,26 +41,42 @@ pub(crate) struct WriteGroup {
 }
 
 impl WriteGroup {
-    pub(crate) fn push(&mut self, write: (WriteBatch, CommitCallback), class: WriteClass) {
-        if class.control && self.controls == self.writes.len() {
-            self.controls += 1;
-        }
+    pub(crate) fn push(&mut self, write: WriteBatch, done: CommitCallback, class: WriteClass) {
         match class.control {
             true => self.control_bytes += class.bytes,
             false => self.data_bytes += class.bytes,
         }
+        self.controls += usize::from(class.control);
         self.urgent |= !class.lazy;
         self.requests += class.requests;
-        self.writes.push(write);
+        self.writes.push(GroupWrite { write, done, is_control: class.control });
     }
 
     pub(crate) fn has_data(&self) -> bool {
         self.controls < self.writes.len()
     }
 
+    /// Fails the data writes because a disk is full, and keeps the control writes in their order.
+    /// Returns the queue capacity that this releases, in bytes.
+    pub(crate) fn reject_data(&mut self, metrics: &Metrics) -> usize {
+        for rejected in self.writes.extract_if(.., |one| !one.is_control) {
+            Metrics::count(&metrics.rejected_full);
+            (rejected.done)(Err(SubmitError::Full));
+        }
+        self.requests = self.controls;
+        std::mem::take(&mut self.data_bytes)
+    }
+
+    /// Copies the control writes, each with its index in the group.
+    pub(crate) fn copy_control_writes(&self) -> Vec<(usize, WriteBatch)> {
+        let controls = self.writes.iter().enumerate().filter(|(_, one)| one.is_control);
+        let copy = |write: &WriteBatch| WriteBatch { ops: write.ops.clone(), mode: write.mode };
+        controls.take(self.controls).map(|(index, one)| (index, copy(&one.write))).collect()
+    }
+
     pub(crate) fn reject(self, error: &SubmitError) {
-        for (_, done) in self.writes {
-            done(Err(error.clone()));
+        for rejected in self.writes {
+            (rejected.done)(Err(error.clone()));
         }
     }
 }
@@ -79,17 +103,13 @@ pub(crate) struct InFlightGroup {
     pub(crate) results: Vec<(WriteResult, CommitCallback)>,
     /// The sum of [`WriteClass::requests`].
     pub(crate) requests: usize,
-    /// The number of leading control writes.
-    pub(crate) controls: usize,
     pub(crate) group: GroupBuilder,
     pub(crate) framed: Vec<EncodedStep>,
     pub(crate) placed: Option<GroupPosition>,
-    /// The uncommitted state on which the next group is planned. `None` if the next group must wait
-    /// until this one is applied.
-    pub(crate) pending_state: Option<PendingState>,
-    /// The records that retention removes in the whole group, and in its control writes.
+    /// The uncommitted state on which the next group is planned.
+    pub(crate) pending_state: PendingState,
+    /// The records that retention removes in the group.
     pub(crate) removals: storage::RemovalCounts,
-    pub(crate) control_removals: storage::RemovalCounts,
     /// `true` if the group must be synced before it completes.
     pub(crate) sync: bool,
     /// `true` if a deferred fsync should use the short interval.

@@ -5,10 +5,10 @@
 //!  data     all other writes, and control writes that conflict with them
 //! ```
 //!
-//! A group holds about 1 MiB. Lazy writes are collected for a short interval. While an fsync is in
-//! progress, the writer wakes up only when enough is queued to justify another group. While
-//! flushing is behind, each group with data is followed by a pause in which only control writes are
-//! taken.
+//! A group holds about 1 MiB of writes of any kind. Lazy writes are collected for a short interval.
+//! While an fsync is in progress, the writer wakes up only when enough is queued to justify another
+//! group. While flushing is behind, each group with data is followed by a pause in which only control
+//! writes are taken.
 //!
 //! A client whose write was just acknowledged usually submits another one at once. If the next
 //! group started without it, that write would wait for two fsyncs. The writer therefore delays the
@@ -509,8 +509,6 @@ impl Queues {
         }
         while fits(&batch, self.data.front())
             && let Some(next) = self.data.front()
-            // Only the leading writes of a group are treated as control writes.
-            && !(next.class.control && batch.has_data())
             && (next.class.control || !paused)
             // Do not overtake an earlier control write that did not fit into this group.
             && self.control.front().is_none_or(|first| first.sequence > next.sequence)
@@ -529,7 +527,7 @@ impl Queues {
         self.waiting_bytes -= waiting.class.bytes;
         self.waiting_requests -= waiting.class.requests;
         self.urgent -= usize::from(!waiting.class.lazy);
-        batch.push((waiting.write, waiting.done), waiting.class);
+        batch.push(waiting.write, waiting.done, waiting.class);
     }
 
     /// Reserves queue capacity for a write. Returns `false` if that would exceed `limit`.
@@ -585,7 +583,7 @@ mod tests {
     #[test]
     fn data_write_does_not_overtake_earlier_control_writes() {
         let keys = |batch: &WriteGroup| -> Vec<usize> {
-            let ops = batch.writes.iter().flat_map(|(write, _)| &write.ops);
+            let ops = batch.writes.iter().flat_map(|one| &one.write.ops);
             let key = |op: &Op| {
                 let (Op::Put { key, .. } | Op::Remove { key, .. }) = op else { panic!("{op:?}") };
                 key.len()
@@ -603,6 +601,18 @@ mod tests {
         assert_eq!(keys(&queues.take(false)), [GROUP_BYTES - 2_000]);
         assert_eq!(keys(&queues.take(false)), [4_000, 1, 2]);
         assert!(queues.is_empty());
+    }
+
+    #[test]
+    fn control_writes_that_stay_behind_data_share_its_group() {
+        let mut queues = Queues::default();
+        for number in 0..20_u8 {
+            let key = Bytes::from(vec![number]);
+            let put = Op::Put { table: "t", key: key.clone(), value: Bytes::new() };
+            queues.push(waiting(put), false);
+            queues.push(waiting(Op::Remove { table: "t", key }), false);
+        }
+        assert_eq!(queues.take(false).writes.len(), 40);
     }
 
     #[test]

@@ -136,9 +136,6 @@ impl Oracle {
         let base = base.map_or(self.now(), Vec::as_slice);
         let states: Vec<_> =
             base.iter().map(|model| Fold::of(model.clone(), writes, results)).collect();
-        let observed = |answer: SubmitError| {
-            states.iter().any(|state: &Fold| state.results_on_failure(&answer) == results)
-        };
         let full = results.contains(&Err(SubmitError::Full));
         let in_doubt = results.contains(&Err(SubmitError::InDoubt));
         let poisoned = in_doubt || results.contains(&Err(SubmitError::Poisoned));
@@ -162,7 +159,7 @@ impl Oracle {
             }
             return Ok(GroupOutcome::Poisoned);
         }
-        if full && observed(SubmitError::Full) {
+        if full && results.iter().all(|result| *result == FULL) {
             return Ok(GroupOutcome::Full);
         }
         let (good, bad): (Vec<_>, Vec<_>) = states.into_iter().partition(|state| state.fits);
@@ -250,11 +247,5 @@ impl Fold {
             Err(_) => write.mode == WriteMode::Durable,
         });
         Self { expected, done, fits, waits }
-    }
-
-    /// Returns the results that are expected if the whole group fails with `answer`.
-    fn results_on_failure(&self, answer: &SubmitError) -> Vec<Outcome> {
-        let each = self.expected.iter().cloned();
-        each.map(|result| result.and(Err(answer.clone()))).collect()
     }
 }

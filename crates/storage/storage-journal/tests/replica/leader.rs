@@ -22,7 +22,7 @@ impl Proposer for Channel {
 }
 
 /// Leads an empty replica. A thread appends each proposal, and commits it after its sync.
-fn lead_alone(replica: &Arc<JournalReplica>) -> Arc<dyn Engine> {
+pub(crate) fn lead_alone(replica: &Arc<JournalReplica>) -> Arc<dyn Engine> {
     wait(|done| replica.append(vec![entry(1, 0, EntryPayload::Epoch)], done)).expect("appends");
     wait(|done| replica.apply(0, done)).expect("applies");
     let (sender, groups) = mpsc::channel();

@@ -5,6 +5,8 @@ mod crashes;
 mod damage;
 mod directory;
 mod faults;
+mod groups;
 mod leader;
 mod log;
 mod node;
+mod reserves;

@@ -333,16 +333,6 @@ impl<'a, P: Location> Planner<'a, P> {
         Ok(Committed { appended })
     }
 
-    /// Returns the number of steps so far, excluding open batches.
-    pub fn steps(&self) -> usize {
-        self.plan.steps.len()
-    }
-
-    /// Returns the records that retention has removed so far.
-    pub fn removals(&self) -> RemovalCounts {
-        self.plan.removals
-    }
-
     /// Closes the open batches, enforces retention limits in the same group and returns the plan.
     pub fn finish(self) -> Plan {
         self.finish_with_pending().0

@@ -25,6 +25,8 @@ pub(super) struct Disk {
     pub(super) gone: bool,
     /// The capacity in bytes.
     pub(super) capacity: Option<usize>,
+    /// The size that `space` reports, or `None` if it reports nothing.
+    pub(super) reported_bytes: Option<u64>,
     pub(super) garbage: GarbageSource,
     /// Name fragments that mark a file as free.
     pub(super) free_names: Vec<String>,
@@ -102,6 +104,7 @@ impl Disk {
             read_only: false,
             gone: false,
             capacity: None,
+            reported_bytes: None,
             garbage: GarbageSource::new(seed),
             free_names: Vec::new(),
             garbage_tails: false,

@@ -5,7 +5,7 @@ use std::sync::{Arc, MutexGuard};
 
 use super::disk::{Disk, NameChange, parent};
 use super::{Fault, SimFs};
-use crate::fs::vfs::{Lock, Vfs, VfsFile};
+use crate::fs::vfs::{DiskSpace, Lock, Vfs, VfsFile};
 
 fn dead() -> io::Error {
     io::Error::other("the simulated process has ended")
@@ -74,6 +74,12 @@ fn change(disk: &mut Disk, change: NameChange, dies: bool) -> io::Result<()> {
 }
 
 impl Vfs for SimFs {
+    fn space(&self) -> Option<DiskSpace> {
+        let disk = self.disk();
+        let total = disk.reported_bytes?;
+        Some(DiskSpace { total, available: total.min(disk.free_bytes() as u64), rewrites: true })
+    }
+
     fn create(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
         if self.alive()?.names.files.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());

@@ -1,0 +1,94 @@
+//! Creates, grows and releases the disk space that is reserved for a full disk (ADR 17).
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use super::{Maintenance, MaintenanceError, TIERS_RETRY};
+use crate::manifest;
+use crate::wal::reserve::ReserveDemand;
+
+/// The size of a flush for which the reserve file always has space.
+const SMALL_FLUSH_BYTES: u64 = 2 << 20;
+
+impl Maintenance {
+    /// Creates the missing reserves before the first write, because the disk can be full before the
+    /// first step. If they do not fit, the disk counts as full until they do.
+    pub(crate) fn create_reserves(&self) {
+        self.pool.reserve_early(self.read_state.is_replica());
+        let least = ReserveDemand { data_file: 0, ..self.reserve_demand(SMALL_FLUSH_BYTES) };
+        let created = self.pool.reserve.create_for(least);
+        if let Err(error) = created.and_then(|()| self.pool.restore_reserve()) {
+            self.status.health_state.set_full(&error, self.read_state.clocks().wall_ms);
+        }
+        self.update_reserve_metric();
+    }
+
+    /// Releases the reserve file if the step justifies it. Returns `true` if space was released.
+    pub(super) fn try_release_reserve(&mut self, error: &MaintenanceError) -> bool {
+        if self.optional {
+            self.no_tiers_before = Some(Instant::now() + TIERS_RETRY);
+            return false;
+        }
+        let released = self.pool.release_reserve();
+        if released {
+            tracing::info!(%error, "disk is full; releasing the reserve file so that maintenance can free space");
+            let wall_ms = self.read_state.clocks().wall_ms;
+            self.status.health_state.set_full(&io::ErrorKind::StorageFull.into(), wall_ms);
+            self.update_reserve_metric();
+        }
+        released
+    }
+
+    /// Restores or grows the reserve file while there is no other work.
+    pub(super) fn maintain_reserve(&mut self) -> Result<(), MaintenanceError> {
+        if !self.pool.has_reserve() {
+            return Ok(());
+        }
+        if self.pool.reserve.is_released() {
+            if let Err(error) = self.pool.reserve.restore() {
+                tracing::debug!(%error, "failed to restore the reserve file");
+            }
+            self.update_reserve_metric();
+            return Ok(());
+        }
+        // An idle single node avoids these writes. Its reserve file has the space for them.
+        let wants_manifest = self.read_state.is_replica() || !self.pool.has_small_reserve();
+        if self.manifest.is_none() && wants_manifest {
+            self.start_boot()?;
+        }
+        self.grow_reserve();
+        Ok(())
+    }
+
+    /// Grows the reserve file to the size of the largest step, unless it has been released.
+    pub(super) fn grow_reserve(&self) {
+        let flush_bytes_max = match self.pool.has_small_reserve() {
+            true => SMALL_FLUSH_BYTES + self.read_state.counters.disk_bytes.load(Ordering::Relaxed),
+            false => u64::MAX,
+        };
+        let need = self.reserve_demand(flush_bytes_max);
+        if let Err(error) = self.pool.reserve.grow_for(need) {
+            tracing::debug!(%error, "failed to grow the reserve file");
+        }
+        self.update_reserve_metric();
+    }
+
+    /// Returns what the largest step writes if a flush copies at most `flush_bytes_max`.
+    fn reserve_demand(&self, flush_bytes_max: u64) -> ReserveDemand {
+        let data_files = self.manifest.as_ref().map(|manifest| &manifest.content().data_files);
+        let largest = data_files.into_iter().flatten().map(|(_, data_file)| data_file.bytes).max();
+        let flush = self.options.segments as u64 * self.read_state.segment_bytes();
+        ReserveDemand {
+            flush: flush.min(flush_bytes_max),
+            data_file: largest.unwrap_or_default(),
+            state: self.read_state.counters.state_bytes.load(Ordering::Relaxed),
+            manifest: if self.manifest.is_some() { 0 } else { manifest::LOG_BYTES.into() },
+        }
+    }
+
+    pub(super) fn update_reserve_metric(&self) {
+        let bytes = self.pool.reserve.bytes();
+        self.read_state.counters.reserve_bytes.store(bytes, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,149 @@
+//! A disk that fills soon after the first start refuses data, and deleting data makes it usable again.
+//! The engines have their threads, so maintenance has usually not run before the disk is full.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use storage::replica::{EntryId, Replica};
+use storage::{Engine, Health, Op, SubmitError, WriteMode, suite};
+use storage_journal::sim::{CrashModel, SimFs};
+use storage_journal::{JournalEngine, JournalReplica, Options};
+
+use crate::leader::lead_alone;
+use crate::node::{LOG, create, options, record, wait, write};
+
+const MIB: usize = 1 << 20;
+const RECORD_BYTES: usize = 200_000;
+
+/// How a disk becomes full.
+#[derive(Clone, Copy, Debug)]
+enum Filling {
+    /// Other files take all free space when the log has this many records.
+    ByOthers(usize),
+    /// Only this many bytes are free at the start.
+    ByRecords(usize),
+}
+
+/// The log ends in its first segment or in a later one, with and without room for a full pool.
+const FILLINGS: [Filling; 5] = [
+    Filling::ByOthers(20),
+    Filling::ByOthers(50),
+    Filling::ByRecords(13 * MIB),
+    Filling::ByRecords(24 * MIB),
+    Filling::ByRecords(48 * MIB),
+];
+
+fn large_options() -> Options {
+    Options {
+        segment_bytes: 8 << 20,
+        full_retry_interval: Duration::from_millis(20),
+        flush_threshold_segments: 4,
+        ..options()
+    }
+}
+
+fn new_disk(filling: Filling) -> SimFs {
+    let disk = SimFs::new(1);
+    disk.report_size(16 << 30);
+    if let Filling::ByRecords(bytes) = filling {
+        disk.set_capacity(Some(bytes));
+    }
+    disk
+}
+
+fn open(disk: &SimFs) -> JournalEngine {
+    JournalEngine::open(Arc::new(disk.clone()), large_options()).expect("opens")
+}
+
+/// Appends records until one is refused. Returns the number of stored ones.
+fn fill(engine: &dyn Engine, disk: &SimFs, filling: Filling) -> u64 {
+    suite::commit(engine, create(WriteMode::Durable)).expect("creates");
+    for stored in 0..1_000 {
+        if matches!(filling, Filling::ByOthers(records) if records == stored) {
+            disk.set_capacity(Some(disk.used_bytes()));
+        }
+        if let Err(error) = suite::commit(engine, record(RECORD_BYTES)) {
+            assert_eq!(error, SubmitError::Full, "{filling:?}");
+            return stored as u64;
+        }
+    }
+    panic!("{filling:?}: the disk has not filled");
+}
+
+/// Deletes the records, one per group, and waits until the engine accepts data. Meanwhile it calls
+/// `consensus`.
+fn delete_and_resume(engine: &dyn Engine, stored: u64, filling: Filling, consensus: impl Fn()) {
+    assert_eq!(engine.bounds(LOG).map(|bounds| bounds.records), Some(stored), "{filling:?}");
+    for first in 1..=stored {
+        let trimmed = suite::commit(engine, write(Op::Trim { log: LOG, first }));
+        assert_eq!(trimmed.map(drop), Ok(()), "{filling:?}: record {first}");
+    }
+
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while suite::commit(engine, record(RECORD_BYTES)).is_err() {
+        assert!(Instant::now() < deadline, "{filling:?}: the empty log still refuses data");
+        consensus();
+        std::thread::park_timeout(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn new_node_recovers_from_a_full_disk_by_deleting_data() {
+    let run = |filling, restarts| {
+        let mut disk = new_disk(filling);
+        let mut journal = open(&disk);
+        let stored = fill(&journal, &disk, filling);
+        if restarts {
+            disk = disk.crash(CrashModel::Kill);
+            drop(journal);
+            journal = open(&disk);
+        }
+        delete_and_resume(&journal, stored, filling, || {});
+    };
+    std::thread::scope(|scope| {
+        for filling in FILLINGS {
+            scope.spawn(move || run(filling, false));
+            scope.spawn(move || run(filling, true));
+        }
+    });
+}
+
+#[test]
+fn new_replica_recovers_from_a_full_disk_by_deleting_data() {
+    let run = |filling| {
+        let disk = new_disk(filling);
+        let replica = JournalReplica::open(Arc::new(disk.clone()), large_options()).expect("opens");
+        let replica = Arc::new(replica);
+        let engine = lead_alone(&replica);
+        let stored = fill(engine.as_ref(), &disk, filling);
+        delete_and_resume(engine.as_ref(), stored, filling, || {
+            if let Some(index) = replica.purgeable(u64::MAX) {
+                let id = EntryId { term: 1, leader: 7, index };
+                wait(|done| replica.purge(id, done)).expect("purges");
+            }
+        });
+        replica.close();
+    };
+    std::thread::scope(|scope| {
+        for filling in FILLINGS {
+            scope.spawn(move || run(filling));
+        }
+    });
+}
+
+#[test]
+fn node_without_space_for_its_reserves_refuses_data_until_they_fit() {
+    let disk = new_disk(Filling::ByRecords(2 * MIB));
+    let journal = open(&disk);
+    assert_eq!(suite::commit(&journal, create(WriteMode::Durable)), Err(SubmitError::Full));
+
+    disk.set_capacity(None);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while journal.health().0 == Health::Full {
+        assert!(Instant::now() < deadline, "the disk still counts as full");
+        std::thread::park_timeout(Duration::from_millis(5));
+    }
+    assert!(disk.contents("maintenance.reserve").is_some());
+    assert_eq!(journal.metrics().pool_segments, 2);
+    suite::commit(&journal, create(WriteMode::Durable)).expect("creates");
+}
