@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic, OffsetSpec
 
 import operations
-from harness import amqp, kafka
+from harness import amqp, kafka, nats
 from harness.api import Api
 from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.waiting import wait_until
@@ -58,6 +58,27 @@ def read_all(cluster, topic, partitions):
     with contextlib.closing(consumer):
         wait_until(has_ended, f"the consumer has read all of {topic}", TIMEOUT)
     return values
+
+
+def publish_with_id(node, message_id):
+    """Publishes through JetStream on a new connection, and returns the acknowledgement."""
+    headers = f"NATS/1.0\r\nNats-Msg-Id: {message_id}\r\n\r\n"
+    with nats.RawClient(node.address("nats")) as client:
+        client.send(f"SUB ack 1\r\nHPUB orders ack {len(headers)} {len(headers)}\r\n{headers}\r\n")
+        return json.loads(client.message()[-1])
+
+
+def test_repeated_message_id_is_recognized_on_every_node_after_a_failover(sharded):
+    admin = AdminClient(settings(sharded))
+    results(admin.create_topics([NewTopic("orders", 6)]))
+    stored = [publish_with_id(node, node.name) for node in sharded.nodes]
+    assert [(ack["stream"], ack["seq"]) for ack in stored] == [("orders:0", seq) for seq in (1, 2, 3)]
+
+    sharded.shard_leader(shards_of(sharded.nodes[0], "orders")[0]).kill()
+    sharded.settle()
+    for survivor in sharded.running():
+        repeated = [publish_with_id(survivor, node.name) for node in sharded.nodes]
+        assert repeated == [ack | {"duplicate": True} for ack in stored]
 
 
 def test_topic_is_trimmed_extended_and_replaced(sharded):

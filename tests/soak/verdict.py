@@ -41,6 +41,8 @@ EXPECTED_WARNINGS = {
     "full stream": r"limit of records per stream reached",
     # messaging.Mailbox and limits.MailboxLimits keep their mailboxes at the limit.
     "full mailbox": r"limit of messages per mailbox reached",
+    # A queue of limits.py has a length limit and no dead-letter exchange.
+    "full queue": r"dropped a message of queue \S*overflow\S*: the queue has reached its length limit",
     # limits.RocketMqRetries never acknowledges.
     "dead letter": r"of topic poison to %DLQ%failing after its last retry",
     # A message of limits.MessageExpiry can expire between its read and its delivery. No other one has this size.

@@ -38,6 +38,9 @@ pub(crate) trait Context {
     /// Returns the time at which the worker began to handle the request, event or timer.
     fn now(&self) -> Now;
 
+    /// Returns the name of the tenant, which is empty for the default tenant.
+    fn tenant(&self) -> &str;
+
     /// Returns the index of the current worker.
     fn worker(&self) -> u16;
 

@@ -37,6 +37,7 @@ mod connections;
 mod consumers;
 mod context;
 mod coordinators;
+mod drops;
 mod event;
 mod id_archive;
 mod lag;

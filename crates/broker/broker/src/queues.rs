@@ -113,7 +113,7 @@ pub(crate) struct Queue {
     /// The ready messages that clients held at a handover (ADR 118). No limit
     /// applies to them, and the messages behind them are not dropped or expired before their turn.
     awaited: AwaitedMessages,
-    /// The engine time before which no further drop at the length limit is logged.
+    /// The engine time before which no further warning about waiting dead letters is logged.
     quiet_until_ms: i64,
     /// The sequence number of the queue's latest dead letter, or 0.
     last_dead_letter: u64,

@@ -334,6 +334,10 @@ impl Context for RequestContext<'_> {
         self.now
     }
 
+    fn tenant(&self) -> &str {
+        &self.shared.tenant
+    }
+
     fn worker(&self) -> u16 {
         self.worker
     }

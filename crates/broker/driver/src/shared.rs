@@ -36,6 +36,9 @@ pub struct Settings {
     pub node: CurrentNode,
     /// The memory budget that connections are charged to.
     pub budget: Arc<MemoryBudget>,
+    /// Returns freed memory to the operating system. It is called after connections were closed for
+    /// their memory, which others can use up before an allocator would return it.
+    pub purge_memory: fn(),
     /// The connection limits.
     pub limits: Arc<ConnectionLimits>,
     /// Per-port connection limits.

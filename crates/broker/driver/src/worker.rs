@@ -67,6 +67,8 @@ pub(crate) struct Worker<R: BrokerApi> {
     slice_length: Duration,
     slice_max: Duration,
     log: LogThrottle,
+    /// The memory of the connections that were closed for it since the last purge, in bytes.
+    evicted_bytes: u64,
     /// Derives the random ids under which connections appear in client events.
     connection_ids: std::hash::RandomState,
     latency: LoopLatency,
@@ -113,6 +115,7 @@ impl<R: BrokerApi> Worker<R> {
             slice_length: SLICE_MAX,
             slice_max: SLICE_MAX,
             log: LogThrottle::new(LOG_LINES_PER_SECOND),
+            evicted_bytes: 0,
             connection_ids: std::hash::RandomState::new(),
             latency: LoopLatency::default(),
             load: OverloadLevel::Normal,

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use broker::{BrokerEvent, HostedDispatcher, TenantDispatcher, TenantId};
 use broker_api::{ConnId, Now, Request, RequestId, ShardId};
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
+use model::log_throttle::LogThrottle;
 
 pub use self::handover::HandoverAction;
 use crate::client::Client;
@@ -74,6 +75,19 @@ pub struct Gateway {
     account: MemoryAccount,
     charged_bytes: usize,
     stats: GatewayStats,
+}
+
+/// Counts and logs a message without an acknowledgement whose connection has lost its brokers.
+#[cold]
+fn count_unsent(stats: &mut FailoverStats, now: Now) {
+    static THROTTLE: LogThrottle = LogThrottle::new(1);
+    stats.dropped_messages += 1;
+    if let Some(suppressed) = THROTTLE.admit(now.unix_ms) {
+        tracing::warn!(
+            suppressed,
+            "dropped a message without an acknowledgement: its connection has lost the leader"
+        );
+    }
 }
 
 impl Gateway {
@@ -333,12 +347,14 @@ impl Gateway {
         if let Some(uplink) = &mut self.uplink {
             let is_live = is_unacknowledged(&request);
             let is_sent = uplink.request(conn, id, request, host);
-            self.stats.failover.dropped_messages += u64::from(is_live && !is_sent);
+            if is_live && !is_sent {
+                count_unsent(&mut self.stats.failover, now);
+            }
             return;
         }
         let is_served = self.leader.epoch().is_some() && self.leader.serves(conn);
-        if !is_served || self.leader.is_closed() {
-            self.stats.failover.dropped_messages += u64::from(is_unacknowledged(&request));
+        if (!is_served || self.leader.is_closed()) && is_unacknowledged(&request) {
+            count_unsent(&mut self.stats.failover, now);
         }
         if is_served {
             self.leader.call(host, |tenants, sink| tenants.request(now, conn, id, request, sink));

@@ -106,6 +106,12 @@ pub fn purge_freed_memory() {
     unsafe { mi_collect(false) }
 }
 
+/// Returns freed memory to the operating system without its delay. This visits the thread's whole heap.
+pub fn purge_all_freed_memory() {
+    // SAFETY: any thread may call this at any time.
+    unsafe { mi_collect(true) }
+}
+
 /// Returns the pages of freed batches to the operating system from now on, at the cost of page faults
 /// for each new batch. This is for a budget of at most [`SMALL_BUDGET_BYTES`].
 pub fn use_small_budget() {

@@ -244,6 +244,7 @@ impl Process<'_> {
             tracer: tracer(endpoint, config.tracing.sample_ratio, instance)?,
             trusted_proxies: config.transport.trusted_proxies.0.clone().into(),
             stalled_max: driver::STALLED_MAX,
+            purge_memory: allocator::purge_all_freed_memory,
             remote_login: config.security.requires_authentication(false),
             websocket: protocols::websocket_handshakes(&self.protocols, config),
             topics: self.validated.topics.clone(),

@@ -366,6 +366,7 @@ impl OpenConnection {
             + self.consumers.allocation_size()
             + self.consumers.values().map(|consumer| consumer.arguments.len()).sum::<usize>()
             + self.transient.memory()
+            + self.exchanges.memory()
             + readers.map(StreamReader::memory).sum::<usize>()
             + self.publishes.entries.capacity() * size_of::<Option<PendingPublish>>()
     }

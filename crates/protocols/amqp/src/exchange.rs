@@ -12,6 +12,7 @@ use amqp_codec::{ReplyCode, ShortStr, Table};
 use broker_api::{BindTarget, Binding, DeadLetter, Declare, ExchangeDeclaration};
 use bytes::Bytes;
 use hashbrown::HashMap;
+use model::budget::heap_bytes;
 use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::{Address, Exchange};
 use model::render;
@@ -172,6 +173,11 @@ impl ExchangeCache {
             return (now.saturating_duration_since(*seen) < Self::TTL).then(|| exchange.clone());
         }
         predeclared(name.as_bytes())
+    }
+
+    /// Returns the memory use in bytes at most. An entry has its name twice.
+    pub fn memory(&self) -> usize {
+        self.0.allocation_size() + self.0.len() * 2 * heap_bytes(ShortStr::LEN_MAX)
     }
 
     /// Caches an exchange. Returns `None` if its name or type is not valid in AMQP.

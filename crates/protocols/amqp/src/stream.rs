@@ -110,7 +110,8 @@ impl StreamReader {
     /// Returns the memory use in bytes.
     pub fn memory(&self) -> usize {
         let filter = self.filter.as_ref().map_or(0, |table| table.as_bytes().len());
-        size_of::<Self>() + self.waiting_bytes + filter
+        let slots = self.waiting.capacity() * size_of::<(u64, Arc<Message>)>();
+        size_of::<Self>() + slots + self.waiting_bytes + filter
     }
 
     /// Sets the position of the next read.

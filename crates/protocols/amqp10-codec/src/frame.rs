@@ -76,7 +76,7 @@ pub enum Frame {
     /// Begins a session.
     Begin(Box<Begin>),
     /// Attaches a link.
-    Attach(Box<Attach>),
+    Attach(Box<DecodedAttach>),
     /// Updates the window of a session and the credit of a link.
     Flow(Flow),
     /// A message or a part of it.
@@ -89,6 +89,15 @@ pub enum Frame {
     End,
     /// Closes the connection.
     Close,
+}
+
+/// An attach, which its receiver keeps until it has found the node of the link.
+#[derive(Debug)]
+pub struct DecodedAttach {
+    /// The fields.
+    pub attach: Attach,
+    /// An upper bound of the memory of the fields, in bytes.
+    pub memory: usize,
 }
 
 /// The fields of a transfer that a receiver without link recovery needs (§2.7.5).
@@ -175,7 +184,10 @@ fn performative(mut body: Bytes) -> Result<Frame, Malformed> {
         OPEN => Frame::Open(Box::new(owned(&body)?)),
         BEGIN => Frame::Begin(Box::new(owned(&body)?)),
         ATTACH if length > ATTACH_MAX => return Err(Malformed("an attach is larger than 8 KiB")),
-        ATTACH => Frame::Attach(Box::new(owned(&body)?)),
+        ATTACH => Frame::Attach(Box::new(DecodedAttach {
+            attach: owned(&body)?,
+            memory: value::decoded_memory(&body[..length]),
+        })),
         FLOW => Frame::Flow(Flow {
             next_incoming_id: fields.number()?,
             incoming_window: fields.required()?,

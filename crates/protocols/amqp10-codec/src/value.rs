@@ -19,6 +19,11 @@ const EMPTY_VALUES_MAX: usize = 256;
 /// The maximum length of a descriptor, which a decoder repeats for each item of an array.
 const DESCRIPTOR_BYTES_MAX: usize = 255;
 
+/// The maximum number of values that the library decodes at once. One byte can encode a value.
+const DECODED_VALUES_MAX: usize = 1024;
+/// The memory of a decoded value at most, in bytes. A list of one item has room for four.
+const DECODED_VALUE_BYTES: usize = 4 * size_of::<serde_amqp::Value>() + 32;
+
 const DESCRIBED: u8 = 0x00;
 const STRING32: u8 = 0xb1;
 const LIST32: u8 = 0xd0;
@@ -150,8 +155,30 @@ fn check_contents(value: Value<'_>, depth: usize, budget: &mut usize) -> Result<
 /// becomes null, and an array of anything but symbols becomes a list.
 pub(crate) fn for_library(mut input: &[u8]) -> Result<BytesMut, Malformed> {
     let mut out = BytesMut::with_capacity(check(input)?);
-    put_for_library(take(&mut input)?, &mut out)?;
+    let value = take(&mut input)?;
+    if count_values(value) > DECODED_VALUES_MAX {
+        return Err(Malformed("a performative has more than 1,024 values"));
+    }
+    put_for_library(value, &mut out)?;
     Ok(out)
+}
+
+/// Returns an upper bound of the memory in bytes of the decoded form of a checked value.
+pub(crate) fn decoded_memory(encoded: &[u8]) -> usize {
+    let values = take(&mut &*encoded).map_or(0, count_values);
+    encoded.len() + values * DECODED_VALUE_BYTES
+}
+
+/// Counts a checked value and all that it contains.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other types contain no values")]
+fn count_values(value: Value<'_>) -> usize {
+    1 + match value {
+        Value::List(items) | Value::Map(items) | Value::Array(items) => {
+            items.map(count_values).sum()
+        }
+        Value::Described(_, mut inner) => take(&mut inner).map_or(0, count_values),
+        _ => 0,
+    }
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other types contain no values")]
@@ -481,6 +508,17 @@ mod tests {
         let decoded: Vec<serde_amqp::Value> =
             serde_amqp::from_slice(&for_library(list).unwrap()).unwrap();
         assert!(matches!(decoded[..], [serde_amqp::Value::Null, serde_amqp::Value::Binary(_)]));
+    }
+
+    #[test]
+    fn library_does_not_decode_more_values_than_the_limit() {
+        let nulls = |count| {
+            let mut list = BytesMut::new();
+            put_list(&mut list, &vec![Value::Null; count]);
+            list
+        };
+        assert!(for_library(&nulls(DECODED_VALUES_MAX - 1)).is_ok());
+        assert!(for_library(&nulls(DECODED_VALUES_MAX)).is_err());
     }
 
     #[test]

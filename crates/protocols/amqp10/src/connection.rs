@@ -27,6 +27,9 @@ use crate::transaction::Transactions;
 pub(crate) const CHANNEL_MAX: u16 = 2047;
 /// The size of the messages that can wait for session windows before the broker stops delivering.
 const WAITING_BYTES_MAX: usize = 8 << 20;
+/// The output of one input in bytes after which no further consumer sends. The driver counts the
+/// output only between two inputs, and a single flow can open the window for 1,024 consumers.
+pub(crate) const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 /// The reason why a connection ends.
 #[derive(Debug, derive_more::From)]
@@ -85,7 +88,8 @@ impl Client {
     }
 
     pub(crate) fn memory(&self) -> usize {
-        self.user.len() + self.container.len() + self.name.len()
+        let vhost = self.vhost.as_ref().map_or(0, Bytes::len);
+        self.user.len() + self.container.len() + self.name.len() + vhost
     }
 }
 
@@ -96,6 +100,8 @@ pub(crate) enum Purpose {
     Publish,
     Credit,
     StreamRead,
+    /// The barrier after which the consumers continue that [`OUTPUT_BYTES_MAX`] has stopped.
+    ResumeOutput,
 }
 
 impl Purpose {
@@ -104,7 +110,7 @@ impl Purpose {
     }
 
     fn of(id: RequestId) -> (Self, u32) {
-        let all = [Self::Task, Self::Publish, Self::Credit, Self::StreamRead];
+        let all = [Self::Task, Self::Publish, Self::Credit, Self::StreamRead, Self::ResumeOutput];
         (all[(id.0 >> 32) as usize % all.len()], id.0 as u32)
     }
 }
@@ -136,10 +142,14 @@ pub(crate) struct Connection {
     pub(crate) transient: TransientTopology,
     /// The total size of the incomplete incoming messages.
     pub(crate) assembling_bytes: usize,
+    /// The memory that the publishers and their pending publishes have allocated, in bytes.
+    pub(crate) publisher_bytes: usize,
     /// The total size of the messages that wait in consumers.
     pub(crate) waiting_bytes: usize,
-    /// The size of the message that the task holds.
+    /// The memory of the message or the attach that the task holds.
     pub(crate) task_bytes: usize,
+    /// Whether a request with [`Purpose::ResumeOutput`] is in flight.
+    pub(crate) is_output_deferred: bool,
     /// The time of the next check of the consumer timeouts.
     pub(crate) timeout_check: Option<Instant>,
     /// The frame that waits for the broker. No input is read while it is set.
@@ -180,8 +190,10 @@ impl Connection {
             transactions: Transactions::default(),
             transient: TransientTopology::default(),
             assembling_bytes: 0,
+            publisher_bytes: 0,
             waiting_bytes: 0,
             task_bytes: 0,
+            is_output_deferred: false,
             timeout_check: None,
             task: None,
             task_follows_publishes: false,
@@ -254,7 +266,10 @@ impl Connection {
             Frame::Disposition(disposition) => self.on_disposition(cx, channel, disposition)?,
             Frame::Flow(flow) => self.on_flow(cx, channel, &flow)?,
             Frame::Begin(begin) => self.on_begin(cx, channel, &begin)?,
-            Frame::Attach(attach) => self.on_attach(cx, channel, *attach)?,
+            Frame::Attach(decoded) => {
+                self.task_bytes = decoded.memory + self.client.container.len();
+                self.on_attach(cx, channel, decoded.attach)?;
+            }
             // The client gets the outcomes of its messages before their link ends.
             Frame::Detach(_) | Frame::End | Frame::Close if !self.publishes.is_empty() => {
                 self.task_follows_publishes = true;
@@ -295,6 +310,7 @@ impl Connection {
     ) -> Result<(), Termination> {
         match (Purpose::of(id), reply) {
             ((Purpose::Credit, number), reply) => self.on_credit_reply(cx, number, &reply),
+            ((Purpose::ResumeOutput, _), _) => self.resume_output(cx),
             // A rejection would tell the client that its request had no effect.
             (_, Reply::Error(cause @ RequestError::UnknownOutcome)) => {
                 return Err(error(ConnectionError::ConnectionForced, cause.to_string()).into());
@@ -340,14 +356,33 @@ impl Connection {
         } else if flow.echo {
             session.send_flow(cx.out, None);
         }
-        while let Some(number) = self.sessions.get_mut(&channel).and_then(Session::next_blocked) {
-            self.continue_consumer(cx, number);
-        }
+        self.continue_blocked(cx, channel);
         // The end of a message can complete a drain, which needs no window.
         if let Some(number) = continued {
             self.continue_consumer(cx, number);
         }
         Ok(())
+    }
+
+    /// Serves the waiting consumers of a session, as far as its window and the output allow.
+    fn continue_blocked(&mut self, cx: &mut Context<'_>, channel: u16) {
+        while let Some(number) = self.sessions.get_mut(&channel).and_then(Session::next_blocked) {
+            let is_output_full = cx.out.added_bytes() >= OUTPUT_BYTES_MAX;
+            self.continue_consumer(cx, number);
+            // The consumer waits again, and has asked for the barrier that serves the others too.
+            if is_output_full {
+                return;
+            }
+        }
+    }
+
+    fn resume_output(&mut self, cx: &mut Context<'_>) {
+        self.is_output_deferred = false;
+        let mut channels: Vec<u16> = self.sessions.keys().copied().collect();
+        channels.sort_unstable();
+        for channel in channels {
+            self.continue_blocked(cx, channel);
+        }
     }
 
     /// Ends a session with an error.
@@ -395,7 +430,8 @@ impl Connection {
     pub(crate) fn memory(&self) -> usize {
         self.sessions.values().map(Session::memory).sum::<usize>()
             + self.consumers.values().map(Consumer::memory).sum::<usize>()
-            + self.publishers.len() * Publisher::NAME_BYTES
+            + self.publisher_bytes
+            + self.ending.allocation_size()
             + self.sessions.allocation_size()
             + self.consumers.allocation_size()
             + self.publishers.allocation_size()
@@ -404,7 +440,6 @@ impl Connection {
             + self.known_nodes.memory()
             + self.transactions.memory()
             + self.transient.memory()
-            + self.assembling_bytes
             + self.waiting_bytes
             + self.task_bytes
     }

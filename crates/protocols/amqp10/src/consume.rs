@@ -19,7 +19,7 @@ use broker_api::{
 };
 use bytes::{Bytes, BytesMut};
 
-use crate::connection::{Connection, Purpose, session_of};
+use crate::connection::{Connection, OUTPUT_BYTES_MAX, Purpose, barrier, session_of};
 use crate::error::{Condition, Error, error};
 use crate::link::Link;
 use crate::message::{self, Attempt};
@@ -128,11 +128,14 @@ impl Consumer {
     /// Returns the memory use in bytes, without the waiting messages.
     pub(crate) fn memory(&self) -> usize {
         let stream = if let Source::Stream(stream) = &self.source {
-            stream.reader.memory() + stream.filter.memory()
+            size_of::<Stream>()
+                + stream.name.len()
+                + stream.reader.memory()
+                + stream.filter.memory()
         } else {
             0
         };
-        stream + self.link.name.len() + self.waiting.capacity() * size_of::<(Outgoing, usize)>()
+        stream + self.link.memory() + self.waiting.capacity() * size_of::<(Outgoing, usize)>()
     }
 
     fn has_messages(&self) -> bool {
@@ -291,7 +294,12 @@ impl Connection {
     pub(crate) fn continue_consumer(&mut self, cx: &mut Context<'_>, number: u32) {
         let Some(consumer) = self.consumers.get_mut(&number) else { return };
         let Some(session) = self.sessions.get_mut(&consumer.link.channel) else { return };
+        let is_output_full = cx.out.added_bytes() >= OUTPUT_BYTES_MAX;
+        if is_output_full && !std::mem::replace(&mut self.is_output_deferred, true) {
+            cx.out.send_request(Purpose::ResumeOutput.id(0), barrier());
+        }
         while consumer.link.credit > 0
+            && !is_output_full
             && session.can_send()
             && let Some((outgoing, bytes)) = consumer.pop()
         {
@@ -306,7 +314,7 @@ impl Connection {
             self.timeout_check = self.timeout_check.into_iter().chain(due).min();
         }
         consumer.request_messages(cx, number);
-        if !session.can_send() {
+        if is_output_full || !session.can_send() {
             session.block(number);
         }
         // The delivery count in a flow must not include a message that the client has only in part.
@@ -415,6 +423,8 @@ impl Connection {
 
     pub(crate) fn send_response(&mut self, cx: &mut Context<'_>, number: u32, response: Bytes) {
         let Some(consumer) = self.consumers.get_mut(&number) else { return };
+        // The copy has no spare capacity, which would not be counted.
+        let response = Bytes::copy_from_slice(&response);
         let bytes = response.len();
         consumer.waiting.push_back((Outgoing::Response(response), bytes));
         self.waiting_bytes += bytes;

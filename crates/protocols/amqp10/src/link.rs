@@ -14,6 +14,7 @@ use broker_api::{
     RequestError, Settlement,
 };
 use bytes::Bytes;
+use model::budget::heap_bytes;
 use model::reached_limits::{describe, exceeds};
 
 use crate::address::{has, symbols};
@@ -38,6 +39,17 @@ pub(crate) struct Link {
     /// Whether the client has asked for a drain that the server has not completed yet.
     pub(crate) drain: bool,
     pub(crate) lifetime: Lifetime,
+}
+
+impl Link {
+    /// Returns the memory of the names in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let queue = match &self.lifetime {
+            Lifetime::Temporary(name) | Lifetime::DurableSubscription(name) => name.len(),
+            Lifetime::Independent | Lifetime::TransientExchange => 0,
+        };
+        heap_bytes(self.name.capacity()) + heap_bytes(queue)
+    }
 }
 
 /// The way in which the node of a link ends.
@@ -231,7 +243,9 @@ impl Connection {
         match result {
             Ok(Attached::Publisher(target)) => {
                 link.delivery_count = initial_count.unwrap_or(0);
-                self.publishers.insert(number, Publisher::new(link, target));
+                let publisher = Publisher::new(link, target);
+                self.publisher_bytes += publisher.memory();
+                self.publishers.insert(number, publisher);
                 self.grant_credit(cx, number);
             }
             Ok(Attached::Consumer(source)) => {

@@ -10,6 +10,7 @@
 
 use amqp::TOTALS;
 use amqp::rules::{AmqpError, Context, Resource, reply_error};
+use amqp_codec::ShortStr;
 use amqp10_codec::frame::Transfer;
 use amqp10_codec::message::Sections;
 use amqp10_codec::send;
@@ -21,6 +22,7 @@ use broker_api::{
     Unroutable,
 };
 use bytes::Bytes;
+use model::budget::heap_bytes;
 use model::reached_limits::{describe, exceeds};
 use model::record::Address;
 
@@ -54,11 +56,19 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// An estimate of the memory of the link's name and address, in bytes.
-    pub(crate) const NAME_BYTES: usize = 1024;
-
     pub(crate) fn new(link: Link, target: Target) -> Self {
         Self { link, target, in_flight: 0, unfinished: None }
+    }
+
+    /// Returns the memory of the names and of the unfinished message, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let target = match &self.target {
+            Target::Fixed(route) => route.address.memory(),
+            Target::BySubject(_) => heap_bytes(ShortStr::LEN_MAX),
+            Target::Anonymous | Target::Management | Target::Coordinator => 0,
+        };
+        let unfinished = self.unfinished.as_ref().map_or(0, |(_, bytes)| bytes.capacity());
+        self.link.memory() + target + unfinished
     }
 }
 
@@ -78,6 +88,13 @@ pub(crate) struct PendingPublish {
     incoming: Incoming,
     /// The route, unless it is that of the link.
     route: Option<Box<Route>>,
+}
+
+impl PendingPublish {
+    /// Returns the memory of the route in bytes.
+    fn memory(&self) -> usize {
+        self.route.as_ref().map_or(0, |route| size_of::<Route>() + route.address.memory())
+    }
 }
 
 /// Consecutive deliveries that one disposition accepts.
@@ -110,10 +127,14 @@ impl Connection {
         session.next_incoming_id = session.next_incoming_id.wrapping_add(1);
         let number = session.link(transfer.handle)?;
         let transaction = TransactionId::of_state(transfer.state.as_deref());
+        let is_settled = transfer.settled && !transfer.more;
         match self.assemble(cx, number, transaction, transfer) {
             Ok(Some((incoming, encoded))) => self.on_message(cx, incoming, &encoded),
             Ok(None) => {}
             Err(error) => {
+                if is_settled {
+                    self.report_drop(cx, number, &error);
+                }
                 self.transactions.fail(transaction, &error);
                 self.fail_link(cx, number, error);
             }
@@ -171,13 +192,21 @@ impl Connection {
             ),
         };
         self.assembling_bytes -= earlier_bytes;
+        self.publisher_bytes -= bytes.capacity();
         incoming.is_settled |= transfer.settled;
         incoming.transaction = incoming.transaction.or(transaction);
         if transfer.more || earlier_bytes > 0 {
+            // The buffer doubles, but not beyond the size of the largest message.
+            let length = earlier_bytes + transfer.payload.len();
+            if length > bytes.capacity() {
+                let capacity = (2 * bytes.capacity()).clamp(length, limit.bytes);
+                bytes.reserve_exact(capacity - earlier_bytes);
+            }
             bytes.extend_from_slice(&transfer.payload);
         }
         if transfer.more && !transfer.aborted {
             self.assembling_bytes += bytes.len();
+            self.publisher_bytes += bytes.capacity();
             *unfinished = Some((incoming, bytes));
             return Ok(None);
         }
@@ -326,6 +355,7 @@ impl Connection {
             publisher.in_flight += 1;
         }
         self.last_publish = self.last_publish.wrapping_add(1);
+        self.publisher_bytes += pending.memory();
         self.publishes.insert(self.last_publish, pending);
         if publish.extras.delay_ms > 0
             && !incoming.is_settled
@@ -355,10 +385,9 @@ impl Connection {
 
     /// Handles the broker's reply to a publish.
     pub(crate) fn on_published(&mut self, cx: &mut Context<'_>, number: u32, reply: &Reply) {
-        let Some(PendingPublish { incoming, route: own_route }) = self.publishes.remove(&number)
-        else {
-            return;
-        };
+        let Some(pending) = self.publishes.remove(&number) else { return };
+        self.publisher_bytes -= pending.memory();
+        let PendingPublish { incoming, route: own_route } = pending;
         let Some(publisher) = self.publishers.get_mut(&incoming.publisher) else { return };
         publisher.in_flight -= 1;
         let ((Some(route), _) | (None, Target::Fixed(route))) =
@@ -435,10 +464,18 @@ impl Connection {
     pub(crate) fn reject(&mut self, cx: &mut Context<'_>, incoming: Incoming, error: Error) {
         self.transactions.fail(incoming.transaction, &error);
         if incoming.is_settled {
+            self.report_drop(cx, incoming.publisher, &error);
             self.fail_link(cx, incoming.publisher, error);
         } else {
             self.send_outcome(cx, incoming, Outcome::Rejected(Rejected { error: Some(error) }));
         }
+    }
+
+    /// Counts and logs a settled message that is refused. Its link can have been detached already.
+    fn report_drop(&self, cx: &mut Context<'_>, number: u32, error: &Error) {
+        let link = self.publishers.get(&number).map_or("", |publisher| &publisher.link.name);
+        let reason = error.description.as_deref().unwrap_or_default();
+        cx.out.drop_publishes(1, format_args!("link '{link}' has refused it: {reason}"));
     }
 
     /// Settles a delivery, unless the client has done that.
@@ -495,6 +532,7 @@ impl Connection {
 
     pub(crate) fn remove_publisher(&mut self, cx: &mut Context<'_>, number: u32) -> Option<Link> {
         let publisher = self.publishers.remove(&number)?;
+        self.publisher_bytes -= publisher.memory();
         if let Some((incoming, bytes)) = publisher.unfinished {
             self.assembling_bytes -= bytes.len();
             self.transactions.fail(incoming.transaction, &detached());

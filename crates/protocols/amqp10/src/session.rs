@@ -230,6 +230,7 @@ impl Session {
         let unfinished = self.unfinished.iter().flat_map(|(_, parts)| parts).map(Bytes::len);
         unfinished.sum::<usize>()
             + self.links.allocation_size()
+            + self.blocked.capacity() * size_of::<u32>()
             + self.unsettled.len() * slot_bytes::<(u32, Unsettled)>()
             + MessageMeter::HEAP_BYTES
     }

@@ -107,7 +107,9 @@ impl KnownNodes {
     }
 
     pub(crate) fn memory(&self) -> usize {
-        self.queues.allocation_size() + self.queues.len() * usize::from(u8::MAX)
+        self.exchanges.memory()
+            + self.queues.allocation_size()
+            + self.queues.len() * usize::from(u8::MAX)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use amqp10_codec::frame::{self, AMQP_HEADER, FRAME_MIN, Frame, Layer, SASL_HEADER};
 use amqp10_codec::types::messaging::DeliveryState;
 use amqp10_codec::value::Value::{self, Binary, Bool, Null, Symbol, U32};
-use amqp10_codec::value::{put_descriptor, put_list, take};
+use amqp10_codec::value::{Writer, put_descriptor, put_list, take};
 use broker_api::{
     Close, ConnId, CreditChange, Delivery, DeliveryTag, Input, Matched, Message, Notice, Now,
     Outbox, Peer, Protocol, Published, QueueDeclaration, QueueRequest, QueueStatus, Reply, Request,
@@ -14,6 +14,8 @@ use broker_api::{
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use model::record::{Address, Record};
+
+use crate::connection::OUTPUT_BYTES_MAX;
 
 const OPEN: u8 = 0x10;
 const BEGIN: u8 = 0x11;
@@ -204,6 +206,47 @@ impl Script {
         };
         Some(*count)
     }
+}
+
+#[test]
+fn waiting_attach_counts_with_its_decoded_size() {
+    let mut script = Script::new();
+    let before = script.session.memory();
+    let mut nulls = BytesMut::new();
+    put_list(&mut nulls, &[Null; 900]);
+    let mut properties = Writer::default();
+    properties.insert(Symbol(b"a"), take(&mut &nulls[..]).unwrap());
+
+    let target = [QUEUE, Null, Null, Null, Null, Value::Map(properties.items())];
+    script.attach(0, false, described(TARGET, &target));
+
+    assert!(script.session.memory() > before + 900 * 32);
+}
+
+#[test]
+fn unfinished_message_counts_with_its_capacity_until_it_ends() {
+    let mut script = Script::with_link(false);
+    let before = script.session.memory();
+    let more = [U32(0), U32(0), Binary(b"t"), U32(0), Null, Bool(true)];
+    for bytes in [100_000, 1] {
+        script.input(Input::Bytes(&mut framed(TRANSFER, &more, &vec![0; bytes])));
+    }
+    assert_eq!(script.session.memory(), before + 200_000);
+
+    script.transfer(0, 0, Null, b"");
+    assert_eq!(script.session.memory(), before);
+}
+
+#[test]
+fn consumer_continues_after_a_barrier_when_the_output_of_an_input_is_at_its_limit() {
+    let mut script = Script::with_link(true);
+    script.flow(100, 10, false);
+    script.out.buffer().put_bytes(0, OUTPUT_BYTES_MAX);
+    script.deliver(1, 10);
+    assert_eq!(script.out.take_bytes().len(), OUTPUT_BYTES_MAX);
+
+    script.reply(Reply::Done);
+    assert!(matches!(script.frames()[..], [Frame::Transfer(_)]));
 }
 
 #[test]

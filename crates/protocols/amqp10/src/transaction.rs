@@ -17,7 +17,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use hashbrown::HashMap;
-use model::budget::slot_bytes;
+use model::budget::{heap_bytes, slot_bytes};
 use model::reached_limits::{describe, exceeds};
 use model::record::Address;
 
@@ -130,8 +130,11 @@ impl Transactions {
     }
 
     pub(crate) fn memory(&self) -> usize {
-        let settled: usize = self.open.values().map(|open| open.settled.capacity()).sum();
-        self.bytes + self.open.allocation_size() + settled * size_of::<(DeliveryTag, Settlement)>()
+        let own_bytes = |open: &Transaction| {
+            let failure = open.failure.as_ref().map_or(0, String::capacity);
+            open.settled.capacity() * size_of::<(DeliveryTag, Settlement)>() + heap_bytes(failure)
+        };
+        self.bytes + self.open.allocation_size() + self.open.values().map(own_bytes).sum::<usize>()
     }
 }
 

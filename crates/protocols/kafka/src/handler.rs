@@ -34,6 +34,8 @@ pub(crate) enum RequestStatus {
     EncodedResponse(Bytes),
     /// The request is complete and has no response.
     NoResponse,
+    /// Like `NoResponse`, but records were refused, which the client learns from a disconnect.
+    Refused,
     /// The connection must be closed.
     Close(Close),
 }

@@ -2,16 +2,19 @@
 //!
 //! The session checks only the framing of a batch. The broker validates the checksum, counts, sizes
 //! and sequence numbers. `acks` never weakens the stream's durability: both 1 and -1 wait for it.
-//! With `acks=0` there is no response, and an error closes the connection, as in Kafka.
+//! With `acks=0` there is no response. Refused records are counted and logged, and they close the
+//! connection, as in Kafka.
 
-use broker_api::{AckLevel, Append, Close, Publish, Reply, Request, RequestError, WriteRequest};
+use std::fmt::Display;
+
+use broker_api::{AckLevel, Append, Outbox, Publish, Reply, Request, RequestError, WriteRequest};
 use bytes::Bytes;
 use kafka_codec::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_codec::messages::produce_response::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
 };
 use kafka_codec::messages::{ProduceRequest, ProduceResponse};
-use kafka_codec::{ErrorCode, Records, Text};
+use kafka_codec::{ErrorCode, Records, Text, Uuid};
 use model::record::Address;
 
 use crate::error;
@@ -29,13 +32,15 @@ const FIRST_THAT_JOINS: i16 = 12;
 /// The first version in which topics are named by id.
 const FIRST_BY_ID: i16 = 13;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PendingProduce {
     /// The response, which is filled in as appends complete.
     topics: Vec<TopicProduceResponse>,
     appends: Vec<SubmittedAppend>,
     remaining: usize,
     no_response: bool,
+    /// Records of a request without a response were refused.
+    is_refused: bool,
 }
 
 #[derive(Debug)]
@@ -43,6 +48,8 @@ struct SubmittedAppend {
     /// The indexes of its result in the response.
     topic: u32,
     partition: u32,
+    /// The number of records that the next reply is about, if the request has no response.
+    records: u64,
     /// Present for a batch of an idempotent producer, until its first reply.
     ticket: Option<BatchTicket>,
     /// The batch is out of order unless an earlier one has added its partition to the transaction.
@@ -52,9 +59,7 @@ struct SubmittedAppend {
 pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
     let no_response = request.acks == 0;
     let request_error = check_request(request, cx.version());
-    let mut pending =
-        PendingProduce { topics: Vec::new(), appends: Vec::new(), remaining: 0, no_response };
-    let mut rejected = false;
+    let mut pending = PendingProduce { no_response, ..PendingProduce::default() };
     let transactional_id = request.transactional_id.as_ref().filter(|id| !id.is_empty());
     let is_version_2 = cx.version() >= FIRST_THAT_JOINS;
     for topic in &request.topic_data {
@@ -83,6 +88,7 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
                         may_join: is_version_2 && !needs_predecessor,
                     });
                     let append = Append { transaction, ..append };
+                    let records = if no_response { record_count(&append.batch) } else { 0 };
                     let ticket = if no_response {
                         // The client learns of no failure, so it repeats no batch.
                         cx.submit(index, WriteRequest::Append(append));
@@ -93,12 +99,25 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
                     pending.appends.push(SubmittedAppend {
                         topic,
                         partition,
+                        records,
                         ticket,
                         needs_predecessor,
                     });
                 }
                 Err((code, text)) => {
-                    rejected = true;
+                    if no_response {
+                        let batch = partition.records.clone().map(Records::into_bytes);
+                        let records = record_count(&batch.unwrap_or_default());
+                        report_drop(
+                            cx.out,
+                            &topic.name,
+                            topic.topic_id,
+                            result.index,
+                            records,
+                            &text,
+                        );
+                        pending.is_refused = true;
+                    }
                     result.error_code = code.into();
                     result.error_message = Some(text);
                 }
@@ -110,9 +129,6 @@ pub(crate) fn begin(request: &ProduceRequest, cx: &mut RequestContext<'_>) -> Ha
             topic_id: topic.topic_id,
             partition_responses: results,
         });
-    }
-    if no_response && rejected {
-        return HandlerResult::Complete(close_after_rejection());
     }
     pending.remaining = pending.appends.len();
     if pending.remaining == 0 {
@@ -160,6 +176,7 @@ const LENGTH_AT: usize = 8;
 const LENGTH_FROM: usize = 12;
 const MAGIC_AT: usize = 16;
 const ATTRIBUTES_AT: usize = 21;
+const RECORD_COUNT_AT: usize = 57;
 const HEADER_BYTES: usize = 61;
 const ZSTD: u8 = 4;
 const CONTROL: u8 = 0x20;
@@ -167,6 +184,13 @@ const CONTROL: u8 = 0x20;
 /// Returns `true` for a batch that has no records for applications, such as a transaction marker.
 pub(crate) fn is_control(batch: &Bytes) -> bool {
     batch.get(ATTRIBUTES_AT + 1).is_some_and(|attributes| attributes & CONTROL != 0)
+}
+
+/// Returns the number of records in a batch. That of an invalid batch is only an estimate.
+fn record_count(batch: &Bytes) -> u64 {
+    let count = batch.get(RECORD_COUNT_AT..).and_then(|from| from.first_chunk().copied());
+    let count = count.map_or(0, u32::from_be_bytes);
+    u64::from(count).min(batch.len() as u64).max(1)
 }
 
 fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
@@ -239,13 +263,17 @@ impl PendingRequest for PendingProduce {
                 cx.submit(index, Request::Publish(Publish { ack_level, ..publish }));
                 self.remaining += 1;
             }
+            submitted.records = 1;
         } else if let Reply::Appended(appended) = reply {
             result.log_append_time_ms = appended.append_time_ms.unwrap_or(-1);
             result.base_offset = signed(appended.base_offset);
             result.log_start_offset = signed(appended.log_start);
         } else if let Reply::Coordinator(code) = reply {
             if self.no_response {
-                return close_after_rejection();
+                let records = submitted.records;
+                let reason = "its transaction does not accept it";
+                report_drop(cx.out, &topic.name, topic.topic_id, result.index, records, &reason);
+                self.is_refused = true;
             }
             let invalid = ErrorCode::InvalidTxnState.number();
             result.error_code = crate::internal::decode(code).map_or(invalid, |(code, _)| code);
@@ -262,8 +290,10 @@ impl PendingRequest for PendingProduce {
             // After a failover, this node forwards to the next leader.
             let is_failover =
                 matches!(rejected, RequestError::UnknownOutcome | RequestError::ShardUnavailable);
-            if self.no_response && !is_failover {
-                return close_after_rejection();
+            if self.no_response {
+                let records = submitted.records;
+                report_drop(cx.out, &topic.name, topic.topic_id, result.index, records, &rejected);
+                self.is_refused |= !is_failover;
             }
             let code = error::code(&rejected, &stream);
             result.error_code = code.into();
@@ -287,6 +317,9 @@ impl PendingRequest for PendingProduce {
 
 impl PendingProduce {
     fn finish(&mut self) -> RequestStatus {
+        if self.is_refused {
+            return RequestStatus::Refused;
+        }
         if self.no_response {
             return RequestStatus::NoResponse;
         }
@@ -302,10 +335,25 @@ fn is_outside_transaction(reply: &Reply) -> bool {
     code.is_some_and(|(code, _)| code == ErrorCode::InvalidTxnState.number())
 }
 
-/// Closes the connection after a rejected `acks=0` request, which makes the client refresh its
-/// metadata.
-fn close_after_rejection() -> RequestStatus {
-    RequestStatus::Close(Close::Rejected("a produce request with acks=0 was rejected".to_owned()))
+/// Counts and logs records that were sent with `acks=0` and have failed.
+#[cold]
+fn report_drop(
+    out: &mut Outbox,
+    name: &Text,
+    id: Uuid,
+    partition: i32,
+    records: u64,
+    reason: &dyn Display,
+) {
+    // A recent version has only the id. The broker logs its own refusals with the name.
+    let topic = if name.is_empty() { format!("with id {id:?}") } else { format!("{name:.255}") };
+    out.drop_publishes(
+        records,
+        format_args!(
+            "a write with acks=0 to partition {partition} of topic {topic} has failed: {reason}; \
+             use acks=all to get such errors"
+        ),
+    );
 }
 
 /// Converts an offset to its signed wire representation.

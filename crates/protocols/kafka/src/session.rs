@@ -57,6 +57,9 @@ const IDLE_MAX: Duration = Duration::from_secs(600);
 /// 2.16 handles that response after the loss of its last broker, it cancels its return to the bootstrap
 /// servers (KIP-899), and never finds brokers at other addresses.
 const METADATA_LINGER: Duration = Duration::from_millis(250);
+/// The longest time for which a connection is still read after records with `acks=0` were refused.
+/// The client has sent further records meanwhile, and those that are never read cannot be counted.
+const REFUSAL_LINGER: Duration = Duration::from_secs(1);
 /// Bodies up to this size are copied out of the read buffer, so that a long-running request does
 /// not keep the whole buffer alive.
 const DETACHED_MAX: usize = 64 * 1024;
@@ -87,6 +90,10 @@ pub struct KafkaSession {
     draining: bool,
     /// The end of [`METADATA_LINGER`] for the last Metadata response.
     linger_until: Option<Instant>,
+    /// The end of [`REFUSAL_LINGER`]. The connection closes earlier if no request is left.
+    refused_until: Option<Instant>,
+    /// The last read has left a request, or a part of one, in the buffer.
+    has_unread_input: bool,
     /// The next request in the buffer waits until `pending` is empty.
     is_next_deferred: bool,
     sasl: SaslState,
@@ -139,6 +146,8 @@ impl KafkaSession {
             received_request: false,
             draining: false,
             linger_until: None,
+            refused_until: None,
+            has_unread_input: false,
             is_next_deferred: false,
             sasl: SaslState::default(),
             shares: None,
@@ -228,6 +237,9 @@ impl KafkaSession {
                 ResponseState::Pending(handler)
             }
             HandlerResult::Complete(status) => {
+                if matches!(status, RequestStatus::Refused) {
+                    self.refused_until.get_or_insert(now.instant + REFUSAL_LINGER);
+                }
                 encode_response(&header, api, status, self.throttle_ms(now))?
             }
         };
@@ -274,6 +286,9 @@ impl KafkaSession {
             out,
         };
         let status = handler.on_reply(index, reply, &mut cx);
+        if matches!(status, RequestStatus::Refused) {
+            self.refused_until.get_or_insert(now.instant + REFUSAL_LINGER);
+        }
         if !matches!(status, RequestStatus::Pending) {
             pending.state = encode_response(&pending.header, pending.api, status, throttle_ms)?;
             self.buffered_bytes += pending.state.bytes();
@@ -425,7 +440,7 @@ fn encode_response(
         RequestStatus::EncodedResponse(body) => {
             response_frame_of(correlation_id, api, version, body)
         }
-        RequestStatus::NoResponse => Vec::new(),
+        RequestStatus::NoResponse | RequestStatus::Refused => Vec::new(),
         RequestStatus::Close(close) => return Err(close),
         RequestStatus::Pending => {
             debug_assert!(false, "a pending request has no response to encode");
@@ -438,7 +453,10 @@ impl Session for KafkaSession {
     fn handle(&mut self, now: Now, input: Input<'_>, out: &mut Outbox) -> Result<(), Close> {
         self.linger_until.take_if(|until| *until <= now.instant);
         match input {
-            Input::Bytes(buffer) => self.read(now, buffer, out)?,
+            Input::Bytes(buffer) => {
+                self.read(now, buffer, out)?;
+                self.has_unread_input = !buffer.is_empty();
+            }
             Input::Reply(token, reply) if token == LOOKUP_ID => {
                 self.client_throttle.on_rates(now.instant, reply);
             }
@@ -457,7 +475,8 @@ impl Session for KafkaSession {
             }
             Input::Timeout => {
                 self.client_throttle.paused_until.take_if(|until| *until <= now.instant);
-                if self.deadline().is_some_and(|deadline| deadline <= now.instant) {
+                let is_due = self.deadline().is_some_and(|deadline| deadline <= now.instant);
+                if is_due && self.refused_until.is_none() {
                     return Err(Close::Timeout);
                 }
             }
@@ -487,6 +506,11 @@ impl Session for KafkaSession {
         if self.sasl == SaslState::Failed && self.pending.is_empty() {
             return Err(Close::Rejected("authentication failed".to_owned()));
         }
+        // The disconnect makes the client refresh its metadata.
+        let is_idle = self.pending.is_empty() && !self.has_unread_input;
+        if self.refused_until.is_some_and(|until| is_idle || until <= now.instant) {
+            return Err(Close::Rejected("a produce request with acks=0 was rejected".to_owned()));
+        }
         if self.draining && self.pending.is_empty() && self.linger_until.is_none() {
             return Err(Close::Draining);
         }
@@ -502,7 +526,7 @@ impl Session for KafkaSession {
         let idle = self.active_at + timeout;
         let timeout = self.pending.is_empty().then(|| self.login_deadline.unwrap_or(idle));
         let linger = self.linger_until.filter(|_| self.draining);
-        linger.or(self.client_throttle.paused_until).or(timeout)
+        self.refused_until.or(linger).or(self.client_throttle.paused_until).or(timeout)
     }
 
     fn client(&self) -> Option<broker_api::ClientDescription> {

@@ -28,8 +28,8 @@ pub struct Overview {
     pub messages_out: u64,
     /// Counter of messages written to storage.
     pub messages_stored: u64,
-    /// Counter of messages dropped because of a slow client, a full queue or the pin limit, and of
-    /// AMQP messages and dead letters without a destination.
+    /// Counter of messages dropped because of a slow client, a full queue, a rejection, a delivery
+    /// limit or the pin limit, and of AMQP messages and dead letters without a destination.
     pub messages_dropped: u64,
     /// Counter of unroutable AMQP messages, which were dropped or returned.
     pub messages_unroutable: u64,

@@ -1,6 +1,7 @@
 //! The frames and requests that a session emits. The driver collects them after each input.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -11,6 +12,9 @@ use crate::{Message, Request, RequestId};
 /// Frames up to this size in bytes are copied into the buffer. Larger frames are shared by
 /// reference.
 const COPY_MAX: usize = 2048;
+
+/// The number of causes that [`Outbox::drop_publishes`] keeps for one input.
+const CAUSES_MAX: usize = 16;
 
 /// The requests of one connection that wait for their execution, in order.
 pub type RequestQueue = VecDeque<(Option<RequestId>, Request)>;
@@ -33,6 +37,8 @@ pub struct Outbox {
     /// The limit that a message from the peer exceeded, if the session rejected one. The driver
     /// counts and logs it.
     pub oversized: Option<SizeLimit>,
+    /// The numbers and causes from [`Outbox::drop_publishes`]. The driver counts and logs them.
+    pub dropped_publishes: Vec<(u64, String)>,
     /// The requests in order. Only requests with an id receive a reply.
     pub requests: Vec<(Option<RequestId>, Request)>,
 }
@@ -67,6 +73,16 @@ impl Outbox {
         self.ready.push(frame.clone());
     }
 
+    /// Reports messages from the peer that are dropped, and for which it expects no acknowledgement.
+    /// `cause` names their destination and the reason.
+    #[cold]
+    pub fn drop_publishes(&mut self, messages: u64, cause: fmt::Arguments<'_>) {
+        match self.dropped_publishes.get_mut(CAUSES_MAX - 1) {
+            Some((last, _)) => *last += messages,
+            None => self.dropped_publishes.push((messages, cause.to_string())),
+        }
+    }
+
     /// Sets the connection's pending output and its limit for the next input, in bytes. Called by
     /// the driver.
     #[inline]
@@ -80,7 +96,7 @@ impl Outbox {
     ///
     /// After a refusal, the driver closes the connection as that of a slow consumer.
     pub fn admit_copy(&mut self, bytes: usize) -> bool {
-        let written = (self.ready_bytes + self.buffer.len()).cast_signed();
+        let written = self.added_bytes().cast_signed();
         self.has_overflowed |= self.room.is_some_and(|room| written - bytes.cast_signed() > room);
         !self.has_overflowed
     }
@@ -139,6 +155,13 @@ impl Outbox {
     /// Returns the number of bytes waiting to be sent.
     pub fn outbound_bytes(&self) -> usize {
         self.buffer.len() + self.ready.iter().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Returns the number of bytes that were added since the driver last took the output. Unlike
+    /// [`Outbox::outbound_bytes`], it takes constant time.
+    #[inline]
+    pub fn added_bytes(&self) -> usize {
+        self.ready_bytes + self.buffer.len()
     }
 
     /// Returns `true` if there is nothing to send.

@@ -156,6 +156,17 @@ static NO_EXTRAS: PublishExtras = PublishExtras {
     extra_addresses: Vec::new(),
 };
 
+impl PublishExtras {
+    /// Returns `true` if the message has a [`StreamWrite::message_id`].
+    ///
+    /// Only the partition that has stored an id recognizes it. The partition of such a message must
+    /// therefore not depend on its publisher, whose connection changes with every failover (ADR 3).
+    #[inline]
+    pub fn has_message_id(&self) -> bool {
+        self.stream_write.as_ref().is_some_and(|write| write.message_id.is_some())
+    }
+}
+
 /// A pointer to [`PublishExtras`], which needs no allocation for the defaults.
 #[derive(Clone, Debug, Default, wire::Wire)]
 pub struct BoxedExtras(Option<Box<PublishExtras>>);

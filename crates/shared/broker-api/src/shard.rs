@@ -69,7 +69,8 @@ pub struct StreamPlacement {
 
 impl StreamPlacement {
     /// Returns the shard that stores a message which the stream captures. `publisher` is any number
-    /// that stays the same for one publisher. Returns `None` if there is no partition.
+    /// that stays the same for one publisher, or 0 for a message with an id. Returns `None` if there
+    /// is no partition.
     pub fn shard_of(
         &self,
         subject: &Subject,

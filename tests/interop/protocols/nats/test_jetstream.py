@@ -463,11 +463,12 @@ def test_kafka_topic_discards_a_repeated_message_id(robustmq, js, token, partiti
     assert js.ok(f"STREAM.INFO.{first['stream']}")["config"]["duplicate_window"] == 120 * 10**9
 
 
-def test_key_keeps_a_repeated_message_in_its_partition(robustmq, token):
+@pytest.mark.parametrize("key", [{}, {"Kafka-Key": "k"}], ids=["no key", "key"])
+def test_repeated_message_from_another_connection_reaches_the_same_partition(robustmq, token, key):
     with kafka.RawClient(robustmq.address("kafka")) as wire:
         kafka.create_topic(wire, token, 3)
     clients = [JetStream(robustmq) for _ in range(6)]
-    first, *repeated = (js.publish(token, b"x", {"Nats-Msg-Id": "a", "Kafka-Key": "k"}) for js in clients)
+    first, *repeated = (js.publish(token, b"x", {"Nats-Msg-Id": "a"} | key) for js in clients)
     for js in clients:
         js.raw.close()
     assert repeated == [first | {"duplicate": True}] * 5

@@ -132,6 +132,8 @@ counters! {
     queue_length_dropped,
     /// Messages that exceeded a delivery limit.
     queue_delivery_limited,
+    /// Messages dropped after a rejection or at a delivery limit, by a queue without a dead-letter destination.
+    queue_discarded,
     /// JetStream consumers that have stopped because their stream got a second partition.
     consumers_stopped,
     /// JetStream API requests that were answered with JSON.

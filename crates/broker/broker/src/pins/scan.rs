@@ -32,9 +32,9 @@ use super::{PinEvent, PinLimit, PinLimiter, PinTimer, STREAM_LIMIT_EXCEEDED};
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
-use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::routing::inverse_transform::{InverseTransform, as_published};
 use crate::routing::shared_router::SharedRouter;
 use crate::sessions::Sessions;
@@ -604,7 +604,8 @@ impl PinLimiter {
         };
         let in_flight = ranges::of(scanner.in_flight.range(step.from..scan.at).copied());
         let unpinned = ranges::subtract(&unmatched, &in_flight);
-        add(&cx.counters().session_messages_expired, scan.expired);
+        let site = DropSite::OfflineSessions(log);
+        count_drops(cx, DropKind::SessionExpired, scan.expired, site, "it has expired");
         scanner.scan = Some(scan);
         if unpinned.is_empty() {
             return self.continue_scan(cx, timers, commits, sessions);

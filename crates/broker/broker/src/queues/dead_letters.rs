@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 use broker_api::DeadLetter;
 use bytes::Bytes;
 use catalog::Catalog;
-use model::log_throttle::LogThrottle;
 use model::record::DeadLetterReason;
 use storage::SubmitError;
 
@@ -31,6 +30,7 @@ use crate::context::ids::QueueId;
 use crate::context::metrics::add;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::routing::bindings::destination_exists;
 use crate::routing::groups::is_shared_queue;
 use crate::streams::single_records::{LOAD_BYTES, LoadedRecords, RecordId};
@@ -262,19 +262,46 @@ impl Queue {
 
 /// Counts and logs a dead letter that one of its destinations does not get.
 pub(crate) fn count_lost_dead_letter(cx: &impl Context, dead: &PendingDeadLetter, cause: &str) {
-    static THROTTLE: LogThrottle = LogThrottle::new(1);
-    add(&cx.counters().dead_letters_lost, 1);
-    if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
-        tracing::warn!(
-            suppressed,
-            "dropped a dead letter of queue {}: {cause}; a quorum queue waits for the \
-             destination with x-dead-letter-strategy=at-least-once",
-            String::from_utf8_lossy(&dead.name)
-        );
-    }
+    let reason = format!(
+        "{cause}; a quorum queue waits for the destination with x-dead-letter-strategy=at-least-once"
+    );
+    count_drops(cx, DropKind::DeadLetterLost, 1, DropSite::Queue(&dead.name), &reason);
+}
+
+/// Counts and logs a message that leaves a queue without a dead-letter destination.
+fn count_discarded(cx: &impl Context, queue: &[u8], reason: DeadLetterReason) {
+    let (kind, text) = match reason {
+        DeadLetterReason::Rejected => (
+            DropKind::QueueRejected,
+            "a consumer has rejected it; give the queue a dead-letter destination to keep such \
+             messages",
+        ),
+        DeadLetterReason::Expired => (DropKind::QueueExpired, "it has expired"),
+        DeadLetterReason::MaxLength if is_shared_queue(queue) => (
+            DropKind::QueueFull,
+            "the queue has reached the length limit of shared subscriptions; consume faster, or \
+             raise shared_queue_max_messages and shared_queue_max_bytes",
+        ),
+        DeadLetterReason::MaxLength => (
+            DropKind::QueueFull,
+            "the queue has reached its length limit; consume faster, raise the limit, or give the \
+             queue a dead-letter destination",
+        ),
+        DeadLetterReason::DeliveryLimit => (
+            DropKind::QueueDeliveryLimit,
+            "it has reached the delivery limit; give the queue a dead-letter destination to keep \
+             such messages",
+        ),
+    };
+    count_drops(cx, kind, 1, DropSite::Queue(queue), text);
 }
 
 impl Queues {
+    /// Returns the name of a queue for a log line.
+    pub(super) fn name_of(&self, id: QueueId) -> &[u8] {
+        self.get(id).map_or(b"that was deleted", |queue| &queue.declaration.name[..])
+    }
+
     /// Removes an unconsumed message from its queue, and dead-letters it if the queue has a
     /// dead-letter destination.
     pub(crate) fn dead_letter(
@@ -285,26 +312,7 @@ impl Queues {
         entry: QueueEntry,
         reason: DeadLetterReason,
     ) {
-        let counters = cx.counters();
         let is_for_stream = self.get(id).is_some_and(|queue| queue.declaration.options().is_stream);
-        match reason {
-            _ if is_for_stream => {}
-            DeadLetterReason::Rejected | DeadLetterReason::MaxLength => {}
-            DeadLetterReason::Expired => add(&counters.queue_expired, 1),
-            DeadLetterReason::DeliveryLimit => add(&counters.queue_delivery_limited, 1),
-        }
-        if reason == DeadLetterReason::MaxLength
-            && let Some(queue) = self.get_mut(id)
-            && is_shared_queue(&queue.declaration.name)
-            && queue.should_warn(cx.engine().clock_ms())
-        {
-            tracing::warn!(
-                "dropping the oldest messages of queue {}: it has reached the configured limit of \
-                 shared subscriptions; consume faster, or raise shared_queue_max_messages and \
-                 shared_queue_max_bytes",
-                queue.declaration.name.escape_ascii()
-            );
-        }
         let declaration = self.get(id).map(|queue| &queue.declaration);
         let is_kept = is_for_stream || declaration.is_some_and(|d| d.options().keep_dead_letters);
         let destination = declaration.and_then(|d| match is_for_stream {
@@ -312,21 +320,17 @@ impl Queues {
             false => Some((d.name.clone(), d.options().dead_letter.clone()?)),
         });
         let Some((name, to)) = destination else {
-            let is_overflow = reason == DeadLetterReason::MaxLength;
-            add(&cx.counters().queue_length_dropped, usize::from(is_overflow));
-            if reason == DeadLetterReason::DeliveryLimit
-                && let Some(queue) = self.get_mut(id)
-                && queue.should_warn(cx.engine().clock_ms())
-            {
-                tracing::warn!(
-                    "dropping messages of queue {} that have reached its delivery limit; give the \
-                     queue a dead-letter destination to keep them",
-                    queue.declaration.name.escape_ascii()
-                );
-            }
+            count_discarded(cx, self.name_of(id), reason);
             self.acknowledge(id, &entry);
             return timers.flush_soon(cx);
         };
+
+        match reason {
+            _ if is_for_stream => {}
+            DeadLetterReason::Rejected | DeadLetterReason::MaxLength => {}
+            DeadLetterReason::Expired => add(&cx.counters().queue_expired, 1),
+            DeadLetterReason::DeliveryLimit => add(&cx.counters().queue_delivery_limited, 1),
+        }
         let creators = self.get(id).and_then(|queue| queue.creators.clone());
         let dead = PendingDeadLetter {
             queue: id,

@@ -18,11 +18,11 @@ use super::room::Reservation;
 use super::{Queue, QueueEvent, QueueTimer, Queues};
 use crate::connections::ConnectionStates;
 use crate::context::ids::QueueId;
-use crate::context::metrics::add;
 use crate::context::random::next_random;
 use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::routing::groups::is_shared_queue;
 
 /// Maximum number and size of one queue's deliveries per event-loop iteration. Between iterations,
@@ -182,7 +182,9 @@ impl Queues {
         let rejected = can_reject && queue.would_reject(entry.bytes());
         let ttl = options.message_ttl_ms;
         if !self.charge(id, &entry) {
-            add(&cx.counters().dropped, 1);
+            let reason = "the memory for its transient messages is used up; consume faster, use a \
+                          durable queue, or raise memory.budget";
+            count_drops(cx, DropKind::NoMemory, 1, DropSite::Queue(self.name_of(id)), reason);
             return PushResult::NoMemory;
         }
         if rejected {
@@ -406,7 +408,9 @@ impl Queues {
             let Some(message) = entry.message().cloned() else {
                 self.acknowledge(id, &entry);
                 timers.flush_soon(cx);
-                add(&cx.counters().undecodable, 1);
+                let site = DropSite::Queue(self.name_of(id));
+                let reason = "its record is damaged or no longer stored";
+                count_drops(cx, DropKind::Undecodable, 1, site, reason);
                 continue;
             };
             // A restored entry may have no size yet, and it can be requeued.

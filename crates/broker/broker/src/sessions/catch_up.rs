@@ -32,8 +32,8 @@ use crate::connections::ConnectionStates;
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
-use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::routing::inverse_transform::{InverseTransform, as_published};
 use crate::routing::router::matched;
 use crate::routing::shared_router::SharedRouter;
@@ -407,7 +407,8 @@ fn deliver_batch(
                 .or_else(no_subscription)
         };
         if numbers.take_if(|_| !begun && message.record.is_expired(cx.now().unix_ms)).is_some() {
-            add(&cx.counters().session_messages_expired, 1);
+            let site = DropSite::Session(&session.name);
+            count_drops(cx, DropKind::SessionExpired, 1, site, "it has expired");
         }
         let has_credit = session.has_credit();
         let cursor = session.cursors.get_mut(&log).expect("the caller checked the cursor");

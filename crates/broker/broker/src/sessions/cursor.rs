@@ -51,8 +51,6 @@ pub(super) struct WaitingMessages {
     pub(super) bytes: usize,
     /// The bytes of all cursors.
     pub(super) total: Arc<AtomicUsize>,
-    /// A message was dropped and logged.
-    pub(super) has_dropped: bool,
 }
 
 impl WaitingMessages {

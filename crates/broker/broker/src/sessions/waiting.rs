@@ -16,8 +16,8 @@ use storage::LogId;
 use super::cursor::{SessionCursor, WaitingMessages};
 use super::{Session, SessionEvent, Sessions};
 use crate::context::ids::SessionId;
-use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
+use crate::drops::{DropKind, DropSite, count_drops};
 
 /// Maximum size of the messages that wait behind one cursor, as a percentage of the memory budget
 /// and in bytes.
@@ -82,22 +82,16 @@ impl Session {
         }
         let waiting = cursor.waiting.get_or_insert_with(|| {
             let (messages, total) = (VecDeque::new(), total.clone());
-            Box::new(WaitingMessages { messages, bytes: 0, total, has_dropped: false })
+            Box::new(WaitingMessages { messages, bytes: 0, total })
         });
         let limit = |(percent, max)| cx.budget().share(percent, max);
         let is_full = waiting.bytes >= limit(CURSOR_LIMIT)
             || (waiting.bytes >= RESERVED_BYTES
                 && total.load(Ordering::Relaxed) >= limit(TOTAL_LIMIT));
         if is_full {
-            add(&cx.counters().dropped, 1);
-            if !std::mem::replace(&mut waiting.has_dropped, true) {
-                tracing::warn!(
-                    "dropping transient messages for session {}: too many wait behind its backlog; \
-                     consume faster, or publish them as persistent messages",
-                    self.name.escape_ascii()
-                );
-            }
-            return;
+            let reason = "too many transient messages wait behind its backlog; consume faster, or \
+                          publish them as persistent messages";
+            return count_drops(cx, DropKind::NoMemory, 1, DropSite::Session(&self.name), reason);
         }
         let bytes = OVERHEAD + delivery.message.record.size();
         let delivery = Delivery { message: detached(&delivery.message), ..delivery };

@@ -45,9 +45,20 @@ fn delivery_limit_drops_message_requeued_too_often() {
     }
     assert_eq!(pull(&mut broker, 1, "q"), Some(("y".to_owned(), false, 0)));
     assert_eq!(broker.stats().queue_delivery_limited, 1);
+    assert_eq!(broker.stats().queue_discarded, 1);
     broker.advance(WRITE_DELAY);
     let mut broker = broker.restarted();
     assert_eq!(ready(&mut broker, "q"), Some(0), "the drop survives a restart");
+}
+
+#[test]
+fn rejected_message_without_a_dead_letter_destination_is_counted() {
+    let mut broker = TestBroker::new();
+    create_queue(&mut broker, "q", QueueOptions::default());
+    send(&mut broker, "q", "x", AtLeastOnce);
+    let got = take(&mut broker, 1, "q").unwrap();
+    settle(&mut broker, 1, &[got], Settlement::Reject);
+    assert_eq!(broker.stats().queue_discarded, 1);
 }
 
 #[test]

@@ -91,6 +91,7 @@ pub(crate) fn settings(node: Node) -> Settings {
         tracer: None,
         trusted_proxies: Arc::default(),
         stalled_max: driver::STALLED_MAX,
+        purge_memory: || {},
         remote_login: false,
         websocket: Arc::default(),
         topics: Vec::new(),

@@ -22,6 +22,10 @@ use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage};
 /// Time that the peer of a closed session has to read the remaining output and close its side.
 const LINGER: Duration = Duration::from_secs(2);
 
+/// Freed memory is purged when the evicted connections have held this fraction of the budget. A purge
+/// takes too long to follow each small connection.
+const PURGE_DIVISOR: u64 = 64;
+
 /// Maximum length of the cause in a log line, in characters.
 const CAUSE_CHARS_MAX: usize = 300;
 
@@ -63,12 +67,26 @@ impl<R: BrokerApi> Worker<R> {
 
     /// Closes a connection of this worker and frees its memory at once.
     pub(super) fn evict(&mut self, conn: ConnId, limit: MemoryLimit) {
-        let Some(connection) = self.table.slab.find(conn) else { return };
+        if self.table.slab.find(conn).is_some() {
+            self.evict_slot(conn.slot, limit, &mut Outbox::new());
+        }
+    }
+
+    /// Like [`Self::evict`], for a connection whose output is in `out`.
+    pub(super) fn evict_slot(&mut self, slot: u32, limit: MemoryLimit, out: &mut Outbox) {
+        let Some(connection) = self.table.slab.get(slot) else { return };
+        self.evicted_bytes += u64::from(connection.accounted_bytes);
         if connection.session.is_some() || connection.handshake_stage().is_some() {
-            self.close(conn.slot, CloseReason::Memory(limit), &mut Outbox::new());
+            self.close(slot, CloseReason::Memory(limit), out);
         }
         // Do not linger: the pending output would stay in memory until the client reads it.
-        self.remove(conn.slot);
+        self.remove(slot);
+
+        let settings = &self.table.shared.settings;
+        if self.evicted_bytes >= settings.budget.limit() / PURGE_DIVISOR {
+            self.evicted_bytes = 0;
+            (settings.purge_memory)();
+        }
     }
 
     /// Ends the session. The socket stays open until the peer has read the remaining output.
@@ -134,6 +152,7 @@ impl<R: BrokerApi> Worker<R> {
         out.buffer().clear();
         out.ready().clear();
         out.oversized = None;
+        out.dropped_publishes.clear();
         if self.table.is_traced() {
             self.trace_client_close(conn, &reason);
         }

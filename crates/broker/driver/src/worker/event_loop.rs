@@ -555,6 +555,7 @@ mod tests {
             tracer: None,
             trusted_proxies: Arc::default(),
             stalled_max: STALLED_MAX,
+            purge_memory: || {},
             remote_login: false,
             websocket: Arc::default(),
             topics: Vec::new(),

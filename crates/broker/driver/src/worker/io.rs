@@ -12,6 +12,7 @@ use broker_api::{
 };
 use bytes::{Bytes, BytesMut};
 use model::limits::SizeLimit;
+use model::log_throttle::KeyedLogThrottle;
 
 use crate::broker_access::BrokerApi;
 use crate::connection::{HIGH_WATER_BYTES, Inbox, InboxEvent, OutputState, Phase};
@@ -66,10 +67,7 @@ impl<R: BrokerApi> Worker<R> {
                 self.feed_inputs(slot, reads, &mut out).and_then(|()| self.flush(slot, &mut out));
             match outcome {
                 Ok(()) => self.finish_connection(slot),
-                Err(reason @ CloseReason::Memory(_)) => {
-                    self.close(slot, reason, &mut out);
-                    self.remove(slot);
-                }
+                Err(CloseReason::Memory(limit)) => self.evict_slot(slot, limit, &mut out),
                 Err(reason) => self.close(slot, reason, &mut out),
             }
             trim(&mut out);
@@ -248,6 +246,9 @@ impl<R: BrokerApi> Worker<R> {
         if let Some(limit) = out.oversized.take() {
             self.on_oversized(slot, limit);
         }
+        if !out.dropped_publishes.is_empty() {
+            self.on_dropped_publishes(slot, out);
+        }
         match outcome {
             Ok(result) => {
                 if needs_report && result.is_ok() {
@@ -260,6 +261,28 @@ impl<R: BrokerApi> Worker<R> {
             Err(_) => {
                 out.requests.clear();
                 Err(CloseReason::Panicked)
+            }
+        }
+    }
+
+    /// Counts and logs the messages of [`Outbox::drop_publishes`].
+    #[cold]
+    fn on_dropped_publishes(&mut self, slot: u32, out: &mut Outbox) {
+        static THROTTLE: KeyedLogThrottle = KeyedLogThrottle::new(10);
+        for (messages, cause) in out.dropped_publishes.drain(..) {
+            if let Some(totals) = self.totals(slot) {
+                totals.dropped_publishes.add(messages);
+            }
+            if let Some(suppressed) = THROTTLE.admit(&cause, self.now.unix_ms) {
+                let (name, peer) = self.table.describe(slot);
+                // The cause can contain input from the peer.
+                let cause = cause.replace(char::is_control, " ");
+                tracing::warn!(
+                    %peer,
+                    messages,
+                    suppressed,
+                    "dropped a message from a {name} client: {cause}"
+                );
             }
         }
     }

@@ -38,7 +38,11 @@ enum Route {
 }
 
 /// Returns a number that stays the same for one connection, and differs between most connections.
-fn publisher_number(conn: ConnId) -> u64 {
+/// It is 0 for a message with an id, which must reach the same partition from every connection.
+fn publisher_number(conn: ConnId, request: &Request) -> u64 {
+    if matches!(request, Request::Publish(publish) if publish.extras.has_message_id()) {
+        return 0;
+    }
     u64::from(conn.slot) + u64::from(conn.worker) + u64::from(conn.generation)
 }
 
@@ -126,7 +130,7 @@ impl ShardRouter {
             Destination::Address(Address::Subject(exchange, subject), key) => {
                 let placed = self.placements.capturing(tenant, exchange, subject);
                 let shard = |placed: &KnownPlacement| {
-                    placed.stream.shard_of(subject, key, publisher_number(conn))
+                    placed.stream.shard_of(subject, key, publisher_number(conn, request))
                 };
                 placed.and_then(|placed| route(placed, shard(placed))).unwrap_or(Route::Unplaced)
             }

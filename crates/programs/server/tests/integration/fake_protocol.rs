@@ -407,6 +407,7 @@ impl Server {
             tracer: None,
             trusted_proxies: proxies.into(),
             stalled_max,
+            purge_memory: || {},
             remote_login: true,
             websocket: vec![HandshakeConfig {
                 path: "/fake".to_owned(),

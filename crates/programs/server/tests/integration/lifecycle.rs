@@ -89,6 +89,7 @@ fn settings() -> Settings {
         tracer: None,
         trusted_proxies: Arc::default(),
         stalled_max: driver::STALLED_MAX,
+        purge_memory: || {},
         remote_login: false,
         websocket: Arc::default(),
         topics: Vec::new(),

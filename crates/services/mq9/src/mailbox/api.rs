@@ -20,7 +20,7 @@ use super::lease::{LeaseGroup, Leases};
 use super::observer::{Allowance, Observer, Reader};
 use super::operations::{
     Created, Cursors, Fetch, Limits, MailboxPage, MailboxQuery, Message, Metrics, NewMailbox,
-    NewMessage, Outcome, Query, Start, after, count,
+    NewMessage, Outcome, Query, Start, after, count, count_expired_mailbox,
 };
 use super::records::{self, Definition, FIELDS_MAX, GroupState, OBJECT, Options, StateRecord};
 use super::store::{Store, no_group, random};
@@ -297,7 +297,7 @@ impl Mailboxes {
     ) -> Result<Definition> {
         // An expired mailbox can still have the address.
         let expired = index.remove(&target.address);
-        count(&self.store.metrics.expired, usize::try_from(expired).unwrap_or(usize::MAX));
+        count_expired_mailbox(&self.store.metrics, expired, &target.address);
         let (owner, limits) = (caller.user().as_ref().to_owned(), &self.store.limits);
         if index.usage_of(&owner).mailboxes >= limits.mailboxes_per_user {
             let message =

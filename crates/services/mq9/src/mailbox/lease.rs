@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use super::contents::{Entry, Group, RESPONSE_BYTES};
 use super::index::{MailboxRef, not_found};
 use super::observer::Allowance;
-use super::operations::{Message, Outcome, SOURCE_HEADER, after, count};
+use super::operations::{Message, Outcome, SOURCE_HEADER, after, count, count_drops};
 use super::records::{MessageRecord, Options, message_bytes};
 use super::store::Store;
 use crate::error::{Error, ErrorKind, Result};
@@ -332,14 +332,11 @@ impl Leases {
             .update(source, |mailbox, _| (mailbox.definition.owner.clone(), mailbox.options()))?;
         let id = message.id;
         let Some(address) = address else {
-            count(&store.metrics.abandoned, 1);
-            if let Some(suppressed) = store.log.admit(now_ms()) {
-                tracing::info!(
-                    id,
-                    suppressed,
-                    "gave up on a message of a mailbox without a dead-letter mailbox"
-                );
-            }
+            let reason = format!(
+                "message {id} was rejected or has reached the delivery limit; set a dead-letter \
+                 mailbox to keep such messages"
+            );
+            count_drops(&store.metrics.abandoned, 1, &source.address, &reason);
             return Ok(());
         };
         // Another user may have taken the address since.

@@ -12,7 +12,7 @@ use service::{LocalEvent, now_ms};
 use super::contents::Garbage;
 use super::index::{Index, MailboxRef};
 use super::lease::delete_consumers;
-use super::operations::{Metrics, count};
+use super::operations::{Metrics, count, count_drops, count_expired_mailbox};
 use super::records::{MessageRecord, OBJECT, StateRecord};
 use super::store::Store;
 use crate::error::{Error, Result};
@@ -78,11 +78,12 @@ fn take_due(index: &mut Index, metrics: &Metrics) -> Vec<DueMessage> {
         let target = MailboxRef::of(&mailbox);
         if mailbox.is_expired(now_ms) {
             let messages = index.remove(&target.address);
-            count(&metrics.expired, usize::try_from(messages).unwrap_or(usize::MAX));
+            count_expired_mailbox(metrics, messages, &target.address);
             continue;
         }
         let taken = index.update(&target, |mailbox, garbage| {
-            count(&metrics.expired, mailbox.remove_expired(now_ms, garbage));
+            let expired = mailbox.remove_expired(now_ms, garbage);
+            count_drops(&metrics.expired, expired, &target.address, "it has expired");
             let key = mailbox.due_delayed(now_ms)?;
             let (size, retry) = (mailbox.remove_delayed(key)?, (now_ms + RETRY_MS, key.1));
             mailbox.add_delayed(retry, size);

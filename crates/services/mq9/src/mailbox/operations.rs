@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use admin_api::MailboxPriority as Priority;
 use bytes::Bytes;
+use model::log_throttle::KeyedLogThrottle;
 
 /// A position in a mailbox: for each priority, the lowest id that has not been read.
 pub(crate) type Cursors = [u64; Priority::ALL.len()];
@@ -63,6 +64,23 @@ pub struct Metrics {
 /// Increases a counter.
 pub(super) fn count(counter: &AtomicU64, amount: usize) {
     counter.fetch_add(amount as u64, Ordering::Relaxed);
+}
+
+/// Counts and logs messages that a mailbox drops.
+pub(super) fn count_drops(counter: &AtomicU64, messages: usize, mailbox: &str, reason: &str) {
+    static THROTTLE: KeyedLogThrottle = KeyedLogThrottle::new(10);
+    count(counter, messages);
+    if messages > 0
+        && let Some(suppressed) = THROTTLE.admit((mailbox, reason), service::now_ms())
+    {
+        tracing::info!(messages, suppressed, "dropped a message of mailbox {mailbox}: {reason}");
+    }
+}
+
+/// Counts and logs the messages that end with their expired mailbox.
+pub(super) fn count_expired_mailbox(metrics: &Metrics, messages: u64, mailbox: &str) {
+    let messages = usize::try_from(messages).unwrap_or(usize::MAX);
+    count_drops(&metrics.expired, messages, mailbox, "the mailbox has expired");
 }
 
 /// The settings of a new mailbox.

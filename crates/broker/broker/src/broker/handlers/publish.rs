@@ -97,7 +97,7 @@ impl BrokerHandle {
             target.redirect(publish);
         }
         if let Err(rejection) = admit(cx, publish) {
-            reject_publish(cx, reply_to, rejection);
+            reject_publish(cx, reply_to, &publish.to, rejection);
             return false;
         }
         let is_schedule =

@@ -29,9 +29,9 @@ use crate::cleanup::{CleanupTask, RESOURCE_STEPS};
 use crate::connections::ConnectionStates;
 use crate::context::Context;
 use crate::context::ids::QueueId;
-use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{allocate_log, catalog_ops};
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::limits::owners::OwnedKind;
 use crate::publish::pending::PendingPublish;
 use crate::publish::reorder::{Publisher, ReorderBuffers};
@@ -246,14 +246,13 @@ impl QueueHandler<'_> {
             if !self.groups.has_durable(&name) {
                 let dropped = queue.len();
                 self.remove_queue(cx, &name);
-                add(&cx.shared.counters.queue_expired, dropped);
-                if dropped > 0 && is_shared_queue(&name) {
-                    tracing::warn!(
-                        "deleted queue {} with {dropped} messages: it has had no subscriber for \
-                         shared_queue_expiry; raise that setting to keep such queues",
-                        name.escape_ascii()
-                    );
-                }
+                let reason = if is_shared_queue(&name) {
+                    "the queue was deleted, because it has had no subscriber for \
+                     shared_queue_expiry; raise that setting to keep such queues"
+                } else {
+                    "the queue was deleted, because it was not used within its expiry time"
+                };
+                count_drops(cx, DropKind::QueueExpired, dropped, DropSite::Queue(&name), reason);
                 return;
             }
             self.queues.mark_used(cx, self.timers, id);

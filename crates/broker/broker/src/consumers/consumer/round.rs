@@ -6,7 +6,6 @@ use broker_api::{
     AckPolicy, AdvisoryKind, ConsumedRecord, ConsumerEnvelope, ConsumerOutput, Inbox, Message,
     PullEnd, PullSelection, SecureRandom, is_delivered_alone,
 };
-use model::log_throttle::LogThrottle;
 use model::record::{Address, Record};
 
 use super::{Consumer, Effects, Phase, Pin, PushBinding};
@@ -16,8 +15,8 @@ use crate::consumers::pulls::{FlowWindow, WaitingPull, next_heartbeat};
 use crate::consumers::reader::{ReadOutput, ReadPlan, ReadPosition, removals};
 use crate::consumers::receivers::{Receiver, ReceiverLookup, Receivers, address_of};
 use crate::context::Context;
-use crate::context::metrics::add;
 use crate::context::timers::add_ms;
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::limits::memory::{self, Priority};
 
 /// Maximum number of records that one round delivers, and of deadlines that it handles.
@@ -147,18 +146,13 @@ impl Consumer {
 
     /// Counts and logs a record on which the consumer gives up.
     fn report_delivery_limit(&self, cx: &impl Context, offset: u64) {
-        static THROTTLE: LogThrottle = LogThrottle::new(10);
-        add(&cx.counters().queue_delivery_limited, 1);
-        if let Some(suppressed) = THROTTLE.admit(cx.now().unix_ms) {
-            tracing::info!(
-                suppressed,
-                consumer = ?String::from_utf8_lossy(&self.name.name),
-                stream = ?String::from_utf8_lossy(&self.name.stream),
-                partition = self.name.partition,
-                offset,
-                "gave up on a record that has reached the delivery limit"
-            );
-        }
+        let site = DropSite::Consumer {
+            name: &self.name.name,
+            stream: &self.name.stream,
+            partition: self.name.partition,
+        };
+        let reason = format!("offset {offset} has reached the delivery limit");
+        count_drops(cx, DropKind::ConsumerDeliveryLimit, 1, site, &reason);
     }
 
     /// Ends the expired pull requests and sends the heartbeats that are due.

@@ -6,7 +6,7 @@ use broker::StreamSummary;
 use broker_api::{
     AckLevel, AddPartitions, Alter, Append, ConnId, Declared, Notice, PlacementChange, Publish,
     Reply, Request, RequestError, Retention, ShardNotice, ShardRequest, StreamDeclaration,
-    StreamOptions, StreamRequest, ViewDeclaration, WriteRequest,
+    StreamOptions, StreamRequest, StreamWrite, ViewDeclaration, WriteRequest,
 };
 use model::filter::Filter;
 use model::record::DeliveryGuarantee::AtLeastOnce;
@@ -95,6 +95,24 @@ fn twelve_partitions_are_spread_evenly_and_served_by_their_shards() {
     }
     assert_eq!(moved_to(cluster.request(1, CLIENT, append_to("unknown", 0, &["x"]))), 0);
     assert_eq!(moved_to(cluster.request(0, CLIENT, read_from(name("orders"), 0, 0))), 1);
+}
+
+#[test]
+fn repeated_message_id_is_recognized_from_every_connection_and_kernel() {
+    let mut cluster = TestCluster::new(2);
+    cluster.declare(partitioned("orders", 6));
+    let write = StreamWrite { message_id: Some("a".into()), ..StreamWrite::default() };
+    for slot in 0..12 {
+        let Request::Publish(mut publish) = captured("orders", "x") else { unreachable!() };
+        publish.extras.to_mut().stream_write = Some(Box::new(write.clone()));
+        let client = ConnId { slot, ..CLIENT };
+        let mut reply = cluster.request(slot as usize % 3, client, Request::Publish(publish));
+        if let Some(Reply::Moved(Some(to), request)) = reply {
+            reply = cluster.request(usize::from(to.0 - 1), client, *request);
+        }
+        let Some(Reply::Stored(stored)) = reply else { panic!("{reply:?}") };
+        assert_eq!((stored.partition, stored.offset, stored.duplicate), (0, 0, slot > 0));
+    }
 }
 
 #[test]

@@ -119,8 +119,10 @@ pub(in crate::api) fn view(
         messages_out: protocols.iter().map(sent).sum(),
         messages_stored: stats.stored,
         messages_dropped: totals.of_clients("dropped_deliveries_total")
+            + totals.of_clients("dropped_publishes_total")
             + stats.dropped
             + stats.queue_length_dropped
+            + stats.queue_discarded
             + stats.pinned_records_dropped
             + stats.unroutable_dropped
             + stats.dead_letters_lost,

@@ -25,6 +25,8 @@ pub(crate) struct TestClient {
     /// The requests that the session submitted to the broker.
     pub(crate) requests: Vec<(Option<RequestId>, Request)>,
     pub(crate) paused: bool,
+    /// The numbers and causes of the records that the session has reported as dropped.
+    pub(crate) dropped: Vec<(u64, String)>,
     next_correlation: i32,
     /// The real coordinator of the settings, which answers its commands at once.
     settings: Box<dyn broker_api::Coordinator>,
@@ -64,6 +66,7 @@ impl TestClient {
             received: BytesMut::new(),
             requests: Vec::new(),
             paused: false,
+            dropped: Vec::new(),
             next_correlation: 0,
             settings: broker_api::Protocol::coordinators(&kafka::Kafka, broker_api::Seed([0; 32]))
                 .into_iter()
@@ -85,6 +88,7 @@ impl TestClient {
         };
         self.buffer = buffer;
         self.paused = out.take_pause();
+        self.dropped.append(&mut out.dropped_publishes);
         self.received.extend_from_slice(&out.take_bytes());
         let mut effects = broker_api::Effects::default();
         for (id, request) in std::mem::take(&mut out.requests) {

@@ -1,5 +1,7 @@
 //! Produce, Fetch, ListOffsets, InitProducerId.
 
+use std::time::Duration;
+
 use broker_api::{
     AckLevel, Appended, Close, Located, Position, Read, ReadOutcome, ReadRequest, Reply, Request,
     RequestError, ServiceRequest, StreamRef, WriteRequest,
@@ -120,6 +122,46 @@ fn produce_with_acks_0_closes_the_connection_on_error() {
     assert!(matches!(closed, Err(Close::Rejected(_))));
     let closed = TestClient::new().send(produce(0, &[Bytes::from_static(b"no batch")]), 9);
     assert!(matches!(closed, Err(Close::Rejected(_))));
+}
+
+fn batch_of(records: u8) -> Bytes {
+    let mut batch = BytesMut::from(&batch(0, 100)[..]);
+    batch[60] = records;
+    batch.freeze()
+}
+
+#[test]
+fn produce_with_acks_0_reports_all_refused_records_before_the_connection_closes() {
+    let mut client = TestClient::new();
+    client.send(produce(0, &[batch_of(3), Bytes::from_static(b"no batch")]), 9).unwrap();
+    client.send(produce(0, &[batch_of(5)]), 9).unwrap();
+    let (first, _) = client.requests.remove(0);
+    let (second, _) = client.requests.remove(0);
+
+    client.reply(first.unwrap(), Reply::Error(RequestError::PermissionDenied)).unwrap();
+    let closed = client.reply(second.unwrap(), Reply::Error(RequestError::NotFound));
+
+    assert!(matches!(closed, Err(Close::Rejected(_))));
+    let counts: Vec<u64> = client.dropped.iter().map(|(records, _)| *records).collect();
+    assert_eq!(counts, [1, 3, 5]);
+    assert!(client.dropped[0].1.contains("partition 1 of topic t"), "{:?}", client.dropped);
+}
+
+#[test]
+fn produce_with_acks_0_reports_the_records_of_a_failover_and_stays_connected() {
+    let mut client = TestClient::new();
+    client.send(produce(0, &[batch_of(3)]), 9).unwrap();
+    let (token, _) = client.take_request();
+    client.reply(token, Reply::Error(RequestError::ShardUnavailable)).unwrap();
+    assert!(matches!(client.dropped[..], [(3, _)]));
+}
+
+#[test]
+fn produce_with_acks_0_closes_a_busy_connection_a_second_after_an_error() {
+    let mut client = TestClient::new();
+    let refused = client.frame(&produce(0, &[Bytes::from_static(b"no batch")]).into(), 9);
+    client.bytes(&[&refused[..], &refused[..8]].concat()).unwrap();
+    assert!(matches!(client.timeout(Duration::from_secs(1)), Err(Close::Rejected(_))));
 }
 
 #[test]

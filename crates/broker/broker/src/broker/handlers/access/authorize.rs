@@ -28,6 +28,7 @@ use crate::broker::handlers::queue::inbox_named;
 use crate::broker::handlers::queue::stream_queue::is_stream_queue;
 use crate::context::Context;
 use crate::context::message::detached_address;
+use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::DEFAULT_STREAM;
 use crate::request_context::RequestContext;
@@ -36,6 +37,7 @@ use crate::routing::exchange_rules::implicit_bindings;
 use crate::routing::groups::{group_key, group_name, is_shared_queue};
 use crate::routing::reply_alias::ReplyTarget;
 use crate::routing::target::is_private;
+use crate::sharding::shards::placement::is_routed_write;
 use crate::streams::gate::{self, Access};
 use crate::streams::registry::stream_name;
 use crate::streams::sources::unchanged;
@@ -47,6 +49,10 @@ pub(crate) fn reject_denied(
     request: &Request,
     error: RequestError,
 ) {
+    // The audit log has the denial, with the user and the object.
+    if is_routed_write(request) {
+        add(&cx.shared.counters.publishes_rejected, 1);
+    }
     if let (None, Request::Publish(publish)) = (reply_to.request_id, request) {
         let notice = broker_api::Notice::PublishDenied(detached_address(&publish.to));
         return cx.sink.notice(reply_to.conn, notice);

@@ -20,7 +20,7 @@ use storage::{Append, Body, Op, SubmitError, WriteMode};
 use super::builder::WriteBuilder;
 use super::delayed::accept_delayed;
 use super::persist::{has_own_exchange, target_log};
-use super::reply::reject_publish;
+use super::reply::{reject_publish, reject_write};
 use super::route::{
     RouteOutcome, RoutedPublish, admit, counted_exchange, has_no_readers, is_for_subscribers,
 };
@@ -119,7 +119,7 @@ impl BrokerHandle {
         request: AtomicPublish,
     ) {
         if let Err(error) = self.begin_atomic(cx, reply_to, request) {
-            reject_publish(cx, Some(reply_to), error);
+            reject_write(cx, reply_to, error);
         }
     }
 
@@ -273,8 +273,9 @@ impl BrokerHandle {
         options: PublishOptions,
     ) {
         let mut plan = AtomicPlan::new();
+        let to = routed.message.address.clone();
         if let Err(error) = self.plan_with_copies(cx, reply_to.conn, routed, &mut plan) {
-            return reject_publish(cx, Some(reply_to), error);
+            return reject_publish(cx, Some(reply_to), &to, error);
         }
         let (mut pending, records) = (PendingAtomic::new(reply_to), plan.write.records.len());
         if let Some(original) = plan.write.publishes().next_back() {
@@ -409,7 +410,7 @@ impl BrokerHandle {
             Some((message, options)) => {
                 self.block_or_reject(cx, reply_to, &message, options, rejection)
             }
-            None => reject_publish(cx, reply_to, rejection),
+            None => reject_write(cx, write.reply_to, rejection),
         }
     }
 }

@@ -132,7 +132,7 @@ impl BrokerHandle {
     ) {
         let is_queued = !routed.targets.accepted.is_empty();
         if let Err(rejection) = self.admit_stored(cx, &routed.message, Some(log), false) {
-            return reject_publish(cx, routed.reply_to, rejection);
+            return reject_publish(cx, routed.reply_to, &routed.message.address, rejection);
         }
         let is_spooled = is_queued && cx.shared.spools.contains(&log);
         cx.sink.count_routed(conn, usize::from(!is_spooled), usize::from(is_queued));

@@ -9,8 +9,7 @@ use model::record::Address;
 use storage::{FailedCondition, LogId, SubmitError, WriteMode, batch};
 
 use super::broadcast::PUBLISHER_MESSAGES_MAX;
-use super::reorder::count_unreported_drop;
-use super::reply::{reply_to_publisher, reported_position};
+use super::reply::{reject_batch, reply_to_publisher, reported_position};
 use super::republish::CommittedRecord;
 use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
@@ -20,6 +19,7 @@ use crate::context::message::detached;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::write_error;
+use crate::drops::DropSite;
 use crate::event::EventKind;
 use crate::publish::batch::{PendingBatch, Visibility};
 use crate::publish::fan_out::{BatchDelivery, LogCommit};
@@ -198,8 +198,8 @@ impl BrokerHandle {
             self.on_transactional_append(cx, &pending);
         }
         if let Err(error) = &pending.result {
-            add(&cx.shared.counters.publishes_rejected, 1);
-            cx.reject(pending.reply_to, write_error(error));
+            let to = Address::shared(pending.subject.clone());
+            reject_batch(cx, pending.reply_to, DropSite::Address(&to), write_error(error));
         }
         let &storage::Appended { base, last, duplicate, .. } = pending.appended()?;
         let log_start = cx.shared.engine.bounds(pending.log).map_or(0, |bounds| bounds.first);
@@ -350,12 +350,12 @@ impl DeliveryHandler<'_> {
                 QueueEntry::stored(message, Some(stored), queue_offset.copied().flatten(), 0)
             } else {
                 // The queue was full when the batch was written.
-                count_unreported_drop(cx);
+                self.count_unreported_drop(cx, Some(*queue), &message.address);
                 continue;
             };
             // A producer cannot be told that one queue has rejected one record.
             if self.push(cx, *queue, entry) == PushResult::Rejected {
-                count_unreported_drop(cx);
+                self.count_unreported_drop(cx, Some(*queue), &message.address);
             }
         }
     }

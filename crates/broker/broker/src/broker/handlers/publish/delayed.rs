@@ -8,6 +8,7 @@ use model::record::Address;
 use storage::{Op, WriteMode};
 
 use super::record_rules::check_can_fit;
+use super::reply::reject_publish;
 use crate::auth::permissions::describe_address;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::client_hash;
@@ -34,6 +35,7 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         publish: Publish,
     ) {
+        let to = publish.to.clone();
         let checked = self.check_delayed(cx, &publish);
         match checked.and_then(|()| {
             self.broker.inspect(|state| {
@@ -48,7 +50,7 @@ impl BrokerHandle {
                 )
             })
         }) {
-            Err(error) => cx.reject(reply_to, error),
+            Err(error) => reject_publish(cx, Some(reply_to), &to, error),
             Ok((ops, at_ms)) => {
                 cx.submit(ops, WriteMode::Durable, self.worker, move |result| match result {
                     Ok(_) => EventKind::DelayedStored { reply_to, at_ms },

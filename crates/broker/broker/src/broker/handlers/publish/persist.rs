@@ -22,9 +22,9 @@ use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::client_hash;
 use crate::context::ids::SessionId;
-use crate::context::metrics::add;
 use crate::context::tables::{session_key, table};
 use crate::context::write_scope::CrossScopeWrite;
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::publish::batch::Visibility;
 use crate::publish::pending::{
     AckKind, PendingPublish, PublishOptions, PublishOrigin, RetainedWrite,
@@ -62,7 +62,8 @@ impl BrokerHandle {
         options: PublishOptions,
     ) -> Option<PlannedWrite> {
         let Ok(retained) = self.retained_subject(cx, &routed, &options) else {
-            reject_publish(cx, routed.reply_to, RequestError::Limit("retained messages"));
+            let rejection = RequestError::Limit("retained messages");
+            reject_publish(cx, routed.reply_to, &routed.message.address, rejection);
             return None;
         };
         let (reply_to, will_client) = (routed.reply_to, options.will_client);
@@ -70,9 +71,7 @@ impl BrokerHandle {
         let QueueTargets { must_wait, must_store, .. } = routed.targets;
         let shared = shared_route(&routed.route, &routed.chained_routes);
         let scheduled = options.scheduled();
-        let hash = will_client.map(|client| client.hash).or_else(|| scheduled?.publisher);
-        let publisher =
-            || hash.map(PublisherHash::Stable).or_else(|| Some(self.publisher_hash(conn?)));
+        let publisher = || self.partitioning_hash(conn, &options);
         let (log, mode) = target_log(cx, &routed.message, shared, publisher);
         let log = log.map(|log| chosen_log(shared, &options).unwrap_or(log));
         // The scheduler waits for the write, so it must not be a lazy one.
@@ -85,6 +84,7 @@ impl BrokerHandle {
         };
         let mut write = WriteBuilder::new(Some(kind), mode);
         let dead_letter = routed.dead_letter.take();
+        let to = routed.message.address.clone();
         let mut pending = match self.plan_message(cx, &mut write, routed, log, &options) {
             Ok(pending) => pending,
             Err(rejection) => {
@@ -96,8 +96,9 @@ impl BrokerHandle {
                     let state = &mut *self.broker.lock();
                     let cause = rejection.to_string();
                     state.queues.on_dead_letter_unrouted(cx, &mut state.timers, *dead, &cause);
+                    return None;
                 }
-                reject_publish(cx, reply_to, rejection);
+                reject_publish(cx, reply_to, &to, rejection);
                 return None;
             }
         };
@@ -112,7 +113,7 @@ impl BrokerHandle {
         if let Some((key, value)) = &options.extras.session_state {
             // The session was detached while the publish was blocked. The client sends it again.
             let Some(session) = self.session_of(conn) else {
-                reject_publish(cx, reply_to, RequestError::NotFound);
+                reject_publish(cx, reply_to, &to, RequestError::NotFound);
                 return None;
             };
             ops.push(session_state_op(session, key, value.clone()));
@@ -185,7 +186,9 @@ impl BrokerHandle {
         if cx.shared.retained.has_capacity(exchange, subject, record) {
             return Ok(Some((exchange.clone(), subject.clone())));
         }
-        add(&cx.shared.counters.retained_messages_rejected, 1);
+        let site = DropSite::Address(&routed.message.address);
+        let reason = "a limit on retained messages is reached; delete some, or raise the limit";
+        count_drops(cx, DropKind::NotRetained, 1, site, reason);
         let can_reject =
             routed.reply_to.is_some_and(|to| to.request_id.is_some()) && !options.block_when_full;
         if can_reject { Err(RetainedStoreFull) } else { Ok(None) }
@@ -194,6 +197,23 @@ impl BrokerHandle {
     /// Returns the session of a publisher.
     pub(super) fn session_of(&self, conn: Option<ConnId>) -> Option<SessionId> {
         conn.and_then(|conn| self.broker.lock().connections.session_of(conn))
+    }
+
+    /// Returns the hash that selects the partition of a message without a key. `None` selects the
+    /// first partition, where the messages with an id keep their order and meet their repetitions.
+    fn partitioning_hash(
+        &self,
+        conn: Option<ConnId>,
+        options: &PublishOptions,
+    ) -> Option<PublisherHash> {
+        if options.extras.has_message_id() {
+            return None;
+        }
+        let will_hash = options.will_client.map(|client| client.hash);
+        match will_hash.or_else(|| options.scheduled()?.publisher) {
+            Some(hash) => Some(PublisherHash::Stable(hash)),
+            None => Some(self.publisher_hash(conn?)),
+        }
     }
 
     /// Returns a hash that identifies a publisher. For a client with a session it is stable across
@@ -239,7 +259,7 @@ impl BrokerHandle {
             return Some(RequestError::OverQuota);
         }
         if cx.shared.forwarding.has_rejections() && options.due.is_none() {
-            let publisher = || Some(self.publisher_hash(routed.reply_to?.conn));
+            let publisher = || self.partitioning_hash(routed.reply_to.map(|to| to.conn), options);
             let (log, _) = target_log(cx, &routed.message, shared, publisher);
             if let Some(rejection) = log.and_then(|log| cx.shared.forwarding.rejection(log)) {
                 return Some(rejection);

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
+use model::record::Address;
 use model::subject::Subject;
 use storage::batch::{BatchError, BatchHeader, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
@@ -15,7 +16,7 @@ use storage::record::with_published_subject;
 use storage::{LogId, batch};
 
 use super::builder::{BatchPlacement, WriteBuilder, references_max};
-use super::reply::too_large;
+use super::reply::{reject_batch, too_large};
 use super::transaction::TransactionTarget;
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::BrokerHandle;
@@ -25,12 +26,13 @@ use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
 use crate::context::write_scope::CrossScopeWrite;
+use crate::drops::DropSite;
 use crate::limits::owners::ResourceOwners;
 use crate::publish::pending::PendingAppend;
 use crate::request_context::RequestContext;
 use crate::routing::target::{LOG_DEFAULT_MODE, append_rules, hash, subject_of_stream};
 use crate::streams::gate::Access;
-use crate::streams::registry::{StreamOrView, find_filter_view, find_stream};
+use crate::streams::registry::{StreamOrView, find_filter_view, find_stream, stream_name};
 
 /// Maximum size of the decompressed records of a batch, in bytes and as a percentage of the memory
 /// budget. The size bounds the time for which one batch occupies a worker.
@@ -99,9 +101,11 @@ impl BrokerHandle {
         reply_to: ReplyTo,
         append: Append,
     ) {
+        let stream = append.stream.clone();
         if let Err(error) = self.try_append(cx, reply_to, append) {
-            add(&cx.shared.counters.publishes_rejected, 1);
-            cx.reject(reply_to, error);
+            let name = self.broker.inspect(|state| stream_name(&state.catalog, &stream).cloned());
+            let site = DropSite::Stream(name.as_deref().unwrap_or(b"with an unknown id"));
+            reject_batch(cx, reply_to, site, error);
         }
     }
 
@@ -217,7 +221,9 @@ impl BrokerHandle {
             queues => self.broker.lock().queues.durable_targets(queues),
         };
         if durable.len() * checked.count as usize > references_max(cx) {
-            return cx.reject(reply_to, RequestError::Limit("queue references per write"));
+            let rejection = RequestError::Limit("queue references per write");
+            let to = Address::shared(subject);
+            return reject_batch(cx, reply_to, DropSite::Address(&to), rejection);
         }
         let transactional =
             checked.producer.filter(|producer| producer.kind == storage::BatchKind::Transactional);

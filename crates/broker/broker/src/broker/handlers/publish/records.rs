@@ -21,7 +21,7 @@ use storage::{Committed, FailedCondition, LogId, Op, SubmitError, WriteMode};
 use super::builder::WriteBuilder;
 use super::persist::target_log;
 use super::produce::check_copied_batch;
-use super::reply::{reject_publish, too_large};
+use super::reply::{reject_write, too_large};
 use super::retry::RETRIES_MAX;
 use super::route::{RoutedPublish, resolve_header_bindings};
 use crate::auth::denies;
@@ -323,7 +323,7 @@ impl BrokerHandle {
         retries: u8,
     ) {
         if let Err(error) = self.submit_records(cx, reply_to, write, retries) {
-            reject_publish(cx, Some(reply_to), error);
+            reject_write(cx, reply_to, error);
         }
     }
 
@@ -628,7 +628,7 @@ fn retry_or_reject(
     let is_unresolved = *error == SubmitError::Condition(FailedCondition::Unresolved);
     let Some((write, retries)) = retry.filter(|(_, tried)| is_unresolved && *tried < RETRIES_MAX)
     else {
-        return reject_publish(cx, Some(reply_to), write_error(error));
+        return reject_write(cx, reply_to, write_error(error));
     };
     let (events, worker) = (cx.shared.events.clone(), reply_to.conn.worker);
     cx.load(0, move |engine, _| {

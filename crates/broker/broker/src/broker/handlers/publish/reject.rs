@@ -4,8 +4,9 @@ use broker_api::{ConnId, Message, Publish, RequestError};
 
 use super::reply::reject_publish;
 use crate::broker::handle::BrokerHandle;
-use crate::context::metrics::{add, set};
+use crate::context::metrics::set;
 use crate::context::sink::ReplyTo;
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::limits::blocked::{BYTES_MAX, BlockedPublishes, SHARE};
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
@@ -15,7 +16,8 @@ use crate::request_context::RequestContext;
 pub(crate) fn drop_blocked(blocked: &mut BlockedPublishes, cx: &RequestContext<'_>, conn: ConnId) {
     let dropped = blocked.remove_connection(conn);
     if dropped > 0 {
-        add(&cx.shared.counters.publishes_rejected, dropped);
+        let reason = "it was still waiting for disk space or memory";
+        count_drops(cx, DropKind::RejectedSilently, dropped, DropSite::ClosedConnection, reason);
         set(&cx.shared.counters.publishes_blocked, blocked.len());
     }
 }
@@ -57,7 +59,7 @@ impl BrokerHandle {
             && rejection == RequestError::ResourceExhausted
             && self.block_publish(cx, reply_to, sequence, options.into_publish(message));
         if !is_blocked {
-            reject_publish(cx, reply_to, rejection);
+            reject_publish(cx, reply_to, &message.address, rejection);
         }
     }
 }

@@ -1,13 +1,16 @@
 //! Puts messages into their queues in the order in which each publisher sent them.
 
+use std::collections::BTreeSet;
+
 use broker_api::DeliveryTag;
-use model::log_throttle::LogThrottle;
+use model::record::Address;
 
 use super::reply::reply_to_publisher;
 use crate::broker::borrow::DeliveryHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::context::EventContext;
-use crate::context::metrics::add;
+use crate::context::ids::QueueId;
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::event::EventKind;
 use crate::publish::pending::{AckKind, PendingPublish, QueueOrder};
 use crate::publish::reorder::{Publisher, SlotId};
@@ -137,21 +140,25 @@ impl DeliveryHandler<'_> {
         let stored = queues.copy.position().or(pending.record.position());
         let (mut taken, mut rejected, mut full, mut deleted) = (false, false, false, false);
         // A queue counts the messages that it dead-letters.
-        let mut is_dropped = queues.rejected;
-        let mut note = |pushed| match pushed {
+        let was_full = queues.rejected;
+        let mut rejecting = None;
+        let mut note = |queue, pushed| match pushed {
             PushResult::Accepted => taken = true,
-            PushResult::Rejected => (rejected, is_dropped) = (true, true),
+            PushResult::Rejected => {
+                rejected = true;
+                rejecting = Some(queue);
+            }
             PushResult::DeadLettered => rejected = true,
             PushResult::NoMemory => full = true,
             PushResult::NoQueue => deleted = true,
         };
         for QueueTarget { queue, priority, offset, .. } in &queues.durable {
             let entry = QueueEntry::stored(message, stored, *offset, *priority);
-            note(self.push(cx, *queue, entry.admitted(is_admitted)));
+            note(*queue, self.push(cx, *queue, entry.admitted(is_admitted)));
         }
         for QueueTarget { queue, priority, .. } in &queues.transient {
             let entry = QueueEntry::transient(message.clone(), *priority);
-            note(self.push(cx, *queue, entry.admitted(is_admitted)));
+            note(*queue, self.push(cx, *queue, entry.admitted(is_admitted)));
         }
         if deleted {
             // The deletion has not seen the message, so its publisher must learn that it is unrouted.
@@ -180,35 +187,36 @@ impl DeliveryHandler<'_> {
                 && pending.record.log().is_none()
                 && pending.receivers() == 0
         };
+        let is_dropped = was_full || rejecting.is_some();
         if is_dropped && !is_reported && !is_lost_letter() {
-            count_unreported_drop(cx);
-        } else if full && !is_reported {
-            log_drop_for_memory(cx);
+            let queue = rejecting.or_else(|| skipped_queue(pending));
+            self.count_unreported_drop(cx, queue, &pending.message.address);
         }
     }
-}
 
-/// Logs a message that a queue has dropped and counted, because its memory is used up.
-fn log_drop_for_memory(cx: &RequestContext<'_>) {
-    static THROTTLE: LogThrottle = LogThrottle::new(1);
-    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-        tracing::warn!(
-            suppressed,
-            "a queue has dropped a message, because its memory for transient messages is used up; \
-             consume faster, use a durable queue, or raise memory.budget"
-        );
+    /// Counts and logs a message that a full queue has rejected without the knowledge of its
+    /// publisher. Without a queue, the log line names the address of the message.
+    pub(super) fn count_unreported_drop(
+        &self,
+        cx: &RequestContext<'_>,
+        queue: Option<QueueId>,
+        to: &Address,
+    ) {
+        let site = match queue.and_then(|id| self.queues.get(id)) {
+            Some(queue) => DropSite::Queue(&queue.declaration.name),
+            None => DropSite::Address(to),
+        };
+        let reason = "the queue is full, and the publisher is not told; consume faster, or raise \
+                      the length limit of the queue";
+        count_drops(cx, DropKind::QueueFull, 1, site, reason);
     }
 }
 
-/// Counts and logs a message that a full queue has rejected without the knowledge of its publisher.
-pub(super) fn count_unreported_drop(cx: &RequestContext<'_>) {
-    static THROTTLE: LogThrottle = LogThrottle::new(1);
-    add(&cx.shared.counters.queue_length_dropped, 1);
-    if let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms) {
-        tracing::warn!(
-            suppressed,
-            "a full queue has rejected a message, and its publisher is not told; consume faster, \
-             or raise the queue's length limit"
-        );
-    }
+/// Returns a queue of a message's route that was left out, because it was full before the write.
+#[cold]
+fn skipped_queue(pending: &PendingPublish) -> Option<QueueId> {
+    let queues = pending.queues.as_deref()?;
+    let targets = queues.durable.iter().chain(&queues.transient);
+    let accepted: BTreeSet<QueueId> = targets.map(|target| target.queue).collect();
+    pending.route.queues.iter().copied().find(|id| !accepted.contains(id))
 }

@@ -3,10 +3,12 @@
 use broker_api::{Published, Reply, RequestError, Stored, is_site_stream};
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
+use model::record::Address;
 
 use crate::context::Context;
 use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::publish::pending::{AckKind, PendingPublish};
 use crate::request_context::RequestContext;
 use crate::routing::router::shared_route;
@@ -18,7 +20,8 @@ pub(super) fn reply_to_publisher(cx: &mut RequestContext<'_>, pending: &PendingP
         return cx.reply(reply_to, Reply::Stored(stored));
     }
     if pending.queues.as_ref().is_some_and(|queues| queues.rejected) {
-        return reject_publish(cx, Some(reply_to), RequestError::Limit("messages per queue"));
+        let rejection = RequestError::Limit("messages per queue");
+        return reject_publish(cx, Some(reply_to), &pending.message.address, rejection);
     }
     if let Some(result) = pending.extras.as_ref().and_then(|extras| extras.atomic_reply.as_ref()) {
         return cx.reply(reply_to, Reply::AtomicPublished(result.clone()));
@@ -69,12 +72,43 @@ pub(crate) fn too_large(cx: &RequestContext<'_>, limit: SizeLimit) -> RequestErr
     RequestError::TooLarge(limit.bytes)
 }
 
-/// Counts a rejected publish, and replies if the publisher expects a reply.
+/// Counts and logs a rejected publish, and replies if the publisher expects a reply.
+#[cold]
 pub(super) fn reject_publish(
     cx: &mut RequestContext<'_>,
     reply_to: Option<ReplyTo>,
+    to: &Address,
+    rejection: RequestError,
+) {
+    let reply_to = reply_to.unwrap_or(ReplyTo::NOBODY);
+    let is_answered = reply_to.request_id.is_some();
+    // A condition that is not met is an ordinary result for the client that has set it.
+    if is_answered && matches!(rejection, RequestError::Stream(_)) {
+        return reject_write(cx, reply_to, rejection);
+    }
+    let kind = if is_answered { DropKind::Rejected } else { DropKind::RejectedSilently };
+    count_drops(cx, kind, 1, DropSite::Address(to), &rejection.to_string());
+    cx.reject(reply_to, rejection);
+}
+
+/// Counts a rejected write whose client always gets the error, and replies.
+pub(super) fn reject_write(
+    cx: &mut RequestContext<'_>,
+    reply_to: ReplyTo,
     rejection: RequestError,
 ) {
     add(&cx.shared.counters.publishes_rejected, 1);
-    cx.reject(reply_to.unwrap_or(ReplyTo::NOBODY), rejection);
+    cx.reject(reply_to, rejection);
+}
+
+/// Counts and logs the rejected batch of a producer, and replies.
+#[cold]
+pub(super) fn reject_batch(
+    cx: &mut RequestContext<'_>,
+    reply_to: ReplyTo,
+    site: DropSite<'_>,
+    rejection: RequestError,
+) {
+    count_drops(cx, DropKind::Rejected, 1, site, &rejection.to_string());
+    cx.reject(reply_to, rejection);
 }

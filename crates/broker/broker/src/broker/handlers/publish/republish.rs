@@ -6,7 +6,7 @@ use model::subject::Subject;
 use storage::LogId;
 
 use crate::broker::handle::BrokerHandle;
-use crate::context::metrics::add;
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::publish::pending::{AckKind, PendingPublish, PublishOptions, PublishOrigin};
 use crate::request_context::RequestContext;
 use crate::routing::target::{TargetStream, is_private};
@@ -66,7 +66,13 @@ impl BrokerHandle {
         // A publisher must not reach a private subject through a wildcard of the destination.
         let is_unintended = to.is_private() && !is_private(rule.transform.destination());
         if is_unintended || position.republished >= REPUBLISHED_MAX {
-            return add(&cx.shared.counters.publishes_rejected, 1);
+            let reason = if is_unintended {
+                "its republish rule leads to a private subject"
+            } else {
+                "it was republished too often; remove the cycle from the republish rules"
+            };
+            let site = DropSite::Stream(&stream.name);
+            return count_drops(cx, DropKind::RejectedSilently, 1, site, reason);
         }
         let origin = RecordOrigin {
             stream: &stream.name,

@@ -34,7 +34,8 @@ impl BrokerHandle {
         let expected = options
             .and_then(|options| options.extras.stream_write.as_ref()?.expected_subject_end.clone());
         let Some(((filter, _), log)) = expected.zip(pending.record.log()) else {
-            return reject_publish(cx, pending.reply_to, RequestError::ResourceExhausted);
+            let to = &pending.message.address;
+            return reject_publish(cx, pending.reply_to, to, RequestError::ResourceExhausted);
         };
         let stored = pending
             .stream()

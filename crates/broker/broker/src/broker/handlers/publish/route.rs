@@ -114,7 +114,7 @@ impl BrokerHandle {
             && found.is_none()
             && let Err(rejection) = self.check_exchange(route, &message.address)
         {
-            reject_publish(cx, reply_to, rejection);
+            reject_publish(cx, reply_to, &message.address, rejection);
             return RouteOutcome::Stopped;
         }
         let (mut queues, chained_routes) =

@@ -11,8 +11,8 @@ use super::reply::reply_to_publisher;
 use super::route::{RouteOutcome, RoutedPublish};
 use crate::broker::handle::BrokerHandle;
 use crate::context::Context;
-use crate::context::metrics::add;
 use crate::context::sink::ReplyTo;
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::publish::batch::{PendingBatch, Visibility};
 use crate::publish::pending::PublishOptions;
 use crate::request_context::RequestContext;
@@ -124,7 +124,11 @@ impl BrokerHandle {
         if !can_wait && shared_route(&routed.route, &routed.chained_routes).stream.is_none() {
             let chained_routes = &routed.chained_routes[..];
             let matched = self.deliver_unstored(cx, &routed.message, &routed.route, chained_routes);
-            add(&cx.shared.counters.publishes_rejected, 1);
+            // The publisher gets no error if a subscriber has the message, but its queues do not.
+            let is_told = matched == 0 && reply_to.is_some_and(|to| to.request_id.is_some());
+            let kind = if is_told { DropKind::Rejected } else { DropKind::RejectedSilently };
+            let site = DropSite::Address(&routed.message.address);
+            count_drops(cx, kind, 1, site, &rejection.to_string());
             if let Some(source) = options.due {
                 return cx.submit_detached(vec![source.remove_op()], WriteMode::Memory);
             }

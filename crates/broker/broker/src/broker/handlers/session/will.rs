@@ -15,6 +15,7 @@ use crate::connections::ConnectionStates;
 use crate::context::ids::SessionId;
 use crate::context::message::detach_publish;
 use crate::context::metrics::add;
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::request_context::RequestContext;
 use crate::scheduler::message::DelayedMessage;
 use crate::sessions::Sessions;
@@ -105,7 +106,8 @@ impl SessionHandler<'_> {
             // Without its row, the will is subject to the quotas and is not retried.
             removal = will.row.take_if(|_| is_over_quota).map(remove_will_op);
         } else if is_over_quota {
-            add(&cx.shared.counters.publishes_rejected, 1);
+            let reason = "it is a delayed will, and a storage quota is used up";
+            count_drops(cx, DropKind::RejectedSilently, 1, DropSite::Address(to), reason);
             return will.row.map(remove_will_op);
         } else if self.admission().can_keep(cx, will_bytes(&will.will.publish)) {
             will.row.get_or_insert_with(|| self.sessions.allocate_id());

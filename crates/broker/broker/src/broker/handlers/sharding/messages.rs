@@ -12,8 +12,8 @@ use storage::{LogId, SubjectSpan};
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::context::loader::Lookup;
-use crate::context::metrics::add;
 use crate::context::{Context, EventContext};
+use crate::drops::{DropKind, DropSite, count_drops};
 use crate::event::EventKind;
 use crate::request_context::RequestContext;
 use crate::sharding::moves::StepCaller;
@@ -96,9 +96,11 @@ impl BrokerHandle {
         }
         let channel =
             shards.channel(shards.home()).filter(|channel| !shards.is_congested(*channel));
+        let to = publish.to.clone();
         let message = TenantMessage::Publish(Box::new(publish));
         if !channel.is_some_and(|channel| shards.send_message(channel, message)) {
-            add(&cx.shared.counters.dropped, 1);
+            let reason = "the home shard of the tenant is unreachable or congested";
+            count_drops(cx, DropKind::NoMemory, 1, DropSite::Address(&to), reason);
         }
         None
     }

@@ -204,7 +204,8 @@ impl BrokerHandle {
         if needs_home || !is_direct {
             return shards.home();
         }
-        self.shard_of_record(cx, &publish.to, publish.record.key.as_ref(), Some(conn))
+        let publisher = if publish.extras.has_message_id() { None } else { Some(conn) };
+        self.shard_of_record(cx, &publish.to, publish.record.key.as_ref(), publisher)
     }
 
     /// Returns the shard of the partition that stores a message, or else the home.
