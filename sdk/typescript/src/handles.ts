@@ -57,7 +57,7 @@ export class TaskHandle<Output = unknown> {
     readonly id: string,
   ) {
     this.#waits = waits;
-    this.#values = new Values(waits.connection);
+    this.#values = new Values(waits.connection, { task_id: id });
   }
 
   /** Returns the current state. */
@@ -114,7 +114,7 @@ export class RunHandle<Output = unknown> {
     readonly id: string,
   ) {
     this.#waits = waits;
-    this.#values = new Values(waits.connection);
+    this.#values = new Values(waits.connection, { task_id: id });
   }
 
   /** Returns the current state of the run and of its steps. */

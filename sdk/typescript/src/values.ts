@@ -48,9 +48,13 @@ export function chunkHeaders(subject: string, payload: string | Uint8Array): Msg
   return listed;
 }
 
+/** The task for which chunks are read. A worker also stores them for its task. */
+type Scope = { reply_to?: string; task_id?: string };
+
 export class Values {
   constructor(
     readonly connection: Connection,
+    readonly scope: Scope = {},
     readonly options: RequestOptions = {},
   ) {}
 
@@ -91,7 +95,8 @@ export class Values {
     const content = Buffer.from(text).subarray(1, -1);
     const ids = await inWindows(Math.ceil(content.length / CHUNK_BYTES), async (index) => {
       const data = content.toString("base64", index * CHUNK_BYTES, (index + 1) * CHUNK_BYTES);
-      return (await this.connection.request<{ id: string }>("API.CHUNK.PUT", { data }, this.options)).id;
+      const body = { data, reply_to: this.scope.reply_to };
+      return (await this.connection.request<{ id: string }>("API.CHUNK.PUT", body, this.options)).id;
     });
     return ids.join("");
   }
@@ -100,7 +105,7 @@ export class Values {
     let bytes = 0;
     const chunks = await inWindows(ids.length / 24, async (index) => {
       const subject = `API.CHUNK.GET.${ids.slice(24 * index, 24 * (index + 1))}`;
-      const { data } = await this.connection.request<{ data: string }>(subject, {}, this.options);
+      const { data } = await this.connection.request<{ data: string }>(subject, this.scope, this.options);
       bytes += Buffer.byteLength(data, "base64");
       if (bytes > VALUE_BYTES_MAX) throw new RequestError(400, `the value has more than ${VALUE_BYTES_MAX} bytes`);
       return Buffer.from(data, "base64");

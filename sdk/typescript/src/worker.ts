@@ -239,7 +239,7 @@ export class Worker {
   }
 
   async #handle(fields: TaskMessage, message: Message, signal: AbortSignal): Promise<void> {
-    const values = new Values(this.connection, { retryForMs: Infinity, signal });
+    const values = new Values(this.connection, { reply_to: fields.reply_to }, { retryForMs: Infinity, signal });
     const send = async (body: Reply) => {
       const stored = {
         output: await values.store(body.output),

@@ -20,13 +20,18 @@ TEXT = 'a "蜂" \\ ]}\n' * 40_000
 ROWS = [{"row": number, "text": 'a "b"' * 20} for number in range(5_000)]
 
 
-def post(server, path, method, params):
-    """Returns the results of a JSON-RPC call."""
-    body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}, indent=1).encode()
+def send_json(server, path, call):
+    """Returns the body of the response."""
+    body = json.dumps(call, indent=1).encode()
     headers = {"Content-Type": "application/json", "Accept": "application/json, text/event-stream"}
     request = urllib.request.Request("http://{}:{}".format(*server.address("http")) + path, body, headers)
     with urllib.request.urlopen(request, timeout=6 * TIMEOUT) as response:
-        text = response.read()
+        return response.read()
+
+
+def post(server, path, method, params):
+    """Returns the results of a JSON-RPC call."""
+    text = send_json(server, path, {"jsonrpc": "2.0", "id": 1, "method": method, "params": params})
     events = [line[5:] for line in text.splitlines() if line.startswith(b"data:")]
     replies = [json.loads(event) for event in events or [text]]
     assert [reply["error"] for reply in replies if "error" in reply] == []
@@ -117,6 +122,17 @@ def put(client, text):
     return id
 
 
+@contextlib.contextmanager
+def users_with(directory, grants):
+    """Yields a server, followed by a client for each user in `grants`."""
+    with contextlib.closing(start_with_admin(directory)) as server, contextlib.ExitStack() as stack:
+        admin = Api(server, "admin", ADMIN_PASSWORD)
+        for name, own in grants.items():
+            assert admin.request("PUT", f"users/{name}", {"grants": own})[0] == 200
+            assert admin.request("PUT", f"users/{name}/password", {"password": "passphrase"})[0] == 204
+        yield server, *(stack.enter_context(AgentClient(server, user=it, password="passphrase")) for it in grants)
+
+
 def test_chunk_has_the_permissions_of_its_task(tmp_path):
     grants = {
         "ada": ["allow publish agent a"],
@@ -124,17 +140,13 @@ def test_chunk_has_the_permissions_of_its_task(tmp_path):
         "eve": ["allow publish agent a", "allow consume stream **", "deny consume agent a"],
         "joe": ["allow all subject **"],
     }
-    with contextlib.closing(start_with_admin(tmp_path)) as server, contextlib.ExitStack() as stack:
-        admin = Api(server, "admin", ADMIN_PASSWORD)
-        for name, own in grants.items():
-            assert admin.request("PUT", f"users/{name}", {"grants": own})[0] == 200
-            assert admin.request("PUT", f"users/{name}/password", {"password": "passphrase"})[0] == 204
-        ada, bob, eve, joe = (stack.enter_context(AgentClient(server, user=it, password="passphrase")) for it in grants)
+    with users_with(tmp_path, grants) as (server, ada, bob, eve, joe):
         bob.register("a")
         id = put(ada, "secret")
         assert bob.code(f"API.CHUNK.GET.{id}") == 403
         ada.submit("a", f"$mq9.text.{id}$")
-        assert bob.ok(f"API.CHUNK.GET.{id}")["data"] == chunk("secret")["data"]
+        reply_to = bob.take("agent.a")["reply_to"]
+        assert bob.ok(f"API.CHUNK.GET.{id}", {"reply_to": reply_to})["data"] == chunk("secret")["data"]
         eve.headers = ada.headers
         for field in ("input", "task", "metadata"):
             assert eve.code("API.AGENT.INVOKE.a", {field: f"$mq9.text.{id}$", "wait": False}) == 400
@@ -151,6 +163,67 @@ def test_chunk_has_the_permissions_of_its_task(tmp_path):
         task = bob.take("agent.a")
         code = bob.code(task["reply_to"], {"output": task["input"][::-1]})
         assert (eve.code(f"API.CHUNK.GET.{id}"), code) == (403, 400)
+
+
+def test_worker_cannot_use_the_chunks_of_one_caller_for_another(tmp_path):
+    grants = {
+        "ada": ["allow publish agent a"],
+        "bob": ["allow all agent **", "allow all mailbox **"],
+        "eve": ["allow publish agent a"],
+        "joe": ["allow consume agent a"],
+    }
+    with users_with(tmp_path, grants) as (server, ada, bob, eve, joe):
+        bob.register("a")
+        given = put(ada, "input")
+        task_id = ada.submit("a", f"$mq9.text.{given}$")
+        reply_to = bob.take("agent.a")["reply_to"]
+        result = bob.ok("API.CHUNK.PUT", chunk("result") | {"reply_to": reply_to})["id"]
+        assert eve.code(f"API.CHUNK.GET.{given}", {"reply_to": reply_to}) == 403
+        bob.ok(reply_to, {"output": f"$mq9.text.{result}$"})
+        assert ada.ok(f"API.CHUNK.GET.{result}")["data"] == chunk("result")["data"]
+        assert joe.ok(f"API.CHUNK.GET.{result}", {"task_id": task_id})["data"] == chunk("result")["data"]
+        private = put(bob, "private")
+
+        # Eve has told the worker the ids, and it tries everything with them. The scopes must survive a restart.
+        server.kill_and_restart()
+        with (
+            AgentClient(server, user="bob", password="passphrase") as bob,
+            AgentClient(server, user="eve", password="passphrase") as eve,
+        ):
+            eve.submit("a")
+            reply_to = bob.take("agent.a")["reply_to"]
+            bob.headers = {"mq9-chunks": given + result + private}
+            for id in (given, result):
+                for scope in ({}, {"reply_to": reply_to}, {"task_id": task_id}):
+                    assert bob.code(f"API.CHUNK.GET.{id}", scope) == 403, scope
+                assert bob.code("API.AGENT.INVOKE.a", {"input": f"$mq9.text.{id}$", "wait": False}) == 400
+            for id in (given, result, private):
+                text = f"$mq9.text.{id}$"
+                replies = [{field: text} for field in ("partial", "question", "error", "output")]
+                for reply in (*replies, {"step": "a", "result": text}):
+                    assert bob.code(reply_to, reply) == 400, reply
+
+
+def test_sdk_worker_serves_large_values_to_another_user(tmp_path):
+    def echo(task: Task):
+        return task.input
+
+    async def run(url):
+        async with await connect(url, user="bob", password="passphrase") as bob:
+            worker = asyncio.ensure_future(bob.serve("a", echo))
+            async with await connect(url, user="ada", password="passphrase") as ada:
+                await ada.define_workflow("w", [{"agent": "a"}])
+                results = [await ada.call("a", TEXT), await ada.run_workflow("w", TEXT)]
+        await worker
+        return results
+
+    grants = {
+        "ada": ["allow publish agent a", "allow create agent pipeline.w"],
+        "bob": ["allow create agent a", "allow create mailbox agent.a"],
+    }
+    with users_with(tmp_path, grants) as (server, _, bob):
+        bob.register("a")
+        assert asyncio.run(run("nats://{}:{}".format(*server.address("nats")))) == [TEXT, TEXT]
 
 
 def test_request_passes_on_only_the_chunks_that_it_lists(robustmq, token):
@@ -191,6 +264,20 @@ def test_mcp_inserts_values_into_tasks_but_not_into_mail(configured):
     assert "secret" in call("mq9_fetch_messages", mail_address="agent.a")
     for result in (call("mq9_fetch_messages", mail_address="inbox"), call("mq9_get_task", task_id=text)):
         assert text in result and "secret" not in result
+
+
+def test_response_that_quotes_the_request_has_no_values(robustmq, token):
+    with AgentClient(robustmq) as client:
+        client.register(token)
+        text = f"$mq9.text.{put(client, 'secret')}$"
+    calls = [
+        (f"/a2a/{token}", {"method": "GetTask", "params": {"id": text}}),
+        (f"/a2a/{token}", {"method": "ListTasks", "id": text}),
+        ("/mcp", {"method": "tools/call", "params": {"name": text}}),
+    ]
+    for path, call in calls:
+        body = send_json(robustmq, path, {"jsonrpc": "2.0", "id": 1} | call)
+        assert text in str(json.loads(body)) and b"secret" not in body, call
 
 
 def test_chunks_have_limits(configured):

@@ -87,7 +87,7 @@ impl Gateway {
                 request,
                 response,
                 admin,
-                values: ValueReader::new(session),
+                values: ValueReader::new(session, body),
             })
         };
         admit().inspect_err(|_| self.stats.count_rejected())

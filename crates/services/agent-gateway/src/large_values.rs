@@ -88,7 +88,7 @@ impl RequestBody {
     ///
     /// # Errors
     ///
-    /// Fails as [`Values::put`] does.
+    /// Fails as [`Values::put_for_request`] does.
     pub async fn push(&mut self, session: &Session, part: &[u8]) -> mq9::Result<()> {
         for &byte in part {
             self.position.advance(byte);
@@ -104,9 +104,8 @@ impl RequestBody {
                     let values = session.tenant.agents.values();
                     let content = Bytes::from(self.json.split_off(*start));
                     for chunk in content.chunks(CHUNK_BYTES) {
-                        stored
-                            .chunks
-                            .push(values.put(&session.caller, content.slice_ref(chunk)).await?);
+                        let chunk = content.slice_ref(chunk);
+                        stored.chunks.push(values.put_for_request(&session.caller, chunk).await?);
                     }
                 }
             }
@@ -157,12 +156,24 @@ pub(crate) struct ValueReader {
     values: Arc<Values>,
     caller: Caller,
     memory: ResponseCharge,
+    /// The chunks whose references the client has written into its request, in order. A response
+    /// can quote the request, and the client can have taken that text from another user.
+    quoted: Arc<[ChunkId]>,
 }
 
 impl ValueReader {
-    pub(crate) fn new(Session { caller, tenant, .. }: &Session) -> Self {
+    pub(crate) fn new(Session { caller, tenant, .. }: &Session, request: &[u8]) -> Self {
+        let mut quoted = Reference::chunks_in(&String::from_utf8_lossy(request));
+        quoted.retain(|id| !tenant.agents.shares(*id));
+        quoted.sort_unstable();
+
         let values = tenant.agents.values().clone();
-        Self { values, caller: caller.clone(), memory: ResponseCharge::new(caller) }
+        let memory = ResponseCharge::new(caller);
+        Self { values, caller: caller.clone(), memory, quoted: quoted.into() }
+    }
+
+    fn can_insert(&self, id: ChunkId) -> bool {
+        self.quoted.binary_search(&id).is_err() && self.values.can_read(&self.caller, id)
     }
 
     /// Inserts the values that the caller can read into a whole JSON value or event.
@@ -171,7 +182,7 @@ impl ValueReader {
         for (found, reference) in Reference::find_all(json) {
             if let Some((range, is_quoted)) = replaced_range(json, found, reference.content)
                 && range.start >= end
-                && reference.chunks.iter().all(|id| self.values.can_read(&self.caller, *id))
+                && reference.chunks.iter().all(|id| self.can_insert(*id))
             {
                 replaced.push((json.slice(end..range.start), reference, is_quoted));
                 end = range.end;
@@ -193,7 +204,7 @@ impl ValueReader {
             return Ok(text);
         }
         let json = Bytes::from(RawJson::of(&text).to_string());
-        let json = Body::from_stream(Self::new(session).expand(&json));
+        let json = Body::from_stream(Self::new(session, &json).expand(&json));
         let json = axum::body::to_bytes(json, RESTORED_BYTES_MAX).await.unwrap_or_default();
         serde_json::from_slice(&json).map_err(|_| {
             let text = format!("cannot read the text, which can have {RESTORED_BYTES_MAX} bytes");

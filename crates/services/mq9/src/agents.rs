@@ -65,7 +65,7 @@ use security::Action;
 use service::{Backoff, Caller, ServiceContext};
 
 use self::discovery::Discovery;
-use self::environment::{Environment, closed, invalid};
+use self::environment::{Environment, closed};
 use self::idempotency::KeyLocks;
 pub use self::options::{AgentMetrics, AgentOptions, AgentStats, Outcomes};
 pub use self::progress::{TaskEvent, TaskHandle};
@@ -76,10 +76,11 @@ use self::registry::Registry;
 pub use self::registry::Target;
 use self::runs::Runs;
 use self::store::Store;
-use self::stored_task::REPLY_PREFIX;
 pub use self::stored_task::{AgentReply, Invocation};
+use self::stored_task::{split_reply_subject, strip_reply_prefix};
 use self::tasks::Tasks;
 use self::usage::Usage;
+use self::values::SharedChunks;
 pub use self::values::{CHUNK_BYTES, LARGE_BYTES_MAX, Values};
 pub use self::webhooks::{Notifier, NotifyError, OpenedSecret, SecretCipher, Webhook, Webhooks};
 use self::workflows::Workflows;
@@ -98,7 +99,7 @@ pub struct Agents {
     workflows: Arc<Workflows>,
     runs: Arc<Runs>,
     values: Arc<Values>,
-    shared_chunks: Vec<ChunkId>,
+    shared_chunks: SharedChunks,
 }
 
 impl Agents {
@@ -126,7 +127,7 @@ impl Agents {
             discovery: Arc::new(Discovery::new(env.clone(), registry.clone())),
             webhooks: Arc::new(Webhooks::new(env.clone(), tasks.clone())),
             workflows: Arc::new(Workflows::new(env.clone())),
-            shared_chunks: Vec::new(),
+            shared_chunks: SharedChunks::default(),
             values: Arc::new(Values::new(env.clone(), tasks.clone(), runs.clone())),
             runs,
             env,
@@ -225,20 +226,24 @@ impl Agents {
         AgentStats { agents: agents as u64, online: online as u64, tasks, runs }
     }
 
-    /// Returns a handle for one request, whose sender means to pass on these chunks.
+    /// Returns a handle for one request, which has contained the content of these chunks.
     #[must_use]
-    pub fn sharing(&self, mut chunks: Vec<ChunkId>) -> Self {
-        chunks.sort_unstable();
-        Self { shared_chunks: chunks, ..self.clone() }
+    pub fn sharing(&self, chunks: Vec<ChunkId>) -> Self {
+        Self { shared_chunks: SharedChunks::uploaded(chunks), ..self.clone() }
+    }
+
+    /// Returns a handle for one request, whose sender has listed these chunks to pass them on.
+    fn sharing_listed(&self, chunks: Vec<ChunkId>) -> Self {
+        Self { shared_chunks: SharedChunks::listed(chunks), ..self.clone() }
     }
 
     /// Returns `true` if a chunk was given to [`Self::sharing`].
     pub fn shares(&self, id: ChunkId) -> bool {
-        self.shared_chunks.binary_search(&id).is_ok()
+        self.shared_chunks.contains(id)
     }
 
     fn admit(&self, caller: &Caller, request: &impl serde::Serialize) -> Result<()> {
-        self.values.admit(caller, request, &|id| self.shares(id))
+        self.values.admit(caller, request, &self.shared_chunks, None)
     }
 
     /// Completes a change even if the caller disconnects, and records it in the audit log.
@@ -437,10 +442,7 @@ impl Agents {
     /// Fails if the reply is invalid, if the caller does not own the agent, or if the task has ended,
     /// moved or asked a question since.
     pub async fn reply(&self, caller: &Caller, reply_to: &str, reply: AgentReply) -> Result<()> {
-        let rest = reply_to.strip_prefix(REPLY_PREFIX);
-        let rest =
-            rest.ok_or_else(|| invalid("reply_to must be the subject in the task's message"))?;
-        self.take_reply(caller, rest, reply).await.map(drop)
+        self.take_reply(caller, strip_reply_prefix(reply_to)?, reply).await.map(drop)
     }
 
     /// Takes a reply to the subject that ends with `rest`, and returns the result of a saved step.
@@ -450,9 +452,8 @@ impl Agents {
         rest: &str,
         reply: AgentReply,
     ) -> Result<Option<RawJson>> {
-        let (id, token) = rest.split_once('.').unwrap_or((rest, ""));
-        let is_intended = |chunk| self.shares(chunk) || self.values.belongs_to(id, chunk);
-        self.values.admit(caller, &reply, &is_intended)?;
+        let (id, token) = split_reply_subject(rest);
+        self.values.admit(caller, &reply, &self.shared_chunks, Some(id))?;
         self.tasks.reply(caller, id, token, reply).await
     }
 

@@ -59,12 +59,13 @@ class TaskHandle:
         self.id = id
         self._waits = waits
         self._request = waits.connection.request
+        self._read_chunk = _values.scoped(self._request, task_id=id)
         self._next_partial = 0
 
     async def status(self) -> TaskStatus:
         """Returns the current state."""
         status = await self._request(f"API.TASK.STATUS.{self.id}", {})
-        return cast(TaskStatus, await _values.load(self._request, status))
+        return cast(TaskStatus, await _values.load(self._read_chunk, status))
 
     async def result(
         self, *, on_partial: OnPartial | None = None, on_question: OnQuestion | None = None, output_type: Any = None
@@ -79,14 +80,14 @@ class TaskHandle:
             else:
                 status = await self._waits.settled(self.id)
             if status["state"] == "input_required":
-                question = await _values.load(self._request, status.get("question"))
+                question = await _values.load(self._read_chunk, status.get("question"))
                 if not on_question:
                     raise InputRequired(self, question)
                 answer = await _resolve(on_question(question))
                 with _ignore(MOVED_ON):
                     await self.answer(answer, turn=status["turn"])
             elif status["state"] not in ("queued", "working"):
-                return await _output(self._request, status, output_type)
+                return await _output(self._read_chunk, status, output_type)
 
     async def _read_partials(self, on_partial: OnPartial) -> TaskStatus:
         reply = await self._waits.poll(f"API.TASK.STATUS.{self.id}", partials_from=self._next_partial)
@@ -114,11 +115,12 @@ class RunHandle:
         self.id = id
         self._waits = waits
         self._request = waits.connection.request
+        self._read_chunk = _values.scoped(self._request, task_id=id)
 
     async def status(self) -> RunStatus:
         """Returns the current state of the run and of its steps."""
         status = await self._request(f"API.RUN.STATUS.{self.id}", {})
-        return cast(RunStatus, await _values.load(self._request, status))
+        return cast(RunStatus, await _values.load(self._read_chunk, status))
 
     async def result(self, *, on_question: OnStepQuestion | None = None, output_type: Any = None) -> Any:
         """Waits for the output. The return value of `on_question(question, step)` is the answer to a question.
@@ -129,7 +131,7 @@ class RunHandle:
             status: RunStatus = await self._waits.poll(f"API.RUN.STATUS.{self.id}")
             if status["state"] == "input_required":
                 step = next(step for step in status["steps"] if step["state"] == "input_required")
-                question = await _values.load(self._request, step.get("question"))
+                question = await _values.load(self._read_chunk, step.get("question"))
                 if not on_question:
                     raise InputRequired(self, question, step["name"])
                 answer = await _resolve(on_question(question, step["name"]))
@@ -137,7 +139,7 @@ class RunHandle:
                 with _ignore(MOVED_ON, 503):
                     await self.answer(answer, step=step["name"], turn=step.get("turn"))
             elif status["state"] not in ("queued", "working"):
-                return await _output(self._request, status, output_type)
+                return await _output(self._read_chunk, status, output_type)
 
     async def answer(self, answer: Any, *, step: str, turn: int | None = None) -> None:
         """Answers the open question of a step. With the `turn` of the step, the answer applies only to that question.

@@ -34,6 +34,11 @@ STORED_FIELDS = ("input", "task", "metadata", "output", "question", "error", "re
 Request = Callable[[str, Any], Awaitable[Any]]
 
 
+def scoped(request: Request, **scope: str) -> Request:
+    """Returns a function that adds the task for which chunks are read or stored to the requests for them."""
+    return lambda subject, body: request(subject, body | scope)
+
+
 async def _encode(value: Any) -> bytes:
     members = [value]
     for member in members:

@@ -62,14 +62,15 @@ class Task:
         self._reply_subject: str = fields["reply_to"].removeprefix(PREFIX)
         self._answers = iter([turn for turn in self.history if turn["role"] == "caller"])
         self._request = functools.partial(connection.request, retry_for=math.inf)
+        self._request_chunk = _values.scoped(self._request, reply_to=fields["reply_to"])
         self._question: dict[str, Any] | None = None
         self._steps: set[str] = set()
 
     async def _load_values(self) -> None:
         values = [self.input, self.instruction, self.metadata]
-        self.input, self.instruction, self.metadata = await _values.load(self._request, values)
+        self.input, self.instruction, self.metadata = await _values.load(self._request_chunk, values)
         for turn in self.history:
-            turn.update(await _values.load(self._request, turn))
+            turn.update(await _values.load(self._request_chunk, turn))
 
     async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Calls a function and stores its result with the task, or returns the result of an earlier execution.
@@ -82,12 +83,12 @@ class Task:
         try:
             saved = await self._connection.request(self._reply_subject, {"step": key}, retry_for=math.inf)
             if "result" in saved:
-                return await _values.load(self._request, saved["result"])
+                return await _values.load(self._request_chunk, saved["result"])
             call = functools.partial(function, *args, **kwargs)
             result = call() if inspect.iscoroutinefunction(function) else await in_thread(call)
             if inspect.isawaitable(result):
                 result = await result
-            stored = await _values.store(self._request, result)
+            stored = await _values.store(self._request_chunk, result)
             await self._request(self._reply_subject, {"step": key, "result": stored})
             return _json.loads(_json.dumps(result))
         except BaseException:
@@ -251,7 +252,7 @@ class Worker:
 
     async def _reply(self, task: Task, reply: dict[str, Any]) -> None:
         limit = _values.TURN_BYTES if "question" in reply else _values.INLINE_BYTES
-        reply = {name: await _values.store(task._request, value, limit) for name, value in reply.items()}
+        reply = {name: await _values.store(task._request_chunk, value, limit) for name, value in reply.items()}
         try:
             await self._connection.request(task._reply_subject, reply, retry_for=math.inf)
         except RequestError as error:

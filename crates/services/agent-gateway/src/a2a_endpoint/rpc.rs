@@ -7,6 +7,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::large_values::escape_references;
+
 /// Maximum length of a request id, which every event repeats.
 const ID_BYTES_MAX: usize = 256;
 /// An error message is truncated to this many bytes, because it can quote the request.
@@ -208,7 +210,8 @@ pub(super) fn response(id: &RawJson, outcome: Result<RawJson>) -> Vec<u8> {
                 error["data"] =
                     json!([{ "@type": kind, "reason": reason, "domain": "a2a-protocol.org" }]);
             }
-            ("error", error.into())
+            // The message can also quote the path and the headers of the request.
+            ("error", escape_references(&error.into()))
         }
     };
     format!(r#"{{"jsonrpc":"2.0","id":{id},"{key}":{value}}}"#).into_bytes()

@@ -12,10 +12,45 @@ const HOLDER_MEMORY: usize = 128;
 /// The prefixes of the keys in the store that continue with the id of a task or run.
 const HOLDER_PREFIXES: [&str; 4] = ["task/", "saved/", "run/", "output/"];
 
+/// The requests in which the user who has stored a chunk can pass it on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum ChunkScope {
+    /// Those for the user's own tasks and runs.
+    #[default]
+    User,
+    /// The replies to the task with this id.
+    Task(String),
+    /// The MCP or A2A request that has contained its content.
+    Request,
+}
+
+impl ChunkScope {
+    /// The token of [`Self::Request`], which differs from the id of every task.
+    const REQUEST: &str = "request";
+
+    /// Returns the last token of the chunk's subject, which is also a part of its hash.
+    pub(super) fn token(&self) -> Option<&str> {
+        match self {
+            Self::User => None,
+            Self::Task(id) => Some(id),
+            Self::Request => Some(Self::REQUEST),
+        }
+    }
+
+    pub(super) fn of_token(token: Option<&str>) -> Self {
+        match token {
+            None => Self::User,
+            Some(Self::REQUEST) => Self::Request,
+            Some(id) => Self::Task(id.to_owned()),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
     /// The hash of the name of the user who has stored it.
     pub(super) owner: String,
+    pub(super) scope: ChunkScope,
     pub(super) bytes: u64,
     /// `false` while its write is in flight or has an unknown outcome.
     pub(super) is_stored: bool,
@@ -39,9 +74,34 @@ pub(super) struct ChunkIndex {
     charge: MemoryCharge,
 }
 
-/// Returns the id of the task or run to which a key in the store belongs.
-pub(super) fn holder_id(key: &str) -> Option<&str> {
-    HOLDER_PREFIXES.iter().find_map(|prefix| key.strip_prefix(*prefix))?.split(['/', '-']).next()
+/// The ids of the task and the run to which a key in the store can belong. They differ only for a
+/// step of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct HolderIds<'a> {
+    pub(super) task: &'a str,
+    pub(super) run: &'a str,
+}
+
+impl<'a> HolderIds<'a> {
+    fn of_key(key: &'a str) -> Option<Self> {
+        let rest = HOLDER_PREFIXES.iter().find_map(|prefix| key.strip_prefix(*prefix))?;
+        let task = rest.split('/').next()?;
+        Some(Self { task, run: task.split('-').next()? })
+    }
+}
+
+impl Chunk {
+    /// Returns the tasks and runs that refer to it.
+    pub(super) fn holder_ids(&self) -> impl Iterator<Item = HolderIds<'_>> {
+        self.holders.iter().filter_map(|key| HolderIds::of_key(key))
+    }
+
+    /// Returns `true` if a task or one of its saved steps refers to it, or if it is stored for a
+    /// reply to that task.
+    pub(super) fn belongs_to(&self, task: &str) -> bool {
+        matches!(&self.scope, ChunkScope::Task(id) if id == task)
+            || self.holder_ids().any(|holder| holder.task == task)
+    }
 }
 
 impl ChunkIndex {
@@ -50,13 +110,19 @@ impl ChunkIndex {
     }
 
     /// Adds a chunk unless it is known, and marks it as used.
-    pub(super) fn add(&mut self, id: ChunkId, owner: &str, bytes: u64) -> &mut Chunk {
+    pub(super) fn add(
+        &mut self,
+        id: ChunkId,
+        owner: &str,
+        scope: &ChunkScope,
+        bytes: u64,
+    ) -> &mut Chunk {
         let chunk = self.chunks.entry(id).or_insert_with(|| {
             let usage = self.usage.entry(owner.to_owned()).or_default();
             usage.bytes += bytes;
             usage.memory += CHUNK_MEMORY;
             self.charge.set(self.charge.bytes() + CHUNK_MEMORY);
-            Chunk { owner: owner.to_owned(), bytes, ..Chunk::default() }
+            Chunk { owner: owner.to_owned(), scope: scope.clone(), bytes, ..Chunk::default() }
         });
         chunk.used_ms = now_ms();
         chunk
@@ -64,7 +130,7 @@ impl ChunkIndex {
 
     /// Keeps the chunks to which a value in the store refers, for as long as its key exists.
     pub(super) fn hold(&mut self, key: &str, json: &[u8]) {
-        if self.chunks.is_empty() || holder_id(key).is_none() {
+        if self.chunks.is_empty() || HolderIds::of_key(key).is_none() {
             return;
         }
         for id in Reference::find_all(json).flat_map(|(_, found)| found.chunks) {

@@ -152,6 +152,17 @@ pub(super) fn permits(caller: &Caller, action: Action, resource: &str, owner: &s
     }
 }
 
+/// The reason for which a user can read a task or run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Relation {
+    /// The user has started it.
+    Starter,
+    /// The user's agent works on it for another user.
+    Worker,
+    /// The user only has a grant.
+    Observer,
+}
+
 /// Returns `true` if the caller counts as the user who has started a task or run on a resource. A
 /// token with a scope does so only where it could have started it.
 pub(super) fn is_starter(caller: &Caller, starter: &str, resource: &str) -> bool {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use service::Caller;
 use tokio::sync::watch;
 
-use super::environment::{closed, is_starter, permits};
+use super::environment::{Relation, closed, is_starter, permits};
 use super::registry::Assignee;
 
 /// Maximum number and total size in bytes of the partial results that a task keeps.
@@ -83,6 +83,20 @@ impl Parties {
         is_starter(caller, invoker, resource)
             || (resource.is_empty() && **invoker == **caller.user())
             || permits(caller, action, resource, owner)
+    }
+
+    /// Returns the relation of a caller to the task, or `None` if the caller cannot read it.
+    pub(super) fn relation(&self, caller: &Caller) -> Option<Relation> {
+        let user = &**caller.user();
+        if !self.permit(caller, Action::Consume) {
+            None
+        } else if self.invoker == user {
+            Some(Relation::Starter)
+        } else if !self.resource.is_empty() && self.owner == user {
+            Some(Relation::Worker)
+        } else {
+            Some(Relation::Observer)
+        }
     }
 }
 

@@ -14,7 +14,7 @@ const PREFIX: &str = "$mq9.";
 /// The number of hexadecimal digits of an id.
 const ID_DIGITS: usize = 24;
 
-/// The hash of a chunk and of the name of the user who has stored it.
+/// The hash of a chunk, of the name of the user who has stored it, and of its scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkId(u128);
 
@@ -72,6 +72,11 @@ impl Reference {
             Some((start..end, Self { content, chunks: ChunkId::parse_all(ids)? }))
         })
     }
+
+    /// Returns the chunks of all references in a JSON text, also of those that escapes hide.
+    pub fn chunks_in(json: &str) -> Vec<ChunkId> {
+        Self::find_all(unescape(json).as_bytes()).flat_map(|(_, found)| found.chunks).collect()
+    }
 }
 
 impl fmt::Display for Reference {
@@ -95,7 +100,7 @@ pub(super) fn is_stored_container(json: &str) -> bool {
 
 /// Decodes the escapes such as `\u0024` in JSON text, with which a reference could be hidden from
 /// [`Reference::find_all`]. The result is only suitable for that search.
-pub(super) fn unescape(json: &str) -> String {
+fn unescape(json: &str) -> String {
     let mut pieces = json.split("\\u00");
     let mut text = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {

@@ -14,8 +14,8 @@ use service::{Caller, MemoryCharge, now_ms};
 use tokio::sync::{oneshot, watch};
 
 use super::environment::{
-    Environment, check_depth, check_length, check_traceparent, closed, deadline, encode_caller,
-    is_starter, lock, not_found, permits, random_id,
+    Environment, Relation, check_depth, check_length, check_traceparent, closed, deadline,
+    encode_caller, is_starter, lock, not_found, permits, random_id,
 };
 use super::idempotency::{check_key, derive_id};
 use super::plan::Plan;
@@ -280,8 +280,13 @@ impl Runs {
         Ok(view)
     }
 
-    pub(super) fn can_read(&self, caller: &Caller, id: &str) -> bool {
-        lock(&self.state).by_id.get(id).is_some_and(|entry| can_read(caller, &entry.view.borrow()))
+    /// Returns the relation of a caller to a run, or `None` if the caller cannot read it.
+    pub(super) fn relation(&self, caller: &Caller, id: &str) -> Option<Relation> {
+        let state = lock(&self.state);
+        let run = state.by_id.get(id)?.view.borrow();
+        let is_own = run.owner == **caller.user();
+        let relation = if is_own { Relation::Starter } else { Relation::Observer };
+        can_read(caller, &run).then_some(relation)
     }
 
     fn control(&self, id: &str) -> Option<Control> {

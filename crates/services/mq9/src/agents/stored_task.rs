@@ -242,6 +242,17 @@ impl ReplyToken {
     }
 }
 
+/// Splits the end of a task's reply subject into the id of the task and its token.
+pub(super) fn split_reply_subject(rest: &str) -> (&str, &str) {
+    rest.split_once('.').unwrap_or((rest, ""))
+}
+
+/// Returns the end of a task's reply subject, after [`REPLY_PREFIX`].
+pub(super) fn strip_reply_prefix(reply_to: &str) -> Result<&str> {
+    let rest = reply_to.strip_prefix(REPLY_PREFIX);
+    rest.ok_or_else(|| invalid("reply_to must be the subject in the task's message"))
+}
+
 /// The time limits of a task.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Timeouts {

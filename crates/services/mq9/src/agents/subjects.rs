@@ -17,10 +17,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use service::{Caller, MemoryCharge};
 
+use super::chunk_index::ChunkScope;
 use super::environment::{check_length, invalid, lock};
 use super::registration::agent_name;
 use super::tasks::{RESPONSE_BYTES, VALUE_BYTES_MAX};
-use super::values::CHUNKS_HEADER;
+use super::values::{CHUNKS_HEADER, ReadScope};
 use super::{Agents, CHUNK_BYTES, ChunkId, Invocation, Target, TaskHandle};
 use crate::error::{Error, ErrorKind, Result};
 use crate::json::page;
@@ -68,9 +69,35 @@ struct Step {
     step: String,
 }
 
-/// `API.CHUNK.PUT`, and the reply to `API.CHUNK.GET`.
-#[derive(Serialize, Deserialize)]
+/// `API.CHUNK.PUT`.
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+struct PutChunk {
+    data: String,
+    reply_to: Option<String>,
+}
+
+/// `API.CHUNK.GET`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct GetChunk {
+    reply_to: Option<String>,
+    task_id: Option<String>,
+}
+
+impl GetChunk {
+    fn scope(&self) -> Result<ReadScope<'_>> {
+        match (&self.reply_to, &self.task_id) {
+            (None, None) => Ok(ReadScope::Own),
+            (Some(reply_to), None) => Ok(ReadScope::Worker(reply_to)),
+            (None, Some(id)) => Ok(ReadScope::Task(id)),
+            (Some(_), Some(_)) => Err(invalid("send only one of reply_to and task_id")),
+        }
+    }
+}
+
+/// The reply to `API.CHUNK.GET`.
+#[derive(Serialize)]
 struct Chunk {
     data: String,
 }
@@ -114,7 +141,7 @@ pub(crate) async fn call(
     let chunks = ChunkId::parse_all(&call.header(CHUNKS_HEADER).unwrap_or_default());
     let chunks = chunks.ok_or_else(|| invalid(format!("{CHUNKS_HEADER} must have only ids")))?;
     lock(&call.charge).try_add(size_of_val(&chunks[..]))?;
-    let call = Call { agents: &agents.sharing(chunks), ..call };
+    let call = Call { agents: &agents.sharing_listed(chunks), ..call };
     let mut tokens = operation.splitn(4, '.');
     let [api, kind, verb, name] = std::array::from_fn(|_| tokens.next().unwrap_or_default());
     let mut reply = match kind {
@@ -353,14 +380,23 @@ impl Call<'_> {
         let Self { agents, caller, .. } = *self;
         match (verb, ChunkId::parse(id.as_bytes())) {
             ("PUT", None) if id.is_empty() => {
-                let data = BASE64.decode(self.body::<Chunk>()?.data);
+                let PutChunk { data, reply_to } = self.body()?;
+                let scope = match reply_to {
+                    Some(reply_to) => ChunkScope::Task(
+                        agents.values.task_of_worker(caller, &reply_to)?.to_owned(),
+                    ),
+                    None => ChunkScope::User,
+                };
+                let data = BASE64.decode(data);
                 let data = data.map_err(|error| invalid(format!("data is not base64: {error}")))?;
-                let id = agents.values.put(caller, data.into()).await?;
+                let id = agents.values.put(caller, &scope, data.into()).await?;
                 Ok(object(serde_json::json!({ "id": id.to_string() })))
             }
             ("GET", Some(id)) => {
                 lock(&self.charge).try_add(2 * CHUNK_BYTES)?;
-                Ok(object(Chunk { data: BASE64.encode(agents.values.get(caller, id).await?) }))
+                let request: GetChunk = self.body()?;
+                let data = agents.values.get_in_scope(caller, request.scope()?, id).await?;
+                Ok(object(Chunk { data: BASE64.encode(data) }))
             }
             _ => Err(self.unknown()),
         }

@@ -9,7 +9,7 @@ use admin_api::{TaskQuery, TaskState};
 use security::Action;
 use service::Caller;
 
-use super::environment::invalid;
+use super::environment::{Relation, invalid};
 use super::progress::{Parties, Progress};
 use crate::error::Result;
 
@@ -60,8 +60,8 @@ impl TaskIndex {
         self.tasks.len() * SUMMARY_BYTES + self.parties.len() * PARTIES_BYTES
     }
 
-    pub(super) fn can_read(&self, caller: &Caller, id: &str) -> bool {
-        self.tasks.get(id).is_some_and(|task| task.parties.permit(caller, Action::Consume))
+    pub(super) fn relation(&self, caller: &Caller, id: &str) -> Option<Relation> {
+        self.tasks.get(id)?.parties.relation(caller)
     }
 
     /// Adds or updates a task.

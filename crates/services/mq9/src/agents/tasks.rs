@@ -10,14 +10,16 @@ use service::{Caller, now_ms};
 use tokio::sync::{oneshot, watch};
 
 use super::active_task::{ActiveTask, Command, TaskTable};
-use super::environment::{Environment, closed, lock, not_found, random_id};
+use super::environment::{Environment, Relation, closed, lock, not_found, random_id};
 use super::execution::{Execution, superseded};
 use super::idempotency::{check_key, derive_id};
 use super::progress::{Partials, Progress, TaskHandle};
 use super::registration::complete_arguments;
-use super::registry::Registry;
+use super::registry::{Assignee, Registry};
 use super::saved_steps::{STEP_MEMORY, SavedSteps, step_key};
-use super::stored_task::{AgentReply, Invocation, StoredTask, check_attachments, check_value};
+use super::stored_task::{
+    AgentReply, Invocation, ReplyToken, StoredTask, check_attachments, check_value,
+};
 pub(super) use super::stored_task::{KEY_PREFIX, VALUE_BYTES_MAX, key};
 use super::task_index::TaskIndex;
 use super::usage::ObjectKind;
@@ -35,6 +37,13 @@ pub(super) struct Tasks {
     env: Arc<Environment>,
     registry: Arc<Registry>,
     table: Arc<TaskTable>,
+}
+
+/// A task for which a worker has shown the current reply token.
+pub(super) struct Assignment {
+    active: Arc<ActiveTask>,
+    assignee: Assignee,
+    current: ReplyToken,
 }
 
 impl Tasks {
@@ -205,8 +214,9 @@ impl Tasks {
         }
     }
 
-    pub(super) fn can_read(&self, caller: &Caller, id: &str) -> bool {
-        self.table.with_index(|index| index.can_read(caller, id))
+    /// Returns the relation of a caller to a task, or `None` if the caller cannot read it.
+    pub(super) fn relation(&self, caller: &Caller, id: &str) -> Option<Relation> {
+        self.table.with_index(|index| index.relation(caller, id))
     }
 
     /// Returns a page of the tasks that the caller can read.
@@ -257,15 +267,13 @@ impl Tasks {
         }
     }
 
-    /// Takes a reply from the agent. Except for a partial result, its effect is durable when this
-    /// returns. The value is the saved result of a step for which the agent has asked.
-    pub(super) async fn reply(
+    /// Fails unless the caller owns the agent of a task, and has the token of its current message.
+    pub(super) fn authorize_worker(
         &self,
         caller: &Caller,
         id: &str,
         token: &str,
-        mut reply: AgentReply,
-    ) -> Result<Option<RawJson>> {
+    ) -> Result<Assignment> {
         let Some(active) = self.active(id) else {
             let is_known = self.env.store.contains(&key(id));
             return Err(if is_known { has_ended(id) } else { not_found("task", id) });
@@ -280,6 +288,19 @@ impl Tasks {
         else {
             return Err(self.env.deny(caller, format!("answer task {id}")));
         };
+        Ok(Assignment { active, assignee, current })
+    }
+
+    /// Takes a reply from the agent. Except for a partial result, its effect is durable when this
+    /// returns. The value is the saved result of a step for which the agent has asked.
+    pub(super) async fn reply(
+        &self,
+        caller: &Caller,
+        id: &str,
+        token: &str,
+        mut reply: AgentReply,
+    ) -> Result<Option<RawJson>> {
+        let Assignment { active, assignee, current } = self.authorize_worker(caller, id, token)?;
         reply.validate()?;
         self.registry.count_reply(&assignee.resource, None);
         self.table

@@ -1,6 +1,10 @@
 //! Stores the chunks of large inputs and results in the stream `mq9.values` (ADR 140).
 //!
-//! The subject of a chunk ends with `ID/OWNER/BYTES`, so a start reads only the list of subjects.
+//! The subject of a chunk ends with `ID/OWNER/BYTES[/SCOPE]`, so a start reads only the list of
+//! subjects.
+//!
+//! A worker can read the tasks of all its callers, and each of them can make it see any id. Its
+//! permissions therefore never decide alone: it reads, stores and returns chunks for one task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +18,13 @@ use serde::{Deserialize, Serialize};
 use service::{Caller, now_ms};
 use tokio::sync::Notify;
 
-use super::chunk_index::{Chunk, ChunkIndex, holder_id};
-use super::environment::{Environment, invalid, millis, not_found};
+use super::chunk_index::{Chunk, ChunkIndex, ChunkScope, HolderIds};
+use super::environment::{Environment, Relation, invalid, millis, not_found};
 use super::idempotency::{derive_id, hash_id};
-use super::reference::{ChunkId, Reference, unescape};
+use super::reference::{ChunkId, Reference};
 use super::runs::Runs;
 use super::store::Store;
-use super::stored_task::REPLY_PREFIX;
+use super::stored_task::{split_reply_subject, strip_reply_prefix};
 use super::tasks::Tasks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::stream::InternalStream;
@@ -52,6 +56,40 @@ pub struct Values {
     added: Notify,
 }
 
+/// The chunks that the sender of a request means to pass on, in the order of their ids.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SharedChunks {
+    ids: Vec<ChunkId>,
+    /// `true` if the request has contained their content, and `false` if it has only listed them.
+    has_content: bool,
+}
+
+impl SharedChunks {
+    pub(super) fn listed(mut ids: Vec<ChunkId>) -> Self {
+        ids.sort_unstable();
+        Self { ids, has_content: false }
+    }
+
+    pub(super) fn uploaded(ids: Vec<ChunkId>) -> Self {
+        Self { has_content: true, ..Self::listed(ids) }
+    }
+
+    pub(super) fn contains(&self, id: ChunkId) -> bool {
+        self.ids.binary_search(&id).is_ok()
+    }
+}
+
+/// The work for which a NATS client reads a chunk.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ReadScope<'a> {
+    /// The client's own uploads, and the tasks and runs that its user has started.
+    Own,
+    /// The task that has this reply subject.
+    Worker(&'a str),
+    /// The task or run with this id.
+    Task(&'a str),
+}
+
 fn owner_of(caller: &Caller) -> String {
     derive_id(&[&**caller.user()])
 }
@@ -65,10 +103,12 @@ impl Values {
     pub(super) async fn load(store: &Store) -> Result<()> {
         for subject in InternalStream::new(STREAM).subjects(&store.client).await? {
             let subject = subject.to_string();
-            if let [_, _, id, owner, bytes] = subject.split('/').collect::<Vec<_>>()[..]
+            let tokens: Vec<&str> = subject.split('/').collect();
+            if let [_, _, id, owner, bytes, ..] = tokens[..]
                 && let (Some(id), Ok(bytes)) = (ChunkId::parse(id.as_bytes()), bytes.parse::<u64>())
             {
-                store.chunks().add(id, owner, bytes).is_stored = true;
+                let scope = ChunkScope::of_token(tokens.get(5).copied());
+                store.chunks().add(id, owner, &scope, bytes).is_stored = true;
             }
         }
         Ok(())
@@ -89,12 +129,29 @@ impl Values {
         Err(Error::limit(limit, format!("the user has too many large values; {remedy}")))
     }
 
-    /// Stores a chunk durably. A repeated call returns the same id.
+    /// Stores a chunk of an MCP or A2A request, which only that request can pass on.
     ///
     /// # Errors
     ///
     /// Fails if the caller can neither invoke nor serve an agent, or at a limit.
-    pub async fn put(&self, caller: &Caller, data: Bytes) -> Result<ChunkId> {
+    pub async fn put_for_request(&self, caller: &Caller, data: Bytes) -> Result<ChunkId> {
+        self.put(caller, &ChunkScope::Request, data).await
+    }
+
+    /// Returns the id of the task that has a reply subject, if the caller is its current worker.
+    pub(super) fn task_of_worker<'a>(&self, caller: &Caller, reply_to: &'a str) -> Result<&'a str> {
+        let (task, token) = split_reply_subject(strip_reply_prefix(reply_to)?);
+        self.tasks.authorize_worker(caller, task, token)?;
+        Ok(task)
+    }
+
+    /// Stores a chunk durably. A repeated call returns the same id.
+    pub(super) async fn put(
+        &self,
+        caller: &Caller,
+        scope: &ChunkScope,
+        data: Bytes,
+    ) -> Result<ChunkId> {
         let Environment { store, usage, key_locks, .. } = &*self.env;
         let has_grant = caller.permissions.has_allow_beyond_describe(ResourceKind::Agent);
         if !has_grant && !usage.contains(caller.user()) {
@@ -104,7 +161,9 @@ impl Values {
             return Err(invalid(format!("a chunk has at most {CHUNK_BYTES} bytes")));
         }
         let (owner, bytes) = (owner_of(caller), data.len() as u64);
-        let name = hash_id([owner.as_bytes(), &data[..]]);
+        let name = hash_id(
+            [owner.as_bytes(), &data[..]].into_iter().chain(scope.token().map(str::as_bytes)),
+        );
         let id = ChunkId::parse(name.as_bytes()).ok_or_else(Error::unexpected_reply)?;
         let _guard = key_locks.lock(&name).await;
         {
@@ -115,38 +174,69 @@ impl Values {
                 if index.chunks.contains_key(&id) { 0 } else { bytes },
             )?;
             // The entry precedes the write, so a chunk with an unknown outcome is deleted too.
-            if index.add(id, &owner, bytes).is_stored {
+            if index.add(id, &owner, scope, bytes).is_stored {
                 return Ok(id);
             }
         }
         self.added.notify_one();
         let (record, size) = (Record { value: Some(data), ..Record::default() }, bytes.to_string());
-        let tokens = [name.as_str(), owner.as_str(), size.as_str()];
+        let mut tokens = vec![name.as_str(), owner.as_str(), size.as_str()];
+        tokens.extend(scope.token());
         let mut appended = self.stream.append(&store.client, &tokens, record.clone()).await;
         if appended.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
             let _creating = key_locks.lock(STREAM).await;
             self.stream.create(&store.client).await?;
             appended = self.stream.append(&store.client, &tokens, record).await;
         }
-        store.chunks().add(id, &owner, bytes).is_stored = appended.is_ok();
+        store.chunks().add(id, &owner, scope, bytes).is_stored = appended.is_ok();
         appended.map(|_| id)
     }
 
+    /// Returns `true` if a chunk exists and meets a condition.
+    fn is_chunk(&self, id: ChunkId, condition: impl FnOnce(&Chunk) -> bool) -> bool {
+        self.env.store.chunks().chunks.get(&id).is_some_and(condition)
+    }
+
+    /// Returns the relations of a caller to the task and to the run of a holder, as far as the
+    /// caller can read them.
+    fn relations(&self, caller: &Caller, holder: HolderIds<'_>) -> [Option<Relation>; 2] {
+        [self.tasks.relation(caller, holder.task), self.runs.relation(caller, holder.run)]
+    }
+
     /// Returns `true` if the caller has stored a chunk, or can read a task or run that refers to it.
+    /// This is enough only for the references that the server itself finds in such a task or run.
     pub fn can_read(&self, caller: &Caller, id: ChunkId) -> bool {
-        self.env.store.chunks().chunks.get(&id).is_some_and(|chunk| {
-            let mut holders = chunk.holders.iter().filter_map(|key| holder_id(key));
-            chunk.owner == owner_of(caller)
-                || holders
-                    .any(|id| self.tasks.can_read(caller, id) || self.runs.can_read(caller, id))
+        let is_readable = |holder: HolderIds<'_>| self.relations(caller, holder) != [None, None];
+        self.is_chunk(id, |chunk| {
+            chunk.owner == owner_of(caller) || chunk.holder_ids().any(is_readable)
         })
     }
 
-    /// Returns `true` if a task or one of its saved steps refers to a chunk.
-    pub(super) fn belongs_to(&self, task: &str, id: ChunkId) -> bool {
-        let is_of_task = |key: &String| key.split('/').nth(1) == Some(task);
-        let index = self.env.store.chunks();
-        index.chunks.get(&id).is_some_and(|chunk| chunk.holders.iter().any(is_of_task))
+    /// Returns `true` if the caller has stored a chunk for its own use, or has started a task or run
+    /// that refers to it. The chunks that a worker handles for other users are not its own.
+    fn is_own(&self, caller: &Caller, id: ChunkId) -> bool {
+        let is_started = |holder: HolderIds<'_>| {
+            self.relations(caller, holder).contains(&Some(Relation::Starter))
+        };
+        self.is_chunk(id, |chunk| {
+            let is_own_upload = chunk.scope == ChunkScope::User && chunk.owner == owner_of(caller);
+            is_own_upload || chunk.holder_ids().any(is_started)
+        })
+    }
+
+    /// Returns `true` if a task or run refers to a chunk, and the caller can read it other than as
+    /// its worker. A worker must show the reply subject, because any mail can contain a task's id.
+    fn is_observed(&self, caller: &Caller, task_or_run: &str, id: ChunkId) -> bool {
+        let is_observed = |holder: HolderIds<'_>| {
+            let relations = self.relations(caller, holder);
+            let is_named = holder.task == task_or_run || holder.run == task_or_run;
+            is_named && relations.into_iter().flatten().any(|it| it != Relation::Worker)
+        };
+        self.is_chunk(id, |chunk| chunk.holder_ids().any(is_observed))
+    }
+
+    fn belongs_to(&self, task: &str, id: ChunkId) -> bool {
+        self.is_chunk(id, |chunk| chunk.belongs_to(task))
     }
 
     /// Returns `true` if a message has the secret reply subject of a task, and refers only to the
@@ -157,14 +247,39 @@ impl Values {
             reply_to: String,
         }
         let Ok(Message { reply_to }) = serde_json::from_slice(payload) else { return false };
-        let rest = reply_to.strip_prefix(REPLY_PREFIX).unwrap_or_default();
-        let (task, token) = rest.split_once('.').unwrap_or_default();
+        let Ok((task, token)) = strip_reply_prefix(&reply_to).map(split_reply_subject) else {
+            return false;
+        };
         let mut chunks = Reference::find_all(payload).flat_map(|(_, found)| found.chunks);
         self.tasks.active(task).is_some_and(|active| active.token().has_secret_of(token))
             && chunks.all(|id| self.belongs_to(task, id))
     }
 
-    /// Reads a chunk.
+    /// Reads a chunk whose id a client has sent.
+    pub(super) async fn get_in_scope(
+        &self,
+        caller: &Caller,
+        scope: ReadScope<'_>,
+        id: ChunkId,
+    ) -> Result<Bytes> {
+        let is_in_scope = match scope {
+            ReadScope::Own => self.is_own(caller, id),
+            ReadScope::Worker(reply_to) => {
+                self.belongs_to(self.task_of_worker(caller, reply_to)?, id)
+            }
+            ReadScope::Task(task_or_run) => self.is_observed(caller, task_or_run, id),
+        };
+        if !is_in_scope {
+            let action = format!(
+                "read chunk {id} for this task, or it has expired; a worker sends the reply_to of \
+                 its task, and another reader the task_id"
+            );
+            return Err(self.env.deny(caller, action));
+        }
+        self.get(caller, id).await
+    }
+
+    /// Reads a chunk of a task or run that the server is sending to the caller.
     ///
     /// # Errors
     ///
@@ -184,29 +299,53 @@ impl Values {
         )
     }
 
-    /// Checks that the caller may pass on the references in a request, and delays their deletion.
+    /// Fails unless a request can pass on a chunk. `answered` is the task to which it replies.
     ///
-    /// The right to read a chunk is not enough, because a worker has it for the tasks of all its
-    /// callers, and may copy a text that one of them has chosen.
+    /// A worker may copy a text that a caller has chosen, and may list every reference in that text.
+    fn check_passing(
+        &self,
+        caller: &Caller,
+        shared: &SharedChunks,
+        answered: Option<&str>,
+        id: ChunkId,
+    ) -> Result<()> {
+        if answered.is_some_and(|task| self.belongs_to(task, id)) {
+            return Ok(());
+        }
+        if !shared.contains(id) {
+            return Err(invalid(format!(
+                "the request has a reference to chunk {id}; remove that text, or list the \
+                 chunk in the NATS header {CHUNKS_HEADER} to share its content"
+            )));
+        }
+        if shared.has_content {
+            return Ok(());
+        }
+
+        let is_foreign = |task| self.tasks.relation(caller, task) != Some(Relation::Starter);
+        if answered.is_some_and(is_foreign) {
+            return Err(invalid(format!(
+                "chunk {id} does not belong to this task; store the value with the task's reply_to"
+            )));
+        }
+        if self.is_own(caller, id) { Ok(()) } else { Err(unavailable(id)) }
+    }
+
+    /// Checks that the caller may pass on the references in a request, and delays their deletion.
     pub(super) fn admit(
         &self,
         caller: &Caller,
         request: &impl Serialize,
-        is_intended: &dyn Fn(ChunkId) -> bool,
+        shared: &SharedChunks,
+        answered: Option<&str>,
     ) -> Result<()> {
-        let (json, mut bytes) = (unescape(RawJson::of(request).get()), 0);
-        for id in Reference::find_all(json.as_bytes()).flat_map(|(_, found)| found.chunks) {
-            if !is_intended(id) {
-                return Err(invalid(format!(
-                    "the request has a reference to chunk {id}; remove that text, or list the \
-                     chunk in the NATS header {CHUNKS_HEADER} to share its content"
-                )));
-            }
+        let mut bytes = 0;
+        for id in Reference::chunks_in(RawJson::of(request).get()) {
+            self.check_passing(caller, shared, answered, id)?;
             let can_read = self.can_read(caller, id);
             let mut index = self.env.store.chunks();
             let chunk = index.chunks.get_mut(&id).filter(|chunk| can_read && chunk.is_stored);
-            let missing = || invalid(format!("chunk {id} is not available; send the value again"));
-            let chunk = chunk.ok_or_else(missing)?;
+            let chunk = chunk.ok_or_else(|| unavailable(id))?;
             chunk.used_ms = now_ms();
             bytes += chunk.bytes;
             if bytes > LARGE_BYTES_MAX {
@@ -255,6 +394,10 @@ impl Values {
         store.chunks().chunks.remove(&id);
         Ok(())
     }
+}
+
+fn unavailable(id: ChunkId) -> Error {
+    invalid(format!("chunk {id} is not available; send the value again"))
 }
 
 fn is_unused(chunk: &Chunk, before_ms: i64) -> bool {
