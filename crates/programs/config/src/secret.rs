@@ -4,6 +4,12 @@ use toml::de::DeValue;
 
 use super::ConfigValue;
 
+/// The text that `config show` prints in place of a secret.
+const MASK: &str = "***";
+/// The parts of instructions that stand where a secret belongs: the command that creates one, if no
+/// shell has run it, and the hint of `packaging/compose.yaml`.
+const INSTRUCTIONS: [&str; 2] = ["openssl rand", "random characters"];
+
 /// A secret, or a reference to one: `file:PATH` or `env:NAME`. A reference is resolved on use.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(String);
@@ -44,6 +50,22 @@ impl Secret {
         };
         if bytes.is_empty() { Err("the secret is empty".to_owned()) } else { Ok(Some(bytes)) }
     }
+
+    /// Like [`Self::read`], for a secret with which the server authenticates others.
+    ///
+    /// # Errors
+    ///
+    /// Also fails for a placeholder, because everybody can read it in the documentation.
+    pub fn read_key(&self) -> Result<Option<Vec<u8>>, String> {
+        let key = self.read()?;
+        let text = String::from_utf8_lossy(key.as_deref().unwrap_or_default());
+        if text == MASK || INSTRUCTIONS.iter().any(|words| text.contains(words)) {
+            return Err("the value is a placeholder that everybody knows; run `openssl rand -hex \
+                        32`, and use its output"
+                .to_owned());
+        }
+        Ok(key)
+    }
 }
 
 impl ConfigValue for Secret {
@@ -58,7 +80,7 @@ impl ConfigValue for Secret {
     }
 
     fn to_toml(&self) -> String {
-        let shown = if self.0.is_empty() || Self::is_reference(&self.0) { &self.0 } else { "***" };
+        let shown = if self.0.is_empty() || Self::is_reference(&self.0) { &self.0 } else { MASK };
         shown.to_owned().to_toml()
     }
 }
@@ -84,5 +106,21 @@ mod tests {
         assert!(Secret::new(&text).read().is_err());
         assert!(Secret::new("env:ROBUST_NO_SUCH_VARIABLE").read().is_err());
         assert!(Secret::new(&text).to_toml().contains("file:"));
+    }
+
+    #[test]
+    fn placeholder_is_not_a_key() {
+        let placeholders = [
+            "replace this with the output of openssl rand -hex 32",
+            "$(openssl rand -hex 32)",
+            "${ROBUST_CLUSTER_SECRET:?set it to at least 32 random characters}",
+            MASK,
+        ];
+        for text in placeholders {
+            assert!(Secret::new(text).read_key().unwrap_err().contains("placeholder"), "{text}");
+        }
+        let simple = "s".repeat(32);
+        assert_eq!(Secret::new(&simple).read_key(), Ok(Some(simple.into_bytes())));
+        assert_eq!(Secret::default().read_key(), Ok(None));
     }
 }

@@ -97,7 +97,8 @@ impl ClusterConfig {
     ///
     /// # Errors
     ///
-    /// Returns the key and the reason if a secret is missing, unreadable or too short.
+    /// Returns the key and the reason if a secret is missing, unreadable, too short or a
+    /// placeholder.
     pub fn secrets(&self) -> Result<Vec<String>, (&'static str, String)> {
         let expected = || {
             format!(
@@ -109,7 +110,7 @@ impl ClusterConfig {
         let keys =
             [("cluster.secret", &self.secret), ("cluster.previous_secret", &self.previous_secret)];
         for (key, secret) in keys {
-            match secret.read().map_err(|reason| (key, reason))?.map(String::from_utf8) {
+            match secret.read_key().map_err(|reason| (key, reason))?.map(String::from_utf8) {
                 Some(Ok(text)) if text.len() >= SECRET_BYTES_MIN => secrets.push(text),
                 None if !secrets.is_empty() => {}
                 Some(_) | None => return Err((key, expected())),

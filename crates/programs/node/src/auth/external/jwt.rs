@@ -89,7 +89,7 @@ pub(super) enum JwtError {
 impl JwtAuthenticator {
     pub(super) fn open(keys: &JwtConfig) -> Result<Option<Self>, AuthConfigError> {
         let secret =
-            keys.secret.read().map_err(|reason| AuthConfigError::new("jwt.secret", &reason))?;
+            keys.secret.read_key().map_err(|reason| AuthConfigError::new("jwt.secret", &reason))?;
         if secret.is_none() && keys.jwks.is_empty() {
             return Ok(None);
         }
