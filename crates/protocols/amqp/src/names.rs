@@ -2,6 +2,7 @@
 
 use broker_api::{SecureRandom, Seed};
 use bytes::Bytes;
+use model::generated_names::QUEUE_PREFIX;
 use model::subject::Subject;
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -18,7 +19,7 @@ impl NameGenerator {
 
     /// `amq.gen-JzTY20BRgKO-HjmUJj0wLg`
     pub fn queue(&mut self) -> Bytes {
-        Bytes::from(format!("amq.gen-{}", self.token()))
+        Bytes::from(format!("{QUEUE_PREFIX}{}", self.token()))
     }
 
     /// `amq.ctag-JzTY20BRgKO-HjmUJj0wLg`

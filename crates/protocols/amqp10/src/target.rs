@@ -11,6 +11,7 @@ use amqp10_codec::types::primitives::Array;
 use amqp10_codec::types::transaction::{Coordinator, TxnCapability};
 use broker_api::{ExchangeDeclaration, Publish, QueueRequest, Reply, RequestError, WriteRequest};
 use hashbrown::HashSet;
+use model::generated_names::topic_key_of_queue;
 use model::record::{Address, Record};
 
 use crate::address::{MANAGEMENT, Node, has, supported};
@@ -158,7 +159,9 @@ pub(crate) async fn open(attaching: &mut Attaching) -> Result<Target, AmqpError>
     };
     let address = match requested.dynamic {
         true if has(&requested.capabilities, "temporary-topic") => {
-            Some(format!("/topic/{}", attaching.unique_name))
+            // The queue stays empty. It tells the broker which connection can subscribe.
+            let queue = attaching.create_temporary_queue().await?.to_string();
+            Some(format!("/topic/{}", topic_key_of_queue(&queue)))
         }
         true => Some(format!("/queues/{}", attaching.create_temporary_queue().await?)),
         false => requested.address,

@@ -126,12 +126,17 @@ impl<T> FilterIndex<T> {
         self.matching_filters(subject, |items| items.for_each(&mut report));
     }
 
-    /// Calls `report` once with the items of each filter that matches `subject`. The time does not
-    /// depend on the number of items.
-    pub fn matching_filters<'a>(&'a self, subject: &Subject, mut report: impl FnMut(Items<'a, T>)) {
+    /// Like [`Self::matching_filters`], but only for the filter that has no wildcard.
+    pub fn matching_literal<'a>(&'a self, subject: &Subject, mut report: impl FnMut(Items<'a, T>)) {
         if let Some(members) = self.literals.get(subject.as_bytes()) {
             members.report(&mut report);
         }
+    }
+
+    /// Calls `report` once with the items of each filter that matches `subject`. The time does not
+    /// depend on the number of items.
+    pub fn matching_filters<'a>(&'a self, subject: &Subject, mut report: impl FnMut(Items<'a, T>)) {
+        self.matching_literal(subject, &mut report);
         if self.all.is_empty() && self.inboxes.is_empty() && self.public.is_empty() {
             return;
         }

@@ -29,6 +29,7 @@ mod encoding;
 mod escape;
 pub mod fields;
 pub mod filter;
+pub mod generated_names;
 pub mod index;
 pub mod intern;
 pub mod json_memory;

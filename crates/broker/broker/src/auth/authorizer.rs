@@ -844,9 +844,9 @@ fn filter_inbox_route(state: &AuthState, owner: Option<&str>, route: &mut Route)
     }
     route.groups.retain(|group| !group.members.is_empty());
     route.sessions.retain(|(id, _)| state.can_read_inbox(state.owners.get(id).copied(), owner));
-    // Other users could consume a queue.
+    // Other users could consume a queue. Those of a temporary topic are exclusive to its owner.
     let is_private = state.policy.has_users() || owner.is_some_and(|owner| !owner.is_empty());
-    if route.shared && is_private {
+    if route.shared && is_private && !route.is_temporary_topic {
         route.queues.clear();
         route.conditional.clear();
     }

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::{Filter, FilterToken};
+use model::generated_names::is_temporary_topic;
 use model::record::Exchange;
 use model::subject::{INBOX, Subject};
 
@@ -118,6 +119,10 @@ impl Inboxes {
     pub(crate) fn owner(&self, subject: &Subject) -> Option<Arc<str>> {
         // A reply to an alias that has expired is meant for nobody.
         if subject.as_bytes().starts_with(ALIAS_PREFIX) {
+            return None;
+        }
+        // A temporary topic is read only through the queues of its connection.
+        if is_temporary_topic(subject) {
             return None;
         }
         self.owner_of(&InboxName::of_tokens(subject.tokens())?)

@@ -194,6 +194,11 @@ impl ResourceOwners {
         self.add(kind, key, user, stored);
     }
 
+    /// Returns the user who has created a resource, unless an anonymous client has.
+    pub(crate) fn owner(&self, kind: OwnedKind, name: &[u8]) -> Option<&Arc<str>> {
+        self.by_key.get(&kind.key(name)).map(|(user, _)| user)
+    }
+
     /// Removes the entry of a deleted resource.
     pub(crate) fn remove(&mut self, kind: OwnedKind, name: &[u8], ops: &mut Vec<Op>) {
         let key = kind.key(name);

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
+use model::generated_names::is_temporary_topic;
 use model::index::{FilterIndex, Items};
 use model::record::Exchange;
 use model::sorted_set::SortedSet;
@@ -161,6 +162,8 @@ pub(crate) struct Route {
     pub(crate) stores_sender: bool,
     /// The subject is that of a Sparkplug birth, so each message also becomes a certificate.
     pub(crate) is_birth: bool,
+    /// The subject is a temporary topic, which is the only inbox that queues can receive.
+    pub(crate) is_temporary_topic: bool,
     /// A publish has found that clients can publish to the exchange.
     pub(crate) exchange_checked: AtomicBool,
     /// The subject of a cached route, which messages share instead of copying their own.
@@ -695,7 +698,11 @@ impl SubjectRouter {
         subject: &Subject,
         report: impl FnMut(Items<'a, RouteTarget>),
     ) {
-        if let Some(routes) = self.exchanges.get(exchange) {
+        let Some(routes) = self.exchanges.get(exchange) else { return };
+        // Unlike other inboxes, a temporary topic reaches queues, so no wildcard may select it.
+        if is_temporary_topic(subject) && exchange.is_shared() {
+            routes.index.matching_literal(subject, report);
+        } else {
             routes.index.matching_filters(subject, report);
         }
     }
@@ -763,6 +770,7 @@ impl SubjectRouter {
     /// Adds the target stream and capture lease to a route that passes through the shared exchange.
     fn capture(&self, subject: &Subject, route: &mut Route) {
         route.shared = true;
+        route.is_temporary_topic = is_temporary_topic(subject);
         route.stream = self.target_stream(&Exchange::SHARED, subject);
         let (lease, stores_sender) = self.captures.of(subject);
         let lease = lease.or_else(|| self.view_filters.lease(subject));

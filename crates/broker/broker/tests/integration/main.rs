@@ -60,6 +60,7 @@ mod shared_subscriptions;
 mod state_limits;
 mod stream_permissions;
 mod tail;
+mod temporary_destinations;
 mod tenants;
 mod unknown_outcome;
 mod views;

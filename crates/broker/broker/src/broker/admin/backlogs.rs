@@ -301,7 +301,12 @@ impl Broker {
     ) -> ControlFlow<()> {
         let backlog = |state: &BrokerState, queue: &Queue| {
             let backlog = Backlog::of_queue(queue);
+            // A viewer who asks for one queue knows its name.
+            let is_listed = |viewer| {
+                scope.name.is_some() || self.can_list_queue(state, viewer, &queue.declaration.name)
+            };
             let is_selected = scope.selects(backlog.key.kind, &backlog.key.name)
+                && scope.viewer.is_none_or(is_listed)
                 && !queue.declaration.options().is_stream
                 && permissions.is_none_or(|it| state.can_describe(it, &backlog.key));
             is_selected.then_some(backlog)

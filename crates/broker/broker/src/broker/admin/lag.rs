@@ -8,6 +8,7 @@ use std::sync::PoisonError;
 use broker_api::{GroupPosition, StreamRef};
 use bytes::Bytes;
 use catalog::Catalog;
+use model::generated_names::is_generated_queue;
 use storage::{LogId, NonBlocking};
 
 use super::listing::QueueSummary;
@@ -107,7 +108,8 @@ impl Broker {
             let ready = queue.len() as u64;
             depths.ready += ready;
             depths.consumers += queue.consumers() as u64;
-            if ready + queue.unacked() > 0 {
+            // The readers of the metrics must not learn the reply addresses of users.
+            if ready + queue.unacked() > 0 && !is_generated_queue(&queue.declaration.name) {
                 filled.offer((Reverse(ready + queue.unacked()), &queue.declaration.name), queue);
             }
         }

@@ -12,16 +12,19 @@ use broker_api::{
 };
 use bytes::Bytes;
 use model::filter::Filter;
+use model::generated_names::is_generated_queue;
 use model::record::Exchange;
 use model::subject::Subject;
-use security::{Action, Permissions, ResourceKind};
+use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
 use storage::{Bounds, LogId};
 
 use crate::auth::authorizer::PublisherAuthCache;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::authorize::check_describe;
+use crate::broker::state::BrokerState;
 use crate::context::tables::{DEFAULT_STREAM, SPOOL};
+use crate::limits::owners::OwnedKind;
 use crate::queues::Queue;
 use crate::streams::gate::{self, Access, can_access_stream};
 use crate::streams::registry::{StreamOrView, find_stream};
@@ -219,7 +222,8 @@ impl BrokerHandle {
         let name = |queue: &&Queue| queue.declaration.name.clone();
         Page::collect(queues, scan_limit, name, |queue| {
             check_describe(&permissions, ResourceKind::Queue, &queue.declaration.name).ok()?;
-            Some(self.broker.queue_summary(&state.catalog, queue))
+            let is_listed = self.broker.can_list_queue(&state, conn, &queue.declaration.name);
+            is_listed.then(|| self.broker.queue_summary(&state.catalog, queue))
         })
     }
 
@@ -267,11 +271,21 @@ impl BrokerHandle {
         let first = queue.map(|queue| BindTarget::Queue(queue.clone()));
         let bindings = state.catalog.bindings_after(after, first.as_ref());
         let bindings = bindings.take_while(|b| first.as_ref().is_none_or(|to| b.target == *to));
+        let is_listed = |binding: &Binding| match &binding.target {
+            // A caller who asks for one queue knows its name.
+            BindTarget::Queue(name) => {
+                queue.is_some() || self.broker.can_list_queue(&state, conn, name)
+            }
+            BindTarget::Exchange(_) => true,
+        };
         Page::collect(
             bindings,
             scan_limit,
             |binding| (*binding).clone(),
-            |binding| can_describe_target(&permissions, binding).then(|| binding.clone()),
+            |binding| {
+                let is_visible = can_describe_target(&permissions, binding) && is_listed(binding);
+                is_visible.then(|| binding.clone())
+            },
         )
     }
 
@@ -356,6 +370,23 @@ impl BrokerHandle {
 }
 
 impl Broker {
+    /// Returns `true` if a list may reveal the name of a queue that the viewer can describe.
+    ///
+    /// A grant for generated names covers the reply queues of all users, and only their names keep
+    /// them apart. Such a name is therefore shown to its creator, and to those with a `describe`
+    /// grant for all queues.
+    pub(super) fn can_list_queue(&self, state: &BrokerState, viewer: ConnId, name: &[u8]) -> bool {
+        if !is_generated_queue(name) {
+            return true;
+        }
+        let authorizer = &self.shared.authorizer;
+        let permissions = authorizer.permissions(viewer);
+        let all_queues =
+            permissions.coverage(Action::Describe, ResourceKind::Queue, &[Symbol::Any]);
+        all_queues != FilterCoverage::None
+            || state.owners.owner(OwnedKind::Queue, name) == authorizer.user(viewer).as_ref()
+    }
+
     /// The ready messages of a stream queue include the records of its stream.
     pub(super) fn queue_summary(&self, catalog: &catalog::Catalog, queue: &Queue) -> QueueSummary {
         let (mut status, mut ready_bytes) = (queue.status(), queue.estimated_bytes());

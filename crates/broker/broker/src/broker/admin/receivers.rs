@@ -3,6 +3,7 @@
 use broker_api::ConnId;
 use bytes::Bytes;
 use model::filter::Filter;
+use model::generated_names::{QUEUE_PREFIX, is_generated_queue};
 use model::record::Exchange;
 use model::subject::Subject;
 
@@ -33,7 +34,7 @@ pub enum MessageReceiver {
     },
     /// The durable session with this name.
     Session(Bytes),
-    /// The queue with this name.
+    /// The queue with this name. A generated name has `*` in place of its token.
     Queue(Bytes),
 }
 
@@ -87,7 +88,12 @@ impl Broker {
             Some(MessageReceiver::Session(Bytes::copy_from_slice(state.sessions.name_of(*id)?)))
         });
         let queues = route.queues.iter().filter_map(|id| {
-            Some(MessageReceiver::Queue(state.queues.get(*id)?.declaration.name.clone()))
+            let name = &state.queues.get(*id)?.declaration.name;
+            // Any publisher can ask for a trace, and must not learn the reply addresses of users.
+            Some(MessageReceiver::Queue(match is_generated_queue(name) {
+                true => Bytes::from(format!("{QUEUE_PREFIX}*")),
+                false => name.clone(),
+            }))
         });
         let mut all = groups.chain(queues).chain(live).chain(sessions);
         let receivers = all.by_ref().take(limit).collect();

@@ -138,7 +138,12 @@ impl Broker {
         let RecordSearch { found, is_truncated, .. } = lookup;
         let mut all = Vec::from_iter(found);
         all.sort_by_key(|(_, status)| status.state);
-        let mut visible = all.into_iter().filter(|(key, _)| self.can_describe_consumer(conn, key));
+        let is_listed = |key: &ConsumerKey| {
+            key.kind != ConsumerKey::QUEUE || self.can_list_queue(&self.lock(), conn, &key.name)
+        };
+        let mut visible = all
+            .into_iter()
+            .filter(|(key, _)| self.can_describe_consumer(conn, key) && is_listed(key));
         let consumers = visible.by_ref().take(LISTED_MAX).collect();
         let is_truncated = is_truncated || visible.next().is_some();
         Ok(RecordConsumers { message, consumers, is_truncated })

@@ -11,6 +11,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
+use model::generated_names::queue_of_topic;
 use model::record::{Address, Exchange};
 use model::system_subjects::{AUDIT_STREAM, is_audit_filter};
 use security::{Action, Decision, FilterCoverage, Identity, Permissions, ResourceKind};
@@ -91,7 +92,7 @@ impl BrokerHandle {
             }
             Request::Session(request) => check_session_request(cx, conn, &permissions, request),
             Request::Queue(request) => {
-                self.permission_handler().check_queue_request(cx, &permissions, request)
+                self.permission_handler().check_queue_request(cx, conn, &permissions, request)
             }
             Request::Access(request) => check_access_request(&permissions, request),
             Request::Service(ServiceRequest::Coordinator(command)) => {
@@ -316,6 +317,7 @@ impl PermissionHandler<'_> {
     fn check_queue_request(
         &self,
         cx: &RequestContext<'_>,
+        conn: ConnId,
         permissions: &Permissions,
         request: &QueueRequest,
     ) -> Result<(), String> {
@@ -328,6 +330,10 @@ impl PermissionHandler<'_> {
             QueueRequest::Declare(Declare::Queue(queue)) => check_declare_queue(permissions, queue)
                 .and_then(|()| self.check_declare_stream_queue(permissions, queue)),
             QueueRequest::Delete(delete) => self.check_delete(permissions, delete),
+            // Like any inbox, it needs no grant for its subject.
+            QueueRequest::Bind(binding) if self.binds_own_temporary_topic(conn, binding) => {
+                check_bind_target(permissions, binding)
+            }
             QueueRequest::Bind(binding) => check_bind(permissions, binding)
                 .and_then(|()| check_not_inbox(cx, &binding.source, &binding.filter)),
             QueueRequest::Unbind(binding) => self.check_unbind(permissions, binding),
@@ -346,6 +352,15 @@ impl PermissionHandler<'_> {
             | QueueRequest::SetPrefetch { .. }
             | QueueRequest::Credit { .. } => Ok(()),
         }
+    }
+
+    /// Returns `true` if a connection binds its temporary topic to one of its exclusive queues.
+    fn binds_own_temporary_topic(&self, conn: ConnId, binding: &Binding) -> bool {
+        let BindTarget::Queue(target) = &binding.target else { return false };
+        let Some(subject) = binding.filter.as_literal() else { return false };
+        let Some(queue) = queue_of_topic(&subject) else { return false };
+        let is_own = |name: Bytes| self.is_exclusive_queue_of(Some(conn), &Address::Queue(name));
+        binding.source.is_shared() && is_own(queue) && is_own(target.clone())
     }
 
     fn check_create(
@@ -837,8 +852,14 @@ fn check_exchange_options(
 }
 
 /// Checks a binding. It needs permission to subscribe to its source and to publish to its target.
-/// The permission to alter a queue also allows binding it.
 fn check_bind(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+    check_bind_target(permissions, binding)?;
+    check_subscribe(permissions, &binding.source, &binding.filter, true)
+}
+
+/// Checks the target of a binding, and the denies of both its ends. The permission to alter a queue
+/// also allows binding it.
+fn check_bind_target(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
     match &binding.target {
         BindTarget::Queue(name) if permissions.allows(Action::Alter, ResourceKind::Queue, name) => {
         }
@@ -850,8 +871,7 @@ fn check_bind(permissions: &Permissions, binding: &Binding) -> Result<(), String
         }
     }
     denies::check_binding(permissions, binding)?;
-    denies::check_binding_key(permissions, &binding.source, &binding.filter)?;
-    check_subscribe(permissions, &binding.source, &binding.filter, true)
+    denies::check_binding_key(permissions, &binding.source, &binding.filter)
 }
 
 fn check_subscribe(
