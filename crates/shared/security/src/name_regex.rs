@@ -93,6 +93,17 @@ impl NameRegex {
         self.try_match(name) == Some(true)
     }
 
+    /// Returns `true` if the expression matches every name that begins with `prefix`. False negatives
+    /// are possible.
+    pub(crate) fn covers_prefix(&self, prefix: &[u8]) -> bool {
+        // A match in the prefix is also one in a longer name, unless it depends on what follows.
+        let text = self.as_str();
+        let text = text.strip_suffix(".*$").filter(|head| !head.ends_with('\\')).unwrap_or(text);
+        let looks_ahead =
+            ["$", r"\z", r"\b", r"\B", r"\>", "(?!"].iter().any(|it| text.contains(it));
+        !looks_ahead && self.is_match(prefix)
+    }
+
     /// Like [`Self::is_match`], but returns `None` if the pattern of a policy needs too many steps.
     pub fn try_match(&self, name: &[u8]) -> Option<bool> {
         if self.is_everything() {

@@ -559,6 +559,14 @@ impl Glob {
             let is_literal = filter.iter().all(|symbol| matches!(symbol, Symbol::Byte(_)));
             return is_literal && self.overlaps(filter);
         }
+        if let Some(regex) = &self.only {
+            let byte =
+                |symbol: &Symbol| if let Symbol::Byte(byte) = symbol { Some(*byte) } else { None };
+            let prefix: Vec<u8> = filter.iter().map_while(byte).collect();
+            let is_literal = prefix.len() == filter.len();
+            return if is_literal { regex.is_match(&prefix) } else { regex.covers_prefix(&prefix) };
+        }
+
         let Some((head, rest)) = filter.split_at_checked(self.prefix.len()) else { return false };
         let same = head.iter().zip(&*self.prefix).all(|(s, byte)| *s == Symbol::Byte(*byte));
         same && self.run(rest.iter().copied())
@@ -859,6 +867,23 @@ mod tests {
         assert!(!covers("a/dev*", "a/+"), "a filter wildcard matches more than the prefix");
         assert!(!covers("a/b", "a/+") && !covers("a/**", "#") && !covers("a/**", "+/b"));
         assert!(covers("a/*", "a/+") && !covers("a/*", "a/+/+"));
+    }
+
+    #[test]
+    fn expression_covers_only_the_prefixes_whose_names_it_matches() {
+        let covers = |regex: &str, prefix: &str| {
+            let names: Vec<_> = prefix.bytes().map(Symbol::Byte).chain([Symbol::Any]).collect();
+            glob(&format!("${{regex:{regex}}}")).covers(&names)
+        };
+
+        for (regex, prefix) in [(".*", ""), ("^app", "app-"), ("^app.*$", "app"), ("^(a|b)-", "b-")]
+        {
+            assert!(covers(regex, prefix), "{regex} {prefix}");
+        }
+        for (regex, prefix) in [("^app", ""), ("^app$", "app"), (r"^a\.*$", "a"), ("^(?!ab)", "a")]
+        {
+            assert!(!covers(regex, prefix), "{regex} {prefix}");
+        }
     }
 
     #[test]

@@ -178,10 +178,12 @@ impl Broker {
     /// Returns the missing permission, in the syntax of grants.
     pub fn check_policy_routes(author: &CallerInfo, policy: &ResourcePolicy) -> Result<(), String> {
         let is_plain = |prefix: &&str| {
-            prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            let mut bytes = prefix.split("\\.").flat_map(str::bytes);
+            bytes.all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         };
-        let pattern = policy.pattern.as_str().trim_end_matches(".*").trim_end_matches("\\.");
+        let pattern = policy.pattern.as_str().trim_end_matches(".*");
         let prefix = pattern.strip_prefix('^').filter(is_plain).unwrap_or_default();
+        let prefix = &prefix.replace("\\.", ".");
         let check_all = |action, kind, prefix: &str| {
             let names: Vec<_> = prefix.bytes().map(Symbol::Byte).chain([Symbol::Any]).collect();
             match author.permissions.coverage(action, kind, &names) {
