@@ -14,7 +14,7 @@ use security::{Action, Identity, Permissions};
 use storage::{Bounds, Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
 
 use crate::auth::audit::{Actor, AuditEvent, AuditKind};
-use crate::auth::permissions::check_matching_cost;
+use crate::auth::permissions::{MatchedBytes, check_matching_cost};
 use crate::auth::principal::Principal;
 use crate::cleanup::WorkBudget;
 use crate::context::batch_cache::BatchCache;
@@ -277,10 +277,10 @@ impl RequestContext<'_> {
     /// Applies [`check_matching_cost`] to the requester. Internal work has no limit.
     pub(crate) fn check_matching_cost(
         &self,
-        name_bytes: impl FnOnce() -> usize,
+        matched: impl FnOnce() -> MatchedBytes,
     ) -> Result<(), RequestError> {
         match &self.permissions {
-            Some(permissions) => check_matching_cost(&self.shared.tenant, permissions, name_bytes),
+            Some(permissions) => check_matching_cost(&self.shared.tenant, permissions, matched),
             None => Ok(()),
         }
     }

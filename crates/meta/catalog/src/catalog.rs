@@ -342,17 +342,28 @@ impl Catalog {
     /// Returns the streams that capture a subject that `filter` matches, in name order.
     pub fn streams_overlapping(&self, filter: &Filter) -> Vec<&Stream> {
         let literal = self.literal_streams.matching(filter, None).map(|(_, name)| name);
-        let mut candidates = self.wildcard_streams.candidates(filter);
-        candidates.sort_unstable();
-        candidates.dedup();
-        let wildcard = candidates.into_iter().filter_map(|name| self.stream(name));
-        let mut streams: Vec<&Stream> = wildcard
+        let mut streams: Vec<&Stream> = self
+            .wildcard_candidates(filter)
             .filter(|stream| stream.filters.iter().any(|captured| captured.overlaps(filter)))
             .chain(literal.filter_map(|name| self.stream(name)))
             .collect();
         streams.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         streams.dedup_by(|a, b| a.name == b.name);
         streams
+    }
+
+    /// Returns the streams with wildcards that the prefix of `filter` does not rule out, each once.
+    fn wildcard_candidates(&self, filter: &Filter) -> impl Iterator<Item = &Stream> {
+        let mut names = self.wildcard_streams.candidates(filter);
+        names.sort_unstable();
+        names.dedup();
+        names.into_iter().filter_map(|name| self.stream(name))
+    }
+
+    /// Returns a bound on the levels that [`Self::streams_overlapping`] compares with these streams.
+    fn overlap_steps(&self, filter: &Filter) -> usize {
+        let filters: usize = self.wildcard_candidates(filter).map(|it| it.filters.len()).sum();
+        filters * filter.tokens().count()
     }
 
     /// Returns the number of streams.
@@ -496,12 +507,15 @@ impl Catalog {
     ///
     /// # Errors
     ///
-    /// Fails if a filter overlaps that of another stream.
+    /// Fails if a filter overlaps that of another stream, or if that takes too long to find out.
     pub fn check_filters(
         &self,
         name: &Bytes,
         filters: &[Filter],
     ) -> Result<Vec<Filter>, RequestError> {
+        /// The levels that can be compared in about 0.2 seconds.
+        const OVERLAP_STEPS_MAX: usize = 16 << 20;
+
         let filters = if filters.is_empty() {
             let subject =
                 render::stream_name::parse(name).map_err(|_| RequestError::InvalidName)?;
@@ -511,7 +525,12 @@ impl Catalog {
         };
         // The buffer of a site captures only the subjects that no other stream captures.
         let conflicts = |other: &&Stream| other.name != name && !is_site_buffer(&other.name);
+        let mut steps = 0;
         for filter in filters.iter().filter(|_| !is_site_buffer(name)) {
+            steps += self.overlap_steps(filter);
+            if steps > OVERLAP_STEPS_MAX {
+                return Err(RequestError::Limit("comparisons with the filters of other streams"));
+            }
             if let Some(other) = self.streams_overlapping(filter).into_iter().find(conflicts) {
                 return Err(RequestError::Overlap(other.name.clone()));
             }

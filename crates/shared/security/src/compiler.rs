@@ -234,6 +234,27 @@ mod tests {
     }
 
     #[test]
+    fn denied_streams_of_a_named_tenant_deny_the_names_that_are_too_costly_to_check() {
+        let all = ["deny publish stream pay**", "allow publish subject **"];
+        let policy = fleet(grants(2, |number| all[number].to_owned()));
+        let filter = |number| {
+            let rest = format!("/{number}").into_bytes().into_iter().map(Symbol::Byte);
+            [Symbol::One].into_iter().chain(rest).collect()
+        };
+        let filters: Vec<Vec<Symbol>> = (0..1_000).map(filter).collect();
+        let long = format!("{}/x", "a".repeat(250));
+
+        for (tenant, is_long_allowed) in [("", true), ("acme", false)] {
+            let mut compiler = PermissionsCompiler::new(tenant, <[u8]>::to_vec);
+            compiler.set_captures(b"payroll", &filters);
+            let permissions = log_in(&policy, &compiler, 0);
+
+            assert!(can_publish(&permissions, "a/x") && !can_publish(&permissions, "a/999"));
+            assert_eq!(can_publish(&permissions, &long), is_long_allowed);
+        }
+    }
+
+    #[test]
     fn name_that_is_too_long_is_never_allowed_by_the_limit() {
         let long = format!("a/{}", "b".repeat(4_000));
         let filter: Vec<_> = long.bytes().map(Symbol::Byte).collect();

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use crate::compiler::Origin;
 use crate::cost::{Holder, compiled_bytes};
 use crate::memory::{Charge, heap_bytes};
-use crate::pattern::{Glob, routing_key};
-use crate::rule::{self, Rule, is_too_long};
+use crate::pattern::{Glob, STATE_STEPS, routing_key};
+use crate::rule::{self, CHECK_STEPS_MAX, Rule, is_too_long};
 use crate::{
     AccountUser, Action, Actions, DEFAULT_TENANT, Effect, Grant, NameRegex, Pattern,
     PermissionsCompiler, ResourceKind, Symbol,
@@ -74,6 +74,9 @@ pub struct Permissions {
     account_user: Option<Box<AccountUserRules>>,
     /// The further rules of large users and roles. The bit sets in `kinds` include them.
     shared: Vec<SharedPart>,
+    /// `true` if a deny extends to the filters of streams in a named tenant. These change after the
+    /// grant was stored, so each check counts its steps for them. The encoding omits it.
+    counts_captured: bool,
     charge: Charge,
 }
 
@@ -325,6 +328,10 @@ impl<'a> PermissionsBuilder<'a> {
             let implied = compiler.implied_denies(&kinds[ResourceKind::Stream as usize].deny);
             kinds[ResourceKind::Subject as usize].deny.extend(implied);
             permissions.charge = compiler.charge(permissions.own_memory());
+
+            let has_captured = (permissions.rules(Effect::Deny, ResourceKind::Subject))
+                .any(|rule| !rule.captured.is_empty());
+            permissions.counts_captured = has_captured && !compiler.tenant().is_empty();
         }
 
         for (kind, rules) in permissions.kinds.iter_mut().enumerate() {
@@ -476,13 +483,41 @@ impl Permissions {
         globs.filter(|glob| glob.steps() > 0 && can_match(glob)).map(Glob::steps).sum()
     }
 
+    /// Returns `true` if the filters of the denied streams need more steps than one check can take.
+    /// `steps_of` returns the steps for one of them, after the comparison of its prefix.
+    #[cold]
+    fn has_costly_captures(
+        &self,
+        action: Action,
+        kind: ResourceKind,
+        steps_of: &dyn Fn(&Glob) -> usize,
+    ) -> bool {
+        let streams = self.rules_for(Effect::Deny, action, kind).flat_map(|rule| &rule.captured);
+        let mut steps = 0;
+        for glob in streams.flat_map(|globs| globs.iter()) {
+            steps += 1 + steps_of(glob);
+            if steps > CHECK_STEPS_MAX {
+                return true;
+            }
+        }
+        false
+    }
+
     #[inline]
     fn is_name_too_long(&self, action: Action, kind: ResourceKind, name: &[u8]) -> bool {
-        is_too_long(name.len(), || self.steps(action, kind, &|it| name.starts_with(it.prefix())))
+        let can_match = |glob: &Glob| name.starts_with(glob.prefix());
+        let steps_of = |glob: &Glob| if can_match(glob) { glob.steps() * name.len() } else { 0 };
+        (self.counts_captured && self.has_costly_captures(action, kind, &steps_of))
+            || is_too_long(name.len(), || self.steps(action, kind, &can_match))
     }
 
     fn is_filter_too_long(&self, action: Action, kind: ResourceKind, filter: &[Symbol]) -> bool {
-        is_too_long(filter.len(), || self.steps(action, kind, &|it| it.agrees_with_prefix(filter)))
+        let can_match = |glob: &Glob| glob.agrees_with_prefix(filter);
+        let steps_of = |glob: &Glob| {
+            if can_match(glob) { (glob.steps() + STATE_STEPS) * filter.len() } else { 0 }
+        };
+        (self.counts_captured && self.has_costly_captures(action, kind, &steps_of))
+            || is_too_long(filter.len(), || self.steps(action, kind, &can_match))
     }
 
     /// Returns the first rule with this effect that matches a name. This is the message path, where
@@ -513,6 +548,13 @@ impl Permissions {
     pub fn steps_per_byte(&self, kind: ResourceKind) -> usize {
         let actions = kind.actions().iter().filter(|action| !self.allows_all(*action, kind));
         actions.map(|action| self.steps(action, kind, &|_| true)).max().unwrap_or(0)
+    }
+
+    /// Returns the steps that a comparison with all grants for subjects takes for each byte of a filter,
+    /// besides those of [`Self::steps_per_byte`]. Its wildcards search even names and prefixes.
+    pub fn steps_per_filter_byte(&self) -> usize {
+        let rules = |effect| self.rules(effect, ResourceKind::Subject).count();
+        STATE_STEPS * (rules(Effect::Allow) + rules(Effect::Deny))
     }
 
     /// Returns `true` if a grant denies `action` on some resource of this kind.
@@ -613,7 +655,9 @@ impl Permissions {
         let overlaps =
             |glob: &Glob| !is_excluded(glob.prefix()) && rule::overlaps(glob, filter, is_too_long);
         let mut denies = self.rules_for(Effect::Deny, action, kind);
-        denies.find(|rule| rule.globs().any(overlaps)).map(Rule::reason)
+        let applies =
+            |rule: &&Rule| rule.applies_unchecked(is_too_long) || rule.globs().any(overlaps);
+        denies.find(applies).map(Rule::reason)
     }
 
     /// Returns `true` if a grant uses `${client}`, so other clients of the same user can have
@@ -677,7 +721,8 @@ impl Permissions {
         };
         if decision != Decision::Allowed && self.is_name_too_long(action, kind, name) {
             reason
-                .push_str("; the name is too long for the wildcards and expressions of the grants");
+                .push_str("; the name is too long for the wildcards and expressions of the grants, or for the \
+                 filters of the denied streams");
         }
         Explanation { decision, reason }
     }

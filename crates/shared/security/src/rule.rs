@@ -64,21 +64,34 @@ impl Rule {
         std::iter::once(&self.glob).chain(self.captured.iter().flat_map(|globs| globs.iter()))
     }
 
+    /// Returns `true` if the rule applies to a name or filter without a comparison. The filters of
+    /// streams can be too many even to compare their prefixes.
+    #[inline]
+    pub(crate) fn applies_unchecked(&self, is_too_long: bool) -> bool {
+        is_too_long && !self.captured.is_empty()
+    }
+
     /// See [`matches`].
     #[inline]
     pub(crate) fn matches(&self, name: &[u8], is_too_long: bool) -> bool {
         let is_match = |glob: &Glob| matches(glob, name, self.grant.effect, is_too_long);
-        is_match(&self.glob) || self.captured.iter().any(|globs| globs.iter().any(is_match))
+        is_match(&self.glob)
+            || self.applies_unchecked(is_too_long)
+            || self.captured.iter().any(|globs| globs.iter().any(is_match))
     }
 
     /// Like [`Glob::covers`]. A glob that would have to read a filter that is too long does not cover it.
     pub(crate) fn covers(&self, filter: &[Symbol], is_too_long: bool) -> bool {
-        self.globs().any(|glob| (!is_too_long || glob.steps() == 0) && glob.covers(filter))
+        if is_too_long {
+            return self.glob.steps() == 0 && self.glob.covers(filter);
+        }
+        self.globs().any(|glob| glob.covers(filter))
     }
 
     /// See [`overlaps`].
     pub(crate) fn overlaps(&self, filter: &[Symbol], is_too_long: bool) -> bool {
-        self.globs().any(|glob| overlaps(glob, filter, is_too_long))
+        self.applies_unchecked(is_too_long)
+            || self.globs().any(|glob| overlaps(glob, filter, is_too_long))
     }
 
     /// Estimates the memory that the rule does not share with others, in bytes.

@@ -59,17 +59,30 @@ impl PermissionChecks for Permissions {
     }
 }
 
-/// Checks that the wildcards and expressions of a client's grants can be matched against the names of
-/// one request in about 0.2 seconds. `name_bytes` returns the total length of these names.
+/// The total length of what one request compares with the grants of its client.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MatchedBytes {
+    pub(crate) names: usize,
+    /// The filters of views.
+    pub(crate) filters: usize,
+}
+
+impl MatchedBytes {
+    pub(crate) fn of_names(names: usize) -> Self {
+        Self { names, filters: 0 }
+    }
+}
+
+/// Checks that the grants of a client can be matched against one request in about 0.2 seconds.
 ///
 /// The grants of the default tenant are not limited, because only the server's administrators give them.
 pub(crate) fn check_matching_cost(
     tenant: &str,
     permissions: &Permissions,
-    name_bytes: impl FnOnce() -> usize,
+    matched: impl FnOnce() -> MatchedBytes,
 ) -> Result<(), RequestError> {
     const STEPS_MAX: usize = 32 << 20;
-    /// Fewer bytes cannot reach the limit with the grants that the administrator of a tenant can give.
+    /// Fewer bytes of names cannot reach the limit with the grants that a tenant's administrator can give.
     const UNCHECKED_BYTES_MAX: usize = 16 << 10;
     const KINDS: [ResourceKind; 4] =
         [ResourceKind::Subject, ResourceKind::Stream, ResourceKind::Queue, ResourceKind::Exchange];
@@ -77,14 +90,16 @@ pub(crate) fn check_matching_cost(
     if tenant.is_empty() {
         return Ok(());
     }
-    let name_bytes = name_bytes();
-    if name_bytes <= UNCHECKED_BYTES_MAX {
+    let MatchedBytes { names, filters } = matched();
+    if names <= UNCHECKED_BYTES_MAX && filters == 0 {
         return Ok(());
     }
 
     let steps_per_byte: usize =
         KINDS.into_iter().map(|kind| permissions.steps_per_byte(kind)).sum();
-    if steps_per_byte.saturating_mul(name_bytes) > STEPS_MAX {
+    let of_patterns = steps_per_byte.saturating_mul(names + filters);
+    let of_filters = permissions.steps_per_filter_byte().saturating_mul(filters);
+    if of_patterns.saturating_add(of_filters) > STEPS_MAX {
         return Err(RequestError::Limit("permission steps per request"));
     }
     Ok(())

@@ -18,7 +18,9 @@ use storage::LogId;
 use super::origins::{belongs_to_queue, denies_inputs, has_ancestor};
 use super::registry::stream_name;
 use crate::auth::denies::{self, overlapping_deny};
-use crate::auth::permissions::{PermissionChecks, STREAM_ACTIONS, describe_permission, symbols};
+use crate::auth::permissions::{
+    MatchedBytes, PermissionChecks, STREAM_ACTIONS, describe_permission, symbols,
+};
 use crate::context::tables::{DEFAULT_STREAM, SPOOL};
 use crate::routing::target::{is_queue_stream, subject_of_stream};
 
@@ -369,6 +371,21 @@ fn can_access_filter_view(
             false
         }
     }
+}
+
+/// Measures what the checks of these streams and views compare with a client's grants.
+pub(crate) fn matched_bytes<'a>(
+    catalog: &Catalog,
+    names: impl Iterator<Item = &'a Bytes>,
+) -> MatchedBytes {
+    let mut matched = MatchedBytes::default();
+    for name in names {
+        matched.names += name.len();
+        if let Some(view) = catalog.filter_view(name) {
+            matched.filters += view.filters.iter().map(|it| symbols(it).len()).sum::<usize>();
+        }
+    }
+    matched
 }
 
 /// Returns `true` if an action on the default stream is denied, and the named view or promoted

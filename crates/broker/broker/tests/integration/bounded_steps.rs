@@ -173,3 +173,20 @@ fn resumed_session_reads_its_partitions_in_steps() {
     );
     assert_eq!(broker.take(conn(1)), ["last"]);
 }
+
+#[test]
+fn stream_is_refused_if_its_filters_take_too_long_to_compare_with_others() {
+    let mut broker = TestBroker::new();
+    let mut declare_stream = |name: &'static str, count: usize| {
+        let text = |number| format!("{}{name}/{number}", "+/".repeat(100));
+        let filter = |number| model::filter::Filter::mqtt(&text(number).into()).unwrap();
+        let filters = (0..count).map(filter).collect();
+        let declaration = StreamDeclaration { filters, ..stream(name) };
+        broker.request(conn(0), StreamRequest::Declare(Box::new(declaration)))
+    };
+
+    assert!(matches!(declare_stream("a", 500), Some(Reply::Declared(_))));
+    assert!(matches!(declare_stream("b", 10), Some(Reply::Declared(_))));
+    let limit = RequestError::Limit("comparisons with the filters of other streams");
+    assert!(matches!(declare_stream("c", 500), Some(Reply::Error(error)) if error == limit));
+}

@@ -63,7 +63,7 @@ use crate::sessions::memory::CURSOR_BYTES;
 use crate::sharding::shards::HAS_SHARDS;
 use crate::shared::SharedState;
 use crate::streams::compaction::remove_checkpoint_op;
-use crate::streams::gate::Access;
+use crate::streams::gate::{Access, matched_bytes};
 use crate::streams::purge::{PendingPurge, PurgedStream};
 use crate::streams::registry::{
     StreamOrView, all_streams, durability_of, find_filter_view, find_stream, store_stream,
@@ -135,11 +135,8 @@ impl StreamHandler<'_> {
         create: bool,
         remote: &HashSet<Subject>,
     ) {
-        let name_bytes =
-            |stream: &StreamRef| stream_name(self.catalog, stream).map_or(0, |name| name.len());
-        if let Some(streams) = &streams
-            && let Err(error) = cx.check_matching_cost(|| streams.iter().map(name_bytes).sum())
-        {
+        let names = streams.iter().flatten().filter_map(|stream| stream_name(self.catalog, stream));
+        if let Err(error) = cx.check_matching_cost(|| matched_bytes(self.catalog, names)) {
             return cx.reject(reply_to, error);
         }
 
@@ -148,9 +145,8 @@ impl StreamHandler<'_> {
             None if create && self.list_subjects(cx, reply_to) => return,
             None => {
                 let all = all_streams(self.catalog, &cx.shared.shards);
-                if let Err(error) =
-                    cx.check_matching_cost(|| all.iter().map(|it| it.name.len()).sum())
-                {
+                let names = all.iter().map(|status| &status.name);
+                if let Err(error) = cx.check_matching_cost(|| matched_bytes(self.catalog, names)) {
                     return cx.reject(reply_to, error);
                 }
                 all.into_iter()

@@ -11,7 +11,7 @@ use broker_api::{
 };
 use bytes::Bytes;
 use model::filter::{Filter, FilterToken};
-use model::generated_names::queue_of_topic;
+use model::generated_names::{is_temporary_topic, queue_of_topic};
 use model::record::{Address, Exchange};
 use model::system_subjects::{AUDIT_STREAM, is_audit_filter};
 use security::{Action, Decision, FilterCoverage, Identity, Permissions, ResourceKind};
@@ -19,8 +19,8 @@ use security::{Action, Decision, FilterCoverage, Identity, Permissions, Resource
 use crate::auth::denies;
 use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
-    PermissionChecks, RequiredPermission, check_matching_cost, describe_permission, grant_name,
-    is_inbox, is_reserved, resource_of, symbols,
+    MatchedBytes, PermissionChecks, RequiredPermission, check_matching_cost, describe_permission,
+    grant_name, is_inbox, is_reserved, resource_of, symbols,
 };
 use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::BrokerHandle;
@@ -81,7 +81,8 @@ impl BrokerHandle {
         let result = match request {
             Request::Publish(publish) => self.check_publish(cx, conn, &permissions, publish),
             Request::Write(request) => {
-                check_matching_cost(&cx.shared.tenant, &permissions, || address_bytes(request))?;
+                let matched = || MatchedBytes::of_names(address_bytes(request));
+                check_matching_cost(&cx.shared.tenant, &permissions, matched)?;
                 self.check_write_request(cx, conn, &permissions, request)
             }
             Request::Read(request) => {
@@ -692,7 +693,11 @@ fn check_not_inbox(
     exchange: &Exchange,
     filter: &Filter,
 ) -> Result<(), String> {
-    match is_inbox_filter(exchange, filter) && cx.shared.authorizer.has_users() {
+    // The route of another inbox leaves out its queues if it has an owner. That of a temporary topic
+    // keeps them, so it needs this check also on a server with only external users.
+    let is_temporary = || filter.as_literal().is_some_and(|subject| is_temporary_topic(&subject));
+    match is_inbox_filter(exchange, filter) && (cx.shared.authorizer.has_users() || is_temporary())
+    {
         true => Err(format!("route the inboxes {filter} to a queue")),
         false => Ok(()),
     }

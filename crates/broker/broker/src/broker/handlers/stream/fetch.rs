@@ -16,6 +16,7 @@ use storage::batch::BatchHeader;
 use storage::{Downloads, Engine, LogId, ReadError, batch};
 
 use super::renew_capture_lease;
+use crate::auth::permissions::MatchedBytes;
 use crate::broker::Broker;
 use crate::broker::borrow::ReadHandler;
 use crate::broker::handle::BrokerHandle;
@@ -112,7 +113,7 @@ impl ReadHandler<'_> {
         if read.items.len() > ITEMS_MAX {
             return cx.reject(reply_to, RequestError::Limit("partitions per fetch"));
         }
-        if let Err(error) = cx.check_matching_cost(|| self.name_bytes(&read.items)) {
+        if let Err(error) = cx.check_matching_cost(|| self.matched_bytes(&read.items)) {
             return cx.reject(reply_to, error);
         }
 
@@ -297,11 +298,11 @@ impl ReadHandler<'_> {
         self.try_complete_fetch(cx, id);
     }
 
-    /// Returns the total length of the names that a fetch is authorized for.
-    fn name_bytes(&self, items: &[ReadItem]) -> usize {
+    /// Measures the streams that a fetch is authorized for.
+    fn matched_bytes(&self, items: &[ReadItem]) -> MatchedBytes {
         let state = self.broker.lock();
         let names = items.iter().filter_map(|item| stream_name(&state.catalog, &item.stream));
-        names.map(Bytes::len).sum()
+        gate::matched_bytes(&state.catalog, names)
     }
 
     /// Authorizes and resolves each requested partition. Denials are recorded in the audit log.
