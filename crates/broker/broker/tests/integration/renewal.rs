@@ -16,8 +16,8 @@ use crate::authorization::is_permission_denied;
 use crate::harness::queues::{binding, consume, queue, ready, send};
 use crate::harness::{TestBroker, TestConfig, conn, memory};
 
-/// The number of the client's connection.
-const CLIENT: u32 = 1;
+/// The number of the client's connection. The harness describes queues through connection 1.
+const CLIENT: u32 = 3;
 /// The port of the tenant `acme`.
 const ACME_PORT: u16 = 1884;
 
@@ -166,7 +166,7 @@ fn client_is_kicked_when_it_loses_the_permission_for_a_selected_tenant() {
 #[test]
 fn renewal_changes_what_a_subscription_receives() {
     let mut broker = setup();
-    let client = connect(&mut broker, 1883, "eve||allow consume subject a");
+    let client = connect(&mut broker, 1883, "eve||allow consume subject *;deny consume subject b");
     broker.subscribe(client, 1, "+", false);
     let received = |broker: &mut TestBroker| {
         for subject in ["a", "b"] {
@@ -222,6 +222,15 @@ fn renewal_unbinds_an_exclusive_queue() {
 
     assert!(was_cancelled(&broker, client));
     assert!(matches!(consume(&mut broker, CLIENT, "q", 10), Reply::Subscribed));
+    assert!(broker.take(client).is_empty());
+}
+
+#[test]
+fn renewal_cancels_the_consumer_of_its_own_auto_delete_queue() {
+    let (mut broker, client) =
+        lose_bound_subject(QueueDeclaration { auto_delete: true, ..queue("q", false) });
+
+    assert!(was_cancelled(&broker, client));
     assert!(broker.take(client).is_empty());
 }
 

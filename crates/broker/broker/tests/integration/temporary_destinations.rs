@@ -11,6 +11,7 @@ use model::subject::Subject;
 use crate::authorization::{bytes, log_in, put_user, setup};
 use crate::harness::queues::{binding, declare, queue, take};
 use crate::harness::{TestBroker, conn, payload};
+use crate::renewal;
 
 const ADA: u32 = 1;
 const EVE: u32 = 2;
@@ -95,4 +96,19 @@ fn temporary_topic_reaches_only_its_own_connection() {
     assert_eq!(payload(&take(&mut broker, ADA, QUEUE).unwrap()), "answer");
     assert!(take(&mut broker, EVE, EVES_QUEUE).is_none());
     assert!(broker.take(conn(EVE)).is_empty());
+}
+
+#[test]
+fn temporary_topic_is_private_on_a_server_with_only_external_users() {
+    let mut broker = renewal::setup();
+    assert!(renewal::log_in(
+        &mut broker,
+        conn(EVE),
+        "eve||allow all queue **;allow all subject **"
+    ));
+    declare(&mut broker, EVE, QueueDeclaration { exclusive: true, ..queue(EVES_QUEUE, false) });
+
+    let reply = bind(&mut broker, EVE, EVES_QUEUE, Filter::literal(&subject(TOPIC)));
+
+    assert!(matches!(reply, Reply::Error(RequestError::PermissionDenied)), "{reply:?}");
 }

@@ -8,7 +8,7 @@
 //! sessions                        drop their buffered messages and read them again from the log
 //! protocol send queues            are filtered by the protocol session, which gets a notice
 //! subscriptions                   end if they are denied; others are left out of denied routes
-//! bindings of exclusive queues    are deleted if their connection could not create them again
+//! bindings of temporary queues    are deleted if their connection could not create them again
 //! bindings, rules of streams      are deleted if their creator is denied
 //! options of exchanges            are suspended while their creator is denied
 //! ```
@@ -19,10 +19,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use broker_api::{BindTarget, Binding, ConnId, Message, Notice, Scope, SessionAttached};
+use broker_api::{
+    BindTarget, Binding, ConnId, Message, Notice, QueueDeclaration, Scope, SessionAttached,
+};
 use bytes::Bytes;
 use catalog::Catalog;
 use model::filter::Filter;
+use model::generated_names::is_generated_queue;
 use security::{Action, Permissions, ResourceKind};
 use storage::WriteMode;
 
@@ -32,6 +35,7 @@ use crate::auth::creators::{Creators, RouteKey};
 use crate::auth::denies;
 use crate::auth::inboxes::is_inbox_filter;
 use crate::auth::permissions::{can_consume, describe_permission};
+use crate::auth::principal::user_name;
 use crate::broker::borrow::SessionHandler;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::stream::register_capture;
@@ -94,9 +98,10 @@ impl BrokerHandle {
 
         let mut state = self.broker.lock();
         let mut ended = state.session_handler().end_denied_subscriptions(cx, conn, &permissions);
+        let temporary = state.temporary_queues(cx, conn);
         // The consumers come first, because their check needs the bindings.
-        ended.extend(state.cancel_denied_consumers(cx, conn, &permissions));
-        state.unbind_exclusive_queues(cx, conn, &permissions);
+        ended.extend(state.cancel_denied_consumers(cx, conn, &permissions, &temporary));
+        state.unbind_temporary_queues(cx, conn, &permissions, temporary);
         drop(state);
         for number in ended {
             cx.sink.notice(conn, Notice::ConsumerCancelled(number));
@@ -131,16 +136,45 @@ impl BrokerState {
         all.filter(|conn| conn.worker == worker).collect()
     }
 
+    /// Returns the declaration of a queue. The catalog has only those of durable queues.
+    fn declaration_of(&self, queue: &Bytes) -> Option<&QueueDeclaration> {
+        Some(&self.queues.get(self.queues.id(queue)?)?.declaration)
+    }
+
+    /// Returns the queues that serve a connection as subscriptions. These are its exclusive queues, and
+    /// those with a generated name or with auto-delete that it consumes and only its user has bound.
+    fn temporary_queues(&self, cx: &RequestContext<'_>, conn: ConnId) -> BTreeSet<Bytes> {
+        let principal = cx.shared.authorizer.principal(conn);
+        let is_own = |binding: &Binding| {
+            let creator = self.creators.get(&RouteKey::binding(binding));
+            let creator = creator.and_then(|creator| creator.principal.as_deref());
+            user_name(creator) == user_name(principal.as_deref())
+        };
+        let is_temporary = |name: &Bytes| {
+            let is_auto_delete = self.declaration_of(name).is_some_and(|it| it.auto_delete);
+            let target = BindTarget::Queue(name.clone());
+            (is_auto_delete || is_generated_queue(name))
+                && self.catalog.bindings_to(&target).all(is_own)
+        };
+
+        let consumed = self.queues.consumed_by(conn).into_iter().map(|(_, name)| name);
+        consumed.filter(is_temporary).chain(self.queues.exclusive_to(conn)).collect()
+    }
+
     /// Cancels the queue consumers that a connection could not start again, and returns their numbers.
     fn cancel_denied_consumers(
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
         permissions: &Permissions,
+        temporary: &BTreeSet<Bytes>,
     ) -> Vec<u32> {
         let mut cancelled = Vec::new();
         for (number, queue) in self.queues.consumed_by(conn) {
-            if let Err(denied_action) = check_consumer(&self.catalog, permissions, &queue) {
+            let is_subscription = temporary.contains(&queue)
+                || self.declaration_of(&queue).is_some_and(|it| it.options().is_subscription);
+            let checked = check_consumer(&self.catalog, permissions, &queue, is_subscription);
+            if let Err(denied_action) = checked {
                 self.queue_handler().cancel(cx, conn, number);
                 cx.deny(conn, denied_action);
                 cancelled.push(number);
@@ -149,16 +183,17 @@ impl BrokerState {
         cancelled
     }
 
-    /// Deletes the bindings of a connection's exclusive queues that it could not create again. Unlike
+    /// Deletes the bindings of a connection's temporary queues that it could not create again. Unlike
     /// other bindings, these serve nobody else.
-    fn unbind_exclusive_queues(
+    fn unbind_temporary_queues(
         &mut self,
         cx: &RequestContext<'_>,
         conn: ConnId,
         permissions: &Permissions,
+        temporary: BTreeSet<Bytes>,
     ) {
         let mut denied = Vec::new();
-        for queue in self.queues.exclusive_to(conn) {
+        for queue in temporary {
             for binding in self.catalog.bindings_to(&BindTarget::Queue(queue)) {
                 if let Err(denied_action) = check_rebind(permissions, binding) {
                     cx.deny(conn, denied_action);
@@ -273,6 +308,7 @@ fn check_consumer(
     catalog: &Catalog,
     permissions: &Permissions,
     queue: &Bytes,
+    is_subscription: bool,
 ) -> Result<(), String> {
     if !can_consume(permissions, queue) {
         return Err(describe_permission((Action::Consume, ResourceKind::Queue, queue)));
@@ -280,9 +316,6 @@ fn check_consumer(
     denies::check_queue_sources(catalog, permissions, queue)?;
 
     // The consumer of a subscription has bound the queue itself, with a permission that it still needs.
-    let is_subscription = catalog.queue(queue).is_some_and(|queue| {
-        queue.declaration.exclusive || queue.declaration.options().is_subscription
-    });
     if is_subscription {
         for binding in catalog.bindings_to(&BindTarget::Queue(queue.clone())) {
             check_rebind(permissions, binding)?;
