@@ -23,12 +23,13 @@ def restart_with_leader(cluster, leader, offset, offset_of_others):
     cluster.hand_over(leader)
 
 
-def await_alarm(node, text):
-    def messages():
-        alarms = Api(node).all("alarms?raised=true")
-        return [alarm["message"] for alarm in alarms if alarm["kind"] == "clock_skew"]
+def clock_alarms(node):
+    alarms = Api(node).all("alarms?raised=true")
+    return [alarm["message"] for alarm in alarms if alarm["kind"] == "clock_skew"]
 
-    assert text in wait_until(messages, f"{node} raises the alarm", 30)[0]
+
+def await_alarm(node, text):
+    assert text in wait_until(lambda: clock_alarms(node), f"{node} raises the alarm", 30)[0]
 
 
 def publish_retained(node, topic):
@@ -60,3 +61,21 @@ def test_downtime_counts_although_the_leader_has_not_measured_it(cluster):
     write_topic(wrong, "readings", {"retention.ms": str(HOUR * 1000)}, ["first"])
     restart_with_leader(cluster, wrong, "+0", "+8h")
     wait_until(lambda: Api(wrong).get("streams/readings")["records"] == 0, "the record expires")
+
+
+def test_message_survives_the_correction_of_a_slow_clock_that_no_majority_has_contradicted(cluster):
+    right = cluster.settle()
+    slow, late = cluster.others(right)
+    for node in cluster.nodes:
+        node.kill()
+    right.start(shifted_clock("+8h"))
+    slow.start()
+    await_alarm(right, f"node {slow.name} is 480 minutes behind")
+    publish_retained(right, "plant/meanwhile")
+
+    late.start(shifted_clock("+8h"))
+    wait_until(lambda: f"node {right.name}" not in clock_alarms(right)[0], "the majority is known", 30)
+
+    with Client(right.address("mqtt")) as subscriber:
+        subscriber.subscribe("plant/#", 1)
+        assert subscriber.next().topic == "plant/meanwhile"

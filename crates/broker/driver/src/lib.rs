@@ -68,7 +68,7 @@ use broker::HostedDispatcher;
 
 pub use broker_access::{BrokerApi, NewConnection, WorkerSink};
 pub use client_trace::{TraceEvent, TraceFilter};
-pub use clock::{read_clocks, set_wall_clock};
+pub use clock::{expiry_margin_ms, read_clocks, set_expiry_margin, set_wall_clock};
 pub use connection::snapshot::{ConnectionSnapshot, QUERY_PAGE_SIZE};
 pub use injector::InjectConnection;
 pub use limits::connections::{Admission, ConnectionLimits, PortLimit};

@@ -5,6 +5,7 @@
 //! with monotonic time, so a step of this node's clock is noticed at once.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -27,8 +28,9 @@ pub(crate) struct ClockReading {
 }
 
 impl ClockReading {
-    fn has_gone_back(&self) -> bool {
-        self.step_ms < 0 && !agree(self.step_ms, 0)
+    /// Returns the time that the clock would show if it had not gone back.
+    fn monotonic_ms(&self) -> i64 {
+        self.unix_ms.saturating_sub(self.step_ms.min(0))
     }
 
     fn has_gone_ahead(&self) -> bool {
@@ -45,6 +47,8 @@ pub struct SystemClocks {
     /// The last reading of each other storage node, by name.
     others: Mutex<BTreeMap<String, ClockReading>>,
     majority_ms: AtomicI64,
+    /// See [`Self::expiry_margin_ms`].
+    margin_ms: AtomicI64,
     /// `true` if most clocks have stepped forward.
     has_majority_gone_ahead: AtomicBool,
 }
@@ -56,6 +60,7 @@ impl Default for SystemClocks {
             trusted_ms: OnceLock::new(),
             others: Mutex::default(),
             majority_ms: AtomicI64::new(UNKNOWN),
+            margin_ms: AtomicI64::new(0),
             has_majority_gone_ahead: AtomicBool::new(false),
         }
     }
@@ -75,6 +80,12 @@ impl SystemClocks {
             && self.has_majority_gone_ahead.load(Ordering::Relaxed)
             && agree(system_ms(), majority_ms);
         if is_in_grace_period { own_ms } else { majority_ms }
+    }
+
+    /// Returns the milliseconds by which the right time can be later than [`Self::unix_ms`]. That is 0
+    /// unless one half of the clocks contradicts the other half.
+    pub fn expiry_margin_ms(&self) -> i64 {
+        self.margin_ms.load(Ordering::Relaxed)
     }
 
     /// Makes this a storage node, whose clock counts.
@@ -108,14 +119,18 @@ impl SystemClocks {
     }
 
     /// Returns the seconds by which the system clock is ahead of the majority, or 0 if they agree.
+    /// Without a majority, each half of the clocks reports its distance from the other half.
     pub(crate) fn skew_secs(&self) -> i64 {
+        let Some(earlier_ms) = self.majority_ms() else { return 0 };
+        let later_ms = earlier_ms.saturating_add(self.expiry_margin_ms());
         let own_ms = system_ms();
-        match self.majority_ms() {
-            Some(majority_ms) if !agree(own_ms, majority_ms) => {
-                own_ms.saturating_sub(majority_ms).saturating_add(500).div_euclid(1_000)
-            }
-            Some(_) | None => 0,
+        let is_later = own_ms.abs_diff(earlier_ms) >= own_ms.abs_diff(later_ms);
+        let others_ms = if is_later { earlier_ms } else { later_ms };
+
+        if agree(own_ms, others_ms) {
+            return 0;
         }
+        own_ms.saturating_sub(others_ms).saturating_add(500).div_euclid(1_000)
     }
 
     fn others(&self) -> MutexGuard<'_, BTreeMap<String, ClockReading>> {
@@ -143,18 +158,24 @@ impl SystemClocks {
 
         let ahead = readings.iter().filter(|reading| reading.has_gone_ahead()).count();
         self.has_majority_gone_ahead.store(ahead * 2 > readings.len(), Ordering::Relaxed);
-        self.majority_ms.store(median_ms(readings).unwrap_or(UNKNOWN), Ordering::Relaxed);
+        let median = median_ms(readings).unwrap_or(UNKNOWN..=UNKNOWN);
+        self.margin_ms.store(median.end().saturating_sub(*median.start()), Ordering::Relaxed);
+        self.majority_ms.store(*median.start(), Ordering::Relaxed);
     }
 }
 
-/// Returns the time in the middle. Of two such times it takes the earlier one, which expires less,
-/// unless only that clock is known to have gone back.
-fn median_ms(mut readings: Vec<ClockReading>) -> Option<i64> {
+/// Returns the time in the middle. If there are two such times and they disagree, either can be
+/// right, and the result is the range between them.
+fn median_ms(mut readings: Vec<ClockReading>) -> Option<RangeInclusive<i64>> {
     readings.sort_unstable_by_key(|reading| reading.unix_ms);
     let later = readings.get(readings.len() / 2)?;
     let earlier = readings.get((readings.len() - 1) / 2)?;
-    let median = if earlier.has_gone_back() && !later.has_gone_back() { later } else { earlier };
-    Some(median.unix_ms)
+    if agree(earlier.unix_ms, later.unix_ms) {
+        return Some(earlier.unix_ms..=earlier.unix_ms);
+    }
+
+    // A clock that was reset must not move the time back by years.
+    Some(earlier.monotonic_ms().min(later.unix_ms)..=later.unix_ms)
 }
 
 fn agree(one_ms: i64, other_ms: i64) -> bool {
@@ -203,17 +224,29 @@ mod tests {
 
     #[test]
     fn wrong_minority_has_no_effect_on_the_others() {
-        for peers in [&[][..], &[8], &[0, 8], &[0, -8], &[0, 0, 8, 8], &[0, 0, -8, -8]] {
+        for peers in [&[][..], &[0, 8], &[0, -8], &[0, 0, 8, 8], &[0, 0, -8, -8]] {
             let clocks = with_peers(peers);
             assert_eq!((clocks.skew_secs(), hours_in_use(&clocks, None)), (0, 0), "{peers:?}");
         }
     }
 
     #[test]
-    fn earlier_of_two_clocks_counts_unless_it_has_gone_back() {
+    fn two_clocks_that_disagree_use_the_earlier_time_with_a_margin() {
+        for hours in [-8, 8] {
+            let clocks = with_peers(&[hours]);
+            assert_eq!(hours_in_use(&clocks, None), hours.min(0));
+            assert_eq!((clocks.expiry_margin_ms() + HOUR / 2) / HOUR, 8);
+            assert_eq!((clocks.skew_secs() as f64 / 3_600.0).round() as i64, -hours);
+        }
+    }
+
+    #[test]
+    fn clock_that_has_gone_back_counts_with_its_time_before_the_step() {
         let reading = |unix_ms, step_ms| ClockReading { unix_ms, step_ms };
-        assert_eq!(median_ms(vec![reading(9, 0), reading(1, 0)]), Some(1));
-        assert_eq!(median_ms(vec![reading(9, 0), reading(1, -HOUR)]), Some(9));
+        let median = |step_ms| median_ms(vec![reading(9 * HOUR, 0), reading(HOUR, step_ms)]);
+
+        assert_eq!(median(-10_000), Some(HOUR + 10_000..=9 * HOUR));
+        assert_eq!(median(-20 * HOUR), Some(9 * HOUR..=9 * HOUR));
     }
 
     #[test]

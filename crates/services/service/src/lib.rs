@@ -20,6 +20,7 @@ pub use backoff::Backoff;
 pub use broker::matches_glob;
 pub use caller::Caller;
 pub use context::{ServiceContext, now_ms, privileged_identity};
+pub use driver::expiry_margin_ms;
 pub use driver::{CallError, LocalClient, LocalEvent, PendingReply};
 pub use memory::{MemoryCharge, OutOfMemory};
 pub use registry::{CALL_BYTES_MAX, CALLS_MAX, Service, ServiceRegistry};

@@ -57,7 +57,7 @@ totals! {
     /// Deliveries dropped because the client is too slow or the message exceeds its size limit.
     dropped_deliveries: "Deliveries dropped because the client is too slow, or the message is too large or has expired.",
     /// Kafka records with `acks=0` and settled AMQP 1.0 messages that were refused.
-    dropped_publishes: "Kafka records with acks=0 and settled AMQP 1.0 messages that were refused, or whose outcome a failover left unknown.",
+    dropped_publishes: "Kafka records with acks=0 and settled AMQP 1.0 messages that were refused, or whose outcome a failover left unknown. A full queue counts its own drops.",
     /// Messages rejected by their announced size, before they reached the broker.
     oversized_messages: "Messages rejected by their announced size, before they reached the broker.",
     /// Times that a publisher was slowed down for a subscriber that does not keep up.

@@ -15,6 +15,7 @@ use model::limits::SizeLimit;
 use model::log_throttle::KeyedLogThrottle;
 
 use crate::broker_access::BrokerApi;
+use crate::clock::{expiry_margin_ms, extend_expiry};
 use crate::connection::{HIGH_WATER_BYTES, Inbox, InboxEvent, OutputState, Phase};
 use crate::limits::overload::OverloadLevel;
 use crate::limits::time_slice::{CHECK_UNITS, TimeSlice};
@@ -253,6 +254,10 @@ impl<R: BrokerApi> Worker<R> {
             Ok(result) => {
                 if needs_report && result.is_ok() {
                     self.report_client(slot, out);
+                }
+                let margin_ms = expiry_margin_ms();
+                if margin_ms > 0 {
+                    out.requests.iter_mut().for_each(|(_, it)| extend_expiry(it, margin_ms));
                 }
                 self.dispatch_requests(slot, out);
                 result.map_err(CloseReason::Closed)?;

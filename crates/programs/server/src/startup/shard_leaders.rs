@@ -22,6 +22,8 @@ impl<'a> ShardLeaders<'a> {
     pub(super) fn new(parts: LeaderParts<'a>) -> Self {
         let shards = parts.front.shards.clone();
         let clocks = parts.front.node.clocks();
+        let margin = clocks.clone();
+        driver::set_expiry_margin(move || margin.expiry_margin_ms());
         driver::set_wall_clock(move || Some(clocks.unix_ms(shards.wall_ms())));
         Self { parts, leaders: Mutex::default() }
     }

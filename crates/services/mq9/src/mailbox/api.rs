@@ -20,7 +20,7 @@ use super::lease::{LeaseGroup, Leases};
 use super::observer::{Allowance, Observer, Reader};
 use super::operations::{
     Created, Cursors, Fetch, Limits, MailboxPage, MailboxQuery, Message, Metrics, NewMailbox,
-    NewMessage, Outcome, Query, Start, after, count, count_expired_mailbox,
+    NewMessage, Outcome, Query, Start, count, count_expired_mailbox, expiry_after,
 };
 use super::records::{self, Definition, FIELDS_MAX, GroupState, OBJECT, Options, StateRecord};
 use super::store::{Store, no_group, random};
@@ -315,7 +315,7 @@ impl Mailboxes {
             owner,
             public,
             created_ms,
-            expires_ms: (!ttl.is_zero()).then(|| after(created_ms, ttl)),
+            expires_ms: (!ttl.is_zero()).then(|| expiry_after(created_ms, ttl)),
             options: (options != Options::default()).then(|| Box::new(options)),
         })
     }

@@ -18,6 +18,11 @@ pub(super) fn after(time_ms: i64, duration: Duration) -> i64 {
     time_ms.saturating_add(i64::try_from(duration.as_millis()).unwrap_or(NEVER))
 }
 
+/// Returns the Unix time at which something expires that is created at `time_ms`.
+pub(super) fn expiry_after(time_ms: i64, ttl: Duration) -> i64 {
+    after(time_ms, ttl).saturating_add(service::expiry_margin_ms())
+}
+
 /// The configurable limits. A message counts against the owner of its mailbox.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {

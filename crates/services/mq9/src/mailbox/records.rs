@@ -16,7 +16,7 @@ use bytes::Bytes;
 use model::record::{Header, Record};
 use serde::{Deserialize, Serialize};
 
-use super::operations::{Cursors, Message, NewMessage, SOURCE_HEADER, after};
+use super::operations::{Cursors, Message, NewMessage, SOURCE_HEADER, after, expiry_after};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The last token of the subject of delayed messages.
@@ -143,7 +143,7 @@ pub(super) fn accept(new: NewMessage, sender: &str, now_ms: i64) -> Result<Messa
         headers,
         sender: sender.to_owned(),
         created_ms: after(now_ms, delay.unwrap_or_default()),
-        expires_ms: ttl.filter(|ttl| !ttl.is_zero()).map(|ttl| after(now_ms, ttl)),
+        expires_ms: ttl.filter(|ttl| !ttl.is_zero()).map(|ttl| expiry_after(now_ms, ttl)),
         ..Message::default()
     };
     if message.headers.len().max(message.tags.len()) > FIELDS_MAX
