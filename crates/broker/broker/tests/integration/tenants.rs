@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use broker::{Ban, Change, TenantError};
 use broker_api::{
     AccessRequest, AtomicPublish, ConnId, Declare, Notice, Publish, QueueOptions, QueueRequest,
-    Read, ReadRequest, Reply, Request, RequestError, StreamRef, StreamRequest, WriteRequest,
+    Read, ReadRequest, Reply, Request, RequestError, StreamRef, StreamRequest, ViewDeclaration,
+    WriteRequest,
 };
 use model::budget::{MemoryBudget, MemoryClass};
+use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee};
 use security::{Credential, Grantee, Identity, User};
 
@@ -356,5 +358,30 @@ fn request_with_many_names_is_refused_if_the_grants_make_it_slow() {
             let is_limit = matches!(reply, Some(Reply::Error(error)) if error == limit);
             assert_eq!(is_limit, is_refused, "{count} names of {client:?}");
         }
+    }
+}
+
+#[test]
+fn list_of_views_is_refused_if_the_grants_make_it_slow() {
+    let (mut broker, [ada, ben, _]) = setup();
+    for number in 0..100 {
+        let filter = Filter::mqtt(&format!("{}{number}", "+/".repeat(60)).into()).unwrap();
+        let view = ViewDeclaration { name: format!("view{number}").into(), filter };
+        let reply = broker.request(ben, StreamRequest::DeclareView(view));
+        assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
+    }
+    let literal =
+        (0..1_000).map(|number| format!("allow publish subject a/{number}").parse().unwrap());
+    let user = User::clone(broker.inner.policy().user("ada").unwrap());
+    let user = User { grants: literal.collect(), ..user };
+    broker.inner.change_policy(Change::PutUser(user), "root", 1).unwrap();
+
+    // With `create`, the list also has the stored subjects, which are read first.
+    for create in [false, true] {
+        let mut list =
+            |client| broker.request(client, StreamRequest::Describe { streams: None, create });
+
+        assert!(matches!(list(ada), Some(Reply::Error(RequestError::Limit(_)))));
+        assert!(matches!(list(ben), Some(Reply::Streams(_))));
     }
 }

@@ -120,6 +120,11 @@ impl StreamHandler<'_> {
         streams: Option<Vec<StreamRef>>,
         create: bool,
     ) {
+        let names = streams.iter().flatten().filter_map(|stream| stream_name(self.catalog, stream));
+        if let Err(error) = cx.check_matching_cost(|| matched_bytes(self.catalog, names)) {
+            return cx.reject(reply_to, error);
+        }
+
         let named = streams.as_deref().filter(|streams| streams.len() <= DESCRIBE_MAX);
         if !named.is_some_and(|named| self.look_up_remote_subjects(cx, reply_to, named, create)) {
             self.describe_found(cx, reply_to, streams, create, &HashSet::new());
@@ -135,11 +140,6 @@ impl StreamHandler<'_> {
         create: bool,
         remote: &HashSet<Subject>,
     ) {
-        let names = streams.iter().flatten().filter_map(|stream| stream_name(self.catalog, stream));
-        if let Err(error) = cx.check_matching_cost(|| matched_bytes(self.catalog, names)) {
-            return cx.reject(reply_to, error);
-        }
-
         let mut ops = Vec::new();
         let statuses = match streams {
             None if create && self.list_subjects(cx, reply_to) => return,

@@ -15,6 +15,7 @@ use model::subject::Subject;
 use security::Action;
 use storage::{Engine, LogId};
 
+use crate::auth::permissions::check_matching_cost;
 use crate::broker::borrow::StreamHandler;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::DEFAULT_STREAM;
@@ -25,7 +26,7 @@ use crate::request_context::RequestContext;
 use crate::routing::target::hash;
 use crate::sharding::shards::HAS_SHARDS;
 use crate::sharding::shards::message::{Answer, Query};
-use crate::streams::gate::can_access_stream;
+use crate::streams::gate::{can_access_stream, matched_bytes};
 use crate::streams::registry::all_streams;
 use crate::streams::{FoundSubjects, StreamEvent};
 
@@ -168,8 +169,13 @@ impl StreamHandler<'_> {
         let views = views.collect();
         self.catalog.set_listed_views(views);
         self.admission().account_memory(cx);
+
         let permissions = cx.shared.authorizer.permissions(reply_to.conn);
         let mut all = all_streams(self.catalog, &cx.shared.shards);
+        let matched = || matched_bytes(self.catalog, all.iter().map(|stream| &stream.name));
+        if let Err(error) = check_matching_cost(&cx.shared.tenant, &permissions, matched) {
+            return cx.reject(reply_to, error);
+        }
         all.retain(|stream| {
             can_access_stream(self.catalog, &permissions, Action::Describe, &stream.name)
         });
