@@ -216,6 +216,16 @@ impl SegmentPool {
         }
     }
 
+    /// Returns to small reserved files if the disk has filled before they were replaced. Files of the
+    /// full size could keep all the space that deletions free.
+    fn cancel_activation(&self) {
+        let mut state = self.state();
+        if state.early_bytes.is_some() && state.free.iter().any(|free| self.options.is_small(free))
+        {
+            state.active = false;
+        }
+    }
+
     /// Keeps small reserved files until the pool is active. Those of a replica are larger, because
     /// they must also hold the entries that its leader has already planned.
     pub(crate) fn reserve_early(&self, is_replica: bool) {
@@ -386,6 +396,7 @@ impl SegmentPool {
         let length = self.next_file_bytes();
         if let Err(error) = file.allocate(length) {
             remove(self.vfs.as_ref(), &name);
+            self.cancel_activation();
             return Err(error);
         }
         let mut state = self.state();
@@ -554,5 +565,19 @@ mod tests {
         assert_eq!((settled_bytes(&pool), useless.len()), (48 << 10, 0));
         pool.activate();
         assert_eq!((settled_bytes(&pool), sim.used_bytes()), (192 << 10, 192 << 10));
+    }
+
+    #[test]
+    fn small_reserve_stays_if_the_disk_fills_right_after_the_activation() {
+        let sim = Arc::new(SimFs::new(1));
+        let (pool, _) = SegmentPool::open(sim.clone(), OPTIONS, Vec::new());
+        pool.reserve_early(true);
+        settled_bytes(&pool);
+
+        pool.activate();
+        sim.set_capacity(Some(sim.used_bytes()));
+
+        assert_eq!(settled_bytes(&pool), 48 << 10);
+        assert!(pool.has_small_reserve());
     }
 }
