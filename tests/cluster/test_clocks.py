@@ -70,11 +70,12 @@ def test_message_survives_the_correction_of_a_slow_clock_that_no_majority_has_co
         node.kill()
     right.start(shifted_clock("+8h"))
     slow.start()
+    cluster.settle()
     await_alarm(right, f"node {slow.name} is 480 minutes behind")
     publish_retained(right, "plant/meanwhile")
 
     late.start(shifted_clock("+8h"))
-    wait_until(lambda: f"node {right.name}" not in clock_alarms(right)[0], "the majority is known", 30)
+    wait_until(lambda: f"node {right.name}" not in str(clock_alarms(right)), "the majority is known", 30)
 
     with Client(right.address("mqtt")) as subscriber:
         subscriber.subscribe("plant/#", 1)
