@@ -205,7 +205,8 @@ impl SegmentPool {
 
     /// Starts preallocation because the WAL is in real use, unless the disk is nearly full.
     pub(crate) fn activate(&self) {
-        if self.state().active {
+        // The space of a released reserve is not free, because the reserve needs it again.
+        if self.state().active || self.reserve.is_released() {
             return;
         }
         let needed = ACTIVATION_FILES * self.options.file_bytes;
@@ -252,6 +253,7 @@ impl SegmentPool {
     pub(crate) fn release_reserve(&self) -> bool {
         let released = self.reserve.release();
         if released {
+            self.cancel_activation();
             self.notify(&mut self.state());
         }
         released
@@ -392,7 +394,7 @@ impl SegmentPool {
     /// lesser size.
     fn allocate_file(&self) -> io::Result<()> {
         let name = self.next_name();
-        let file = self.vfs.create(&name)?;
+        let file = self.vfs.create(&name).inspect_err(|_| self.cancel_activation())?;
         let length = self.next_file_bytes();
         if let Err(error) = file.allocate(length) {
             remove(self.vfs.as_ref(), &name);
@@ -545,6 +547,7 @@ fn remove(vfs: &dyn Vfs, name: &str) {
 mod tests {
     use super::*;
     use crate::fs::sim::SimFs;
+    use crate::wal::reserve::ReserveDemand;
 
     const OPTIONS: PoolOptions = PoolOptions { file_bytes: 64 << 10, spare: 1, rewrites: true };
 
@@ -579,5 +582,21 @@ mod tests {
 
         assert_eq!(settled_bytes(&pool), 48 << 10);
         assert!(pool.has_small_reserve());
+    }
+
+    #[test]
+    fn files_of_the_full_size_do_not_take_the_space_of_a_released_reserve() {
+        let sim = Arc::new(SimFs::new(1));
+        let (pool, _) = SegmentPool::open(sim, OPTIONS, Vec::new());
+        pool.reserve_early(true);
+        settled_bytes(&pool);
+        let need = ReserveDemand { flush: 1 << 20, data_file: 0, state: 0, manifest: 0 };
+        pool.reserve.create_for(need).expect("space");
+
+        pool.activate();
+        assert!(pool.release_reserve());
+        pool.activate();
+
+        assert_eq!(settled_bytes(&pool), 48 << 10);
     }
 }
