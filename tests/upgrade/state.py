@@ -321,8 +321,9 @@ def write_conversation(deployment, copy):
     name = f"{copy}-writer"
     with AgentClient(deployment) as client:
         client.register(name)
-        chunk = client.ok("API.CHUNK.PUT", {"data": CHUNK})["id"]
-        client.headers = {"mq9-chunks": chunk}
+        stored = client.ok("API.CHUNK.PUT", {"data": CHUNK})
+        chunk = stored["id"]
+        client.headers = {"mq9-chunks": stored["receipt"]}
         for value in (f"$mq9.text.{chunk}$", "second"):
             client.submit(name, value, context_id="chat", timeout_ms=7 * DAY * 1000)
         client.ok(client.take(f"agent.{name}")["reply_to"], {"step": "outline", "result": ["a", "b"]})

@@ -297,7 +297,7 @@ def test_conversation_keeps_its_order_large_value_and_saved_step(deployment, cop
     with AgentClient(deployment) as client:
         task = client.take(mailbox)
         assert task["input"] == f"$mq9.text.{chunk}$"
-        assert client.ok(f"API.CHUNK.GET.{chunk}")["data"] == state.CHUNK
+        assert client.ok(f"API.CHUNK.GET.{chunk}", {"reply_to": task["reply_to"]})["data"] == state.CHUNK
         assert client.ok(task["reply_to"], {"step": "outline"})["result"] == ["a", "b"]
         client.ok(task["reply_to"], {"output": "done"})
         assert client.take(mailbox)["input"] == "second"

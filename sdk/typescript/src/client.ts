@@ -158,7 +158,7 @@ export class Client {
   ): Promise<TaskHandle<Output>> {
     const values = new Values(this.#connection);
     const stored = await values.store(input);
-    const task = await this.#connection.request<TaskStatus>("API.AGENT.INVOKE", {
+    const body = {
       ...(typeof target === "string" ? { agent: target } : target),
       ...startRequest(stored, options),
       task: await values.store(options.instruction, ATTACHMENT_BYTES),
@@ -166,7 +166,8 @@ export class Client {
       metadata: await values.store(options.metadata, ATTACHMENT_BYTES),
       extend_on_progress: options.extendOnProgress,
       input_timeout_ms: options.inputTimeoutMs,
-    });
+    };
+    const task = await this.#connection.request<TaskStatus>("API.AGENT.INVOKE", body, { headers: values.headers() });
     return this.task(task.task_id);
   }
 
@@ -218,8 +219,10 @@ export class Client {
     input?: unknown,
     options: RunOptions = {},
   ): Promise<RunHandle<Output>> {
-    const stored = await new Values(this.#connection).store(input);
-    const run = await this.#connection.request<RunStatus>(`API.PIPELINE.RUN.${name}`, startRequest(stored, options));
+    const values = new Values(this.#connection);
+    const body = startRequest(await values.store(input), options);
+    const headers = values.headers();
+    const run = await this.#connection.request<RunStatus>(`API.PIPELINE.RUN.${name}`, body, { headers });
     return this.run(run.run_id);
   }
 

@@ -4,7 +4,6 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { InvalidArgumentError, InvalidSubjectError, type MsgHdrs, type NatsConnection } from "@nats-io/transport-node";
 import { ConnectionClosed, hasCode, RequestError } from "./errors.js";
 import { parse, stringify } from "./json.js";
-import { chunkHeaders } from "./values.js";
 
 export const PREFIX = "$mq9.AI.";
 export const LONG_POLL_MS = 5000;
@@ -76,9 +75,8 @@ export class Connection {
 
   /** Sends a request that is safe to repeat, and returns its reply. */
   async request<Reply>(subject: string, body: object, options: RequestOptions = {}): Promise<Reply> {
-    const { waitMs = 0, retryForMs = this.retryForMs, signal } = options;
+    const { waitMs = 0, retryForMs = this.retryForMs, headers, signal } = options;
     const payload = body instanceof Uint8Array ? body : stringify(body);
-    const headers = options.headers ?? chunkHeaders(subject, payload);
     const attempt = () => this.#attempt(subject, payload, waitMs + REQUEST_TIMEOUT_MS, headers);
     let deadline: number | undefined;
     for (let delayMs = RETRY_DELAY_MIN_MS; ; delayMs = Math.min(2 * delayMs, RETRY_DELAY_MAX_MS)) {

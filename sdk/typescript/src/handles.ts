@@ -93,9 +93,10 @@ export class TaskHandle<Output = unknown> {
 
   /** Answers the open question. With the `turn` of a status, the answer applies only to that question. */
   async answer(answer: unknown, { turn }: { turn?: number } = {}): Promise<void> {
-    const input = await this.#values.store(answer, TURN_BYTES);
+    const values = new Values(this.#waits.connection);
+    const input = await values.store(answer, TURN_BYTES);
     const body = { input, turn, message_id: randomUUID(), wait: false };
-    await this.#waits.connection.request(`API.TASK.ANSWER.${this.id}`, body);
+    await this.#waits.connection.request(`API.TASK.ANSWER.${this.id}`, body, { headers: values.headers() });
   }
 
   /** Cancels the task, unless it has ended. */
@@ -147,11 +148,10 @@ export class RunHandle<Output = unknown> {
    * The request is sent once, because a repeat could answer the next question.
    */
   async answer(answer: unknown, { step, turn }: { step: string; turn?: number }): Promise<void> {
-    await this.#waits.connection.request(
-      `API.RUN.INPUT.${this.id}`,
-      { step, turn, input: await this.#values.store(answer ?? null, TURN_BYTES) },
-      { retryForMs: 0 },
-    );
+    const values = new Values(this.#waits.connection);
+    const body = { step, turn, input: await values.store(answer ?? null, TURN_BYTES) };
+    const options = { retryForMs: 0, headers: values.headers() };
+    await this.#waits.connection.request(`API.RUN.INPUT.${this.id}`, body, options);
   }
 
   /** Cancels the run, unless it has ended. */

@@ -28,30 +28,16 @@ const FIELDS = /^\$mq9\.fields\.((?:[0-9a-f]{24})+)\$$/;
 
 const encode = (value: unknown) => stringify([value]).slice(1, -1);
 
-/** Text that looks like a reference must go into a chunk. In a request, it would share the chunks that it names. */
+/** Text that looks like a reference must go into a chunk. The server would refuse it in a request. */
 export const ANY_REFERENCE = /\$mq9\.(?:text|items|fields)\./;
 const fits = (text: string, room: number) => Buffer.byteLength(text) <= room && !ANY_REFERENCE.test(text);
-
-/** The requests that can have large values. */
-const VALUE_SUBJECT = /^API\.(?:AGENT\.INVOKE|TASK|PIPELINE\.RUN|RUN)\b/;
-/** Their fields that pass through `store`, and therefore have no other references than those that it has made. */
-const STORED_FIELDS = ["input", "task", "metadata", "output", "question", "error", "result"];
-const REFERENCE_IDS = /(?<=\$mq9\.(?:text|items|fields)\.)(?:[0-9a-f]{24})+(?=\$)/g;
-
-/** Returns the header that lists the chunks which a request passes on. */
-export function chunkHeaders(subject: string, payload: string | Uint8Array): MsgHdrs | undefined {
-  if (!VALUE_SUBJECT.test(subject) || typeof payload !== "string" || !ANY_REFERENCE.test(payload)) return undefined;
-  const body = JSON.parse(payload);
-  const ids = JSON.stringify(STORED_FIELDS.map((name) => body[name])).match(REFERENCE_IDS);
-  const listed = headers();
-  listed.set("mq9-chunks", ids?.join("") ?? "");
-  return listed;
-}
 
 /** The task for which chunks are read. A worker also stores them for its task. */
 type Scope = { reply_to?: string; task_id?: string };
 
 export class Values {
+  readonly #receipts = new Set<string>();
+
   constructor(
     readonly connection: Connection,
     readonly scope: Scope = {},
@@ -66,6 +52,14 @@ export class Values {
       throw new RequestError(400, `the value has ${bytes} bytes as JSON, but the limit is ${VALUE_BYTES_MAX}`);
     }
     return fits(text, limit) ? value : this.#shrink(value, limit / 2, text);
+  }
+
+  /** Returns the headers that allow a request to refer to the values which this object has stored. */
+  headers(): MsgHdrs | undefined {
+    if (this.#receipts.size === 0) return undefined;
+    const receipts = headers();
+    receipts.set("mq9-chunks", [...this.#receipts].join(""));
+    return receipts;
   }
 
   async #shrink(value: unknown, room: number, text = encode(value)): Promise<unknown> {
@@ -96,7 +90,9 @@ export class Values {
     const ids = await inWindows(Math.ceil(content.length / CHUNK_BYTES), async (index) => {
       const data = content.toString("base64", index * CHUNK_BYTES, (index + 1) * CHUNK_BYTES);
       const body = { data, reply_to: this.scope.reply_to };
-      return (await this.connection.request<{ id: string }>("API.CHUNK.PUT", body, this.options)).id;
+      const reply = await this.connection.request<{ id: string; receipt: string }>("API.CHUNK.PUT", body, this.options);
+      this.#receipts.add(reply.receipt);
+      return reply.id;
     });
     return ids.join("");
   }

@@ -116,10 +116,10 @@ def chunk(text):
 
 
 def put(client, text):
-    """Stores a chunk, and lists it in the client's further requests."""
-    id = client.ok("API.CHUNK.PUT", chunk(text))["id"]
-    client.headers = {"mq9-chunks": (client.headers or {}).get("mq9-chunks", "") + id}
-    return id
+    """Stores a chunk, and sends its receipt in the client's further requests."""
+    reply = client.ok("API.CHUNK.PUT", chunk(text))
+    client.headers = {"mq9-chunks": (client.headers or {}).get("mq9-chunks", "") + reply["receipt"]}
+    return reply["id"]
 
 
 @contextlib.contextmanager
@@ -143,8 +143,8 @@ def test_chunk_has_the_permissions_of_its_task(tmp_path):
     with users_with(tmp_path, grants) as (server, ada, bob, eve, joe):
         bob.register("a")
         id = put(ada, "secret")
-        assert bob.code(f"API.CHUNK.GET.{id}") == 403
-        ada.submit("a", f"$mq9.text.{id}$")
+        scope = {"task_id": ada.submit("a", f"$mq9.text.{id}$")}
+        assert bob.code(f"API.CHUNK.GET.{id}", scope) == 403
         reply_to = bob.take("agent.a")["reply_to"]
         assert bob.ok(f"API.CHUNK.GET.{id}", {"reply_to": reply_to})["data"] == chunk("secret")["data"]
         eve.headers = ada.headers
@@ -154,7 +154,7 @@ def test_chunk_has_the_permissions_of_its_task(tmp_path):
         assert eve.code("API.AGENT.INVOKE.a", escaped.encode()) == 400
         workflow = {"name": "w", "steps": [{"agent": "a", "task": f"$mq9.text.{id}$"}]}
         assert "is not available" in eve.call("API.PIPELINE.CREATE", workflow)["error"]
-        assert eve.code(f"API.CHUNK.GET.{id}") == joe.code("API.CHUNK.PUT", chunk("spam")) == 403
+        assert eve.code(f"API.CHUNK.GET.{id}", scope) == joe.code("API.CHUNK.PUT", chunk("spam")) == 403
         assert Api(server, "eve", "passphrase").request("GET", "streams/mq9.values/records")[0] == 403
 
         # The caller hides the reference from the server, and the worker decodes and echoes it.
@@ -162,7 +162,7 @@ def test_chunk_has_the_permissions_of_its_task(tmp_path):
         eve.submit("a", f"$mq9.text.{id}$"[::-1])
         task = bob.take("agent.a")
         code = bob.code(task["reply_to"], {"output": task["input"][::-1]})
-        assert (eve.code(f"API.CHUNK.GET.{id}"), code) == (403, 400)
+        assert (eve.code(f"API.CHUNK.GET.{id}", scope), code) == (403, 400)
 
 
 def test_worker_cannot_use_the_chunks_of_one_caller_for_another(tmp_path):
@@ -180,7 +180,7 @@ def test_worker_cannot_use_the_chunks_of_one_caller_for_another(tmp_path):
         result = bob.ok("API.CHUNK.PUT", chunk("result") | {"reply_to": reply_to})["id"]
         assert eve.code(f"API.CHUNK.GET.{given}", {"reply_to": reply_to}) == 403
         bob.ok(reply_to, {"output": f"$mq9.text.{result}$"})
-        assert ada.ok(f"API.CHUNK.GET.{result}")["data"] == chunk("result")["data"]
+        assert ada.ok(f"API.CHUNK.GET.{result}", {"task_id": task_id})["data"] == chunk("result")["data"]
         assert joe.ok(f"API.CHUNK.GET.{result}", {"task_id": task_id})["data"] == chunk("result")["data"]
         private = put(bob, "private")
 
@@ -194,7 +194,7 @@ def test_worker_cannot_use_the_chunks_of_one_caller_for_another(tmp_path):
             reply_to = bob.take("agent.a")["reply_to"]
             bob.headers = {"mq9-chunks": given + result + private}
             for id in (given, result):
-                for scope in ({}, {"reply_to": reply_to}, {"task_id": task_id}):
+                for scope in ({"reply_to": reply_to}, {"task_id": task_id}):
                     assert bob.code(f"API.CHUNK.GET.{id}", scope) == 403, scope
                 assert bob.code("API.AGENT.INVOKE.a", {"input": f"$mq9.text.{id}$", "wait": False}) == 400
             for id in (given, result, private):
@@ -202,6 +202,28 @@ def test_worker_cannot_use_the_chunks_of_one_caller_for_another(tmp_path):
                 replies = [{field: text} for field in ("partial", "question", "error", "output")]
                 for reply in (*replies, {"step": "a", "result": text}):
                     assert bob.code(reply_to, reply) == 400, reply
+
+
+def test_worker_cannot_use_the_chunks_of_one_subtask_for_another_caller(tmp_path):
+    serving = ["allow all agent **", "allow all mailbox **"]
+    grants = {"bob": serving, "sam": serving, "eve": ["allow publish agent a"]}
+    with users_with(tmp_path, grants) as (_, bob, sam, eve):
+        bob.register("a")
+        sam.register("b")
+        copy = put(bob, "the input of another caller")
+        bob.submit("b", f"$mq9.text.{copy}$")
+        result = put(sam, "the result for another caller")
+        sam.answer("agent.b", output=f"$mq9.text.{result}$")
+
+        # Eve has told the worker the ids.
+        eve.submit("a")
+        reply_to = bob.take("agent.a")["reply_to"]
+        bob.headers = {"mq9-chunks": copy + result}
+        for id in (copy, result):
+            assert bob.code(f"API.CHUNK.GET.{id}") == 400
+            assert bob.code(f"API.CHUNK.GET.{id}", {"reply_to": reply_to}) == 403
+            assert bob.code("API.AGENT.INVOKE.b", {"input": f"$mq9.text.{id}$", "wait": False}) == 400
+            assert bob.code(reply_to, {"output": f"$mq9.text.{id}$"}) == 400
 
 
 def test_sdk_worker_serves_large_values_to_another_user(tmp_path):
@@ -226,7 +248,7 @@ def test_sdk_worker_serves_large_values_to_another_user(tmp_path):
         assert asyncio.run(run("nats://{}:{}".format(*server.address("nats")))) == [TEXT, TEXT]
 
 
-def test_request_passes_on_only_the_chunks_that_it_lists(robustmq, token):
+def test_request_passes_on_only_the_chunks_whose_receipts_it_has(robustmq, token):
     with AgentClient(robustmq) as client:
         mailbox = client.register(token)["mailbox"]
         client.ok("API.PIPELINE.CREATE", {"name": token, "steps": [{"agent": token}]})
@@ -303,7 +325,7 @@ def test_chunk_lives_as_long_as_its_tasks_across_a_restart(configured):
             return len(Api(server).get("streams/mq9.values/records")["items"])
 
         wait_until(lambda: records() == 1, "the abandoned chunk is deleted", 2 * TIMEOUT)
-        assert client.ok(f"API.CHUNK.GET.{used}")["data"] == chunk("used")["data"]
+        assert client.ok(f"API.CHUNK.GET.{used}", {"task_id": tasks[1]})["data"] == chunk("used")["data"]
         client.ok(f"API.TASK.CANCEL.{tasks[1]}")
         wait_until(lambda: records() == 0, "the chunk is deleted with its last task")
 

@@ -89,7 +89,7 @@ MQ9 = [
     ("API.TASK.RETRY.a", "consume,publish agent", {"wait": False}),
     ("API.TASK.LIST", "consume agent", {"limit": 1}),
     ("API.CHUNK.PUT", "publish agent", {"data": "YQ=="}),
-    ("API.CHUNK.GET." + "0" * 24, "consume agent", {}),
+    ("API.CHUNK.GET." + "0" * 24, "consume agent", {"task_id": "a"}),
     ("API.TASK.WAIT", "consume agent", {"task_ids": ["a"], "wait_ms": 0}),
     *((f"API.{kind}.{verb}.a", "consume,alter agent", {}) for kind in ("TASK", "RUN") for verb in ("STATUS", "CANCEL")),
     *(

@@ -226,15 +226,11 @@ impl Agents {
         AgentStats { agents: agents as u64, online: online as u64, tasks, runs }
     }
 
-    /// Returns a handle for one request, which has contained the content of these chunks.
+    /// Returns a handle for one request, which has contained the content or the receipts of these
+    /// chunks.
     #[must_use]
     pub fn sharing(&self, chunks: Vec<ChunkId>) -> Self {
-        Self { shared_chunks: SharedChunks::uploaded(chunks), ..self.clone() }
-    }
-
-    /// Returns a handle for one request, whose sender has listed these chunks to pass them on.
-    fn sharing_listed(&self, chunks: Vec<ChunkId>) -> Self {
-        Self { shared_chunks: SharedChunks::listed(chunks), ..self.clone() }
+        Self { shared_chunks: SharedChunks::new(chunks), ..self.clone() }
     }
 
     /// Returns `true` if a chunk was given to [`Self::sharing`].

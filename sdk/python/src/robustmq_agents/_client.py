@@ -1,7 +1,6 @@
 """The client, with which a program calls agents and serves them."""
 
 import asyncio
-import functools
 import math
 import os
 import uuid
@@ -136,19 +135,20 @@ class Client:
 
     async def submit(self, target: Target, input: Any = None, **options: Unpack[CallOptions]) -> TaskHandle:
         """Starts a task, and returns once it is durable."""
-        input = await _values.store(self._connection.request, input)
-        store = functools.partial(_values.store, self._connection.request, limit=_values.ATTACHMENT_BYTES)
+        upload = _values.Upload(self._connection.request)
+        input = await upload.store(input)
         body = _start_request(input, options) | without_none(
             agent=target if isinstance(target, str) else None,
             capability=target.name if isinstance(target, Capability) else None,
             tool=target.name if isinstance(target, Tool) else None,
-            task=await store(options.get("instruction")),
+            task=await upload.store(options.get("instruction"), _values.ATTACHMENT_BYTES),
             context_id=options.get("context_id"),
-            metadata=await store(options.get("metadata")),
+            metadata=await upload.store(options.get("metadata"), _values.ATTACHMENT_BYTES),
             extend_on_progress=options.get("extend_on_progress"),
             input_timeout_ms=milliseconds(options.get("input_timeout")),
         )
-        return self.task((await self._connection.request("API.AGENT.INVOKE", body))["task_id"])
+        reply = await self._connection.request("API.AGENT.INVOKE", body, headers=upload.headers())
+        return self.task(reply["task_id"])
 
     def task(self, id: str) -> TaskHandle:
         """Returns the handle of an existing task."""
@@ -210,8 +210,10 @@ class Client:
 
     async def start_workflow(self, name: str, input: Any = None, **options: Unpack[RunOptions]) -> RunHandle:
         """Starts a run, and returns once it is durable."""
-        input = await _values.store(self._connection.request, input)
-        reply = await self._connection.request(f"API.PIPELINE.RUN.{name}", _start_request(input, options))
+        upload = _values.Upload(self._connection.request)
+        input = await upload.store(input)
+        body = _start_request(input, options)
+        reply = await self._connection.request(f"API.PIPELINE.RUN.{name}", body, headers=upload.headers())
         return self.run(reply["run_id"])
 
     def run(self, id: str) -> RunHandle:

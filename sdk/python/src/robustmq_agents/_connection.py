@@ -10,14 +10,12 @@ from typing import Any
 import nats.errors
 from nats.aio.client import Client as NatsClient
 
-from . import _json, _values
+from . import _json
 from ._errors import ConnectionClosed, RequestError
 
 log = logging.getLogger("robustmq_agents")
 
 PREFIX = "$mq9.AI."
-# The requests that can have large values.
-VALUE_SUBJECTS = ("API.AGENT.INVOKE", "API.TASK.", "API.PIPELINE.RUN.", "API.RUN.")
 # All times are in seconds.
 REQUEST_TIMEOUT = 10.0
 LONG_POLL = 5.0
@@ -71,8 +69,6 @@ class Connection:
     ) -> Any:
         """Sends a request that is safe to repeat, and returns its reply. The server may hold it for `wait` seconds."""
         payload = bytes(body) if isinstance(body, bytes | bytearray | memoryview) else _json.encode(body)
-        if subject.startswith(VALUE_SUBJECTS) and _values.ANY_REFERENCE.search(payload):
-            headers = _values.chunk_headers(body)
         delay, deadline = RETRY_DELAY_MIN, None
         while True:
             try:

@@ -98,9 +98,10 @@ class TaskHandle:
 
     async def answer(self, answer: Any, *, turn: int | None = None) -> None:
         """Answers the open question. With the `turn` of a status, the answer applies only to that question."""
-        answer = await _values.store(self._request, answer, _values.TURN_BYTES)
+        upload = _values.Upload(self._request)
+        answer = await upload.store(answer, _values.TURN_BYTES)
         body = without_none(input=answer, turn=turn, message_id=uuid.uuid4().hex, wait=False)
-        await self._request(f"API.TASK.ANSWER.{self.id}", body)
+        await self._request(f"API.TASK.ANSWER.{self.id}", body, headers=upload.headers())
 
     async def cancel(self) -> None:
         """Cancels the task, unless it has ended."""
@@ -146,9 +147,10 @@ class RunHandle:
 
         The request is sent once, because a repeat could answer the next question.
         """
-        answer = await _values.store(self._request, answer, _values.TURN_BYTES)
+        upload = _values.Upload(self._request)
+        answer = await upload.store(answer, _values.TURN_BYTES)
         body = without_none(step=step, turn=turn) | {"input": answer}
-        await self._request(f"API.RUN.INPUT.{self.id}", body, retry_for=0)
+        await self._request(f"API.RUN.INPUT.{self.id}", body, retry_for=0, headers=upload.headers())
 
     async def cancel(self) -> None:
         """Cancels the run, unless it has ended."""

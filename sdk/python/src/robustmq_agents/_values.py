@@ -27,9 +27,6 @@ QUICK_MEMBERS = 10_000
 
 TEXT, ITEMS, FIELDS = (re.compile(rf"\$mq9\.{kind}\.((?:[0-9a-f]{{24}})+)\$") for kind in ("text", "items", "fields"))
 ANY_REFERENCE = re.compile(rb"\$mq9\.(?:text|items|fields)\.")
-REFERENCE_IDS = re.compile(ANY_REFERENCE.pattern + rb"((?:[0-9a-f]{24})+)\$")
-# The fields of requests that pass through `store`, and therefore have no other references than those that it has made.
-STORED_FIELDS = ("input", "task", "metadata", "output", "question", "error", "result")
 
 Request = Callable[[str, Any], Awaitable[Any]]
 
@@ -51,7 +48,7 @@ async def _encode(value: Any) -> bytes:
 
 
 def _fits(text: bytes, room: int) -> bool:
-    """Text that looks like a reference must go into a chunk. In a request, it would share the chunks that it names."""
+    """Text that looks like a reference must go into a chunk. The server would refuse it in a request."""
     return len(text) <= room and not ANY_REFERENCE.search(text)
 
 
@@ -63,10 +60,24 @@ async def store(request: Request, value: Any, limit: int = INLINE_BYTES) -> Any:
     return value if _fits(text, limit) else await _shrink(request, value, limit // 2, text)
 
 
-def chunk_headers(body: Mapping[str, Any]) -> dict[str, str] | None:
-    """Returns the header that lists the chunks which a request passes on."""
-    ids = b"".join(REFERENCE_IDS.findall(_json.encode([body.get(name) for name in STORED_FIELDS])))
-    return {"mq9-chunks": ids.decode()} if ids else None
+class Upload:
+    """Stores the large values of one request, and collects the receipts that allow it to refer to them."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._receipts: set[str] = set()
+
+    async def store(self, value: Any, limit: int = INLINE_BYTES) -> Any:
+        return await store(self._put_chunk, value, limit)
+
+    async def _put_chunk(self, subject: str, body: Any) -> Any:
+        reply = await self._request(subject, body)
+        self._receipts.add(reply["receipt"])
+        return reply
+
+    def headers(self) -> dict[str, str] | None:
+        """Returns the headers of the request."""
+        return {"mq9-chunks": "".join(self._receipts)} if self._receipts else None
 
 
 async def _shrink(request: Request, value: Any, room: int, text: bytes | None = None) -> Any:

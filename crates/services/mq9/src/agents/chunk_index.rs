@@ -12,45 +12,12 @@ const HOLDER_MEMORY: usize = 128;
 /// The prefixes of the keys in the store that continue with the id of a task or run.
 const HOLDER_PREFIXES: [&str; 4] = ["task/", "saved/", "run/", "output/"];
 
-/// The requests in which the user who has stored a chunk can pass it on.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum ChunkScope {
-    /// Those for the user's own tasks and runs.
-    #[default]
-    User,
-    /// The replies to the task with this id.
-    Task(String),
-    /// The MCP or A2A request that has contained its content.
-    Request,
-}
-
-impl ChunkScope {
-    /// The token of [`Self::Request`], which differs from the id of every task.
-    const REQUEST: &str = "request";
-
-    /// Returns the last token of the chunk's subject, which is also a part of its hash.
-    pub(super) fn token(&self) -> Option<&str> {
-        match self {
-            Self::User => None,
-            Self::Task(id) => Some(id),
-            Self::Request => Some(Self::REQUEST),
-        }
-    }
-
-    pub(super) fn of_token(token: Option<&str>) -> Self {
-        match token {
-            None => Self::User,
-            Some(Self::REQUEST) => Self::Request,
-            Some(id) => Self::Task(id.to_owned()),
-        }
-    }
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
     /// The hash of the name of the user who has stored it.
     pub(super) owner: String,
-    pub(super) scope: ChunkScope,
+    /// The id of the task for whose replies a worker has stored it.
+    pub(super) task: Option<String>,
     pub(super) bytes: u64,
     /// `false` while its write is in flight or has an unknown outcome.
     pub(super) is_stored: bool,
@@ -99,8 +66,7 @@ impl Chunk {
     /// Returns `true` if a task or one of its saved steps refers to it, or if it is stored for a
     /// reply to that task.
     pub(super) fn belongs_to(&self, task: &str) -> bool {
-        matches!(&self.scope, ChunkScope::Task(id) if id == task)
-            || self.holder_ids().any(|holder| holder.task == task)
+        self.task.as_deref() == Some(task) || self.holder_ids().any(|holder| holder.task == task)
     }
 }
 
@@ -114,7 +80,7 @@ impl ChunkIndex {
         &mut self,
         id: ChunkId,
         owner: &str,
-        scope: &ChunkScope,
+        task: Option<&str>,
         bytes: u64,
     ) -> &mut Chunk {
         let chunk = self.chunks.entry(id).or_insert_with(|| {
@@ -122,7 +88,12 @@ impl ChunkIndex {
             usage.bytes += bytes;
             usage.memory += CHUNK_MEMORY;
             self.charge.set(self.charge.bytes() + CHUNK_MEMORY);
-            Chunk { owner: owner.to_owned(), scope: scope.clone(), bytes, ..Chunk::default() }
+            Chunk {
+                owner: owner.to_owned(),
+                task: task.map(str::to_owned),
+                bytes,
+                ..Chunk::default()
+            }
         });
         chunk.used_ms = now_ms();
         chunk

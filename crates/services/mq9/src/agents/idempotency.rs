@@ -28,13 +28,17 @@ pub(super) fn derive_id(parts: &[&str]) -> String {
 
 /// Like [`derive_id`], for any bytes.
 pub(super) fn hash_id<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
+    format!("{:024x}", hash_96_bits(parts))
+}
+
+/// Returns the number whose digits [`hash_id`] returns.
+pub(super) fn hash_96_bits<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u128 {
     let mut hash = Sha256::new();
     for part in parts {
         hash.update((part.len() as u64).to_be_bytes());
         hash.update(part);
     }
-    let number = hash.finalize().iter().take(12).fold(0, |sum, byte| sum << 8 | u128::from(*byte));
-    format!("{number:024x}")
+    hash.finalize().iter().take(12).fold(0, |sum, byte| sum << 8 | u128::from(*byte))
 }
 
 /// Lets one request at a time use a key, so that concurrent repetitions start only one task or run.

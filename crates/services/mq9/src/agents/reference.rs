@@ -10,27 +10,63 @@
 use std::fmt;
 use std::ops::Range;
 
+use super::idempotency::hash_96_bits;
+
 const PREFIX: &str = "$mq9.";
-/// The number of hexadecimal digits of an id.
+/// The number of hexadecimal digits of an id or a receipt.
 const ID_DIGITS: usize = 24;
 
-/// The hash of a chunk, of the name of the user who has stored it, and of its scope.
+fn parse_hash(digits: &[u8]) -> Option<u128> {
+    let digits = str::from_utf8(digits).ok().filter(|digits| digits.len() == ID_DIGITS)?;
+    u128::from_str_radix(digits, 16).ok()
+}
+
+/// The name of a chunk in references. It is the hash of the chunk's receipt, and is no secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkId(u128);
 
 impl ChunkId {
     pub(super) fn parse(digits: &[u8]) -> Option<Self> {
-        let digits = str::from_utf8(digits).ok().filter(|digits| digits.len() == ID_DIGITS)?;
-        u128::from_str_radix(digits, 16).ok().map(Self)
+        parse_hash(digits).map(Self)
     }
 
     /// Parses ids that follow each other without a separator.
-    pub(super) fn parse_all(ids: &str) -> Option<Vec<Self>> {
+    fn parse_all(ids: &str) -> Option<Vec<Self>> {
         ids.as_bytes().chunks(ID_DIGITS).map(Self::parse).collect()
     }
 }
 
 impl fmt::Display for ChunkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:024x}", self.0)
+    }
+}
+
+/// The proof that a client has the content of a chunk.
+///
+/// Only the reply to an upload contains it. It cannot be computed from the id, so a worker cannot
+/// pass on a chunk whose id a caller has chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ChunkReceipt(u128);
+
+impl ChunkReceipt {
+    /// Returns the receipt of an upload. `task` is the task for whose replies it is stored.
+    pub(super) fn new(owner: &str, task: Option<&str>, data: &[u8]) -> Self {
+        Self(hash_96_bits([owner.as_bytes(), task.unwrap_or_default().as_bytes(), data]))
+    }
+
+    /// Parses receipts that follow each other without a separator, and returns their chunks.
+    pub(super) fn chunks_of(receipts: &str) -> Option<Vec<ChunkId>> {
+        let receipts = receipts.as_bytes().chunks(ID_DIGITS);
+        receipts.map(|digits| Some(Self(parse_hash(digits)?).id())).collect()
+    }
+
+    pub(super) fn id(self) -> ChunkId {
+        ChunkId(hash_96_bits([&self.0.to_be_bytes()[..]]))
+    }
+}
+
+impl fmt::Display for ChunkReceipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:024x}", self.0)
     }

@@ -17,11 +17,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use service::{Caller, MemoryCharge};
 
-use super::chunk_index::ChunkScope;
 use super::environment::{check_length, invalid, lock};
+use super::reference::ChunkReceipt;
 use super::registration::agent_name;
 use super::tasks::{RESPONSE_BYTES, VALUE_BYTES_MAX};
-use super::values::{CHUNKS_HEADER, ReadScope};
+use super::values::{CHUNKS_HEADER, CHUNKS_HEADER_BYTES_MAX, ReadScope};
 use super::{Agents, CHUNK_BYTES, ChunkId, Invocation, Target, TaskHandle};
 use crate::error::{Error, ErrorKind, Result};
 use crate::json::page;
@@ -88,10 +88,11 @@ struct GetChunk {
 impl GetChunk {
     fn scope(&self) -> Result<ReadScope<'_>> {
         match (&self.reply_to, &self.task_id) {
-            (None, None) => Ok(ReadScope::Own),
             (Some(reply_to), None) => Ok(ReadScope::Worker(reply_to)),
             (None, Some(id)) => Ok(ReadScope::Task(id)),
-            (Some(_), Some(_)) => Err(invalid("send only one of reply_to and task_id")),
+            (None, None) | (Some(_), Some(_)) => {
+                Err(invalid("a chunk is read for one task; send either reply_to or task_id"))
+            }
         }
     }
 }
@@ -138,10 +139,14 @@ pub(crate) async fn call(
     let parsed = parsed_bytes(record.value.as_deref().unwrap_or_default());
     let charge = Mutex::new(agents.env.reserve(parsed.saturating_mul(HANDLER_COPIES))?);
     let call = Call { agents, caller, operation, record, charge };
-    let chunks = ChunkId::parse_all(&call.header(CHUNKS_HEADER).unwrap_or_default());
-    let chunks = chunks.ok_or_else(|| invalid(format!("{CHUNKS_HEADER} must have only ids")))?;
+
+    let receipts = call.header(CHUNKS_HEADER).unwrap_or_default();
+    check_length(CHUNKS_HEADER, &receipts, CHUNKS_HEADER_BYTES_MAX)?;
+    let chunks = ChunkReceipt::chunks_of(&receipts)
+        .ok_or_else(|| invalid(format!("{CHUNKS_HEADER} must have only receipts")))?;
     lock(&call.charge).try_add(size_of_val(&chunks[..]))?;
-    let call = Call { agents: &agents.sharing_listed(chunks), ..call };
+    let call = Call { agents: &agents.sharing(chunks), ..call };
+
     let mut tokens = operation.splitn(4, '.');
     let [api, kind, verb, name] = std::array::from_fn(|_| tokens.next().unwrap_or_default());
     let mut reply = match kind {
@@ -381,16 +386,15 @@ impl Call<'_> {
         match (verb, ChunkId::parse(id.as_bytes())) {
             ("PUT", None) if id.is_empty() => {
                 let PutChunk { data, reply_to } = self.body()?;
-                let scope = match reply_to {
-                    Some(reply_to) => ChunkScope::Task(
-                        agents.values.task_of_worker(caller, &reply_to)?.to_owned(),
-                    ),
-                    None => ChunkScope::User,
+                let task = match &reply_to {
+                    Some(reply_to) => Some(agents.values.task_of_worker(caller, reply_to)?),
+                    None => None,
                 };
                 let data = BASE64.decode(data);
                 let data = data.map_err(|error| invalid(format!("data is not base64: {error}")))?;
-                let id = agents.values.put(caller, &scope, data.into()).await?;
-                Ok(object(serde_json::json!({ "id": id.to_string() })))
+                let receipt = agents.values.put(caller, task, data.into()).await?;
+                let id = receipt.id().to_string();
+                Ok(object(serde_json::json!({ "id": id, "receipt": receipt.to_string() })))
             }
             ("GET", Some(id)) => {
                 lock(&self.charge).try_add(2 * CHUNK_BYTES)?;

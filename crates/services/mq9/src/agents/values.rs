@@ -1,10 +1,11 @@
 //! Stores the chunks of large inputs and results in the stream `mq9.values` (ADR 140).
 //!
-//! The subject of a chunk ends with `ID/OWNER/BYTES[/SCOPE]`, so a start reads only the list of
+//! The subject of a chunk ends with `ID/OWNER/BYTES[/TASK]`, so a start reads only the list of
 //! subjects.
 //!
 //! A worker can read the tasks of all its callers, and each of them can make it see any id. Its
-//! permissions therefore never decide alone: it reads, stores and returns chunks for one task.
+//! permissions therefore never decide alone: it reads chunks for one task, and passes on only those
+//! of that task and those whose receipts it has.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use service::{Caller, now_ms};
 use tokio::sync::Notify;
 
-use super::chunk_index::{Chunk, ChunkIndex, ChunkScope, HolderIds};
+use super::chunk_index::{Chunk, ChunkIndex, HolderIds};
 use super::environment::{Environment, Relation, invalid, millis, not_found};
-use super::idempotency::{derive_id, hash_id};
-use super::reference::{ChunkId, Reference};
+use super::idempotency::derive_id;
+use super::reference::{ChunkId, ChunkReceipt, Reference};
 use super::runs::Runs;
 use super::store::Store;
 use super::stored_task::{split_reply_subject, strip_reply_prefix};
@@ -42,8 +43,10 @@ const SEARCHES: u32 = 20;
 const REMOVAL_BATCH: usize = 64;
 /// The percentage of a tenant's memory that the index of one user's chunks can use.
 const USER_SHARE: u64 = 10;
-/// The NATS header that lists the chunks which a request passes on.
+/// The NATS header with the receipts of the chunks that a request passes on.
 pub(super) const CHUNKS_HEADER: &str = "mq9-chunks";
+/// Maximum length of that header in bytes, which bounds the time for hashing its receipts.
+pub(super) const CHUNKS_HEADER_BYTES_MAX: usize = 256 << 10;
 const STREAM: &str = "values";
 
 /// The large values of a tenant.
@@ -56,22 +59,16 @@ pub struct Values {
     added: Notify,
 }
 
-/// The chunks that the sender of a request means to pass on, in the order of their ids.
+/// The chunks whose content or receipts a request has contained, in the order of their ids.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SharedChunks {
     ids: Vec<ChunkId>,
-    /// `true` if the request has contained their content, and `false` if it has only listed them.
-    has_content: bool,
 }
 
 impl SharedChunks {
-    pub(super) fn listed(mut ids: Vec<ChunkId>) -> Self {
+    pub(super) fn new(mut ids: Vec<ChunkId>) -> Self {
         ids.sort_unstable();
-        Self { ids, has_content: false }
-    }
-
-    pub(super) fn uploaded(ids: Vec<ChunkId>) -> Self {
-        Self { has_content: true, ..Self::listed(ids) }
+        Self { ids }
     }
 
     pub(super) fn contains(&self, id: ChunkId) -> bool {
@@ -82,8 +79,6 @@ impl SharedChunks {
 /// The work for which a NATS client reads a chunk.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadScope<'a> {
-    /// The client's own uploads, and the tasks and runs that its user has started.
-    Own,
     /// The task that has this reply subject.
     Worker(&'a str),
     /// The task or run with this id.
@@ -107,8 +102,8 @@ impl Values {
             if let [_, _, id, owner, bytes, ..] = tokens[..]
                 && let (Some(id), Ok(bytes)) = (ChunkId::parse(id.as_bytes()), bytes.parse::<u64>())
             {
-                let scope = ChunkScope::of_token(tokens.get(5).copied());
-                store.chunks().add(id, owner, &scope, bytes).is_stored = true;
+                let task = tokens.get(5).copied();
+                store.chunks().add(id, owner, task, bytes).is_stored = true;
             }
         }
         Ok(())
@@ -135,7 +130,7 @@ impl Values {
     ///
     /// Fails if the caller can neither invoke nor serve an agent, or at a limit.
     pub async fn put_for_request(&self, caller: &Caller, data: Bytes) -> Result<ChunkId> {
-        self.put(caller, &ChunkScope::Request, data).await
+        self.put(caller, None, data).await.map(ChunkReceipt::id)
     }
 
     /// Returns the id of the task that has a reply subject, if the caller is its current worker.
@@ -145,13 +140,14 @@ impl Values {
         Ok(task)
     }
 
-    /// Stores a chunk durably. A repeated call returns the same id.
+    /// Stores a chunk durably, optionally for the replies to a task. A repeated call returns the
+    /// same receipt.
     pub(super) async fn put(
         &self,
         caller: &Caller,
-        scope: &ChunkScope,
+        task: Option<&str>,
         data: Bytes,
-    ) -> Result<ChunkId> {
+    ) -> Result<ChunkReceipt> {
         let Environment { store, usage, key_locks, .. } = &*self.env;
         let has_grant = caller.permissions.has_allow_beyond_describe(ResourceKind::Agent);
         if !has_grant && !usage.contains(caller.user()) {
@@ -160,11 +156,12 @@ impl Values {
         if data.len() > CHUNK_BYTES {
             return Err(invalid(format!("a chunk has at most {CHUNK_BYTES} bytes")));
         }
-        let (owner, bytes) = (owner_of(caller), data.len() as u64);
-        let name = hash_id(
-            [owner.as_bytes(), &data[..]].into_iter().chain(scope.token().map(str::as_bytes)),
-        );
-        let id = ChunkId::parse(name.as_bytes()).ok_or_else(Error::unexpected_reply)?;
+
+        let owner = owner_of(caller);
+        let bytes = data.len() as u64;
+        let receipt = ChunkReceipt::new(&owner, task, &data);
+        let id = receipt.id();
+        let name = id.to_string();
         let _guard = key_locks.lock(&name).await;
         {
             let mut index = store.chunks();
@@ -174,22 +171,23 @@ impl Values {
                 if index.chunks.contains_key(&id) { 0 } else { bytes },
             )?;
             // The entry precedes the write, so a chunk with an unknown outcome is deleted too.
-            if index.add(id, &owner, scope, bytes).is_stored {
-                return Ok(id);
+            if index.add(id, &owner, task, bytes).is_stored {
+                return Ok(receipt);
             }
         }
         self.added.notify_one();
+
         let (record, size) = (Record { value: Some(data), ..Record::default() }, bytes.to_string());
         let mut tokens = vec![name.as_str(), owner.as_str(), size.as_str()];
-        tokens.extend(scope.token());
+        tokens.extend(task);
         let mut appended = self.stream.append(&store.client, &tokens, record.clone()).await;
         if appended.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
             let _creating = key_locks.lock(STREAM).await;
             self.stream.create(&store.client).await?;
             appended = self.stream.append(&store.client, &tokens, record).await;
         }
-        store.chunks().add(id, &owner, scope, bytes).is_stored = appended.is_ok();
-        appended.map(|_| id)
+        store.chunks().add(id, &owner, task, bytes).is_stored = appended.is_ok();
+        appended.map(|_| receipt)
     }
 
     /// Returns `true` if a chunk exists and meets a condition.
@@ -209,18 +207,6 @@ impl Values {
         let is_readable = |holder: HolderIds<'_>| self.relations(caller, holder) != [None, None];
         self.is_chunk(id, |chunk| {
             chunk.owner == owner_of(caller) || chunk.holder_ids().any(is_readable)
-        })
-    }
-
-    /// Returns `true` if the caller has stored a chunk for its own use, or has started a task or run
-    /// that refers to it. The chunks that a worker handles for other users are not its own.
-    fn is_own(&self, caller: &Caller, id: ChunkId) -> bool {
-        let is_started = |holder: HolderIds<'_>| {
-            self.relations(caller, holder).contains(&Some(Relation::Starter))
-        };
-        self.is_chunk(id, |chunk| {
-            let is_own_upload = chunk.scope == ChunkScope::User && chunk.owner == owner_of(caller);
-            is_own_upload || chunk.holder_ids().any(is_started)
         })
     }
 
@@ -263,7 +249,6 @@ impl Values {
         id: ChunkId,
     ) -> Result<Bytes> {
         let is_in_scope = match scope {
-            ReadScope::Own => self.is_own(caller, id),
             ReadScope::Worker(reply_to) => {
                 self.belongs_to(self.task_of_worker(caller, reply_to)?, id)
             }
@@ -301,34 +286,20 @@ impl Values {
 
     /// Fails unless a request can pass on a chunk. `answered` is the task to which it replies.
     ///
-    /// A worker may copy a text that a caller has chosen, and may list every reference in that text.
+    /// A worker may copy a text that a caller has chosen, so a reference alone is never enough.
     fn check_passing(
         &self,
-        caller: &Caller,
         shared: &SharedChunks,
         answered: Option<&str>,
         id: ChunkId,
     ) -> Result<()> {
-        if answered.is_some_and(|task| self.belongs_to(task, id)) {
+        if shared.contains(id) || answered.is_some_and(|task| self.belongs_to(task, id)) {
             return Ok(());
         }
-        if !shared.contains(id) {
-            return Err(invalid(format!(
-                "the request has a reference to chunk {id}; remove that text, or list the \
-                 chunk in the NATS header {CHUNKS_HEADER} to share its content"
-            )));
-        }
-        if shared.has_content {
-            return Ok(());
-        }
-
-        let is_foreign = |task| self.tasks.relation(caller, task) != Some(Relation::Starter);
-        if answered.is_some_and(is_foreign) {
-            return Err(invalid(format!(
-                "chunk {id} does not belong to this task; store the value with the task's reply_to"
-            )));
-        }
-        if self.is_own(caller, id) { Ok(()) } else { Err(unavailable(id)) }
+        Err(invalid(format!(
+            "the request has a reference to chunk {id}; remove that text, or store the value and \
+             send its receipt in the NATS header {CHUNKS_HEADER}"
+        )))
     }
 
     /// Checks that the caller may pass on the references in a request, and delays their deletion.
@@ -341,7 +312,7 @@ impl Values {
     ) -> Result<()> {
         let mut bytes = 0;
         for id in Reference::chunks_in(RawJson::of(request).get()) {
-            self.check_passing(caller, shared, answered, id)?;
+            self.check_passing(shared, answered, id)?;
             let can_read = self.can_read(caller, id);
             let mut index = self.env.store.chunks();
             let chunk = index.chunks.get_mut(&id).filter(|chunk| can_read && chunk.is_stored);
