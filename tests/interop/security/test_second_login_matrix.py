@@ -2,6 +2,7 @@
 
 A client logs in with all rights and starts to consume or to write. It then logs in again, and the message must get
 through only if the second login has the same user, tenant and rights. That case is also the control of the others.
+On the paths that settle a message, it is the settlement that must get through or be stopped.
 
 A protocol that cannot renew a login on its connection has the paths on which a second login meets the state of the
 first one: a resumed MQTT session, and a further request on a RocketMQ connection. HTTP keeps no such state.
@@ -40,6 +41,7 @@ tenant_claim = "tenant"
 grants_claim = "grants"
 """
 PAYLOAD = b"classified"
+PERSISTENT = pika.BasicProperties(delivery_mode=2)
 PASSWORD = "a password for tests"
 KINDS = ("subject", "stream", "queue", "exchange", "mailbox", "group", "transactional_id")
 ALL = tuple(f"allow all {kind} **" for kind in KINDS)
@@ -98,10 +100,10 @@ class Run(contextlib.ExitStack):
         self.callback(server.api.request, "DELETE", f"streams/{self.name}")
 
     def publish(self):
-        self.channel.basic_publish("amq.topic", self.name, PAYLOAD, pika.BasicProperties(delivery_mode=2))
+        self.channel.basic_publish("amq.topic", self.name, PAYLOAD, PERSISTENT)
 
-    def enqueue(self):
-        self.channel.basic_publish("", self.name, PAYLOAD)
+    def enqueue(self, properties=None):
+        self.channel.basic_publish("", self.name, PAYLOAD, properties)
 
     def await_deliveries(self, round_trip=lambda: None):
         """Waits until a client has received what is due. Any worker can hold a delivery, so each has to answer."""
@@ -345,6 +347,23 @@ def open_transaction(run):
     return error == 0
 
 
+@path("kafka", "stream", "subject")
+def transactional_offsets(run):
+    client = Kafka(run)
+    fields = {"producer_id": -1, "producer_epoch": -1, "transaction_timeout_ms": 60_000}
+    producer = client.call("InitProducerId", 5, transactional_id=run.name, **fields)
+    fields = {"producer_id": producer.producer_id, "producer_epoch": producer.producer_epoch}
+
+    topic_type = kafka.REQUESTS["TxnOffsetCommitRequest"].TxnOffsetCommitRequestTopic
+    partition = topic_type.TxnOffsetCommitRequestPartition(partition_index=0, committed_offset=0)
+    topics = [topic_type(name=run.name, partitions=[partition])]
+    added = client.call("TxnOffsetCommit", 5, transactional_id=run.name, group_id=run.name, topics=topics, **fields)
+    assert added.topics[0].partitions[0].error_code == 0
+
+    client.finish_login(client.start_login(run.second))
+    return client.call("EndTxn", 5, transactional_id=run.name, committed=True, **fields).error_code == 0
+
+
 class Amqp:
     def __init__(self, run):
         self.run = run
@@ -366,6 +385,16 @@ class Amqp:
         self.run.await_deliveries(lambda: self.channel.basic_qos(prefetch_count=10))
         self.connection.process_data_events(0)
         return [body for _, _, body in consumer.got] == [PAYLOAD]
+
+    def get(self):
+        """Returns the tag of a new message, which is not settled."""
+        self.run.enqueue(PERSISTENT)
+        return self.channel.basic_get(self.run.name)[0].delivery_tag
+
+    def has_removed_message(self):
+        """The connection stays open, so that only a lost permission can have requeued the message."""
+        self.run.await_deliveries(self.connection.channel)
+        return not self.run.is_queued()
 
 
 @path("amqp", "queue")
@@ -401,6 +430,35 @@ def transaction(run):
     with contextlib.suppress(pika.exceptions.ChannelClosedByBroker):
         client.channel.tx_commit()
     return run.is_queued()
+
+
+@path("amqp", "queue")
+def acknowledgement(run):
+    client = Amqp(run)
+    tag = client.get()
+    client.renew()
+    client.channel.basic_ack(tag)
+    return client.has_removed_message()
+
+
+@path("amqp", "queue")
+def rejection(run):
+    client = Amqp(run)
+    tag = client.get()
+    client.renew()
+    client.channel.basic_reject(tag, requeue=False)
+    return client.has_removed_message()
+
+
+@path("amqp", "queue")
+def transaction_of_acknowledgements(run):
+    client = Amqp(run)
+    client.channel.tx_select()
+    client.channel.basic_ack(client.get())
+    client.renew()
+    with contextlib.suppress(pika.exceptions.ChannelClosedByBroker):
+        client.channel.tx_commit()
+    return client.has_removed_message()
 
 
 @contextlib.contextmanager
@@ -456,6 +514,19 @@ def queue_target(run):
         renew()
         amqp10.send(link, PAYLOAD)
     return run.is_queued()
+
+
+@path("amqp 1.0", "queue")
+def disposition(run):
+    run.enqueue(PERSISTENT)
+    with amqp10_client(run) as (connection, renew):
+        link = amqp10.receiver(connection, f"/queues/{run.name}")
+        link.receive()
+        renew()
+        link.accept()
+        link.close()
+    run.await_deliveries()
+    return not run.is_queued()
 
 
 @path("rocketmq", "stream", "subject")

@@ -18,6 +18,7 @@ pub(crate) mod reserved_logs;
 pub(crate) mod sink;
 pub(crate) mod tables;
 pub(crate) mod timers;
+pub(crate) mod turn_steps;
 pub(crate) mod write_scope;
 
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use self::ids::SessionId;
 use self::loader::Loader;
 use self::metrics::Counters;
 use self::sink::ConnectionSink;
+use self::turn_steps::TurnSteps;
 use crate::context::sink::ReplyTo;
 
 /// The services that are available to a component while a worker handles a request, event or timer.
@@ -90,6 +92,9 @@ pub(crate) trait Context {
     /// Returns `true` unless a grant denies a connection the subject, exchange or earlier queue of a
     /// message in a queue. A denial is recorded in the audit log.
     fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool;
+
+    /// Returns the permission steps of the deliveries of this request or event.
+    fn turn_steps(&self) -> TurnSteps;
 
     /// Records the change of a coordinator in the audit log.
     fn audit(&self, conn: ConnId, change: AuditedChange);

@@ -30,6 +30,8 @@ pub(crate) enum DropKind {
     QueueExpired,
     /// A consumer has rejected a message of a queue without a dead-letter destination.
     QueueRejected,
+    /// A queue is deleted with its last consumer, which can also have lost its permission.
+    QueueUnused,
     /// A message is at the delivery limit of a queue without a dead-letter destination.
     QueueDeliveryLimit,
     /// A shared consumer gives up on a record, which stays in its stream.
@@ -50,7 +52,7 @@ impl DropKind {
             Self::NoMemory => add(&counters.dropped, messages),
             Self::QueueFull => add(&counters.queue_length_dropped, messages),
             Self::QueueExpired => add(&counters.queue_expired, messages),
-            Self::QueueRejected => add(&counters.queue_discarded, messages),
+            Self::QueueRejected | Self::QueueUnused => add(&counters.queue_discarded, messages),
             Self::QueueDeliveryLimit => {
                 add(&counters.queue_delivery_limited, messages);
                 add(&counters.queue_discarded, messages);
@@ -73,6 +75,7 @@ impl DropKind {
             Self::QueueFull
             | Self::QueueExpired
             | Self::QueueRejected
+            | Self::QueueUnused
             | Self::QueueDeliveryLimit
             | Self::Undecodable => "dropped a message of",
             Self::ConsumerDeliveryLimit => "gave up on a record of",
@@ -86,6 +89,7 @@ impl DropKind {
             Self::Rejected
             | Self::QueueExpired
             | Self::QueueRejected
+            | Self::QueueUnused
             | Self::ConsumerDeliveryLimit
             | Self::SessionExpired => false,
             Self::RejectedSilently

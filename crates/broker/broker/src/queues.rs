@@ -30,6 +30,7 @@ pub(crate) mod members;
 mod policy;
 mod ready;
 pub(crate) mod record_status;
+mod revocation;
 pub(crate) mod room;
 pub(crate) mod search;
 pub(crate) mod shutdown;

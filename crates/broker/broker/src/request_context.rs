@@ -22,6 +22,7 @@ use crate::context::loader::Loader;
 use crate::context::metrics::{Counters, TrafficTally};
 use crate::context::sink::ConnectionSink;
 use crate::context::sink::ReplyTo;
+use crate::context::turn_steps::TurnSteps;
 use crate::context::write_scope::CrossScopeWrite;
 use crate::context::{Context, DeferredWork, EventContext};
 use crate::event::{BrokerEvent, EventKind};
@@ -57,6 +58,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) traffic: TrafficTally<'a>,
     message_limits: Option<MessageLimits>,
     pub(crate) deferred: DeferredWork,
+    pub(crate) turn_steps: TurnSteps,
     pub(crate) work: WorkBudget,
     /// The steps that checking payloads against schemas has taken.
     pub(crate) schema_steps: Cell<usize>,
@@ -83,6 +85,7 @@ impl<'a> RequestContext<'a> {
             traffic: TrafficTally::new(&shared.counters),
             message_limits: None,
             deferred: DeferredWork::default(),
+            turn_steps: TurnSteps::default(),
             work: WorkBudget::default(),
             schema_steps: Cell::new(0),
             availability: Cell::new(None),
@@ -391,8 +394,12 @@ impl Context for RequestContext<'_> {
     }
 
     fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool {
-        let checked = self.shared.authorizer.check_queued(conn, message);
+        let checked = self.shared.authorizer.check_queued(conn, message, &mut self.turn_steps);
         checked.map_err(|denied_action| self.deny(conn, denied_action)).is_ok()
+    }
+
+    fn turn_steps(&self) -> TurnSteps {
+        self.turn_steps
     }
 
     fn audit(&self, conn: ConnId, AuditedChange { action, details }: AuditedChange) {

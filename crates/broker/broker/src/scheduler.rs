@@ -84,6 +84,8 @@ impl DueEntry {
 pub(crate) enum SchedulerEvent {
     /// A reader thread has read a round.
     Loaded(Box<DueIndex>, Result<Round, ReadError>),
+    /// These messages of the round were left for another turn.
+    Postponed(Vec<LogEntry>),
     /// A write that [`submit`] has started has completed.
     Written { is_stored: bool },
     /// All work of the round has completed.
@@ -252,6 +254,7 @@ impl Scheduler {
                 self.wake_at(cx, timers, cx.engine().clock_ms());
                 self.finish_one(cx);
             }
+            SchedulerEvent::Postponed(due) => return due,
             SchedulerEvent::RoundEnded => self.end_round(cx, timers, can_store),
         }
         Vec::new()
@@ -306,6 +309,11 @@ impl Scheduler {
             self.timer = Some(timers.schedule(cx, at, SchedulerTimer));
         }
     }
+}
+
+/// Leaves messages of the current round for the next iteration of the event loop.
+pub(crate) fn postpone(cx: &impl EventContext<SchedulerEvent>, due: Vec<LogEntry>) {
+    cx.post(WORKER, SchedulerEvent::Postponed(due));
 }
 
 /// Submits a write that completes a part of the current round.

@@ -97,6 +97,11 @@ pub(crate) struct Session {
 }
 
 impl Session {
+    /// Returns `true` once its connection has received the attach reply.
+    pub(crate) fn is_attached(&self) -> bool {
+        self.attached
+    }
+
     fn new(name: Box<[u8]>, expiry: Expiry) -> Self {
         Self {
             name,

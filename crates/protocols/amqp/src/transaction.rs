@@ -115,7 +115,7 @@ impl Transaction {
             exchange.internal()
         } else if *rejection == RequestError::OutOfRange {
             let text = "the transaction was rolled back: a message that it settles has returned to its \
-                        queue with a change of the leader";
+                        queue with a change of the leader or of the permissions";
             AmqpError::new(ReplyCode::PreconditionFailed, text)
         } else if let RequestError::Limit(_) | RequestError::InvalidRecord(_) = rejection {
             let text = format!("the transaction was rolled back: {rejection}");

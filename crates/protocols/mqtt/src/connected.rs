@@ -600,8 +600,8 @@ impl Connected {
         }
     }
 
-    /// Handles a failover that the connection survives.
-    pub(crate) fn on_interrupted(&mut self, cx: &mut Context<'_>) {
+    /// Returns the unsent messages of shared subscriptions to their groups.
+    pub(crate) fn return_unsent_shared(&mut self, cx: &mut Context<'_>) {
         if let Some(outbound) = &mut self.outbound {
             outbound.return_unsent_shared(self.writer, cx);
         }

@@ -493,7 +493,8 @@ impl Outbound {
         offsets
     }
 
-    /// Drops the unsent messages that the client is no longer permitted to receive.
+    /// Drops the unsent messages that the client is no longer permitted to receive. Those of shared
+    /// subscriptions return to their groups.
     pub(crate) fn retain_permitted(
         &mut self,
         scope: &Scope,
@@ -504,11 +505,14 @@ impl Outbound {
             |message: &Message| !message.subject().is_none_or(|subject| scope.contains(subject));
         self.pending.retain(|waiting| {
             let drops = out(&waiting.message);
-            if drops {
-                waiting.tag.into_iter().for_each(|tag| cx.settle(tag));
+            match waiting.tag {
+                Some(tag) if drops && waiting.options.shared => cx.return_delivery(tag),
+                Some(tag) if drops => cx.settle(tag),
+                Some(_) | None => {}
             }
             !drops
         });
+
         // The client has already seen a message that is being resent, but not one whose row is
         // still being written.
         let storing = |sent: &InFlight| {
@@ -516,13 +520,19 @@ impl Outbound {
             sent.state == SendState::Storing && message.is_some_and(|message| out(message))
         };
         while let Some(index) = self.in_flight.iter().position(storing) {
+            let sent = &mut self.in_flight[index];
+            if sent.shared
+                && let Some(tag) = sent.tag.take()
+            {
+                cx.return_delivery(tag);
+            }
             self.finish(index, cx);
         }
-        self.pump(writer, cx);
+        self.publish_stored(writer, cx);
     }
 
-    /// Returns the unsent messages of shared subscriptions after a failover. The next leader does not
-    /// know that they are here, and can give them to another member.
+    /// Returns the unsent messages of shared subscriptions after a failover or a cancellation. The
+    /// broker may no longer know that they are here, and can give them to another member.
     pub(crate) fn return_unsent_shared(&mut self, writer: PacketWriter, cx: &mut Context<'_>) {
         self.pending.retain(|waiting| {
             let returned = waiting.tag.filter(|_| waiting.options.shared);

@@ -491,15 +491,14 @@ impl Session {
                 }
                 return Ok(());
             }
-            Notice::Interrupted => {
+            Notice::Interrupted | Notice::ConsumerCancelled(_) => {
                 if let State::Connected(connected) = &mut self.state {
-                    connected.on_interrupted(cx);
+                    connected.return_unsent_shared(cx);
                 }
                 return Ok(());
             }
             // MQTT cannot express these notices; a denied QoS 0 publish has no acknowledgement.
-            Notice::ConsumerCancelled(_)
-            | Notice::PublishingBlocked(_)
+            Notice::PublishingBlocked(_)
             | Notice::Throttled(_)
             | Notice::Interest(_)
             | Notice::LameDuck

@@ -170,6 +170,8 @@ pub struct Uncommitted {
     pub streams: Vec<Bytes>,
     /// The groups that get offsets.
     pub groups: Vec<Bytes>,
+    /// The streams to which those offsets refer.
+    pub consumed_streams: Vec<Bytes>,
 }
 
 /// A transactional id without an open transaction.

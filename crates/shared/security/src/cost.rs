@@ -61,6 +61,59 @@ fn check_steps(grant: &Grant) -> usize {
     of_name + if denies_subjects { of_filter } else { 0 }
 }
 
+/// Estimates the steps that compiled permissions take, so that a caller with many items can take turns.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CheckCost {
+    patterns: usize,
+    steps_per_byte: usize,
+    /// The memory of the rules in bytes.
+    memory: usize,
+}
+
+impl CheckCost {
+    /// Up to this cost, the usual limits on the items and bytes of a page are enough.
+    const ORDINARY: Self = Self { patterns: 32, steps_per_byte: 4, memory: 32 << 10 };
+
+    /// `patterns` yields the steps of each pattern for one byte of a name.
+    pub(crate) fn new(patterns: impl Iterator<Item = usize>, memory: usize) -> Self {
+        let mut cost = Self { memory, ..Self::default() };
+        // No check compares more patterns, however many filters the denied streams have.
+        for steps in patterns.take(CHECK_STEPS_MAX) {
+            cost.patterns += 1;
+            cost.steps_per_byte = cost.steps_per_byte.saturating_add(steps);
+        }
+        cost
+    }
+
+    pub(crate) fn add_part(&mut self, part: &Self) {
+        self.patterns += part.patterns;
+        self.steps_per_byte = self.steps_per_byte.saturating_add(part.steps_per_byte);
+        self.memory += part.memory;
+    }
+
+    #[inline]
+    pub(crate) fn is_ordinary(&self) -> bool {
+        self.patterns <= Self::ORDINARY.patterns
+            && self.steps_per_byte <= Self::ORDINARY.steps_per_byte
+            && self.memory <= Self::ORDINARY.memory
+    }
+
+    /// Returns the steps of checking a name of this length.
+    pub fn of_name(&self, bytes: usize) -> usize {
+        self.steps_per_byte.saturating_mul(bytes).saturating_add(self.patterns * STATE_STEPS)
+    }
+
+    /// Returns the steps of checking a filter of this length. Its wildcards search every pattern.
+    pub fn of_filter(&self, bytes: usize) -> usize {
+        self.of_name(1).saturating_mul(bytes)
+    }
+
+    /// Returns the steps of compiling the grants again, which is about one for each byte of the rules.
+    pub fn of_compiling(&self) -> usize {
+        self.memory
+    }
+}
+
 /// The cost of a list of grants for one client.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct GrantCost {

@@ -53,6 +53,7 @@ pub use account_user::{AccountUser, QueuePermission, ResponsePermission};
 pub use ban::{Ban, BanError, BanTarget, Bans, IpNet};
 pub use change::{Change, ChangeError, Grantee};
 pub use compiler::PermissionsCompiler;
+pub use cost::CheckCost;
 pub use credential::{
     Credential, CredentialError, Mechanism, SALT_BYTES, SCRAM_ITERATIONS, check_new_password,
 };

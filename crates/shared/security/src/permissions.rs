@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::compiler::Origin;
-use crate::cost::{Holder, compiled_bytes};
+use crate::cost::{CheckCost, Holder, compiled_bytes};
 use crate::memory::{Charge, heap_bytes};
 use crate::pattern::{Glob, STATE_STEPS, routing_key};
 use crate::rule::{self, CHECK_STEPS_MAX, Rule, is_too_long};
@@ -77,6 +77,8 @@ pub struct Permissions {
     /// `true` if a deny extends to the filters of streams in a named tenant. These change after the
     /// grant was stored, so each check counts its steps for them. The encoding omits it.
     counts_captured: bool,
+    /// It includes the shared parts, and is zero in the default tenant. The encoding omits it.
+    cost: CheckCost,
     charge: Charge,
 }
 
@@ -327,7 +329,11 @@ impl<'a> PermissionsBuilder<'a> {
             let kinds = &mut permissions.kinds;
             let implied = compiler.implied_denies(&kinds[ResourceKind::Stream as usize].deny);
             kinds[ResourceKind::Subject as usize].deny.extend(implied);
-            permissions.charge = compiler.charge(permissions.own_memory());
+            let memory = permissions.own_memory();
+            permissions.charge = compiler.charge(memory);
+            if !compiler.tenant().is_empty() {
+                permissions.cost = permissions.estimate_cost(memory);
+            }
 
             let has_captured = (permissions.rules(Effect::Deny, ResourceKind::Subject))
                 .any(|rule| !rule.captured.is_empty());
@@ -446,6 +452,28 @@ impl Permissions {
             + heap_bytes(size_of_val(&*self.shared))
             + rules.map(Rule::memory).sum::<usize>()
             + self.keys.iter().map(of_key_rule).sum::<usize>()
+    }
+
+    fn estimate_cost(&self, own_memory: usize) -> CheckCost {
+        let rules = self.kinds.iter().flat_map(|kind| kind.allow.iter().chain(&kind.deny));
+        let of_key_rule = |rule: &KeyRule| {
+            rule.exchanges.steps() + rule.spared.as_ref().map_or(0, NameRegex::steps)
+        };
+        let of_keys = self.keys.iter().map(of_key_rule);
+        let of_globs = rules.flat_map(Rule::globs).map(Glob::steps);
+
+        let mut cost = CheckCost::new(of_keys.chain(of_globs), own_memory);
+        for SharedPart(part) in &self.shared {
+            cost.add_part(&part.cost);
+        }
+        cost
+    }
+
+    /// Returns the cost of a check, or `None` if it need not be counted: the grants are few and simple,
+    /// or they are those of the default tenant, which only the server's administrators give.
+    #[inline]
+    pub fn check_cost(&self) -> Option<&CheckCost> {
+        (!self.cost.is_ordinary()).then_some(&self.cost)
     }
 
     /// Iterates over the client's own rules and the shared ones.

@@ -28,16 +28,17 @@ use model::render;
 use model::sharded::ShardedMap;
 use model::subject::Subject;
 use security::{
-    AccessPolicy, Action, Bans, Grantee, Identity, Permissions, PermissionsCompiler, Quota,
-    ResourceKind,
+    AccessPolicy, Action, Bans, CheckCost, Grantee, Identity, Permissions, PermissionsCompiler,
+    Quota, ResourceKind,
 };
 
 use self::login::{Membership, can_select_tenant, has_grant_in_tenant};
 use super::denies::{check_message, has_deny};
 use super::inboxes::{InboxName, Inboxes};
-use super::permissions::{can_receive, resource_of, symbols};
+use super::permissions::{address_steps, can_receive, resource_of, symbols};
 use super::principal::{Principal, user_name};
 use crate::context::ids::SessionId;
+use crate::context::turn_steps::TurnSteps;
 use crate::routing::router::Route;
 
 /// The authentication state of a connection.
@@ -572,11 +573,26 @@ impl Authorizer {
     }
 
     /// Checks that a connection can receive a message from a queue that it consumes.
-    pub(crate) fn check_queued(&self, conn: ConnId, message: &Message) -> Result<(), String> {
+    pub(crate) fn check_queued(
+        &self,
+        conn: ConnId,
+        message: &Message,
+        steps: &mut TurnSteps,
+    ) -> Result<(), String> {
         if !self.any_consume_deny.load(Ordering::Acquire) {
             return Ok(());
         }
-        check_message(&self.permissions(conn), message)
+
+        let permissions = self.permissions(conn);
+        if permissions.check_cost().is_some() {
+            steps.add(address_steps(&permissions, &message.address));
+            for death in message.record.properties.iter().flat_map(|properties| &properties.deaths)
+            {
+                steps.add(address_steps(&permissions, &death.address));
+                steps.add(address_steps(&permissions, &Address::Queue(death.queue.clone())));
+            }
+        }
+        check_message(&permissions, message)
     }
 
     /// Returns `true` if a policy change affected this connection.
@@ -769,22 +785,31 @@ impl PublisherAuthCache {
         authorizer: &Authorizer,
         principal: &Option<Arc<Principal>>,
         address: &Address,
+        steps: &mut TurnSteps,
     ) -> bool {
         let Some((kind, name)) = resource_of(address) else { return true };
         // The publisher of a certificate is that of its birth.
         let name = model::system_subjects::birth_of(name).unwrap_or(name);
-        let same = |known: &Option<Arc<Principal>>| match (known, principal) {
-            (Some(known), Some(principal)) => Arc::ptr_eq(known, principal),
-            (None, None) => true,
-            (Some(_), None) | (None, Some(_)) => false,
-        };
-        let permissions = match self.0.take().filter(|(known, _)| same(known)) {
-            Some((_, permissions)) => permissions,
-            None => authorizer.permissions_of(principal),
-        };
-        let allowed = permissions.allows(Action::Publish, kind, name);
-        self.0 = Some((principal.clone(), permissions));
-        allowed
+
+        let permissions = self.get(principal, steps, || authorizer.permissions_of(principal));
+        steps.add(address_steps(permissions, address));
+        permissions.allows(Action::Publish, kind, name)
+    }
+
+    /// Returns the permissions of a publisher, which `compile` builds unless it is the last one.
+    pub(crate) fn get(
+        &mut self,
+        principal: &Option<Arc<Principal>>,
+        steps: &mut TurnSteps,
+        compile: impl FnOnce() -> Arc<Permissions>,
+    ) -> &Arc<Permissions> {
+        if self.0.as_ref().is_none_or(|(known, _)| known != principal) {
+            // The previous permissions still exist, so the rules that both share are not compiled again.
+            let permissions = compile();
+            steps.add(permissions.check_cost().map_or(0, CheckCost::of_compiling));
+            self.0 = Some((principal.clone(), permissions));
+        }
+        &self.0.as_ref().expect("the publisher was cached above").1
     }
 }
 

@@ -105,6 +105,28 @@ pub(crate) fn check_matching_cost(
     Ok(())
 }
 
+/// Estimates the steps of checking a message for an address.
+#[inline]
+pub(crate) fn address_steps(permissions: &Permissions, address: &Address) -> usize {
+    let Some(cost) = permissions.check_cost() else { return 0 };
+    cost.of_name(match address {
+        Address::Queue(name) => name.len(),
+        Address::Subject(exchange, subject) => {
+            exchange.name().map_or(0, str::len) + subject.as_bytes().len()
+        }
+    })
+}
+
+/// Estimates the steps of deciding whether a list shows a resource with this name and these filters.
+pub(crate) fn listing_steps(permissions: &Permissions, name: &[u8], filters: &[Filter]) -> usize {
+    /// Each action that implies `describe` needs its own check.
+    const CHECKS: usize = 1 + STREAM_ACTIONS.len();
+
+    let Some(cost) = permissions.check_cost() else { return 0 };
+    let filter_bytes = filters.iter().map(|filter| symbols(filter).len()).sum();
+    cost.of_name(name.len()).saturating_add(cost.of_filter(filter_bytes)).saturating_mul(CHECKS)
+}
+
 /// Returns the name under which grants know a resource.
 pub(crate) fn grant_name(kind: ResourceKind, name: &[u8]) -> Cow<'_, [u8]> {
     if kind == ResourceKind::Queue { queue_label(name) } else { Cow::Borrowed(name) }

@@ -177,6 +177,7 @@ handler! {
 handler! {
     /// Passes messages to sessions and queues, and settles their deliveries.
     DeliveryHandler {
+        catalog: Catalog,
         connections: ConnectionStates,
         sessions: Sessions,
         queues: Queues,

@@ -132,7 +132,7 @@ counters! {
     queue_length_dropped,
     /// Messages that exceeded a delivery limit.
     queue_delivery_limited,
-    /// Messages dropped after a rejection or at a delivery limit, by a queue without a dead-letter destination.
+    /// Messages that a queue has dropped after a rejection, at its delivery limit or with its last consumer.
     queue_discarded,
     /// JetStream consumers that have stopped because their stream got a second partition.
     consumers_stopped,

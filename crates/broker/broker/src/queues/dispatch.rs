@@ -316,6 +316,9 @@ impl Queues {
             if is_last {
                 return;
             }
+            if cx.turn_steps().is_spent() {
+                break;
+            }
         }
         // Continue in the next iteration, after slow connections have been paused.
         self.schedule_dispatch(cx, id);

@@ -11,8 +11,10 @@ use model::record::Exchange;
 use model::subject::Subject;
 
 use super::RetainedEvent;
-use super::store::RetainedStore;
+use super::store::{RetainedPage, RetainedStore};
 use crate::auth::authorizer::{Authorizer, PublisherAuthCache};
+use crate::auth::permissions::address_steps;
+use crate::context::turn_steps::TurnSteps;
 use crate::context::{Context, EventContext};
 
 /// Maximum number of retained messages delivered per event-loop iteration.
@@ -41,7 +43,7 @@ impl RetainedDelivery {
         store: &RetainedStore,
         authorizer: &Authorizer,
     ) -> Option<Self> {
-        let page = store.page(
+        let mut page = store.page(
             &self.exchange,
             &self.filter,
             self.mark,
@@ -49,13 +51,10 @@ impl RetainedDelivery {
             PAGE_MESSAGES,
             PAGE_BYTES,
         );
-        let mut publishers = PublisherAuthCache::default();
-        for (message, principal) in page.messages {
-            let allowed = publishers.can_publish(authorizer, &principal, &message.address)
-                && message
-                    .subject()
-                    .is_none_or(|subject| authorizer.can_receive(self.conn, subject));
-            if !allowed || message.record.is_expired(cx.now().unix_ms) {
+        authorize_page(&mut page, authorizer, self.conn);
+
+        for (message, _) in page.messages {
+            if message.record.is_expired(cx.now().unix_ms) {
                 continue;
             }
             cx.counters().add_deliveries(&message, 1);
@@ -66,6 +65,33 @@ impl RetainedDelivery {
         self.after = Some(page.more_after?);
         Some(self)
     }
+}
+
+/// Keeps the messages that a connection can receive and that their publishers can still publish. The
+/// page ends early if these checks spend the steps of a turn.
+pub(crate) fn authorize_page(page: &mut RetainedPage, authorizer: &Authorizer, conn: ConnId) {
+    if page.messages.is_empty() {
+        return;
+    }
+    let receiver = authorizer.permissions(conn);
+    let mut publishers = PublisherAuthCache::default();
+    let mut steps = TurnSteps::default();
+
+    page.messages.retain(|(message, principal)| {
+        if steps.is_spent() {
+            return false;
+        }
+        let subject = message.subject().expect("a message is retained under its subject");
+        let is_allowed =
+            publishers.can_publish(authorizer, principal, &message.address, &mut steps)
+                && authorizer.can_receive(conn, subject);
+
+        steps.add(address_steps(&receiver, &message.address));
+        if steps.is_spent() {
+            page.more_after = Some(subject.clone());
+        }
+        is_allowed
+    });
 }
 
 /// The unfinished deliveries of one connection.

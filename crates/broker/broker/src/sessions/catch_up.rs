@@ -20,6 +20,7 @@ use broker_api::{ConnId, Matched, Message};
 use catalog::Catalog;
 use model::filter::Filter;
 use model::record::DeliveryGuarantee;
+use security::Permissions;
 use storage::{Engine, LogId, ReadError, ReadLimits, ranges};
 
 use super::backlog_index::{BacklogIndex, IndexAnswer, SCANS_PER_INDEXING};
@@ -28,10 +29,12 @@ use super::subscription::StoredSubscription;
 use super::waiting::release_waiting;
 use super::{Session, SessionEvent, Sessions};
 use crate::auth::authorizer::Authorizer;
+use crate::auth::permissions::address_steps;
 use crate::connections::ConnectionStates;
 use crate::context::batch_cache::{BatchCache, StepLimits};
 use crate::context::ids::SessionId;
 use crate::context::message::matched_in;
+use crate::context::turn_steps::TurnSteps;
 use crate::context::{Context, EventContext};
 use crate::drops::{DropKind, DropSite, count_drops};
 use crate::routing::inverse_transform::{InverseTransform, as_published};
@@ -219,6 +222,25 @@ pub(crate) struct CatchUpBatch {
 }
 
 impl CatchUpBatch {
+    /// Leaves the messages that cannot be authorized in one turn for the next read. Returns the steps for
+    /// the others.
+    pub(crate) fn limit_to_turn(&mut self, permissions: &Permissions) -> usize {
+        if permissions.check_cost().is_none() {
+            return 0;
+        }
+
+        let mut steps = TurnSteps::default();
+        for (index, (offset, message)) in self.messages.iter().enumerate() {
+            if steps.is_spent() {
+                self.next = *offset;
+                self.messages.truncate(index);
+                break;
+            }
+            steps.add(address_steps(permissions, &message.address));
+        }
+        steps.taken()
+    }
+
     /// Estimates the work of the read, as the bytes that could be read in the same time.
     pub(crate) fn work(&self) -> usize {
         let scans = usize::try_from(self.scanned / SCANS_PER_INDEXING).unwrap_or(usize::MAX);

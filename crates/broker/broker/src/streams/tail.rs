@@ -16,10 +16,11 @@ use security::{Action, Decision, Permissions};
 use storage::{LogId, ReadError};
 
 use super::reader::PartitionReader;
-use crate::auth::permissions::resource_of;
+use crate::auth::permissions::{address_steps, resource_of};
 use crate::context::Context;
 use crate::context::message::stream_ref_memory;
 use crate::context::metrics::{Counters, add};
+use crate::context::turn_steps::TurnSteps;
 use crate::partitions::Partitions;
 pub(crate) use crate::partitions::TailKey;
 
@@ -79,8 +80,9 @@ impl TailReader {
         let (mut messages, mut bytes, mut read, mut resets) = (Vec::new(), 0, 0, 0);
         let mut positions: Vec<PartitionOffset> =
             self.partitions.iter().map(|(_, position)| *position).collect();
+        let mut steps = TurnSteps::default();
         for ((log_reader, _), position) in self.partitions.iter().zip(&mut positions) {
-            if messages.len() >= MESSAGES_MAX || bytes >= REPLY_BYTES {
+            if messages.len() >= MESSAGES_MAX || bytes >= REPLY_BYTES || steps.is_spent() {
                 break;
             }
             read += 1;
@@ -90,9 +92,16 @@ impl TailReader {
                 log_reader.matching(&self.filter, position.offset, limit, REPLY_BYTES)?;
             let partition = position.partition;
             position.offset = next;
-            for (offset, message) in found.into_iter().filter(|(_, message)| allowed(message)) {
-                bytes += message.record.size();
-                messages.push((PartitionOffset { partition, offset }, message));
+            for (offset, message) in found {
+                if steps.is_spent() {
+                    position.offset = offset;
+                    break;
+                }
+                steps.add(address_steps(permissions, &message.address));
+                if allowed(&message) {
+                    bytes += message.record.size();
+                    messages.push((PartitionOffset { partition, offset }, message));
+                }
             }
         }
         if resets > 0 {

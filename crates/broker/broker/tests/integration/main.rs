@@ -37,6 +37,7 @@ mod large_batches;
 mod lifecycle;
 mod listing;
 mod order;
+mod permission_turns;
 mod pin_limit;
 mod publish;
 mod publish_batches;
@@ -52,6 +53,7 @@ mod renewal;
 mod retained;
 mod retention;
 mod revocation;
+mod revoked_deliveries;
 mod sessions;
 #[cfg(feature = "cluster")]
 mod shards;

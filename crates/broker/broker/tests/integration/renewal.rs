@@ -195,7 +195,7 @@ fn renewal_cancels_a_consumer_only_when_its_permission_is_lost() {
 
     assert_eq!(broker.take(client), ["first"]);
     assert!(was_cancelled(&broker, client));
-    assert_eq!(ready(&mut broker, "q"), Some(1));
+    assert_eq!(ready(&mut broker, "q"), Some(2), "the unsettled message has returned");
 }
 
 /// Binds and consumes the queue `q`, and then renews the login without the permission for the bound
@@ -241,7 +241,7 @@ fn renewal_cancels_the_consumer_of_a_durable_subscription_and_keeps_its_messages
 
     assert!(was_cancelled(&broker, client));
     assert!(broker.take(client).is_empty());
-    assert_eq!(ready(&mut broker, "q"), Some(1));
+    assert_eq!(ready(&mut broker, "q"), Some(2), "the unsettled message has returned");
 }
 
 #[test]

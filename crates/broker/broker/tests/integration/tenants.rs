@@ -32,7 +32,7 @@ fn put_user(broker: &TestBroker, name: &str, tenant: &str) {
 }
 
 /// Returns a broker with connections of ada and ben in tenant acme, and eve in the default tenant.
-fn setup() -> (TestBroker, [ConnId; 3]) {
+pub(crate) fn setup() -> (TestBroker, [ConnId; 3]) {
     setup_on(Arc::new(memory()))
 }
 

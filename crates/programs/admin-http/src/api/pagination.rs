@@ -243,9 +243,11 @@ impl Paginator {
         let mut after = Bytes::copy_from_slice(self.after.as_bytes());
         let scanned = loop {
             let BrokerPage { items, next } = next_batch(&after, SCAN_BATCH);
+            // Costly grants shorten a batch. One with results must not use the budget of a full one.
+            let examined = if items.is_empty() { SCAN_BATCH } else { items.len() };
             self.offer(&mut pager, items).await?;
             let Some(next) = next.filter(|_| !pager.is_full()) else { break None };
-            if !self.is_sorted() && budget.spend(SCAN_BATCH) {
+            if !self.is_sorted() && budget.spend(examined) {
                 break Some(self.opaque(String::from_utf8_lossy(&next).into_owned()));
             }
             after = next;

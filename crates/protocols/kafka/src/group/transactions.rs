@@ -508,7 +508,12 @@ impl TransactionalIds for Transactions {
             open.offsets.keys().map(|(group, ..)| group.bytes().clone()).collect();
         streams.dedup();
         groups.dedup();
-        Uncommitted { streams, groups }
+
+        let mut consumed_streams: Vec<_> =
+            open.offsets.keys().map(|(_, topic, _)| topic.bytes().clone()).collect();
+        consumed_streams.sort_unstable();
+        consumed_streams.dedup();
+        Uncommitted { streams, groups, consumed_streams }
     }
 
     fn idle(&self, now: Now, after: &Bytes, limit: usize) -> Vec<IdleId> {

@@ -132,6 +132,20 @@ fn failover_returns_only_the_unsent_messages_of_a_share() {
 }
 
 #[test]
+fn revocation_returns_the_unsent_messages_of_a_share() {
+    let nothing = broker_api::Scope(Default::default());
+    for notice in [Notice::PermissionsReduced(nothing), Notice::ConsumerCancelled(1)] {
+        let group = Some(SubscriptionGroup::Share(Bytes::from_static(b"g")));
+        let subscriptions = vec![DurableSubscription { group, ..subscription() }];
+        let (mut script, _) = Script::durable(V5, SessionAttached { subscriptions, ..present() });
+        script.deliver(&[stored("a", ExactlyOnce, 1), stored("b", ExactlyOnce, 2)]);
+        assert_eq!(script.reply(Reply::Done), "PUBLISH a q2 #1");
+
+        assert_eq!(script.notice(notice), "return 2; state -o2");
+    }
+}
+
+#[test]
 fn unsent_qos2_message_is_released_to_others() {
     let (mut script, _) = Script::durable(V311, with(None));
     script.deliver(&[stored("a", ExactlyOnce, 1), stored("b", ExactlyOnce, 2)]);

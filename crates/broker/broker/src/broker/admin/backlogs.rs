@@ -13,6 +13,8 @@ use catalog::Catalog;
 use security::{Action, Permissions, ResourceKind};
 
 use super::lag::POSITIONS_MAX;
+use super::listing::Page;
+use crate::auth::permissions::listing_steps;
 use crate::broker::Broker;
 use crate::broker::handlers::access::authorize::check_describe;
 use crate::broker::state::BrokerState;
@@ -234,13 +236,18 @@ impl Broker {
                 permissions.is_none_or(|it| can_see_positions(&self.lock().catalog, it, stream))
             })
         };
-        let mut all: BTreeMap<_, _> = {
+        let groups: Vec<_> = {
             let state = self.lock();
             let groups = state.coordinators.groups().filter(|it| scope.selects(it.kind, it.name));
-            let groups = groups.map(|it| (ConsumerKey::new(it.kind, it.name), it.members));
-            let groups = groups.filter(|(key, _)| can_describe(&state, key)).take(CONSUMERS_MAX);
-            groups.map(|(key, members)| (key.clone(), Backlog::new(key, members))).collect()
+            groups.map(|it| (ConsumerKey::new(it.kind, it.name), it.members)).collect()
         };
+        // The lock is released between the checks, which costly grants make slow.
+        let groups = groups.into_iter().filter(|(key, _)| can_describe(&self.lock(), key));
+        let mut all: BTreeMap<_, _> = groups
+            .take(CONSUMERS_MAX)
+            .map(|(key, members)| (key.clone(), Backlog::new(key, members)))
+            .collect();
+
         let offsets = self.committed_offsets(|kind, name| scope.selects(kind, name));
         let are_all = all.len() < CONSUMERS_MAX && offsets.len() < POSITIONS_MAX;
         for committed in offsets.into_iter().filter(|it| can_see(&it.at.stream)) {
@@ -323,12 +330,19 @@ impl Broker {
                     let id = state.queues.id(&queue_key(name));
                     id.and_then(|id| state.queues.get(id)).into_iter().collect()
                 }
-                None => state.queues.after(&from).take(STEP).collect(),
+                None => state.queues.after(&from).take(STEP + 1).collect(),
             };
-            after = queues.get(STEP - 1).map(|last| last.declaration.name.clone());
-            let page: Vec<_> = queues.into_iter().filter_map(|it| backlog(&state, it)).collect();
+            let page = Page::collect(
+                queues.into_iter(),
+                STEP,
+                |queue| permissions.map_or(0, |it| listing_steps(it, &queue.declaration.name, &[])),
+                |queue| queue.declaration.name.clone(),
+                |queue| backlog(&state, queue),
+            );
             drop(state);
-            page.into_iter().try_for_each(&mut *visit)?;
+
+            after = page.next;
+            page.items.into_iter().try_for_each(&mut *visit)?;
         }
         ControlFlow::Continue(())
     }

@@ -2,7 +2,7 @@
 //! filtered by the caller's permissions.
 //!
 //! The caller limits the number of resources examined per call, so that the broker lock is held
-//! only briefly.
+//! only briefly. A page ends earlier if its permission checks spend the steps of a turn.
 
 use std::sync::Arc;
 
@@ -18,14 +18,16 @@ use model::subject::Subject;
 use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
 use storage::{Bounds, LogId};
 
-use crate::auth::authorizer::PublisherAuthCache;
+use crate::auth::permissions::listing_steps;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::access::authorize::check_describe;
 use crate::broker::state::BrokerState;
 use crate::context::tables::{DEFAULT_STREAM, SPOOL};
+use crate::context::turn_steps::TurnSteps;
 use crate::limits::owners::OwnedKind;
 use crate::queues::Queue;
+use crate::retained::delivery::authorize_page;
 use crate::streams::gate::{self, Access, can_access_stream};
 use crate::streams::registry::{StreamOrView, find_stream};
 use crate::streams::source::PartitionSource;
@@ -49,18 +51,26 @@ pub struct Page<T, K = Bytes> {
 impl<T, K> Page<T, K> {
     /// Builds a page by examining at most the given number of objects. The last closure returns
     /// `None` for objects that the caller cannot see.
-    fn collect<O>(
+    pub(super) fn collect<O>(
         objects: impl Iterator<Item = O>,
         scan_limit: usize,
+        steps_of: impl Fn(&O) -> usize,
         key: impl Fn(&O) -> K,
         mut select: impl FnMut(O) -> Option<T>,
     ) -> Self {
         let mut objects = objects.peekable();
         let (mut items, mut next) = (Vec::new(), None);
+        let mut steps = TurnSteps::default();
         for left in (0..scan_limit.max(1)).rev() {
             let Some(object) = objects.next() else { break };
-            next = (left == 0 && objects.peek().is_some()).then(|| key(&object));
+            steps.add(steps_of(&object));
+            let is_last = left == 0 || steps.is_spent();
+
+            next = (is_last && objects.peek().is_some()).then(|| key(&object));
             items.extend(select(object));
+            if is_last {
+                break;
+            }
         }
         Self { items, next }
     }
@@ -125,9 +135,16 @@ impl BrokerHandle {
             let allowed = |found: &StreamOrView| {
                 can_access_stream(&state.catalog, &permissions, Action::Describe, found.name())
             };
+            let steps_of = |found: &StreamOrView| match found {
+                StreamOrView::Stream(stream) => {
+                    listing_steps(&permissions, &stream.name, &stream.filters)
+                }
+                StreamOrView::View(view) => listing_steps(&permissions, &view.name, &[]),
+            };
             Page::collect(
                 all.into_iter(),
                 scan_limit,
+                steps_of,
                 |found| found.name().clone(),
                 |found| allowed(&found).then_some(found),
             )
@@ -220,7 +237,8 @@ impl BrokerHandle {
         let state = self.broker.lock();
         let queues = state.queues.after(after);
         let name = |queue: &&Queue| queue.declaration.name.clone();
-        Page::collect(queues, scan_limit, name, |queue| {
+        let steps_of = |queue: &&Queue| listing_steps(&permissions, &queue.declaration.name, &[]);
+        Page::collect(queues, scan_limit, steps_of, name, |queue| {
             check_describe(&permissions, ResourceKind::Queue, &queue.declaration.name).ok()?;
             let is_listed = self.broker.can_list_queue(&state, conn, &queue.declaration.name);
             is_listed.then(|| self.broker.queue_summary(&state.catalog, queue))
@@ -249,6 +267,7 @@ impl BrokerHandle {
         Page::collect(
             exchanges,
             scan_limit,
+            |exchange| listing_steps(&permissions, &exchange.name, &[]),
             |exchange| exchange.name.clone(),
             |exchange| {
                 check_describe(&permissions, ResourceKind::Exchange, &exchange.name)
@@ -281,6 +300,10 @@ impl BrokerHandle {
         Page::collect(
             bindings,
             scan_limit,
+            |binding| {
+                let (BindTarget::Queue(name) | BindTarget::Exchange(name)) = &binding.target;
+                listing_steps(&permissions, name, &[])
+            },
             |binding| (*binding).clone(),
             |binding| {
                 let is_visible = can_describe_target(&permissions, binding) && is_listed(binding);
@@ -312,15 +335,12 @@ impl BrokerHandle {
     ) -> Page<Arc<Message>, Subject> {
         let shared = &self.broker.shared;
         let mark = shared.retained.mark();
-        let page =
+        let mut page =
             shared.retained.page(&Exchange::SHARED, filter, mark, after, scan_limit, usize::MAX);
-        let mut publishers = PublisherAuthCache::default();
-        let allowed = |(message, principal): &(Arc<Message>, _)| {
-            publishers.can_publish(&shared.authorizer, principal, &message.address)
-                && message.subject().is_some_and(|s| shared.authorizer.can_receive(conn, s))
-                && !message.record.is_expired(now.unix_ms)
-        };
-        let items = page.messages.into_iter().filter(allowed).map(|(message, _)| message).collect();
+        authorize_page(&mut page, &shared.authorizer, conn);
+
+        let messages = page.messages.into_iter().map(|(message, _)| message);
+        let items = messages.filter(|message| !message.record.is_expired(now.unix_ms)).collect();
         Page { items, next: page.more_after }
     }
 
@@ -426,7 +446,7 @@ mod tests {
 
     fn page(all: &[u8], scan_limit: usize) -> (Vec<u8>, Option<u8>) {
         let odd = |item: u8| (item % 2 == 1).then_some(item);
-        let page = Page::collect(all.iter().copied(), scan_limit, |item| *item, odd);
+        let page = Page::collect(all.iter().copied(), scan_limit, |_| 0, |item| *item, odd);
         (page.items, page.next)
     }
 

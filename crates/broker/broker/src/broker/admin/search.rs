@@ -6,6 +6,7 @@ use model::filter::Filter;
 use storage::LogId;
 
 use crate::broker::handle::BrokerHandle;
+use crate::context::turn_steps::TurnSteps;
 use crate::queues::search::QueuePage;
 use crate::streams::gate::{self, Access};
 use crate::streams::reader::PartitionReader;
@@ -98,7 +99,9 @@ impl BrokerHandle {
         let scan = state.queues.scan(state.queues.usable(conn, queue)?, request.offsets);
         let scan = scan.ok_or(RequestError::Reserved)?;
         Ok(move || {
-            let can_receive = |it: &Message| shared.authorizer.check_queued(conn, it).is_ok();
+            let can_receive = |it: &Message| {
+                shared.authorizer.check_queued(conn, it, &mut TurnSteps::default()).is_ok()
+            };
             let run = || scan.run(&*shared.engine, &shared.batches, &request, &can_receive);
             storage::limit_remote_wait(STORE_WAIT, run)
         })

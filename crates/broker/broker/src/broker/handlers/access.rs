@@ -7,4 +7,5 @@ pub(crate) mod authorize;
 pub(crate) mod authorize_route;
 pub(crate) mod authorize_schedule;
 pub(crate) mod authorize_session;
+pub(crate) mod authorize_settlement;
 pub(crate) mod reauthorize;

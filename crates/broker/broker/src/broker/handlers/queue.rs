@@ -20,6 +20,7 @@ use model::subject::{INBOX, Subject};
 use storage::{Op, WriteMode};
 
 use super::access::admission::{Lifetime, ROW_BYTES};
+use super::access::authorize_settlement::check_consumer;
 use crate::auth::audit::details;
 use crate::auth::creators::RouteKey;
 use crate::broker::borrow::{DeliveryHandler, QueueHandler, TopologyHandler};
@@ -83,6 +84,8 @@ impl QueueHandler<'_> {
         if !unused && !queue.should_auto_delete() {
             self.queues.mark_used(cx, self.timers, id);
         } else if cx.work.spend(RESOURCE_STEPS) {
+            let reason = "the queue was deleted with its last consumer";
+            count_drops(cx, DropKind::QueueUnused, queue.len(), DropSite::Queue(&name), reason);
             self.remove_queue(cx, &name);
         } else {
             self.cleanup.push(cx, CleanupTask::ConsumerLeft(id));
@@ -281,7 +284,15 @@ impl QueueHandler<'_> {
     /// Repeats this worker's pull requests that have waited for a load of a queue.
     pub(crate) fn resume_pulls(&mut self, cx: &mut RequestContext<'_>, id: QueueId) {
         for (reply_to, pull) in self.queues.take_pulls(cx, id) {
-            self.pull(cx, reply_to, &pull);
+            // The client can have lost its permission while it waited.
+            let permissions = cx.shared.authorizer.permissions(reply_to.conn);
+            match check_consumer(self.catalog, &permissions, &pull.queue, false) {
+                Ok(()) => self.pull(cx, reply_to, &pull),
+                Err(denied_action) => {
+                    cx.deny(reply_to.conn, denied_action);
+                    cx.reject(reply_to, RequestError::PermissionDenied);
+                }
+            }
         }
     }
 

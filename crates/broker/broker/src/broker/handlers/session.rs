@@ -19,12 +19,13 @@ use bytes::Bytes;
 use storage::{LogId, Op, ReadError, WriteMode};
 
 use super::access::admission::{Lifetime, ROW_BYTES};
+use super::access::authorize_settlement::SettlementCheck;
 use crate::auth::permissions::can_consume;
 use crate::broker::borrow::{ReadHandler, SessionHandler};
 use crate::broker::handlers::publish::reject::drop_blocked;
 use crate::connections::ActiveSubscription;
 use crate::context::durable_timers::Deadline;
-use crate::context::ids::SessionId;
+use crate::context::ids::{QueueId, SessionId};
 use crate::context::metrics::add;
 use crate::context::random::next_random;
 use crate::context::sink::ReplyTo;
@@ -79,7 +80,13 @@ impl SessionHandler<'_> {
         let cursors = self.sessions.get(id).map(|session| &session.cursors);
         let of_queue =
             |tag: &DeliveryTag| cursors.and_then(|all| all.get(&LogId(tag.source))).is_none();
-        ops.extend(put.settled.iter().copied().filter(of_queue).filter_map(settle_op));
+        let mut check = SettlementCheck::new(reply_to.conn);
+        for tag in put.settled.iter().copied().filter(of_queue) {
+            if check.allows(cx, self.catalog, self.queues, QueueId(tag.source)) {
+                ops.extend(settle_op(tag));
+            }
+        }
+
         ops.extend(put.rows.iter().map(|(key, value)| {
             let key = session_key(id, key);
             match value {
@@ -511,9 +518,14 @@ impl SessionHandler<'_> {
         mut batch: CatchUpBatch,
     ) -> bool {
         self.sessions.charge_read(cx, batch.work());
+        // A step of a permission check takes about as long as reading a byte.
+        let permissions = cx.shared.authorizer.permissions(plan.owner);
+        let steps = batch.limit_to_turn(&permissions);
+        self.sessions.charge_read(cx, steps);
+
         let (authorizer, router) = (&cx.shared.authorizer, &cx.shared.router);
         if batch.messages.iter().any(|(_, message)| is_copy(message))
-            && denies_copies(self.catalog, &authorizer.permissions(plan.owner), plan.log)
+            && denies_copies(self.catalog, &permissions, plan.log)
         {
             batch.messages.retain(|(_, message)| !is_copy(message));
         }

@@ -283,7 +283,9 @@ impl Consumer {
         let push = self.push_receivers(round);
         let mut skipped = Vec::new();
         let mut deliver = |consumer: &mut Self, candidate| {
-            consumer.deliver(round, push.as_ref(), candidate, &mut skipped)
+            // Only a round that has delivered a record is followed by another one.
+            let is_turn_over = round.cx.turn_steps().is_spent() && consumer.sequence > sequence;
+            !is_turn_over && consumer.deliver(round, push.as_ref(), candidate, &mut skipped)
         };
         let mut is_open = true;
         for record in redeliveries {

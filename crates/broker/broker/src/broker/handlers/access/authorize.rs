@@ -232,6 +232,10 @@ impl BrokerHandle {
             self.permission_handler().check_stream(permissions, Action::Publish, &stream)?;
             self.check_append_denies(cx, permissions, &stream)?;
         }
+        for name in uncommitted.consumed_streams {
+            let stream = StreamRef::Name(name);
+            self.permission_handler().check_stream(permissions, Action::Consume, &stream)?;
+        }
         for group in &uncommitted.groups {
             check_permission(permissions, (Action::Consume, ResourceKind::Group, group))?;
         }

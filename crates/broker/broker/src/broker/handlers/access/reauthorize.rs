@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! queue consumers                 are cancelled, and the client is notified
+//! unsettled deliveries of queues  return to their queues
 //! shared consumers                check their receivers in each round; stopped ones are woken
 //! delayed fetches, tail readers   fail with a permission error
 //! sessions                        drop their buffered messages and read them again from the log
@@ -14,7 +15,7 @@
 //! ```
 //!
 //! Publishes and open transactions need no step here, because each publish and each commit is
-//! authorized.
+//! authorized. A commit also fails if one of its deliveries has returned to its queue.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,18 +24,17 @@ use broker_api::{
     BindTarget, Binding, ConnId, Message, Notice, QueueDeclaration, Scope, SessionAttached,
 };
 use bytes::Bytes;
-use catalog::Catalog;
 use model::filter::Filter;
 use model::generated_names::is_generated_queue;
 use security::{Action, Permissions, ResourceKind};
 use storage::WriteMode;
 
 use super::authorize::check_rebind;
+use super::authorize_settlement::{check_consumer, check_settlement};
 use crate::auth::authorizer::AffectedConnections;
 use crate::auth::creators::{Creators, RouteKey};
 use crate::auth::denies;
 use crate::auth::inboxes::is_inbox_filter;
-use crate::auth::permissions::{can_consume, describe_permission};
 use crate::auth::principal::user_name;
 use crate::broker::borrow::SessionHandler;
 use crate::broker::handle::BrokerHandle;
@@ -101,7 +101,9 @@ impl BrokerHandle {
         let temporary = state.temporary_queues(cx, conn);
         // The consumers come first, because their check needs the bindings.
         ended.extend(state.cancel_denied_consumers(cx, conn, &permissions, &temporary));
+        state.requeue_denied_deliveries(cx, conn, &permissions);
         state.unbind_temporary_queues(cx, conn, &permissions, temporary);
+        state.session_handler().rejoin_shares(cx, conn, &permissions);
         drop(state);
         for number in ended {
             cx.sink.notice(conn, Notice::ConsumerCancelled(number));
@@ -181,6 +183,22 @@ impl BrokerState {
             }
         }
         cancelled
+    }
+
+    /// Returns the deliveries that a connection can no longer settle to their queues. Its denied
+    /// consumers must be cancelled first, or they would get the messages again.
+    fn requeue_denied_deliveries(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        permissions: &Permissions,
+    ) {
+        let mut denied = self.queues.with_deliveries_to(conn);
+        denied
+            .retain(|id| check_settlement(&self.catalog, &self.queues, permissions, *id).is_err());
+        if !denied.is_empty() {
+            self.queues.revoke_deliveries(cx, &mut self.timers, &self.connections, conn, &denied);
+        }
     }
 
     /// Deletes the bindings of a connection's temporary queues that it could not create again. Unlike
@@ -303,27 +321,6 @@ impl BrokerState {
     }
 }
 
-/// Checks that a client can continue to consume a queue.
-fn check_consumer(
-    catalog: &Catalog,
-    permissions: &Permissions,
-    queue: &Bytes,
-    is_subscription: bool,
-) -> Result<(), String> {
-    if !can_consume(permissions, queue) {
-        return Err(describe_permission((Action::Consume, ResourceKind::Queue, queue)));
-    }
-    denies::check_queue_sources(catalog, permissions, queue)?;
-
-    // The consumer of a subscription has bound the queue itself, with a permission that it still needs.
-    if is_subscription {
-        for binding in catalog.bindings_to(&BindTarget::Queue(queue.clone())) {
-            check_rebind(permissions, binding)?;
-        }
-    }
-    Ok(())
-}
-
 impl SessionHandler<'_> {
     /// Ends the live and durable subscriptions of a connection that a grant denies, and returns
     /// their numbers.
@@ -358,8 +355,38 @@ impl SessionHandler<'_> {
         denied.into_iter().map(end).collect()
     }
 
-    /// Authorizes the subscriptions of a resumed session, because its user's grants may have
-    /// changed while it was offline, and claims the inboxes that they name.
+    /// Restarts the consumers of shared subscriptions whose permission has returned. MQTT cannot tell
+    /// a client that its consumer was cancelled, so the client would not subscribe again.
+    fn rejoin_shares(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        permissions: &Permissions,
+    ) {
+        // A session that is still attaching joins its shares after the reply.
+        let session = self.connections.session_of(conn).and_then(|id| self.sessions.get(id));
+        let Some(session) = session.filter(|session| session.is_attached()) else { return };
+
+        let running: BTreeSet<u32> =
+            self.queues.consumers_of(conn).map(|(number, _)| number).collect();
+        let mut stopped = Vec::new();
+        for (number, durable) in session.subscriptions.iter() {
+            if !running.contains(number)
+                && let Some(queue) = durable.queue()
+                && self.queues.id(&queue).is_some()
+                && check_consumer(self.catalog, permissions, &queue, false).is_ok()
+            {
+                stopped.push((*number, queue));
+            }
+        }
+
+        for (number, queue) in stopped {
+            self.join_share(cx, conn, number, queue);
+        }
+    }
+
+    /// Authorizes the subscriptions and reserved deliveries of a resumed session, because its user's
+    /// grants may have changed while it was offline, and claims the inboxes of the subscriptions.
     pub(crate) fn reauthorize_session(
         &mut self,
         cx: &mut RequestContext<'_>,
@@ -373,6 +400,15 @@ impl SessionHandler<'_> {
                 .subscriptions
                 .retain(|durable| self.sessions.has_subscription(id, durable.number));
         }
+
+        let mut denied = self.queues.with_deliveries_held_for(id);
+        denied.retain(|queue| {
+            check_settlement(self.catalog, self.queues, &permissions, *queue).is_err()
+        });
+        if !denied.is_empty() {
+            self.queues.revoke_held(cx, self.timers, self.connections, id, &denied);
+        }
+
         let Some(session) = self.sessions.get(id) else { return };
         for (number, durable) in session.subscriptions.iter() {
             if is_inbox_filter(&durable.exchange, &durable.filter) {

@@ -139,7 +139,7 @@ impl BrokerHandle {
         plan.charge = Some(CommitCharge::new(cx.shared.resources.budget().clone(), own));
         // One message takes no more memory than an ordinary publish, and settlements free memory.
         let needs_admission = publishes.len() > 1;
-        // After a handover, another consumer can have a message that the client got earlier.
+        // After a handover or a lost permission, a message that the client got is no longer its own.
         if !settlements.is_empty() && !self.broker.lock().queues.has_deliveries(conn, &settlements)
         {
             return Err(RequestError::OutOfRange);

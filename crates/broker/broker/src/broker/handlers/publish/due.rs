@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use broker_api::{Message, Publish, RequestError};
 use model::record::Address;
+use security::CheckCost;
 
 use super::delayed::drop_due;
 use super::records::check_publish_address;
 use super::route::{RouteOutcome, RoutedPublish, admit};
+use crate::auth::authorizer::PublisherAuthCache;
+use crate::auth::permissions::address_steps;
 use crate::auth::principal::Principal;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::handlers::queue::dead_letter::{extra_addresses_of, routing_headers_of};
@@ -37,7 +40,15 @@ impl BrokerHandle {
             let state = &mut *self.broker.lock();
             state.scheduler.on_event(cx, &mut state.timers, event, can_store(cx))
         };
-        due.into_iter().for_each(|entry| self.publish_entry(cx, entry));
+
+        let mut publishers = PublisherAuthCache::default();
+        let mut due = due.into_iter();
+        while let Some(entry) = due.next() {
+            self.publish_entry(cx, entry, &mut publishers);
+            if cx.turn_steps.is_spent() && !due.as_slice().is_empty() {
+                return scheduler::postpone(cx, due.collect());
+            }
+        }
     }
 
     /// Publishes the wills that became due while the broker lock was held.
@@ -54,11 +65,16 @@ impl BrokerHandle {
         let DueWill { publish, principal, row, client: will_client } = will;
         let due = row.map(DueSource::Will);
         let options = PublishOptions { due, will_client, principal, ..PublishOptions::default() };
-        self.publish_due(cx, publish, options, true);
+        self.publish_due(cx, publish, options, true, &mut PublisherAuthCache::default());
     }
 
     /// Publishes a message from the scheduler's log.
-    fn publish_entry(&mut self, cx: &mut RequestContext<'_>, mut entry: LogEntry) {
+    fn publish_entry(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        mut entry: LogEntry,
+        publishers: &mut PublisherAuthCache,
+    ) {
         let Some((mut delayed, publisher)) = DelayedMessage::decode(entry.value.clone()) else {
             add(&cx.shared.counters.delayed_messages_dropped, 1);
             tracing::error!("dropped a delayed message: its stored form cannot be decoded");
@@ -87,7 +103,7 @@ impl BrokerHandle {
             DueEntry { entry, at_ms, partition: publish.extras.delayed_partition, publisher };
         let due = Some(DueSource::Scheduler(Arc::new(entry)));
         let options = PublishOptions { due, principal, ..PublishOptions::default() };
-        self.publish_due(cx, publish, options, is_will);
+        self.publish_due(cx, publish, options, is_will, publishers);
     }
 
     fn publish_due(
@@ -96,8 +112,11 @@ impl BrokerHandle {
         mut publish: Publish,
         options: PublishOptions,
         is_will: bool,
+        publishers: &mut PublisherAuthCache,
     ) {
-        if let Err(denied_action) = self.authorize_due(cx, &options.principal, &publish, is_will) {
+        if let Err(denied_action) =
+            self.authorize_due(cx, &options.principal, &publish, is_will, publishers)
+        {
             cx.deny_principal(&options.principal, None, denied_action);
             return drop_due(cx, &publish.to, options.due, &RequestError::PermissionDenied);
         }
@@ -162,18 +181,25 @@ impl BrokerHandle {
     /// authorized when it was accepted, so only a deny stops it.
     fn authorize_due(
         &mut self,
-        cx: &RequestContext<'_>,
+        cx: &mut RequestContext<'_>,
         principal: &Option<Arc<Principal>>,
         publish: &Publish,
         is_will: bool,
+        publishers: &mut PublisherAuthCache,
     ) -> Result<(), String> {
         let permissions = if is_will {
             let permissions = cx.shared.authorizer.permissions_of(principal);
+            cx.turn_steps.add(permissions.check_cost().map_or(0, CheckCost::of_compiling));
             check_publish_address(&permissions, &publish.to)?;
             permissions
         } else {
-            cx.shared.authorizer.denies_of(principal)
+            let authorizer = &cx.shared.authorizer;
+            publishers
+                .get(principal, &mut cx.turn_steps, || authorizer.denies_of(principal))
+                .clone()
         };
+
+        cx.turn_steps.add(address_steps(&permissions, &publish.to));
         self.check_publish_denies(cx, None, &permissions, &publish.to, publish)
     }
 }

@@ -1,8 +1,9 @@
 //! Routes each settled delivery tag to the queue or session that issued it.
 
-use broker_api::{ConnId, Reply, RequestError, Settle, Settlement};
+use broker_api::{ConnId, DeliveryTag, Reply, RequestError, Settle, Settlement};
 
 use crate::broker::borrow::DeliveryHandler;
+use crate::broker::handlers::access::authorize_settlement::SettlementCheck;
 use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::random::next_random;
@@ -22,17 +23,20 @@ impl DeliveryHandler<'_> {
         let mut touched = Vec::new();
         let mut unknown = false;
         let mut session_tags = Vec::new();
+        let mut returned_tags = Vec::new();
         for tag in settle.tags {
             match self.queues.take_delivery(conn, tag) {
                 Some(unacked) => {
                     touched.push(unacked.queue);
                     self.queues.settle_one(cx, self.timers, unacked, settle.outcome);
                 }
-                None if self.queues.settle_waiting(cx, self.timers, tag, settle.outcome) => {
-                    touched.push(QueueId(tag.source));
-                }
+                None if self.queues.get(QueueId(tag.source)).is_some() => returned_tags.push(tag),
                 None => session_tags.push(tag),
             }
+        }
+        if !returned_tags.is_empty() {
+            unknown |=
+                !self.settle_returned(cx, conn, &returned_tags, settle.outcome, &mut touched);
         }
         if !session_tags.is_empty() {
             let (session, outcome) = (self.connections.session_of(conn), settle.outcome);
@@ -49,6 +53,36 @@ impl DeliveryHandler<'_> {
         } else {
             cx.reply(reply_to, Reply::Done);
         }
+    }
+
+    /// Settles messages that have returned to their queues, and adds those queues to `touched`.
+    /// Returns `false` if a message does not wait there, or if the connection cannot consume it.
+    #[cold]
+    fn settle_returned(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        tags: &[DeliveryTag],
+        outcome: Settlement,
+        touched: &mut Vec<QueueId>,
+    ) -> bool {
+        // The other outcomes change nothing, so they must not be audited as denials.
+        if !matches!(outcome, Settlement::Ack | Settlement::Reject) {
+            return false;
+        }
+
+        let mut check = SettlementCheck::new(conn);
+        let mut has_settled_all = true;
+        for tag in tags {
+            let id = QueueId(tag.source);
+            let is_allowed = check.allows(cx, self.catalog, self.queues, id);
+            if is_allowed && self.queues.settle_waiting(cx, self.timers, *tag, outcome) {
+                touched.push(id);
+            } else {
+                has_settled_all = false;
+            }
+        }
+        has_settled_all
     }
 
     /// Settles deliveries that were already taken from their connection.

@@ -20,7 +20,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::SPOOL;
 use crate::request_context::RequestContext;
 use crate::streams::contents::{fill_bounds, fill_contents};
-use crate::streams::gate::{Access, Permit};
+use crate::streams::gate::{Access, Permit, matched_bytes};
 use crate::streams::records::{RecordQuery, reply_bytes_max};
 use crate::streams::registry::stream_name;
 use crate::streams::source::{OPTIONAL_READ_WAIT, read_error};
@@ -115,7 +115,7 @@ impl ReadHandler<'_> {
                 }
                 let has_usage = detail == StreamDetail::Usage;
                 let state = self.broker.lock();
-                Ok(select_page(
+                select_page(
                     &state.catalog,
                     &state.consumers,
                     cx,
@@ -123,7 +123,7 @@ impl ReadHandler<'_> {
                     *skip,
                     *limit,
                     has_usage,
-                ))
+                )
             }
         };
         let mut selection = match selected {
@@ -293,11 +293,13 @@ fn select_page(
     skip: u64,
     limit: u32,
     has_usage: bool,
-) -> Selection {
+) -> Result<Selection, RequestError> {
     let streams = match overlapping {
         Some(filter) => catalog.streams_overlapping(filter),
         None => catalog.streams().collect(),
     };
+    cx.check_matching_cost(|| matched_bytes(catalog, streams.iter().map(|stream| &stream.name)))?;
+
     let limit = (limit as usize).min(PAGE_PARTITIONS_MAX);
     let bytes_max = reply_bytes_max(cx.budget()).min(PAGE_BYTES_MAX);
     let (mut selection, mut bytes) = (Selection::default(), 0);
@@ -342,7 +344,7 @@ fn select_page(
             }
         }
     }
-    selection
+    Ok(selection)
 }
 
 fn stream_details(

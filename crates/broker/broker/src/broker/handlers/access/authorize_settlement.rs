@@ -1,0 +1,87 @@
+//! Decides whether a connection can still remove the messages of a queue.
+//!
+//! The settlement of an outstanding delivery needs no check, because a connection loses its
+//! deliveries together with its permission. The client still has their tags, so a settlement that
+//! names a message without an outstanding delivery is checked.
+
+use std::collections::BTreeMap;
+
+use broker_api::{BindTarget, ConnId};
+use bytes::Bytes;
+use catalog::Catalog;
+use security::{Action, Permissions, ResourceKind};
+
+use super::authorize::check_rebind;
+use crate::auth::denies;
+use crate::auth::permissions::{can_consume, describe_permission};
+use crate::context::ids::QueueId;
+use crate::queues::Queues;
+use crate::request_context::RequestContext;
+
+/// Authorizes the tags of one request, with one check for each of their queues.
+#[derive(Debug)]
+pub(crate) struct SettlementCheck {
+    conn: ConnId,
+    is_allowed: BTreeMap<QueueId, bool>,
+}
+
+impl SettlementCheck {
+    pub(crate) fn new(conn: ConnId) -> Self {
+        Self { conn, is_allowed: BTreeMap::new() }
+    }
+
+    /// Returns `true` if the connection can settle the messages of a queue. A denial is audited.
+    pub(crate) fn allows(
+        &mut self,
+        cx: &RequestContext<'_>,
+        catalog: &Catalog,
+        queues: &Queues,
+        id: QueueId,
+    ) -> bool {
+        let conn = self.conn;
+        *self.is_allowed.entry(id).or_insert_with(|| {
+            // A consumer is cancelled when it loses its permission.
+            if queues.consumers_of(conn).any(|(_, consumed)| consumed == id) {
+                return true;
+            }
+
+            let permissions = cx.shared.authorizer.permissions(conn);
+            let checked = check_settlement(catalog, queues, &permissions, id);
+            checked.map_err(|denied_action| cx.deny(conn, denied_action)).is_ok()
+        })
+    }
+}
+
+/// Checks that a client can hold and settle the messages of a queue.
+pub(crate) fn check_settlement(
+    catalog: &Catalog,
+    queues: &Queues,
+    permissions: &Permissions,
+    id: QueueId,
+) -> Result<(), String> {
+    // A delivery can outlive its queue, and its message then has no place to return to.
+    let Some(queue) = queues.get(id) else { return Ok(()) };
+    let is_subscription = queue.declaration.options().is_subscription;
+    check_consumer(catalog, permissions, &queue.declaration.name, is_subscription)
+}
+
+/// Checks that a client can continue to consume a queue.
+pub(crate) fn check_consumer(
+    catalog: &Catalog,
+    permissions: &Permissions,
+    queue: &Bytes,
+    is_subscription: bool,
+) -> Result<(), String> {
+    if !can_consume(permissions, queue) {
+        return Err(describe_permission((Action::Consume, ResourceKind::Queue, queue)));
+    }
+    denies::check_queue_sources(catalog, permissions, queue)?;
+
+    // The consumer of a subscription has bound the queue itself, with a permission that it still needs.
+    if is_subscription {
+        for binding in catalog.bindings_to(&BindTarget::Queue(queue.clone())) {
+            check_rebind(permissions, binding)?;
+        }
+    }
+    Ok(())
+}

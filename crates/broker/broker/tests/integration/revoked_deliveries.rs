@@ -1,0 +1,185 @@
+//! A client that loses the permission for a queue cannot settle the messages that it has received.
+
+use std::sync::Arc;
+
+use broker_api::{
+    AtomicPublish, Delivery, DetachSession, PutSessionState, QueueOptions, QueueRequest, Reply,
+    RequestError, SessionRequest, Settle, Settlement, Subscribe, SubscriptionGroup, WriteRequest,
+};
+use model::record::DeliveryGuarantee;
+
+use crate::authorization::{self, put_user, setup_on};
+use crate::harness::queues::{consume, create_queue, drain, pull, ready, send, settle, take};
+use crate::harness::{TestBroker, conn, memory, subscription};
+use crate::renewal::{log_in, setup};
+
+const CLIENT: u32 = 3;
+const OTHER: u32 = 4;
+const NO_RIGHTS: &str = "eve||";
+
+/// Returns a broker whose queue `q` has one message, which the client can consume.
+fn with_message(options: QueueOptions) -> TestBroker {
+    let mut broker = setup();
+    create_queue(&mut broker, "q", options);
+    send(&mut broker, "q", "job", DeliveryGuarantee::AtLeastOnce);
+    assert!(log_in(&mut broker, conn(CLIENT), "eve||allow all queue **"));
+    broker
+}
+
+fn settlement(delivery: &Delivery, outcome: Settlement) -> Settle {
+    Settle { tags: vec![delivery.tag.unwrap()], outcome }
+}
+
+fn pulled(broker: &mut TestBroker) -> Delivery {
+    take(broker, CLIENT, "q").unwrap()
+}
+
+fn consumed(broker: &mut TestBroker) -> Delivery {
+    consume(broker, CLIENT, "q", 10);
+    broker.take_deliveries(conn(CLIENT)).remove(0)
+}
+
+fn consumed_and_cancelled(broker: &mut TestBroker) -> Delivery {
+    let delivery = consumed(broker);
+    broker.request(conn(CLIENT), QueueRequest::Cancel(1));
+    delivery
+}
+
+#[test]
+fn settlement_has_no_effect_after_the_permission_is_lost() {
+    for receive in [pulled, consumed, consumed_and_cancelled] {
+        for outcome in [Settlement::Ack, Settlement::Reject, Settlement::Requeue] {
+            let mut broker = with_message(QueueOptions::default());
+            let delivery = receive(&mut broker);
+
+            assert!(log_in(&mut broker, conn(CLIENT), NO_RIGHTS));
+            broker.request(conn(CLIENT), SessionRequest::Settle(settlement(&delivery, outcome)));
+
+            assert_eq!(drain(&mut broker, "q"), ["job"], "{outcome:?}");
+        }
+    }
+}
+
+#[test]
+fn commit_of_only_acknowledgements_fails_after_the_permission_is_lost() {
+    let mut broker = with_message(QueueOptions::default());
+    let settlements = vec![settlement(&pulled(&mut broker), Settlement::Ack)];
+    let commit = AtomicPublish { settlements, ..AtomicPublish::default() };
+
+    assert!(log_in(&mut broker, conn(CLIENT), NO_RIGHTS));
+    let reply = broker.request(conn(CLIENT), WriteRequest::PublishAtomic(commit.into()));
+
+    assert!(matches!(reply, Some(Reply::Error(RequestError::OutOfRange))), "{reply:?}");
+    assert_eq!(drain(&mut broker, "q"), ["job"]);
+}
+
+#[test]
+fn delivery_stays_with_a_client_that_keeps_the_permission() {
+    let mut broker = with_message(QueueOptions::default());
+    let delivery = pulled(&mut broker);
+
+    assert!(log_in(&mut broker, conn(CLIENT), "eve||allow consume queue q"));
+
+    assert_eq!(ready(&mut broker, "q"), Some(0));
+    settle(&mut broker, CLIENT, &[delivery], Settlement::Ack);
+}
+
+#[test]
+fn revoked_delivery_goes_to_a_waiting_consumer() {
+    let mut broker = with_message(QueueOptions::default());
+    pulled(&mut broker);
+    consume(&mut broker, OTHER, "q", 10);
+
+    assert!(log_in(&mut broker, conn(CLIENT), NO_RIGHTS));
+
+    assert_eq!(broker.take(conn(OTHER)), ["job"]);
+}
+
+#[test]
+fn revoked_delivery_does_not_count_towards_the_delivery_limit() {
+    let mut broker = with_message(QueueOptions { delivery_limit: Some(0), ..Default::default() });
+    pulled(&mut broker);
+
+    assert!(log_in(&mut broker, conn(CLIENT), NO_RIGHTS));
+
+    assert_eq!(pull(&mut broker, OTHER, "q"), Some(("job".to_owned(), true, 0)));
+}
+
+#[test]
+fn write_of_session_state_cannot_settle_a_revoked_delivery() {
+    let engine = Arc::new(memory());
+    let mut broker = setup_on(engine.clone());
+    create_queue(&mut broker, "q", QueueOptions::default());
+    send(&mut broker, "q", "job", DeliveryGuarantee::AtLeastOnce);
+    put_user(&broker, "ada", &["allow consume queue q"]);
+    authorization::log_in(&mut broker, conn(CLIENT), "ada", "secret");
+    broker.attach(conn(CLIENT), "device", false, 10);
+    let settled = vec![consumed(&mut broker).tag.unwrap()];
+
+    put_user(&broker, "ada", &[]);
+    broker.run_until_idle();
+    let put = PutSessionState { settled, ..PutSessionState::new(vec![("row".into(), None)]) };
+    broker.request(conn(CLIENT), SessionRequest::PutState(put));
+
+    let mut restarted = setup_on(engine);
+    assert_eq!(drain(&mut restarted, "q"), ["job"]);
+}
+
+#[test]
+fn session_that_resumes_without_the_permission_loses_its_reserved_deliveries() {
+    let join = |broker: &mut TestBroker, number: u32, session: &str| {
+        let group = Some(SubscriptionGroup::Share("g".into()));
+        let subscribe = Subscribe { group, ..subscription(1, "a", true) };
+        broker.attach(conn(number), session, false, 10);
+        broker.request(conn(number), SessionRequest::Subscribe(subscribe));
+    };
+    let mut broker = setup();
+    assert!(log_in(&mut broker, conn(CLIENT), "eve||allow consume subject a"));
+    join(&mut broker, CLIENT, "device");
+    broker.publish(conn(8), "a", "job", DeliveryGuarantee::AtLeastOnce);
+    let keep = vec![broker.take_deliveries(conn(CLIENT))[0].tag.unwrap()];
+    let detach = DetachSession { keep, ..DetachSession::default() };
+    broker.request(conn(CLIENT), SessionRequest::Detach(detach));
+    join(&mut broker, OTHER, "other");
+
+    let resumed = conn(2);
+    assert!(log_in(&mut broker, resumed, NO_RIGHTS));
+    broker.attach(resumed, "device", false, 10);
+
+    assert!(broker.take(resumed).is_empty());
+    assert_eq!(broker.take(conn(OTHER)), ["job"]);
+}
+
+#[test]
+fn shared_subscription_continues_when_its_permission_returns() {
+    let mut broker = setup();
+    assert!(log_in(&mut broker, conn(CLIENT), "eve||allow consume subject a"));
+    broker.attach(conn(CLIENT), "device", false, 10);
+    let group = Some(SubscriptionGroup::Share("g".into()));
+    let subscribe = Subscribe { group, ..subscription(1, "a", true) };
+    broker.request(conn(CLIENT), SessionRequest::Subscribe(subscribe));
+
+    assert!(log_in(&mut broker, conn(CLIENT), NO_RIGHTS));
+    broker.publish(conn(8), "a", "job", DeliveryGuarantee::AtLeastOnce);
+    assert!(broker.take(conn(CLIENT)).is_empty());
+
+    assert!(log_in(&mut broker, conn(CLIENT), "eve||allow consume subject a"));
+    assert_eq!(broker.take(conn(CLIENT)), ["job"]);
+}
+
+#[test]
+fn backlog_is_counted_when_a_deny_ends_the_last_member_of_a_share() {
+    let mut broker = setup();
+    assert!(log_in(&mut broker, conn(CLIENT), "eve||allow consume subject a"));
+    broker.attach(conn(CLIENT), "device", false, 1);
+    let group = Some(SubscriptionGroup::Share("g".into()));
+    let subscribe = Subscribe { group, ..subscription(1, "a", true) };
+    broker.request(conn(CLIENT), SessionRequest::Subscribe(subscribe));
+    for payload in ["delivered", "waits", "waits too"] {
+        broker.publish(conn(8), "a", payload, DeliveryGuarantee::AtLeastOnce);
+    }
+
+    assert!(log_in(&mut broker, conn(CLIENT), "eve||deny consume subject a"));
+
+    assert_eq!(broker.stats().queue_discarded, 2);
+}
