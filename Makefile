@@ -26,6 +26,12 @@ SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data i
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
 CORE_TESTS := $(ONE_WORKER_TESTS) rocketmq end_to_end
+# It also runs these tests of other files, which take a real client through the remaining features.
+CORE_CASES := agents/test_agents.py::test_run_retries_a_step_and_passes_outputs_on \
+	integration/test_connectors.py::test_webhook_delivers_a_batch_again_after_a_kill_before_its_commit \
+	protocols/amqp/test_amqp10.py::test_properties_keep_their_values_and_types \
+	protocols/amqp/test_amqp10.py::test_detach_requeues_only_unsettled_deliveries \
+	protocols/nats/test_sync.py::test_backlog_arrives_once_after_an_outage_and_restarts
 CORE_CLUSTER_FILES := tests/cluster/test_failover.py tests/cluster/test_kafka_failover.py
 EVERYDAY := not performance and not jvm and not differential and not databases
 EVERYDAY_CLUSTER := not slow and not performance
@@ -93,7 +99,7 @@ local-embeddings: ## add the local model for the semantic discovery of agents to
 console: ## build the web console into console/dist, if its sources changed
 	@scripts/console.sh build
 
-test: ## a contributor's run: formatting, Rust tests, all five protocols, a crash and a cluster
+test: ## a contributor's run: formatting, Rust tests, all five protocols, agents, edge sync, a connector, a crash and a cluster
 	@scripts/timed-steps.sh $(TEST_STEPS)
 
 test-ci: ## `make test`, the linters, the browser and all other clients (installs Java, Go and servers)
@@ -138,13 +144,13 @@ unit: toolchain ## the tests of all crates
 interop: test-build clients ## test the server with real clients (PYTEST_ARGS="-k mqtt")
 	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY)" $(PYTEST_ARGS)
 
-interop-core: test-build python-clients ## the main protocol tests, with Python clients only
-	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(CORE_TESTS)) \
+interop-core: test-build python-clients ## the main tests of protocols and services, with Python clients only
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(CORE_TESTS)) $(CORE_CASES:%=tests/interop/%) \
 		$(PARALLEL) -m "$(EVERYDAY) and not other_programs" $(PYTEST_ARGS)
 
 interop-rest: test-build clients
 	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY)" \
-		-k "$(CORE_TESTS:%=not test_%.py and) test_ or other_programs"
+		-k "$(CORE_TESTS:%=not test_%.py and) test_ or other_programs" $(CORE_CASES:%=--deselect %)
 
 interop-one-worker: test-build clients ## the main protocol tests on a server with one I/O worker instead of four
 	INTEROP_WORKERS=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(ONE_WORKER_TESTS)) \
@@ -244,6 +250,7 @@ soak: build clients ## look for leaks and lost messages on SOAK_NODES (1, 3, or 
 simulate: toolchain ## simulate a cluster under faults for each of the SEEDS (0..1000)
 	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- $(SEEDS)
 	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- 0..100 --standby
+	$(WITH_RELEASE_FLAGS) cargo run -q --release --locked -p simulation -- 0..100 --services
 
 embeddings: toolchain console clients ## semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings

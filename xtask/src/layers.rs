@@ -35,7 +35,8 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["agent-gateway", "config", "allocator"],
     &["node", "admin-macros"],
     &["admin-http"],
-    &["server", "cli", "simulation"],
+    &["server", "cli", "testkit"],
+    &["simulation"],
 ];
 
 /// A codec may be used only by the crate of its own protocol, and by [`CLIENTS`].
@@ -84,10 +85,14 @@ fn subdirectories(parent: &Path) -> Vec<PathBuf> {
 
 /// Checks that a package is named after its directory and depends only on lower layers.
 fn manifest_findings(directory_name: &str, manifest: &str) -> Vec<String> {
-    let table: Table = match manifest.parse() {
+    let mut table: Table = match manifest.parse() {
         Ok(table) => table,
         Err(error) => return vec![format!("{directory_name}/Cargo.toml: {error}")],
     };
+    if let Some(for_tests) = table.get_mut("dev-dependencies").and_then(Value::as_table_mut) {
+        for_tests.retain(|dependency, _| !is_test_host(directory_name, dependency));
+    }
+
     let name = table
         .get("package")
         .and_then(|package| package.get("name"))
@@ -116,6 +121,12 @@ fn manifest_findings(directory_name: &str, manifest: &str) -> Vec<String> {
         }
     }
     found
+}
+
+/// Returns `true` if the tests of a crate may use `dependency` from any layer, because the crate runs
+/// inside it. That is the test server, and the protocol of which the crate is a part.
+fn is_test_host(name: &str, dependency: &str) -> bool {
+    dependency == "testkit" || PROTOCOL_PARTS.contains(&(name, dependency))
 }
 
 fn layer(name: &str) -> Option<usize> {
@@ -176,6 +187,13 @@ mod tests {
             "[dependencies]\nm = { package = \"catalog\", path = \"../catalog\" }",
         );
         assert_eq!(found, ["storage must not depend on catalog"]);
+    }
+
+    #[test]
+    fn only_tests_may_use_their_host() {
+        let hosts = "nats.workspace = true\ntestkit.workspace = true";
+        assert_eq!(check("jetstream", &format!("[dev-dependencies]\n{hosts}")), [""; 0]);
+        assert_eq!(check("jetstream", &format!("[dependencies]\n{hosts}")).len(), 2);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::paths::{crate_file, is_test_file, paths, tokens};
 const IO_CRATES: &[&str] = &[
     "history",
     "simulation",
+    "testkit",
     "storage-journal",
     "storage-object",
     "storage-rocksdb",

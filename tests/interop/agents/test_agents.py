@@ -79,28 +79,6 @@ def test_version_2_registers_updates_reports_and_unregisters(client):
     assert names(client.ok("API.AGENT.LIST", {})) == []
 
 
-def test_invalid_requests_get_errors(client):
-    client.register("a")
-    for subject, body, code in [
-        ("AGENT.REGISTER", None, 400),
-        ("AGENT.REGISTER", {"name": "tool.x"}, 400),
-        ("AGENT.REGISTER", {"name": "b", "description": "x" * 20_000}, 400),
-        ("API.AGENT.REGISTER", {"name": "b", "max_concurrency": 0}, 400),
-        ("API.AGENT.REGISTER", [], 400),
-        ("API.AGENT.DISCOVER", {"page": 0}, 400),
-        ("API.AGENT.INVOKE.a", {"timeout_ms": 2**63}, 400),
-        ("API.AGENT.INVOKE.a", {"imput": 1}, 400),
-        ("API.AGENT.INVOKE.a", {"input": "x" * 600_000}, 400),
-        ("API.AGENT.INVOKE.b", {}, 404),
-        ("API.AGENT.INVOKE", {"capability": "c"}, 404),
-        ("API.PIPELINE.CREATE", {"name": "p", "steps": [{"agent": "a", "input_from": "step.0.output"}]}, 400),
-        ("API.PIPELINE.RUN.p", {}, 404),
-        ("API.TASK.STATUS.x", {}, 404),
-        ("API.NOTHING", {}, 404),
-    ]:
-        assert client.code(subject, body) == code, (subject, str(body)[:80])
-
-
 def test_agent_is_offline_without_heartbeats(client):
     assert client.register("a", heartbeat_timeout_ms=500)["status"] == "online"
     wait_until(lambda: client.ok("API.AGENT.STATUS.a")["status"] == "offline", "the agent is offline")
@@ -145,34 +123,6 @@ def test_max_concurrency_queues_tasks_in_order(client):
     client.ok(last["reply_to"], {"output": "late"})
 
 
-def test_leased_task_is_redelivered_until_it_is_answered(client):
-    client.register("a")
-    client.submit("a")
-
-    def lease(wait_ms):
-        body = {"group_name": "workers", "encoding": "text", "config": {"lease_ms": 200, "max_wait_ms": wait_ms}}
-        return client.ok("MSG.FETCH.agent.a", body)["messages"]
-
-    [first], [second] = lease(10_000), lease(10_000)
-    old, new = (json.loads(message["payload"]) for message in (first, second))
-    assert old | {"reply_to": new["reply_to"]} == new
-    assert client.code(old["reply_to"], {"output": 0}) == 409
-    client.answer("agent.a", output=1)
-    assert lease(500) == []
-
-
-def test_capability_uses_online_agents_with_capacity(client):
-    client.register("asleep", capabilities=["c"], heartbeat_timeout_ms=1)
-    for name in "ab":
-        client.register(name, capabilities=["c"], max_concurrency=1)
-    tasks = [client.ok("API.AGENT.INVOKE", {"capability": "c", "input": n, "wait": False}) for n in range(3)]
-    assert {task["agent"] for task in tasks[:2]} == {"a", "b"}
-    assert tasks[2]["state"] == "queued"
-    client.answer("agent.b", output=0)
-    assert client.take("agent.b")["input"] == 2
-    assert client.pending("agent.asleep") == []
-
-
 def test_partial_results_arrive_before_the_answer(client):
     client.register("a")
     status = f"API.TASK.STATUS.{client.submit('a')}"
@@ -208,19 +158,6 @@ def test_run_retries_a_step_and_passes_outputs_on(client):
     run = call.result()
     assert (run["error"], run["state"], run["output"]) == ("", "completed", "third")
     assert [(step["attempts"], step["last_error"]) for step in run["steps"]] == [(1, None), (2, "flaky"), (1, None)]
-
-
-def test_run_ends_at_a_timeout_or_cancellation(client):
-    client.register("a")
-    run = ended(client, start_run(client, [{"agent": "a", "timeout_ms": 50, "retries": 2, "retry_delay_ms": 1}]))
-    assert (run["state"], run["steps"][0]["attempts"]) == ("timed_out", 3)
-    assert ended(client, start_run(client, [{"agent": "a", "retries": 9}], timeout_ms=200))["state"] == "timed_out"
-
-    run = start_run(client, [{"agent": "a", "retries": 9}, {"agent": "a"}])
-    task = client.take("agent.a")
-    assert client.ok(f"API.RUN.CANCEL.{run}")["state"] == "canceled"
-    assert client.pending("agent.a") == []
-    assert (client.code(task["reply_to"], {"output": 1}), client.code(f"API.RUN.CANCEL.{run}")) == (409, 409)
 
 
 def test_run_resumes_after_each_kill_without_repeating_a_step(start):
@@ -276,13 +213,6 @@ def test_limits_and_retention_apply(start):
         client.ok(task["reply_to"], {"output": 1})
         for subject in (f"API.RUN.STATUS.{run}", f"API.TASK.STATUS.{task['task_id']}"):
             wait_until(lambda subject=subject: client.code(subject) == 404, "the result has expired")
-
-
-def test_registration_works_after_the_stream_is_deleted(client):
-    client.register("a")
-    assert Api(client.server).request("DELETE", "streams/mq9.agents")[0] == 204
-    wait_until(lambda: client.code("API.AGENT.REGISTER", {"name": "b"}) is None, "the service has reloaded")
-    assert names(client.ok("API.AGENT.LIST")) == ["b"]
 
 
 def test_permissions_apply_to_registration_answers_and_resumed_runs(start, tmp_path):
@@ -366,13 +296,6 @@ def test_semantic_search_uses_the_endpoint_and_falls_back(start, tmp_path):
             assert (reply["mode"], names(reply)) == ("text", ["chef"])
             assert "500" in reply["fallback"]
         endpoint.shutdown()
-
-
-def test_semantic_search_without_a_model_says_so(client):
-    client.register("chef", description="Suggests recipes")
-    reply = client.ok("AGENT.DISCOVER", {"semantic": "a recipe"})
-    assert (reply["mode"], names(reply)) == ("text", ["chef"])
-    assert "no embedding model" in reply["fallback"]
 
 
 def test_nats_cli_registers_and_discovers(client):

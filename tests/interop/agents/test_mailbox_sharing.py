@@ -37,21 +37,3 @@ def test_messages_are_withheld_until_their_connection_closes(server):
 def test_messages_of_a_silent_connection_are_released(server):
     with Mq9Client(server) as first, Mq9Client(server) as second:
         assert fetch(first) == fetch(second, wait_ms=20_000) == list(range(6))
-
-
-def test_acknowledgement_after_a_kill_does_not_cover_the_messages_of_others(server):
-    with Mq9Client(server) as first, Mq9Client(server) as second:
-        assert [fetch(first, 2), fetch(second, 3)] == [[0, 1], [2, 3, 4]]
-        second.ack("jobs", "g", 2)
-        server.kill_and_restart()
-    with Mq9Client(server) as second:
-        second.ack("jobs", "g", 3)
-        assert fetch(second) == [0, 1, 4, 5]
-
-
-def test_single_worker_acknowledges_earlier_messages_from_a_new_connection(server):
-    with Mq9Client(server) as worker:
-        assert fetch(worker) == list(range(6))
-    with Mq9Client(server) as worker:
-        worker.ack("jobs", "g", 4)
-        assert fetch(worker, wait_ms=20_000) == [5]

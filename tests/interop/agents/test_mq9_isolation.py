@@ -9,7 +9,7 @@ from nats.js.errors import APIError
 from harness.agents import AgentClient
 from harness.api import Api
 from harness.kafka import kcat
-from harness.mq9 import Mq9Client, Mq9Error, payloads
+from harness.mq9 import Mq9Client
 from harness.probes import init_admin
 from harness.server import Server, run_cli
 from harness.waiting import wait_until
@@ -41,10 +41,6 @@ class Site:
 def start(tmp_path):
     with contextlib.ExitStack() as stack:
         yield lambda more="": Site(stack, tmp_path, more)
-
-
-def fails(text):
-    return pytest.raises(Mq9Error, match=text)
 
 
 def test_only_a_stream_grant_without_denies_reads_the_streams(start):
@@ -94,38 +90,6 @@ def test_clients_cannot_write_limit_or_displace_the_streams(start):
 
 def test_user_cannot_have_the_name_of_a_service(start):
     assert start().admin.request("PUT", "users/$mq9", {"grants": []})[0] == 400
-
-
-def test_stranger_cannot_replace_block_or_intercept_mail(start):
-    site = start("[mq9]\nmax_messages_per_mailbox = 8\n")
-    ada, eve = (site.connect(Mq9Client, name, *CREATOR) for name in ("ada", "eve"))
-    box = ada.create("orders", public=True, ttl=3600)
-    for sender, payload in [(ada, b"old"), (ada, b"new"), (eve, b"other")]:
-        sender.send(box, payload, key="k")
-    assert payloads(ada.query(box, key="k")) == [b"new", b"other"]
-
-    with fails("400 .*expires before"):
-        eve.send(box, b"never", delay=7200)
-    for _ in range(4):
-        eve.send(box, b"later", delay=3000)
-    with fails("429"):
-        eve.send(box, b"later", delay=3000)
-    ada.send(box, b"now")
-
-    eve.create("inbox", public=True)
-    with fails("409"):
-        ada.create("inbox", idempotent=True)
-
-
-def test_rejecting_a_finished_message_makes_no_dead_letter(start):
-    ada = start().connect(Mq9Client, "ada", *CREATOR)
-    box = ada.create(dead_letter=ada.create("failed"))
-    ada.send(box, b"done")
-    ada.send(box, b"bad")
-    assert len(ada.fetch(box, "g", lease_ms=60_000)) == 2
-    for msg_id, action in [(1, "reject"), (1, "reject"), (0, "ack"), (0, "reject")]:
-        ada.ack(box, "g", msg_id, action=action)
-    assert payloads(ada.query("failed")) == [b"bad"]
 
 
 def test_deeply_nested_output_cannot_block_a_run(start):

@@ -6,9 +6,7 @@ import json
 import pytest
 
 from harness.agents import AgentClient
-from harness.api import Api
 from harness.server import Server
-from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.tier import metric
 from harness.waiting import wait_until
 
@@ -38,16 +36,6 @@ def fetch(client, count=10, lease_ms=600_000, wait_ms=10_000, mailbox="agent.a")
 
 def wait_for_messages(client, count):
     wait_until(lambda: client.ok("MAILBOX.INFO.agent.a")["mailbox"]["messages"] == count, "the tasks are sent")
-
-
-def test_task_is_working_only_while_a_worker_has_it(client):
-    task_id = client.submit("a")
-    wait_for_messages(client, 1)
-    for _ in range(7):
-        assert status(client, task_id)["state"] == "queued"
-        [task] = fetch(client)
-        assert (client.ok("API.TASK.LIST", {"state": "working"})["total"], task["deliveries"]) == (1, 1)
-        client.ok(task["reply_to"], {"release": True})
 
 
 def test_closed_connection_loses_its_tasks_unless_the_worker_returns(server, client):
@@ -83,45 +71,6 @@ def test_task_that_crashes_its_workers_fails_alone(server, client, lease_ms):
                 worker.ok(task["reply_to"], {"output": 1})
     assert (states, crashes) == (["failed"] + 3 * ["completed"], 5)
     assert "delivery limit" in status(client, ids[0])["reason"]
-
-
-def test_connection_gets_one_suspect_at_a_time_from_all_mailboxes(server, client):
-    with AgentClient(server) as worker:
-        for name in "ab":
-            client.register(name, max_deliveries=2)
-            client.submit(name, "suspect")
-            assert fetch(worker, mailbox=f"agent.{name}")
-    [first] = fetch(client)
-    client.submit("a", "new")
-    assert [fetch(client, wait_ms=300, mailbox=f"agent.{name}") for name in "ab"] == [[], []]
-    client.ok(first["reply_to"], {"output": 1})
-    assert [task["input"] for name in "ab" for task in fetch(client, mailbox=f"agent.{name}")] == ["new", "suspect"]
-
-
-def test_time_limit_of_a_suspect_restarts_while_it_waits_for_others(server, client):
-    client.register("a", max_deliveries=2)
-    ids = [client.submit("a", timeout_ms=6000) for _ in range(2)]
-    client.register("clock")
-    clock = client.submit("clock", timeout_ms=6500)
-    wait_for_messages(client, 2)
-    with AgentClient(server) as worker:
-        assert len(fetch(worker)) == 2
-    wait_until(lambda: all(status(client, id)["lost_deliveries"] for id in ids), "both tasks are released")
-    wait_for_messages(client, 2)
-    [first] = fetch(client)
-    assert client.ok(f"API.TASK.STATUS.{clock}", {"wait_ms": 10_000})["state"] == "timed_out"
-    client.ok(first["reply_to"], {"output": 1})
-    client.ok(fetch(client)[0]["reply_to"], {"output": 1})
-
-
-def test_limit_of_the_mailbox_applies_and_fills_its_dead_letter_mailbox(client):
-    client.ok("MAILBOX.CREATE", {"name": "failed"})
-    client.ok("MAILBOX.CREATE", {"name": "jobs", "max_deliveries": 2, "dead_letter": "failed"})
-    client.register("a", mailbox="jobs")
-    task_id = client.submit("a")
-    assert [fetch(client, lease_ms=100, mailbox="jobs")[0]["deliveries"] for _ in range(2)] == [1, 2]
-    assert fetch(client, lease_ms=100, wait_ms=1000, mailbox="jobs") == []
-    assert client.take("failed")["task_id"] == task_id
 
 
 def test_steps_and_the_claim_survive_a_kill(server):
@@ -163,19 +112,3 @@ def test_conversation_keeps_its_order_across_questions_and_a_kill(server):
         wait_for_messages(client, 2)
         client.ok(f"API.TASK.CANCEL.{other}")
         assert [client.answer("agent.a", output=1)["input"] for _ in range(4)] == [1, 0, 3, 4]
-
-
-def test_users_with_the_same_context_id_do_not_wait_for_each_other(tmp_path):
-    with contextlib.closing(start_with_admin(tmp_path)) as server:
-        api = Api(server, "admin", ADMIN_PASSWORD)
-        assert api.request("PUT", "users/eve", {"grants": ["allow publish agent a"]})[0] == 200
-        assert api.request("PUT", "users/eve/password", {"password": "passphrase"})[0] == 204
-        with (
-            AgentClient(server, user="admin", password=ADMIN_PASSWORD) as admin,
-            AgentClient(server, user="eve", password="passphrase") as eve,
-        ):
-            admin.register("a")
-            for user in (eve, eve, admin):
-                user.submit("a", context_id="1")
-            wait_for_messages(admin, 2)
-            assert sorted(task["caller"] for task in fetch(admin)) == ["admin", "eve"]

@@ -6,10 +6,8 @@ import json
 import pytest
 
 from harness.agents import AgentClient
-from harness.api import Api
 from harness.mq9 import Mq9Client, payloads
 from harness.server import Server
-from harness.waiting import let_time_pass, wait_until
 
 EXACT = '{"z": 0.21291890726713458, "id": 123456789012345678901234,\n "a": [1.10, -0.0, 1E400, "\\u00e9"]}'
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -36,10 +34,6 @@ def for_capability(client, value):
     return client.ok("API.AGENT.INVOKE", {"capability": "c", "input": value, "wait": False})
 
 
-def is_offline(client, name):
-    return client.ok(f"API.AGENT.STATUS.{name}")["status"] == "offline"
-
-
 def test_payloads_keep_their_text_across_a_kill(server):
     def text(client, subject, body=""):
         return client.run(client.nats.request(f"$mq9.AI.{subject}", body.encode(), 20)).data.decode()
@@ -61,16 +55,6 @@ def test_payloads_keep_their_text_across_a_kill(server):
     with Mq9Client(server) as client:
         reply = text(client, f"API.TASK.STATUS.{task['task_id']}", '{"partials_from": 0, "details": true}')
         assert reply.count(EXACT) == 4
-
-
-def test_task_is_sent_again_after_its_mailbox_is_created_again(server, client):
-    client.register("a")
-    task_id = client.submit("a", "in")
-    client.take("agent.a")
-    assert Api(server).request("DELETE", "mailboxes/agent.a")[0] == 204
-    client.register("a")
-    assert client.answer("agent.a", output=1)["input"] == "in"
-    assert status(client, task_id, **WAIT)["state"] == "completed"
 
 
 def test_question_frees_the_agent_and_its_answer_starts_a_turn_after_a_kill(server):
@@ -103,13 +87,6 @@ def test_question_frees_the_agent_and_its_answer_starts_a_turn_after_a_kill(serv
         assert client.ok(subject, answer)["output"] == "done"
 
 
-def test_unanswered_question_times_out(client):
-    client.register("a")
-    task_id = client.submit("a", input_timeout_ms=1)
-    client.answer("agent.a", question="which?")
-    wait_until(lambda: status(client, task_id)["state"] == "timed_out", "the question times out")
-
-
 def test_idempotency_key_starts_one_task_across_a_kill(server):
     request = {"input": 1, "idempotency_key": "k", "wait": False}
     with AgentClient(server) as client:
@@ -140,76 +117,6 @@ def test_task_moves_unless_a_connected_worker_has_it(server, client):
     client.ok(moved["reply_to"], {"output": "moved"})
     assert (status(client, held)["agent"], status(client, held)["output"]) == ("live", "moved")
     assert client.pending("agent.dead") == []
-
-
-def test_task_leaves_a_silent_agent_before_its_heartbeat_timeout(client):
-    client.register("dead", capabilities=["c"])
-    call = client.start("API.AGENT.INVOKE", {"capability": "c", "timeout_ms": 14_000})
-    wait_until(lambda: client.ok("API.AGENT.STATUS.dead")["active_tasks"], "the task is assigned")
-    client.register("live", capabilities=["c"])
-    client.answer("agent.live", output=1)
-    assert (call.result()["output"], is_offline(client, "dead")) == (1, False)
-
-
-def test_waiting_fetch_keeps_its_agent_online(server, client):
-    client.register("a", heartbeat_timeout_ms=1)
-    wait_until(lambda: is_offline(client, "a"), "the agent is offline")
-    with AgentClient(server) as worker:
-        worker.start("MSG.FETCH.agent.a", {"config": {"max_wait_ms": 60_000}})
-        wait_until(lambda: not is_offline(client, "a"), "the fetch waits")
-        assert not any(is_offline(client, "a") for _ in range(20))
-    wait_until(lambda: is_offline(client, "a"), "the connection has closed")
-
-
-def test_agent_without_its_mailbox_is_offline_and_gets_no_tasks(client):
-    client.ok("MAILBOX.CREATE", {"name": "short", "ttl": 1})
-    client.register("expired", mailbox="short", capabilities=["c"])
-    client.register("deleted", capabilities=["c"])
-    client.ok("MAILBOX.REMOVE.agent.deleted")
-    assert is_offline(client, "deleted")
-    wait_until(lambda: is_offline(client, "expired"), "the mailbox expires")
-    assert client.code("API.AGENT.INVOKE", {"capability": "c"}) == 404
-    assert client.register("deleted")["status"] == "online"
-
-
-@pytest.mark.parametrize("action", ["reject", "retry"])
-def test_dead_lettered_task_fails(client, action):
-    client.ok("MAILBOX.CREATE", {"name": "failed"})
-    client.ok("MAILBOX.CREATE", {"name": "jobs", "max_deliveries": 1, "dead_letter": "failed"})
-    client.register("a", mailbox="jobs")
-    task_id = client.submit("a")
-    fetch = {"group_name": "g", "config": {"lease_ms": 60_000, "max_wait_ms": 20_000}}
-    [message] = client.ok("MSG.FETCH.jobs", fetch)["messages"]
-    client.ok("MSG.ACK.jobs", {"group_name": "g", "msg_id": message["msg_id"], "action": action})
-    client.start("MSG.FETCH.jobs", fetch)
-    task = status(client, task_id, **WAIT)
-    assert (task["state"], "dead-lettered" in task["reason"]) == ("failed", True)
-    assert client.take("failed")["task_id"] == task_id
-
-
-def test_task_whose_message_is_missing_after_a_kill_is_sent_again(server):
-    with AgentClient(server) as client:
-        client.register("a")
-        task_id = client.submit("a")
-        task = client.take("agent.a")
-        client.ok(task["reply_to"], {"partial": "lost"})
-        position = status(client, task_id, partials_from=0)["next_partial"]
-        client.ok("MSG.DELETE.agent.a.0")
-        server.kill_and_restart()
-    with AgentClient(server) as client:
-        assert client.answer("agent.a", partial="new") == task
-        assert status(client, task_id, partials_from=position)["partials"] == ["new"]
-
-
-def test_progress_extends_the_registered_timeout(client):
-    client.ok("API.TOOL.REGISTER", {"name": "t", "timeout_ms": 1500})
-    call = client.start("API.TOOL.INVOKE.t")
-    task = client.take("tool.t")
-    for number in range(8):
-        let_time_pass(0.25, "the steps take longer than the timeout together")
-        client.ok(task["reply_to"], {"partial": number})
-    assert client.take("tool.t") == task
-    assert call.result()["code"] == 408
 
 
 def test_tasks_are_listed_awaited_and_retried(client):

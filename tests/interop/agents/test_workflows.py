@@ -76,49 +76,6 @@ def test_condition_skips_its_branch_but_not_the_join(client):
     assert (other["state"], states(other), other["output"]) == ("completed", ["skipped"] * 4, None)
 
 
-@pytest.mark.parametrize("limit", ["max_tasks", "max_tasks_per_user"])
-def test_steps_wait_at_a_limit_of_unfinished_tasks(tmp_path, limit):
-    server = Server(tmp_path, more=f"[agents]\n{limit} = 2\n")
-    try:
-        with AgentClient(server) as client:
-            for name in "abc":
-                client.register(name)
-            run = start(client, [{"agent": name, "after": []} for name in "abc"])
-            client.take("agent.b")
-            late = client.ok("API.PIPELINE.RUN.w", {"wait": False, "timeout_ms": 300})["run_id"]
-            ended = settled(client, late)
-            assert (ended["state"], states(ended)) == ("timed_out", ["queued"] * 3)
-            steps = client.ok(f"API.RUN.STATUS.{run}")["steps"]
-            assert [(it["state"], it["attempts"]) for it in steps] == [("queued", 1), ("working", 1), ("queued", 0)]
-
-            # This run has no task of its own whose end could make it continue.
-            client.ok("API.PIPELINE.CREATE", {"name": "other", "steps": [{"agent": "c"}]})
-            other = client.ok("API.PIPELINE.RUN.other", {"wait": False})["run_id"]
-            for name in "acc":
-                client.answer(f"agent.{name}", output=1)
-            ended = settled(client, other)
-            assert (ended["state"], ended["steps"][0]["attempts"]) == ("completed", 1)
-            expected = ["completed", "working", "completed"]
-            wait_until(lambda: states(client.ok(f"API.RUN.STATUS.{run}")) == expected, "the third step has completed")
-    finally:
-        server.close()
-
-
-def test_invalid_definitions_are_refused(client):
-    for step in (
-        {"agent": "a", "after": ["later"]},
-        {"agent": "a", "name": "first"},
-        {"agent": "a", "ask": "Both?"},
-        {"ask": "Again?", "retries": 1},
-        {"agent": "a", "input_from": "step.1.output"},
-        {"agent": "a", "when": [{"value": "user"}]},
-        {"agent": "a", "when": [{"value": "user", "equals": []}]},
-        {"agent": "a", "when": [{"value": "user", "less_than": "1"}]},
-    ):
-        steps = [{"name": "first", "agent": "a"}, step, {"name": "later", "agent": "a"}]
-        assert client.code("API.PIPELINE.CREATE", {"name": "w", "steps": steps}) == 400, step
-
-
 def test_questions_of_steps_and_agents_are_answered_through_the_run(client):
     definition = {"name": "w", "steps": [{"name": "ok", "ask": "Go?"}, {"agent": "a"}]}
     client.ok("API.PIPELINE.CREATE", definition | {"output_from": {"ok": "step.ok.output", "a": "step.1.output"}})
@@ -134,32 +91,6 @@ def test_questions_of_steps_and_agents_are_answered_through_the_run(client):
     client.ok(f"API.RUN.INPUT.{run}", {"step": "1", "input": "north"})
     assert client.answer("agent.a", output=7)["history"][-1]["content"] == "north"
     assert settled(client, run)["output"] == {"ok": True, "a": 7}
-
-
-def test_answer_with_a_turn_does_not_answer_a_later_question(client):
-    run = start(client, [{"agent": "a"}])
-    client.answer("agent.a", question="Delete the test data?")
-    answer = {"step": "0", "input": "yes", "turn": settled(client, run)["steps"][0].get("turn")}
-    assert answer["turn"] == 0
-    client.ok(f"API.RUN.INPUT.{run}", answer)
-    client.answer("agent.a", question="Delete the production data?")
-    assert settled(client, run)["steps"][0]["turn"] == 1
-    assert client.code(f"API.RUN.INPUT.{run}", answer) == 409
-    client.ok(f"API.RUN.INPUT.{run}", answer | {"input": "no", "turn": 1})
-    assert client.take("agent.a")["history"][-1]["content"] == "no"
-
-
-def test_repeated_run_can_order_the_fields_of_its_input_differently(client):
-    inputs = [{"x": 1, "y": 2}, {"y": 2, "x": 1}]
-    first, second = (start(client, [{"ask": "Go?"}], input=value, idempotency_key="k") for value in inputs)
-    assert first == second
-
-
-@pytest.mark.parametrize(("step", "run"), [({"timeout_ms": 50}, {}), ({}, {"timeout_ms": 50})])
-def test_question_times_out(client, step, run):
-    run = start(client, [{"ask": "Anybody?"} | step], **run)
-    wait_until(lambda: settled(client, run)["state"] == "timed_out", "the run has timed out")
-    assert states(settled(client, run)) == ["timed_out"]
 
 
 def test_failure_cancels_other_steps_and_a_retry_keeps_completed_ones(client):

@@ -98,19 +98,6 @@ def check_bridge(configured, address, broker):
     wait_for_status(server, "connectors/sink", sent=50, backlog=0)
 
 
-@pytest.mark.parametrize("refusal", [b"\x20\2\0\1", b"\x20\3\0\x84\0", b""])
-def test_mqtt_bridge_falls_back_to_3_1_1(configured, mosquitto, proxy, refusal):
-    def admit(client):
-        if b"MQTT\4" in client.recv(1000, socket.MSG_PEEK):
-            return True
-        client.recv(1000)
-        client.sendall(refusal)
-        return False
-
-    proxy.target, proxy.admit = mosquitto.address, admit
-    check_bridge(configured, proxy.address, mosquitto)
-
-
 def admit_only(version):
     return lambda client: version in client.recv(1000, socket.MSG_PEEK)
 
@@ -146,13 +133,6 @@ def test_mqtt_sink_delivers_again_after_a_kill_before_its_commit(configured, mos
         server.kill_and_restart()
         send(server, numbers(301, 302))
         assert [int(message.payload) for message in far.take(2)] == [300, 301]
-
-
-def test_mqtt_sink_dead_letters_a_message_that_is_too_large(configured, mosquitto):
-    server = configured(stream("out") + stream("dead") + sink(url("mqtt", mosquitto.address), dead_letter="dead/a"))
-    send(server, [("out/a", "x" * 3000), ("out/a", "small")])
-    wait_for_status(server, "connectors/sink", sent=1, dead_lettered=1, failures=0)
-    assert "at most 2000 bytes" in headers(records(server, "dead")[0])["Robust-Error"]
 
 
 @pytest.mark.parametrize(
@@ -191,19 +171,6 @@ def test_mqtt_source_loses_nothing_across_kills(configured, mosquitto, proxy):
     wait_until(lambda: "299" in payloads(server, "in"), "all messages have arrived")
     assert payloads(server, "in")[:2] == ["0", "0"]
     assert first_occurrences(payloads(server, "in")) == list(range(300))
-
-
-def test_mqtt_source_does_not_acknowledge_before_the_commit(configured, mosquitto):
-    full = stream("in", max_records=1, discard="new")
-    server = configured(full + source(url("mqtt", mosquitto.address), from_="in/#"))
-    wait_for_status(server, "connectors/source", state="running")
-    send(server, [("in/a", "filler")])
-    with mqtt.Client(mosquitto.address) as far:
-        far.publish("in/a", "kept", 1)
-    assert "failed to store" in wait_for_status(server, "connectors/source", state="retrying")["error"]
-    server.kill_and_restart()
-    assert Api(server).request("POST", "streams/in/purge", {})[0] == 200
-    wait_until(lambda: payloads(server, "in") == ["kept"], "the broker delivers the message again")
 
 
 @pytest.mark.parametrize(("protocol", "scheme"), [("mqtt", "mqtts"), ("kafka", "kafka+tls")])
@@ -294,51 +261,6 @@ def test_webhook_retries_failures_and_dead_letters_rejected_records(configured):
         wait_for_status(server, "connectors/sink", state="running", sent=2, dead_lettered=1, dropped=1, backlog=0)
     letter = records(server, "out")[-1]
     assert letter["value"]["text"] == "poison" and "422" in headers(letter)["Robust-Error"]
-
-
-@pytest.mark.parametrize(("status", "keys"), [(500, {}), (404, {"format": "raw", "batch_size": 1})])
-def test_webhook_passes_failing_records_once_a_later_one_is_accepted(configured, status, keys):
-    accepted = []
-    with Receiver() as receiver:
-        receiver.answer = lambda body: status if b"poison" in body else accepted.append(body) or 204
-        server = configured(
-            stream("out") + stream("dead") + sink(url("http", receiver.server_address), dead_letter="dead/a", **keys)
-        )
-        send(server, [("out/a", "good"), ("out/a", "poison 1"), ("out/a", "poison 2")])
-        wait_for_status(server, "connectors/sink", state="retrying", sent=1, dead_lettered=0)
-        send(server, [("out/a", "fine")])
-        wait_for_status(server, "connectors/sink", state="running", received=4, sent=2, dead_lettered=2, backlog=0)
-    assert len(accepted) == 2 and b"good" in accepted[0] and b"fine" in accepted[1]
-    assert payloads(server, "dead") == ["poison 1", "poison 2"]
-
-
-def test_rate_limited_webhook_keeps_its_progress(configured):
-    accepted = []
-
-    def answer(body):
-        if receiver.requests.qsize() % 10 == 0:
-            return 429
-        return 400 if b"poison" in body else accepted.extend(int(one["payload"]) for one in json.loads(body)) or 204
-
-    with Receiver() as receiver:
-        receiver.answer = answer
-        target = url("http", receiver.server_address)
-        server = configured(stream("out") + sink(target, batch_size=31, batch_timeout="5s"))
-        send(server, [*numbers(0, 25), ("out/a", "poison"), *numbers(25, 30)])
-        wait_for_status(server, "connectors/sink", state="running", sent=30, dead_lettered=1)
-    assert accepted == list(range(30))
-
-
-def test_webhook_that_fails_for_all_records_loses_none(configured):
-    with Receiver() as receiver:
-        receiver.answer = lambda _: 500
-        server = configured(stream("out") + sink(url("http", receiver.server_address)))
-        send(server, numbers(0, 3))
-        assert "(3 so far)" in wait_for_status(server, "connectors/sink", state="retrying")["error"]
-        server.kill()
-        receiver.answer = lambda _: 204
-        server.start()
-        wait_for_status(server, "connectors/sink", sent=3, backlog=0)
 
 
 def test_single_success_during_an_outage_of_a_webhook_creates_no_dead_letters(configured):
@@ -504,25 +426,7 @@ def test_kafka_source_reads_a_topic_that_was_created_again_from_its_start(config
         wait_until(lambda: payloads(server, "in") == list("01234"), "the new records arrive", 30)
 
 
-def test_kafka_source_notices_a_new_topic_without_a_record_at_its_last_offset(configured, tmp_path_factory):
-    with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
-        librdkafka.new_topic(remote, "down")
-        librdkafka.write(remote, "down", b"0", b"1")
-        server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
-        wait_for_status(server, "connectors/source", sent=2, backlog=0)
-        server.stop()
-        admin = AdminClient(librdkafka.settings(remote))
-        admin.delete_topics(["down"])["down"].result()
-        librdkafka.new_topic(remote, "down")
-        librdkafka.write(remote, "down", b"removed", b"removed", b"2")
-        for deleted in admin.delete_records([TopicPartition("down", 0, 2)]).values():
-            deleted.result()
-        server.start()
-        wait_for_status(server, "connectors/source", sent=1, expired=2, backlog=0)
-        assert payloads(server, "in") == list("012")
-
-
-@pytest.mark.parametrize(("count", "removed"), [(1, 0), (2, 0), (3, 0), (4, 0), (5, 1)])
+@pytest.mark.parametrize(("count", "removed"), [(3, 0), (5, 1)])
 def test_kafka_source_reads_a_restored_topic_from_its_start(configured, tmp_path_factory, count, removed):
     copy = tmp_path_factory.mktemp("copy") / "data"
     with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
@@ -545,23 +449,6 @@ def test_kafka_source_reads_a_restored_topic_from_its_start(configured, tmp_path
         server.start()
         wait_for_status(server, "connectors/source", sent=count - removed, backlog=0, gaps=removed)
         assert payloads(server, "in") == ["old"] * 3 + ["new"] * (count - removed)
-
-
-def test_kafka_source_resumes_without_a_record_to_compare(configured, tmp_path_factory):
-    with contextlib.closing(Server(tmp_path_factory.mktemp("remote"))) as remote:
-        librdkafka.new_topic(remote, "down")
-        librdkafka.write(remote, "down", b"0", b"1")
-        server = configured(stream("in") + source(url("kafka", remote.address("kafka")), from_="down", to="in/a"))
-        wait_for_status(server, "connectors/source", sent=2, backlog=0)
-        server.kill_and_restart()
-        wait_for_status(server, "connectors/source", backlog=0)
-        server.stop()
-        librdkafka.write(remote, "down", b"2")
-        admin = AdminClient(librdkafka.settings(remote))
-        for deleted in admin.delete_records([TopicPartition("down", 0, 2)]).values():
-            deleted.result()
-        server.start()
-        wait_for_status(server, "connectors/source", sent=1, expired=0, gaps=0)
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])

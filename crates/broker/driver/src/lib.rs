@@ -5,9 +5,11 @@
 //!
 //! ```text
 //!  shard_connections the handle for the shard connections and the leadership of a cluster node
+//!  stepped_worker    a worker without a thread, for tests
+//!  external_workers  local clients for the workers of the simulation
 //!  worker            one thread with its own poll: event loop, accept, handshakes, reads and writes
 //!  injector          connections set up elsewhere: QUIC streams and outgoing leaf links
-//!  memory_network    connections without sockets, for benchmarks
+//!  memory_network    connections without sockets, for tests and benchmarks
 //!  local_client      in-process broker clients for the HTTP API
 //!  connection_table  the connections of one worker; the broker's sink
 //!  shared            settings and state shared by all workers
@@ -42,6 +44,8 @@ mod client_trace;
 mod clock;
 mod connection;
 mod connection_table;
+#[cfg(feature = "memory-transport")]
+mod external_workers;
 mod injector;
 mod limits;
 mod local_client;
@@ -53,6 +57,8 @@ mod shard_connection_state;
 #[cfg(feature = "cluster")]
 mod shard_connections;
 mod shared;
+#[cfg(feature = "memory-transport")]
+mod stepped_worker;
 mod telemetry;
 mod transport;
 pub mod websocket;
@@ -70,6 +76,8 @@ pub use broker_access::{BrokerApi, NewConnection, WorkerSink};
 pub use client_trace::{TraceEvent, TraceFilter};
 pub use clock::{expiry_margin_ms, read_clocks, set_expiry_margin, set_wall_clock};
 pub use connection::snapshot::{ConnectionSnapshot, QUERY_PAGE_SIZE};
+#[cfg(feature = "memory-transport")]
+pub use external_workers::{ExternalWorkers, RouterInput};
 pub use injector::InjectConnection;
 pub use limits::connections::{Admission, ConnectionLimits, PortLimit};
 pub use limits::rate_buckets::{RateReport, SharedRates};
@@ -83,6 +91,8 @@ pub use shard_connection_state::{Confirm, PeerDial, Quorum, ShardConnectionStats
 #[cfg(feature = "cluster")]
 pub use shard_connections::{DataShard, ShardConnections};
 pub use shared::{STALLED_MAX, Settings};
+#[cfg(feature = "memory-transport")]
+pub use stepped_worker::SteppedWorker;
 pub use telemetry::metrics::{
     CloseLabel, Counters, GuaranteeLabel, LABELED_COUNTERS, LoginLabel, OutcomeLabel,
     PROTOCOL_COUNTERS, ProtocolTotals, ReasonLabel,

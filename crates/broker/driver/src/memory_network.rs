@@ -8,6 +8,7 @@ use crate::shared::Shared;
 use crate::transport::listener::ListenerInfo;
 use crate::transport::memory::{MemoryPeer, MemorySocket, Pipe};
 use crate::transport::socket::Socket;
+use crate::transport::state::BridgedPeer;
 use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage, WorkerQueues};
 
 /// Opens connections to the workers of a driver and sends their input.
@@ -34,9 +35,21 @@ impl<C> MemoryNetwork<C> {
         client: u32,
         peer: Arc<dyn MemoryPeer>,
     ) -> Option<MemoryClient> {
+        self.connect_bridged(info, client, peer, None)
+    }
+
+    /// Like [`Self::connect`], for a connection that can have other addresses or be outgoing.
+    pub fn connect_bridged(
+        &self,
+        info: ListenerInfo,
+        client: u32,
+        peer: Arc<dyn MemoryPeer>,
+        bridged: Option<BridgedPeer>,
+    ) -> Option<MemoryClient> {
         let info = self.shared.admit(info)?;
         let pipe = Pipe::new(client, peer);
-        let message = WorkerMessage::Adopt(Socket::Memory(MemorySocket(pipe.clone())), info, None);
+        let socket = Socket::Memory(MemorySocket(pipe.clone()));
+        let message = WorkerMessage::Adopt(socket, info, bridged.map(Box::new));
         let worker = client as usize % self.worker_queues.local_index();
         self.worker_queues.send(worker, &mut vec![message], MESSAGE_OVERHEAD);
         Some(MemoryClient(pipe))

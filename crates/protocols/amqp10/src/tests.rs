@@ -1,5 +1,7 @@
 //! Scripted exchanges for the orders of events that real clients rarely produce.
 
+mod notices;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

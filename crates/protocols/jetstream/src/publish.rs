@@ -35,6 +35,7 @@ impl PublishHeaders {
         let mut write = StreamWrite::default();
         let (mut invalid, mut subject_end, mut filter) = (None, None, None);
         let mut has_schedule = false;
+        let mut has_batch_id = false;
         for line in block.rsplit(|byte| *byte == b'\n') {
             let Some(field) = line.strip_prefix(b"Nats-") else { continue };
             let Some(colon) = field.iter().position(|byte| *byte == b':') else { continue };
@@ -67,7 +68,7 @@ impl PublishHeaders {
                 (b"TTL", _) if ttl_ms.is_some_and(|ms| ms >= 1_000) => write.has_ttl = true,
                 (b"TTL", _) => invalid = Some(&ErrorCode::TTL_INVALID),
                 (b"Incr", _) => invalid = Some(&ErrorCode::COUNTERS_DISABLED),
-                (b"Batch-Id", _) => invalid = Some(&ErrorCode::ATOMIC_DISABLED),
+                (b"Batch-Id", _) => has_batch_id = true,
                 (b"Schedule" | b"Schedule-Next", _) => has_schedule = true,
                 _ => {}
             }
@@ -81,6 +82,10 @@ impl PublishHeaders {
         }
         if has_schedule {
             invalid = schedule::apply(block, subject, &mut write).err().or(invalid);
+        }
+        if has_batch_id {
+            // This code passes the message to its batch, which must end if another header is invalid.
+            invalid = Some(&ErrorCode::ATOMIC_DISABLED);
         }
         write.deliver_unexpected = write.expected_end.is_some()
             || write.expected_subject_end.is_some()

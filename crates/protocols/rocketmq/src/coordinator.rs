@@ -763,4 +763,151 @@ mod tests {
         fixture.send(0, &Command::Forget(7));
         assert_eq!(fixture.0.deadline(), None);
     }
+
+    fn queue() -> Queue {
+        Queue::new(b"s", 0)
+    }
+
+    fn join(client: &str) -> Command {
+        Command::Join { client: client.to_owned(), rebalances: true, details: None }
+    }
+
+    fn produce() -> Command {
+        Command::Produce { owner: "a".to_owned(), is_active: true, details: None }
+    }
+
+    fn begin(id: u64) -> Command {
+        let open = Transaction {
+            topic: "s".to_owned(),
+            queue: queue(),
+            owner: "a".to_owned(),
+            due_ms: 10,
+            is_committed: false,
+        };
+        Command::Begin(id, open)
+    }
+
+    /// Returns a command for each kind of state that a group has in a stream.
+    fn uses_of_a_stream() -> [Command; 5] {
+        [
+            Command::Open { stream: Some("s".to_owned()) },
+            Command::Commit(queue(), 2),
+            Command::Reset(vec![(queue(), 1)]),
+            Command::SetPop { stream: "s".to_owned(), is_pop: true },
+            Command::Count { stream: "s".to_owned(), messages: 1 },
+        ]
+    }
+
+    #[test]
+    fn new_state_is_refused_when_no_memory_is_left() {
+        let mut fixture = Fixture::new();
+        let lock = |queue| Command::Lock { client: "a".to_owned(), queues: vec![queue] };
+        let existing =
+            [join("a"), lock(Queue::new(b"t", 0)), Command::Commit(Queue::new(b"t", 0), 1)];
+        let answers = existing.each_ref().map(|command| fixture.send(0, command));
+
+        fixture.0.set_available_memory(0);
+        assert_eq!(existing.map(|command| fixture.send(0, &command)), answers);
+        let new = [
+            join("b"),
+            produce(),
+            begin(1),
+            lock(queue()),
+            Command::Expect { token: 1, wait_ms: 1 },
+        ];
+        for command in new.iter().chain(&uses_of_a_stream()) {
+            assert_eq!(fixture.send(0, command), [r#"{"Err":"Limit"}"#], "{command:?}");
+        }
+    }
+
+    #[test]
+    fn deleted_group_leaves_no_state() {
+        let mut fixture = Fixture::new();
+        for command in uses_of_a_stream().iter().chain(&[Command::Delete]) {
+            fixture.send(0, command);
+        }
+        assert_eq!(fixture.0.memory_bytes(), 0);
+    }
+
+    #[test]
+    fn deleted_stream_leaves_no_state() {
+        let mut fixture = Fixture::new();
+        fixture.send(0, &join("a"));
+        fixture.send(0, &Command::Poll);
+        let before = fixture.0.memory_bytes();
+        for command in uses_of_a_stream().iter().chain(&[begin(1), Command::Poll]) {
+            fixture.send(0, command);
+        }
+
+        fixture.0.on_streams_deleted(fixture.1, &["s".into()], &mut Effects::default());
+        assert_eq!(fixture.0.memory_bytes(), before);
+        assert!(fixture.0.deadline().is_none() && fixture.0.open_counts.is_empty());
+    }
+
+    #[test]
+    fn offset_is_released_unless_it_has_changed_or_members_still_commit() {
+        for (is_pop, released, rest) in [(true, 2, 0), (true, 1, 1), (false, 2, 1)] {
+            let mut fixture = Fixture::new();
+            fixture.send(0, &join("a"));
+            fixture.send(0, &Command::SetPop { stream: "s".to_owned(), is_pop });
+            fixture.send(0, &Command::Commit(queue(), 2));
+            fixture.send(0, &Command::Release(queue(), released));
+            assert_eq!(fixture.0.group_offsets().count(), rest);
+        }
+    }
+
+    #[test]
+    fn queue_is_shown_for_the_member_that_has_committed_last() {
+        let mut fixture = Fixture::new();
+        fixture.send(0, &join("a"));
+        fixture.send(1, &join("b"));
+        // The third connection is a tool, which is not a member.
+        for slot in 0..3 {
+            fixture.send(slot, &Command::Commit(queue(), 1));
+        }
+
+        let members = fixture.0.members(MemberFilter::Group(b"g"));
+        let shown = members.iter().map(|(_, member)| (&*member.client, member.assignment.len()));
+        assert_eq!(shown.collect::<Vec<_>>(), [("a", 0), ("b", 1)]);
+    }
+
+    #[test]
+    fn check_is_postponed_by_a_second_while_its_producer_has_256_waiting() {
+        let mut fixture = Fixture::new();
+        fixture.send(0, &produce());
+        for id in 0..=256 {
+            fixture.send(0, &begin(id));
+        }
+        fixture.advance(10);
+        fixture.advance(0);
+
+        assert_eq!(fixture.send(0, &Command::Poll).len(), 1);
+        assert!(fixture.send(0, &Command::Poll).is_empty());
+        assert_eq!([fixture.advance(999), fixture.advance(1)], [0, 1]);
+    }
+
+    #[test]
+    fn expired_locks_are_removed() {
+        let mut fixture = Fixture::new();
+        fixture.send(0, &Command::Lock { client: "a".to_owned(), queues: vec![queue()] });
+        fixture.advance(60_000);
+        fixture.send(0, &Command::Lock { client: "a".to_owned(), queues: Vec::new() });
+        assert_eq!(fixture.0.memory_bytes(), 0);
+    }
+
+    #[test]
+    fn only_settings_and_resets_are_audited() {
+        let settings = TopicSettings::default();
+        for (command, action) in [
+            (Command::Configure(RocketMqGroupSpec::default(), None), Some("alter group g")),
+            (Command::Reset(Vec::new()), Some("reset group g")),
+            (Command::ConfigureTopic { stream: "s".to_owned(), settings }, Some("alter stream s")),
+            (Command::Commit(queue(), 1), None),
+        ] {
+            assert_eq!(
+                audited_change("g", &command).map(|change| change.action).as_deref(),
+                action
+            );
+        }
+    }
 }

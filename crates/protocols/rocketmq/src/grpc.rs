@@ -284,3 +284,20 @@ async fn dispatch(caller: &Caller, method: &str, call: &mut Call) -> Result<()> 
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::unix_seconds;
+
+    #[test]
+    fn signed_time_counts_leap_days() {
+        for (text, seconds) in [
+            ("19700101T000000Z", 0),
+            ("20240229T235959Z", 1_709_251_199),
+            ("20240301T000000Z", 1_709_251_200),
+            ("20991231T000000Z", 4_102_358_400),
+        ] {
+            assert_eq!(unix_seconds(text), Some(seconds), "{text}");
+        }
+    }
+}

@@ -493,4 +493,10 @@ mod tests {
             assert_eq!(stream_of(&name).map(|(_, own)| own), Ok(subject), "{name}");
         }
     }
+
+    #[test]
+    fn only_a_stream_that_a_topic_of_another_name_has_created_is_renamed() {
+        assert_eq!(renamed_topic(b"rocketmq.dlq.g").as_deref(), Some("%DLQ%g"));
+        assert_eq!([renamed_topic(b"orders"), renamed_topic(b"a.b")], [None, None]);
+    }
 }

@@ -30,6 +30,8 @@ mod schemas;
 mod sink;
 mod source;
 mod table;
+#[cfg(test)]
+mod tests;
 mod tls;
 mod transport;
 mod trial;

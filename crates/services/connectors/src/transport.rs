@@ -5,11 +5,14 @@ use std::io;
 
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
+#[cfg(not(test))]
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use ureq::Agent;
 
 use crate::Remote;
+#[cfg(test)]
+use crate::tests::network::{Socket as _, TcpStream, http_middleware};
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -57,6 +60,8 @@ pub(crate) fn http_agent(remote: &Remote) -> Agent {
     if let Some(tls) = &remote.tls {
         config = config.tls_config(tls.http.clone());
     }
+    #[cfg(test)]
+    let config = config.middleware(http_middleware());
     match &remote.allowed_hosts {
         Some(allowed) => allowed.http_agent(config.build()),
         None => config.build().new_agent(),

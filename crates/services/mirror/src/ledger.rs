@@ -117,3 +117,70 @@ impl OriginRanges {
         self.0.drain(..self.0.len().saturating_sub(RANGES_MAX));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_keep_the_higher_value_of_each_key() {
+        let known = DropCounts(vec![(1, 5), (2, 1)]);
+        let mut counts = known.clone();
+
+        counts.merge(&DropCounts(vec![(1, 3), (2, 4), (3, 0), (4, 2)]));
+
+        assert_eq!(counts.0, [(1, 5), (2, 4), (4, 2)]);
+        assert_eq!((counts.total(), counts.beyond(&known), known.beyond(&counts)), (11, 5, 0));
+    }
+
+    #[test]
+    fn counts_add_further_keys_to_the_last_one() {
+        let mut counts = DropCounts::default();
+
+        (0..66).chain([0]).for_each(|key| counts.add(key, 1));
+
+        assert_eq!((counts.0.len(), counts.get(0), counts.get(63)), (64, 2, 3));
+    }
+
+    #[test]
+    fn hub_forgets_its_oldest_counts() {
+        let mut counts = DropCounts((0..513).map(|key| (key, 1)).collect());
+
+        counts.shorten();
+
+        assert_eq!(counts.0[0], (1, 1));
+        assert!(counts.is_full());
+        counts.0.pop();
+        assert!(!counts.is_full());
+    }
+
+    #[test]
+    fn ranges_join_only_their_neighbors_with_the_same_key() {
+        let mut ranges = OriginRanges::default();
+        for (key, range) in [(1, 2..4), (1, 6..8), (1, 9..10), (2, 0..4), (1, 4..6)] {
+            ranges.add(OriginRange(key, range));
+        }
+
+        assert_eq!(ranges.0, [OriginRange(1, 9..10), OriginRange(2, 0..4), OriginRange(1, 2..8)]);
+        let found = [2, 3, 8, 9].map(|end| ranges.has_record(&OriginRange(1, 0..end)));
+        assert_eq!(found, [false, true, true, false]);
+    }
+
+    #[test]
+    fn ranges_forget_the_oldest() {
+        let mut ranges = OriginRanges::default();
+
+        (0..129).for_each(|key| ranges.add(OriginRange(key, 0..1)));
+
+        assert_eq!((ranges.0.len(), ranges.0[0].0), (128, 1));
+    }
+
+    #[test]
+    fn range_is_read_from_the_end_of_its_header() {
+        let range = OriginRange(0xabc, 17..255);
+        let value = format!("S 1 > > @1:2:3{}", range.to_suffix());
+        let headers = vec![crate::requests::header(SOURCE_HEADER, value)];
+
+        assert_eq!(OriginRange::of(&Record { headers, ..Record::default() }), Some(range));
+    }
+}

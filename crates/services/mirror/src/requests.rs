@@ -266,4 +266,9 @@ mod tests {
             assert!(!covers(&filter(outer), &filter(inner)), "{outer} does not cover {inner}");
         }
     }
+
+    #[test]
+    fn hash_matches_the_test_vector_of_fnv() {
+        assert_eq!(stable_hash(b"a"), 0xd228_cb69_6f1a_8caf_7891_2b70_4e4a_8964);
+    }
 }

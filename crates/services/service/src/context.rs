@@ -10,6 +10,7 @@ use driver::{LocalClient, LocalClients};
 use futures_util::future::BoxFuture;
 use security::{Identity, ResourceKind};
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::task::GapAlarm;
@@ -29,6 +30,36 @@ pub fn privileged_identity(name: &str) -> Identity {
     Identity { builtin: false, grants: grants.collect(), ..Identity::builtin(&format!("${name}")) }
 }
 
+/// Polls the tasks of services in place of Tokio, whose order of tasks cannot be repeated (ADR 68).
+pub trait Executor: std::fmt::Debug + Send + Sync {
+    /// Starts a task, which must be polled within the context of the runtime.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
+}
+
+/// Starts a task on an executor, and returns the future of its output. Dropping that ends the task.
+fn delegate<T: Send + 'static>(
+    executor: &dyn Executor,
+    task: BoxFuture<'static, T>,
+) -> BoxFuture<'static, T> {
+    let (mut sender, receiver) = oneshot::channel();
+    executor.spawn(Box::pin(async move {
+        let output = tokio::select! {
+            biased;
+            () = sender.closed() => return,
+            output = task => output,
+        };
+        drop(sender.send(output));
+    }));
+
+    Box::pin(async move {
+        match receiver.await {
+            Ok(output) => output,
+            // The executor has stopped, or reports the panic of the task itself.
+            Err(_) => std::future::pending().await,
+        }
+    })
+}
+
 /// The facilities that the server gives to services. It is cheap to clone.
 ///
 /// All tasks share one thread with the HTTP API. A task must therefore yield often, and must run
@@ -38,6 +69,7 @@ pub struct ServiceContext {
     clients: Arc<LocalClients>,
     tenants: Arc<Tenants>,
     runtime: Handle,
+    executor: Option<Arc<dyn Executor>>,
     gap_alarm: Arc<GapAlarm>,
     turns: Arc<RunQueues>,
     /// The turn of the tenant for which the spawned tasks work.
@@ -51,10 +83,17 @@ impl ServiceContext {
             clients,
             tenants,
             runtime,
+            executor: None,
             gap_alarm: Arc::default(),
             turns: Arc::default(),
             turn: None,
         }
+    }
+
+    /// Returns a context whose tasks run on `executor`. The runtime still provides their timers.
+    #[must_use]
+    pub fn with_executor(self, executor: Arc<dyn Executor>) -> Self {
+        Self { executor: Some(executor), ..self }
     }
 
     /// Returns the alarm for the gaps of unknown size of this kernel's copiers.
@@ -81,6 +120,9 @@ impl ServiceContext {
         let mut task: BoxFuture<'static, T> = Box::pin(task);
         if let Some(turn) = self.turn.as_ref().filter(|_| self.tenants.count() > 1) {
             task = Box::pin(turn.clone().run(task));
+        }
+        if let Some(executor) = &self.executor {
+            task = delegate(&**executor, task);
         }
         self.runtime.spawn(task)
     }

@@ -5,6 +5,7 @@
 
 mod amqp;
 mod kafka;
+mod mailboxes;
 mod mqtt;
 mod nats;
 mod transactions;
@@ -12,6 +13,7 @@ mod transactions;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_api::SYNC_DOWN_STREAM;
 use bytes::{Bytes, BytesMut};
 use consensus::simulation::{sleep, spawn};
 use history::{Event, MessageId, Outcome};
@@ -20,7 +22,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::clock::timeout;
 use crate::network;
-use crate::world::{NODES, Port, Sender, World};
+use crate::services::{DOWNLOADED, UPLOADED};
+use crate::world::{CLIENT_PORT, NODES, Port, SITE_PORT, Sender, World};
 
 /// The number of its own transient messages that a subscriber can miss in a row. Each of them takes
 /// another failover.
@@ -29,7 +32,7 @@ const MISSED_MAX: u32 = 6;
 /// Starts the clients. With several data shards, a run has a random part of them, which keeps it cheap
 /// and varies the subscriptions that the relay has to serve.
 pub(crate) fn start(world: &World) {
-    let client = |name: &str| Client { world: world.clone(), name: name.to_owned() };
+    let client = |name: &str| Client::new(world, name);
     let is_sharded = world.data_shards > 1;
     let one_in = |count: usize| world.below(count) == 0;
     let has_classic = |count: usize| !is_sharded || one_in(count);
@@ -52,7 +55,7 @@ pub(crate) fn start(world: &World) {
     spawn(kafka::produce_idempotently(client("idempotent")));
     spawn(kafka::consume(client("log-reader"), kafka::LOG));
     if is_sharded && world.planted.is_none() && (world.data_shards > 2 || one_in(2)) {
-        spawn(kafka::move_partitions(client("mover")));
+        spawn(kafka::move_partitions(client("mover"), &kafka::MOVABLE));
     }
     if world.data_shards > 2 {
         let moves = Arc::new(Notify::new());
@@ -66,7 +69,7 @@ pub(crate) fn start(world: &World) {
         }
     }
     if has_classic(3) {
-        spawn(nats::publish(client("jetstream")));
+        spawn(nats::create_and_publish(client("jetstream"), nats::STREAM, nats::STREAM));
         spawn(kafka::consume(client("orders-reader"), kafka::Partition(nats::STREAM, 0)));
     }
     if world.planted.is_none() && has_classic(3) {
@@ -108,7 +111,7 @@ pub(crate) fn start(world: &World) {
 
 /// Starts the clients whose readers begin at the start of their logs, so that they show what a site has.
 pub(crate) fn start_for_promotion(world: &World) {
-    let client = |name: &str| Client { world: world.clone(), name: name.to_owned() };
+    let client = |name: &str| Client::new(world, name);
     spawn(kafka::produce_idempotently(client("idempotent")));
     spawn(kafka::consume(client("log-reader"), kafka::LOG));
     spawn(transactions::produce(client("transactions")));
@@ -117,7 +120,33 @@ pub(crate) fn start_for_promotion(world: &World) {
         spawn(kafka::consume(reader, kafka::Partition(transactions::TOPIC, index)));
     }
     if world.data_shards > 2 {
-        spawn(kafka::move_partitions(client("mover")));
+        spawn(kafka::move_partitions(client("mover"), &kafka::MOVABLE));
+    }
+}
+
+/// Starts the clients of the mailboxes, and those on both sides of edge sync.
+pub(crate) fn start_for_services(world: &World) {
+    const UPLOADS: kafka::Partition = kafka::Partition("sites", 0);
+    let at_hub = |name: &str| Client::new(world, name);
+    let at_site = |name: &str| Client { port: SITE_PORT, ..Client::new(world, name) };
+
+    spawn(mailboxes::send(at_hub("mail-sender")));
+    spawn(mailboxes::fetch(at_hub("mail-reader"), None));
+    spawn(mailboxes::fetch(at_hub("mail-worker"), Some(2_000)));
+
+    if world.below(2) == 0 {
+        spawn(nats::publish(at_site("till"), UPLOADED, UPLOADS.0));
+    } else {
+        world.count("sites whose buffer has a source");
+        spawn(nats::create_and_publish(at_site("till"), UPLOADED, UPLOADS.0));
+    }
+    spawn(kafka::consume(at_hub("upload-reader"), UPLOADS));
+
+    spawn(nats::create_and_publish(at_hub("office"), DOWNLOADED, SYNC_DOWN_STREAM));
+    spawn(kafka::consume(at_site("download-reader"), kafka::Partition(SYNC_DOWN_STREAM, 0)));
+
+    if world.data_shards > 2 {
+        spawn(kafka::move_partitions(at_hub("mover"), &[UPLOADS, kafka::Partition(DOWNLOADED, 0)]));
     }
 }
 
@@ -147,9 +176,14 @@ impl Socket {
 struct Client {
     world: World,
     name: String,
+    port: u16,
 }
 
 impl Client {
+    fn new(world: &World, name: &str) -> Self {
+        Self { world: world.clone(), name: name.to_owned(), port: CLIENT_PORT }
+    }
+
     /// Connects to a node, or to a random one, until that succeeds.
     async fn connect(&self, protocol: &'static str, node: Option<usize>) -> Socket {
         let world = &self.world;
@@ -158,7 +192,7 @@ impl Client {
             let (deliver, receiver) = network::inbox();
             let node = node.unwrap_or_else(|| world.below(NODES));
             if let Some(sender) =
-                network::connect(world, None, node, Port::Client(protocol), deliver)
+                network::connect(world, None, node, Port::Client(protocol, self.port), deliver)
             {
                 // A patient client outlasts a failover, and the others give up in the middle of one.
                 let read_timeout = world.millis(1_000..world.choose(&[6_000, 12_000]));

@@ -9,6 +9,8 @@ use broker::{
 use broker_api::{Durability, Node, Protocol, Seed, ShardId};
 use consensus::simulation::sleep;
 use consensus::{Leadership, Shard};
+use driver::{ExternalWorkers, Quorum};
+use service::ServiceRegistry;
 use shard_client::{HandoverAction, HandoverStep};
 use storage::Engine;
 use tokio::sync::mpsc::unbounded_channel;
@@ -16,10 +18,9 @@ use tokio::sync::mpsc::unbounded_channel;
 use crate::blocking::{self, TurnTakingEngine};
 use crate::clock::{self, timeout, wait_until};
 use crate::operator;
-use crate::world::{PlantedFault, Process, WorkerEvent, WorkerSenders, World};
+use crate::services::Services;
+use crate::world::{CLIENT_PORT, PlantedFault, Process, WorkerEvent, WorkerSenders, World};
 
-/// The port of all clients. In some runs it selects the tenant.
-pub(crate) const CLIENT_PORT: u16 = 1;
 const TENANT: &str = "acme";
 
 pub(crate) fn protocols() -> Arc<[Box<dyn Protocol>]> {
@@ -28,6 +29,7 @@ pub(crate) fn protocols() -> Arc<[Box<dyn Protocol>]> {
         Box::new(kafka::Kafka),
         Box::<nats::Nats>::default(),
         Box::new(amqp::Amqp),
+        Box::new(leafnode::Leafnode(Arc::default())),
     ])
 }
 
@@ -42,7 +44,7 @@ pub(crate) fn random_seed(world: &World) -> Seed {
     Seed(seed)
 }
 
-fn options(seed: Seed, node: Node) -> BrokerOptions {
+fn options(seed: Seed, node: Node, services: Arc<ServiceRegistry>) -> BrokerOptions {
     let protocols = protocols();
     BrokerOptions {
         node: node.into(),
@@ -58,7 +60,7 @@ fn options(seed: Seed, node: Node) -> BrokerOptions {
         coordinators: protocols.iter().flat_map(|it| it.coordinators(seed.derive(1))).collect(),
         protocols: Protocols(protocols),
         authenticator: None,
-        services: None,
+        services: Some(services),
         quota: <_>::default(),
         tenant: Arc::default(),
         audit: <_>::default(),
@@ -67,6 +69,14 @@ fn options(seed: Seed, node: Node) -> BrokerOptions {
         shared_subscriptions: <_>::default(),
         budget: Arc::default(),
         now: clock::now(),
+    }
+}
+
+fn quorum_of(leadership: Leadership) -> Quorum {
+    let observer = leadership.clone();
+    Quorum {
+        confirm: Arc::new(move |done| leadership.confirm(done)),
+        is_present: Arc::new(move || observer.has_quorum()),
     }
 }
 
@@ -86,6 +96,7 @@ pub(crate) async fn supervise(
         for worker in 0..world.workers {
             workers.send(worker, WorkerEvent::Epoch(shard, leadership.clone()));
         }
+        ExternalWorkers::set_quorum(&process.local_clients(shard), leadership.map(quorum_of));
     };
     loop {
         let Ok(Some(leadership)) = epochs.wait_for(Option::is_some).await.map(|it| it.clone())
@@ -93,7 +104,8 @@ pub(crate) async fn supervise(
             return;
         };
         let epoch = Some(leadership.epoch());
-        let tenants = match open(&process, &host, leadership.engine()).await {
+        let registry = Arc::<ServiceRegistry>::default();
+        let tenants = match open(&process, &host, leadership.engine(), registry.clone()).await {
             Ok(tenants) => {
                 world.state().shards[shard].kernels += 1;
                 announce(Some(leadership.clone()));
@@ -109,6 +121,8 @@ pub(crate) async fn supervise(
             }
             Err(error) => return world.fail(format!("node {node} cannot open a kernel: {error}")),
         };
+        let services = Services::start(&process, &workers, &tenants, registry);
+
         // A run with a planted fault needs leaders that are replaced in the middle of their work.
         if world.planted.is_none() {
             let mut notice = leadership.watch_handover();
@@ -132,6 +146,7 @@ pub(crate) async fn supervise(
         process.enter();
         host.close();
         announce(None);
+        drop(services);
         release(&process, &host).await;
     }
 }
@@ -193,6 +208,7 @@ async fn open(
     process: &Process,
     host: &Arc<BrokerHost>,
     engine: Arc<dyn Engine>,
+    services: Arc<ServiceRegistry>,
 ) -> Result<Arc<Tenants>, OpenError> {
     let world = &process.world;
     let (seed, node, home) = (random_seed(world), settings(world), world.tenant_home);
@@ -200,7 +216,7 @@ async fn open(
         (host.clone(), TurnTakingEngine::start(process, host.shard(), engine.clone()));
     let open = move || {
         let ports = Vec::from_iter(home.map(|_| (CLIENT_PORT, TENANT.to_owned())));
-        let options = Box::new(move || options(seed, node.clone()));
+        let options = Box::new(move || options(seed, node.clone(), services.clone()));
         let tenants = host.open(Arc::new(turn_taking), ports, options)?;
         create_tenant(&tenants, home).map(|()| tenants)
     };

@@ -11,15 +11,18 @@
 //! faults     the injected faults
 //! damage     flipped bits, and the check of their repair
 //! operator   adds, replaces and moves replicas, as the crate `cluster` does in a server
-//! clients    MQTT, Kafka and NATS clients that record a history
+//! clients    clients of the protocols and of mailboxes that record a history
 //! node       starts and stops the process of a machine
 //! worker     an I/O worker: sessions and shard connections
 //! sink       the output of a worker, for its sessions and for other workers
 //! kernel     opens and closes the kernel of each epoch
+//! services   the mailboxes and the edge sync of a kernel
+//! tasks      runs the tasks of services and local clients
 //! blocking   a second thread for code that blocks for its writes
 //! disk       a replica with latency, digests and planted faults
 //! network    ordered connections with delays and partitions
 //! world      the machines, the history and the counters of a run
+//! random     seeded bytes in place of those of the system
 //! clock      virtual time, also for `Instant::now`
 //! ```
 #![cfg(target_os = "linux")]
@@ -35,12 +38,15 @@ mod network;
 mod node;
 mod operator;
 mod promotion;
+mod random;
 mod scenario;
+mod services;
 mod sink;
 mod sites;
+mod tasks;
 mod worker;
 mod world;
 
 use allocator as _;
-pub use scenario::{Report, run, run_promotion};
+pub use scenario::{Report, run, run_promotion, run_services};
 pub use world::PlantedFault;

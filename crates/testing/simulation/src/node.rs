@@ -6,6 +6,7 @@ use std::time::Duration;
 use broker::{BrokerEvent, BrokerHost, TenantEventSender, TenantId};
 use broker_api::ShardId;
 use consensus::{ShardOptions, Timing, simulation};
+use driver::ExternalWorkers;
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::{JournalReplica, Options};
 use tokio::sync::mpsc::unbounded_channel;
@@ -14,7 +15,7 @@ use crate::disk::SimulatedReplica;
 use crate::network::RaftTransport;
 use crate::worker::Worker;
 use crate::world::{Process, Replica, Running, WorkerEvent, WorkerSenders, World};
-use crate::{clock, kernel};
+use crate::{clock, kernel, tasks};
 
 /// Posts the events of one shard's brokers to the workers.
 struct ShardEvents(ShardId, WorkerSenders);
@@ -22,11 +23,13 @@ struct ShardEvents(ShardId, WorkerSenders);
 impl TenantEventSender for ShardEvents {
     fn post(&self, worker: u16, tenant: TenantId, event: BrokerEvent) {
         let Self(shard, workers) = self;
-        if usize::from(worker) < workers.0.len() {
-            workers.send(worker, WorkerEvent::Broker(*shard, tenant, event));
-        } else {
-            workers.send(0, WorkerEvent::LocalClients(*shard, tenant, event));
+        if workers.is_local(worker) {
+            return workers.local.post_event(*shard, tenant, event);
         }
+
+        // In the driver, an event shares its queue with the output of the local clients.
+        workers.forward_from_local_clients();
+        workers.send(worker, WorkerEvent::Broker(*shard, tenant, event));
     }
 }
 
@@ -42,6 +45,7 @@ pub(crate) fn journal_options(world: &World) -> Options {
         flush_bytes_per_second: 0,
         checkpoint_rows: world.choose(&[30, 1_000]),
         seed: world.random().into(),
+        epoch_seed: world.has_services.then(|| world.random()),
         wall_clock: clock::unix_ms,
         ..Options::default()
     }
@@ -55,13 +59,20 @@ pub(crate) fn start(world: &World, node: usize) {
     let process = Process { world: world.clone(), node, id: world.next_id() };
     let (senders, receivers): (Vec<_>, Vec<_>) =
         (0..world.workers).map(|_| unbounded_channel()).unzip();
-    let workers = WorkerSenders(senders.into());
+    let local = ExternalWorkers::new(world.workers).expect("file descriptors are available");
+    let workers = WorkerSenders { senders: senders.into(), local };
     let host = |shard| {
         BrokerHost::new(Arc::new(ShardEvents(shard, workers.clone())), world.workers, shard)
     };
     let hosts: Vec<_> = world.shards().map(host).collect();
-    let running = Running { id: process.id, workers: workers.clone(), hosts: hosts.clone() };
+    let local_clients = workers.local.local_clients(&hosts);
+    let meta_clients = local_clients[0].clone();
+    let running =
+        Running { id: process.id, workers: workers.clone(), hosts: hosts.clone(), local_clients };
     process.machine(|machine| (machine.running, machine.is_off) = (Some(running), false));
+
+    let dispatch = async move { meta_clients.run().await };
+    process.spawn(tasks::run_in(process.clone(), workers.clone(), dispatch));
     for (index, events) in (0..).zip(receivers) {
         process.spawn(Worker::new(&process, index, &hosts, workers.clone()).run(events));
     }

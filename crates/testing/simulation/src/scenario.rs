@@ -9,9 +9,9 @@ use consensus::simulation::{self, elapsed, sleep, spawn};
 use history::{Event, Guarantee, Outcome, Violation};
 use storage::replica::Replica;
 
-use crate::clock::{self, Reading, wait_until};
+use crate::clock::{Reading, wait_until};
 use crate::world::{EntryKind, NODES, PlantedFault, World};
-use crate::{clients, disk, faults, node, operator, promotion};
+use crate::{clients, disk, faults, node, operator, promotion, random};
 
 /// New faults begin for this long.
 const FAULT_PHASE: Duration = Duration::from_secs(8);
@@ -50,6 +50,13 @@ pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     report(&world, || simulation::run(seed, scenario(&world, seed)))
 }
 
+/// Like [`run`], with mailboxes, edge sync and their clients.
+pub fn run_services(seed: u64, planted: Option<PlantedFault>) -> Report {
+    random::assert_replaced();
+    let world = World::new(seed, planted).with_services();
+    report(&world, || simulation::run(seed, scenario(&world, seed)))
+}
+
 /// Simulates the loss of a cluster and the promotion of its standby site on the calling thread.
 pub fn run_promotion(seed: u64) -> Report {
     let world = World::new(seed, None);
@@ -58,7 +65,7 @@ pub fn run_promotion(seed: u64) -> Report {
 
 fn report(world: &World, run: impl FnOnce()) -> Report {
     let result = catch_unwind(AssertUnwindSafe(run));
-    clock::leave();
+    testkit::use_real_clocks();
     // The machines refer to the world, so they would never be freed.
     let machines = std::mem::take(&mut world.state().machines);
     drop(machines);
@@ -75,6 +82,10 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
     let failovers = state.shards.0.each_ref().map(|shard| shard.kernels.saturating_sub(1));
     counts.insert("failovers", failovers[0]);
     counts.insert("failovers of data shards", failovers[1..].iter().sum());
+    if world.has_services {
+        counts.insert("failovers of the site", failovers[1]);
+        counts.insert("failovers of the hub and the mailboxes", failovers[2]);
+    }
     counts.insert("seeds with several workers", u64::from(world.workers > 1));
     counts.insert("seeds with several data shards", u64::from(world.data_shards > 1));
     counts.insert("seeds with a named tenant", u64::from(world.tenant_home.is_some()));
@@ -100,7 +111,10 @@ async fn scenario(world: &World, seed: u64) {
     }
     // A sole voter without clients must keep leading.
     sleep(world.millis(0..operator::delay_limit_ms(world))).await;
-    clients::start(world);
+    match world.has_services {
+        true => clients::start_for_services(world),
+        false => clients::start(world),
+    }
     if !wait_until(RECOVERY_LIMIT, || operator::is_complete(world)).await {
         return world.fail("the cluster has not formed".to_owned());
     }

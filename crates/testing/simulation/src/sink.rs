@@ -14,8 +14,6 @@ use crate::world::{WorkerEvent, WorkerSenders};
 /// of the brokers can overtake it.
 pub(crate) struct Sink {
     worker: u16,
-    /// The shard of the output for which the caller names none.
-    shard: ShardId,
     workers: WorkerSenders,
     own: VecDeque<(ConnId, Output)>,
     outgoing: Vec<(ShardId, ConnId, Output)>,
@@ -26,18 +24,9 @@ pub(crate) struct Sink {
 }
 
 impl Sink {
-    pub(crate) fn new(worker: u16, shard: ShardId, workers: WorkerSenders) -> Self {
+    pub(crate) fn new(worker: u16, workers: WorkerSenders) -> Self {
         let (own, outgoing, released) = (VecDeque::new(), Vec::new(), Vec::new());
-        Self {
-            worker,
-            shard,
-            workers,
-            own,
-            outgoing,
-            released,
-            retained: BTreeSet::new(),
-            slots: 0,
-        }
+        Self { worker, workers, own, outgoing, released, retained: BTreeSet::new(), slots: 0 }
     }
 
     /// Returns `true` if there is output for a session of this worker.
@@ -54,7 +43,7 @@ impl Sink {
         if conn.worker == self.worker {
             self.own.push_back((conn, output));
         } else {
-            self.post(self.shard, conn, output);
+            self.post(ShardId::META, conn, output);
         }
     }
 }
@@ -74,7 +63,11 @@ impl ConnectionSink for Sink {
 
     fn flush(&mut self) {
         for (shard, conn, output) in self.outgoing.drain(..) {
-            self.workers.send(conn.worker, WorkerEvent::Output(shard, conn, Box::new(output)));
+            if self.workers.is_local(conn.worker) {
+                self.workers.local.post_output(shard, conn, output);
+            } else {
+                self.workers.send(conn.worker, WorkerEvent::Output(shard, conn, Box::new(output)));
+            }
         }
     }
 

@@ -6,11 +6,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{BrokerHost, ConnectionSink, HostedDispatcher};
-use broker_api::{ConnId, Input, Node, Notice, Now, Outbox, Peer, Protocol, Session, ShardId};
+use broker::{BrokerHost, ConnectionSink};
+use broker_api::{
+    ConnId, Input, Node, Notice, Now, Outbox, Peer, Protocol, SYNC_SERVICE, Session, ShardId,
+};
 use bytes::{Bytes, BytesMut};
 use consensus::Leadership;
 use consensus::simulation::{elapsed, sleep};
+use leafnode::{Dialed, Leafnode};
 use shard_client::{
     Client, Gateway, HandoverStep, Host, Output, ShardConnectionError, ShardConnectionId,
     ShardRouter,
@@ -20,7 +23,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use crate::clock::timeout;
 use crate::sink::Sink;
 use crate::world::{
-    PerShard, PlantedFault, Port, Process, Sender, WorkerEvent, WorkerSenders, node_name,
+    PerShard, PlantedFault, Port, Process, SITE_PORT, Sender, WorkerEvent, WorkerSenders, node_name,
 };
 use crate::{kernel, network};
 
@@ -32,8 +35,12 @@ const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 const OVERDUE_MAX: u32 = 100;
 /// A worker is preempted at one of this many opportunities, if its node has other workers.
 const PREEMPTION_INTERVAL: usize = 8;
-const ADDRESS: SocketAddr =
-    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), kernel::CLIENT_PORT);
+
+/// Describes a connection of a protocol to a port.
+fn client_of(protocol: &dyn Protocol, port: u16) -> Client {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    Client { routing: protocol.shard_routing(), ..Client::new(address, port) }
+}
 
 struct Connection {
     stream: u64,
@@ -49,9 +56,6 @@ pub(crate) struct Worker {
     index: u16,
     workers: WorkerSenders,
     router: ShardRouter,
-    /// Each host expects a dispatcher for in-process clients, although there are none. Only the
-    /// first worker has them.
-    local_clients: Vec<HostedDispatcher>,
     sink: Sink,
     protocols: Arc<[Box<dyn Protocol>]>,
     settings: Arc<Node>,
@@ -77,15 +81,12 @@ impl Worker {
         for (shard, host) in process.world.shards().zip(hosts).skip(1) {
             router.add_shard(shard, host.dispatcher(index));
         }
-        let local_hosts = if index == 0 { hosts } else { &[] };
-        let local_index = process.world.workers;
         Self {
             process: process.clone(),
             index,
             now: process.enter(),
             router,
-            local_clients: local_hosts.iter().map(|host| host.dispatcher(local_index)).collect(),
-            sink: Sink::new(index, ShardId::META, workers.clone()),
+            sink: Sink::new(index, workers.clone()),
             workers,
             protocols: kernel::protocols(),
             settings: Arc::new(kernel::settings(&process.world)),
@@ -153,18 +154,17 @@ impl Worker {
                 self.shard_conns
                     .insert(stream, (self.router.accept(now, shard, &node_name(node)), socket));
             }
-            WorkerEvent::Accepted(stream, Port::Client(protocol), socket) => {
-                self.accept(stream, protocol, socket);
+            WorkerEvent::Accepted(stream, Port::Client(protocol, port), socket) => {
+                self.accept(stream, protocol, port, socket);
+            }
+            WorkerEvent::Dialed(stream, socket, protocol, dialed) => {
+                self.open_link(stream, socket, &protocol, *dialed);
             }
             WorkerEvent::Received(stream, data) => self.receive(stream, data),
             WorkerEvent::Broker(shard, tenant, event) => {
                 self.router.on_event(now, shard, (tenant, event), sink);
             }
-            WorkerEvent::LocalClients(shard, tenant, event) => {
-                let mut sink = Sink::new(self.process.world.workers, shard, self.workers.clone());
-                self.local_clients[usize::from(shard.0)].on_event(now, (tenant, event), &mut sink);
-                sink.flush();
-            }
+            WorkerEvent::FromLocalClients(input) => input.apply(now, &mut self.router, sink),
             WorkerEvent::Output(shard, conn, output) => {
                 self.process.world.count("outputs between workers");
                 self.router.forward(now, shard, conn, *output, sink);
@@ -185,28 +185,56 @@ impl Worker {
         }
     }
 
-    fn accept(&mut self, stream: u64, protocol: &str, socket: Sender) {
-        let protocol = self.protocols.iter().find(|known| known.name() == protocol);
+    fn accept(&mut self, stream: u64, protocol: &str, port: u16, socket: Sender) {
+        let protocols = self.protocols.clone();
+        let protocol = protocols.iter().find(|known| known.name() == protocol);
         let protocol = protocol.expect("the clients use known protocols");
-        let client =
-            Client { routing: protocol.shard_routing(), ..Client::new(ADDRESS, ADDRESS.port()) };
+        let client = client_of(&**protocol, port);
+        self.open_session(stream, socket, client, protocol.survives_failover(), |now, peer| {
+            protocol.open(now, peer)
+        });
+    }
+
+    fn open_link(&mut self, stream: u64, socket: Sender, protocol: &Leafnode, dialed: Dialed) {
+        let identity = Some(service::privileged_identity(SYNC_SERVICE));
+        let client = Client { identity, ..client_of(protocol, SITE_PORT) };
+        self.open_session(stream, socket, client, false, |now, peer| {
+            protocol.open_outgoing(now, peer, dialed)
+        });
+    }
+
+    fn open_session(
+        &mut self,
+        stream: u64,
+        socket: Sender,
+        client: Client,
+        is_resumable: bool,
+        open: impl FnOnce(Now, Peer) -> Box<dyn Session>,
+    ) {
         let conn = self.sink.reserve();
-        if !self.router.connect_resumable(self.now, conn, client) {
-            return self.sink.release(conn);
-        }
         let peer = Peer {
-            remote: ADDRESS,
-            local: ADDRESS,
+            remote: client.address,
+            local: client.address,
             seed: kernel::random_seed(&self.process.world),
             conn,
             auth_required: false,
             encrypted: false,
             node: self.settings.clone(),
         };
+        let session = open(self.now, peer);
+
+        let is_admitted = match is_resumable {
+            true => self.router.connect_resumable(self.now, conn, client),
+            false => self.router.connect(self.now, conn, client),
+        };
+        if !is_admitted {
+            return self.sink.release(conn);
+        }
+
         let connection = Connection {
             stream,
             socket,
-            session: protocol.open(self.now, peer),
+            session,
             input: BytesMut::new(),
             is_input_paused: false,
             are_deliveries_paused: false,

@@ -11,7 +11,9 @@ use broker_api::{ConnId, CurrentTopology, Now, ShardId};
 use bytes::Bytes;
 use consensus::simulation::{Task, elapsed, sleep};
 use consensus::{Leadership, Shard};
+use driver::{ExternalWorkers, LocalClients, RouterInput};
 use history::Event;
+use leafnode::{Dialed, Leafnode};
 use shard_client::Output;
 use storage_journal::JournalReplica;
 use storage_journal::random::Random;
@@ -24,6 +26,10 @@ use crate::clock::{Reading, timeout};
 /// The number of replicas of a shard. Those of shard 0 are on the first machines.
 pub(crate) const REPLICAS: usize = 3;
 pub(crate) const NODES: usize = 4;
+/// The port of most clients. In some runs it selects a named tenant.
+pub(crate) const CLIENT_PORT: u16 = 1;
+/// A port of the default tenant, which is a site in a run with services.
+pub(crate) const SITE_PORT: u16 = 2;
 /// The largest number of shards, including shard 0.
 const SHARDS_MAX: usize = 4;
 
@@ -79,8 +85,8 @@ pub(crate) enum EntryKind {
 /// The two kinds of connections that a worker accepts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Port {
-    /// A client of the protocol with this name.
-    Client(&'static str),
+    /// A client of the protocol with this name, on the port with this number.
+    Client(&'static str, u16),
     /// A shard connection to a shard from the node with this number.
     ShardConnection(ShardId, usize),
 }
@@ -100,11 +106,12 @@ impl Sender {
 /// An input of a worker.
 pub(crate) enum WorkerEvent {
     Accepted(u64, Port, Sender),
+    /// The connection that a site has made to its hub.
+    Dialed(u64, Sender, Leafnode, Box<Dialed>),
     /// Data of a connection, or `None` at its end.
     Received(u64, Option<Bytes>),
     Broker(ShardId, TenantId, BrokerEvent),
-    /// An event for the dispatcher of the in-process clients, which the first worker runs.
-    LocalClients(ShardId, TenantId, BrokerEvent),
+    FromLocalClients(Box<RouterInput>),
     /// Output that another thread has made for a connection of this worker.
     Output(ShardId, ConnId, Box<Output>),
     Epoch(ShardId, Option<Leadership>),
@@ -113,15 +120,32 @@ pub(crate) enum WorkerEvent {
     Handover(ShardId, shard_client::HandoverStep, UnboundedSender<()>),
 }
 
-/// The event queues of the workers of a process. Each keeps the order of its events.
-#[derive(Clone)]
-pub(crate) struct WorkerSenders(pub(crate) Arc<[UnboundedSender<WorkerEvent>]>);
+/// The queues of the workers and the local clients of a process. Each keeps the order of its events.
+#[derive(Clone, Debug)]
+pub(crate) struct WorkerSenders {
+    pub(crate) senders: Arc<[UnboundedSender<WorkerEvent>]>,
+    pub(crate) local: ExternalWorkers,
+}
 
 impl WorkerSenders {
     /// Queues an event. It is dropped if the worker does not exist or its process has ended.
     pub(crate) fn send(&self, worker: u16, event: WorkerEvent) {
-        if let Some(sender) = self.0.get(usize::from(worker)) {
+        if let Some(sender) = self.senders.get(usize::from(worker)) {
             let _ = sender.send(event);
+        }
+    }
+
+    /// Returns `true` for the index of the local clients, which follows those of the workers.
+    pub(crate) fn is_local(&self, index: u16) -> bool {
+        usize::from(index) == self.senders.len()
+    }
+
+    /// Queues what the local clients have sent to the workers.
+    pub(crate) fn forward_from_local_clients(&self) {
+        for worker in 0..self.senders.len() as u16 {
+            for input in self.local.take_inputs(worker) {
+                self.send(worker, WorkerEvent::FromLocalClients(Box::new(input)));
+            }
         }
     }
 }
@@ -147,6 +171,13 @@ impl Process {
     /// Calls a function, which must not use the world, with this machine's replica of a shard.
     pub(crate) fn replica<T>(&self, shard: ShardId, access: impl FnOnce(&mut Replica) -> T) -> T {
         self.machine(|machine| access(&mut machine.replicas[shard]))
+    }
+
+    pub(crate) fn local_clients(&self, shard: ShardId) -> Arc<LocalClients> {
+        self.machine(|machine| {
+            let running = machine.running.as_ref().expect("the process runs");
+            running.local_clients[usize::from(shard.0)].clone()
+        })
     }
 
     pub(crate) fn reading(&self) -> Reading {
@@ -176,6 +207,8 @@ pub(crate) struct Running {
     pub(crate) workers: WorkerSenders,
     /// The host of each shard, also of those that have no replica here.
     pub(crate) hosts: Vec<Arc<BrokerHost>>,
+    /// The local clients of each host.
+    pub(crate) local_clients: Vec<Arc<LocalClients>>,
 }
 
 /// One machine's copy of a shard. Each has a file system of its own.
@@ -262,6 +295,8 @@ pub(crate) struct World {
     pub(crate) workers: u16,
     /// The home of the clients' tenant, unless they use the default tenant.
     pub(crate) tenant_home: Option<ShardId>,
+    /// `true` if the kernels run mailboxes and edge sync.
+    pub(crate) has_services: bool,
     /// The description of the cluster, which all nodes share.
     pub(crate) topology: CurrentTopology,
 }
@@ -317,8 +352,15 @@ impl World {
             data_shards,
             workers,
             tenant_home,
+            has_services: false,
             topology,
         }
+    }
+
+    /// Adds the services, which need a named tenant with a home of its own.
+    pub(crate) fn with_services(self) -> Self {
+        let data_shards = self.data_shards.max(2);
+        Self { has_services: true, data_shards, tenant_home: Some(ShardId(2)), ..self }
     }
 
     /// Returns the world of a promoted standby. Its ids are above all that this one will use.

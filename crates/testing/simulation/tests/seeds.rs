@@ -1,7 +1,7 @@
 //! A short run of the simulation, and proof that it detects breaches of the rules.
 
 use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset};
-use simulation::{PlantedFault, run, run_promotion};
+use simulation::{PlantedFault, run, run_promotion, run_services};
 
 /// The situations that the seeds must reach.
 const COVERAGE: [&str; 21] = [
@@ -37,6 +37,27 @@ fn cluster_keeps_its_guarantees_under_faults() {
         assert_eq!(report.findings(), [""; 0], "seed {seed}");
         missing.retain(|name| report.counts.get(name).is_none_or(|count| *count == 0));
         if seed >= 11 && missing.is_empty() {
+            return;
+        }
+    }
+    panic!("the seeds have caused no {missing:?}");
+}
+
+/// Each read of a service asks a quorum, so these seeds are slow. `make simulate` runs more.
+#[test]
+fn services_keep_their_guarantees_under_faults() {
+    let mut missing = vec![
+        "acknowledged mailbox deliveries",
+        "failovers of the hub and the mailboxes",
+        "failovers of the site",
+        "lost links of the site",
+    ];
+    for seed in 0..50 {
+        let report = run_services(seed, None);
+        assert!(seed > 0 || report == run_services(seed, None), "the replay differs");
+        assert_eq!(report.findings(), [""; 0], "seed {seed}");
+        missing.retain(|name| report.counts.get(name).is_none_or(|count| *count == 0));
+        if missing.is_empty() {
             return;
         }
     }

@@ -249,12 +249,6 @@ def test_stream_consumer_gets_only_matching_properties(connection, filled, kind,
     assert drain(connection, link, 10) == list(expected)
 
 
-def test_property_filter_is_refused_when_the_source_is_no_stream(robustmq, connection, filled):
-    name = symbol("amqp:application-properties-filter")
-    with pytest.raises(LinkDetached, match="not a stream"):
-        receiver(connection, filled(), options=Filter({name: Described(name, {"size": 1})}))
-
-
 def test_deleted_queue_detaches_its_consumer(connection, channel, filled, token):
     link = receiver(connection, filled())
     channel.queue_delete(token)

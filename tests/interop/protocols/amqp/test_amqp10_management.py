@@ -1,7 +1,7 @@
 """RabbitMQ's management over AMQP 1.0, with requests that Qpid Proton builds."""
 
 import pytest
-from proton import ConnectionException, Endpoint, int32, uint, ulong
+from proton import ConnectionException, Endpoint, uint, ulong
 
 from harness.amqp10 import LinkPair, connect, send, sender
 from harness.api import Api
@@ -39,35 +39,6 @@ def test_queue_is_declared_described_purged_and_deleted(call, token):
     assert call("DELETE", f"{path}/messages") == (200, {"message_count": 1})
     assert call("DELETE", path) == (200, {"message_count": 0})
     assert call("GET", path)[0] == 404
-
-
-def test_binding_with_arguments_is_found_and_removed(call, token):
-    call("PUT", f"/queues/{token}", {})
-    assert call("PUT", f"/exchanges/{token}", {"type": "headers"}) == (204, None)
-    for key, number in (("a b", 1), ("a b", 2), ("a c", 3)):
-        binding = {"source": token, "destination_queue": token, "binding_key": key, "arguments": {"n": int32(number)}}
-        assert call("POST", "/bindings", binding) == (204, None)
-    _, listed = call("GET", f"/bindings?src={token}&dstq={token}&key=a+b")
-    locations = {one["arguments"]["n"]: one["location"] for one in listed if type(one["arguments"]["n"]) is int32}
-    assert sorted(locations) == [1, 2]
-    assert call("DELETE", locations[1]) == (204, None)
-    link = sender(call.connection, f"/exchanges/{token}")
-    assert [send(link, "x", properties={"n": number}) for number in (1, 2)] == ["released", "accepted"]
-
-
-def test_invalid_requests_get_a_status_and_keep_the_links(call, token):
-    for status, *request in [
-        (400, "GET", "/nothing"),
-        (400, "PUT", "/queues/", {}),
-        (400, "PUT", f"/queues/{token}", "not a map"),
-        (400, "PUT", f"/queues/{token}", {"durable": "yes"}),
-        (400, "PUT", f"/queues/{token}", {"arguments": {"x-max-length": ulong(2**63)}}),
-        (400, "POST", "/bindings", {"source": "amq.direct"}),
-        (403, "PUT", "/queues/amq.mine", {}),
-        (403, "DELETE", "/exchanges/amq.direct"),
-        (409, "PUT", f"/queues/{token}", {"arguments": {"x-max-length": -1}}),
-    ]:
-        assert call(*request)[0] == status, request
 
 
 def test_request_without_permission_ends_the_session(restricted):

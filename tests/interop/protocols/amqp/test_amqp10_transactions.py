@@ -3,8 +3,6 @@
 import pytest
 from proton import Message, symbol
 from proton.handlers import TransactionHandler
-from proton.reactor import Container, DurableSubscription
-from proton.utils import LinkDetached
 
 from harness import amqp
 from harness.amqp10 import connect, receiver, send, sender, take
@@ -85,18 +83,3 @@ def test_drain_ends_when_all_messages_have_expired(connection, channel, token):
     link.link.drain(5)
     connection.wait(lambda: link.link.credit == 0)
     assert [message.body for message, _ in link.fetcher.incoming] == ["head"]
-
-
-def test_durable_subscription_refuses_a_second_connection_with_its_client_id(server, connection, token):
-    def subscribe(client):
-        return client.create_receiver(f"/topic/{token}", name=token, options=DurableSubscription())
-
-    link, twin = subscribe(connection), Container()
-    twin.container_id = connection.container.container_id
-    with (
-        connect(server.address("amqp"), container=twin) as second,
-        pytest.raises(LinkDetached, match="resource-locked"),
-    ):
-        subscribe(second)
-    send(sender(connection, f"/topic/{token}"), "a")
-    assert take(link)[0].body == "a"

@@ -72,16 +72,6 @@ def test_backlog_arrives_once_after_an_outage_and_restarts(tmp_path):
         await_site(Api(site), state="online", backlog_records=0, dropped_records=0, oldest_unsent_ms=None)
 
 
-def test_site_counts_an_upload_whose_response_is_lost(tmp_path):
-    with Network(tmp_path, delay=0.3) as network:
-        hub, site = network.hub(), network.site()
-        Streams(site).publish("store.a", "0")
-        await_site(Api(hub), uploaded_records=1)
-        network.uplink.interrupt()
-        network.uplink.restore()
-        await_site(Api(site), backlog_records=0, uploaded_records=1)
-
-
 def test_reinstalled_site_is_recognized_and_can_be_deleted(tmp_path):
     with Network(tmp_path) as network:
         password = init_admin(network.home("hub"))
@@ -173,17 +163,6 @@ def test_subjects_come_down_once_after_an_outage(tmp_path):
         site.kill_and_restart()
         js.publish("prices.tea", "4")
         Streams(site).await_payloads("sync-down", ["1", "2", "3", "4"])
-
-
-def test_subjects_of_another_stream_are_uploaded(tmp_path):
-    with Network(tmp_path) as network:
-        stream = '[[stream]]\nname = "all"\nfilters = ["store/#"]\n'
-        hub, site = network.hub(), network.site(up=["store/sales/#"], more=stream)
-        js = Streams(site)
-        js.publish("store.other", "stays")
-        js.publish("store.sales.1", "goes")
-        Streams(hub).await_payloads("sites", ["goes"])
-        assert Streams(hub).messages("sites")[0]["hdrs"] == ""
 
 
 def test_record_above_the_limit_of_the_hub_is_reported(tmp_path):

@@ -88,25 +88,6 @@ def test_silent_site_raises_an_alarm_and_an_event_for_rules(network):
     await_alarm(hub, "site_silent")
 
 
-def test_restart_of_the_hub_has_no_event_for_a_site_that_returns_late(network):
-    hub = network.hub(stream("out", partitions=1) + table("pipeline", name="p", from_="$SYS/sites/+/state", to="out/a"))
-
-    def states(site):
-        events = [json.loads(message["data"]) for message in Streams(hub).messages("out")]
-        return {event["state"] for event in events if event["site"] == site}
-
-    network.site()
-    wait_until(lambda: states("s1"), "the site is announced")
-    hub.stop()
-    network.uplink.interrupt()
-    hub.start()
-    network.site("s2", hub=network.url.replace(str(network.uplink.port), str(network.port)))
-    wait_until(lambda: states("s2"), "the hub has compared the states")
-    network.uplink.restore()
-    await_site(Api(hub), state="online")
-    assert states("s1") == {"online"}
-
-
 def test_idle_site_is_heard_through_its_pings(network):
     api = Api(network.hub())
     network.site(keepalive="100ms", more='[leafnode]\nping_interval = "500ms"\n')

@@ -6,13 +6,11 @@ import time
 
 import pytest
 from test_jetstream_sources import Streams
-from test_sync import await_error, await_site, numbers
+from test_sync import await_site, numbers
 from test_sync_recovery import EXTERNAL, await_alarm
 
-from harness import mqtt
 from harness.api import Api
 from harness.librdkafka import abort, add_partitions, commit, transactional_producer, write
-from harness.probes import init_admin
 from harness.s3 import to_toml
 from harness.sync import Network
 from harness.tasks import send, stream, table
@@ -110,34 +108,6 @@ def test_replaced_values_are_no_drops_of_a_mirror(network):
     assert "dropped" not in js.info("copy")["mirror"]
 
 
-@pytest.mark.performance
-def test_buffer_captures_the_subjects_of_a_deleted_stream(network):
-    hub, site = network.hub(), site_with_stream(network)
-    js = Streams(site)
-    js.publish("store.a", "first")
-    await_last(hub, "sites", "first")
-    js.ok("STREAM.DELETE.own")
-    with mqtt.Client(site.address("mqtt")) as client:
-        for number in numbers(10):
-            client.publish("store/a", number.encode(), 1)
-    await_alarm(site, "sync_drops")
-    wait_until(lambda: not js.info("sync-up").get("sources"), "the buffer has no source")
-    js.publish("store.a", "last")
-    await_site(Api(hub), dropped_records=12 - len(await_last(hub, "sites", "last")), error=None)
-
-
-@pytest.mark.performance
-def test_stopped_source_is_shown_on_both_servers(network):
-    hub, site = network.hub(), site_with_stream(network, {"ack_policy": "explicit"}, retention="workqueue")
-    js = Streams(site)
-    js.publish("store.a", "job")
-    await_alarm(site, "sync_drops")
-    assert "stream own" in await_error(Api(site))
-    assert "cannot read a stream" in await_error(Api(hub))
-    js.ok("CONSUMER.DELETE.own.c")
-    await_site(Api(hub), uploaded_records=1, error=None)
-
-
 def test_full_buffer_counts_the_unacknowledged_messages_that_it_rejects(network):
     site = network.site(buffer_bytes="16KiB", discard="new")
     js = Streams(site)
@@ -170,73 +140,6 @@ def test_restored_copy_of_an_interest_stream_reads_again(network, kind):
     wait_until(lambda: copy.info("copy")["sources"][0].get("dropped") == 1, "the removed record is counted")
 
 
-@pytest.mark.performance
-def test_site_sends_its_buffer_again_only_to_a_restored_hub(network):
-    password = init_admin(network.home("hub"))
-    hub, site = network.hub(), network.site(user="admin", password=password)
-    api = Api(hub, "admin", password)
-    await_site(api, state="online")
-    # The hub stores the list of its sites after a second.
-    time.sleep(1.5)
-    back_up(hub)
-    Streams(site).publish("store.a", *numbers(3))
-    await_site(api, uploaded_records=3, seconds=30)
-    restore(hub)
-    await_site(api, uploaded_records=3, seconds=30)
-    await_site(Api(site), uploaded_records=3, backlog_records=0)
-    # The site stores its position when its link ends.
-    hub.stop()
-    await_site(Api(site), state="offline")
-    network.uplink.interrupt()
-    hub.start()
-    await_site(api, state="offline")
-    assert api.request("DELETE", "sites/s1")[0] == 204
-    network.uplink.restore()
-    await_site(api, installations=1, uploaded_records=0, seconds=30)
-    site.stop()
-    site.more = site.more.replace('"s1"', '"s2"')
-    site.start()
-    Streams(site).publish("store.a", "3")
-    Streams(hub, **{"user": "admin", "pass": password}).await_payloads("sites", numbers(4))
-
-
-def test_position_follows_the_streams_of_the_hub(network):
-    hub = network.hub()
-    js = Streams(hub)
-    js.add("sales", subjects=["sites.*.store.sales"])
-    site = network.site()
-
-    def sell(number):
-        Streams(site).publish("store.sales", str(number))
-        await_site(Api(site), backlog_records=0)
-        await_site(Api(hub), uploaded_records=number + 1, installations=1)
-        js.await_payloads("sales", numbers(number + 1))
-
-    sell(0)
-    site.kill()
-    js.add("sites", subjects=["sites.*.store.logs"])
-    site.start()
-    sell(1)
-    sell(2)
-    js.ok("STREAM.DELETE.sites")
-    sell(3)
-
-
-def test_restored_site_repeats_neither_records_nor_drops_of_its_sources(network):
-    site = network.site(buffer_bytes="16KiB", discard="new", more=stream("store", max_bytes="16KiB"))
-    Streams(site).publish("store.a", "first")
-    await_last(site, "sync-up", "first")
-    Streams(site).publish("store.a", *(f"{number:01000}" for number in range(58)), "last")
-    back_up(site)
-    hub = network.hub()
-    arrived = await_last(hub, "sites", "last")
-    restore(site)
-    Streams(site).publish("store.a", "end")
-    assert await_last(hub, "sites", "end") == [*arrived, "end"]
-    for server in (hub, site):
-        await_site(Api(server), dropped_records=60 - len(arrived))
-
-
 @pytest.mark.parametrize("kind", ["hub", "nats_hub"])
 def test_mirror_counts_what_a_new_origin_has_removed(network, kind):
     js, leaf = Streams(getattr(network, kind)()), network.leaf()
@@ -251,32 +154,6 @@ def test_mirror_counts_what_a_new_origin_has_removed(network, kind):
     network.uplink.restore()
     assert await_last(leaf, "copy", "7") == ["0", "6", "7"]
     assert copy.info("copy")["mirror"]["dropped"] == 5
-
-
-def test_download_counts_what_a_new_stream_has_removed(network):
-    js = Streams(network.hub())
-    js.stream("S", messages=1)
-    site = network.site(down=["S/#"])
-    await_last(site, "sync-down", "0")
-    site.stop()
-    js.ok("STREAM.DELETE.S")
-    js.add("S", subjects=["S.>"], max_msgs=2, first_seq=100)
-    js.publish("S.a", *numbers(1, 8))
-    site.start()
-    assert await_last(site, "sync-down", "7") == ["0", "6", "7"]
-    await_site(Api(site), dropped_records=5, seconds=30)
-
-
-def test_mirror_counts_what_an_origin_has_removed_that_was_missing(network):
-    js, leaf = Streams(network.hub()), network.leaf()
-    copy = Streams(leaf)
-    copy.add("copy", mirror={"name": "S"} | EXTERNAL)
-    wait_until(lambda: copy.info("copy")["mirror"].get("error", {}).get("code") == 404, "the origin is missing", 30)
-    leaf.stop()
-    js.stream("S", messages=7, max_msgs=2)
-    leaf.start()
-    assert await_last(leaf, "copy", "6") == ["5", "6"]
-    assert Streams(leaf).info("copy")["mirror"]["dropped"] == 5
 
 
 def test_records_that_an_added_partition_has_removed_are_counted(network):
@@ -328,52 +205,6 @@ def test_transactions_in_a_stream_of_the_site_are_no_drops(network):
     Streams(site).publish("store.a", "last")
     await_last(hub, "sites", "last")
     assert "dropped" not in Streams(site).info("sync-up")["sources"][0]
-
-
-def test_buffer_copies_the_rest_of_a_stream_that_no_longer_captures_its_subjects(network):
-    site = blocked_site(network)
-    js = Streams(site)
-    assert "error" not in js.update("own", subjects=["other.>"])
-    site.kill_and_restart()
-    await_site(Api(network.hub()), uploaded_records=30, dropped_records=0, seconds=60)
-
-
-@pytest.mark.performance
-def test_backlog_of_a_deleted_stream_is_counted(network):
-    site = blocked_site(network)
-    js = Streams(site)
-    js.ok("STREAM.DELETE.own")
-    wait_until(lambda: not js.info("sync-up").get("sources"), "the buffer has no source", 30)
-    kept = js.count("sync-up")
-    await_site(Api(network.hub()), uploaded_records=kept, dropped_records=30 - kept, seconds=30)
-
-
-def test_hub_that_is_restored_to_a_time_before_a_rename_gets_all_records(network):
-    hub, site = network.hub(), network.site()
-    Streams(site).publish("store.a", "0")
-    await_last(hub, "sites", "0")
-    back_up(hub)
-    Streams(site).publish("store.a", "1", "2")
-    await_site(Api(site), uploaded_records=3, seconds=30)
-    # The site stores its position when its link ends.
-    hub.stop()
-    await_site(Api(site), state="offline", seconds=30)
-    reconfigure(site, '"s1"', '"s2"')
-    restore(hub)
-    Streams(site).publish("store.a", "3")
-    assert await_last(hub, "sites", "3") == numbers(4)
-
-
-def test_five_installations_with_one_name_upload_each_record_once(network):
-    hub, sites = network.hub(), []
-    for number in numbers(5):
-        sites.append(network.site(home=number))
-        Streams(sites[-1]).publish("store.a", number)
-        await_last(hub, "sites", number)
-        sites[-1].kill()
-    sites[0].start()
-    Streams(sites[0]).publish("store.a", "5")
-    assert await_last(hub, "sites", "5") == numbers(6)
 
 
 def test_changed_filters_repeat_no_records(network):

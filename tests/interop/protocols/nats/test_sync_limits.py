@@ -152,28 +152,6 @@ def test_record_with_too_many_headers_does_not_stop_the_upload(network):
     await_site(Api(hub), uploaded_records=1, dropped_records=1)
 
 
-def test_record_with_too_many_headers_does_not_stop_the_download(network):
-    hub, site = network.hub(), network.site(down=["prices/#"], more="[limits]\nmax_headers = 16\n")
-    Streams(hub).stream("prices")
-    with mqtt.Client(hub.address("mqtt")) as office:
-        office.publish("prices/a", b"many", 1, UserProperty=[(f"h{number}", "v") for number in range(30)])
-        office.publish("prices/a", b"last", 1)
-    Streams(site).await_payloads("sync-down", ["last"])
-    await_site(Api(site), dropped_records=1)
-
-
-def test_mirror_skips_a_record_with_too_many_headers(network):
-    hub = network.hub()
-    Streams(hub).stream("s")
-    with mqtt.Client(hub.address("mqtt")) as client:
-        client.publish("s/a", b"many", 1, UserProperty=[(f"h{number}", "v") for number in range(30)])
-        client.publish("s/a", b"last", 1)
-    hub.stop()
-    js = Streams(network.hub("[limits]\nmax_headers = 16\n"))
-    js.add("copy", mirror={"name": "s"})
-    js.await_payloads("copy", ["last"])
-
-
 def test_kafka_record_in_the_buffer_is_uploaded(network):
     hub, site = network.hub(), network.site()
     (network.directory / "value").write_text("first")
@@ -189,15 +167,6 @@ def test_denied_subject_stops_the_upload_with_an_error(network):
     assert "cannot publish to sites/s1/store/secret" in await_error(Api(site))
     hub.grant(SITE_GRANT)
     hub.js.await_payloads("sites", ["denied"])
-
-
-def test_subject_that_the_site_cannot_store_does_not_stop_the_download(network):
-    hub = network.hub('[[stream]]\nname = "prices"\nfilters = ["prices/#"]\n')
-    site = network.site(down=["prices/#"], more='[[stream]]\nname = "own"\nfilters = ["prices.>"]\n')
-    Streams(hub).publish("prices", "parent")
-    Streams(hub).publish("prices.tea", "last")
-    Streams(site).await_payloads("own", ["last"])
-    await_site(Api(site), dropped_records=1)
 
 
 def test_restored_site_uploads_the_records_that_it_stored_offline(network):

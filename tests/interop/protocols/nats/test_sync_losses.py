@@ -137,14 +137,6 @@ def test_clean_restart_of_a_site_is_no_gap_of_a_memory_stream(network):
         assert 'robust_alarm{alarm="sync_drops"} 1' not in server.http("/metrics")[1]
 
 
-def test_hub_lists_a_site_after_a_crash_that_follows_its_first_connection(network):
-    hub, site = network.hub(), network.site()
-    await_site(Api(hub), state="online")
-    site.kill()
-    hub.kill_and_restart()
-    await_site(Api(hub), state="offline")
-
-
 def reboot(server):
     """Starts a stopped server with another boot id, which its later starts keep."""
     if subprocess.run(["unshare", "-rm", "true"], check=False).returncode != 0:
@@ -445,29 +437,6 @@ def test_upload_reports_a_delete_in_a_stream_that_replaces_values(network):
     site = blocked_site(network, max_msgs_per_subject=100)
     Streams(site).ok("STREAM.MSG.DELETE.own", {"seq": 25})
     await_site(Api(network.hub()), uploaded_records=29, dropped_records=0, gaps=1, seconds=60)
-
-
-def test_restarted_hub_knows_which_removed_commands_were_for_an_offline_site(network):
-    hub, site = network.hub(stream("commands", partitions=1)), network.site(down=["commands/s1"])
-    Streams(hub).publish("commands.s1", "first")
-    await_last(site, "sync-down", "first")
-    site.stop()
-    for _ in range(2):
-        for name in ("s2", "s1", "s3"):
-            Streams(hub).publish(f"commands.{name}", "removed")
-        let_time_pass(2, "the hub has stored its notes")
-        Streams(hub).ok("STREAM.PURGE.commands")
-        hub.kill_and_restart()
-    site.start()
-    await_site(Api(site), dropped_records=2, gaps=0)
-
-
-def test_records_that_a_new_stream_removes_before_its_first_copy_are_counted(network):
-    hub, site = network.hub(), network.site()
-    Streams(site).add("own", subjects=["store.>"], max_msgs=1)
-    Streams(site).publish("store.a", *numbers(9), "last")
-    arrived = await_last(hub, "sites", "last")
-    await_site(Api(hub), dropped_records=10 - len(arrived), gaps=0)
 
 
 @pytest.mark.parametrize("is_urgent", [(True, False), (False, True), (True, True)], ids=str)

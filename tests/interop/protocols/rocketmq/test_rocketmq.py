@@ -2,7 +2,6 @@
 
 import concurrent.futures
 import contextlib
-import hmac
 import logging
 import queue
 import socket
@@ -12,11 +11,9 @@ import time
 import zlib
 
 import confluent_kafka
-import grpc
 import pika
 import pytest
 import rocketmq
-from rocketmq.grpc_protocol import service_pb2, service_pb2_grpc
 
 from conftest import PLAIN_CLASS
 from harness import amqp, mqtt
@@ -354,28 +351,6 @@ def test_access_key_has_the_permissions_of_its_user(configured, caplog, monkeypa
         assert client.input.read(1) == b"", "the connection ends with its key"
 
 
-@pytest.mark.single_node("the first user is created on the node that is asked")
-def test_group_member_cannot_configure_it_or_commit_in_unreadable_topics(secured):
-    server, ada, _ = secured
-    grants = ["allow publish subject *", "allow consume subject orders", "allow create stream *"]
-    user = {"grants": [*grants, "allow consume group g"], "roles": [], "enabled": True}
-    admin = Api(server, "admin", "a password for tests")
-    assert admin.request("PUT", "users/ada", user)[0] == 200
-    with RemotingClient(server.address(REMOTING), **ada) as client:
-
-        def commit(topic, offset):
-            return client.request(15, consumerGroup="g", topic=topic, queueId=0, commitOffset=offset)[0]
-
-        assert [client.send(topic, b"x")["code"] for topic in ("orders", "payroll")] == [0, 0]
-        assert commit("orders", 1)["code"] == 0
-        assert "ends at offset 1" in commit("orders", 2)["remark"]
-        assert commit("payroll", 1)["code"] == NO_PERMISSION
-        assert client.request(200, {"groupName": "g", "retryMaxTimes": 0})[0]["code"] == NO_PERMISSION
-        user["grants"].append("allow delete group g")
-        assert admin.request("PUT", "users/ada", user)[0] == 200
-        client.create_group("g", retries=0)
-
-
 def test_heartbeats_register_a_limited_number_of_producer_groups(remoting, token):
     # The coordinator would reject the heartbeat at 4,096 registrations.
     groups = [{"groupName": f"{token}-{number}"} for number in range(4097)]
@@ -446,14 +421,6 @@ def test_sql_filter_with_a_long_list_is_cheap(robustmq, remoting, token):
     assert pull_with_sql(remoting, token, "a IN (b, c)") == INVALID_FILTER
 
 
-def test_sql_filter_compares_integers_exactly(remoting, token):
-    own, near = 1234567890123456789, 1234567890123456700
-    remoting.send(token, b"x", {"id": own})
-    for expression in (f"id <> {near}", f"id > {near}", f"id > -{own}", f"id IN ({own}, 'a', 1.5, {near}, 3)"):
-        assert pull_with_sql(remoting, token, expression) == 0, expression
-    assert pull_with_sql(remoting, token, f"id NOT IN ({near}) AND NOT id = {near}") == 0
-
-
 def test_delayed_message_to_a_deleted_topic_is_refused(robustmq, remoting, token):
     assert remoting.send(token, b"first")["code"] == 0
     with RemotingClient(robustmq.address(REMOTING)) as other:
@@ -470,27 +437,6 @@ def test_every_remoting_signature_is_verified(secured):
         for _ in range(10):
             assert client.request(215, topic="orders")[0]["code"] == NO_PERMISSION
         assert client.input.read(1) == b"", "the connection ends after 10 failures"
-
-
-@pytest.mark.single_node("the first user is created on the node that is asked")
-def test_grpc_signature_needs_a_recent_time(secured):
-    server, ada, _ = secured
-
-    def is_accepted(text):
-        mac = hmac.digest(ada["secret"].encode(), text.encode(), "sha1").hex()
-        authorization = f"MQv2-HMAC-SHA1 Credential={ada['key']}, Signature={mac}"
-        headers = [("x-mq-client-id", "c"), ("x-mq-date-time", text), ("authorization", authorization)]
-        return stub.Heartbeat(service_pb2.HeartbeatRequest(), TIMEOUT, headers).status.code == 20000
-
-    def at(hours, form="%Y%m%dT%H%M%SZ"):
-        return time.strftime(form, time.gmtime(time.time() + hours * 3600))
-
-    with grpc.insecure_channel("{}:{}".format(*server.address(GRPC))) as channel:
-        stub = service_pb2_grpc.MessagingServiceStub(channel)
-        for text in (at(-16), at(16), ada["key"] + "orders", at(0) + ada["key"]):
-            assert not is_accepted(text), text
-        for text in (at(-12), at(14), at(8, "%Y-%m-%dT%H:%M:%S.123+08:00")):
-            assert is_accepted(text), text
 
 
 def test_half_message_above_the_size_limit_of_its_topic_is_rejected(robustmq, remoting, token):
@@ -526,20 +472,6 @@ def test_delayed_and_half_messages_wait_on_disk(own_server, token):
         for properties, count in ({"DELAY": 18}, 300), ({"TRAN_MSG": "true", "PGROUP": token}, 150):
             assert [client.send(token, body, properties)["code"] for _ in range(count)] == [0] * count
     assert own_server.rss_bytes() - before < 120 << 20
-
-
-@pytest.mark.single_node("the first user is created on the node that is asked")
-def test_unfinished_calls_before_a_login_end_the_connection(secured):
-    def frame(kind, flags, stream, payload):
-        return len(payload).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + payload
-
-    # Each HEADERS frame starts a POST to `/` without credentials, and no call ends.
-    calls = b"".join(frame(1, 4, 2 * number + 1, b"\x83\x86\x84") for number in range(32))
-    # The timeout is shorter than the time that a client has for its login.
-    with socket.create_connection(secured[0].address(GRPC), 5) as connection:
-        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, b"") + calls)
-        while connection.recv(4096):
-            pass
 
 
 def test_tls_shares_the_port(robustmq):

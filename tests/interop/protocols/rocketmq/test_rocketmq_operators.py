@@ -13,7 +13,7 @@ from rocketmq.grpc_protocol import service_pb2, service_pb2_grpc
 
 from conftest import PLAIN_CLASS
 from harness.api import Api
-from harness.rocketmq import PASSWORD, RemotingClient, message, producer, receive, simple_consumer
+from harness.rocketmq import RemotingClient, message, producer, receive, simple_consumer
 from harness.server import hold_port
 from harness.waiting import TIMEOUT, wait_until
 
@@ -22,10 +22,8 @@ GRPC, REMOTING = "rocketmq", "rocketmq_remoting"
 QUERY, OFFSET, COMMIT, PUT_TOPIC, VIEW, HEARTBEAT, ROUTE = 12, 14, 15, 17, 33, 34, 105
 GROUP_CONFIGS, TOPIC_STATS, CONSUMERS, GROUP_STATS, DELETE_TOPIC, RESET = 201, 202, 203, 208, 215, 222
 CONSUMER_STATE, REPLY, PUSH_REPLY, ASSIGN, SET_MODE, POP, ACK = 307, 325, 326, 400, 401, 200050, 200051
-CLONE = 314
 # Response codes.
 MESSAGE_ILLEGAL, NO_PERMISSION, TOPIC_NOT_FOUND, OFFSET_MOVED, NOT_FOUND, NOT_ONLINE = 13, 16, 17, 21, 22, 206
-PULL_NOT_FOUND = 19
 HEADERS = [("x-mq-client-id", "c")]
 
 
@@ -280,11 +278,6 @@ def test_messages_are_found_by_key_and_id(remoting, token):
     assert remoting.request(VIEW, topic=token, offset=int(delayed["msgId"][16:], 16))[0]["code"]
 
 
-def test_names_of_the_cluster_and_the_broker_have_a_route_for_creating_topics(remoting, token):
-    codes = [remoting.request(ROUTE, topic=name)[0]["code"] for name in ("DefaultCluster", "robustmq", token)]
-    assert codes == [0, 0, TOPIC_NOT_FOUND]
-
-
 def test_reply_reaches_only_the_sender_of_the_request(remoting, other, token):
     def reply(correlation):
         return other.request(REPLY, b"pong", i=f"CORRELATION_ID\1{correlation}\2REPLY_TO_CLIENT\1asker\2")[0]["code"]
@@ -353,45 +346,6 @@ def test_permission_and_write_queues_of_a_topic_apply(robustmq, remoting, token)
     assert [remoting.send(token, b"x")["code"], remoting.pull(token, token)[0]["code"]] == [0, 0]
 
 
-@pytest.mark.single_node("the first user is created on the node that is asked")
-def test_requests_of_operators_need_grants(configured):
-    server = configured("")
-    with RemotingClient(server.address(REMOTING)) as client:
-        fill(client, "orders")
-        client.call(COMMIT, consumerGroup="billing", topic="orders", queueId=0, commitOffset=1)
-    Api(server).request("POST", "setup", {"user": "admin", "password": PASSWORD})
-    admin, grants = Api(server, "admin", PASSWORD), ["allow publish subject orders", "allow create stream orders"]
-    assert admin.request("PUT", "users/eve", {"grants": grants, "roles": [], "enabled": True})[0] == 200
-    key = admin.request("POST", "users/eve/access-keys")[1]
-    fields = dict.fromkeys(("group", "consumerGroup", "producerGroup", "srcGroup", "destGroup"), "billing")
-    fields |= dict.fromkeys(("offset", "timestamp", "beginTimestamp", "queueId"), 0)
-    fields |= dict.fromkeys(("maxNum", "maxMsgNums", "invisibleTime", "readQueueNums", "writeQueueNums"), 1)
-    fields |= {"topic": "orders", "key": "all", "endTimestamp": 2**62, "perm": 4}
-    mode = {"topic": "orders", "consumerGroup": "billing", "clientId": "a", "mode": "POP"}
-    with RemotingClient(server.address(REMOTING), key["access_key"], key["secret_key"]) as client:
-        for code in (QUERY, PUT_TOPIC, VIEW, 201, 203, 204, 208, RESET, 300, 307, 314, 317, 343, 352, 400, 401, POP):
-            assert client.request(code, mode, **fields)[0]["code"] == NO_PERMISSION, code
-        assert json.loads(client.request(206)[1]) == {"topicList": ["orders"]}
-
-
-@pytest.mark.single_node("the first user is created on the node that is asked")
-def test_user_with_a_deny_for_one_subject_cannot_move_a_group(configured):
-    server = configured("")
-    assert Api(server).request("PUT", "streams/plant", {"filters": ["plant/#"], "partitions": 1})[0] == 201
-    queue = {"consumerGroup": "a", "topic": "plant", "queueId": 0}
-    with RemotingClient(server.address(REMOTING)) as client:
-        client.call(COMMIT, **queue, commitOffset=0)
-    Api(server).request("POST", "setup", {"user": "admin", "password": PASSWORD})
-    admin, grants = Api(server, "admin", PASSWORD), [f"allow all {kind} **" for kind in ("subject", "stream", "group")]
-    fields = queue | {"group": "a", "srcGroup": "a", "destGroup": "b", "timestamp": -1, "commitOffset": 0}
-    for user, denies, code in ("eve", ["deny consume subject plant/secret"], NO_PERMISSION), ("ada", [], 0):
-        assert admin.request("PUT", f"users/{user}", {"grants": grants + denies})[0] == 200
-        key = admin.request("POST", f"users/{user}/access-keys")[1]
-        with RemotingClient(server.address(REMOTING), key["access_key"], key["secret_key"]) as client:
-            assert [client.request(one, **fields)[0]["code"] for one in (COMMIT, RESET, CLONE)] == [code] * 3
-            assert client.pull("plant", "a")[0]["code"] == PULL_NOT_FOUND
-
-
 def test_remoting_limits_are_those_of_apache(remoting, token):
     fill(remoting, token, 33)
     assert len(remoting.pull(token, token, count=100)[1]) == 32
@@ -403,34 +357,6 @@ def test_remoting_limits_are_those_of_apache(remoting, token):
 def test_delay_level_reaches_the_consumer(remoting, token):
     remoting.send(token, b"x", {"DELAY": 1})
     assert remoting.pull(token, token, wait_ms=10_000)[1][0][1]["DELAY"] == "1"
-
-
-def test_grpc_message_checks_are_those_of_apache(remoting, stub, token):
-    def send(body=b"x", user=None, message_id="id", **system):
-        system = types.SystemProperties(message_id=message_id, **system)
-        sent = types.Message(topic={"name": token}, body=body, user_properties=user, system_properties=system)
-        status = stub.SendMessage(service_pb2.SendMessageRequest(messages=[sent]), TIMEOUT, HEADERS).status
-        return types.Code.Name(status.code)
-
-    remoting.create_topic(token)
-    assert send(user={"a": "b" * 16_000}, tag="a b", keys=["k"], message_group="g" * 63) == "OK"
-    assert [send(b""), send(bytes((4 << 20) + 1))] == ["MESSAGE_BODY_EMPTY", "MESSAGE_BODY_TOO_LARGE"]
-    assert {send(tag=tag) for tag in (" ", "a|b", "a\n")} == {"ILLEGAL_MESSAGE_TAG"}
-    assert {send(keys=[key]) for key in (" ", "a\1")} == {"ILLEGAL_MESSAGE_KEY"}
-    assert {send(message_group=group) for group in (" ", "g" * 64)} == {"ILLEGAL_MESSAGE_GROUP"}
-    assert {send(user=user) for user in ({"TAGS": "a"}, {"a": "\2"})} == {"ILLEGAL_MESSAGE_PROPERTY_KEY"}
-    many, long = {f"p{number}": "" for number in range(129)}, "a" * 16_385
-    large = {send(user=many), send(user={"a": long}), send(tag=long), send(keys=[long])}
-    assert large == {"MESSAGE_PROPERTIES_TOO_LARGE"}
-    assert send(message_id="") == "ILLEGAL_MESSAGE_ID"
-    assert send(delivery_timestamp={"seconds": 2**33}) == "ILLEGAL_DELIVERY_TIME"
-
-
-def test_receive_without_a_polling_time_ends_before_its_deadline(remoting, stub, token):
-    remoting.create_topic(token)
-    fields = {"group": {"name": token}, "message_queue": {"topic": {"name": token}}, "batch_size": 1}
-    request = service_pb2.ReceiveMessageRequest(**fields, invisible_duration={"seconds": 60})
-    assert next(stub.ReceiveMessage(request, 3, HEADERS)).status.code == types.MESSAGE_NOT_FOUND
 
 
 def hold_port_and_vip_port(stack):

@@ -62,66 +62,70 @@ impl<R: BrokerApi> Worker<R> {
 
     fn event_loop(&mut self) {
         let mut events = Events::with_capacity(EVENTS);
-        loop {
-            // No connection has this slot, so the broker returns the default tenant's account.
-            let unknown =
-                broker_api::ConnId { worker: self.table.worker, slot: u32::MAX, generation: 0 };
-            self.table.set_default_account(self.broker.memory_account(unknown));
-            let timeout = self.timeout();
-            #[cfg(feature = "cluster")]
-            let timeout = self.shard_conn_timeout(timeout);
-            #[cfg(feature = "memory-transport")]
-            let timeout = self.before_memory_poll(timeout);
-            self.table.shared.counters.end_iteration(self.table.worker);
-            let (began, poll_start) = (self.now.instant, Instant::now());
-            match self.poll.poll(&mut events, timeout) {
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => {
-                    tracing::error!(%error, "failed to poll sockets; retrying");
-                    std::thread::sleep(BACKOFF);
-                }
-            }
-            self.table.worker_queues.set_awake(self.table.worker);
-            self.now = read_clocks();
-            let idle = self.now.instant.saturating_duration_since(poll_start);
-            self.latency.record(poll_start.saturating_duration_since(began), idle);
-            self.handshakes = 0;
-            self.table.begin_iteration(self.now);
-            #[cfg(feature = "cluster")]
-            self.check_quorums();
-            self.table.shared.counters.begin_iteration(self.table.worker, self.now.instant);
-            let level = self.table.check_memory();
-            self.update_load(level);
-            self.shed();
-            for event in &events {
-                self.on_event(event);
-            }
-            #[cfg(feature = "memory-transport")]
-            self.poll_memory();
-            self.shed_incomplete();
-            self.check_lame_duck();
-            if self.revocation.due.is_some_and(|due| due <= self.now.instant) {
-                self.close_revoked();
-            }
-            self.accept();
-            self.receive();
-            #[cfg(feature = "cluster")]
-            self.read_shard_conns();
-            self.expire();
-            #[cfg(feature = "cluster")]
-            self.process_remote();
-            self.process_ready();
-            #[cfg(feature = "cluster")]
-            self.write_shard_conns();
-            self.table.flush_to_worker_queues();
-            if self.table.shared.draining.load(Ordering::Acquire) && self.is_drained() {
-                self.close_all();
-                #[cfg(feature = "cluster")]
-                self.flush_shard_conns();
-                return;
+        while self.iterate(&mut events, true) {}
+    }
+
+    /// Runs one iteration of the event loop. Returns `false` once the worker has shut down.
+    pub(super) fn iterate(&mut self, events: &mut Events, may_wait: bool) -> bool {
+        // No connection has this slot, so the broker returns the default tenant's account.
+        let unknown =
+            broker_api::ConnId { worker: self.table.worker, slot: u32::MAX, generation: 0 };
+        self.table.set_default_account(self.broker.memory_account(unknown));
+        let timeout = if may_wait { self.timeout() } else { Some(Duration::ZERO) };
+        #[cfg(feature = "cluster")]
+        let timeout = self.shard_conn_timeout(timeout);
+        #[cfg(feature = "memory-transport")]
+        let timeout = self.before_memory_poll(timeout);
+        self.table.shared.counters.end_iteration(self.table.worker);
+        let (began, poll_start) = (self.now.instant, Instant::now());
+        match self.poll.poll(events, timeout) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => return true,
+            Err(error) => {
+                tracing::error!(%error, "failed to poll sockets; retrying");
+                std::thread::sleep(BACKOFF);
             }
         }
+        self.table.worker_queues.set_awake(self.table.worker);
+        self.now = read_clocks();
+        let idle = self.now.instant.saturating_duration_since(poll_start);
+        self.latency.record(poll_start.saturating_duration_since(began), idle);
+        self.handshakes = 0;
+        self.table.begin_iteration(self.now);
+        #[cfg(feature = "cluster")]
+        self.check_quorums();
+        self.table.shared.counters.begin_iteration(self.table.worker, self.now.instant);
+        let level = self.table.check_memory();
+        self.update_load(level);
+        self.shed();
+        for event in events.iter() {
+            self.on_event(event);
+        }
+        #[cfg(feature = "memory-transport")]
+        self.poll_memory();
+        self.shed_incomplete();
+        self.check_lame_duck();
+        if self.revocation.due.is_some_and(|due| due <= self.now.instant) {
+            self.close_revoked();
+        }
+        self.accept();
+        self.receive();
+        #[cfg(feature = "cluster")]
+        self.read_shard_conns();
+        self.expire();
+        #[cfg(feature = "cluster")]
+        self.process_remote();
+        self.process_ready();
+        #[cfg(feature = "cluster")]
+        self.write_shard_conns();
+        self.table.flush_to_worker_queues();
+        if self.table.shared.draining.load(Ordering::Acquire) && self.is_drained() {
+            self.close_all();
+            #[cfg(feature = "cluster")]
+            self.flush_shard_conns();
+            return false;
+        }
+        true
     }
 
     /// Updates the overload level from the loop latency and the memory pressure.
@@ -146,7 +150,7 @@ impl<R: BrokerApi> Worker<R> {
     }
 
     /// Returns the poll timeout, or `None` to wait indefinitely.
-    fn timeout(&self) -> Option<Duration> {
+    pub(super) fn timeout(&self) -> Option<Duration> {
         let accepts = self.acceptor.as_ref().is_some_and(Acceptor::is_ready) && self.can_accept();
         if !self.table.with_inbox.is_empty() || accepts || self.announcement.is_pending() {
             return Some(Duration::ZERO);

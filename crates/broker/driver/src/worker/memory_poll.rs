@@ -3,13 +3,28 @@
 use std::time::Duration;
 
 use broker_api::ConnId;
+use mio::Events;
 
 use crate::broker_access::BrokerApi;
+use crate::clock::read_clocks;
 use crate::transport::socket::Socket;
 use crate::worker::Worker;
 use crate::worker::event_loop::EVENTS;
 
 impl<R: BrokerApi> Worker<R> {
+    /// Runs one iteration without waiting.
+    pub(crate) fn step(&mut self) {
+        // The time since the last step was idle, and must not count as overload.
+        self.now = read_clocks();
+        self.iterate(&mut Events::with_capacity(EVENTS), false);
+    }
+
+    /// Returns `true` if the next iteration would not wait.
+    pub(crate) fn has_work(&self) -> bool {
+        self.table.shared.memory_polls.has_events(self.table.worker)
+            || self.timeout() == Some(Duration::ZERO)
+    }
+
     /// Reports the end of an iteration, and returns the poll timeout in place of `timeout`.
     pub(super) fn before_memory_poll(&self, timeout: Option<Duration>) -> Option<Duration> {
         let (polls, worker) = (&self.table.shared.memory_polls, self.table.worker);

@@ -228,3 +228,48 @@ pub(super) trait Reader: Send + Sync {
     /// Deletes a consumer, without waiting.
     fn delete(&self, name: &str);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origin_accepts_only_a_state_that_continues_it() {
+        let origin = |identity: &str, end, epoch, gap_mark| Origin {
+            identity: identity.to_owned(),
+            history: History { end, epochs: vec![(epoch, 0)], gap_mark, ..History::default() },
+            start: 0,
+            partitions: 1,
+            has_epochs: true,
+            is_selected_whole: true,
+            needs_acks: false,
+            watch_pause: None,
+            has_subject_limit: false,
+            is_work_queue: false,
+            holes: 0,
+            is_in_memory: false,
+        };
+        let mut known = origin("a", 5, 1, 0);
+
+        for other in
+            [origin("b", 5, 1, 0), origin("a", 4, 1, 0), origin("a", 5, 2, 0), origin("a", 5, 1, 9)]
+        {
+            assert_eq!(known.update(other), Err(CopyError::Interrupted));
+        }
+        assert_eq!(known.update(origin("a", 6, 1, 0)), Ok(()));
+        assert_eq!(known.history.end, 6);
+    }
+
+    #[test]
+    fn temporary_consumer_expires_and_a_stored_one_has_no_limit() {
+        let config = |is_stored| {
+            NewConsumer { name: "c", start: ConsumerStart::First, is_stored }
+                .to_json(&StreamSource::default())
+        };
+
+        assert_eq!(config(false)["inactive_threshold"], 30_000_000_000_u64);
+        assert_eq!(config(true)["inactive_threshold"], Value::Null);
+        assert_eq!(config(true)["durable_name"], "c");
+        assert_eq!(config(true)["max_ack_pending"], -1);
+    }
+}

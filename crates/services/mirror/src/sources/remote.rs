@@ -297,4 +297,21 @@ mod tests {
             assert!(decode_record(reply, &Record::default()).is_none(), "{reply}");
         }
     }
+
+    #[test]
+    fn heartbeat_is_answered_only_on_a_flow_control_subject() {
+        for (to, is_answered) in [("$JS.FC.S.c.1", true), ("$JS.API.STREAM.DELETE.S", false)] {
+            let headers =
+                vec![header("Nats-Last-Consumer", "7"), header("Nats-Consumer-Stalled", to)];
+            let record = Record { headers, ..Record::default() };
+
+            for reply in [None, Some(to)] {
+                let Output::Heartbeat(Some(7), receipt) = decode_heartbeat(reply, &record) else {
+                    panic!("{to}")
+                };
+                let expected = is_answered.then(|| record.headers[..1].to_vec());
+                assert_eq!(receipt.map(|receipt| receipt.headers), expected);
+            }
+        }
+    }
 }

@@ -569,4 +569,99 @@ mod tests {
         let frame = encode(&head, std::iter::repeat_n((subject, record), RECORDS_MAX + 1));
         assert_eq!(decode::<RequestHead>(frame).unwrap().1.decode(), Err(Malformed));
     }
+
+    #[test]
+    fn frame_is_accepted_up_to_its_limits() {
+        let (head, entries, _) = sample();
+        let subject = &entries[0].0;
+        let is_accepted = |records, headers| {
+            let headers = vec![Header { name: "h".into(), value: None }; headers];
+            let record = Record { headers, ..Record::default() };
+            let frame = encode(&head, std::iter::repeat_n((subject, &record), records));
+            decode::<RequestHead>(frame).unwrap().1.decode().is_ok()
+        };
+
+        assert!(is_accepted(RECORDS_MAX, HEADERS_MAX / RECORDS_MAX));
+        assert!(!is_accepted(2, HEADERS_MAX / 2 + 1));
+    }
+
+    #[test]
+    fn frame_is_rejected_when_its_version_is_unknown_or_its_head_too_long() {
+        let (.., frame) = sample();
+
+        assert!(decode::<RequestHead>([&[2], &frame[1..]].concat().into()).is_err());
+        assert!(decode::<String>(encode(&"x".repeat(HEAD_BYTES_MAX - 2), [])).is_ok());
+        assert!(decode::<String>(encode(&"x".repeat(HEAD_BYTES_MAX - 1), [])).is_err());
+    }
+
+    #[test]
+    fn numbers_round_trip_at_each_length() {
+        for number in [0, 127, 128, 16_383, 16_384, u64::MAX] {
+            let mut encoded = Vec::new();
+            put_number(&mut encoded, number);
+            assert_eq!(Records(encoded.into()).number(), Ok(number));
+        }
+    }
+
+    #[test]
+    fn site_name_has_up_to_64_plain_characters() {
+        assert!(["a", "Store_4-2", &"a".repeat(64)].into_iter().all(is_site_name));
+        assert!(!["", "a.b", "a/b", "a*", "é", &"a".repeat(65)].into_iter().any(is_site_name));
+    }
+
+    #[test]
+    fn lists_of_a_request_are_limited() {
+        let operations: serde_json::Value = serde_json::from_str(r#"{
+            "status": {"installation": "", "report": {}, "former": ["a"],
+                "history": {"first": 0, "end": 0, "epochs": [[1, 0]]}},
+            "upload": {"installation": "", "after": 0, "from_backlog": 0, "report": {},
+                "position": {"live": 0, "backlog": [[0, 1]]},
+                "lineage": {"from": {"live": 0}, "offsets": [[0, 1]], "drops": [[1, 1]],
+                    "origins": [[1, [0, 1]]], "history": {"first": 0, "end": 0, "epochs": [[1, 0]]}}},
+            "download": {"filter": [], "from": {"stream": "", "offsets": []}, "frame_bytes": 0,
+                "receipts": ["a"], "former": [{"filter": [], "stream": "", "offsets": []}],
+                "copied": [[0, {"next": 0, "epochs": [[1, 0]]}]]}
+            }"#).unwrap();
+        let limits = [
+            ("status", "/former", 64),
+            ("status", "/history/epochs", 256),
+            ("upload", "/position/backlog", 32),
+            ("upload", "/lineage/offsets", 16),
+            ("upload", "/lineage/drops", 8),
+            ("upload", "/lineage/origins", 128),
+            ("upload", "/lineage/history/epochs", 256),
+            ("download", "/receipts", 32),
+            ("download", "/former", 64),
+            ("download", "/copied/0/1/epochs", 256),
+        ];
+
+        for (name, path, limit) in limits {
+            for length in [limit, limit + 1] {
+                let mut fields = operations[name].clone();
+                let list = fields.pointer_mut(path).unwrap();
+                *list = vec![list[0].clone(); length].into();
+                let head = format!(r#"{{"site": "s", "{name}": {fields}}}"#);
+                let head: RequestHead = serde_json::from_slice(head.as_bytes()).unwrap();
+                assert_eq!(head.operation.check_limits().is_ok(), length == limit, "{name}{path}");
+            }
+        }
+    }
+
+    #[test]
+    fn report_of_two_buffers_has_the_sums_and_the_oldest_time() {
+        let report = |count, oldest_ms, flag| Report {
+            pending: count,
+            oldest_ms,
+            is_paused: flag,
+            has_stopped_source: flag,
+            gaps: 2 * count,
+            unreported: 3 * count,
+        };
+
+        assert_eq!(
+            report(1, Some(9), true).with(report(2, Some(5), false)),
+            report(3, Some(5), true)
+        );
+        assert_eq!(report(0, None, false).with(report(2, Some(5), true)), report(2, Some(5), true));
+    }
 }

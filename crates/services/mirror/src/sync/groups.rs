@@ -177,4 +177,37 @@ mod tests {
         assert_eq!(versions, [1, 2, 3, 0]);
         assert!(groups.change("d", put("s1")).is_err());
     }
+
+    fn group_of(sites: &[&str]) -> Option<PutSiteGroup> {
+        let sites = sites.iter().map(|site| (*site).to_owned()).collect();
+        Some(PutSiteGroup { sites, settings: String::new() })
+    }
+
+    #[test]
+    fn group_without_sites_keeps_its_former_ones_or_names_one_site() {
+        let groups = Groups::default().change("a", group_of(&["s*"])).unwrap();
+
+        let groups = groups.change("a", group_of(&[])).unwrap().change("b", group_of(&[])).unwrap();
+
+        assert_eq!(groups.by_name["a"].sites, ["s*"]);
+        assert_eq!(groups.by_name["b"].sites, ["b"]);
+    }
+
+    #[test]
+    fn group_needs_valid_names_and_a_limited_number_of_patterns() {
+        let groups = Groups::default().change("a", group_of(&vec!["s"; 4_095])).unwrap();
+        let change = |name, sites: &[&str]| groups.clone().change(name, group_of(sites));
+
+        assert!(change("b", &["t"]).is_ok());
+        for result in [change("b", &["t", "u"]), change("b*", &["t"]), change("b", &["t/u"])] {
+            assert!(matches!(result, Err(GroupError::Invalid(_))));
+        }
+    }
+
+    #[test]
+    fn settings_with_one_version_differ_by_their_text() {
+        let id = |text: &str| HubSettings { version: 1, text: text.to_owned() }.id();
+
+        assert_ne!(id("a"), id("b"));
+    }
 }

@@ -148,4 +148,27 @@ mod tests {
         assert_eq!((drops.records, drops.ranges.len()), (43, DROPPED_RANGES_MAX));
         assert_eq!(drops.ranges.last(), Some(&(190..195)));
     }
+
+    #[test]
+    fn position_defers_at_most_32_ranges_and_no_empty_one() {
+        let mut position = Position::default();
+
+        while position.can_defer() {
+            position.live += 1;
+            position.defer(position.live);
+            position.live += 1;
+            position.defer(position.live + 1);
+        }
+
+        assert_eq!((position.backlog.len(), position.live), (32, 96));
+    }
+
+    #[test]
+    fn position_misses_only_the_pending_offsets_that_are_removed_or_lost() {
+        let position = Position { live: 20, backlog: vec![2..4, 8..12] };
+        let history =
+            History { first: 10, end: 30, lost: vec![14..16, 19..23], ..History::default() };
+
+        assert_eq!(position.missed(&history), 2 + 2 + 3);
+    }
 }

@@ -145,4 +145,27 @@ mod tests {
         let stale = upload(&original, position(4..30), position(30..30));
         assert_eq!(hub.conflict(&stale).unwrap().position, position(10..30));
     }
+
+    #[test]
+    fn span_is_complete_when_it_is_passed_and_not_deferred() {
+        let history = History { end: 30, epochs: vec![(1, 0)], ..History::default() };
+        let after = Position { live: 20, ..position(4..10) };
+        let is_complete =
+            Received::default().after(&upload(&history, position(0..0), after), 14).completeness();
+
+        let found = [0..4, 0..5, 9..20, 10..20, 10..21]
+            .map(|offsets| is_complete(&Span { epoch: Some(1), offsets }));
+
+        assert_eq!(found, [true, false, false, true, false]);
+        assert!(!is_complete(&Span { epoch: Some(2), offsets: 0..4 }));
+    }
+
+    #[test]
+    fn backlog_is_one_range_across_epochs() {
+        let history = History { end: 30, epochs: vec![(1, 0), (2, 20)], ..History::default() };
+
+        let hub = Received::default().after(&upload(&history, position(0..0), position(4..30)), 4);
+
+        assert_eq!(hub.conflict(&upload(&history, position(4..30), position(30..30))), None);
+    }
 }

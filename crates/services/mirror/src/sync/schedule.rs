@@ -88,4 +88,13 @@ mod tests {
             assert!(Schedule::parse(&[text.to_owned()]).is_err(), "{text:?}");
         }
     }
+
+    #[test]
+    fn schedule_waits_for_its_nearest_window() {
+        let schedule = Schedule::parse(&["05:00-06:00", "01:00-02:00"].map(str::to_owned)).unwrap();
+
+        assert_eq!(schedule.closed_for(60 * MINUTE_MS - 1), Some(Duration::from_millis(1)));
+        assert_eq!(schedule.closed_for(60 * MINUTE_MS), None);
+        assert_eq!(schedule.closed_for(120 * MINUTE_MS), Some(Duration::from_secs(3 * 3_600)));
+    }
 }

@@ -134,6 +134,21 @@ impl Site {
         settings: SiteSettings,
         message_bytes: usize,
     ) -> Result<Arc<Self>, CopyError> {
+        context
+            .block_on(PREPARE_TIMEOUT, Box::pin(Self::open(context, settings, message_bytes)))
+            .unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))
+    }
+
+    /// Like [`Self::start`], but it neither blocks nor has a time limit.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::start`].
+    pub async fn open(
+        context: &ServiceContext,
+        settings: SiteSettings,
+        message_bytes: usize,
+    ) -> Result<Arc<Self>, CopyError> {
         let site = Arc::new(Self {
             name: settings.name.clone(),
             link: watch::Sender::new(LeafLinkState::default()),
@@ -148,10 +163,7 @@ impl Site {
         lock(&site.downloads).settings = settings.is_managed.then(SettingsReport::default);
         site.uploads.iter().for_each(|status| lock(status).bandwidth = settings.bandwidth);
         let uplink = site.connect()?;
-        let prepared =
-            context.block_on(PREPARE_TIMEOUT, prepare_streams(&uplink.client, &settings));
-        let buffers = prepared
-            .unwrap_or_else(|| Err(CopyError::other("the broker did not reply in time")))?;
+        let buffers = Box::pin(prepare_streams(&uplink.client, &settings)).await?;
         site.start_tasks(settings, buffers)?;
         context.spawn(site.clone().run_reports(uplink));
         Ok(site)

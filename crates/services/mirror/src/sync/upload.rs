@@ -458,8 +458,12 @@ impl Uploader {
     /// Returns the time for which new records still wait for others. They do not wait once they fill a
     /// batch or a quarter of the buffer.
     async fn remaining_delay(&self, session: &Session) -> Result<Option<Duration>, CopyError> {
-        let rest = session.drained_at.and_then(|at| self.settings.delay.checked_sub(at.elapsed()));
-        let Some(rest) = rest else { return Ok(None) };
+        let Some(drained_at) = session.drained_at else { return Ok(None) };
+        let rest = self.settings.delay.saturating_sub(drained_at.elapsed());
+        if rest.is_zero() {
+            return Ok(None);
+        }
+
         let StreamDetails { declaration, contents, .. } = self.buffer().await?;
         let records = contents.end.saturating_sub(self.totals.position.live);
         let bytes = records.saturating_mul(contents.bytes / contents.records.max(1));
@@ -796,8 +800,9 @@ impl Uploader {
         // Records can also be dropped while the buffer does not grow.
         let delay = closed_for.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL);
         tokio::select! {
-            reply = next_record => reply.map(drop).map_err(CopyError::of("read the sync buffer")),
+            biased;
             () = self.uplink.changed() => Err(CopyError::Unreachable),
+            reply = next_record => reply.map(drop).map_err(CopyError::of("read the sync buffer")),
             () = sleep(delay) => Ok(()),
         }
     }
@@ -926,5 +931,39 @@ mod tests {
         assert_eq!(sizer.bytes, 3_000);
         sizer.set_bandwidth(Some(2_048));
         assert_eq!(sizer.bytes, 1_024);
+    }
+
+    #[test]
+    fn batch_stays_within_the_limits_of_a_frame() {
+        let record_bytes = size_bound(&Subject::NONE, &Record::default());
+        for (step, room, records) in
+            [(1, 1 << 30, RECORDS_MAX), (2, 1 << 30, RUNS_MAX), (1, 3 * record_bytes, 3)]
+        {
+            let offsets: Vec<_> = (0..5_000).step_by(step).collect();
+            let mut batch = Batch { room, ..Batch::default() };
+
+            batch.extend(found(&offsets, 0, 5_000), 0..u64::MAX, usize::MAX);
+
+            assert_eq!(batch.records.len(), records);
+        }
+    }
+
+    #[test]
+    fn batch_does_not_count_skipped_offsets() {
+        let mut batch = Batch { skipped: vec![2..4, 6..9], ..Batch::default() };
+
+        batch.add_dropped(0..8);
+
+        assert_eq!(batch.dropped.ranges, [0..2, 4..6]);
+    }
+
+    #[test]
+    fn batch_size_at_most_doubles_and_ignores_a_small_fast_upload() {
+        let mut sizer = BatchSizer { bytes: 8_000, round_trip: Duration::ZERO, bandwidth: None };
+        for (sent, elapsed_ms, expected) in [(3_999, 1, 8_000), (4_000, 1, 16_000), (100, 751, 512)]
+        {
+            sizer.observe(sent, Duration::from_millis(elapsed_ms));
+            assert_eq!(sizer.bytes, expected);
+        }
     }
 }

@@ -162,10 +162,16 @@ mod tests {
             (r#""equals": "\u0061""#, r#""a""#, true),
             (r#""equals": 9007199254740993"#, "9007199254740992", false),
             (r#""not_equals": true"#, "null", true),
+            (r#""not_equals": true"#, "true", false),
             (r#""one_of": ["a", 2]"#, "2", true),
+            (r#""one_of": ["a", 2]"#, "3", false),
             (r#""greater_than": 0.5"#, "1", true),
+            (r#""greater_than": 5"#, "5", false),
+            (r#""less_than": 5"#, "4", true),
+            (r#""less_than": 5"#, "5", false),
             (r#""less_than": 5"#, "[]", false),
             (r#""exists": false"#, "null", true),
+            (r#""exists": true"#, "null", false),
             (r#""exists": true"#, "false", true),
         ];
         for (comparison, value, expected) in cases {

@@ -44,14 +44,15 @@ pub(super) async fn run(store: Arc<Store>) {
         });
         let sleep_ms = due_ms.saturating_sub(now_ms()).clamp(0, SLEEP_MAX_MS).unsigned_abs();
         tokio::select! {
-            () = tokio::time::sleep(Duration::from_millis(sleep_ms)) => {}
-            () = store.wake.notified() => {}
+            biased;
             () = store.closed() => return,
             event = store.client.next() => {
                 if matches!(event, LocalEvent::Notice(Notice::BrokerClosed | Notice::Kicked)) {
                     return store.close();
                 }
             }
+            () = tokio::time::sleep(Duration::from_millis(sleep_ms)) => {}
+            () = store.wake.notified() => {}
         }
     }
 }

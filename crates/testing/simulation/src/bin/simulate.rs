@@ -12,19 +12,28 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 const USAGE: &str =
-    "usage: simulate FIRST..END [--log] [--replay] [--standby] [--break-rule 1|3|4|6|relay|clock]
+    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services] [--break-rule 1|3|4|6|relay|clock]
 
   --log         print the history and the logs of the nodes
   --replay      run each seed twice and compare the reports
   --standby     lose the cluster, and promote its standby site
+  --services    run mailboxes and edge sync
   --break-rule  plant a fault, which the checks should detect";
+
+#[derive(Default)]
+enum Scenario {
+    #[default]
+    Protocols,
+    Standby,
+    Services,
+}
 
 #[derive(Default)]
 struct Options {
     seeds: Range<u64>,
     has_log: bool,
     replays: bool,
-    has_standby: bool,
+    scenario: Scenario,
     planted: Option<PlantedFault>,
 }
 
@@ -35,7 +44,8 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--log" => options.has_log = true,
-            "--standby" => options.has_standby = true,
+            "--standby" => options.scenario = Scenario::Standby,
+            "--services" => options.scenario = Scenario::Services,
             "--replay" => options.replays = true,
             "--break-rule" => {
                 options.planted = Some(match arguments.next()?.as_str() {
@@ -59,9 +69,10 @@ fn simulate(options: &Options) -> io::Result<usize> {
     let (started, mut out) = (Instant::now(), io::stdout());
     let (mut failed, mut totals) = (Vec::new(), BTreeMap::<_, u64>::new());
     for seed in options.seeds.clone() {
-        let run = || match options.has_standby {
-            true => simulation::run_promotion(seed),
-            false => simulation::run(seed, options.planted),
+        let run = || match options.scenario {
+            Scenario::Standby => simulation::run_promotion(seed),
+            Scenario::Services => simulation::run_services(seed, options.planted),
+            Scenario::Protocols => simulation::run(seed, options.planted),
         };
         let report = run();
         let mut findings = report.findings();

@@ -106,17 +106,24 @@ pub(super) async fn create_topic(client: &Client, topic: &str, partitions: u32) 
     }
 }
 
+/// The partitions of the clients of the protocols. The busiest one is listed twice.
+pub(super) const MOVABLE: [Partition; 6] = [
+    LOG,
+    LOG,
+    Partition(nats::STREAM, 0),
+    Partition(mqtt::TELEMETRY, 0),
+    Partition(transactions::TOPIC, 0),
+    Partition(transactions::TOPIC, 1),
+];
+
 /// Assigns random partitions to random shards, which starts some moves and cancels others.
-pub(super) async fn move_partitions(client: Client) {
+pub(super) async fn move_partitions(client: Client, partitions: &[Partition]) {
     let world = &client.world;
-    let ledger = [0, 1].map(|index| Partition(transactions::TOPIC, index));
-    let all =
-        [LOG, LOG, Partition(nats::STREAM, 0), Partition(mqtt::TELEMETRY, 0), ledger[0], ledger[1]];
     let mut socket = client.connect("kafka", None).await;
     loop {
         client.think(400).await;
         let shard = ShardId(1 + world.below(world.data_shards.into()) as u16);
-        reassign(&client, &mut socket, world.choose(&all), shard).await;
+        reassign(&client, &mut socket, world.choose(partitions), shard).await;
     }
 }
 

@@ -274,7 +274,7 @@ pub(super) async fn monitor_sensor(client: Client) {
 /// Publishes bursts with QoS 1. The plain messages go around the home, and the retained ones through it.
 /// The order holds for one connection, so each is a producer of its own.
 async fn send_telemetry(world: &World) -> Option<()> {
-    let client = Client { world: world.clone(), name: format!("sensor#{}", world.next_id()) };
+    let client = Client::new(world, &format!("sensor#{}", world.next_id()));
     client.declare_producer(false);
     let (mut socket, _) = connect(&client, None).await?;
     loop {

@@ -14,15 +14,33 @@ pub(super) const BURSTS: &str = "bursts";
 /// A burst of this length lasts until the move of a small partition has ended.
 const BURST_MESSAGES: usize = 24;
 
+/// Opens a connection for requests.
+pub(super) async fn connect(client: &Client) -> Socket {
+    let socket = client.connect("nats", None).await;
+    socket.sender.send("CONNECT {\"headers\":true,\"verbose\":false}\r\nSUB _INBOX.> 1\r\n");
+    socket
+}
+
 /// Sends a request with a message id, and succeeds if its response is no error.
 async fn request(socket: &mut Socket, subject: &str, id: u64, body: &str) -> Option<()> {
+    let response = exchange(socket, subject, id, body).await?;
+    (!response.contains("\"error\"")).then_some(())
+}
+
+/// Sends a request with a message id, and returns its response.
+pub(super) async fn exchange(
+    socket: &mut Socket,
+    subject: &str,
+    id: u64,
+    body: &str,
+) -> Option<String> {
     let headers = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
     let lengths = format!("{} {}", headers.len(), headers.len() + body.len());
     socket.sender.send(format!("HPUB {subject} _INBOX.{id} {lengths}\r\n{headers}{body}\r\n"));
     // The other lines are the greeting and late responses.
     let expected = format!("MSG _INBOX.{id} ");
     while !read_line(socket).await?.starts_with(&expected) {}
-    read_line(socket).await.filter(|response| !response.contains("\"error\"")).map(drop)
+    read_line(socket).await
 }
 
 async fn read_line(socket: &mut Socket) -> Option<String> {
@@ -64,29 +82,33 @@ async fn echo_once(socket: &mut Socket) -> Option<bool> {
     }
 }
 
-/// Repeats each JetStream message, with its id, until it is acknowledged.
-pub(super) async fn publish(client: Client) {
+/// Creates a stream for the subjects below its name, and continues with [`publish`].
+pub(super) async fn create_and_publish(client: Client, stream: &str, destination: &str) {
+    let subject = format!("$JS.API.STREAM.CREATE.{stream}");
+    let config = format!(r#"{{"name":"{stream}","subjects":["{stream}.>"]}}"#);
+    // A producer that never gets its stream must count as one without progress.
     client.declare_producer(true);
-    let (mut has_stream, mut pending) = (false, None);
     loop {
-        let mut socket = client.connect("nats", None).await;
-        socket.sender.send("CONNECT {\"headers\":true,\"verbose\":false}\r\nSUB _INBOX.> 1\r\n");
-        if !has_stream {
-            let subject = format!("$JS.API.STREAM.CREATE.{STREAM}");
-            let config = format!(r#"{{"name":"{STREAM}","subjects":["{STREAM}.>"]}}"#);
-            has_stream = request(&mut socket, &subject, 0, &config).await.is_some();
+        let mut socket = connect(&client).await;
+        if request(&mut socket, &subject, client.world.next_id(), &config).await.is_some() {
+            return publish(client, stream, destination).await;
         }
-        if !has_stream {
-            continue;
+    }
+}
+
+/// Repeats each JetStream message, with its id, until it is acknowledged. Its subject starts with
+/// `prefix`, and the readers of the stream `destination` must get it.
+pub(super) async fn publish(client: Client, prefix: &str, destination: &str) {
+    client.declare_producer(true);
+    let subject = format!("{prefix}.new");
+    let mut socket = connect(&client).await;
+    loop {
+        let number = client.send(destination, None);
+        while request(&mut socket, &subject, number, &client.payload(number)).await.is_none() {
+            socket = connect(&client).await;
         }
-        loop {
-            let number = *pending.get_or_insert_with(|| client.send(STREAM, None));
-            let (subject, payload) = (format!("{STREAM}.new"), client.payload(number));
-            let Some(()) = request(&mut socket, &subject, number, &payload).await else { break };
-            client.sent(number, Outcome::Ok, None);
-            pending = None;
-            client.think(3_000).await;
-        }
+        client.sent(number, Outcome::Ok, None);
+        client.think(3_000).await;
     }
 }
 

@@ -211,6 +211,7 @@ impl Hub {
         };
         directory.set_cursor(site, cursor.clone());
         let frame = tokio::select! {
+            biased;
             frame = feed.serve(site, from, copied, &former, frame_bytes.min(self.frame_bytes)) => frame,
             () = caller.disconnected() => Ok(Bytes::new()),
         };
@@ -253,6 +254,7 @@ impl Directory {
                 return settings.to_frame();
             }
             tokio::select! {
+                biased;
                 Ok(()) = groups.changed() => {}
                 () = caller.disconnected() => return Ok(Bytes::new()),
             }

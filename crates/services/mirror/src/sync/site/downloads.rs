@@ -48,6 +48,7 @@ fn retries() -> Backoff {
 async fn pause(uplink: &Uplink, backoff: &mut Backoff) {
     let delay = backoff.next_delay();
     tokio::select! {
+        biased;
         () = uplink.changed() => backoff.reset(),
         () = sleep(delay) => {}
     }

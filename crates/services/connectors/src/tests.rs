@@ -1,0 +1,19 @@
+//! Runs connectors on a server without sockets, against scripted remote systems.
+//!
+//! These are unit tests, because [`network`] replaces the sockets only under `cfg(test)`.
+
+mod amqp;
+mod http_databases;
+mod kafka;
+mod kafka_cluster;
+mod kafka_copy;
+mod lifecycle;
+mod local;
+mod mqtt;
+pub(crate) mod network;
+mod parquet;
+mod postgres;
+mod postgres_server;
+mod rows;
+mod schemas;
+mod webhook;
